@@ -42,16 +42,25 @@ impl FreezeRecord {
     /// Locks and returns the records that no process has locked.
     #[must_use]
     pub fn abandoned(node_dir: &Path) -> Vec<Self> {
+        Self::read_all(node_dir, |file| file.try_lock().is_ok())
+    }
+
+    /// The guests of all records, including those that a process has locked.
+    #[must_use]
+    pub fn guests(node_dir: &Path) -> Vec<String> {
+        Self::read_all(node_dir, |_| true).into_iter().map(|record| record.domain).collect()
+    }
+
+    fn read_all(node_dir: &Path, accept: impl Fn(&File) -> bool) -> Vec<Self> {
         let is_record = |entry: &std::fs::DirEntry| {
             entry.file_name().to_string_lossy().starts_with(PREFIX) && entry.file_type().is_ok_and(|it| it.is_file())
         };
         let entries = std::fs::read_dir(node_dir).into_iter().flatten().flatten();
-        entries.filter(is_record).filter_map(|entry| Self::take(entry.path())).collect()
+        entries.filter(is_record).filter_map(|entry| Self::read(entry.path(), &accept)).collect()
     }
 
-    fn take(path: PathBuf) -> Option<Self> {
-        let file = File::open(&path).ok()?;
-        file.try_lock().ok()?;
+    fn read(path: PathBuf, accept: impl FnOnce(&File) -> bool) -> Option<Self> {
+        let file = File::open(&path).ok().filter(accept)?;
         let mut text = String::new();
         (&file).take(BYTES_MAX).read_to_string(&mut text).ok()?;
         let content = serde_json::from_str::<Content>(&text).ok().filter(|content| content.version == VERSION)?;
@@ -87,6 +96,7 @@ mod tests {
         let bytes = std::fs::read(dir.path().join("frozen-guest-00000000000000ab.json")).unwrap();
         assert_eq!(bytes, br#"{"version":1,"guest":"web1"}"#);
         assert!(FreezeRecord::abandoned(dir.path()).is_empty());
+        assert_eq!(FreezeRecord::guests(dir.path()), ["web1"]);
         drop(held);
         let taken = FreezeRecord::abandoned(dir.path());
         assert_eq!(taken.iter().map(|record| record.domain.as_str()).collect::<Vec<_>>(), ["web1"]);

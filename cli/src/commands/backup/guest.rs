@@ -102,16 +102,25 @@ pub(in crate::commands) async fn run_guest(
     }
 }
 
+/// It also waits for the holders that are still thawing, because systemd kills them when this command has ended.
 async fn thaw_abandoned(node_dir: &Path) -> Result<(), Failure> {
-    let env = &os::OsRuntime::current();
-    let thaws = FreezeRecord::abandoned(node_dir).into_iter().map(|record| async move {
-        if !matches!(env.timeout(THAW_TIMEOUT, freeze::try_thaw(&record.domain)).await, Some(Ok(_))) {
-            return Some(record.domain);
+    let env = os::OsRuntime::current();
+    let thaw = |record: FreezeRecord| async move {
+        if freeze::try_thaw(&record.domain).await.is_ok() {
+            let _ = record.remove();
         }
-        let _ = record.remove();
-        None
-    });
-    let frozen: Vec<String> = futures::future::join_all(thaws).await.into_iter().flatten().collect();
+    };
+    let thaw_all = async {
+        loop {
+            futures::future::join_all(FreezeRecord::abandoned(node_dir).into_iter().map(thaw)).await;
+            if FreezeRecord::guests(node_dir).is_empty() {
+                break;
+            }
+            env.sleep(THAW_TIMEOUT / 10).await;
+        }
+    };
+    env.timeout(THAW_TIMEOUT, thaw_all).await;
+    let frozen = FreezeRecord::guests(node_dir);
     if frozen.is_empty() {
         return Ok(());
     }
