@@ -101,6 +101,12 @@ fn retention_span_millis(view: &MetaState) -> u64 {
     longest.map_or(0, |seconds| seconds.saturating_add(2 * STORE_EVERY.as_secs()).saturating_mul(1000))
 }
 
+/// When a host that is still down last went down. That date has passed, even if no other clock is known now.
+fn last_failure_millis(view: &MetaState) -> u64 {
+    let down = view.nodes.values().filter(|node| node.state == NodeState::Down);
+    down.filter_map(|node| view.hosts.nodes.get(&node.id)).map(|host| host.since_millis).max().unwrap_or(0)
+}
+
 impl Member {
     /// The cluster's time. It uses the readings that link probes have brought, and sends no message.
     #[must_use]
@@ -191,7 +197,10 @@ impl Member {
             applied.borrow_and_update();
             let (view, now) = (self.view(), self.env.now());
             if self.has_peers(&view) {
-                confirmed = Some(self.time().confirmed_millis);
+                confirmed = match self.time().confirmed_millis {
+                    0 => confirmed.max(Some(last_failure_millis(&view))),
+                    millis => Some(millis),
+                };
             }
             let are_running = self.timers(&view).is_ok_and(|timers| !timers.is_empty());
             let current = Some((self.starts_timers(&view).then(|| retention_span_millis(&view)), are_running));
