@@ -116,7 +116,7 @@ impl Failure {
     pub fn report(&self, output: Output) -> ExitCode {
         let Some(mut error) = self.error() else { return ExitCode::from(UNHEALTHY) };
         // The object may exist, for example. A separate line would break the error's JSON.
-        if stale::is_pending() {
+        if stale::take() {
             error.message = format!("{}; {}", error.message, stale::CAVEAT);
         }
         output::error(output, &error);

@@ -192,7 +192,7 @@ impl Serving {
             if member.is(node) {
                 self.reconnect_here(volume).await;
             } else {
-                member.call(node, request, ANSWERED_WITHIN).await;
+                member.call(node, request, 2 * ANSWERED_WITHIN).await;
             }
         });
         futures::future::join_all(calls).await;

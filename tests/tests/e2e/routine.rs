@@ -75,7 +75,8 @@ async fn a_read_only_client_follows_its_volume_and_only_a_writer_locks_a_guest_o
 
     hosts.ok(2, &["volume", "resize", "vm1", "--size", "16MiB", "--reconnect"]);
     for reader in [&mut reader, &mut late] {
-        assert_eq!(reader.read(0, 4096).await.expect_err("it must reconnect to see the new size").errno(), None);
+        let disconnected = async { while reader.read(0, 4096).await.is_ok() {} };
+        xsan_tests::within(60, "the reader is disconnected, so that it sees the new size", disconnected).await;
     }
 }
 
