@@ -7,6 +7,7 @@ use raft_meta::format::CLOCKS_SINCE;
 use raft_meta::{Consensus, Job, MetaState, Transaction, Volume};
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use xsan_cluster::changes::Cursor;
 use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdPass, ColdScrub};
@@ -23,15 +24,18 @@ const SAVE_EVERY: Duration = Duration::from_secs(60);
 const BYTES_PER_SECOND: f64 = (32 << 20) as f64;
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 const BUCKET_TRIES: usize = 3;
+/// How often an incomplete pass that reads every object is repeated as such. Reading a bucket can cost money.
+const FULL_REPEATS: u32 = 2;
 
 fn is_enabled(view: &MetaState) -> bool {
     !view.tiers.is_empty() && view.version() >= CLOCKS_SINCE
 }
 
-/// A pass that could not check a volume is repeated sooner, but runs for at most a tenth of the time.
-fn interval(scrub: &ColdScrub) -> Duration {
+/// A pass that could not check a volume is repeated after ten times its duration. The delay doubles with each of `repeats`.
+fn interval(scrub: &ColdScrub, repeats: u32) -> Duration {
     let Some((_, ended_millis)) = scrub.last.filter(|(pass, _)| pass.unchecked > 0) else { return EVERY };
-    Duration::from_millis(ended_millis.saturating_sub(scrub.began_millis).saturating_mul(10)).clamp(SAVE_EVERY, EVERY)
+    let first = Duration::from_millis(ended_millis.saturating_sub(scrub.began_millis).saturating_mul(10));
+    first.max(SAVE_EVERY).saturating_mul(2u32.saturating_pow(repeats)).min(EVERY)
 }
 
 /// Starts a pass, unless a similar one is running. With `reads_all`, it reads every object, without pauses.
@@ -54,13 +58,15 @@ pub async fn request(member: &Member, reads_all: bool) -> Result<(), ClusterErro
 
 /// Runs until it is aborted or the metadata shuts down.
 pub(crate) async fn run(member: Member, volumes: VolumeManager) {
-    let scrubber = Scrubber { member, volumes };
+    let scrubber = Scrubber { member, volumes, repeats: AtomicU32::new(0) };
     futures::future::join(scrubber.scrub(), scrubber.forget_freed()).await;
 }
 
 struct Scrubber {
     member: Member,
     volumes: VolumeManager,
+    /// The repeats that this process has begun since the last complete pass.
+    repeats: AtomicU32,
 }
 
 impl Scrubber {
@@ -115,9 +121,14 @@ impl Scrubber {
             return Ok(ColdScrub { began_millis: now_millis, ..ColdScrub::default() });
         };
         let Some(mut pass) = scrub.running else {
+            let incomplete = scrub.last.map(|(pass, _)| pass).filter(|pass| pass.unchecked > 0);
+            let repeats = incomplete.map_or(0, |_| self.repeats.load(Ordering::Relaxed));
             // A start that is dated in the future does not prevent passes.
-            let left = interval(&scrub).saturating_sub(Duration::from_millis(now_millis.abs_diff(scrub.began_millis)));
-            return if left.is_zero() { Ok(scrub.begin(now_millis, false)) } else { Err(Some(left)) };
+            let left = interval(&scrub, repeats)
+                .saturating_sub(Duration::from_millis(now_millis.abs_diff(scrub.began_millis)));
+            self.repeats.store(repeats + u32::from(incomplete.is_some() && left.is_zero()), Ordering::Relaxed);
+            let reads_all = incomplete.is_some_and(|pass| pass.is_requested) && repeats < FULL_REPEATS;
+            return if left.is_zero() { Ok(scrub.begin(now_millis, reads_all)) } else { Err(Some(left)) };
         };
         let until = self.member.env.now().after(SAVE_EVERY);
         let mut ids: Vec<VolumeId> = view.live_volumes().map(|it| it.id).filter(|id| id.0 >= pass.volume).collect();
