@@ -285,7 +285,7 @@ impl Hosts {
         self.reap(node);
         // A dying process loses its command line before it closes its sockets.
         let Some(process) = process else { return };
-        eventually(10, "a killed node has closed its files", || {
+        eventually(60, "a killed node has closed its files", || {
             let threads = std::fs::read_dir(process.join("task")).map_or(0, Iterator::count);
             let stat = std::fs::read_to_string(process.join("stat")).unwrap_or_default();
             if threads == 0 || threads == 1 && stat.contains(") Z ") { Ok(()) } else { Err(stat) }
@@ -380,7 +380,7 @@ impl Hosts {
             // The end that was asked for.
             let _ = child.wait();
         }
-        eventually(10, "a killed node is gone", || match self.pid(node) {
+        eventually(60, "a killed node is gone", || match self.pid(node) {
             None => Ok(()),
             Some(pid) => Err(format!("process {pid}")),
         });

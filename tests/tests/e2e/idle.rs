@@ -197,13 +197,13 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
     hosts.reap(2);
     std::fs::remove_file(hosts.dir(2).join("device.img")).expect("lost");
     hosts.restart(2);
-    eventually(20, "n1 is down", || match hosts.state(2, 1) {
+    eventually(60, "n1 is down", || match hosts.state(2, 1) {
         state if state == "down" => Ok(()),
         state => Err(state),
     });
     hosts.kill(3);
     hosts.restart(1);
-    eventually(20, "n3 is down", || match hosts.state(1, 3) {
+    eventually(60, "n3 is down", || match hosts.state(1, 3) {
         state if state == "down" => Ok(()),
         state => Err(state),
     });

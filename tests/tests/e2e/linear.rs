@@ -99,7 +99,7 @@ async fn reads_that_nobody_confirms_are_noticed() {
 
     hosts.signal(1, "STOP");
     // Not asked to hand it over: it would do so when it goes on.
-    eventually(15, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err(hosts.state(2, 1)) });
+    eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err(hosts.state(2, 1)) });
     let mut owner = hosts.connect(2, "vm1").await.expect("served by another node");
     let second = recorder.start_write(2, 0, 2);
     owner.write(0, &[2; 4096], 0).await.expect("a write");

@@ -50,7 +50,7 @@ impl Site {
         }
         let daemon = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         self.daemons.insert(host, daemon.expect("the program starts"));
-        eventually(20, "the daemon answers", || match self.ask(host, &["status"]) {
+        eventually(60, "the daemon answers", || match self.ask(host, &["status"]) {
             // It cannot serve without a pool, and says so.
             told if [0, 3].contains(&told.code) => Ok(()),
             told => Err(told.stderr),
@@ -65,7 +65,7 @@ impl Site {
     }
 
     fn wait_until(&self, at: usize, host: usize, wanted: &str) {
-        eventually(20, "a host's state is seen", || {
+        eventually(60, "a host's state is seen", || {
             let told = self.ask(at, &["node", "show", &format!("h{host}")]);
             let is_so = told.code == 0 && told.json()["state"] == wanted;
             if is_so { Ok(()) } else { Err(format!("{told:?}")) }

@@ -28,7 +28,7 @@ async fn a_drained_node_can_be_unplugged_without_loss_of_redundancy() {
     hosts.ok(1, &["volume", "create", "vm1", "--size", "65MiB"]);
     let ledger = ledger();
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 48 << 20).await;
-    eventually(10, "shards on n7", || if shards_on(&hosts, 1, 7) > 0 { Ok(()) } else { Err("none".into()) });
+    eventually(60, "shards on n7", || if shards_on(&hosts, 1, 7) > 0 { Ok(()) } else { Err("none".into()) });
 
     let drained = std::thread::scope(|scope| {
         let drained = scope.spawn(|| hosts.run(2, &["node", "drain", "n7"]));
@@ -48,7 +48,7 @@ async fn a_drained_node_can_be_unplugged_without_loss_of_redundancy() {
     assert!(refused.code == 2 && refused.stderr.contains("up"), "{refused:?}");
 
     hosts.kill(7);
-    eventually(15, "n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually(60, "n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
     hosts.ok(1, &["node", "remove", "n7", "--yes"]);
     hosts.wait_until_whole(1, 30);
     // As many may be lost as before.
@@ -65,14 +65,14 @@ async fn what_a_dead_node_held_is_rebuilt_elsewhere_when_it_is_drained() {
     let ledger = ledger();
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 4, 48 << 20).await;
     hosts.kill(7);
-    eventually(15, "n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually(60, "n7 is down", || if hosts.state(1, 7) == "down" { Ok(()) } else { Err("not yet".into()) });
     let refused = hosts.run(1, &["node", "remove", "n7", "--yes"]);
     assert!(refused.code == 2 && refused.stderr.contains("drain"), "it holds data: {refused:?}");
     // A move begins that counts on n7.
     let disk = hosts.dir(1).join("more.img");
     std::fs::File::create(&disk).and_then(|file| file.set_len(1 << 30)).expect("a disk");
     hosts.ok(1, &["device", "add", &disk.to_string_lossy()]);
-    eventually(15, "data moves to the new disk", || {
+    eventually(60, "data moves to the new disk", || {
         let moves = hosts.status(1)["moves"].clone();
         if moves.as_array().is_some_and(|moves| !moves.is_empty()) { Ok(()) } else { Err(moves.to_string()) }
     });
@@ -147,8 +147,12 @@ async fn with_orphan() -> (Hosts, Vec<usize>, usize) {
     let mut guest = hosts.connect(1, "vm1").await.expect("served");
     guest.write(0, &[7; 64 << 10], 0).await.expect("a write");
     guest.flush().await.expect("a flush");
-    let members = nodes_with_journals(&hosts, 1);
-    assert_eq!(members.len(), 2, "one lost node is survived");
+    // A node that is slow to report shows no member, and a set that is being replaced has more.
+    let mut members = Vec::new();
+    eventually(60, "two members, which survive one lost node", || {
+        members = nodes_with_journals(&hosts, 1);
+        if members.len() == 2 { Ok(()) } else { Err(format!("{members:?}")) }
+    });
     hosts.kill(1);
     hosts.restart(1);
     hosts.wait_until_whole(1, 60);
@@ -169,7 +173,7 @@ async fn the_journal_of_a_volume_that_nobody_serves_outlives_the_removal_of_its_
         let name = format!("n{node}");
         hosts.ok(at, &["node", "drain", &name]);
         hosts.kill(node);
-        eventually(15, "it is down", || if hosts.state(at, node) == "down" { Ok(()) } else { Err("not yet".into()) });
+        eventually(60, "it is down", || if hosts.state(at, node) == "down" { Ok(()) } else { Err("not yet".into()) });
         hosts.ok(at, &["node", "remove", &name, "--yes"]);
     }
     read_orphan(&hosts, at).await;

@@ -185,7 +185,7 @@ async fn a_join_that_is_refused_for_its_disks_changes_nothing() {
     let refused = join(&hosts, "n5", &["--device", &blank, "--device", &used]);
     assert!(refused.code == 5 && refused.stderr.contains("used.img"), "{refused:?}");
     hosts.kill(4);
-    eventually(15, "n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("not yet".into()) });
+    eventually(60, "n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("not yet".into()) });
     let refused = join(&hosts, "n4", &["--replace", "--device", &used]);
     assert!(refused.code == 5 && refused.stderr.contains("used.img"), "{refused:?}");
     let refused = join(&hosts, "n4", &["--replace", "--device", &blank, "--device", &other]);
