@@ -12,26 +12,43 @@ const ENTRY_BYTES_MAX: usize = 4096;
 /// An operator's change stays in the log for at least this many days.
 pub const PROTECTED_DAYS: u64 = 7;
 
-/// Entries displace only those of their own class: a role below admin or `None`, and a result.
-pub(crate) type Class = (Option<Role>, AuditResult);
+/// Entries displace only those of their own class.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    /// An operator's requests that took effect, or may have.
+    OperatorChange,
+    /// The same for handovers. They are never refused, because the migration and the restart of guests need them.
+    OperatorHandover,
+    /// Any other role and result. Entries without a role count as an admin's.
+    Other(Role, AuditResult),
+}
 
-/// The requests of operators that took effect, or may have.
-const OPERATOR_CHANGES: Class = (Some(Role::Operator), AuditResult::Ok);
+impl Class {
+    fn of(entry: &AuditEntry) -> Self {
+        match (entry.role.unwrap_or(Role::Admin), entry.result) {
+            (Role::Operator, AuditResult::Ok | AuditResult::Unknown) => match is_handover(&entry.request) {
+                true => Self::OperatorHandover,
+                false => Self::OperatorChange,
+            },
+            (role, result) => Self::Other(role, result),
+        }
+    }
 
-pub(crate) fn class(role: Option<Role>, result: AuditResult) -> Class {
-    match (role.filter(|role| *role < Role::Admin), result) {
-        (Some(Role::Operator), AuditResult::Unknown) => OPERATOR_CHANGES,
-        other => other,
+    /// The entries that are kept.
+    fn limit(self) -> usize {
+        match self {
+            Self::OperatorChange => 30_000,
+            Self::OperatorHandover | Self::Other(_, AuditResult::Ok) => 10_000,
+            Self::Other(..) => 1000,
+        }
     }
 }
 
-/// The entries that are kept of each class.
-fn limit(class: Class) -> usize {
-    match class {
-        OPERATOR_CHANGES => 30_000,
-        (_, AuditResult::Ok) => 10_000,
-        _ => 1000,
-    }
+/// Whether a request changes only where, or to which clients, a volume is served. The number of a part may follow its path.
+pub(crate) fn is_handover(request: &str) -> bool {
+    let action = request.strip_prefix("POST /v1/volumes/").and_then(|rest| rest.split_once('/'));
+    let word = action.and_then(|(_, action)| action.split(|c: char| !c.is_ascii_lowercase()).next());
+    matches!(word, Some("attach" | "standby" | "reconnect" | "release"))
 }
 
 /// The size of a page for the `limit` of a query.
@@ -112,10 +129,10 @@ impl Entries {
         for entries in self.by_class.values_mut() {
             entries.remove(&entry.id);
         }
-        let (revision, class) = (self.revision + 1, class(entry.role, entry.result));
+        let (revision, class) = (self.revision + 1, Class::of(&entry));
         let entries = self.by_class.entry(class).or_default();
         entries.insert(entry.id.clone(), (revision, entry));
-        let dropped = if entries.len() > limit(class) { entries.pop_first() } else { None };
+        let dropped = if entries.len() > class.limit() { entries.pop_first() } else { None };
         // An entry that is too old to be kept is no change.
         if dropped.is_none_or(|(_, (added, _))| added != revision) {
             self.revision = revision;
@@ -126,12 +143,12 @@ impl Entries {
     /// displaces no protected entry, and always leaves space for the other operators.
     #[must_use]
     pub fn admits_operator(&self, actor: &str, now_millis: u64) -> bool {
-        let changes = self.by_class.get(&OPERATOR_CHANGES).into_iter().flat_map(BTreeMap::values);
+        let changes = self.by_class.get(&Class::OperatorChange).into_iter().flat_map(BTreeMap::values);
         // An entry that a wrong clock dated far ahead must not count forever.
         let protected = changes.filter(|(_, entry)| entry.at_millis.abs_diff(now_millis) < PROTECTED_DAYS * 86_400_000);
         let (all, own) =
             protected.fold((0, 0), |(all, own), (_, entry)| (all + 1, own + usize::from(entry.actor == actor)));
-        own < limit(OPERATOR_CHANGES).saturating_sub(all)
+        own < Class::OperatorChange.limit().saturating_sub(all)
     }
 
     /// The entries that were added after `revision`.
@@ -248,7 +265,12 @@ mod tests {
         for _ in 0..2000 {
             add_as(&mut entries, "token a", operator, week, AuditResult::Failed);
         }
-        assert!(entries.admits_operator("token a", week), "failed requests do not count");
+        for request in ["POST /v1/volumes/a/attach", "POST /v1/volumes/a/release (part 1 of 2)"] {
+            let id = entries.next_id(week, 0);
+            entries.merge(AuditEntry { id, request: request.into(), ..first.clone() });
+        }
+        assert!(!["DELETE /v1/volumes/attach", "POST /v1/volumes/attach/quota"].into_iter().any(is_handover));
+        assert!(entries.admits_operator("token a", week), "failed requests and handovers do not count");
         add_as(&mut entries, "token a", operator, week, AuditResult::Ok);
         assert!(!entries.admits_operator("token a", 2 * week - 1) && entries.admits_operator("token b", week));
         assert_eq!(entries.get(&first.id), Some(&first));

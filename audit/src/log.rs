@@ -1,6 +1,6 @@
 //! Records requests in the audit log of this host and of the others.
 
-use crate::entries::{Class, Entries, class};
+use crate::entries::{Entries, is_handover};
 use crate::file::LogFile;
 use crate::redact::{PIECE_BYTES_MAX, clean};
 use crate::replication::{self, Audit, Replica, Reply};
@@ -14,16 +14,19 @@ use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, Role};
 use xsan_cluster::Member;
 use xsan_cluster::maps::node_name;
 
-/// A host records this many refusals of each class per interval, and counts the rest.
+/// A host records this many refusals of each role and result per interval, and counts the rest.
 const REFUSALS_MAX: u64 = 20;
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(60);
 const ACTOR_BYTES_MAX: usize = 128;
+const REQUEST_BYTES_MAX: usize = 256;
 /// How long a first page waits for the comparison with another host.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between a change and the comparison, in which the broadcast usually makes both logs equal.
 const SETTLE: Duration = Duration::from_secs(2);
 /// The pause before a failed comparison is repeated doubles up to this.
 const RETRY_MAX: Duration = Duration::from_secs(60);
+
+type RefusalKind = (Option<Role>, AuditResult);
 
 /// A request, as its sender made it. The fields are those of [`AuditEntry`].
 #[derive(Clone, Debug, Default)]
@@ -48,8 +51,8 @@ pub struct AuditLog {
     entries: Mutex<Entries>,
     revisions: watch::Sender<u64>,
     file: LogFile,
-    /// The refusals in the current interval of each class.
-    refusals: Mutex<BTreeMap<Class, u64>>,
+    /// The refusals in the current interval of each role and result.
+    refusals: Mutex<BTreeMap<RefusalKind, u64>>,
 }
 
 impl AuditLog {
@@ -69,7 +72,7 @@ impl AuditLog {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn refusals(&self) -> MutexGuard<'_, BTreeMap<Class, u64>> {
+    fn refusals(&self) -> MutexGuard<'_, BTreeMap<RefusalKind, u64>> {
         self.refusals.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -77,6 +80,7 @@ impl AuditLog {
     #[must_use]
     pub fn admits(&self, attempt: &Attempt) -> bool {
         attempt.role != Some(Role::Operator)
+            || is_handover(&clean(&attempt.request, REQUEST_BYTES_MAX))
             || self.entries().admits_operator(&clean(&attempt.actor, ACTOR_BYTES_MAX), self.member.env.wall_millis())
     }
 
@@ -94,10 +98,10 @@ impl AuditLog {
 
     /// Records a request that was not executed, or only counts it if there are many. It does not wait for storage.
     pub fn record_refusal(self: &Arc<Self>, attempt: Attempt, result: AuditResult, reason: &str) {
-        let class = class(attempt.role, result);
-        let count = *self.refusals().entry(class).and_modify(|count| *count += 1).or_insert(1);
+        let kind = (attempt.role, result);
+        let count = *self.refusals().entry(kind).and_modify(|count| *count += 1).or_insert(1);
         if count == 1 {
-            drop(self.member.env.spawn("audit refusals", Arc::clone(self).end_interval(class, attempt.via)));
+            drop(self.member.env.spawn("audit refusals", Arc::clone(self).end_interval(kind, attempt.via)));
         }
         if count <= REFUSALS_MAX {
             let (log, entry, reason) = (Arc::clone(self), self.entry(attempt), reason.to_owned());
@@ -105,7 +109,7 @@ impl AuditLog {
         }
     }
 
-    async fn end_interval(self: Arc<Self>, (role, result): Class, via: &'static str) {
+    async fn end_interval(self: Arc<Self>, (role, result): RefusalKind, via: &'static str) {
         self.member.env.sleep(REFUSAL_INTERVAL).await;
         let omitted = self.refusals().remove(&(role, result)).unwrap_or(0).saturating_sub(REFUSALS_MAX);
         if omitted > 0 {
@@ -139,7 +143,7 @@ impl AuditLog {
             actor: clean(&attempt.actor, ACTOR_BYTES_MAX),
             role: attempt.role,
             address: attempt.address.map(|address| clean(&address, 128)),
-            request: clean(&attempt.request, 256),
+            request: clean(&attempt.request, REQUEST_BYTES_MAX),
             parameters: clean(&attempt.parameters, PIECE_BYTES_MAX),
             volume_id: None,
             result: AuditResult::Unknown,

@@ -106,10 +106,17 @@ fn an_operator_that_has_used_its_share_of_the_log_is_refused_and_others_are_not(
     let [busy, other] = ["busy", "other"].map(|name| {
         cluster.ok(&["api-token", "create", name, "--role", "operator"])["token"].as_str().expect("a token").to_owned()
     });
-    for (token, volume, status) in [(&busy, "a", "200"), (&busy, "b", "403"), (&other, "b", "200")] {
-        let body = json!({ "name": volume, "size": 4096 }).to_string();
+    let create = |name: &str| ("", json!({ "name": name, "size": 4096 }));
+    for (token, (path, body), status) in [
+        (&busy, create("a"), "200"),
+        (&busy, create("b"), "403"),
+        (&busy, ("/a/release", json!({})), "200"),
+        (&other, create("b"), "200"),
+    ] {
+        let body = body.to_string();
         let headers = format!("authorization: Bearer {token}\r\ncontent-type: application/json");
-        let request = format!("POST /v1/volumes HTTP/1.0\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        let request =
+            format!("POST /v1/volumes{path} HTTP/1.0\r\n{headers}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
         let mut stream = TcpStream::connect(address().expect("printed")).expect("the API");
         stream.write_all(request.as_bytes()).expect("sent");
         let response = std::io::read_to_string(stream).expect("a response");
