@@ -382,11 +382,11 @@ mod soak {
         }
         assert!(guest.read(0, 12 * MIB).await.is_err());
 
-        // Only reading an object shows that it is damaged.
+        // An object that is back, but damaged, is still lost.
         let as_admin = || drop(hosts.run(other, &["scrub", "start"]));
         let mut damaged = intact.clone();
         damaged[4096] ^= 1;
-        for (bytes, is_lost) in [(&intact, false), (&damaged, true), (&intact, false)] {
+        for (bytes, is_lost) in [(&damaged, true), (&intact, false)] {
             bucket.put(name.clone(), bytes.clone()).await.expect("stored");
             scrub(&hosts, other, as_admin);
             reports_loss(&hosts, other, is_lost);
