@@ -57,8 +57,15 @@ fn set(fleet: &Fleet, machine: &Machine, ahead_millis: i64) {
     }
 }
 
+/// After a link has failed, a host lacks a wrong clock until it probes that peer again.
+fn all_clocks_are_known(fleet: &Fleet) -> bool {
+    let daemons = daemons(fleet);
+    daemons.iter().all(|it| it.host.member().peers.clocks(it.env.now()).len() + 1 == daemons.len())
+}
+
 /// Checks `CLOCK_SKEW`, and returns the status without it, because it lasts in runs that give all hosts wrong clocks.
 pub(super) async fn checked_status(fleet: &Fleet, daemon: &Daemon) -> ClusterStatus {
+    let knew_all_clocks = all_clocks_are_known(fleet);
     let mut status = cluster_status(&*daemon.host, &[]).await;
     let skewed: Vec<String> =
         status.problems.extract_if(.., |it| it.code == "CLOCK_SKEW").map(|it| it.subject).collect();
@@ -68,7 +75,8 @@ pub(super) async fn checked_status(fleet: &Fleet, daemon: &Daemon) -> ClusterSta
     let changed_at = fleet.clocks.0.lock().unwrap_or_else(PoisonError::into_inner).changed_at;
     let is_settled = fleet.executor.elapsed() - changed_at >= SETTLED_AFTER + Duration::from_secs(clocks.len() as u64);
     // Only then has every host read every clock, and sent its report.
-    if is_settled && status.health == "ok" && status.nodes.len() == clocks.len() {
+    let is_known = knew_all_clocks && all_clocks_are_known(fleet);
+    if is_settled && is_known && status.health == "ok" && status.nodes.len() == clocks.len() {
         for (clock, name) in &clocks {
             // A clock is wrong if at least half of all clocks differ from it in the same direction.
             let differ_by = |millis: u64| {
