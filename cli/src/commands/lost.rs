@@ -26,7 +26,7 @@ struct Read {
 pub(super) async fn show(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
     let known = ask(client, name).await?;
     output::show(output, &known, || print_known(name, &known));
-    outcome(&known.ranges)
+    Ok(())
 }
 
 /// Makes the owner of a volume read all of it.
@@ -35,11 +35,7 @@ pub(super) async fn read(client: &Client, name: &str, output: Output) -> Result<
     let unreadable = progress.during(find_unreadable(client, name, &progress)).await?;
     let read = Read { known: ask(client, name).await?, unreadable };
     output::show(output, &read, || print_read(name, &read));
-    outcome(&read.unreadable)
-}
-
-fn outcome(lost: &[LostRange]) -> Result<(), Failure> {
-    if lost.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) }
+    Ok(())
 }
 
 async fn ask(client: &Client, name: &str) -> Result<LostData, Failure> {

@@ -94,8 +94,8 @@ The volume is not served to guests until the import has finished.")]
     },
     /// List the byte ranges of a volume that are affected by data loss.
     ///
-    /// Too few shards remain to reconstruct these ranges. The rest of the volume stays available. Exits with 3 if it
-    /// lists any range.
+    /// Too few shards remain to reconstruct these ranges. The rest of the volume stays available. The exit code is 0
+    /// whenever the list could be made; `xsan health` exits with 3 while data is lost.
     Lost {
         /// Volume name.
         #[arg(value_parser = name)]

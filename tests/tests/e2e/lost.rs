@@ -38,10 +38,7 @@ fn damage(hosts: &Hosts, node: usize, blocks: &[usize], random: &mut Random) {
 }
 
 fn unreadable(hosts: &Hosts, at: usize) -> Value {
-    let lost = hosts.run(at, &["volume", "lost", "vm1", "--read"]);
-    let ranges = lost.json()["unreadable"].clone();
-    assert_eq!(lost.code, if ranges == json!([]) { 0 } else { 3 }, "{lost:?}");
-    ranges
+    hosts.ok(at, &["volume", "lost", "vm1", "--read"])["unreadable"].clone()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,7 +118,7 @@ async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
             Err(told.stdout)
         }
     });
-    let lost = hosts.run(1, &["volume", "lost", "vm1", "--read"]).json();
+    let lost = hosts.ok(1, &["volume", "lost", "vm1", "--read"]);
     assert!(lost["ranges"] != json!([]) && lost["ranges"] == lost["unreadable"], "{lost}");
     let admin = hosts.dir(1).join("admin.sock");
     let text = outcome(Command::new(program()).arg("--admin").arg(admin).args(["volume", "lost", "vm1"])).stdout;

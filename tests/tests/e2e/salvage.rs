@@ -113,7 +113,7 @@ async fn a_volume_whose_index_is_gone_is_salvaged_and_rolled_back() {
     (1..=3).for_each(|node| hosts.restart(node));
     let all = json!([{ "offset": 0, "bytes": SIZE }]);
     eventually(60, "all of it is called lost", || match hosts.run(1, &["volume", "lost", "v", "--read"]) {
-        lost if lost.code == 3 && lost.json()["ranges"] == all && lost.json()["unreadable"] == all => Ok(()),
+        lost if lost.code == 0 && lost.json()["ranges"] == all && lost.json()["unreadable"] == all => Ok(()),
         lost => Err(format!("{lost:?}")),
     });
 

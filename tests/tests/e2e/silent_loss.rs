@@ -66,7 +66,7 @@ async fn flushed_writes_never_revert_when_their_server_and_another_host_are_repl
         if opens {
             opened += 1;
             assert!(count_unreadable(&hosts, 3, volume).await > 0, "nothing of {volume} was in rows");
-            assert_ne!(hosts.run(3, &["volume", "lost", volume, "--read"]).json()["unreadable"], json!([]));
+            assert_ne!(hosts.ok(3, &["volume", "lost", volume, "--read"])["unreadable"], json!([]));
         }
         eventually(60, "health names the volume", || {
             let health = hosts.run(3, &["health"]).json();
