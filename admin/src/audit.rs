@@ -14,7 +14,7 @@ use xsan_api::{
     ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin,
     PAGE_MAX, Role,
 };
-use xsan_audit::entries::PROTECTED_DAYS;
+use xsan_audit::entries::PROTECTED_HOURS;
 use xsan_audit::{Attempt, history, redact};
 use xsan_cluster::ClusterError;
 use xsan_https::{Rule, Unauthenticated, response};
@@ -99,7 +99,7 @@ fn too_many_changes(actor: &str) -> ApiError {
     ApiError {
         kind: FORBIDDEN.into(),
         message: format!(
-            "{actor} has used its share of the audit log, which keeps every change by an operator for {PROTECTED_DAYS} days"
+            "{actor} has used its share of the audit log, which keeps every change by an operator for {PROTECTED_HOURS} hours"
         ),
         next_step: Some(
             "have an admin check its changes with `xsan audit`; then wait, or use another token".to_owned(),

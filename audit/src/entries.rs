@@ -9,8 +9,8 @@ const CLOCK_DIGITS: usize = 16;
 /// The text of an entry. Those of this release stay below it.
 const ENTRY_BYTES_MAX: usize = 4096;
 
-/// An operator's change stays in the log for at least this many days.
-pub const PROTECTED_DAYS: u64 = 7;
+/// An operator's change stays in the log for at least this many hours. A longer time would refuse ordinary automation.
+pub const PROTECTED_HOURS: u64 = 24;
 
 /// Entries displace only those of their own class.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -145,7 +145,7 @@ impl Entries {
     pub fn admits_operator(&self, actor: &str, now_millis: u64) -> bool {
         let changes = self.by_class.get(&Class::OperatorChange).into_iter().flat_map(BTreeMap::values);
         // An entry that a wrong clock dated far ahead must not count forever.
-        let protected = changes.filter(|(_, entry)| entry.at_millis.abs_diff(now_millis) < PROTECTED_DAYS * 86_400_000);
+        let protected = changes.filter(|(_, entry)| entry.at_millis.abs_diff(now_millis) < PROTECTED_HOURS * 3_600_000);
         let (all, own) =
             protected.fold((0, 0), |(all, own), (_, entry)| (all + 1, own + usize::from(entry.actor == actor)));
         own < Class::OperatorChange.limit().saturating_sub(all)
@@ -255,26 +255,26 @@ mod tests {
 
     #[test]
     fn a_busy_operator_is_refused_before_it_displaces_a_recent_change_or_blocks_another_operator() {
-        let (mut entries, operator, week) = (Entries::default(), Some(Role::Operator), 7 * 86_400_000);
-        let first = add_as(&mut entries, "token a", operator, week, AuditResult::Ok);
+        let (mut entries, operator, day) = (Entries::default(), Some(Role::Operator), 86_400_000);
+        let first = add_as(&mut entries, "token a", operator, day, AuditResult::Ok);
         // A client that disconnects leaves no result.
         let results = [AuditResult::Ok, AuditResult::Unknown].into_iter().cycle();
         for result in results.take(14_998) {
-            add_as(&mut entries, "token a", operator, week, result);
+            add_as(&mut entries, "token a", operator, day, result);
         }
         for _ in 0..2000 {
-            add_as(&mut entries, "token a", operator, week, AuditResult::Failed);
+            add_as(&mut entries, "token a", operator, day, AuditResult::Failed);
         }
         for request in ["POST /v1/volumes/a/attach", "POST /v1/volumes/a/release (part 1 of 2)"] {
-            let id = entries.next_id(week, 0);
+            let id = entries.next_id(day, 0);
             entries.merge(AuditEntry { id, request: request.into(), ..first.clone() });
         }
         assert!(!["DELETE /v1/volumes/attach", "POST /v1/volumes/attach/quota"].into_iter().any(is_handover));
-        assert!(entries.admits_operator("token a", week), "failed requests and handovers do not count");
-        add_as(&mut entries, "token a", operator, week, AuditResult::Ok);
-        assert!(!entries.admits_operator("token a", 2 * week - 1) && entries.admits_operator("token b", week));
+        assert!(entries.admits_operator("token a", day), "failed requests and handovers do not count");
+        add_as(&mut entries, "token a", operator, day, AuditResult::Ok);
+        assert!(!entries.admits_operator("token a", 2 * day - 1) && entries.admits_operator("token b", day));
         assert_eq!(entries.get(&first.id), Some(&first));
-        assert!(entries.admits_operator("token a", 2 * week), "the entries are old");
+        assert!(entries.admits_operator("token a", 2 * day), "the entries are old");
         assert!(entries.admits_operator("token a", 0), "the entries have a wrong date");
     }
 
