@@ -12,7 +12,8 @@ const NAME: &str = "alarms";
 /// Warnings that are true of a host or disk that is merely slow, as on a loaded machine. They must clear.
 const OF_SLOW_HOSTS: [&str; 4] = ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT", "POSITIONS_MISSING"];
 /// Further warnings that are true while a host has failed.
-const OF_FAILURES: [&str; 4] = ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE"];
+const OF_FAILURES: [&str; 5] =
+    ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE", "COLD_SCRUB_INCOMPLETE"];
 const FALSE_EVENTS: [&str; 5] = ["data_lost", "damage_found", "volume_write_conflict", "volume_full", "device_full"];
 const FALSE_LOG_LINES: [&str; 4] = [" ERROR ", "panicked", "is corrupt", "TLS handshake failed"];
 
