@@ -108,6 +108,10 @@ impl RepairQueue {
             if entry.left_at.is_some_and(|left_at| need.seen.generation > left_at) && !self.running.contains_key(id) {
                 *entry = first;
             }
+            // Reports lag behind the metadata, so a volume that has just been opened still seems to be unserved.
+            if entry.need.seen != need.seen {
+                entry.due = entry.due.max(soon);
+            }
             entry.need = need;
             if is_changed {
                 entry.due = entry.due.min(soon);
@@ -326,6 +330,18 @@ mod tests {
         assert_eq!(queue.next_due(), Some(at(35)), "that was its own take-over");
         queue.learn(at(7), Epoch(1), &candidates(5));
         assert_eq!(queue.next_due(), Some(at(12)));
+    }
+
+    #[test]
+    fn a_volume_that_is_opened_just_before_it_is_due_is_left_alone_until_reports_show_its_owner() {
+        let candidates = |generation| {
+            let seen = Ownership { server: None, generation: Generation(generation) };
+            BTreeMap::from([(VolumeId(1), Candidate { seen, survives: 0 })])
+        };
+        let mut queue = RepairQueue::default();
+        queue.learn(at(0), Epoch(1), &candidates(3));
+        queue.learn(at(5), Epoch(2), &candidates(4));
+        assert_eq!((queue.next(at(5)), queue.next_due()), (None, Some(at(5).after(IDLE_FOR))));
     }
 
     #[test]
