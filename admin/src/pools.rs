@@ -92,17 +92,13 @@ async fn create_with_options(
         return Err(ClusterError::PoolExists(name.to_string()));
     }
     options::check_supported(cluster, &changes).await?;
-    match cluster.check_all_know(ABSENCE_SINCE).await {
-        // Below version 19, a pool does not start with this default.
-        Ok(()) => _ = changes.entry(REBUILD_AFTER).or_insert(None),
-        Err(error) => tracing::warn!(
-            %error,
-            "pool {name} will not rebuild automatically; once all hosts are upgraded and online, run \
-             `xsan option reset pool {name} rebuild-after`"
-        ),
+    // Below version 19, a pool does not start with this default.
+    if cluster.check_all_know(ABSENCE_SINCE).await.is_ok() {
+        changes.entry(REBUILD_AFTER).or_insert(None);
     }
+    let lacks_default = !changes.contains_key(&REBUILD_AFTER);
     let object = NewObject::Pool { scheme, failure_domain, ack: AckPolicy::Replicated };
-    create_when_joined(cluster, &Creation { name, object, options: changes }).await?;
+    create_when_joined(cluster, &Creation { name: name.clone(), object, options: changes }).await?;
     // Repair needs features when a host is gone and cannot be asked, so they are enabled now (RFC 0011).
     let supported = supported_version(|version| cluster.check_all_know(version)).await;
     if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))
@@ -111,7 +107,20 @@ async fn create_with_options(
         // The pool exists, so its creation has not failed.
         tracing::warn!(%error, "cannot raise the cluster's feature version now; the leader will retry");
     }
+    // Hosts that were still starting may respond by now.
+    if lacks_default && let Err(error) = enable_rebuilds(cluster, name.as_str()).await {
+        tracing::warn!(
+            %error,
+            "pool {name} will not rebuild automatically; once all hosts are upgraded and online, run \
+             `xsan option reset pool {name} rebuild-after`"
+        );
+    }
     cluster.follow_pools().await
+}
+
+async fn enable_rebuilds(cluster: &dyn Cluster, pool: &str) -> Result<(), ClusterError> {
+    let target = Target::Pool(find_pool(&cluster.view(), pool)?.id);
+    options::set(cluster, target, [(REBUILD_AFTER, None)].into()).await
 }
 
 /// Creates a pool, and waits for joining nodes if it needs them.
