@@ -30,7 +30,9 @@ pub(crate) fn add_setting(dir: &Path, line: &str) {
 /// The files below `dir` that contain `text`.
 fn files_with(dir: &Path, text: &str) -> String {
     let found = outcome(Command::new("grep").env("LC_ALL", "C").args(["-rlzaF", "-D", "skip", text]).arg(dir));
-    assert!(found.code <= 1, "{found:?}");
+    // The daemon deletes files meanwhile.
+    let is_complete = found.stderr.lines().all(|line| line.ends_with("No such file or directory"));
+    assert!(found.code <= 2 && is_complete, "{found:?}");
     found.stdout
 }
 
