@@ -523,8 +523,8 @@ impl ClusterError {
                  otherwise copy the readable data with `xsan volume salvage {name} {name}-salvaged`, or restore \
                  the volume from a backup"
             ),
-            Self::Unread { .. } => "`xsan health` lists the offline hosts and disks; bring them back, or replace or remove them, then \
-                 try again".into(),
+            Self::Unread { .. } => "`xsan health` lists the offline hosts and disks; bring them back, or replace or remove them. If it \
+                 reports POOL_UNDERSIZED, add disks. Then try again".into(),
             Self::WouldLoseData(_) => {
                 "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass \
                  --accept-data-loss".into()

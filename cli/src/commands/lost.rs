@@ -72,7 +72,7 @@ fn print_known(name: &str, known: &LostData) {
     }
     if *unsure_segments > 0 {
         line!(
-            "volume {name} has {} with missing shards; whether that data is lost is unknown until all hosts are online and have been checked",
+            "volume {name} has {} with missing shards; whether that data is lost is unknown until its disks have been checked; `xsan health` shows what the check waits for",
             xsan_api::text::counted(*unsure_segments, "segment")
         );
     }

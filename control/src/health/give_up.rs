@@ -73,6 +73,11 @@ impl Seen<'_> {
     }
 }
 
+/// Whether too few failure domains are left for a pool to store anything.
+pub(super) fn cannot_store(view: &MetaState, pool: &Pool) -> bool {
+    is_undersized(view, pool) && domains(view, pool) < pool.scheme.k()
+}
+
 impl Found {
     /// Pools that have fewer failure domains left than their scheme has shards.
     pub(super) fn undersized_pools(&mut self, seen: &Seen<'_>) {
@@ -80,7 +85,7 @@ impl Found {
         for pool in view.pools.values().filter(|pool| is_undersized(view, pool)) {
             let (name, level, scheme) = (pool.name.as_str(), pool.failure_domain, pool.scheme);
             let left = domains(view, pool);
-            let effect = match left < scheme.k() {
+            let effect = match cannot_store(view, pool) {
                 true => "it cannot store data",
                 false => "its redundancy cannot be restored",
             };

@@ -677,8 +677,14 @@ impl Found {
                 false => format!("volume {}: {effect}: {reason}", volume.name),
                 true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),
             };
+            let view = &seen.facts.view;
             let advice = match (lacks_room, waits_for_nodes) {
                 (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
+                _ if view.pool_named(&volume.pool).is_some_and(|pool| give_up::cannot_store(view, pool)) => &format!(
+                    "its pool has too few hosts with disks to store anything, and it may have lost data; add disks \
+                     (`xsan device add PATH`) or hosts, then run `xsan volume lost {} --read`",
+                    volume.name
+                ),
                 (false, true) => &format!(
                     "bring the offline nodes back; I/O then resumes automatically{}",
                     seen.or_give_up(|_| true)

@@ -177,7 +177,9 @@ fn repairs(volumes: &[VolumeInfo]) -> Vec<JobStatus> {
     for volume in volumes.iter().filter(is_due) {
         match volume.engine.as_ref().filter(|engine| engine.segments_with_holes > 0) {
             Some(engine) => {
-                let count = format!("{} of {} segments degraded", engine.segments_with_holes, engine.segments);
+                // Open segments can be degraded too, and are not among `segments`.
+                let degraded = engine.segments_with_holes;
+                let count = format!("{degraded} of {} segments degraded", engine.segments.max(degraded));
                 jobs.push(job(format!("volume {}", volume.name), volume.repair_waits, Some(count)));
             }
             None => uncounted.entry(volume.repair_waits).or_default().push(volume.name.as_str()),
