@@ -29,7 +29,8 @@ pub(crate) fn problems(view: &MetaState, reports: &[&NodeReport]) -> Vec<Problem
         );
         let advice = format!(
             "power off {guest}, and check the file system before you start it again; if it is disconnected and no \
-             longer uses the volume, run `xsan volume release {name} --client {}`",
+             longer uses the volume, run `xsan volume release {name} --client {}`. A program that only reads has \
+             done no harm: stop it, and open `{name}#read-only` next time",
             client.id
         );
         Some(Problem::new("TWO_WRITERS", "warning", &name, message, advice).about(ObjectKind::Volume, [&name]))
