@@ -1,4 +1,4 @@
-//! The staleness rule: whether a volume's register still describes what is on the disks. Model: `sim/model/src/recovery.rs`.
+//! The staleness rule: whether a volume's register still describes what is on the disks. Model: `tests/sim/model/src/recovery.rs`.
 //!
 //! A journal set or a checkpoint is flushed to the disks before it is registered, and the newest registered one is never freed. So
 //! a register that has moved on has left traces. Traces alone prove nothing, because an owner may have died before it registered them.

@@ -12,8 +12,8 @@ use xsan_api::health_codes::HEALTH_CODES;
 use xsan_tests::cluster::{outcome, program};
 use xsan_tests::{Cluster, Hosts, eventually};
 
-const RULES: &str = include_str!("../../../monitoring/xsan.rules.yml");
-const DASHBOARD: &str = include_str!("../../../monitoring/xsan.dashboard.json");
+const RULES: &str = include_str!("../../../packaging/monitoring/xsan.rules.yml");
+const DASHBOARD: &str = include_str!("../../../packaging/monitoring/xsan.dashboard.json");
 
 /// The answer to a request without a body, headers included.
 fn ask(mut stream: impl Read + Write, request: &str) -> String {

@@ -10,7 +10,7 @@ use xsan_tests::{Cluster, eventually};
 const HEALTH_INTRODUCTION: &str = "\
 # Health codes
 
-<!-- Generated from api/src/health_codes.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
+<!-- Generated from libs/api/src/health_codes.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
 
 `xsan health` reports each problem with a code, a severity, a message and advice for the specific case. Scripts and alerts should
 match the code, because messages can change.
@@ -111,7 +111,16 @@ fn source_lines(path: &Path) -> Vec<String> {
 
 /// The code of the crates that report health and metrics.
 fn daemon_lines() -> Vec<String> {
-    let crates = ["access", "admin", "api", "cluster", "control", "serving", "storage", "host"];
+    let crates = [
+        "daemon/access",
+        "daemon/admin",
+        "libs/api",
+        "daemon/cluster",
+        "daemon/control",
+        "data/serving",
+        "data/storage",
+        "daemon/host",
+    ];
     crates.into_iter().flat_map(|name| source_lines(&repository(name).join("src"))).collect()
 }
 
@@ -130,7 +139,10 @@ fn every_health_code_has_an_entry() {
     let reported: BTreeSet<&str> = quoted_words(&lines).filter(is_code).collect();
     let listed: BTreeSet<&str> = HEALTH_CODES.iter().map(|entry| entry.code).collect();
     let different: Vec<_> = reported.symmetric_difference(&listed).collect();
-    assert!(different.is_empty(), "api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}");
+    assert!(
+        different.is_empty(),
+        "libs/api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}"
+    );
     assert!(HEALTH_CODES.is_sorted_by(|one, next| one.code < next.code), "the codes are not in alphabetical order");
 }
 

@@ -1,0 +1,166 @@
+//! Why a command fails, and the exit code that results (docs/errors.md).
+
+use crate::output::{self, Output};
+use crate::{node_dir, stale};
+use std::process::ExitCode;
+use xsan_api::client::ClientError;
+use xsan_api::{ApiError, kind_name};
+use xsan_cluster::error::ClusterError;
+use xsan_types::ErrorKind;
+
+/// The exit code of a check that found problems.
+const UNHEALTHY: u8 = 3;
+
+/// Why a command failed.
+pub enum Failure {
+    /// An error of the daemon, or one in its form.
+    Error(ApiError),
+    /// Invalid use: the message and the next step.
+    Usage(String, Option<String>),
+    /// A check found problems, and has already printed them.
+    Unhealthy,
+}
+
+/// An error in the form of the admin API. `next_step` is empty if there is no advice.
+pub fn refused(kind: &str, message: String, next_step: &str) -> Failure {
+    Failure::Error(ApiError { kind: kind.to_owned(), ..ApiError::new(ErrorKind::Internal, message, next_step) })
+}
+
+/// The error for a command that finds no daemon to call.
+pub fn no_admin() -> Failure {
+    Failure::Usage(
+        "no cluster found: this host is not a cluster node, and no admin socket was specified".into(),
+        Some(
+            "run `xsan cluster init` or `xsan node join`; for another cluster, pass --admin DIR/admin.sock or set XSAN_ADMIN"
+                .into(),
+        ),
+    )
+}
+
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        Self::Error(error)
+    }
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Refused(error) => Self::Error(error),
+            ClientError::Connect { ref path, ref source } => {
+                refused("unavailable", error.to_string(), &node_dir::how_to_reach(path, source))
+            }
+            ClientError::Interrupted(_) => refused(
+                "unavailable",
+                error.to_string(),
+                "the daemon has stopped or has too many open files: see its log. When it responds again, check the result \
+                 before you repeat the command",
+            ),
+            _ => refused("internal", error.to_string(), ""),
+        }
+    }
+}
+
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Self {
+        refused(kind_name(error.kind()), error.to_string(), &error.next_step().unwrap_or_default())
+    }
+}
+
+/// Exit codes by kind (docs/errors.md).
+fn exit_code(kind: &str) -> u8 {
+    match kind {
+        "invalid" => 2,
+        "not_found" => 4,
+        "exists" => 5,
+        "no_space" => 6,
+        "unavailable" => 7,
+        "fenced" => 8,
+        "corrupt" => 9,
+        "closed" => 10,
+        xsan_api::UNAUTHENTICATED => 11,
+        xsan_api::FORBIDDEN => 12,
+        _ => 1,
+    }
+}
+
+impl Failure {
+    /// Converts an error of the operating system; `what` says what failed.
+    pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
+        |error| ClusterError::io(what)(error).into()
+    }
+
+    /// The error with which the daemon refuses the data loss that `message` describes.
+    pub fn would_lose_data(message: &str) -> Self {
+        ClusterError::WouldLoseData(message.to_owned()).into()
+    }
+
+    /// The error to print; `None` for [`Self::Unhealthy`].
+    pub fn error(&self) -> Option<ApiError> {
+        match self {
+            Self::Error(error) => Some(error.clone()),
+            Self::Usage(message, next) => {
+                Some(ApiError::new(ErrorKind::Invalid, message, next.as_deref().unwrap_or("")))
+            }
+            Self::Unhealthy => None,
+        }
+    }
+
+    /// Appends `more` to the message.
+    pub fn and(self, more: &str) -> Self {
+        let append = |error: ApiError| Self::Error(ApiError { message: format!("{}; {more}", error.message), ..error });
+        self.error().map_or(self, append)
+    }
+
+    /// Prints the error on stderr, and returns the exit code.
+    pub fn report(&self, output: Output) -> ExitCode {
+        let Some(mut error) = self.error() else { return ExitCode::from(UNHEALTHY) };
+        // The object may exist, for example. A separate line would break the error's JSON.
+        if stale::take() {
+            error.message = format!("{}; {}", error.message, stale::CAVEAT);
+        }
+        output::error(output, &error);
+        ExitCode::from(exit_code(&error.kind))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_client_reports_a_missing_object_as_the_daemon_does() {
+        let name = || "x".to_owned();
+        let errors = [
+            ("volume", ClusterError::NoVolume(name())),
+            ("pool", ClusterError::NoPool(name())),
+            ("node", ClusterError::NoNode(name())),
+            ("device", ClusterError::NoDevice(name())),
+        ];
+        for (noun, error) in errors {
+            assert_eq!(Failure::from(error).error(), Some(ApiError::not_found(noun, "x")));
+        }
+    }
+
+    #[test]
+    fn every_kind_has_its_documented_exit_code() {
+        use xsan_types::ErrorKind as K;
+        let page = include_str!("../../../docs/errors.md");
+        let kinds = [
+            (K::Invalid, 2),
+            (K::NotFound, 4),
+            (K::Exists, 5),
+            (K::NoSpace, 6),
+            (K::Unavailable, 7),
+            (K::Fenced, 8),
+            (K::Corrupt, 9),
+            (K::Closed, 10),
+            (K::Internal, 1),
+        ];
+        for (kind, code) in kinds {
+            assert_eq!(exit_code(kind_name(kind)), code);
+            let row = page.lines().find(|line| line.starts_with(&format!("| {kind:?} |"))).expect("a row for the kind");
+            assert_eq!(row.split('|').nth(4).map(str::trim), Some(&*code.to_string()), "{row}");
+        }
+    }
+}
