@@ -10,4 +10,11 @@ impl crate::index::Index {
     pub fn segment_to_read(&self, number: u64) -> Option<crate::index::SegmentRecord> {
         self.segment(self.locate_to_read(number)?.stored.name.number)
     }
+
+    /// The first listed segment after number `after` that lacks shards.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_segment_with_holes(&self, after: u64) -> Option<crate::index::SegmentRecord> {
+        self.segment(self.holes().into_iter().filter_map(|holes| self.next_segment_with(holes, after)).min()?)
+    }
 }

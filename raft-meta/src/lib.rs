@@ -12,7 +12,8 @@
 
 pub mod absence;
 pub mod addresses;
-mod apply;
+#[doc(hidden)]
+pub mod apply;
 pub mod attachments;
 pub mod backups;
 mod changes;

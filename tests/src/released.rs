@@ -1,4 +1,5 @@
-//! The public paths of release 8acb475. Programs that use them must keep compiling, so this file only grows.
+//! The public paths of release 8acb475, and what could be restored of 8ec7a24. Programs that use them must keep compiling, so this
+//! file only grows. `scripts/check-api` compares all public items with those of the previous release.
 #![allow(unused_imports, reason = "that they resolve is the test")]
 
 mod lsm_block {
@@ -485,4 +486,19 @@ mod wire {
         RemoteNode as _, Server as _, Service as _, ServiceError as _, ServiceId as _, Services as _, ShardInfo as _,
         Tls as _,
     };
+}
+mod first_release {
+    use raft_meta::apply::BrokenRule as _;
+    use raft_meta::raft::format::RAFT_SNAPSHOT_VERSION as _;
+    use xsan_env::runtime::yield_now as _;
+
+    const _: fn(&lsm_block::index::Index, u64) -> Option<lsm_block::index::SegmentRecord> =
+        lsm_block::index::Index::next_segment_with_holes;
+}
+
+#[test]
+fn addresses_that_belong_to_no_host_are_empty() {
+    let addresses = xsan_host::serving::addresses::Addresses::default();
+    addresses.look();
+    assert!(addresses.reports().is_empty());
 }

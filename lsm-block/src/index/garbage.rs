@@ -28,7 +28,7 @@ pub(super) fn victims(candidates: &[Stored], border: u64, newest_pin: u64, limit
     let packed = |one: &Stored| one.needed.filter(|_| one.oldest <= newest_pin);
     let kept = |one: &Stored| match packed(one) {
         Some(needed) => one.line.share(needed, stored(one)).saturating_add(one.map_bytes),
-        None => one.line.share(one.line.live, stored(one)),
+        None => one.line.live_share(stored(one)),
     };
     let mut found: Vec<(f64, &Stored)> = candidates
         .iter()

@@ -68,6 +68,11 @@ impl Line {
         }
     }
 
+    /// The same for its live blocks.
+    pub fn live_share(&self, taken: u64) -> u64 {
+        self.share(self.live, taken)
+    }
+
     pub fn is_pack(&self) -> bool {
         self.pack == self.number
     }
@@ -270,7 +275,7 @@ impl Segments {
             }
         }
         for line in self.lines().filter(|line| !line.is_cold && self.origins.is_own(line.number)) {
-            add(&mut sums.saved_bytes, line.live.saturating_mul(BLOCK_BYTES) - line.share(line.live, line.bytes));
+            add(&mut sums.saved_bytes, line.live.saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
             if line.fresh {
                 sums.fresh.add(line);
             }

@@ -122,7 +122,7 @@ impl State {
         let index = self.segments.index.values().filter(|one| one.held > 0 && self.segments.is_own(one.name.number));
         let (mut held, mut garbage) = (index.map(|one| one.bytes).fold(0, u64::saturating_add), 0_u64);
         for Stored { line, oldest, needed, .. } in self.stored() {
-            let live = line.share(line.live, line.bytes);
+            let live = line.live_share(line.bytes);
             match needed {
                 Some(needed) => held = held.saturating_add(line.share(needed, line.bytes).saturating_sub(live)),
                 None if line.held > 0 => held = held.saturating_add(line.bytes),

@@ -4,8 +4,11 @@
 //! The kernel keeps an address only for a short lease, which is renewed at every tick, so a frozen or killed process loses its
 //! addresses automatically. A process that has missed a lease checks the metadata before it configures the address again.
 
+mod handle;
 mod network;
 mod placement;
+
+pub use self::handle::{ServiceAddresses, assign_owners, maintain};
 
 use self::network::{LEASE, Network, is_leased, may_change_addresses, refused};
 use self::placement::{choose_server, leaves_its_server, needs_server};
@@ -73,8 +76,8 @@ pub struct AddressSettings {
     pub interface: Option<String>,
 }
 
-/// The service addresses of this host.
-pub struct ServiceAddresses {
+/// The addresses that this host holds, and what it needs to keep them.
+struct Leases {
     ownership: Arc<Ownership>,
     settings: AddressSettings,
     /// Locked while an address is added or removed.
@@ -83,8 +86,8 @@ pub struct ServiceAddresses {
     closing: AtomicBool,
 }
 
-impl ServiceAddresses {
-    pub(crate) fn new(ownership: &Arc<Ownership>, settings: AddressSettings) -> Arc<Self> {
+impl Leases {
+    fn new(ownership: &Arc<Ownership>, settings: AddressSettings) -> Arc<Self> {
         let (held, reports, closing) = Default::default();
         Arc::new(Self { ownership: Arc::clone(ownership), settings, held, reports, closing })
     }
@@ -93,18 +96,15 @@ impl ServiceAddresses {
         &self.ownership.member
     }
 
-    /// Reconciles the addresses with the served volumes soon.
-    pub fn reconcile_soon(&self) {
+    fn reconcile_soon(&self) {
         self.ownership.changed.notify_one();
     }
 
-    /// The state of each address that this host has, or has tried to configure.
-    #[must_use]
-    pub fn reports(&self) -> BTreeMap<VolumeId, AddressReport> {
+    fn reports(&self) -> BTreeMap<VolumeId, AddressReport> {
         lock(&self.reports).clone()
     }
 
-    pub(crate) fn report_of(&self, volume: VolumeId) -> Option<AddressReport> {
+    fn report_of(&self, volume: VolumeId) -> Option<AddressReport> {
         lock(&self.reports).get(&volume).cloned()
     }
 
@@ -132,11 +132,7 @@ impl ServiceAddresses {
         self.network()?.place(place).map(drop)
     }
 
-    /// Checks that a volume may have an address, as far as this host can see.
-    ///
-    /// # Errors
-    /// The address is in use, or cannot be configured here.
-    pub async fn check(&self, name: &str, place: ServiceAddress) -> Result<(), ClusterError> {
+    async fn check(&self, name: &str, place: ServiceAddress) -> Result<(), ClusterError> {
         let view = self.member().newest_view().await?;
         let id = view.volume_named(name).map(|volume| volume.id);
         let is_own = |record: &AddressRecord| record.place.address == place.address;
@@ -226,7 +222,7 @@ impl ServiceAddresses {
 
     /// Disconnects the clients of a volume and then removes its address. In this order, the clients notice.
     /// Without an address, read-only clients stay and follow the volume.
-    pub(crate) async fn drain(&self, id: VolumeId) {
+    async fn drain(&self, id: VolumeId) {
         if !self.held.lock().await.contains_key(&id) {
             return self.ownership.disconnect_writers(id, ANSWERED_WITHIN).await;
         }
@@ -245,8 +241,7 @@ impl ServiceAddresses {
         }
     }
 
-    /// Releases all addresses and their volumes before the gateway stops, so that clients find them on another host.
-    pub async fn release_all(&self) {
+    async fn release_all(&self) {
         let held: Vec<VolumeId> = {
             let held = self.held.lock().await;
             self.closing.store(true, Ordering::Relaxed);
@@ -390,9 +385,7 @@ impl ServiceAddresses {
         }));
     }
 
-    /// Handles [`Serve`]: takes over a volume with an address whose owner is missing or draining. Responds as soon as it is clear
-    /// that this node will try.
-    pub async fn serve(self: &Arc<Self>, id: VolumeId) -> Reply {
+    async fn serve(self: &Arc<Self>, id: VolumeId) -> Reply {
         let failed = |message: String| Reply::Failed { message, kind: None };
         if self.closing.load(Ordering::Relaxed) {
             return failed("this node is shutting down".into());
@@ -462,8 +455,7 @@ impl<'a> AddressChanges<'a> {
     }
 }
 
-/// Keeps the addresses of this host up to date, until it is aborted.
-pub async fn maintain(this: Arc<ServiceAddresses>) {
+async fn maintain_leases(this: Arc<Leases>) {
     let mut changes = AddressChanges::new(this.member());
     let mut tried = BTreeMap::new();
     let mut served_at = BTreeMap::new();
@@ -492,7 +484,7 @@ pub async fn maintain(this: Arc<ServiceAddresses>) {
 }
 
 /// Takes over the volumes with an address that this node owned before its restart.
-async fn serve_own(this: &Arc<ServiceAddresses>, served_at: &mut BTreeMap<VolumeId, Moment>) {
+async fn serve_own(this: &Arc<Leases>, served_at: &mut BTreeMap<VolumeId, Moment>) {
     let (view, now) = (this.member().view(), this.member().env.now());
     served_at.retain(|_, at| now.since(*at) < RETRY_AFTER);
     for &id in view.addresses.keys() {
@@ -510,7 +502,7 @@ async fn serve_own(this: &Arc<ServiceAddresses>, served_at: &mut BTreeMap<Volume
 }
 
 /// Removes the addresses that a killed process has left, before their leases expire.
-fn remove_leftovers(this: &ServiceAddresses) {
+fn remove_leftovers(this: &Leases) {
     let (view, Ok(assigned)) = (this.member().view(), kernel::assigned()) else { return };
     let own = this.member().own().and_then(|own| view.node(own)).map(|node| node.host.clone());
     for (id, record) in &view.addresses {
@@ -528,9 +520,7 @@ fn remove_leftovers(this: &ServiceAddresses) {
     }
 }
 
-/// While this node leads, chooses owners for the volumes with an address whose owner is missing or draining. Only the leader
-/// decides, so that two nodes never compete.
-pub async fn assign_owners(this: Arc<ServiceAddresses>) {
+async fn choose_owners(this: Arc<Leases>) {
     let (mut changes, mut status) = (AddressChanges::new(this.member()), this.member().group.status());
     let mut since: BTreeMap<VolumeId, Moment> = BTreeMap::new();
     let mut asked: BTreeMap<(VolumeId, NodeId), Moment> = BTreeMap::new();
@@ -574,7 +564,7 @@ pub async fn assign_owners(this: Arc<ServiceAddresses>) {
     }
 }
 
-async fn request_serve(this: &Arc<ServiceAddresses>, id: VolumeId, node: NodeId) {
+async fn request_serve(this: &Arc<Leases>, id: VolumeId, node: NodeId) {
     tracing::info!(volume = %id, %node, "a volume with a service address has no owner; asking a node to serve it");
     let answer = if this.member().is(node) {
         Some(this.serve(id).await)

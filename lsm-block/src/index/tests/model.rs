@@ -355,6 +355,11 @@ impl World {
         let of = |one: &SegmentRecord| one.holes.iter().map(|&index| (one.sealed.name.pg, index)).collect::<Vec<_>>();
         assert_eq!(self.index.missing(), listed.iter().flat_map(of).collect());
         assert_eq!(self.index.hole_count(), listed.iter().filter(|one| !one.holes.is_empty()).count());
+        let with_holes = listed.iter().filter(|one| !one.holes.is_empty()).map(|one| one.sealed.name.number);
+        assert_eq!(
+            self.index.next_segment_with_holes(0).map(|one| one.sealed.name.number),
+            with_holes.filter(|number| *number > 0).min()
+        );
     }
 
     /// What the log says of a block.
