@@ -1,11 +1,9 @@
 //! Why a command fails, and the exit code that results (docs/errors.md).
 
 use crate::output::{self, Output};
-use crate::{node_dir, stale};
+use crate::stale;
 use std::process::ExitCode;
-use xsan_api::client::ClientError;
-use xsan_api::{ApiError, kind_name};
-use xsan_cluster::error::ClusterError;
+use xsan_api::{ADD_SPACE, AVOID_DATA_LOSS, ApiError};
 use xsan_types::ErrorKind;
 
 /// The exit code of a check that found problems.
@@ -37,33 +35,9 @@ pub fn no_admin() -> Failure {
     )
 }
 
-impl From<ApiError> for Failure {
-    fn from(error: ApiError) -> Self {
-        Self::Error(error)
-    }
-}
-
-impl From<ClientError> for Failure {
-    fn from(error: ClientError) -> Self {
-        match error {
-            ClientError::Refused(error) => Self::Error(error),
-            ClientError::Connect { ref path, ref source } => {
-                refused("unavailable", error.to_string(), &node_dir::how_to_reach(path, source))
-            }
-            ClientError::Interrupted(_) => refused(
-                "unavailable",
-                error.to_string(),
-                "the daemon has stopped or has too many open files: see its log. When it responds again, check the result \
-                 before you repeat the command",
-            ),
-            _ => refused("internal", error.to_string(), ""),
-        }
-    }
-}
-
-impl From<ClusterError> for Failure {
-    fn from(error: ClusterError) -> Self {
-        refused(kind_name(error.kind()), error.to_string(), &error.next_step().unwrap_or_default())
+impl<E: Into<ApiError>> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::Error(error.into())
     }
 }
 
@@ -87,12 +61,17 @@ fn exit_code(kind: &str) -> u8 {
 impl Failure {
     /// Converts an error of the operating system; `what` says what failed.
     pub fn io(what: impl Into<String>) -> impl FnOnce(std::io::Error) -> Self {
-        |error| ClusterError::io(what)(error).into()
+        let what: String = what.into();
+        move |error| {
+            let kind = xsan_env::error::kind(&error);
+            let next_step = if kind == ErrorKind::NoSpace { ADD_SPACE } else { "" };
+            Self::Error(ApiError::new(kind, format!("{what}: {error}"), next_step))
+        }
     }
 
     /// The error with which the daemon refuses the data loss that `message` describes.
     pub fn would_lose_data(message: &str) -> Self {
-        ClusterError::WouldLoseData(message.to_owned()).into()
+        Self::Error(ApiError::new(ErrorKind::Invalid, message, AVOID_DATA_LOSS))
     }
 
     /// The error to print; `None` for [`Self::Unhealthy`].
@@ -127,20 +106,7 @@ impl Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_client_reports_a_missing_object_as_the_daemon_does() {
-        let name = || "x".to_owned();
-        let errors = [
-            ("volume", ClusterError::NoVolume(name())),
-            ("pool", ClusterError::NoPool(name())),
-            ("node", ClusterError::NoNode(name())),
-            ("device", ClusterError::NoDevice(name())),
-        ];
-        for (noun, error) in errors {
-            assert_eq!(Failure::from(error).error(), Some(ApiError::not_found(noun, "x")));
-        }
-    }
+    use xsan_api::kind_name;
 
     #[test]
     fn every_kind_has_its_documented_exit_code() {

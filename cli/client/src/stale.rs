@@ -1,5 +1,4 @@
 //! Warns of results that a daemon without quorum has given, so that no command has to.
-#![allow(clippy::disallowed_types, reason = "an error is reported after the runtime has ended")]
 
 use std::io::Write;
 use std::sync::{Mutex, MutexGuard, PoisonError};

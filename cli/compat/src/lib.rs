@@ -1,12 +1,5 @@
-//! The commands for clients, grants, tokens, certificates, keys and the audit log.
+//! This package only keeps the paths of release 0.1.0 working. New code uses `xsan_terminal::commands`.
 #![forbid(unsafe_code)]
 
-pub mod token;
-
-pub mod client;
-pub mod grant;
-
-pub mod audit;
-pub mod certificate;
-
-pub mod key;
+pub use xsan_cli::commands::key;
+pub use xsan_terminal::commands::{audit, certificate, client, grant, token};

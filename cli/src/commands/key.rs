@@ -1,5 +1,4 @@
-//! `xsan key …`
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it writes the user's key file")]
+//! `xsan key …`. Only `generate` is implemented here, because it writes the daemon's key file.
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -8,12 +7,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
-use xsan_api::text::counted;
-use xsan_api::{HostKeys, KeyRotation, KeyStatus, RotateKey};
 use xsan_keys::source::TEXT_BYTES_MAX;
 use xsan_keys::{ClusterKey, KeyId};
-use xsan_terminal::output::{self, line};
-use xsan_terminal::{Failure, Output};
+use xsan_terminal::commands::key;
+use xsan_terminal::{Failure, Output, output};
 
 /// Manages the cluster key.
 #[derive(Debug, Subcommand)]
@@ -56,7 +53,7 @@ struct Generated<'a> {
 /// # Errors
 /// Why it failed.
 pub async fn run(client: Result<Client, Failure>, command: KeyCommand, output: Output) -> Result<(), Failure> {
-    let is_fine = match command {
+    match command {
         KeyCommand::Generate { file } => {
             let id = generate(&file).map_err(Failure::io(format!("cannot add a key to {}", file.display())))?;
             let text = format!(
@@ -64,21 +61,11 @@ pub async fn run(client: Result<Client, Failure>, command: KeyCommand, output: O
                 file.display()
             );
             output::done(output, &Generated { id: id.to_string(), file: &file }, &text);
-            true
+            Ok(())
         }
-        KeyCommand::Status => {
-            let status: KeyStatus = client?.get("/v1/keys").await?;
-            output::show(output, &status, || print_status(&status));
-            status.current.is_none() || status.hosts.iter().all(|host| host.problem.is_none())
-        }
-        KeyCommand::Rotate { to } => {
-            let request = RotateKey { key_id: to.map(|id| id.to_string()) };
-            let rotation: KeyRotation = client?.post("/v1/keys/rotate", &request).await?;
-            output::show(output, &rotation, || print_rotation(&rotation));
-            rotation.retiring.is_empty()
-        }
-    };
-    if is_fine { Ok(()) } else { Err(Failure::Unhealthy) }
+        KeyCommand::Status => key::status(&client?, output).await,
+        KeyCommand::Rotate { to } => key::rotate(&client?, to.map(|id| id.to_string()), output).await,
+    }
 }
 
 fn generate(path: &Path) -> io::Result<KeyId> {
@@ -98,35 +85,4 @@ fn generate(path: &Path) -> io::Result<KeyId> {
     file.sync_all()?;
     File::open(std::fs::canonicalize(path)?.parent().unwrap_or(Path::new("/")))?.sync_all()?;
     Ok(key.id())
-}
-
-fn print_status(status: &KeyStatus) {
-    match &status.current {
-        Some(key) => line!("current key {key}, for {}", counted(status.encrypted_volumes, "encrypted volume")),
-        None => line!("no key is in use: encryption has never been turned on"),
-    }
-    if !status.retiring.is_empty() {
-        line!("keep key {}: its rotation is incomplete; run `xsan key rotate` again", status.retiring.join(", "));
-    }
-    let row = |host: &HostKeys| {
-        let keys = if host.keys.is_empty() { "-".to_owned() } else { host.keys.join(", ") };
-        vec![host.node.clone(), keys, host.problem.clone().unwrap_or_default()]
-    };
-    output::table(&["node", "keys", "problem"], &[], status.hosts.iter().map(row).collect());
-}
-
-fn print_rotation(rotation: &KeyRotation) {
-    let KeyRotation { current, rewrapped, retired, retiring, waits_for } = rotation;
-    if retired.is_empty() && retiring.is_empty() {
-        return line!("key {current} is already the cluster key; add a new one with `xsan key generate FILE`");
-    }
-    line!("key {current} is the cluster key; {} rewrapped", counted(*rewrapped, "volume key"));
-    if retiring.is_empty() {
-        return line!(
-            "key {} is no longer needed: delete its lines from the key file of every host, and destroy all copies",
-            retired.join(", ")
-        );
-    }
-    line!("keep key {}: a recovery from the metadata on {} could need it", retiring.join(", "), waits_for.join(", "));
-    line!("bring these back or replace them, and run `xsan key rotate --to {current}`");
 }

@@ -1,51 +1,29 @@
 //! The command line: its definition, and the dispatch to the module of each command.
 
-mod backup;
-mod backup_schedule;
-mod bench;
-mod compliance;
 mod debug;
 mod dev;
-mod device;
-mod explain;
 mod generate;
 mod host;
-mod image;
-mod jobs;
+pub mod key;
 mod log;
-mod lost;
-mod moves;
-mod node;
-mod option;
-mod outlook;
-mod output;
-mod policy;
-mod pool;
-mod reservable;
-mod retention;
-mod salvage;
 mod serve;
 mod service;
-mod snapshot;
-mod status;
 mod support;
-mod tier;
-mod top;
-mod trash;
-mod virt;
 mod virtio;
-mod volume;
-mod warnings;
 
 use self::arguments::name;
 use self::device::DeviceCommand;
 use self::failure::{Failure, refused};
-use self::node::NodeCommand;
 use self::output::Output;
 use clap::{CommandFactory, Parser, Subcommand};
 use std::io::IsTerminal;
 use std::process::ExitCode;
+use xsan_cluster::schedule::kept_in_order;
 use xsan_env::os;
+use xsan_terminal::commands::{
+    audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, node, option, output, policy,
+    pool, snapshot, status, tier, token, top, virt, volume, warnings,
+};
 use xsan_terminal::endpoint::{Endpoint, GLOBAL};
 use xsan_terminal::{arguments, consent, failure, node_dir, stale};
 
@@ -104,15 +82,15 @@ enum Command {
         #[arg(long, short)]
         follow: bool,
         #[command(flatten)]
-        filter: xsan_cli_security::audit::EventFilter,
+        filter: audit::EventFilter,
     },
     /// Show who changed the cluster, and which requests were refused.
     ///
     /// Shows the requests that any node has received, the oldest first. Times are in UTC.
-    Audit(xsan_cli_security::audit::AuditArgs),
+    Audit(audit::AuditArgs),
     /// List and rotate the certificates of nodes.
     #[command(subcommand)]
-    Certificate(xsan_cli_security::certificate::CertificateCommand),
+    Certificate(certificate::CertificateCommand),
     /// Show the IOPS, throughput and latency of active volumes.
     ///
     /// On a terminal, the table is refreshed every second until interrupted.
@@ -164,7 +142,7 @@ enum Command {
     Policy(policy::PolicyCommand),
     /// Create, check and rotate the cluster key for encryption at rest.
     #[command(subcommand)]
-    Key(xsan_cli_security::key::KeyCommand),
+    Key(key::KeyCommand),
     /// Create, list, change and delete volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -179,10 +157,10 @@ enum Command {
     Backup(backup::BackupCommand),
     /// Create, rotate and revoke the certificates of NBD clients.
     #[command(subcommand)]
-    Client(xsan_cli_security::client::ClientCommand),
+    Client(client::ClientCommand),
     /// Decide who may open a volume.
     #[command(subcommand)]
-    Grant(xsan_cli_security::grant::GrantCommand),
+    Grant(grant::GrantCommand),
     /// Attach volumes to libvirt guests.
     #[command(subcommand)]
     Virt(virt::VirtCommand),
@@ -191,7 +169,7 @@ enum Command {
     Cluster(host::ClusterCommand),
     /// Create, list and revoke tokens for the console and the admin API over HTTPS.
     #[command(subcommand)]
-    ApiToken(xsan_cli_security::token::TokenCommand),
+    ApiToken(token::TokenCommand),
     /// Add, inspect, maintain and remove nodes.
     #[command(subcommand)]
     Node(NodeCommand),
@@ -215,6 +193,18 @@ enum Command {
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
+}
+
+#[derive(Debug, Subcommand)]
+enum NodeCommand {
+    /// Join this host to a cluster and start its daemon.
+    Join(Box<host::JoinArgs>),
+    /// Run this host's daemon in the foreground.
+    ///
+    /// The systemd service runs this command. The daemon stops on SIGTERM or SIGINT.
+    Run(host::RunArgs),
+    #[command(flatten)]
+    Client(node::NodeCommand),
 }
 
 /// Parses the command line and runs the command.
@@ -309,40 +299,67 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Top(args) => top::run(&client()?, args, cli.output).await,
         Command::WhatIf { lose } => status::what_if(&client()?, lose, cli.output).await,
         Command::Events { follow, filter } => status::events(&client()?, follow, filter, cli.output).await,
-        Command::Audit(args) => xsan_cli_security::audit::run(&client()?, args, cli.output).await,
-        Command::Certificate(command) => xsan_cli_security::certificate::run(&client()?, command, cli.output).await,
+        Command::Audit(args) => audit::run(&client()?, args, cli.output).await,
+        Command::Certificate(command) => certificate::run(&client()?, command, cli.output).await,
         Command::Device(DeviceCommand::Scan(args)) => host::scan::run(args, client().ok(), cli.output).await,
         Command::Device(command) => device::run(&client()?, command, cli.output).await,
         Command::Job(command) => jobs::job(&client()?, command, cli.output).await,
         Command::Scrub(command) => jobs::scrub(&client()?, command, cli.output).await,
         Command::Pool(command) => pool::run(&client()?, command, cli.output).await,
         Command::Policy(command) => policy::run(&client()?, command, cli.output).await,
-        Command::Key(command) => xsan_cli_security::key::run(client(), command, cli.output).await,
+        Command::Key(command) => key::run(client(), command, cli.output).await,
         Command::Option(command) => option::run(&client()?, command, cli.output).await,
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
         Command::Volume(command) => volume::run(&client()?, command, cli.output).await,
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,
-        Command::Backup(command) => backup::run(client(), command, cli.output).await,
-        Command::Client(command) => xsan_cli_security::client::run(&client()?, command, cli.output).await,
-        Command::Grant(command) => xsan_cli_security::grant::run(&client()?, command, cli.output).await,
+        Command::Backup(command) => backup::run(client(), command, kept_in_order, cli.output).await,
+        Command::Client(command) => client::run(&client()?, command, cli.output).await,
+        Command::Grant(command) => grant::run(&client()?, command, cli.output).await,
         Command::Virt(command) => virt::run(client(), command, cli.output).await,
-        Command::ApiToken(command) => xsan_cli_security::token::run(&client()?, command, cli.output).await,
+        Command::ApiToken(command) => token::run(&client()?, command, cli.output).await,
         Command::Cluster(command @ host::ClusterCommand::Token { .. }) => {
             host::cluster(command, Some(client()?), cli.output).await
         }
         Command::Cluster(command) => host::cluster(command, client().ok(), cli.output).await,
         Command::Node(NodeCommand::Join(args)) => host::join(*args, cli.output).await,
         Command::Node(NodeCommand::Run(args)) => host::run(args).await,
-        Command::Node(command) => node::run(&client()?, command, cli.output).await,
+        Command::Node(NodeCommand::Client(command)) => node::run(&client()?, command, cli.output).await,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use xsan_api::ApiError;
+    use xsan_cluster::ClusterError;
 
     #[test]
     fn the_command_line_is_well_formed() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_client_reports_a_missing_object_as_the_daemon_does() {
+        let name = || "x".to_owned();
+        let errors = [
+            ("volume", ClusterError::NoVolume(name())),
+            ("pool", ClusterError::NoPool(name())),
+            ("node", ClusterError::NoNode(name())),
+            ("device", ClusterError::NoDevice(name())),
+        ];
+        for (noun, error) in errors {
+            assert_eq!(Failure::from(error).error(), Some(ApiError::not_found(noun, "x")));
+        }
+    }
+
+    #[test]
+    fn the_client_reports_its_own_errors_as_the_daemon_does() {
+        use std::io::ErrorKind as K;
+        for kind in [K::NotFound, K::PermissionDenied, K::StorageFull, K::TimedOut, K::InvalidInput, K::Other] {
+            let expected = ApiError::from(ClusterError::io("cannot write")(kind.into()));
+            assert_eq!(Failure::io("cannot write")(kind.into()).error(), Some(expected));
+        }
+        let expected = ApiError::from(ClusterError::WouldLoseData("vm1".into()));
+        assert_eq!(Failure::would_lose_data("vm1").error(), Some(expected));
     }
 }

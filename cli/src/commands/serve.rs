@@ -1,5 +1,7 @@
 //! What every server of this program has: an NBD gateway and an admin API on sockets of its directory, until a signal ends it.
 
+pub(super) use xsan_terminal::signals::Signals;
+
 use super::service::give_to_qemu;
 use super::{Failure, output, virtio};
 use std::net::SocketAddr;
@@ -134,30 +136,5 @@ impl Serving {
         self.backups.iter().for_each(TaskHandle::abort);
         gateway.shutdown(GRACE).await;
         self.http.iter().for_each(TaskHandle::abort);
-    }
-}
-
-/// SIGTERM and SIGINT.
-pub(super) struct Signals {
-    terminate: tokio::signal::unix::Signal,
-    interrupt: tokio::signal::unix::Signal,
-}
-
-impl Signals {
-    pub(super) fn new() -> Result<Self, ClusterError> {
-        use tokio::signal::unix::{SignalKind, signal};
-        let failed = || ClusterError::io("cannot install signal handlers");
-        Ok(Self {
-            terminate: signal(SignalKind::terminate()).map_err(failed())?,
-            interrupt: signal(SignalKind::interrupt()).map_err(failed())?,
-        })
-    }
-
-    pub(super) async fn wait(&mut self) {
-        tokio::select! {
-            biased;
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
-        }
     }
 }

@@ -5,7 +5,7 @@ use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
 use xsan_api::text::counted;
-use xsan_api::{DeleteVolume, DisconnectedClient};
+use xsan_api::{ADD_SPACE, AVOID_DATA_LOSS, ApiError, DeleteVolume, DisconnectedClient};
 use xsan_env::quote::shell;
 use xsan_pool::PoolError;
 use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
@@ -381,6 +381,12 @@ pub enum ClusterError {
     },
 }
 
+impl From<ClusterError> for ApiError {
+    fn from(error: ClusterError) -> Self {
+        Self::new(error.kind(), error.to_string(), &error.next_step().unwrap_or_default())
+    }
+}
+
 impl ClusterError {
     /// Wraps an answer of the operating system.
     pub fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
@@ -525,10 +531,7 @@ impl ClusterError {
             ),
             Self::Unread { .. } => "`xsan health` lists the offline hosts and disks; bring them back, or replace or remove them. If it \
                  reports POOL_UNDERSIZED, add disks. Then try again".into(),
-            Self::WouldLoseData(_) => {
-                "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass \
-                 --accept-data-loss".into()
-            }
+            Self::WouldLoseData(_) => AVOID_DATA_LOSS.into(),
             Self::NoAnswer(_) => "see `xsan status`".into(),
             Self::NoMember(_) => "create a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
             Self::Needed { node, .. } => {
@@ -618,7 +621,7 @@ impl ClusterError {
             Self::Io { .. } if self.kind() == ErrorKind::Unavailable => return None,
             _ => match self.kind() {
                 ErrorKind::Unavailable => "run `xsan status` to see what is offline, then try again".into(),
-                ErrorKind::NoSpace => "delete volumes or add space; see `xsan status`".into(),
+                ErrorKind::NoSpace => ADD_SPACE.into(),
                 _ => return None,
             },
         })

@@ -17,7 +17,7 @@ use xsan_types::{format_bytes, parse_bytes};
 /// Port of the nodes, if none is named.
 pub const NODE_PORT: u16 = 7400;
 /// Name of the file in a node's directory.
-pub const FILE: &str = "xsan.toml";
+pub const FILE: &str = xsan_api::node_dir::SETTINGS_FILE;
 /// Largest size of that file.
 pub const FILE_BYTES_MAX: u64 = input::SMALL_FILE_BYTES_MAX;
 /// The settings hold no secrets, so only the umask restricts their files.

@@ -2,6 +2,7 @@
 
 mod remote;
 
+use crate::node_dir;
 use crate::{ApiError, ClusterStatus, Done, Outlook, PolicyInfo, Reservable, VolumeDetails, VolumeInfo, WhatIf};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
@@ -77,6 +78,24 @@ pub enum ClientError {
 impl From<ApiError> for ClientError {
     fn from(error: ApiError) -> Self {
         Self::Refused(error)
+    }
+}
+
+impl From<ClientError> for ApiError {
+    fn from(error: ClientError) -> Self {
+        match error {
+            ClientError::Refused(error) => error,
+            ClientError::Connect { ref path, ref source } => {
+                Self::new(ErrorKind::Unavailable, error.to_string(), &node_dir::how_to_reach(path, source))
+            }
+            ClientError::Interrupted(_) => Self::new(
+                ErrorKind::Unavailable,
+                error.to_string(),
+                "the daemon has stopped or has too many open files: see its log. When it responds again, check the result \
+                 before you repeat the command",
+            ),
+            ClientError::Older | ClientError::Answer(_) => Self::new(ErrorKind::Internal, error.to_string(), ""),
+        }
     }
 }
 

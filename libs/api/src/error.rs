@@ -4,6 +4,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use xsan_types::ErrorKind;
 
+/// The advice for an error of the kind [`ErrorKind::NoSpace`], unless there is a more specific one.
+pub const ADD_SPACE: &str = "delete volumes or add space; see `xsan status`";
+/// The advice for a command that was refused because it would lose data.
+pub const AVOID_DATA_LOSS: &str =
+    "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass --accept-data-loss";
+
 /// The body of an error response (docs/errors.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ApiError {

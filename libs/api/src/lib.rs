@@ -19,6 +19,7 @@ pub mod health_codes;
 mod incomplete;
 mod keys;
 mod losses;
+pub mod node_dir;
 mod nodes;
 mod options;
 mod policies;

@@ -57,6 +57,9 @@ pub struct PolicyInfo {
     pub volumes: Vec<String>,
 }
 
+/// The queue depth at which the reservable IOPS are measured.
+pub const MEASURED_DEPTH: u32 = 32;
+
 /// The IOPS totals of the cluster (RFC 0022).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reservable {

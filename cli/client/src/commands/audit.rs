@@ -1,11 +1,11 @@
 //! `xsan audit`, and the filters of `xsan events`.
 
+use crate::{Failure, Output, arguments, output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, Event, EventPage, EventQuery, PAGE_MAX};
 use xsan_env::OsRuntime;
-use xsan_terminal::{Failure, Output, arguments, output};
 
 /// The arguments of `xsan audit`.
 #[derive(Debug, clap::Args)]

@@ -19,7 +19,7 @@ use xsan_types::format_bytes;
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
-pub(super) enum ScheduleCommand {
+pub enum ScheduleCommand {
     /// Create or change a schedule. Options that you omit keep their values.
     ///
     /// Every node that may run the schedule must reach the repository and have the key file; this command checks that.
@@ -56,7 +56,7 @@ pub(super) enum ScheduleCommand {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct SetArgs {
+pub struct SetArgs {
     /// Schedule name.
     #[arg(value_parser = name)]
     name: String,

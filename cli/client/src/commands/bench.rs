@@ -13,7 +13,7 @@ use xsan_bench_client::{Bench, Options, Report, Workload, remove_leftovers};
   xsan bench                                   # all workloads on the default pool
   xsan bench database --pool fast --for 2m
   xsan bench guests --volumes 100 --output json")]
-pub(super) struct BenchArgs {
+pub struct BenchArgs {
     /// Workloads to run. Default: all.
     #[arg(value_enum, value_name = "WORKLOAD")]
     workloads: Vec<Workload>,
@@ -40,7 +40,7 @@ pub(super) struct BenchArgs {
     clean: bool,
 }
 
-pub(super) async fn run(client: &Client, args: BenchArgs, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, args: BenchArgs, output: Output) -> Result<(), Failure> {
     let BenchArgs { workloads, pool, policy, time, volumes, size, queue_depth, clean } = args;
     if clean {
         let cleaned = remove_leftovers(client, &client.status().await?).await?;

@@ -1,11 +1,11 @@
 //! `xsan certificate`: the certificates with which nodes authenticate each other.
 
+use crate::{Failure, Output, arguments, output, refused};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, names, time_of};
 use xsan_api::{NodeCertificateInfo, RotateCertificates};
 use xsan_env::OsRuntime;
-use xsan_terminal::{Failure, Output, arguments, output, refused};
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 

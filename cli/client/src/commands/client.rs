@@ -3,15 +3,15 @@
 mod files;
 
 use self::files::Files;
+use crate::arguments::name;
+use crate::consent::confirm;
+use crate::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::path::PathBuf;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{ClientInfo, CreateClient, Done, IssuedCertificate, RotateClient, route};
-use xsan_terminal::arguments::name;
-use xsan_terminal::consent::confirm;
-use xsan_terminal::{Failure, Output, output};
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]

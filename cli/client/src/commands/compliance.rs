@@ -6,7 +6,7 @@ use xsan_api::text::in_words;
 use xsan_api::{Compliance, ComplianceState};
 use xsan_types::format_bytes;
 
-pub(super) async fn run(client: &Client, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, output: Output) -> Result<(), Failure> {
     let results = Compliance::of_all(&client.status().await?, &client.policies().await?);
     let header = ["volume", "policy", "pool", "state", "progress", "reason"];
     output::list(output, &results, "no volumes", &header, &[], row);

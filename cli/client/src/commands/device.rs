@@ -3,7 +3,7 @@
 use super::consent::confirm;
 use super::moves::redundancy_caveat;
 use super::{Failure, Output, consent, moves, output, warnings};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, RemovedDevice, route};
@@ -11,7 +11,7 @@ use xsan_api::{DiskHealth, NodeStatus, Overview, latency_in_words};
 use xsan_env::os;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum DeviceCommand {
+pub enum DeviceCommand {
     /// List the devices of all nodes.
     List,
     /// Show the latency and the SMART state of all disks.
@@ -22,7 +22,7 @@ pub(super) enum DeviceCommand {
     ///
     /// The command needs no daemon, and writes nothing to the disks. For each disk that cannot become a new device, it
     /// prints the reason.
-    Scan(super::host::scan::ScanArgs),
+    Scan(ScanArgs),
     /// Add a disk on this host to the cluster.
     ///
     /// The cluster rebalances data onto a blank disk automatically. A disk that already belongs to this cluster keeps
@@ -67,8 +67,8 @@ pub(super) enum DeviceCommand {
     },
 }
 
-#[derive(Clone, Copy, Debug, clap::Args)]
-pub(super) struct Consent {
+#[derive(Clone, Copy, Debug, Args)]
+pub struct Consent {
     /// Mark a missing device as lost without asking for confirmation.
     #[arg(long)]
     yes: bool,
@@ -80,7 +80,15 @@ pub(super) struct Consent {
     copy_first: bool,
 }
 
-pub(super) async fn run(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
+#[derive(Debug, Args)]
+pub struct ScanArgs {
+    /// The node's directory, which identifies this host's cluster. Default: the directory of the admin socket, or
+    /// /var/lib/xsan.
+    #[arg(long)]
+    pub dir: Option<PathBuf>,
+}
+
+pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
     if !matches!(command, DeviceCommand::List | DeviceCommand::Health) {
         warnings::warn_of(client, "JOB_PAUSED", "moves").await;
     }

@@ -10,7 +10,7 @@ use xsan_api::{DeviceLatency, Explanation, latency_in_words as in_words};
 use xsan_env::os;
 
 #[derive(Debug, Args)]
-pub(super) struct ExplainArgs {
+pub struct ExplainArgs {
     /// Volume name.
     #[arg(value_parser = name)]
     volume: String,
@@ -19,7 +19,7 @@ pub(super) struct ExplainArgs {
     seconds: u32,
 }
 
-pub(super) async fn run(client: &Client, args: ExplainArgs, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, args: ExplainArgs, output: Output) -> Result<(), Failure> {
     let before = client.status().await?;
     before.volume(&args.volume)?;
     if output == Output::Text {

@@ -1,12 +1,12 @@
 //! `xsan grant …`: who may open a volume.
 
+use crate::arguments::name;
+use crate::consent::confirm;
+use crate::{Failure, Output, output};
 use clap::{Args, Subcommand, ValueEnum};
 use xsan_api::client::Client;
 use xsan_api::text::names;
 use xsan_api::{ClusterAccess, DefaultAccess, Done, Grant, Grantee, SetDefaultAccess, VolumeAccess, VolumeInfo, route};
-use xsan_terminal::arguments::name;
-use xsan_terminal::consent::confirm;
-use xsan_terminal::{Failure, Output, output};
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]

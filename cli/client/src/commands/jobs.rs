@@ -15,7 +15,7 @@ use xsan_types::format_bytes;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
-pub(super) enum JobCommand {
+pub enum JobCommand {
     /// List background jobs with their progress and estimated time left.
     List,
     /// Print the job list every second until all jobs have finished.
@@ -38,7 +38,7 @@ pub(super) enum JobCommand {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum ScrubCommand {
+pub enum ScrubCommand {
     /// Start a scrub on all nodes now.
     ///
     /// The scrub is throttled when it slows guest I/O. It also reads all data in cold tiers, for which an S3 provider may charge.
@@ -51,7 +51,7 @@ fn job_name() -> impl TypedValueParser<Value = Job> {
     PossibleValuesParser::new(["moves", "scrub"]).map(|text| if text == "moves" { Job::Moves } else { Job::Scrub })
 }
 
-pub(super) async fn job(client: &Client, command: JobCommand, output: Output) -> Result<(), Failure> {
+pub async fn job(client: &Client, command: JobCommand, output: Output) -> Result<(), Failure> {
     match command {
         JobCommand::List => print(&client.status().await?.jobs, output),
         JobCommand::Watch => loop {
@@ -99,7 +99,7 @@ fn print(jobs: &[JobStatus], output: Output) {
     output::list(output, jobs, "no background jobs", &header, &[2, 3, 4, 5], row);
 }
 
-pub(super) async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Result<(), Failure> {
+pub async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Result<(), Failure> {
     match command {
         ScrubCommand::Start => {
             let started: ScrubStarted = client.post("/v1/scrub", &Done {}).await?;

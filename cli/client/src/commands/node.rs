@@ -2,7 +2,7 @@
 
 use super::arguments::{name, seconds};
 use super::consent::{self, confirm};
-use super::{Failure, Output, host, moves, output, warnings};
+use super::{Failure, Output, moves, output, warnings};
 use clap::Subcommand;
 use serde::Serialize;
 use xsan_api::client::Client;
@@ -12,13 +12,7 @@ use xsan_api::{
 };
 
 #[derive(Debug, Subcommand)]
-pub(super) enum NodeCommand {
-    /// Join this host to a cluster and start its daemon.
-    Join(Box<host::JoinArgs>),
-    /// Run this host's daemon in the foreground.
-    ///
-    /// The systemd service runs this command. The daemon stops on SIGTERM or SIGINT.
-    Run(host::RunArgs),
+pub enum NodeCommand {
     /// List nodes with their state and space usage.
     List,
     /// Show the state and devices of a node.
@@ -111,13 +105,12 @@ pub(super) enum NodeCommand {
     },
 }
 
-pub(super) async fn run(client: &Client, command: NodeCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Result<(), Failure> {
     match command {
         NodeCommand::List => {
             let nodes = client.status().await?.nodes;
             output::show(output, &nodes, || output::nodes(&nodes));
         }
-        NodeCommand::Join(_) | NodeCommand::Run(_) => unreachable!("done without a client"),
         NodeCommand::Show { name } => {
             let status = client.status().await?;
             let node = status.node(&name)?;

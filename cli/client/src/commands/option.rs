@@ -8,7 +8,7 @@ use xsan_api::client::Client;
 use xsan_api::{OptionInfo, SetOptions, route};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum OptionCommand {
+pub enum OptionCommand {
     /// List the options of a volume, pool or policy, with their values and defaults.
     List(Object),
     /// Set options. If one value is invalid, nothing is changed.
@@ -33,7 +33,7 @@ pub(super) enum OptionCommand {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Object {
+pub struct Object {
     /// Kind of object.
     #[arg(value_parser = ["volume", "pool", "policy"])]
     scope: String,
@@ -50,7 +50,7 @@ fn assignment(text: &str) -> Result<(String, Value), &'static str> {
     Ok((option.to_owned(), value.into()))
 }
 
-pub(super) async fn run(client: &Client, command: OptionCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, command: OptionCommand, output: Output) -> Result<(), Failure> {
     let (Object { scope, name }, changes): (_, SetOptions) = match command {
         OptionCommand::List(object) => (object, SetOptions::new()),
         OptionCommand::Set { object, values } => (object, values.into_iter().collect()),

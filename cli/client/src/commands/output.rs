@@ -1,13 +1,13 @@
 //! The text form of the cluster and its objects.
 
+pub use crate::line;
+pub use crate::output::*;
 use xsan_api::text::{counted, time_of};
 use xsan_api::unusable_capacity;
 use xsan_api::{
     ClusterStatus, DeviceInfo, Event, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus, Problem,
     RepairWait, SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
 };
-pub(super) use xsan_terminal::line;
-pub(super) use xsan_terminal::output::*;
 use xsan_types::format_bytes;
 
 /// `stalled` stands for lost data as well, though nothing waits then.
@@ -340,7 +340,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     }
 }
 
-pub(super) fn tokens(tokens: &[TokenInfo]) {
+pub fn tokens(tokens: &[TokenInfo]) {
     let row = |token: &TokenInfo| {
         let minutes = token.seconds_left.div_ceil(60);
         let good = if token.seconds_left == 0 { "expired".to_owned() } else { format!("{minutes} min") };

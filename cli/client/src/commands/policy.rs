@@ -13,7 +13,7 @@ use xsan_api::{
 use xsan_types::{Scheme, format_bytes};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum PolicyCommand {
+pub enum PolicyCommand {
     /// Create a storage policy.
     ///
     /// The policy takes effect when you assign it to a volume or pool.
@@ -67,7 +67,7 @@ pub(super) enum PolicyCommand {
 
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = true)]
-pub(super) struct TermArgs {
+pub struct TermArgs {
     /// Pool for the policy's volumes, or `none`. Volumes that have the policy assigned directly move there online.
     #[arg(long, value_name = "NAME", value_parser = name)]
     pool: Option<String>,
@@ -186,7 +186,7 @@ async fn pool_with(client: &Client, scheme: Scheme, domain: Option<FailureDomain
     Ok(made.name)
 }
 
-pub(super) async fn run(client: &Client, command: PolicyCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Result<(), Failure> {
     match command {
         PolicyCommand::Create { name, terms } => {
             let request = CreatePolicy { name: name.clone(), terms: terms.terms(client).await? };

@@ -8,7 +8,7 @@ use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, FailureDomain, OnFull,
 use xsan_types::Scheme;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum PoolCommand {
+pub enum PoolCommand {
     /// Create a pool.
     #[command(after_help = "Examples:
   xsan pool create --ec 4+2                           # tolerates two host failures, uses 1.5x space
@@ -99,7 +99,7 @@ pub(super) enum PoolCommand {
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("redundancy").required(true).args(["ec", "replicas"]))]
-pub(super) struct CreatePoolArgs {
+pub struct CreatePoolArgs {
     /// Pool name. Default: derived from the scheme, for example ec-4-2.
     name: Option<String>,
     /// Use erasure coding with K data and M parity shards. Tolerates M failures and uses (K+M)/K times the space.
@@ -129,7 +129,7 @@ pub(super) struct CreatePoolArgs {
     encrypt: bool,
 }
 
-pub(super) async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
     match command {
         PoolCommand::Schemes { failure_domain } => outlook::schemes(client, failure_domain, output).await?,
         PoolCommand::List => {

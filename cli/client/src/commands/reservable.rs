@@ -7,13 +7,12 @@ use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{
-    CreatePolicy, CreateSnapshot, CreateVolume, CreatedSnapshot, DeleteVolume, Done, PolicyTerms, Reservable,
-    SetReservable, VolumeInfo, route,
+    CreatePolicy, CreateSnapshot, CreateVolume, CreatedSnapshot, DeleteVolume, Done, MEASURED_DEPTH, PolicyTerms,
+    Reservable, SetReservable, VolumeInfo, route,
 };
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Request};
 use xsan_gateway::nbd::proto::command;
-use xsan_serving::qos::MEASURED_DEPTH;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 /// Writes are measured for so long, and then reads.
@@ -28,7 +27,7 @@ const BLOCK_BITS: u32 = 22;
 const RESERVABLE_PART: u64 = 2;
 
 #[derive(Debug, Args)]
-pub(super) struct ReservableArgs {
+pub struct ReservableArgs {
     /// Total reservable IOPS for all volumes, for example 50k.
     #[arg(value_name = "NUMBER", value_parser = count::<u64>)]
     iops: Option<u64>,

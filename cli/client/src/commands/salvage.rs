@@ -23,7 +23,7 @@ const INCOMPLETE: &str = ".incomplete";
 const STEM_CHARS_MAX: usize = 50;
 
 #[derive(Debug, Args)]
-pub(super) struct SalvageArgs {
+pub struct SalvageArgs {
     /// Name of the damaged volume. It is not changed.
     #[arg(value_parser = name)]
     source: String,

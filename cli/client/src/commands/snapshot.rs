@@ -12,7 +12,7 @@ use xsan_api::{
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum SnapshotCommand {
+pub enum SnapshotCommand {
     /// Create a crash-consistent snapshot of a volume.
     ///
     /// No data is copied, and the guest keeps running.
@@ -133,7 +133,7 @@ async fn planned_resize(client: &Client, which: &SnapshotName) -> Result<Option<
     Ok(size_change(Some(client.volume(&which.volume).await?.size), found.map(|snapshot| snapshot.size)))
 }
 
-pub(super) async fn run(client: &Client, command: SnapshotCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> Result<(), Failure> {
     match command {
         SnapshotCommand::Create { volume, others, name, lock } => {
             let (volume, name) = match (volume.split_once('@'), name) {

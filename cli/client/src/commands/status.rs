@@ -1,24 +1,24 @@
 //! `xsan status`, `health`, `what-if` and `events`.
 
+use super::audit::EventFilter;
 use super::{Failure, Output, output, stale};
 use xsan_api::client::Client;
 use xsan_api::{Event, route};
-use xsan_cli_security::audit::EventFilter;
 
-pub(super) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
+pub async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
     output::show(output, &status, || output::status(&status));
     let serves = status.health != "stalled" && !status.pools.is_empty() && status.data_alarm().is_none();
     if serves { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-pub(super) async fn health(client: &Client, output: Output) -> Result<(), Failure> {
+pub async fn health(client: &Client, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
     output::show(output, &status.problems, || output::problems(&status.problems));
     if status.problems.iter().any(|problem| problem.affects_health()) { Err(Failure::Unhealthy) } else { Ok(()) }
 }
 
-pub(super) async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> Result<(), Failure> {
+pub async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> Result<(), Failure> {
     lose.sort();
     lose.dedup();
     let names = lose.join(", ");
@@ -27,7 +27,7 @@ pub(super) async fn what_if(client: &Client, mut lose: Vec<String>, output: Outp
     if outlook.survives == Some(true) { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
-pub(super) async fn events(client: &Client, follow: bool, filter: EventFilter, output: Output) -> Result<(), Failure> {
+pub async fn events(client: &Client, follow: bool, filter: EventFilter, output: Output) -> Result<(), Failure> {
     let print = |event: &Event| match output {
         // One document per line, because the stream has no end.
         Output::Json => output::put(&serde_json::to_string(event).unwrap_or_default()),

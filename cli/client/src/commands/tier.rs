@@ -11,7 +11,7 @@ use xsan_types::format_bytes;
 pub(super) const COLD_AFTER_SECONDS: u32 = 30 * 24 * 3600;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum TierCommand {
+pub enum TierCommand {
     /// Show the usage, request counts and recall cost of each pool's cold tier.
     Status,
 }
@@ -20,7 +20,7 @@ pub(super) async fn fetch(client: &Client) -> Result<Vec<TierInfo>, Failure> {
     Ok(client.get("/v1/tiers").await?)
 }
 
-pub(super) async fn run(client: &Client, command: TierCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, command: TierCommand, output: Output) -> Result<(), Failure> {
     let TierCommand::Status = command;
     let tiers = fetch(client).await?;
     output::show(output, &tiers, || match tiers[..] {

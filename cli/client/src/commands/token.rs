@@ -1,12 +1,12 @@
 //! `xsan api-token`: tokens for the admin API over HTTPS and for the console.
 
+use crate::arguments::{name, seconds};
+use crate::{Failure, Output, output};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{ApiTokenInfo, ApiTokenState, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done, Role, route};
-use xsan_terminal::arguments::{name, seconds};
-use xsan_terminal::{Failure, Output, output};
 
 /// The subcommands of `xsan api-token`.
 #[derive(Debug, Subcommand)]

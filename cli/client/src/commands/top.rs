@@ -20,7 +20,7 @@ const OTHER_LINES: usize = 4;
 const CLEAR: &[u8] = b"\x1b[H\x1b[J";
 
 #[derive(Debug, Args)]
-pub(super) struct TopArgs {
+pub struct TopArgs {
     /// Print one table and exit. This is the default if the output is not a terminal.
     #[arg(long)]
     once: bool,
@@ -65,7 +65,7 @@ struct Requests {
     p99_us: u64,
 }
 
-pub(super) async fn run(client: &Client, args: TopArgs, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, args: TopArgs, output: Output) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
     let is_live = output == Output::Text && !args.once && std::io::stdout().is_terminal();
     let (mut before, mut seen) = (client.status().await?.volumes, env.now());

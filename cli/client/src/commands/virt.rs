@@ -2,8 +2,8 @@
 
 use super::arguments::{NewSize, name, new_size};
 use super::output::{self, line};
-use super::serve::Signals;
 use super::{Failure, Output, refused};
+use crate::signals::Signals;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use xsan_api::Done;
@@ -18,7 +18,7 @@ use xsan_virt::migration::{self, HOOK_PATH};
 use xsan_virt::{Scope, resume};
 
 #[derive(Debug, Subcommand)]
-pub(super) enum VirtCommand {
+pub enum VirtCommand {
     /// Attach a volume to a guest as a disk.
     #[command(after_help = "Example: xsan virt attach web1 data1")]
     Attach {
@@ -98,7 +98,7 @@ pub(super) enum VirtCommand {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct Which {
+pub struct Which {
     /// The name of the guest (libvirt domain).
     domain: String,
     /// The volume.
@@ -108,7 +108,7 @@ pub(super) struct Which {
 
 /// Without either flag, both are changed.
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct When {
+pub struct When {
     /// Change only the running guest.
     #[arg(long)]
     live: bool,
@@ -124,7 +124,7 @@ impl From<When> for Scope {
 }
 
 /// Some commands need no daemon, so `client` may be an error.
-pub(super) async fn run(client: Result<Client, Failure>, command: VirtCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: Output) -> Result<(), Failure> {
     match command {
         VirtCommand::Attach { which: Which { domain, volume }, target, virtio, sector_size, when } => {
             let new = NewDisk { target, virtio };

@@ -11,7 +11,7 @@ use xsan_api::{
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum VolumeCommand {
+pub enum VolumeCommand {
     /// Create a thin-provisioned volume.
     #[command(after_help = "Example:
   xsan volume create vm1 --size 1TiB")]
@@ -322,7 +322,7 @@ async fn set_pool(client: &Client, name: &str, pool: String) -> Result<String, F
     })
 }
 
-pub(super) async fn run(client: &Client, command: VolumeCommand, output: Output) -> Result<(), Failure> {
+pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Result<(), Failure> {
     match command {
         VolumeCommand::Create {
             name,

@@ -2,21 +2,13 @@
 
 use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, Output, output};
-use clap::Args;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use xsan_api::client::Client;
 use xsan_env::os;
 use xsan_host::join::identity::Identity;
 use xsan_storage::disks::scan::{ScannedDisk, scan};
+use xsan_terminal::commands::device::ScanArgs;
 use xsan_types::format_bytes;
-
-#[derive(Debug, Args)]
-pub(in crate::commands) struct ScanArgs {
-    /// The node's directory, which identifies this host's cluster. Default: the directory of the admin socket, or
-    /// /var/lib/xsan.
-    #[arg(long)]
-    dir: Option<PathBuf>,
-}
 
 /// `client` is only used for the location of its socket.
 pub(in crate::commands) async fn run(args: ScanArgs, client: Option<Client>, output: Output) -> Result<(), Failure> {

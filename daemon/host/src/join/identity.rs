@@ -10,7 +10,7 @@ use xsan_types::{ClusterId, NodeId};
 use xsan_wire::Tls;
 
 /// Name of the file in a node's directory.
-pub const FILE: &str = "identity.json";
+pub const FILE: &str = xsan_api::node_dir::IDENTITY_FILE;
 
 /// A member's identity. The key never leaves the host.
 #[derive(Clone, Serialize, Deserialize)]

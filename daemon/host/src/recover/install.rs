@@ -1,6 +1,5 @@
 //! Makes this host a member of the recovered cluster.
 
-use super::interruption::MARKER;
 use super::invalid;
 use super::survey::{STAGED, Survivor};
 use crate::join::identity::Identity;
@@ -14,6 +13,7 @@ use raft_meta::{MetaState, ReplicaId};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
+use xsan_api::node_dir::RECOVERY_MARKER;
 use xsan_cluster::error::ClusterError;
 use xsan_env::Directory;
 use xsan_env::file::OsDirectory;
@@ -66,7 +66,7 @@ impl Survivor {
         };
         identity.write(&dir)?;
         // Beside an identity the marker has no effect.
-        let _ = std::fs::remove_file(dir.join(MARKER));
+        let _ = std::fs::remove_file(dir.join(RECOVERY_MARKER));
         // The recovered metadata has the current addresses.
         let _ = std::fs::remove_file(dir.join(new_addresses::FILE));
         Ok(Place { dir, settings, device_bytes: None, sharers: 1, backend: Backend::Auto })
@@ -111,7 +111,7 @@ fn swap_replica(dir: &Path, now_millis: u64) -> io::Result<()> {
         result => result,
     };
     let sync = || std::fs::File::open(dir)?.sync_all();
-    std::fs::File::create(dir.join(MARKER))?;
+    std::fs::File::create(dir.join(RECOVERY_MARKER))?;
     if_present(std::fs::remove_file(dir.join(identity::FILE)))?;
     sync()?;
     if_present(std::fs::rename(dir.join("meta"), dir.join(format!("meta.before-recovery-{now_millis}"))))?;

@@ -12,9 +12,10 @@ mod participant;
 mod survey;
 
 pub use coordinator::Coordinator;
-pub use interruption::{REPEAT, explain_wait, is_interrupted};
+pub use interruption::explain_wait;
 pub use participant::participate;
 pub use survey::{Options, Survivor, traces};
+pub use xsan_api::node_dir::{REPEAT_RECOVERY as REPEAT, is_recovery_interrupted as is_interrupted};
 
 use xsan_cluster::error::ClusterError;
 

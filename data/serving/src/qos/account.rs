@@ -3,6 +3,7 @@
 use super::pressure::Pressure;
 use raft_meta::MetaState;
 use std::time::Duration;
+use xsan_api::MEASURED_DEPTH;
 use xsan_env::Moment;
 use xsan_types::VolumeId;
 
@@ -10,8 +11,6 @@ use xsan_types::VolumeId;
 const MARGIN: f64 = 1.1;
 /// What is missed beyond this is not made up for.
 const LAG_MAX: Duration = Duration::from_millis(120);
-/// What is reservable was measured with so many requests at a time.
-pub const MEASURED_DEPTH: u32 = 32;
 /// No request is owed sooner.
 const ANSWER_TIME_MIN: Duration = Duration::from_millis(2);
 /// Full pressure for so long within a trial shows that it does not help.

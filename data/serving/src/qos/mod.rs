@@ -9,8 +9,9 @@ pub mod latency;
 mod pressure;
 pub mod throttle;
 
-pub use self::account::{MEASURED_DEPTH, Reservation};
+pub use self::account::Reservation;
 pub use self::pressure::Pressure;
+pub use xsan_api::MEASURED_DEPTH;
 
 use self::admission::{Admission, WAIT_MAX};
 use self::pressure::Damper;

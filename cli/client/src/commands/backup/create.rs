@@ -13,7 +13,7 @@ use xsan_backup_client::{Backup, CreateOptions, Place, parse_place, short_id};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
-pub(in crate::commands) struct CreateArgs {
+pub struct CreateArgs {
     /// The volume, or an existing snapshot of it. That snapshot is not deleted.
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = name_or_snapshot)]
     volume: String,

@@ -7,8 +7,8 @@ use super::place::{KeyArgs, locate, read};
 use super::restore::{Origin, restore_all};
 use crate::commands::arguments::name;
 use crate::commands::image::unless_interrupted;
-use crate::commands::serve::Signals;
 use crate::commands::{Failure, Output, output, refused};
+use crate::signals::Signals;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::Write;
@@ -24,7 +24,7 @@ use xsan_env::{os, quote};
 const THAW_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
-pub(in crate::commands) enum GuestCommand {
+pub enum GuestCommand {
     /// Back up all volumes of a guest from one instant, together with its definition.
     ///
     /// The guest's file systems are frozen while the snapshots are created. That requires the QEMU guest agent.
@@ -44,7 +44,7 @@ pub(in crate::commands) enum GuestCommand {
 }
 
 #[derive(Debug, Args)]
-pub(in crate::commands) struct BackupArgs {
+pub struct BackupArgs {
     /// The name of the guest (libvirt domain).
     domain: String,
     #[command(flatten)]
@@ -58,7 +58,7 @@ pub(in crate::commands) struct BackupArgs {
 }
 
 #[derive(Debug, Args)]
-pub(in crate::commands) struct RestoreArgs {
+pub struct RestoreArgs {
     /// The ID of a guest's backup, or the name of a guest for its newest backup.
     backup: String,
     /// The file to create for the guest's definition.
@@ -72,7 +72,7 @@ pub(in crate::commands) struct RestoreArgs {
 }
 
 #[derive(Debug, Args)]
-pub(in crate::commands) struct DefinitionArgs {
+pub struct DefinitionArgs {
     /// The ID of a guest's backup, or the name of a guest for its newest backup.
     backup: String,
     /// The repository: `s3://BUCKET/PREFIX` or a directory.

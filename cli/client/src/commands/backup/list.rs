@@ -11,7 +11,7 @@ use xsan_backup_client::{Catalog, Commands, Place, parse_place, series, short_id
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
-pub(in crate::commands) struct ListArgs {
+pub struct ListArgs {
     /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(value_parser = parse_place)]
     place: Place,

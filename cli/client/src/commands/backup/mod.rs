@@ -11,6 +11,7 @@ mod restore;
 mod verify;
 
 pub(super) use guest::{GuestCommand, run_guest};
+pub use prune::Retention;
 
 use super::image::Progress;
 use super::{Failure, Output, output};
@@ -21,7 +22,7 @@ use xsan_api::client::Client;
 use xsan_backup_client::Observer;
 
 #[derive(Debug, Subcommand)]
-pub(super) enum BackupCommand {
+pub enum BackupCommand {
     /// Back up a volume while it is in use. Backups after the first are incremental.
     #[command(after_help = "Examples:
   xsan backup create vm1 --to /mnt/nas/xsan
@@ -59,10 +60,11 @@ The newest backup of each volume and guest is kept unless you specify its ID.")]
     Schedule(super::backup_schedule::ScheduleCommand),
 }
 
-/// `client`: of the cluster. Not all commands need one.
-pub(super) async fn run(
+/// `client`: of the cluster. Not all commands need one. `retention` is the rule of the daemon's schedules, which `prune` applies too.
+pub async fn run(
     client: Result<Client, Failure>,
     command: BackupCommand,
+    retention: Retention,
     output: Output,
 ) -> Result<(), Failure> {
     match command {
@@ -71,7 +73,7 @@ pub(super) async fn run(
         BackupCommand::Verify(args) => verify::verify(client.ok(), args, output).await,
         BackupCommand::Restore(args) => restore::restore(&client?, args, output).await,
         BackupCommand::Definition(args) => guest::definition(args, output).await,
-        BackupCommand::Prune(args) => prune::prune(args, output).await,
+        BackupCommand::Prune(args) => prune::prune(args, retention, output).await,
         BackupCommand::Schedule(command) => super::backup_schedule::run(&client?, command, output).await,
     }
 }

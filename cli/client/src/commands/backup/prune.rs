@@ -12,11 +12,13 @@ use std::collections::BTreeSet;
 use xsan_api::text::counted;
 use xsan_backup::{Backup, BackupId, List, Place, Pruned};
 use xsan_backup_client::{Commands, Prune, PruneOptions, Retain, parse_place};
-use xsan_cluster::schedule::kept_in_order;
 use xsan_types::format_bytes;
 
+/// Selects the backups that a schedule keeps. They are passed with their dates, the oldest first.
+pub type Retention = fn(&Schedule, Vec<(u64, BackupId)>) -> BTreeSet<BackupId>;
+
 #[derive(Debug, Args)]
-pub(in crate::commands) struct PruneArgs {
+pub struct PruneArgs {
     /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(value_parser = parse_place)]
     place: Place,
@@ -58,10 +60,10 @@ struct Done {
     damaged: Vec<String>,
 }
 
-pub(super) async fn prune(args: PruneArgs, output: Output) -> Result<(), Failure> {
+pub(super) async fn prune(args: PruneArgs, retention: Retention, output: Output) -> Result<(), Failure> {
     let store = locate(&args.place, &args.key).await?.open().await?;
     let filter = |backup: &Backup| args.volume.as_ref().is_none_or(|name| backup.name == *name);
-    let retain = rule(&args).map(|rule| move |made| kept_in_order(&rule, made));
+    let retain = rule(&args).map(|rule| move |made| retention(&rule, made));
     let retain = retain.as_ref().map(|retain| retain as Retain<'_>);
     let options = PruneOptions { retain, filter: Some(&filter), ids: &args.backups, unreadable: true };
     let prune = Prune::plan(&store, &options).await?;

@@ -12,7 +12,7 @@ use xsan_api::text::time_of;
 use xsan_backup_client::{Backup, Place, Restore, Store, parse_place, short_id};
 
 #[derive(Debug, Args)]
-pub(in crate::commands) struct RestoreArgs {
+pub struct RestoreArgs {
     /// The ID of a backup, or a volume name for the newest backup of that volume.
     backup: String,
     /// The name of the volume to create.

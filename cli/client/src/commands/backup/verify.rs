@@ -15,7 +15,7 @@ use xsan_env::quote;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
-pub(in crate::commands) struct VerifyArgs {
+pub struct VerifyArgs {
     /// The repository: `s3://BUCKET/PREFIX` or a directory.
     #[arg(value_parser = parse_place)]
     place: Place,

@@ -1,6 +1,6 @@
 //! The directory of a client, with the file names that QEMU, libvirt and libnbd expect.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "it writes the user's files")]
 
+use crate::{Failure, refused};
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Write};
@@ -8,7 +8,6 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 use xsan_api::{IssuedCertificate, user_id};
-use xsan_terminal::{Failure, refused};
 
 const AUTHORITY: &str = "ca-cert.pem";
 const CERTIFICATE: &str = "client-cert.pem";

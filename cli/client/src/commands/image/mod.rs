@@ -8,8 +8,8 @@ pub(super) use self::progress::Progress;
 pub(super) use xsan_virt::image::{Disk, of_volume, open};
 
 use super::arguments::{count, name, size, snapshot_name};
-use super::serve::Signals;
 use super::{Failure, Output, output, refused, warnings};
+use crate::signals::Signals;
 use clap::Args;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use xsan_types::format_bytes;
 use xsan_virt::image::{self, Event, Export, ExportOptions, Format, Import, ImportOptions};
 
 #[derive(Debug, Args)]
-pub(super) struct ImportArgs {
+pub struct ImportArgs {
     /// Image, block device, OVA or OVF file, or `-` for standard input. It may be compressed with gzip, xz, zstd, bzip2 or lz4.
     image: PathBuf,
     /// Name of the volume to create. Further disks of an appliance go to VOLUME-disk2, VOLUME-disk3 and so on.
@@ -73,7 +73,7 @@ impl From<NewVolume> for image::NewVolume {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ExportArgs {
+pub struct ExportArgs {
     /// Volume or snapshot to export.
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = volume_or_snapshot)]
     volume: String,

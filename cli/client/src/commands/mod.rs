@@ -1,0 +1,38 @@
+//! The arguments and the implementation of each client command. `xsan-cli` assembles them into the command line.
+#![allow(missing_docs, reason = "clap would show the comment of a type as help text")]
+
+pub mod audit;
+pub mod backup;
+mod backup_schedule;
+pub mod bench;
+pub mod certificate;
+pub mod client;
+pub mod compliance;
+pub mod device;
+pub mod explain;
+pub mod grant;
+mod image;
+pub mod jobs;
+pub mod key;
+mod lost;
+mod moves;
+pub mod node;
+pub mod option;
+mod outlook;
+pub mod output;
+pub mod policy;
+pub mod pool;
+mod reservable;
+mod retention;
+mod salvage;
+pub mod snapshot;
+pub mod status;
+pub mod tier;
+pub mod token;
+pub mod top;
+mod trash;
+pub mod virt;
+pub mod volume;
+pub mod warnings;
+
+use crate::{Failure, Output, arguments, consent, refused, stale};
