@@ -26,6 +26,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-virt", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     ("xsan-backup-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt"]),
     ("xsan-bench-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
+    // The client commands. They come before every crate of the daemon, so they cannot reach one.
+    ("xsan-terminal", &CLIENTS),
     ("xsan-cluster", &WITH_API),
     ("xsan-keys", &WITH_CLUSTER),
     // These three do not know each other.
@@ -41,9 +43,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-console", &["xsan-types", "xsan-env", "xsan-api"]),
     ("xsan-admin", &SERVICES),
     ("xsan-host", &DAEMON),
-    ("xsan-terminal", &["xsan-types", "xsan-env", "xsan-api", "xsan-cluster", "xsan-host"]),
-    ("xsan-cli-security", &["xsan-types", "xsan-env", "xsan-api", "xsan-keys", "xsan-terminal"]),
     ("xsan-cli", &WITH_COMMANDS),
+    ("xsan-cli-security", &["xsan-terminal", "xsan-cli"]),
     ("xsan-sim", &WITH_HOST),
     ("xsan-fuzz", &WITH_HOST),
     // Models of the protocol, not of the code: they must not be able to copy its mistakes.
@@ -69,6 +70,17 @@ const COMPOSED: &[&str] = &[
     "xsan-tier",
 ];
 const WITH_API: [&str; 14] = with(COMPOSED, &["xsan-api"]);
+const CLIENTS: [&str; 9] = [
+    "xsan-types",
+    "xsan-env",
+    "raft-meta",
+    "xsan-gateway",
+    "xsan-backup",
+    "xsan-api",
+    "xsan-virt",
+    "xsan-backup-client",
+    "xsan-bench-client",
+];
 const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
 const COMPONENTS: [&str; 19] =
     with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
@@ -88,8 +100,8 @@ const SERVICES: [&str; 27] = with(
 );
 const DAEMON: [&str; 28] = with(&SERVICES, &["xsan-admin"]);
 const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
-const WITH_COMMANDS: [&str; 32] = with(&WITH_HOST, &["xsan-terminal", "xsan-cli-security"]);
-const WITH_SIM: [&str; 32] = with(&WITH_HOST, &["xsan-cli", "xsan-sim"]);
+const WITH_COMMANDS: [&str; 31] = with(&WITH_HOST, &["xsan-terminal"]);
+const WITH_SIM: [&str; 34] = with(&WITH_COMMANDS, &["xsan-cli", "xsan-cli-security", "xsan-sim"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];
@@ -270,6 +282,19 @@ mod tests {
                 assert!(found < position, "{name} uses {used}, which comes later");
             }
         }
+    }
+
+    #[test]
+    fn the_client_commands_cannot_reach_the_daemon() {
+        let mut reached = vec!["xsan-terminal"];
+        for (name, uses) in ALLOWED.iter().rev() {
+            if reached.contains(name) {
+                reached.extend_from_slice(uses);
+            }
+        }
+        assert!(reached.contains(&"xsan-tier"), "indirect dependencies count");
+        // Every crate of the daemon is this one, or is built on it.
+        assert!(!reached.contains(&"xsan-cluster"));
     }
 
     #[test]

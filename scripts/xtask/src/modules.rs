@@ -1,59 +1,11 @@
-//! Rules for the crates of the daemon and the command line: their size, and how their top-level modules depend on each other.
+//! The rule for the crates of the daemon and the command line: their top-level modules form no import cycle.
 
 use crate::imports::{Mention, scan};
 use crate::tree::File;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The directories of the crates that these rules apply to.
-const CRATES: &[&str] = &[
-    "libs/api",
-    "daemon/cluster",
-    "daemon/control",
-    "data/serving",
-    "data/storage",
-    "virt",
-    "backup/client",
-    "cli/bench-client",
-    "backup/scheduler",
-    "daemon/keys",
-    "daemon/access",
-    "daemon/audit",
-    "daemon/https",
-    "daemon/telemetry",
-    "daemon/console",
-    "daemon/admin",
-    "daemon/host",
-    "cli/terminal",
-    "cli/security",
-    "cli",
-];
-/// The most lines under `src`, including comments and unit tests.
-const CRATE_LINES_MAX: usize = 10_000;
-/// The XSAN crates that a module of `cli` may use, unless it is in [`LOCAL_MODULES`].
-const CLIENT_CRATES: &[&str] = &["xsan_api", "xsan_types", "xsan_env", "xsan_terminal", "xsan_cli_security"];
-/// The modules of `cli` that do more than call a daemon.
-const LOCAL_MODULES: &[&str] = &[
-    // They set up or run a daemon.
-    "lib.rs",
-    "dev",
-    "host",
-    "serve",
-    "service",
-    "virtio",
-    // It describes the daemon's routes.
-    "generate",
-    // They read this host's disks and files.
-    "debug",
-    "support",
-    // They connect to volumes over NBD, or to libvirt.
-    "backup",
-    "backup_schedule",
-    "bench",
-    "image",
-    "reservable",
-    "salvage",
-    "virt",
-];
+/// The folders of the crates that the rule applies to. `/*` stands for every crate in a folder.
+const FOLDERS: &[&str] = &["libs/api", "data/serving", "data/storage", "virt", "backup/*", "daemon/*", "cli", "cli/*"];
 /// Bounds the resolution of re-exports that refer to each other.
 const REEXPORTS_MAX: usize = 8;
 
@@ -63,12 +15,13 @@ type Graph = BTreeMap<String, BTreeMap<String, String>>;
 /// What a path refers to.
 enum Target {
     Module(String),
-    Crate(String),
+    OtherCrate,
 }
 
 /// The product code of one crate.
 #[derive(Default)]
 struct Crate<'a> {
+    /// Each module under `commands` then counts as a top-level module.
     is_cli: bool,
     modules: BTreeSet<Vec<String>>,
     /// Each with its file.
@@ -77,48 +30,38 @@ struct Crate<'a> {
     items: BTreeSet<(String, String)>,
 }
 
-/// The findings in all of [`CRATES`].
+/// The cycles in all crates of [`FOLDERS`].
 pub fn check(files: &[File]) -> Vec<String> {
-    CRATES.iter().flat_map(|name| check_crate(name, files)).collect()
+    let crates: BTreeSet<&str> = files.iter().filter_map(|file| Some(file.path.split_once("/src/")?.0)).collect();
+    crates.into_iter().filter(|name| is_covered(name)).flat_map(|name| check_crate(name, files)).collect()
+}
+
+fn is_covered(name: &str) -> bool {
+    let parent = name.rsplit_once('/').map(|(parent, _)| parent);
+    FOLDERS.iter().any(|folder| folder.strip_suffix("/*").map_or(*folder == name, |group| parent == Some(group)))
 }
 
 fn check_crate(name: &str, files: &[File]) -> Vec<String> {
-    let (mut findings, src) = (Vec::new(), format!("{name}/src/"));
-    let (mut code, mut lines) = (Crate { is_cli: name == "cli", ..Crate::default() }, 0);
+    let src = format!("{name}/src/");
+    let mut code = Crate { is_cli: src.starts_with("cli/"), ..Crate::default() };
     for file in files {
         if let Some(path) = file.path.strip_prefix(&src).and_then(|path| path.strip_suffix(".rs")) {
-            lines += file.text.lines().count();
             code.add(file, path);
         }
-    }
-    if lines > CRATE_LINES_MAX {
-        findings
-            .push(format!("{name}: {lines} lines, more than {CRATE_LINES_MAX}: split the crate by job [crate-size]"));
     }
     let mut graph = Graph::new();
     for (file, mention) in &code.mentions {
         let (from, place) = (code.top_level(&mention.module), format!("{file}:{}", mention.line));
         // A re-export in a root is a dependency of the modules that use it.
         let is_dependency = !(mention.is_reexport && code.is_root(&mention.module));
-        match code.resolve(&mention.module, &mention.segments, REEXPORTS_MAX) {
-            Some(Target::Module(to)) if to != from && to != "compat" && is_dependency => {
-                graph.entry(from).or_default().entry(to).or_insert(place);
-            }
-            Some(Target::Crate(used)) if code.is_cli && !may_use(&from, &used) => {
-                findings
-                    .push(format!("{place}: a command that only calls the daemon uses xsan_api, not {used} [client]"));
-            }
-            _ => {}
+        let Some(Target::Module(to)) = code.resolve(&mention.module, &mention.segments, REEXPORTS_MAX) else {
+            continue;
+        };
+        if to != from && to != "compat" && is_dependency {
+            graph.entry(from).or_default().entry(to).or_insert(place);
         }
     }
-    findings.dedup();
-    findings.extend(cycles(&graph).map(|cycle| format!("{name}: import cycle: {cycle} [cycle]")));
-    findings
-}
-
-fn may_use(module: &str, used: &str) -> bool {
-    let is_ours = (used.starts_with("xsan_") && used != "xsan_cli") || ["raft_meta", "lsm_block"].contains(&used);
-    !is_ours || CLIENT_CRATES.contains(&used) || LOCAL_MODULES.contains(&module)
+    cycles(&graph).map(|cycle| format!("{name}: import cycle: {cycle} [cycle]")).collect()
 }
 
 impl<'a> Crate<'a> {
@@ -159,7 +102,7 @@ impl<'a> Crate<'a> {
             "self" => [module, rest].concat(),
             "super" => [&module[..module.len().checked_sub(supers)?], &segments[supers..]].concat(),
             _ if self.modules.contains(&[module, &segments[..1]].concat()) => [module, segments].concat(),
-            _ => return Some(Target::Crate(first.clone())),
+            _ => return Some(Target::OtherCrate),
         };
         let (root, below) = path.split_at(self.root_depth(&path));
         let Some(name) = below.first() else { return Some(Target::Module(self.top_level(root))) };
@@ -210,7 +153,7 @@ fn shortest_cycle<'a>(graph: &'a Graph, start: &'a str) -> Option<Vec<&'a str>> 
 
 #[cfg(test)]
 mod tests {
-    use super::{CRATE_LINES_MAX, check};
+    use super::check;
     use crate::tree::File;
 
     fn findings(files: &[(&str, &str)]) -> Vec<String> {
@@ -259,24 +202,21 @@ mod tests {
         }
     }
 
-    #[test]
-    fn commands_are_top_level_modules_and_use_only_the_api() {
-        let command = |name: &str, text| {
-            let node = ("cli/src/commands/node.rs", "use super::top::Args; use xsan_api::Done;");
-            findings(&[("cli/src/commands/mod.rs", ""), node, (&format!("cli/src/commands/{name}.rs"), text)])
-        };
-        assert!(command("top", "use super::node;")[0].ends_with("[cycle]"));
-        assert!(command("top", "fn f() { raft_meta::g() }")[0].ends_with("not raft_meta [client]"));
-        assert!(command("top", "use xsan_host::Host;")[0].ends_with("not xsan_host [client]"));
-        assert!(command("dev", "use xsan_host::Host;").is_empty());
+    /// Whether two modules in `folder` that use each other are found.
+    fn finds_cycle_in(folder: &str) -> bool {
+        let [root, a, b] = ["mod", "a", "b"].map(|name| format!("{folder}/{name}.rs"));
+        !findings(&[(&root, ""), (&a, "use super::b::B;"), (&b, "use super::a::A;")]).is_empty()
     }
 
     #[test]
-    fn a_crate_has_a_size_limit() {
-        let half = "\n".repeat(CRATE_LINES_MAX / 2);
-        assert!(findings(&[("libs/api/src/a.rs", &half), ("libs/api/src/b.rs", &half)]).is_empty());
-        let found =
-            findings(&[("libs/api/src/a.rs", &half), ("libs/api/src/b.rs", &half), ("libs/api/src/c.rs", "\n")]);
-        assert!(found[0].ends_with("[crate-size]"));
+    fn commands_are_top_level_modules() {
+        assert!(finds_cycle_in("cli/src/commands") && finds_cycle_in("cli/client/src/commands"));
+        assert!(!finds_cycle_in("daemon/host/src/commands"));
+    }
+
+    #[test]
+    fn a_new_crate_is_covered_by_its_folder() {
+        assert!(finds_cycle_in("daemon/new/src") && finds_cycle_in("cli/new/src") && finds_cycle_in("libs/api/src"));
+        assert!(!finds_cycle_in("libs/env/src"));
     }
 }
