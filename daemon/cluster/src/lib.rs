@@ -15,7 +15,6 @@ pub mod growth;
 pub mod maps;
 pub mod member;
 pub mod peers;
-pub mod power_cut;
 pub mod rebuild;
 pub mod redundancy;
 pub mod report;

@@ -44,7 +44,7 @@ impl Maps {
     }
 
     /// The incarnation under which this process first saw a device.
-    pub(crate) fn first_seen(&self, device: DeviceId) -> Option<Incarnation> {
+    pub fn first_seen(&self, device: DeviceId) -> Option<Incarnation> {
         self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).get(&device).copied()
     }
 

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`qos`] | rate limits, reservations and guest latency |
 //! | [`cold_tier`] | the buckets of pools |
+//! | [`power_cut`] | proves which hosts have lost power together |
 //! | `attachments` | the clients that use volumes, also while they are disconnected |
 //! | [`volumes`] | attaches and detaches volumes in this process |
 //! | [`cold_scrub`] | verifies the objects of cold tiers |
@@ -34,6 +35,7 @@ pub mod group_snapshot;
 mod incomplete;
 mod ownership;
 pub mod pools;
+pub mod power_cut;
 pub mod protocol;
 pub mod qos;
 mod read_only;

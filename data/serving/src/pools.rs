@@ -2,6 +2,7 @@
 
 use crate::cold_tier::{BucketOpener, ColdTiers};
 use crate::lock;
+use crate::power_cut::Witness;
 use crate::volumes::{VolumeCursor, VolumeManager};
 use lsm_block::SegmentStore;
 use raft_meta::{Consensus, MetaState};
@@ -12,7 +13,6 @@ use tokio::sync::Notify;
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::{Maps, stand_ins};
 use xsan_cluster::peers::Peers;
-use xsan_cluster::power_cut::Witness;
 use xsan_cluster::report::TierReport;
 use xsan_env::{BufPool, Env, Registry};
 use xsan_placement::DeviceState;

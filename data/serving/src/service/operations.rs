@@ -72,7 +72,7 @@ impl Serving {
         handlers.on(self, |this, _, rebuild::Rebuild(order)| async move {
             rebuild::execute(this.volumes(), order).await.map(rebuild::Rebuilt)
         });
-        handlers.on(self, |this, _, request: xsan_cluster::power_cut::PowerCut| async move {
+        handlers.on(self, |this, _, request: crate::power_cut::PowerCut| async move {
             Some(this.pools().witness().testify(this.member().env.now(), &request))
         });
         handlers.on(self, |this, from, DevicesChanged| async move {

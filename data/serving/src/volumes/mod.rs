@@ -130,7 +130,7 @@ struct Inner {
     waiting: Arc<WaitingWrites>,
     qos: Arc<Qos>,
     keyring: OnceLock<Arc<Keyring>>,
-    witness: OnceLock<Arc<xsan_cluster::power_cut::Witness>>,
+    witness: OnceLock<Arc<crate::power_cut::Witness>>,
     keys: OnceLock<Arc<dyn Keys>>,
 }
 
@@ -360,7 +360,7 @@ impl VolumeManager {
     }
 
     /// Lets takeovers find out about power cuts.
-    pub(crate) fn set_witness(&self, witness: &Arc<xsan_cluster::power_cut::Witness>) {
+    pub(crate) fn set_witness(&self, witness: &Arc<crate::power_cut::Witness>) {
         self.0.witness.get_or_init(|| Arc::clone(witness));
     }
 

@@ -1,10 +1,10 @@
 //! What a takeover needs to know about a power cut: its extent, and whether a client has outlived it (RFC 0064).
 
 use crate::attachments::is_reader;
+use crate::power_cut::Witness;
 use lsm_block::store::Outage;
 use raft_meta::{ClientId, MetaState};
 use std::net::{IpAddr, SocketAddr};
-use xsan_cluster::power_cut::Witness;
 use xsan_env::Env;
 use xsan_types::{NodeId, SetMember, VolumeId};
 

@@ -1,11 +1,11 @@
 //! The volume registers (P2) for the engine, stored in the metadata.
 
+use crate::power_cut::Witness;
 use lsm_block::Registers;
 use lsm_block::store::Outage;
 use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand};
 use std::sync::{Arc, Weak};
-use xsan_cluster::power_cut::Witness;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{HomeStore, Pools};

@@ -3,14 +3,14 @@
 //! A host's outage overlaps that of a journal member if the host has lost power, and since then has never seen the member's device
 //! under an earlier incarnation than its present one.
 
-use crate::maps::{Maps, answers, domain};
-use crate::peers::Peers;
 use raft_meta::options::{BOOT_WAIT, Target};
 use raft_meta::{MetaState, Node, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use xsan_cluster::maps::{Maps, answers, domain};
+use xsan_cluster::peers::Peers;
 use xsan_env::{Env, Moment};
 use xsan_types::{DeviceId, Incarnation, NodeId, SetMember};
 
@@ -20,7 +20,7 @@ const RESPOND_WITHIN: Duration = Duration::from_secs(1);
 /// Asks a host what it has seen of these devices since it lost power.
 #[derive(Serialize, Deserialize)]
 pub struct PowerCut(pub Vec<DeviceId>);
-crate::request!(PowerCut -> Option<Testimony>);
+xsan_cluster::request!(PowerCut -> Option<Testimony>);
 
 /// The response of a process that is the first since its host lost power.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -89,7 +89,7 @@ impl Witness {
         let ask = |node: NodeId| async move {
             let testimony = match self.peers.own() == Some(node) {
                 true => self.testify(env.now(), request),
-                false => crate::rpc::call(&*self.peers.connection(node)?, request, RESPOND_WITHIN).await?,
+                false => xsan_cluster::rpc::call(&*self.peers.connection(node)?, request, RESPOND_WITHIN).await?,
             };
             Some((node, testimony?))
         };
