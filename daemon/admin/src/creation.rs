@@ -32,7 +32,9 @@ async fn is_atomic(cluster: &dyn Cluster, creation: &Creation) -> Result<bool, C
     // Older releases create encrypted pools and policies, so that must keep working during an upgrade.
     let is_required = matches!(creation.object, NewObject::Volume { .. });
     match cluster.check_all_know(CREATION_SINCE).await {
-        Err(ClusterError::OlderHosts(_) | ClusterError::SilentHosts(_)) if !is_required => Ok(false),
+        Err(ClusterError::OlderHosts(_) | ClusterError::SilentHosts(_) | ClusterError::Held { .. }) if !is_required => {
+            Ok(false)
+        }
         checked => checked.map(|()| true),
     }
 }

@@ -40,7 +40,7 @@ pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<(), C
         _ if !view.is_in_use(device) => Command::RemoveDevice { device },
         _ => {
             return Err(ClusterError::Invalid(format!(
-                "device {device} is given up, but a cluster that is not completely upgraded can remove it only after its data has \
+                "device {device} is given up, but until an upgrade is finalized (see `xsan cluster upgrade`), a cluster can remove it only after its data has \
                  been rebuilt; repeat the command when `xsan job list` shows no rebuild, and add disks if it cannot start"
             )));
         }

@@ -27,4 +27,5 @@ pub mod status;
 pub mod telemetry;
 pub mod tiers;
 pub mod trash;
+mod upgrade;
 mod volumes;

@@ -43,6 +43,7 @@ async fn text(cluster: &dyn Cluster) -> String {
     let view = cluster.view();
     let mut told = Told(cluster.registry().snapshot());
     told.nodes(&view);
+    told.feature_version(&view);
     told.process();
     told.workers(&cluster.env().worker_loads());
     let Reports { nodes, others } = cluster.told_here().await;
@@ -86,6 +87,12 @@ impl Told {
             let help = "1 if the node is up according to this host, otherwise 0.";
             self.gauge("xsan_node_up", &[("node", node.name.as_str())], help, is_up.into());
         }
+    }
+
+    fn feature_version(&mut self, view: &MetaState) {
+        self.gauge("xsan_feature_version", &[], "Feature version of the cluster.", view.version().into());
+        let help = "1 if the feature version is held, otherwise 0.";
+        self.gauge("xsan_feature_version_held", &[], help, xsan_cluster::upgrade::is_held(view).into());
     }
 
     fn process(&mut self) {

@@ -3,7 +3,7 @@
 pub use crate::handler::Admin;
 use crate::handler::{Answer, Routes};
 use crate::{access, api_tokens, audit, backup_schedules, certificates, devices, incomplete, keys, metrics, nodes};
-use crate::{options, policies, pools, salvage, snapshots, status, telemetry, tiers, trash, volumes};
+use crate::{options, policies, pools, salvage, snapshots, status, telemetry, tiers, trash, upgrade, volumes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::middleware::{Next, from_fn_with_state};
@@ -115,6 +115,7 @@ fn routes() -> Routes {
         .merge(audit::routes())
         .merge(certificates::routes())
         .merge(keys::routes())
+        .merge(upgrade::routes())
         .merge(telemetry::routes())
 }
 

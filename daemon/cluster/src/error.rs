@@ -299,6 +299,14 @@ pub enum ClusterError {
     /// Some hosts may run an older release.
     #[error("this operation requires the new release on all hosts, but these are not responding: {0}")]
     SilentHosts(String),
+    /// An operator holds the feature version (RFC 0071).
+    #[error("this operation requires feature version {needed}, but version {version} is held to allow a downgrade")]
+    Held {
+        /// The cluster's feature version.
+        version: u16,
+        /// That of the operation.
+        needed: u16,
+    },
     /// The process is shutting down.
     #[error("the cluster is shutting down")]
     Closing,
@@ -419,7 +427,7 @@ impl ClusterError {
             }
             Self::NoMember(_) => ErrorKind::NotFound,
             Self::Lost { .. } => ErrorKind::Corrupt,
-            Self::WouldLoseData(_) => ErrorKind::Invalid,
+            Self::WouldLoseData(_) | Self::Held { .. } => ErrorKind::Invalid,
             Self::Cloned { .. } | Self::Foreign { .. } | Self::Member(_) => ErrorKind::Exists,
             Self::Used(_) | Self::GivenUp { .. } | Self::Needed { .. } => ErrorKind::Exists,
             Self::OlderCopy { .. } | Self::HoldsCluster { .. } => ErrorKind::Exists,
@@ -497,6 +505,9 @@ impl ClusterError {
             Self::SnapshotLocked { .. } => "wait until the lock expires; it cannot be removed earlier".into(),
             Self::RollbackInUse { .. } => "shut down the guest first; nothing was changed".into(),
             Self::OlderHosts(_) => "upgrade those hosts one at a time, then try again".into(),
+            Self::Held { .. } => {
+                "upgrade all hosts and run `xsan cluster upgrade finalize`, which rules out a downgrade; then try again".into()
+            }
             Self::SilentHosts(_) => {
                 "bring the hosts back and try again; for a host that will not return, run `xsan node drain \
                  NAME`, then `xsan node remove NAME`".into()

@@ -22,6 +22,7 @@ mod revisions;
 pub mod rpc;
 pub mod schedule;
 pub mod ticks;
+pub mod upgrade;
 pub mod version;
 pub mod zone;
 

@@ -6,7 +6,7 @@ use crate::peers::Peers;
 use crate::report::NodeReport;
 use crate::rpc::{self, Operation, Request};
 use raft_meta::format::{FEATURE_VERSION, TURN_BACK_SINCE};
-use raft_meta::{Command, Consensus, MetaError, MetaState, NodeState, Outcome, RaftGroup, Transaction};
+use raft_meta::{Command, Consensus, MetaError, MetaState, Outcome, RaftGroup, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use xsan_types::{NodeId, PoolId};
 /// How long a host may take to send its report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a transaction is built again because its records have changed.
-const TRANSACTION_ATTEMPTS: usize = 16;
+pub(crate) const TRANSACTION_ATTEMPTS: usize = 16;
 
 /// Requests the report of a host.
 #[derive(Serialize, Deserialize)]
@@ -87,12 +87,12 @@ impl Member {
         Ok(self.view())
     }
 
-    /// Proposes a metadata command, provided that all hosts support it.
+    /// Proposes a metadata command, provided that all hosts support it and no lower feature version is held.
     ///
     /// # Errors
     /// Why it was refused; `Unavailable` if there is no quorum, or a host does not support the command.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ClusterError> {
-        self.check_all_know(command.version()).await?;
+        self.permit(command.version()).await?;
         Ok(self.consensus.propose(command).await?)
     }
 
@@ -110,40 +110,13 @@ impl Member {
             if transaction.is_empty() {
                 return Ok(decision);
             }
-            self.check_all_know(transaction.version()).await?;
+            self.permit(transaction.version()).await?;
             match self.consensus.propose(transaction.into()).await {
                 Err(MetaError::RecordChanged) => {}
                 outcome => return Ok(outcome.map(|_| decision)?),
             }
         }
         Err(MetaError::RecordChanged.into())
-    }
-
-    /// Checks that all hosts support a metadata version (RFC 0011): a replica stops at a command that it does not know.
-    ///
-    /// # Errors
-    /// Names the hosts that are older or do not respond; there is no quorum.
-    pub async fn check_all_know(&self, version: u16) -> Result<(), ClusterError> {
-        // A version in use was checked when it was enabled, and older hosts cannot join since.
-        if self.own().is_none() || version <= self.view().version() {
-            return Ok(());
-        }
-        let view = self.newest_view().await?;
-        let others = view.nodes.values().filter(|node| node.state != NodeState::Removed && !self.is(node.id));
-        let asked = others.map(|node| async { (node.name.to_string(), self.report_of(node.id).await) });
-        let (mut older, mut silent) = (Vec::new(), Vec::new());
-        for (name, report) in futures::future::join_all(asked).await {
-            match report {
-                Some(report) if report.metadata_version >= version => {}
-                Some(_) => older.push(name),
-                None => silent.push(name),
-            }
-        }
-        match (older.is_empty(), silent.is_empty()) {
-            (false, _) => Err(ClusterError::OlderHosts(older.join(", "))),
-            (true, false) => Err(ClusterError::SilentHosts(silent.join(", "))),
-            (true, true) => Ok(()),
-        }
     }
 
     /// Sends a request to another host, as [`rpc::call`].
@@ -187,7 +160,7 @@ where
 {
     for version in (TURN_BACK_SINCE..=FEATURE_VERSION).rev() {
         match check_all_know(version).await {
-            Err(ClusterError::OlderHosts(_)) => {}
+            Err(ClusterError::OlderHosts(_) | ClusterError::Held { .. }) => {}
             result => return result.ok().map(|()| version),
         }
     }

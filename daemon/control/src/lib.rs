@@ -13,4 +13,5 @@ pub mod schemes;
 pub mod status;
 pub mod survival;
 pub mod trash;
+pub mod upgrade;
 pub mod what_if;

@@ -490,6 +490,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/failover.md",
     },
     HealthCode {
+        code: "UPGRADE_HELD",
+        severities: &["info"],
+        stalls: false,
+        meaning: "The feature version is held, so that hosts can be downgraded. Newer features are disabled.",
+        action: "When all hosts are upgraded and you no longer need to downgrade, run `xsan cluster upgrade finalize`.",
+        page: "operate/upgrade.md",
+    },
+    HealthCode {
         code: "VOLUME_IMPORTING",
         severities: &["info"],
         stalls: false,

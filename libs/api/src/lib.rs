@@ -33,6 +33,7 @@ mod telemetry;
 pub mod text;
 mod tiers;
 mod trash;
+mod upgrade;
 mod volumes;
 mod what_if;
 
@@ -57,6 +58,7 @@ pub use status::*;
 pub use telemetry::*;
 pub use tiers::*;
 pub use trash::*;
+pub use upgrade::*;
 pub use volumes::*;
 pub use what_if::*;
 

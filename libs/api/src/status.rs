@@ -28,6 +28,9 @@ pub struct ClusterStatus {
     pub io_backend: String,
     /// Version of this program.
     pub version: String,
+    /// The cluster's feature version. The problem `UPGRADE_HELD` says that it is held.
+    #[serde(default)]
+    pub feature_version: Option<u16>,
     /// NBD addresses; a volume's URI is one of these with its name.
     pub nbd: Vec<String>,
     /// Nodes.

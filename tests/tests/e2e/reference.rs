@@ -34,7 +34,7 @@ const METRICS_INTRODUCTION: &str = "\
 
 <!-- Generated from the daemon's /metrics. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
 
-Scrape every host, as described in [Monitoring](../monitoring.md). Except for node state and health problems, no two hosts report the
+Scrape every host, as described in [Monitoring](../monitoring.md). Except for node state, the feature version and health problems, no two hosts report the
 same quantity, so sums over all hosts are correct. A metric whose value is unknown is omitted. The metrics of a deleted volume disappear.
 [Capacity](../operate/capacity.md) explains live, stored and usable space.
 ";
@@ -42,7 +42,7 @@ same quantity, so sums over all hosts are correct. A metric whose value is unkno
 /// The sections of the metrics page: heading, the host that reports the metrics, and whether a metric belongs to the section.
 /// The first section that matches counts.
 type Section = (&'static str, &'static str, fn(&str, &str) -> bool);
-const SECTIONS: [Section; 10] = [
+const SECTIONS: [Section; 11] = [
     ("Health", "The metadata leader reports this metric. Without quorum, every host reports it.", |name, _| {
         name.starts_with("xsan_health_")
     }),
@@ -51,6 +51,7 @@ const SECTIONS: [Section; 10] = [
         "Every host reports every node, so use `min by (node)`. Without quorum no node is marked down; watch for `METADATA_SILENT`.",
         |name, _| name.starts_with("xsan_node_"),
     ),
+    ("Upgrades", "Every host reports these metrics, so use `max`.", |name, _| name.starts_with("xsan_feature_version")),
     ("Daemon", "Each host reports its own daemon.", |name, _| {
         let prefixes = ["xsan_connections_", "xsan_open_files_", "xsan_memory_", "xsan_worker_"];
         prefixes.iter().any(|prefix| name.starts_with(prefix))

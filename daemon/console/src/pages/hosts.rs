@@ -138,6 +138,7 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
         ("Serves", html! { a href=(route!("/volumes?node={}", name)) { (counted(served, "volume")) } }),
         ("Version", html! { (node.version.as_deref().unwrap_or("unknown")) }),
     ];
+    details.extend(cx.status.feature_version.map(|version| ("Cluster's feature version", html! { (version) })));
     details.extend(
         Some(&node.address).filter(|address| !address.is_empty()).map(|address| ("Address", html! { (address) })),
     );

@@ -133,6 +133,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
         return found.0;
     }
     found.single_voter(seen);
+    found.0.extend(crate::upgrade::problem(&seen.facts.view));
     for node in seen.nodes {
         if seen.scope == Scope::Cluster {
             found.node(node, seen);

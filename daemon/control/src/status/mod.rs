@@ -113,6 +113,7 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
         epoch: view.epoch.0,
         io_backend: facts.io_backend.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        feature_version: Some(view.version()),
         nbd: nbd.to_vec(),
         counters: counters(facts),
         jobs,

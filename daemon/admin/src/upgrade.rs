@@ -1,0 +1,31 @@
+//! Shows the progress of an upgrade, holds the feature version, and finalizes (RFC 0071).
+
+use crate::handler::{Admin, Answer, Routes, invalid};
+use axum::Json;
+use xsan_api::{Role, UpgradeStatus};
+use xsan_cluster::{ClusterError, Member};
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/upgrade", Role::Viewer, "Show the progress of an upgrade", show)
+        .post("/v1/upgrade/hold", Role::Admin, "Hold the feature version", hold)
+        .post("/v1/upgrade/finalize", Role::Admin, "End a hold and raise the feature version", finalize)
+}
+
+fn member(admin: &Admin) -> Result<&Member, ClusterError> {
+    admin.cluster.serving().map_or_else(|| invalid("this process is not a host"), |serving| Ok(serving.member()))
+}
+
+async fn show(admin: Admin) -> Answer<UpgradeStatus> {
+    Ok(Json(xsan_control::upgrade::status(&admin.cluster.facts_of(&|_| None).await)))
+}
+
+async fn hold(admin: Admin) -> Answer<UpgradeStatus> {
+    member(&admin)?.hold_feature_version().await?;
+    show(admin).await
+}
+
+async fn finalize(admin: Admin) -> Answer<UpgradeStatus> {
+    member(&admin)?.finalize_upgrade().await?;
+    show(admin).await
+}

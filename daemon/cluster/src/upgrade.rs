@@ -1,0 +1,253 @@
+//! Who may raise the feature version, and the hold with which an operator prevents it (RFC 0071).
+//!
+//! The state machine cannot enforce a hold: a refused command stays in the log, where an older release would stop at it. So a
+//! host first stores its intent in the record that a hold would occupy, and only one of the two can succeed.
+
+use crate::error::ClusterError;
+use crate::member::{Member, TRANSACTION_ATTEMPTS};
+use raft_meta::format::{FEATURE_VERSION, RECORDS_SINCE, SNAPSHOT_VERSION_UNTOLD, TURN_BACK_SINCE};
+use raft_meta::{MetaError, MetaState, NodeState, Record, Table, Transaction};
+use serde::{Deserialize, Serialize};
+use xsan_types::ErrorKind;
+
+/// The earlier releases, oldest first, each with the highest feature version that it supports.
+const RELEASES: &[(u16, &str)] = &[
+    (SNAPSHOT_VERSION_UNTOLD, "0.1.0 (8ec7a24)"),
+    (TURN_BACK_SINCE, "0.1.0 (8acb475)"),
+    (RECORDS_SINCE, "0.1.0 (c4a0cf54)"),
+];
+
+const NAME: &str = "upgrade";
+
+/// See docs/format/upgrade.md.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Gate {
+    /// No host may propose a command above the cluster's feature version.
+    Held,
+    /// The log may contain commands up to this feature version.
+    Raising(u16),
+}
+
+impl Record for Gate {
+    // A table of its own would need a feature version above the one that is to be held. Release c4a0cf54 reads only the empty
+    // name of this table.
+    const TABLE: Table = Table::AccessSettings;
+}
+
+impl Gate {
+    /// A record that cannot be decoded counts as a hold, which finalizing replaces.
+    fn of(view: &MetaState) -> Option<Self> {
+        view.record(None, NAME).unwrap_or(Some(Self::Held))
+    }
+
+    fn store(self, view: &MetaState) -> Transaction {
+        let mut transaction = Transaction::default();
+        if Self::of(view) != Some(self) {
+            transaction.put(view, None, NAME, &self);
+        }
+        transaction
+    }
+}
+
+/// Whether the feature version is held.
+#[must_use]
+pub fn is_held(view: &MetaState) -> bool {
+    Gate::of(view) == Some(Gate::Held)
+}
+
+/// The oldest release that supports a feature version.
+#[must_use]
+pub fn oldest_release(version: u16) -> &'static str {
+    let earlier = RELEASES.iter().find(|(supported, _)| *supported >= version);
+    earlier.map_or(env!("CARGO_PKG_VERSION"), |(_, release)| release)
+}
+
+fn check_not_held(view: &MetaState, needed: u16) -> Result<(), ClusterError> {
+    if is_held(view) { Err(ClusterError::Held { version: view.version(), needed }) } else { Ok(()) }
+}
+
+/// Stores the intent to raise the feature version, in place of a hold if there is one.
+fn raising(view: &MetaState, version: u16) -> Transaction {
+    match Gate::of(view) {
+        Some(Gate::Raising(known)) if known >= version => Transaction::default(),
+        _ => Gate::Raising(version).store(view),
+    }
+}
+
+fn holding(view: &MetaState) -> Result<Transaction, ClusterError> {
+    let version = view.version();
+    let (message, next_step) = match Gate::of(view) {
+        Some(Gate::Raising(next)) if next > version => (
+            format!("it is too late for a hold: a host has begun to raise the feature version to {next}"),
+            "complete the upgrade with `xsan cluster upgrade finalize`",
+        ),
+        // The record itself would raise the version.
+        _ if version < RECORDS_SINCE => (
+            format!("feature version {version} cannot be held, because a hold needs feature version {RECORDS_SINCE}"),
+            "to be able to downgrade, keep one host on the previous release; see docs/operate/upgrade.md",
+        ),
+        _ => return Ok(Gate::Held.store(view)),
+    };
+    Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step: next_step.to_owned() })
+}
+
+/// `supported`: the name of each host, and its highest feature version if it responds.
+fn check_supported(supported: &[(String, Option<u16>)], version: u16) -> Result<(), ClusterError> {
+    let names = |is_meant: &dyn Fn(Option<u16>) -> bool| {
+        let meant = supported.iter().filter(|(_, highest)| is_meant(*highest));
+        meant.map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
+    };
+    let older = names(&|highest: Option<u16>| highest.is_some_and(|highest| highest < version));
+    let silent = names(&|highest: Option<u16>| highest.is_none());
+    match (older.is_empty(), silent.is_empty()) {
+        (false, _) => Err(ClusterError::OlderHosts(older)),
+        (true, false) => Err(ClusterError::SilentHosts(silent)),
+        (true, true) => Ok(()),
+    }
+}
+
+impl Member {
+    /// Checks that a feature version may be used (RFC 0011): a replica stops at a command that it does not know.
+    ///
+    /// # Errors
+    /// A lower version is held; hosts are older or do not respond; there is no quorum.
+    pub async fn check_all_know(&self, version: u16) -> Result<(), ClusterError> {
+        // A version in use was checked when it was enabled, and older hosts cannot join since.
+        if version <= self.view().version() {
+            return Ok(());
+        }
+        let view = self.newest_view().await?;
+        if version <= view.version() {
+            return Ok(());
+        }
+        check_not_held(&view, version)?;
+        check_supported(&self.supported_versions(&view).await, version)
+    }
+
+    /// Must precede every proposal whose feature version the cluster may not have yet. No hold can be set afterwards, until the
+    /// cluster has that version.
+    pub(crate) async fn permit(&self, version: u16) -> Result<(), ClusterError> {
+        self.check_all_know(version).await?;
+        // Nothing below the version of records can be held.
+        if version <= self.view().version().max(RECORDS_SINCE) {
+            return Ok(());
+        }
+        self.change_gate(|view| match version > view.version() {
+            true => check_not_held(view, version).map(|()| raising(view, version)),
+            false => Ok(Transaction::default()),
+        })
+        .await
+    }
+
+    /// Holds the feature version until [`Member::finalize_upgrade`].
+    ///
+    /// # Errors
+    /// The version is being raised, or is too low for a hold; there is no quorum.
+    pub async fn hold_feature_version(&self) -> Result<(), ClusterError> {
+        self.change_gate(holding).await
+    }
+
+    /// Ends a hold, and raises the feature version to that of this release.
+    ///
+    /// # Errors
+    /// The hosts differ in their feature versions, or one does not respond; there is no quorum.
+    pub async fn finalize_upgrade(&self) -> Result<(), ClusterError> {
+        let view = self.newest_view().await?;
+        let supported = self.supported_versions(&view).await;
+        // If another host is newer than this one, the hold is meant for that upgrade.
+        let newest = supported.iter().filter_map(|(_, highest)| *highest).fold(FEATURE_VERSION, u16::max);
+        check_supported(&supported, newest)?;
+        self.change_gate(|view| Ok(raising(view, FEATURE_VERSION))).await?;
+        if let Some(raise) = self.view().raise_command(FEATURE_VERSION) {
+            self.consensus.propose(raise).await?;
+            tracing::info!(version = FEATURE_VERSION, "finalized the upgrade, which rules out a downgrade");
+        }
+        Ok(())
+    }
+
+    async fn supported_versions(&self, view: &MetaState) -> Vec<(String, Option<u16>)> {
+        let nodes = view.nodes.values().filter(|node| node.state != NodeState::Removed);
+        futures::future::join_all(nodes.map(|node| async move {
+            let highest = match self.own().is_none_or(|own| own == node.id) {
+                true => Some(FEATURE_VERSION),
+                false => self.report_of(node.id).await.map(|report| report.metadata_version),
+            };
+            (node.name.to_string(), highest)
+        }))
+        .await
+    }
+
+    /// As [`Member::transact`], which cannot be used because it calls [`Member::permit`].
+    async fn change_gate(
+        &self,
+        decide: impl Fn(&MetaState) -> Result<Transaction, ClusterError> + Send,
+    ) -> Result<(), ClusterError> {
+        for _ in 0..TRANSACTION_ATTEMPTS {
+            let view = self.newest_view().await?;
+            let transaction = decide(&view)?;
+            if transaction.is_empty() {
+                return Ok(());
+            }
+            match self.consensus.propose(transaction.into()).await {
+                Err(MetaError::RecordChanged) => {}
+                outcome => return Ok(outcome.map(drop)?),
+            }
+        }
+        Err(MetaError::RecordChanged.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::Command;
+    use xsan_types::ClusterId;
+
+    fn state(version: u16) -> MetaState {
+        let mut state = MetaState::new(ClusterId(1), false);
+        state.apply(&Command::RaiseVersion { version }).expect("raised");
+        state
+    }
+
+    #[test]
+    fn of_a_concurrent_hold_and_raise_only_the_first_succeeds() {
+        let before = state(RECORDS_SINCE);
+        let hold = Command::from(holding(&before).expect("allowed"));
+        let raise = Command::from(raising(&before, FEATURE_VERSION));
+        assert_eq!([hold.version(), raise.version()], [RECORDS_SINCE; 2], "the previous release can apply both");
+
+        let mut held = before.clone();
+        held.apply(&hold).expect("first");
+        assert_eq!(held.apply(&raise), Err(MetaError::RecordChanged));
+        assert!(matches!(check_not_held(&held, FEATURE_VERSION), Err(ClusterError::Held { .. })));
+
+        let mut raised = before;
+        raised.apply(&raise).expect("first");
+        assert_eq!(raised.apply(&hold), Err(MetaError::RecordChanged));
+        assert!(holding(&raised).is_err_and(|error| error.to_string().contains("too late")));
+        raised.apply(&Command::RaiseVersion { version: FEATURE_VERSION }).expect("raised");
+        raised.apply(&holding(&raised).expect("for the next upgrade").into()).expect("held");
+        assert!(is_held(&raised));
+    }
+
+    #[test]
+    fn a_hold_never_raises_the_feature_version() {
+        assert!(holding(&state(RECORDS_SINCE - 1)).is_err());
+    }
+
+    #[test]
+    fn the_record_keeps_its_bytes() {
+        for (gate, value) in [(Gate::Held, &[1, 1, 0][..]), (Gate::Raising(24), &[1, 2, 1, 24][..])] {
+            let command = raft_meta::format::encode_command(&gate.store(&state(RECORDS_SINCE)).into());
+            // No volume, table 0, the name, no expected value; then the new value with its length.
+            assert!(command.ends_with(&[&b"\0\0\x07upgrade\0"[..], value].concat()), "{command:?}");
+        }
+    }
+
+    #[test]
+    fn the_oldest_release_is_the_first_that_supports_the_version() {
+        assert_eq!(oldest_release(TURN_BACK_SINCE + 1), "0.1.0 (c4a0cf54)");
+        assert_eq!(oldest_release(RECORDS_SINCE), "0.1.0 (c4a0cf54)");
+        assert!(oldest_release(RECORDS_SINCE + 1).starts_with("0.2.0"));
+    }
+}

@@ -1,0 +1,30 @@
+//! The progress of an upgrade (RFC 0071).
+
+use raft_meta::MetaState;
+use raft_meta::format::SNAPSHOT_VERSION_UNTOLD;
+use xsan_api::{NodeRelease, Problem, UpgradeStatus};
+use xsan_cluster::maps::node_name;
+use xsan_cluster::report::Facts;
+use xsan_cluster::upgrade::{is_held, oldest_release};
+
+/// The feature version, and the release of each node.
+#[must_use]
+pub fn status(facts: &Facts) -> UpgradeStatus {
+    let view = &facts.view;
+    let nodes = facts.nodes.iter().map(|node| {
+        let report = node.told();
+        let supported = report.map(|report| report.metadata_version.max(SNAPSHOT_VERSION_UNTOLD));
+        NodeRelease::new(node_name(view, node.id), report.and_then(|report| report.version.clone()), supported)
+    });
+    UpgradeStatus::new(view.version(), oldest_release(view.version()).to_owned(), is_held(view), nodes.collect())
+}
+
+/// A hold is only `info`, because the upgrade of each host waits for a healthy cluster.
+pub(crate) fn problem(view: &MetaState) -> Option<Problem> {
+    is_held(view).then(|| {
+        let message = format!("feature version {} is held, so newer features are disabled", view.version());
+        let advice =
+            "when all hosts are upgraded and you no longer need to downgrade, run `xsan cluster upgrade finalize`";
+        Problem::new("UPGRADE_HELD", "info", "upgrade", message, advice)
+    })
+}

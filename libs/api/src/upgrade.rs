@@ -1,0 +1,75 @@
+//! The progress of an upgrade, and the hold on the feature version (RFC 0071).
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The feature version of the cluster, and what its nodes support.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct UpgradeStatus {
+    /// The cluster's feature version. A release that does not support it cannot run.
+    pub feature_version: u16,
+    /// The oldest release that supports it.
+    pub oldest_release: String,
+    /// Whether the feature version is held.
+    pub held: bool,
+    /// `complete`, `mixed` (some nodes support a higher feature version than others), `ready` (all support a higher one than the
+    /// cluster has) or `unknown` (a node does not respond).
+    pub state: String,
+    /// The nodes.
+    pub nodes: Vec<NodeRelease>,
+}
+
+/// The release that a node runs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct NodeRelease {
+    /// The name of the node.
+    pub name: String,
+    /// The version and commit of its daemon, if it reports them.
+    pub version: Option<String>,
+    /// The highest feature version that it supports; `None` if it does not respond.
+    pub supported_feature_version: Option<u16>,
+}
+
+impl NodeRelease {
+    /// A node and its release.
+    #[must_use]
+    pub fn new(name: String, version: Option<String>, supported_feature_version: Option<u16>) -> Self {
+        Self { name, version, supported_feature_version }
+    }
+}
+
+impl UpgradeStatus {
+    /// Derives the state from what the nodes support.
+    #[must_use]
+    pub fn new(feature_version: u16, oldest_release: String, held: bool, nodes: Vec<NodeRelease>) -> Self {
+        let supported = || nodes.iter().filter_map(|node| node.supported_feature_version);
+        let state = match supported().min() {
+            lowest if lowest != supported().max() => "mixed",
+            _ if supported().count() < nodes.len() => "unknown",
+            Some(lowest) if lowest > feature_version => "ready",
+            _ => "complete",
+        };
+        Self { feature_version, oldest_release, held, state: state.to_owned(), nodes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_is_ready_or_complete_only_if_every_node_confirms_it() {
+        for (supported, state) in [
+            ([Some(22), Some(22)], "complete"),
+            ([Some(22), Some(24)], "mixed"),
+            ([Some(24), Some(24)], "ready"),
+            ([Some(24), None], "unknown"),
+            ([Some(22), None], "unknown"),
+        ] {
+            let nodes = supported.map(|supported| NodeRelease::new(String::new(), None, supported));
+            assert_eq!(UpgradeStatus::new(22, String::new(), false, nodes.into()).state, state, "{supported:?}");
+        }
+    }
+}
