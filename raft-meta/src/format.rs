@@ -9,6 +9,7 @@ use crate::migration::snapshot::{decode_state, put_state};
 use crate::options;
 use crate::single::{LOG_FILE, SNAPSHOT_FILE};
 use crate::state::MetaState;
+use xsan_types::bytes::{array_at, u16_at, u32_at, u64_at};
 use xsan_types::{ClusterId, Crc32c, crc32c};
 
 /// Newest version of the envelope around a command.
@@ -118,22 +119,6 @@ const ENTRY_HEADER_BYTES: usize = 4;
 
 const _: () = assert!(LOG_HEADER_BYTES == 32 && SNAPSHOT_HEADER_BYTES == 48 && FRAME_HEADER_BYTES == 24);
 const _: () = assert!(COMMAND_BYTES_MAX + ENTRY_HEADER_BYTES <= FRAME_PAYLOAD_MAX);
-
-fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at.checked_add(N)?)?.try_into().ok()
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    array_at(bytes, at).map(u16::from_le_bytes)
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    array_at(bytes, at).map(u32::from_le_bytes)
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    array_at(bytes, at).map(u64::from_le_bytes)
-}
 
 /// Whether the CRC at `crc_at` is that of `bytes` with this field taken as zero.
 pub(crate) fn crc_holds(bytes: &[u8], crc_at: usize) -> bool {

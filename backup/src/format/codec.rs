@@ -3,23 +3,19 @@
 use super::Fault;
 
 /// Reads what may be damaged: every length is held against what is left.
-pub struct Reader<'a>(&'a [u8]);
+pub struct Reader<'a>(xsan_types::bytes::Reader<'a>);
 
 impl<'a> Reader<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self(bytes)
+        Self(xsan_types::bytes::Reader::new(bytes))
     }
 
     pub fn take(&mut self, bytes: usize) -> Result<&'a [u8], Fault> {
-        let (taken, rest) = self.0.split_at_checked(bytes).ok_or(Fault::Short)?;
-        self.0 = rest;
-        Ok(taken)
+        self.0.take(bytes).ok_or(Fault::Short)
     }
 
     pub fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {
-        let (taken, rest) = self.0.split_first_chunk().ok_or(Fault::Short)?;
-        self.0 = rest;
-        Ok(*taken)
+        self.0.array().ok_or(Fault::Short)
     }
 
     pub fn u32(&mut self) -> Result<u32, Fault> {
@@ -58,7 +54,7 @@ impl<'a> Reader<'a> {
     /// How many items follow, of at least `item_bytes` each: what is reserved for them is justified by bytes that are there.
     pub fn count(&mut self, item_bytes: usize) -> Result<usize, Fault> {
         let count = usize::try_from(self.varint()?).map_err(|_| Fault::Short)?;
-        if count > self.0.len() / item_bytes { Err(Fault::Short) } else { Ok(count) }
+        if count > self.left() / item_bytes { Err(Fault::Short) } else { Ok(count) }
     }
 
     pub fn text(&mut self) -> Result<String, Fault> {
@@ -69,7 +65,7 @@ impl<'a> Reader<'a> {
 
     /// Bytes that are not read yet.
     pub fn left(&self) -> usize {
-        self.0.len()
+        self.0.rest().len()
     }
 }
 

@@ -1,8 +1,9 @@
 //! The header of a batch: appends of several replicas that were written together into a chunk (RFC 0051).
 //! Bytes: docs/format/device.md.
 
-use crate::format::{Extent, LogRecord, Piece, ReplicaId, u16_at, u32_at};
+use crate::format::{Extent, LogRecord, Piece, ReplicaId};
 use std::collections::BTreeMap;
+use xsan_types::bytes::{u16_at, u32_at};
 use xsan_types::crc32c;
 
 /// The largest chunk.

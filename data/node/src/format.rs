@@ -1,6 +1,7 @@
 //! Bytes of a device: superblock, log frames, shard headers. Specified in docs/format/device.md.
 
 use serde::{Deserialize, Serialize};
+use xsan_types::bytes::{u16_at, u32_at, u64_at};
 use xsan_types::{
     ClusterId, DeviceId, Incarnation, NodeId, SealedSegment, SegmentName, SetId, ShardId, VolumeId, crc32c,
 };
@@ -329,18 +330,6 @@ impl Frame {
         let flushed = u64_at(&frame, 48).ok_or(Unreadable::Damaged)?;
         Ok((Self { sequence, flushed, records }, length))
     }
-}
-
-pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_le_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
-}
-
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Messages of the vhost-user protocol, as far as a block device has to know them. Numbers are in the order of this machine.
 
 use std::io;
+use xsan_types::bytes::Reader;
 
 /// Request, flags and length.
 pub(super) const HEADER_BYTES: usize = 12;
@@ -108,7 +109,7 @@ fn invalid(text: &str) -> io::Error {
 
 impl Header {
     pub(super) fn parse(bytes: &[u8; HEADER_BYTES]) -> io::Result<Self> {
-        let mut input = Input(bytes);
+        let mut input = Input(Reader::new(bytes));
         let (code, flags, length) = (input.u32()?, input.u32()?, input.u32()? as usize);
         if flags & 3 != VERSION || flags & IS_REPLY != 0 || length > PAYLOAD_BYTES_MAX {
             return Err(invalid("not a vhost-user message"));
@@ -131,13 +132,11 @@ fn message(code: u32, flags: u32, payload: &[u8]) -> Vec<u8> {
     [&code.to_ne_bytes(), &flags.to_ne_bytes(), &(payload.len() as u32).to_ne_bytes(), payload].concat()
 }
 
-struct Input<'a>(&'a [u8]);
+struct Input<'a>(Reader<'a>);
 
 impl Input<'_> {
     fn take<const N: usize>(&mut self) -> io::Result<[u8; N]> {
-        let (first, rest) = self.0.split_first_chunk().ok_or_else(|| invalid("a vhost-user message is too short"))?;
-        self.0 = rest;
-        Ok(*first)
+        self.0.array().ok_or_else(|| invalid("a vhost-user message is too short"))
     }
     fn u16(&mut self) -> io::Result<u16> {
         self.take().map(u16::from_ne_bytes)
@@ -172,7 +171,7 @@ impl Tracking {
 
 impl Request {
     pub(super) fn parse(header: &Header, payload: &[u8]) -> io::Result<Self> {
-        let mut input = Input(payload);
+        let mut input = Input(Reader::new(payload));
         Ok(match header.code {
             1 => Self::GetFeatures,
             2 => Self::SetFeatures(input.u64()?),
@@ -199,7 +198,7 @@ impl Request {
             24 => Self::GetConfig { offset: input.u32()?, bytes: input.u32()? },
             25 => {
                 let (offset, _bytes, _flags) = (input.u32()?, input.u32()?, input.u32()?);
-                Self::SetConfig { offset, value: input.0.to_vec() }
+                Self::SetConfig { offset, value: input.0.rest().to_vec() }
             }
             31 => Self::GetTracking(input.tracking()?),
             32 => Self::SetTracking(input.tracking()?),

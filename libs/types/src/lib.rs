@@ -1,15 +1,17 @@
 //! The words every other crate speaks: identifiers, units, redundancy schemes and error kinds.
 //!
 //! Pure data: no I/O, no clock, no allocation beyond what parsing needs. Reading order: [`id`], [`name`], [`scheme`],
-//! [`units`], [`quantity`], [`checksum`], [`error`].
+//! [`units`], [`quantity`], [`checksum`], [`error`], [`bytes`], [`random`].
 #![forbid(unsafe_code)]
 
+pub mod bytes;
 pub mod checksum;
 pub mod error;
 pub mod id;
 pub mod member;
 pub mod name;
 pub mod quantity;
+pub mod random;
 pub mod register;
 pub mod scheme;
 pub mod units;
@@ -26,6 +28,7 @@ pub use member::{
 };
 pub use name::SegmentName;
 pub use quantity::{ParseQuantityError, parse_count, parse_duration, parse_rate};
+pub use random::Random;
 pub use register::{
     ChangeToken, CheckpointRef, JournalSet, Register, RegisterChange, RegisterError, SetMember, VolumeState,
 };

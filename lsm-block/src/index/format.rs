@@ -7,6 +7,7 @@ use super::entry::{LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError};
 use super::origins::{ORIGINS_MAX, Origin, Origins};
 use super::packed::Packed;
 use crate::segment::tags::Protection;
+use xsan_types::bytes::{u16_at, u32_at, u64_at};
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{Crc32c, Generation, SEGMENT_BYTES_MAX, SegmentName, Sequence, Version, VolumeId, crc32c};
 
@@ -230,18 +231,6 @@ pub fn encode<const N: usize>(kind: PageKind, level: u8, at: Location, rows: &[[
 
 fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     out[at..at + bytes.len()].copy_from_slice(bytes);
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_le_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
 /// CRC-32C of `bytes` with the four bytes at `at` taken as zero.

@@ -1,10 +1,10 @@
 //! The footer of a sealed segment: what its dense blocks are (docs/format/segment.md, "Footer"). With it a segment
 //! explains itself, so the index can be rebuilt from segments alone (R4).
 
-use super::codec::Reader;
 use super::record::EntryKind;
 use super::tags::{self, Tags};
 use crate::index::LBA_MAX;
+use xsan_types::bytes::Reader;
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{BLOCK_BYTES, Crc32c, Generation, Lba, SegmentName, Sequence, Version, crc32c};
 

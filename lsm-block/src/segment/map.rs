@@ -1,7 +1,7 @@
 //! The maps of a pack (docs/format/segment.md, RFC 0046): where the remaining blocks of its members lie. Pure.
 
-use super::codec::Reader;
 use crate::index::POSITIONS_MAX;
+use xsan_types::bytes::Reader;
 use xsan_types::{BLOCK_BYTES, SEGMENT_BYTES_MAX};
 
 const PAGE: usize = BLOCK_BYTES as usize;

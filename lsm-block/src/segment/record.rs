@@ -4,9 +4,9 @@
 //! at and carries a CRC per block, so a stale, torn or misdirected record is a mismatch (H8). The data may
 //! lie in a band of a row segment instead (P9, [`RowsRef`]).
 
-use super::codec::Reader;
 use super::tags::{TAG_BYTES, Tags};
 use crate::index::{LBA_MAX, NUMBER_MAX};
+use xsan_types::bytes::Reader;
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{BLOCK_BYTES, Crc32c, Lba, PgId, PoolId, SegmentName, Sequence, crc32c};
 

@@ -1,10 +1,11 @@
 //! What stands in the log of the agreement, in our own words and bytes; the library's types stay in `library`.
 
 use crate::format::{COMMAND_BYTES_MAX, NUMBER_MAX};
-use crate::raft::bytes::{Put, Reader};
+use crate::raft::bytes::Put;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use xsan_types::NodeId;
+use xsan_types::bytes::Reader;
 
 /// Most steps of one membership change.
 pub const STEPS_MAX: usize = 64;

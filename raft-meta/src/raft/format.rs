@@ -8,11 +8,12 @@ use crate::format::{
     CRC_AT, LOG_HEADER_BYTES as COMMON_BYTES, NUMBER_MAX, SNAPSHOT_VERSION, crc_holds, file_header, read_header, seal,
 };
 use crate::migration::snapshot::{decode_state, put_state};
-use crate::raft::bytes::{Put, Reader};
+use crate::raft::bytes::Put;
 use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, ReplicaId, put_entry, read_entries};
 use crate::raft::machine::{Configuration, Machine, Member, Session};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use xsan_types::bytes::Reader;
 use xsan_types::{ClusterId, NodeId};
 
 // The name in earlier releases.

@@ -4,9 +4,10 @@
 //! Integrity on the way is the transport's: it checks its frames and knows who is at the other end.
 
 use crate::format::NUMBER_MAX;
-use crate::raft::bytes::{Put, Reader};
+use crate::raft::bytes::Put;
 use crate::raft::entry::{ENTRY_BYTES_MAX, LogEntry, Payload, ReplicaId, put_entry, read_entries};
 use xsan_types::ClusterId;
+use xsan_types::bytes::Reader;
 
 /// Newest version of messages.
 pub const MESSAGE_VERSION: u16 = 1;

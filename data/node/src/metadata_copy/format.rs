@@ -2,6 +2,7 @@
 
 use crate::format::{Extent, Unreadable};
 use serde::{Deserialize, Serialize};
+use xsan_types::bytes::{u16_at, u32_at, u64_at};
 use xsan_types::{DeviceId, crc32c};
 
 /// Size of a slot header, and the unit to which frames are padded.
@@ -57,11 +58,11 @@ impl Header {
         if crc32c(body).0 != u32::from_le_bytes(*crc) {
             return Err(Unreadable::Damaged);
         }
-        match array_at(body, 8).map(u16::from_le_bytes).ok_or(Unreadable::Damaged)? {
+        match u16_at(body, 8).ok_or(Unreadable::Damaged)? {
             VERSION => {}
             version => return Err(Unreadable::Version(version)),
         }
-        let length = array_at(body, 12).map(u32::from_le_bytes).ok_or(Unreadable::Damaged)? as usize;
+        let length = u32_at(body, 12).ok_or(Unreadable::Damaged)? as usize;
         let payload = body.get(16..).and_then(|rest| rest.get(..length)).ok_or(Unreadable::Damaged)?;
         postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)
     }
@@ -90,17 +91,13 @@ pub fn encode_frame(salt: u64, position: Position, payload: &[u8]) -> Vec<u8> {
 /// Decodes the frame at the start of `bytes`; `None` unless it is complete and has this salt.
 #[must_use]
 pub fn decode_frame(bytes: &[u8], salt: u64) -> Option<(Position, &[u8])> {
-    let number = |at| array_at(bytes, at).map(u64::from_le_bytes);
+    let number = |at| u64_at(bytes, at);
     if !bytes.starts_with(FRAME_MAGIC) || number(8)? != salt {
         return None;
     }
     let end = usize::try_from(number(16)?).ok()?.checked_add(FRAME_HEADER_BYTES)?;
-    if crc32c(bytes.get(8..end)?).0 != u32::from_le_bytes(array_at(bytes, 4)?) {
+    if crc32c(bytes.get(8..end)?).0 != u32_at(bytes, 4)? {
         return None;
     }
     Some(([number(24)?, number(32)?, number(40)?], bytes.get(FRAME_HEADER_BYTES..end)?))
-}
-
-fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..)?.first_chunk().copied()
 }
