@@ -1,5 +1,7 @@
 //! Which block is written or read next.
 
+use xsan_types::Random;
+
 /// How requests are spread over a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
@@ -26,20 +28,19 @@ const EXPONENT: f64 = 0.99;
 pub struct Blocks {
     load: Load,
     blocks: u64,
-    state: u64,
+    random: Random,
 }
 
 impl Blocks {
     /// Of a volume of so many blocks.
     #[must_use]
     pub fn new(load: Load, blocks: u64) -> Self {
-        Self { load, blocks, state: 1 }
+        Self { load, blocks, random: Random::new(1) }
     }
 
-    /// SplitMix64, as a number from 0 to 1.
+    /// A number from 0 to 1.
     fn uniform(&mut self) -> f64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        (mix(self.state) >> 11) as f64 / (1_u64 << 53) as f64
+        (self.random.word() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
     /// By rejection-inversion (Hörmann and Derflinger, 1996).
@@ -55,12 +56,6 @@ impl Blocks {
             }
         }
     }
-}
-
-fn mix(value: u64) -> u64 {
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
 }
 
 impl Iterator for Blocks {

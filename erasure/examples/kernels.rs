@@ -4,21 +4,14 @@
 
 use std::process::ExitCode;
 use xsan_erasure::{Codec, Kernel};
-use xsan_types::{Scheme, ShardIndex};
+use xsan_types::{Random, Scheme, ShardIndex};
 
 const SCHEMES: [(u8, u8); 6] = [(1, 1), (2, 1), (2, 2), (4, 2), (8, 3), (10, 6)];
 const LENGTHS: [usize; 8] = [1, 15, 64, 127, 512, 4096, 4099, 65_536];
 
-/// Bytes that depend on everything and repeat nowhere soon, behind `lead` bytes that spoil the alignment.
+/// Random bytes, after `lead` more that spoil the alignment.
 fn noise(seed: u64, lead: usize, len: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 32) as u8
-    };
-    (0..lead + len).map(|_| next()).collect()
+    Random::new(seed).bytes(lead + len)
 }
 
 /// Parity shards, and the shards that were rebuilt wrong.

@@ -18,7 +18,7 @@ use crate::store::{
     Check, Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
     StoreError, StoreResult, Work,
 };
-use devices::{Device, Random, State};
+use devices::{Device, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -26,8 +26,8 @@ use tokio::sync::{oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 use xsan_types::{
-    BLOCK_BYTES, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView,
-    SEGMENT_BYTES_MAX, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
+    BLOCK_BYTES, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, Random,
+    RegisterView, SEGMENT_BYTES_MAX, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
 /// What a [`MemoryStore`] is made of.
@@ -123,7 +123,7 @@ impl MemoryStore {
             rows: BTreeMap::new(),
             registers: None,
             incarnations: u64::from(config.devices),
-            random: Random(config.seed),
+            random: Random::new(config.seed),
             leaving: BTreeSet::new(),
             group_loss: GroupLoss::Tolerated,
             home: Home { pool: PoolId(1), change: 0 },

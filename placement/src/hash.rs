@@ -3,13 +3,7 @@
 
 use crate::topology::DomainKey;
 use xsan_types::PgId;
-
-/// Spreads the bits of `value` (the finaliser of splitmix64, Stafford's variant 13).
-pub(crate) fn mix(value: u64) -> u64 {
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
-}
+use xsan_types::random::mix;
 
 /// One hash out of two: multiply wide, fold, mix.
 pub(crate) fn combine(a: u64, b: u64) -> u64 {

@@ -1,16 +1,17 @@
 //! Random numbers from a seed that a failing test prints.
 
 use std::time::{SystemTime, UNIX_EPOCH};
+pub use xsan_types::random::mix;
 
-/// SplitMix64.
+/// The shared generator, seeded for a test.
 #[derive(Clone, Debug)]
-pub struct Random(u64);
+pub struct Random(xsan_types::Random);
 
 impl Random {
     /// From this seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self(seed)
+        Self(xsan_types::Random::new(seed))
     }
 
     /// From `XSAN_TEST_SEED`, or from the clock; prints the seed.
@@ -20,24 +21,23 @@ impl Random {
         let clock = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_nanos() as u64);
         let seed = given.unwrap_or_else(clock);
         println!("seed: XSAN_TEST_SEED={seed}");
-        Self(seed)
+        Self::new(seed)
     }
 
     /// Any number.
     #[allow(clippy::should_implement_trait, reason = "not a sequence that ends")]
     pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
+        self.0.word()
     }
 
     /// A number below `bound`, which is not 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
+        self.0.below(bound)
     }
 
     /// A number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.below(high - low + 1)
+        self.0.between(low, high)
     }
 
     /// True in `percent` of 100 cases.
@@ -54,14 +54,6 @@ impl Random {
 
     /// Another generator, independent of what follows here.
     pub fn fork(&mut self) -> Self {
-        Self(self.next())
+        Self::new(self.next())
     }
-}
-
-/// Spreads the bits of a number.
-#[must_use]
-pub fn mix(number: u64) -> u64 {
-    let z = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }

@@ -1,18 +1,18 @@
 //! Random chains of backups, and how much one of them moves.
 
 use crate::store::{memory, names};
-use crate::support::{Kept, Random, Snapshot, Volume, assert_restores, back_up, new_backup, quiet, repository};
+use crate::support::{Kept, Snapshot, Volume, assert_restores, back_up, new_backup, quiet, repository};
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_backup::{Depth, Progress};
-use xsan_types::BLOCK_BYTES;
+use xsan_types::{BLOCK_BYTES, Random};
 
 /// Writes, trims and resizes between backups of any earlier base; some are pruned; all that are left give back what
 /// they were made of.
 async fn chain(seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let objects = memory();
     let pack_blocks = 1 + random.below(60);
     let repository = repository(objects.clone(), pack_blocks).await;
@@ -66,14 +66,14 @@ async fn every_point_of_random_chains_is_restored() {
 #[tokio::test]
 async fn a_hundredth_changed_at_random_is_a_hundredth_read_and_sent() {
     const BLOCKS: u64 = 20_000;
-    let mut random = Random(1);
+    let mut random = Random::new(1);
     // Content that does not compress.
-    let mut volume = Volume((0..BLOCKS).map(|_| random.next() / 3 * 3).collect());
+    let mut volume = Volume((0..BLOCKS).map(|_| random.word() / 3 * 3).collect());
     let repository = repository(memory(), 8192).await;
     let first = back_up(&repository, &volume, 0, None).await.unwrap();
     assert!(first.backup.sent_bytes > BLOCKS * BLOCK_BYTES);
     for _ in 0..BLOCKS / 100 {
-        volume.0[random.below(BLOCKS) as usize] = random.next() / 3 * 3;
+        volume.0[random.below(BLOCKS) as usize] = random.word() / 3 * 3;
     }
     let source = Snapshot::new(&volume, Some(&first.volume));
     let told = Arc::new(Mutex::new(Vec::new()));

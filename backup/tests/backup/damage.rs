@@ -1,16 +1,17 @@
 //! Whatever happens to an object: never wrong data, and the damage is told with its ranges.
 
 use crate::store::{memory, names};
-use crate::support::{BLOCK, Empty, Kept, Random, Volume, back_up, quiet, repository};
+use crate::support::{BLOCK, Empty, Kept, Volume, back_up, quiet, repository};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_backup::{Depth, Error, Objects, Repository};
+use xsan_types::Random;
 
 /// A few backups with runs and packs that they share.
 async fn history(objects: &Arc<dyn Objects>) -> (Repository, Vec<Kept>) {
     let repository = repository(objects.clone(), 100).await;
-    let mut random = Random(5);
+    let mut random = Random::new(5);
     let mut volume = Volume(vec![0; 1000]);
     (0..30).for_each(|_| volume.write(&mut random, 60));
     let mut kept = vec![back_up(&repository, &volume, 0, None).await.unwrap()];
@@ -63,7 +64,7 @@ async fn every_damaged_missing_or_swapped_object_is_told_with_its_ranges() {
     let (repository, kept) = history(&objects).await;
     assert_eq!(assert_told(&repository, &kept, "sound").await, 0);
     let names = names(&objects).await;
-    let mut random = Random(9);
+    let mut random = Random::new(9);
     for (number, name) in names.iter().enumerate() {
         let sound = read(&objects, name).await;
         let mut flipped = sound.clone();
@@ -136,12 +137,12 @@ async fn a_prune_deletes_nothing_while_a_root_is_damaged() {
 async fn random_bytes_in_place_of_any_object_end_no_process() {
     let objects = memory();
     let (repository, kept) = history(&objects).await;
-    let mut random = Random(11);
+    let mut random = Random::new(11);
     for name in names(&objects).await {
         let sound = read(&objects, &name).await;
         for _ in 0..3 {
             let length = random.below(2 * BLOCK as u64);
-            let mut bytes: Vec<u8> = (0..length).map(|_| random.next() as u8).collect();
+            let mut bytes: Vec<u8> = (0..length).map(|_| random.word() as u8).collect();
             let known = bytes.len().min(sound.len()).min(random.below(64) as usize);
             bytes[..known].copy_from_slice(&sound[..known]);
             objects.put(name.clone(), bytes).await.unwrap();

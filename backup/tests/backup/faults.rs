@@ -1,19 +1,19 @@
 //! Every request fails once, or is the last one of a killed process.
 
 use crate::store::{Fate, Faulty, memory, names};
-use crate::support::{Kept, Random, Volume, assert_restores, back_up, repository};
+use crate::support::{Kept, Volume, assert_restores, back_up, repository};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_backup::{Error, Objects, Repository};
-use xsan_types::ErrorKind;
+use xsan_types::{ErrorKind, Random};
 
 const PACK_BLOCKS: u64 = 16;
 
 /// Three backups, the last of a volume that was changed since.
 async fn history(objects: &Arc<dyn Objects>) -> (Vec<Kept>, Volume) {
     let repository = repository(objects.clone(), PACK_BLOCKS).await;
-    let mut random = Random(3);
+    let mut random = Random::new(3);
     let mut volume = Volume(vec![0; 400]);
     let mut kept: Vec<Kept> = Vec::new();
     for snapshot in 0..3 {

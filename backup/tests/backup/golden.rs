@@ -28,7 +28,7 @@ impl Runtime for Repeated {
         1_766_000_000_000
     }
     fn random(&self) -> u64 {
-        crate::support::Random(self.drawn.fetch_add(1, Ordering::SeqCst)).next()
+        xsan_types::random::first_word(self.drawn.fetch_add(1, Ordering::SeqCst))
     }
     fn boot_id(&self) -> u128 {
         0

@@ -1,11 +1,11 @@
 //! What a look has found is known to those who come later.
 
 use crate::store::{Faulty, memory, names};
-use crate::support::{Random, Snapshot, Volume, assert_restores, back_up, env, new_backup, quiet, repository};
+use crate::support::{Snapshot, Volume, assert_restores, back_up, env, new_backup, quiet, repository};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_backup::{BackupId, Depth, NewBackup, Repository};
-use xsan_types::BLOCK_BYTES;
+use xsan_types::{BLOCK_BYTES, Random};
 
 async fn look(repository: &Repository, depth: Depth) -> BTreeMap<BackupId, Depth> {
     let report = repository.verify(depth, None, quiet()).await.unwrap();
@@ -70,7 +70,7 @@ async fn a_try_that_a_newer_backup_has_overtaken_goes_soon_and_is_not_told_of() 
 #[tokio::test]
 async fn how_much_data_a_backup_has_is_known_before_it_is_restored() {
     let repository = repository(memory(), 16).await;
-    let (mut random, mut volume) = (Random(4), Volume(vec![0; 1000]));
+    let (mut random, mut volume) = (Random::new(4), Volume(vec![0; 1000]));
     (0..20).for_each(|_| volume.write(&mut random, 30));
     let first = back_up(&repository, &volume, 0, None).await.unwrap();
     (0..20).for_each(|_| volume.trim(&mut random, 10));

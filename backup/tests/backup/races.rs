@@ -1,24 +1,24 @@
 //! Backups and prunes at the same time, in random order.
 
 use crate::store::{Before, Faulty, Hesitant, memory, names};
-use crate::support::{Kept, Random, Snapshot, Volume, assert_restores, back_up, env, new_backup, quiet, repository};
+use crate::support::{Kept, Snapshot, Volume, assert_restores, back_up, env, new_backup, quiet, repository};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use xsan_backup::{Change, Error, Objects, Repository, Source};
 use xsan_env::runtime::BoxFuture;
-use xsan_types::{BlockRange, Lba};
+use xsan_types::{BlockRange, Lba, Random};
 
 async fn slow(objects: &Arc<dyn Objects>, random: &mut Random) -> Repository {
     let patience = 1 + random.below(30);
-    let objects = Hesitant::new(objects, random.next(), patience);
+    let objects = Hesitant::new(objects, random.word(), patience);
     Repository::open(env(), objects, None).await.unwrap().with_pack_blocks(16)
 }
 
 /// Backs up a few times, each upon the one before, and makes a whole backup where that is gone.
 async fn keeps_backing_up(repository: &Repository, mut volume: Volume, base: Kept, seed: u64) -> Vec<Kept> {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let mut kept: Vec<Kept> = Vec::new();
     for number in 0..3 {
         (0..5).for_each(|_| volume.write(&mut random, 10));
@@ -39,7 +39,7 @@ async fn keeps_backing_up(repository: &Repository, mut volume: Volume, base: Kep
 }
 
 async fn keeps_pruning(repository: &Repository, victims: &[Kept], give_up_after: Duration, seed: u64) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     for _ in 0..4 {
         let victims: Vec<_> = victims.iter().filter(|_| random.one_in(2)).map(|kept| kept.backup.id).collect();
         match repository.prune(&victims, give_up_after).await {
@@ -50,7 +50,7 @@ async fn keeps_pruning(repository: &Repository, victims: &[Kept], give_up_after:
 }
 
 async fn race(seed: u64, give_up_after: Duration) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     let objects = memory();
     let sound = repository(objects.clone(), 16).await;
     let mut volume = Volume(vec![0; 300]);
@@ -66,8 +66,8 @@ async fn race(seed: u64, give_up_after: Duration) {
         keeps_backing_up(&one, volume.clone(), base.clone(), 1000),
         // The same snapshots of the same volume: each may use what the other has sent.
         keeps_backing_up(&other, volume.clone(), base.clone(), if random.one_in(2) { 1000 } else { 2000 }),
-        keeps_pruning(&pruner, &old, give_up_after, random.next()),
-        keeps_pruning(&second, &old, give_up_after, random.next()),
+        keeps_pruning(&pruner, &old, give_up_after, random.word()),
+        keeps_pruning(&second, &old, give_up_after, random.word()),
     );
     let kept: Vec<Kept> = first_kept.into_iter().chain(other_kept).collect();
     for kept in &kept {

@@ -1,18 +1,18 @@
 //! A real directory. A real S3 server is used by the commands (tests/tests/e2e/s3.rs).
 
-use crate::support::{Kept, Random, Volume, assert_restores, back_up, env, quiet};
+use crate::support::{Kept, Volume, assert_restores, back_up, env, quiet};
 use std::time::Duration;
 use xsan_backup::{Depth, Error, Place, PlaceError, Repository, S3Settings, UserKey};
-use xsan_types::ErrorKind;
+use xsan_types::{ErrorKind, Random};
 
 /// Backups, a restore, a look and a prune at a place.
 async fn use_place(place: &Place, s3: impl Fn() -> Result<S3Settings, PlaceError>) {
     let objects = place.objects(&env(), &s3).unwrap();
     let user = UserKey::new(b"a key");
     let repository = Repository::create(env(), objects, user.clone()).await.unwrap();
-    let mut random = Random(1);
+    let mut random = Random::new(1);
     // Two packs, one of them of 32 MiB.
-    let mut volume = Volume((0..9000).map(|_| random.next() / 3 * 3).collect());
+    let mut volume = Volume((0..9000).map(|_| random.word() / 3 * 3).collect());
     let mut kept: Vec<Kept> = Vec::new();
     for snapshot in 0..3 {
         kept.push(back_up(&repository, &volume, snapshot, kept.last()).await.unwrap());

@@ -1,12 +1,12 @@
 //! A store in memory whose requests fail as told, and stores that wait at random before each.
 
-use crate::support::{Random, env};
+use crate::support::env;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use xsan_backup::{Listed, Objects, Remote, StoreError};
 use xsan_env::runtime::BoxFuture;
-use xsan_types::ErrorKind;
+use xsan_types::{ErrorKind, Random};
 
 pub fn memory() -> Arc<dyn Objects> {
     Arc::new(Remote::new(Arc::new(object_store::memory::InMemory::new()), env(), 0))
@@ -159,7 +159,7 @@ pub struct Hesitant {
 
 impl Hesitant {
     pub fn new(inner: &Arc<dyn Objects>, seed: u64, patience: u64) -> Arc<Self> {
-        Arc::new(Self { inner: inner.clone(), random: Mutex::new(Random(seed)), patience })
+        Arc::new(Self { inner: inner.clone(), random: Mutex::new(Random::new(seed)), patience })
     }
 
     async fn wait<T>(&self, request: BoxFuture<'_, T>) -> T {

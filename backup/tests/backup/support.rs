@@ -6,32 +6,12 @@ use std::sync::{Arc, Mutex};
 use xsan_backup::{Backup, BackupId, Change, Error, NewBackup, Objects, OnProgress, Repository, Source, Target};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime};
-use xsan_types::{BLOCK_BYTES, BlockRange, ClusterId, Lba, VolumeId};
+use xsan_types::{BLOCK_BYTES, BlockRange, ClusterId, Lba, Random, VolumeId};
 
 pub const BLOCK: usize = BLOCK_BYTES as usize;
 
 pub fn env() -> Env {
     OsRuntime::current()
-}
-
-/// Random numbers from a seed.
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ mixed >> 31
-    }
-
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.next() % end.max(1)
-    }
-
-    pub fn one_in(&mut self, count: u64) -> bool {
-        self.below(count) == 0
-    }
 }
 
 /// A volume: for each block a number that its content is made of; 0 reads as zeroes.
@@ -49,8 +29,8 @@ pub fn block(number: u64) -> Vec<u8> {
     match number {
         0 => vec![0; BLOCK],
         _ if number.is_multiple_of(3) => {
-            let mut random = Random(number);
-            [(); BLOCK / 8].map(|()| random.next().to_le_bytes()).as_flattened().to_vec()
+            let mut random = Random::new(number);
+            [(); BLOCK / 8].map(|()| random.word().to_le_bytes()).as_flattened().to_vec()
         }
         _ => number.to_le_bytes().repeat(BLOCK / 8),
     }
@@ -63,7 +43,7 @@ impl Volume {
 
     /// Writes random data to a random range.
     pub fn write(&mut self, random: &mut Random, blocks_max: u64) {
-        self.fill(random, blocks_max, |random| random.next() | 1);
+        self.fill(random, blocks_max, |random| random.word() | 1);
     }
 
     pub fn trim(&mut self, random: &mut Random, blocks_max: u64) {

@@ -4,19 +4,12 @@ use crate::view::{Link, View};
 use lsm_block::store::StoreError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use xsan_types::random::first_word;
 use xsan_types::{DeviceId, PgId, PoolId, VolumeId};
-
-/// Spreads the bits of `value` (the finaliser of splitmix64).
-fn mix(value: u64) -> u64 {
-    let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    value ^ (value >> 31)
-}
 
 /// Hash of a volume and a number.
 pub(crate) fn hash(a: u64, b: u64) -> u64 {
-    mix(mix(a).rotate_left(32) ^ b)
+    first_word(first_word(a).rotate_left(32) ^ b)
 }
 
 /// Weighted rendezvous: the smallest score wins with a probability in proportion to the weight.

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, subsequence};
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use xsan_erasure::{Codec, Error, Kernel, ShardRole, Stripe};
-use xsan_types::{ErrorKind, Scheme, ShardIndex};
+use xsan_types::{ErrorKind, Random, Scheme, ShardIndex};
 
 fn rs(k: usize, m: usize) -> Scheme {
     Scheme::rs(u8::try_from(k).unwrap(), u8::try_from(m).unwrap()).unwrap()
@@ -14,16 +14,8 @@ fn codec(scheme: Scheme, kernel: Kernel) -> Codec {
     Codec::with_kernel(scheme, kernel).unwrap()
 }
 
-/// Bytes that depend on everything and repeat nowhere soon.
 fn noise(seed: u64, len: usize) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 32) as u8
-    };
-    (0..len).map(|_| next()).collect()
+    Random::new(seed).bytes(len)
 }
 
 fn noise_shards(seed: u64, count: usize, len: usize) -> Vec<Vec<u8>> {

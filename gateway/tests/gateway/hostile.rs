@@ -6,6 +6,7 @@ use xsan_gateway::client::{Request, info_data, meta_data};
 use xsan_gateway::nbd::handshake::{Handshake, Step, TlsMode};
 use xsan_gateway::nbd::proto::{Style, UnverifiedRequest, option};
 use xsan_gateway::nbd::request::{Command, Input, Maps, PayloadPlan, Rules, payload_plan, validate};
+use xsan_types::Random;
 
 fn rules(style: Style, size: u64) -> Rules {
     Rules {
@@ -165,18 +166,6 @@ proptest! {
     }
 }
 
-/// xorshift: enough to mutate, and the same every time.
-struct Dice(u64);
-
-impl Dice {
-    fn roll(&mut self, sides: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        usize::try_from(self.0 % sides as u64).expect("small")
-    }
-}
-
 /// A whole sound session in bytes, from client flags to disconnect.
 fn session(style: Style) -> Vec<u8> {
     let mut bytes = 3u32.to_be_bytes().to_vec();
@@ -211,18 +200,18 @@ async fn mutated_sessions_harm_nobody_else() {
     let world = World::new();
     let mut witness = world.connect(Style::Extended).await;
     witness.write(8 << 20, &[0x5a; 4096], 0).await.expect("written");
-    let mut dice = Dice(0x9e37_79b9_7f4a_7c15);
+    let mut dice = Random::new(1);
     for round in 0..600 {
         let mut bytes = session(STYLES[round % 3]);
-        for _ in 0..=dice.roll(4) {
-            let at = dice.roll(bytes.len());
-            match dice.roll(4) {
-                0 => bytes[at] ^= 1 << dice.roll(8),
-                1 => bytes[at] = [0, 0xff, 0x7f, 0x80][dice.roll(4)],
+        for _ in 0..=dice.index(4) {
+            let at = dice.index(bytes.len());
+            match dice.index(4) {
+                0 => bytes[at] ^= 1 << dice.index(8),
+                1 => bytes[at] = [0, 0xff, 0x7f, 0x80][dice.index(4)],
                 2 => bytes.truncate(at.max(1)),
                 _ => {
-                    let piece = bytes[at..(at + dice.roll(64)).min(bytes.len())].to_vec();
-                    let to = dice.roll(bytes.len());
+                    let piece = bytes[at..(at + dice.index(64)).min(bytes.len())].to_vec();
+                    let to = dice.index(bytes.len());
                     bytes.splice(to..to, piece);
                 }
             }

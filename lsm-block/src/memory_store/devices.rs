@@ -7,26 +7,13 @@ use crate::store::{GroupLoss, HeldShard, Holes, Home, NewMember, SegmentRead, St
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::{Buf, BufMut};
 use xsan_types::{
-    ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, MemberState, OpenReplica, RegisterView,
-    Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId, crc32c,
+    ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, MemberState, OpenReplica, Random,
+    RegisterView, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId, crc32c,
 };
 
 /// Open replicas are reserved in pieces of this many bytes; what was never written there is a previous tenant's.
 const EXTENT_BYTES: u64 = 1 << 20;
 const STALE: u8 = 0xe5;
-
-/// SplitMix64: what a power loss leaves behind must repeat with the seed.
-pub(super) struct Random(pub u64);
-
-impl Random {
-    pub(super) fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % end.max(1)
-    }
-}
 
 struct Append {
     offset: u64,

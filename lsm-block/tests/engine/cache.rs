@@ -39,7 +39,7 @@ fn cached_blocks_never_hide_what_was_written_since_here_or_at_another_gateway() 
                         volume.zero(offset, length, false).await.expect("zeroes");
                     }
                     2..8 => {
-                        bytes.fill_with(|| rig.dice.next() as u8);
+                        bytes.fill_with(|| rig.dice.word() as u8);
                         volume.write(offset, Buf::copied(bytes), false).await.expect("a write");
                     }
                     _ => assert!(read(&volume, offset, length).await == bytes, "round {round}, at {offset}"),

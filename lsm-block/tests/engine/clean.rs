@@ -1,11 +1,11 @@
 //! Space comes back by itself: what is alive in segments that are mostly dead moves, and the rest goes.
 
 use crate::clock::in_jumping_time;
-use crate::rig::{Dice, Rig, SIZE};
+use crate::rig::{Rig, SIZE};
 use lsm_block::{AckPolicy, Piece, Tuning, Volume, VolumeError};
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, Scheme};
+use xsan_types::{BLOCK_BYTES, Random, Scheme};
 
 const BLOCKS: u64 = SIZE / BLOCK_BYTES;
 
@@ -68,7 +68,7 @@ fn a_volume_that_is_overwritten_at_random_never_fills_a_pool_that_is_a_quarter_l
         let volume = rig.open_tuned(tuning()).await;
         let mut stamps = fill(&volume).await;
         rig.store.set_room(SIZE as usize * 5 / 4 + (2 << 20));
-        let mut dice = Dice::new(7);
+        let mut dice = Random::new(7);
         for written in 0..BLOCKS * 12 {
             let (block, stamp) = (dice.below(BLOCKS), 1 + dice.below(250) as u8);
             write(&volume, block, stamp).await.unwrap_or_else(|error| panic!("after {written} blocks: {error}"));
@@ -105,7 +105,7 @@ fn what_is_written_again_and_again_is_stored_once_and_read_all_the_while() {
                 tokio::task::yield_now().await;
             }
         });
-        let mut dice = Dice::new(5);
+        let mut dice = Random::new(5);
         let mut written = 8;
         while volume.status().counters.seals < 300 {
             assert!(!reading.is_finished(), "{:?}", reading.await);
@@ -163,7 +163,7 @@ fn what_is_copied_while_its_owner_dies_is_neither_lost_nor_left_behind() {
     in_jumping_time(async |env| {
         let rig = rig(&env);
         let mut stamps = vec![0; BLOCKS as usize];
-        let mut dice = Dice::new(3);
+        let mut dice = Random::new(3);
         for round in 0..30 {
             let volume = rig.open_tuned(tuning()).await;
             if round == 0 {

@@ -7,12 +7,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Runtime, TaskHandle};
-
-use crate::rig::Dice;
+use xsan_types::Random;
 
 struct Jumping {
     began: Instant,
-    dice: Mutex<Dice>,
+    dice: Mutex<Random>,
 }
 
 /// Runs a test in such a world.
@@ -20,7 +19,7 @@ pub fn in_jumping_time(test: impl AsyncFnOnce(Env)) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(async {
-        test(Env::new(Arc::new(Jumping { began: Instant::now(), dice: Mutex::new(Dice::new(1)) }))).await;
+        test(Env::new(Arc::new(Jumping { began: Instant::now(), dice: Mutex::new(Random::new(1)) }))).await;
     });
 }
 
@@ -35,7 +34,7 @@ impl Runtime for Jumping {
     }
 
     fn random(&self) -> u64 {
-        self.dice.lock().expect("dice lock").next()
+        self.dice.lock().expect("dice lock").word()
     }
 
     fn boot_id(&self) -> u128 {

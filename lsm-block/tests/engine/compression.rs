@@ -1,12 +1,12 @@
 //! Compression: data takes less room, is read as before, and the cleaner knows what is garbage.
 
 use crate::clock::in_jumping_time;
-use crate::rig::{Dice, Rig, SIZE};
+use crate::rig::{Rig, SIZE};
 use lsm_block::{AckPolicy, Piece, Snapshot, Tuning, Volume, VolumeConfig};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, Scheme};
+use xsan_types::{BLOCK_BYTES, Random, Scheme};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 const WRITE_BYTES: usize = 1 << 20;
@@ -17,8 +17,8 @@ fn rig(env: &Env) -> Rig {
 
 /// A volume's worth of blocks of which the first `noisy` bytes do not shrink.
 fn image(noisy: usize) -> Vec<u8> {
-    let mut dice = Dice::new(noisy as u64);
-    (0..SIZE as usize).map(|at| if at % BLOCK < noisy { dice.next() as u8 } else { 0 }).collect()
+    let mut dice = Random::new(noisy as u64);
+    (0..SIZE as usize).map(|at| if at % BLOCK < noisy { dice.word() as u8 } else { 0 }).collect()
 }
 
 /// With compression, in writes that would go by rows without it.

@@ -1,7 +1,7 @@
 //! Encryption at rest (RFC 0061): the store sees no plaintext, only guest I/O needs the key, and plain data is converted.
 
 use crate::clock::in_jumping_time;
-use crate::rig::{Dice, Rig, SIZE, VOLUME, seeds};
+use crate::rig::{Rig, SIZE, VOLUME, seeds};
 use crate::snapshots::bytes_of;
 use futures::future::try_join_all;
 use lsm_block::index::{Found, Index, PageCache, SegmentKind};
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, Scheme, SegmentName, ShardIndex, VolumeId, crc32c};
+use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, Random, Scheme, SegmentName, ShardIndex, VolumeId, crc32c};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 const BLOCKS: u64 = SIZE / BLOCK_BYTES;
@@ -31,9 +31,9 @@ fn rig(env: &Env, encryption: Encryption) -> Rig {
 
 /// All blocks are equal, and half of each compresses.
 fn block() -> Vec<u8> {
-    let mut dice = Dice::new(1);
+    let mut dice = Random::new(1);
     let mut block = SECRET.repeat(BLOCK / 2 / SECRET.len());
-    block.resize_with(BLOCK, || dice.next() as u8);
+    block.resize_with(BLOCK, || dice.word() as u8);
     block
 }
 

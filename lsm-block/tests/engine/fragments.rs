@@ -30,7 +30,7 @@ impl Guest {
     }
 
     async fn overwrite(&mut self, block: usize) {
-        let bytes = self.rig.dice.next().to_le_bytes().repeat(BLOCK / 8);
+        let bytes = self.rig.dice.word().to_le_bytes().repeat(BLOCK / 8);
         self.volume.write((block * BLOCK) as u64, Buf::copied(&bytes), false).await.expect("a write");
         self.image[block * BLOCK..][..BLOCK].copy_from_slice(&bytes);
     }

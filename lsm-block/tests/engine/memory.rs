@@ -208,7 +208,7 @@ fn a_read_of_compressed_data_costs_two_device_reads_if_leaves_do_not_fit_the_cac
         let scattered = |step: u64| (0..BLOCKS).map(move |at| at * step % BLOCKS * BLOCK_BYTES);
         let writes = scattered(1237).map(|offset| {
             let mut block = [0; BLOCK_BYTES as usize];
-            block[..rig.dice.below(3000) as usize].fill_with(|| rig.dice.next() as u8);
+            block[..rig.dice.below(3000) as usize].fill_with(|| rig.dice.word() as u8);
             volume.write(offset, Buf::copied(&block), false)
         });
         join_all(writes).await.into_iter().for_each(|answer| answer.expect("a write"));

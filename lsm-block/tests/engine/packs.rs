@@ -1,7 +1,7 @@
 //! Snapshots cost the blocks that they need: garbage in pinned segments is reclaimed, and shared blocks stay shared (RFC 0046).
 
 use crate::clock::in_jumping_time;
-use crate::rig::{Dice, Rig, SIZE, VOLUME, seeds};
+use crate::rig::{Rig, SIZE, VOLUME, seeds};
 use crate::snapshots::bytes_of;
 use futures::future::try_join_all;
 use lsm_block::index::{Policy, SegmentKind};
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, Env};
-use xsan_types::{BLOCK_BYTES, CheckpointRef, Scheme, VolumeId};
+use xsan_types::{BLOCK_BYTES, CheckpointRef, Random, Scheme, VolumeId};
 
 const BLOCKS: u64 = SIZE / BLOCK_BYTES;
 const BLOCK: usize = BLOCK_BYTES as usize;
@@ -22,13 +22,13 @@ type Image = Vec<u32>;
 
 /// Half of it compresses.
 fn block_of(stamp: u32) -> Vec<u8> {
-    let mut dice = Dice::new(stamp.into());
-    let noise: Vec<u8> = (0..4).flat_map(|_| dice.next().to_le_bytes()).collect();
+    let mut dice = Random::new(stamp.into());
+    let noise: Vec<u8> = (0..4).flat_map(|_| dice.word().to_le_bytes()).collect();
     let mut block = vec![0; BLOCK];
     if stamp > 0 {
         static NOISE: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(|| {
-            let mut dice = Dice::new(1);
-            (0..BLOCK / 16).flat_map(|_| dice.next().to_le_bytes()).collect()
+            let mut dice = Random::new(1);
+            (0..BLOCK / 16).flat_map(|_| dice.word().to_le_bytes()).collect()
         });
         block[..BLOCK / 2].copy_from_slice(&NOISE);
         block[..noise.len()].copy_from_slice(&noise);

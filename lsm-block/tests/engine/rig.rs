@@ -7,31 +7,11 @@ use lsm_block::{AckPolicy, Encryption, Keys, Piece, Tuning, Volume, VolumeConfig
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_env::{Buf, BufPool, Env};
-use xsan_types::{BLOCK_BYTES, DeviceId, Scheme, VolumeId};
+use xsan_types::{BLOCK_BYTES, DeviceId, Random, Scheme, VolumeId};
 
 pub const SECTOR: u64 = 512;
 pub const VOLUME: VolumeId = VolumeId(1);
 pub const SIZE: u64 = 6 << 20;
-
-/// Pseudo-random numbers from a seed (splitmix64).
-pub struct Dice(u64);
-
-impl Dice {
-    pub fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let value = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        value ^ (value >> 31)
-    }
-
-    pub fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-}
 
 /// How many seeds a randomized test runs: `usual`, unless `XSAN_TEST_SEEDS` asks for more.
 pub fn seeds(usual: u64) -> u64 {
@@ -160,7 +140,7 @@ pub struct Rig {
     pub cache: Arc<PageCache>,
     pub buffers: BufPool,
     pub ack: AckPolicy,
-    pub dice: Dice,
+    pub dice: Random,
     pub oracle: Oracle,
     pub down: Vec<DeviceId>,
 }
@@ -196,7 +176,7 @@ impl Rig {
             cache: Arc::new(PageCache::new(1 << 20)),
             buffers: BufPool::new(0, 1 << 20),
             ack,
-            dice: Dice(seed),
+            dice: Random::new(seed),
             oracle: Oracle::new(),
             down: Vec::new(),
         }

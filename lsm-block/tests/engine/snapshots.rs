@@ -106,7 +106,7 @@ async fn clone(rig: &mut Rig, images: &Images, id: VolumeId) {
         let found = bytes_of(volume.read(0, SIZE).await.expect("a clone is read"));
         assert!(found == image, "a clone is not what it was in round {round}");
         for _ in 0..4 {
-            let (at, stamp) = (rig.dice.below(SIZE / BLOCK_BYTES - 64) * BLOCK_BYTES, rig.dice.next() as u8);
+            let (at, stamp) = (rig.dice.below(SIZE / BLOCK_BYTES - 64) * BLOCK_BYTES, rig.dice.word() as u8);
             let bytes = vec![stamp; 64 * BLOCK_BYTES as usize];
             volume.write(at, Buf::copied(&bytes), false).await.expect("a write");
             image[at as usize..at as usize + bytes.len()].copy_from_slice(&bytes);

@@ -1,12 +1,12 @@
 //! A directory whose operations take time, so that a crash can come between any two of them; and one that lies about flushing.
 
-use crate::executor::Dice;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_env::file::MemoryDirectory;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{AppendFile, Directory, Env};
+use xsan_types::Random;
 
 /// Frames up to this size hold no entry worth losing, only term and vote.
 const STATE_FRAME_BYTES: usize = 48;
@@ -15,7 +15,7 @@ const STATE_FRAME_BYTES: usize = 48;
 pub struct SlowDirectory {
     pub inner: MemoryDirectory,
     pub env: Env,
-    pub dice: Arc<Mutex<Dice>>,
+    pub dice: Arc<Mutex<Random>>,
     /// Frames without entries are not flushed (canary).
     pub skip_state_flush: bool,
 }
@@ -25,7 +25,7 @@ impl SlowDirectory {
     fn pause(&self) -> BoxFuture<'static, ()> {
         let micros = {
             let mut dice = self.dice.lock().unwrap();
-            if dice.chance(20) { dice.below(60_000) } else { dice.below(800) }
+            if dice.per_mille(20) { dice.below(60_000) } else { dice.below(800) }
         };
         self.env.sleep(Duration::from_micros(micros))
     }

@@ -10,30 +10,7 @@ use tokio::sync::{oneshot, watch};
 use xsan_env::memory::mix;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Runtime, TaskHandle};
-
-/// Pseudo-random numbers from a seed.
-#[derive(Clone, Debug)]
-pub struct Dice(u64);
-
-impl Dice {
-    pub fn new(seed: u64) -> Self {
-        Self(mix(seed))
-    }
-
-    pub fn word(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
-    }
-
-    pub fn below(&mut self, limit: u64) -> u64 {
-        self.word() % limit.max(1)
-    }
-
-    /// True `of` times in a thousand.
-    pub fn chance(&mut self, of: u64) -> bool {
-        self.below(1000) < of
-    }
-}
+use xsan_types::Random;
 
 struct Task {
     owner: u64,
@@ -57,7 +34,7 @@ struct State {
     tasks: BTreeMap<u64, Task>,
     next: u64,
     timers: BTreeMap<(u64, u64), Waker>,
-    dice: Dice,
+    dice: Random,
     trace: u64,
 }
 
@@ -75,7 +52,7 @@ impl Executor {
             tasks: BTreeMap::new(),
             next: 0,
             timers: BTreeMap::new(),
-            dice: Dice::new(seed),
+            dice: Random::hashed(seed),
             trace: mix(seed),
         };
         Self { state: Arc::new(Mutex::new(state)), ready: Ready::default() }
@@ -84,7 +61,7 @@ impl Executor {
     /// The world as the process `owner` sees it.
     pub fn env(&self, owner: u64) -> Env {
         let seed = self.state.lock().unwrap().dice.word();
-        Env::new(Arc::new(Process { executor: self.clone(), owner, dice: Mutex::new(Dice::new(seed)) }))
+        Env::new(Arc::new(Process { executor: self.clone(), owner, dice: Mutex::new(Random::hashed(seed)) }))
     }
 
     pub fn millis(&self) -> u64 {
@@ -213,7 +190,7 @@ impl Executor {
 struct Process {
     executor: Executor,
     owner: u64,
-    dice: Mutex<Dice>,
+    dice: Mutex<Random>,
 }
 
 impl Runtime for Process {

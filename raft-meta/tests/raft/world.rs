@@ -6,7 +6,7 @@
 //! - No replica finds itself faulty: its disk kept what it flushed.
 
 use crate::disk::SlowDirectory;
-use crate::executor::{Dice, Executor};
+use crate::executor::Executor;
 use raft_meta::raft::message::{Agreement, Body, Kind, decode, encode};
 use raft_meta::raft::{Message, Status};
 use raft_meta::{
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::Env;
 use xsan_env::file::MemoryDirectory;
-use xsan_types::{ClusterId, DeviceId, NodeId, crc32c};
+use xsan_types::{ClusterId, DeviceId, NodeId, Random, crc32c};
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -62,7 +62,7 @@ pub struct State {
     pub loss: u64,
     pub repeats: u64,
     pub late: u64,
-    pub dice: Dice,
+    pub dice: Random,
     next_owner: u64,
     leaders: BTreeMap<u64, ReplicaId>,
     states: BTreeMap<u64, (u64, u32)>,
@@ -132,7 +132,7 @@ impl World {
             loss: 0,
             repeats: 0,
             late: 0,
-            dice: Dice::new(setup.seed ^ 0x5eed),
+            dice: Random::hashed(setup.seed ^ 0x5eed),
             next_owner: 1,
             leaders: BTreeMap::new(),
             states: BTreeMap::new(),
@@ -198,7 +198,7 @@ impl World {
             (slot.disk.clone(), slot.node, owner)
         };
         let env = self.executor.env(owner);
-        let dice = Arc::new(Mutex::new(Dice::new(env.random())));
+        let dice = Arc::new(Mutex::new(Random::hashed(env.random())));
         let skip_state_flush = self.setup.sabotage == Sabotage::StateNotFlushed;
         let directory = Arc::new(SlowDirectory { inner: disk, env: env.clone(), dice, skip_state_flush });
         let transport = Arc::new(Wire { world: self.clone(), at });
@@ -308,11 +308,11 @@ impl RaftTransport for Wire {
         let mut state = world.state();
         let Some(&target) = state.routes.get(&to) else { return };
         let (loss, repeats) = (state.loss, state.repeats);
-        let mut copies = u64::from(!state.dice.chance(loss)) + u64::from(state.dice.chance(repeats));
+        let mut copies = u64::from(!state.dice.per_mille(loss)) + u64::from(state.dice.per_mille(repeats));
         let asks = |kinds: &[Kind]| matches!(&message.body, Body::Agreement(body) if kinds.contains(&body.kind));
         let slow = state.contested && asks(&[Kind::RequestVote, Kind::RequestPreVote, Kind::RequestPreVoteResponse]);
         copies += u64::from(slow && copies > 0);
-        if state.contested && asks(&[Kind::RequestVoteResponse]) && state.dice.chance(400) {
+        if state.contested && asks(&[Kind::RequestVoteResponse]) && state.dice.per_mille(400) {
             self.power_off_soon();
         }
         if state.blocked.contains(&(self.at, target)) {
@@ -320,7 +320,7 @@ impl RaftTransport for Wire {
         }
         for _ in 0..copies {
             let late = state.late;
-            let micros = match state.dice.chance(late) {
+            let micros = match state.dice.per_mille(late) {
                 true => state.dice.below(2_000_000),
                 false if slow => state.dice.below(400_000),
                 false => 100 + state.dice.below(3000),

@@ -19,6 +19,7 @@ use tokio::sync::{oneshot, watch};
 use xsan_env::memory::mix;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Runtime, TaskHandle};
+use xsan_types::Random;
 
 /// A process of the simulated cluster. Never used twice: a process that starts again is another owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,34 +59,33 @@ pub enum Stuck {
 
 /// Pseudo-random numbers from a seed.
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Dice(Random);
 
 impl Dice {
     /// Numbers that follow from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self(mix(seed ^ 0x7853_414e))
+        Self(Random::hashed(seed ^ 0x7853_414e))
     }
 
     /// 64 random bits.
     pub fn word(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
+        self.0.word()
     }
 
     /// A number below `limit` (0 for 0).
     pub fn below(&mut self, limit: u64) -> u64 {
-        self.word() % limit.max(1)
+        self.0.below(limit)
     }
 
     /// A number from `least` to `most`.
     pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most.saturating_sub(least) + 1)
+        self.0.between(least, most)
     }
 
     /// True `of` times in a thousand.
     pub fn chance(&mut self, of: u64) -> bool {
-        self.below(1000) < of
+        self.0.per_mille(of)
     }
 
     /// A number that is small most of the time: uniform in scale, up to `most`.

@@ -3,11 +3,11 @@
 use crate::command::Xsan;
 use crate::guest::Guest;
 use crate::image::Image;
-use crate::random::Random;
 use crate::steps::{self, STEPS};
 use crate::world::{HOSTS, World};
 use std::time::{Duration, Instant};
 use xsan_benches::process::Result;
+use xsan_types::Random;
 
 pub struct Client<'a> {
     pub world: &'a World,
@@ -70,12 +70,12 @@ pub fn run(world: &World, name: &str, random: Random) -> Result<()> {
 impl<'a> Client<'a> {
     /// A command at a random host.
     pub fn xsan(&mut self, words: String) -> Xsan<'a> {
-        self.world.xsan(self.name, self.random.below(HOSTS), words)
+        self.world.xsan(self.name, self.random.index(HOSTS), words)
     }
 
     /// A client of an export at a random host.
     pub fn guest(&mut self, export: &str) -> Result<Guest<'a>> {
-        Guest::new(self.world, self.name, self.random.below(HOSTS), export)
+        Guest::new(self.world, self.name, self.random.index(HOSTS), export)
     }
 
     /// Names are never reused, so that what a daemon keeps by name grows.
@@ -86,7 +86,7 @@ impl<'a> Client<'a> {
 
     /// The index of a random volume. There are always at least two.
     pub fn pick_volume(&mut self) -> usize {
-        self.random.below(self.volumes.len())
+        self.random.index(self.volumes.len())
     }
 
     /// Adds a new volume to the model, and verifies it.

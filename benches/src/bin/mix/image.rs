@@ -1,8 +1,8 @@
 //! The model: the exact content of a volume, a snapshot or a backup, and random changes to it. Pure.
 
-use crate::random::Random;
 use std::ops::Range;
 use std::sync::LazyLock;
+use xsan_types::Random;
 
 pub const BLOCK: usize = 4096;
 const SECTOR: usize = 512;
@@ -12,7 +12,7 @@ pub const SECRET: &str = "XSAN-MIX-SECRET";
 
 /// Copying from it is fast also without optimization.
 static NOISE: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let mut random = Random::new(0);
+    let mut random = Random::hashed(0);
     (0..2 * WRITE_BYTES_MAX / 8).flat_map(|_| random.word().to_le_bytes()).collect()
 });
 
@@ -73,7 +73,7 @@ impl Image {
                 continue;
             }
             taken.push(blocks.clone());
-            changes.push(match random.below(10) {
+            changes.push(match random.index(10) {
                 0 => Change::Zero(range),
                 1 => Change::Trim(blocks),
                 kind => Change::Write {
@@ -90,14 +90,14 @@ impl Image {
     pub fn random_range(&self, random: &mut Random) -> Range<usize> {
         let unit = if random.one_in(5) { SECTOR } else { BLOCK };
         let most = random.pick(&[BLOCK, BLOCK, BLOCK, 16 << 10, 64 << 10, 64 << 10, 256 << 10, WRITE_BYTES_MAX]);
-        let start = random.below(self.bytes.len() / unit) * unit;
-        start..self.bytes.len().min(start + unit * (1 + random.below(most / unit)))
+        let start = random.index(self.bytes.len() / unit) * unit;
+        start..self.bytes.len().min(start + unit * (1 + random.index(most / unit)))
     }
 
     /// Compressible or not. A label in each block makes it unique, and shows where wrong data came from.
     fn random_data(&self, random: &mut Random, bytes: usize) -> Vec<u8> {
         let mut data =
-            if random.one_in(2) { vec![b'.'; bytes] } else { NOISE[random.below(WRITE_BYTES_MAX)..][..bytes].to_vec() };
+            if random.one_in(2) { vec![b'.'; bytes] } else { NOISE[random.index(WRITE_BYTES_MAX)..][..bytes].to_vec() };
         let (write, mark) = (random.word(), if self.is_secret { SECRET } else { "" });
         for (number, block) in data.chunks_mut(BLOCK).enumerate() {
             let label = format!("{write:016x}+{number} {mark}");
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn the_changes_of_a_batch_commute_and_one_wrong_byte_is_found() {
         let mut forwards = Image { bytes: vec![0; 1 << 20], is_secret: false };
-        let (mut backwards, changes) = (forwards.clone(), forwards.random_changes(&mut Random::new(1), 50));
+        let (mut backwards, changes) = (forwards.clone(), forwards.random_changes(&mut Random::hashed(1), 50));
         changes.iter().for_each(|change| forwards.apply(change));
         changes.iter().rev().for_each(|change| backwards.apply(change));
         assert_eq!(forwards.compare(0, &backwards.bytes), Ok(()));

@@ -11,13 +11,11 @@ mod command;
 mod guest;
 mod image;
 mod operator;
-mod random;
 mod resources;
 mod steps;
 mod world;
 
 use clap::Parser;
-use random::Random;
 use resources::Resources;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -25,6 +23,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use world::{HOSTS, World};
 use xsan_benches::cluster::{Cluster, Program};
 use xsan_benches::process::{self, Result, Scratch};
+use xsan_types::Random;
 
 /// The files are sparse. They are large enough that no pool fills up.
 const DISK_BYTES: u64 = 2 << 30;
@@ -66,7 +65,7 @@ fn mix(mut options: Options) -> Result<()> {
     let dir = Scratch::create(&options.dir, "xsan-mix")?;
     let cluster = start(&mut options.program, &dir)?;
     let world = World::new(&options, dir.path(), cluster)?;
-    if let Err(error) = run(&world, &options, Random::new(seed)) {
+    if let Err(error) = run(&world, &options, Random::hashed(seed)) {
         world.report("main", &error);
     }
     println!("{}", world.summary());
@@ -105,10 +104,10 @@ fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
     let mut resources = Resources::new(world)?;
     world.begin(Duration::from_secs(options.seconds));
     std::thread::scope(|scope| {
-        let own = random.split();
+        let own = random.fork();
         let mut actors = vec![scope.spawn(|| world.act("operator", || operator::run(world, own)))];
         for number in 0..options.clients {
-            let (name, own) = (format!("c{number}"), random.split());
+            let (name, own) = (format!("c{number}"), random.fork());
             actors.push(scope.spawn(move || world.act(&name, || client::run(world, &name, own))));
         }
         scope.spawn(|| world.act("alarms", || alarms::watch(world)));

@@ -1,6 +1,5 @@
 //! Changes to the whole cluster, and failures of one host at a time. To add one, give it a row in [`CHANGES`] or [`FAILURES`].
 
-use crate::random::Random;
 use crate::world::{HOSTS, LASTING_HOSTS, POOLS, World, key_file};
 use crate::{DISK_BYTES, alarms, word};
 use std::collections::BTreeSet;
@@ -8,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use xsan_benches::cluster::items;
 use xsan_benches::process::Result;
+use xsan_types::Random;
 
 const NAME: &str = "operator";
 
@@ -58,11 +58,11 @@ pub fn run(world: &World, random: Random) -> Result<()> {
 
 impl Operator<'_> {
     fn xsan(&mut self, words: &str) -> Result<()> {
-        self.world.xsan(NAME, self.random.below(HOSTS), words).run().map(drop)
+        self.world.xsan(NAME, self.random.index(HOSTS), words).run().map(drop)
     }
 
     fn wait(&mut self, least_seconds: usize, most_seconds: usize) -> Result<()> {
-        let seconds = least_seconds + self.random.below(most_seconds - least_seconds + 1);
+        let seconds = least_seconds + self.random.index(most_seconds - least_seconds + 1);
         (0..seconds).try_for_each(|_| self.world.pause(Duration::from_secs(1)))
     }
 }
@@ -103,7 +103,7 @@ fn add_or_remove_disk(operator: &mut Operator<'_>) -> Result<()> {
 }
 
 fn drain_host(operator: &mut Operator<'_>) -> Result<()> {
-    let host = operator.random.below(HOSTS);
+    let host = operator.random.index(HOSTS);
     operator.xsan(&format!("node drain n{host}"))?;
     operator.xsan(&format!("node drain n{host} --cancel"))
 }
@@ -133,7 +133,7 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
     });
     world.hold_clients(false);
     is_ready?;
-    world.pause(Duration::from_millis(operator.random.below(1500) as u64))?;
+    world.pause(Duration::from_millis(operator.random.index(1500) as u64))?;
     world.note(NAME, format_args!("n{host} gets signal {begin}"));
     world.set_offline(Some(host));
     if begin == libc::SIGSTOP {
@@ -160,12 +160,12 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
 }
 
 fn restart(operator: &mut Operator<'_>, signal: libc::c_int) -> Result<()> {
-    let host = LASTING_HOSTS + operator.random.below(HOSTS - LASTING_HOSTS);
+    let host = LASTING_HOSTS + operator.random.index(HOSTS - LASTING_HOSTS);
     fail(operator, host, signal, 10)
 }
 
 fn freeze(operator: &mut Operator<'_>) -> Result<()> {
-    let host = operator.random.below(HOSTS);
+    let host = operator.random.index(HOSTS);
     fail(operator, host, libc::SIGSTOP, 12)
 }
 

@@ -1,12 +1,12 @@
 //! Work that no guest waits for makes way for guests.
 
-use crate::cluster::{Cluster, Dice, segment};
+use crate::cluster::{Cluster, segment};
 use crate::fake::Stall;
 use futures::future::join_all;
 use lsm_block::store::{Holes, SegmentStore, Work};
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_types::Scheme;
+use xsan_types::{Random, Scheme};
 
 const SLOW: Duration = Duration::from_millis(20);
 /// One read in eight is timed.
@@ -27,7 +27,7 @@ async fn work_in_one_pool_makes_way_for_the_guests_of_another_on_the_same_device
 
 /// Guests read of `cluster`, and `working` cleans. Answers how long that waited for its last turn.
 pub(crate) async fn slow_guests_down(cluster: &Cluster, working: &Cluster) -> Duration {
-    let body = Dice(1).bytes(1 << 20);
+    let body = Random::new(1).bytes(1 << 20);
     cluster.seal(segment(9), &body).await.unwrap();
     let read = || join_all((0..READS).map(|_| cluster.read_blocks(segment(9), &body, 0, 4096)));
     read().await;
@@ -63,7 +63,7 @@ async fn rests_when_it_slows_guests(cluster: &Cluster, working: &Cluster) {
 async fn a_repair_waits_for_no_other_once_a_second_device_of_its_segment_is_away() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
     cluster.take_down(&[2]);
-    let holes = cluster.seal(segment(1), &Dice(1).bytes(4096)).await.unwrap();
+    let holes = cluster.seal(segment(1), &Random::new(1).bytes(4096)).await.unwrap();
     cluster.bring_up_all();
     let _all_turns = join_all((0..4).map(|_| cluster.pool.turn(Work::Repair))).await;
     let fill = |cluster: &Cluster| cluster.pool.fill_holes(segment(1), 4096, holes.clone());
@@ -75,7 +75,7 @@ async fn a_repair_waits_for_no_other_once_a_second_device_of_its_segment_is_away
 #[tokio::test]
 async fn repair_reads_in_bulk_and_guests_do_not() {
     let mut cluster = Cluster::new(Scheme::rs(2, 1).unwrap(), 0);
-    let body = Dice(1).bytes(1 << 20);
+    let body = Random::new(1).bytes(1 << 20);
     cluster.take_down(&[2]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();

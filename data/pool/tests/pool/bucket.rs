@@ -1,6 +1,6 @@
 //! Segments that devices do not have any more are read from the pool's bucket (RFC 0018), whatever its server does.
 
-use crate::cluster::{Cluster, Dice, schemes, segment};
+use crate::cluster::{Cluster, schemes, segment};
 use lsm_block::store::{Check, Cooling, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_env::Buf;
 use xsan_pool::{Answer, Bucket, StandIns};
-use xsan_types::{ErrorKind, SegmentName, VolumeId, crc32c};
+use xsan_types::{ErrorKind, Random, SegmentName, VolumeId, crc32c};
 
 /// What a server does with some of its requests.
 #[derive(Default)]
@@ -93,7 +93,7 @@ async fn read_as(cluster: &Cluster, bytes: &[u8], may_be_cold: bool, is_cold: bo
 async fn what_no_device_has_is_read_from_the_bucket_and_never_wrong() {
     for scheme in schemes() {
         let (cluster, server) = (Cluster::new(scheme, 0), Arc::new(Server::default()));
-        let bytes = Dice(1).bytes(BYTES);
+        let bytes = Random::new(1).bytes(BYTES);
         let body = vec![Buf::copied(&bytes)];
         cluster.pool.seal(segment(1), body.clone()).await.unwrap();
         cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(Arc::clone(&server) as Arc<dyn Bucket>));
@@ -123,7 +123,7 @@ async fn what_no_device_has_is_read_from_the_bucket_and_never_wrong() {
 async fn a_read_of_a_missing_object_does_not_wait_for_offline_devices() {
     for scheme in schemes() {
         let (mut cluster, server) = (Cluster::new(scheme, 0), Arc::new(Server::default()));
-        let bytes = Dice(1).bytes(BYTES);
+        let bytes = Random::new(1).bytes(BYTES);
         cluster.update(|view| view.stand_ins = StandIns::IfSpace);
         cluster.pool.seal(segment(1), vec![Buf::copied(&bytes)]).await.unwrap();
         cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(server as Arc<dyn Bucket>));
@@ -140,7 +140,7 @@ async fn a_read_of_a_missing_object_does_not_wait_for_offline_devices() {
 async fn a_server_that_stores_something_else_is_not_believed() {
     let (cluster, server) = (Cluster::new(schemes()[0], 0), Arc::new(Server::default()));
     cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(Arc::clone(&server) as Arc<dyn Bucket>));
-    let body = vec![Buf::copied(&Dice(1).bytes(BYTES))];
+    let body = vec![Buf::copied(&Random::new(1).bytes(BYTES))];
     server.lies.store(1, Ordering::Relaxed);
     let stored = cluster.pool.store_cold(segment(1), body.clone()).await;
     assert!(matches!(stored, Err(StoreError::Bucket { .. })), "{stored:?}");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use xsan_env::{Buf, BufMut, BufPool, Env, OsRuntime};
 use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView};
 use xsan_types::{
-    DeviceId, Epoch, Generation, PgId, PoolId, Scheme, SegmentName, ShardId, ShardIndex, VolumeId, crc32c,
+    DeviceId, Epoch, Generation, PgId, PoolId, Random, Scheme, SegmentName, ShardId, ShardIndex, VolumeId, crc32c,
 };
 use xsan_wire::node::NodeApi;
 
@@ -23,40 +23,6 @@ pub fn schemes() -> Vec<Scheme> {
         Scheme::replica(3).unwrap(),
         Scheme::replica(1).unwrap(),
     ]
-}
-
-/// Pseudo-random numbers from a seed (splitmix64).
-pub struct Dice(pub u64);
-
-impl Dice {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let value = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        value ^ (value >> 31)
-    }
-
-    pub fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit.max(1)
-    }
-
-    /// `count` different numbers below `limit`.
-    pub fn choose(&mut self, count: usize, limit: usize) -> Vec<usize> {
-        let mut all: Vec<usize> = (0..limit).collect();
-        for at in 0..count.min(limit) {
-            let other = at + self.below((limit - at) as u64) as usize;
-            all.swap(at, other);
-        }
-        all.truncate(count);
-        all
-    }
-
-    pub fn bytes(&mut self, count: usize) -> Vec<u8> {
-        // BLAKE3 as a generator: a build without optimisation makes megabytes of it in no time.
-        let mut bytes = vec![0; count];
-        blake3::Hasher::new().update(&self.next().to_le_bytes()).finalize_xof().fill(&mut bytes);
-        bytes
-    }
 }
 
 pub struct Cluster {
@@ -205,7 +171,7 @@ impl Cluster {
     }
 
     /// Reads everything and some random ranges, in both ways, and compares.
-    pub async fn check_reads(&self, name: SegmentName, body: &[u8], dice: &mut Dice, count: usize, why: &str) {
+    pub async fn check_reads(&self, name: SegmentName, body: &[u8], dice: &mut Random, count: usize, why: &str) {
         for round in 0..count {
             let offset = dice.below(body.len().div_ceil(4096) as u64) as usize * 4096;
             let rest = body.len() - offset;

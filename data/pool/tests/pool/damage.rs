@@ -1,12 +1,12 @@
 //! Wrong bytes are never returned; they are found, gone round and repaired where they lie (R6).
 
-use crate::cluster::{Cluster, Dice, schemes, segment};
+use crate::cluster::{Cluster, schemes, segment};
 use lsm_block::store::StoreError;
-use xsan_types::{Scheme, ShardId, ShardIndex};
+use xsan_types::{Random, Scheme, ShardId, ShardIndex};
 
 const BYTES: usize = 600_000;
 
-async fn sealed(scheme: Scheme, dice: &mut Dice) -> (Cluster, Vec<u8>) {
+async fn sealed(scheme: Scheme, dice: &mut Random) -> (Cluster, Vec<u8>) {
     let cluster = Cluster::new(scheme, 0);
     let body = dice.bytes(BYTES);
     cluster.seal(segment(1), &body).await.unwrap();
@@ -15,7 +15,7 @@ async fn sealed(scheme: Scheme, dice: &mut Dice) -> (Cluster, Vec<u8>) {
 
 #[tokio::test]
 async fn a_flipped_bit_in_any_shard_is_gone_round_and_repaired() {
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         for index in 0..scheme.k() {
             let (cluster, body) = sealed(scheme, &mut dice).await;
@@ -44,7 +44,7 @@ async fn a_flipped_bit_in_any_shard_is_gone_round_and_repaired() {
 
 #[tokio::test]
 async fn a_damaged_block_is_repaired_after_one_read() {
-    let mut dice = Dice(2);
+    let mut dice = Random::new(2);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0 && !scheme.is_replica()) {
         let (cluster, body) = sealed(scheme, &mut dice).await;
         let good = cluster.shard(segment(1), 0).unwrap().bytes;
@@ -63,7 +63,7 @@ async fn a_damaged_block_is_repaired_after_one_read() {
 
 #[tokio::test]
 async fn every_copy_is_tried_and_the_damaged_ones_are_repaired() {
-    let mut dice = Dice(3);
+    let mut dice = Random::new(3);
     let (cluster, body) = sealed(Scheme::replica(3).unwrap(), &mut dice).await;
     for good_copy in 0..3 {
         (0..3).filter(|&copy| copy != good_copy).for_each(|copy| cluster.damage(segment(1), copy, 70_000));
@@ -87,7 +87,7 @@ async fn every_copy_is_tried_and_the_damaged_ones_are_repaired() {
 
 #[tokio::test]
 async fn damaged_sources_are_found_out_and_repaired_too() {
-    let mut dice = Dice(4);
+    let mut dice = Random::new(4);
     // One device away and one source damaged: with two parities one set of sources is right.
     let (mut cluster, body) = sealed(Scheme::rs(4, 2).unwrap(), &mut dice).await;
     for bad in [1, 2, 3, 4, 5] {
@@ -110,7 +110,7 @@ async fn damaged_sources_are_found_out_and_repaired_too() {
 
 #[tokio::test]
 async fn m_damaged_shards_in_the_same_place_still_give_the_right_bytes() {
-    let mut dice = Dice(5);
+    let mut dice = Random::new(5);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         let (cluster, body) = sealed(scheme, &mut dice).await;
         let good: Vec<_> = (0..scheme.width()).map(|index| cluster.shard(segment(1), index).unwrap().bytes).collect();
@@ -143,7 +143,7 @@ async fn m_damaged_shards_in_the_same_place_still_give_the_right_bytes() {
 
 #[tokio::test]
 async fn different_blocks_damaged_in_different_shards_are_solved_block_by_block() {
-    let mut dice = Dice(6);
+    let mut dice = Random::new(6);
     let (cluster, body) = sealed(Scheme::rs(4, 2).unwrap(), &mut dice).await;
     // Every shard is damaged somewhere, no block in more than two.
     for block in 0..6 {
@@ -156,7 +156,7 @@ async fn different_blocks_damaged_in_different_shards_are_solved_block_by_block(
 
 #[tokio::test]
 async fn more_damage_than_parity_is_an_error_and_never_wrong_bytes() {
-    let mut dice = Dice(7);
+    let mut dice = Random::new(7);
     for scheme in schemes() {
         let (cluster, body) = sealed(scheme, &mut dice).await;
         for index in 0..=scheme.tolerates() {
@@ -173,7 +173,7 @@ async fn more_damage_than_parity_is_an_error_and_never_wrong_bytes() {
 
 #[tokio::test]
 async fn damage_beside_a_device_that_may_return_is_waited_for() {
-    let mut dice = Dice(8);
+    let mut dice = Random::new(8);
     let (mut cluster, body) = sealed(Scheme::rs(2, 1).unwrap(), &mut dice).await;
     cluster.damage(segment(1), 0, 5);
     cluster.take_down(&[2]);
@@ -185,7 +185,7 @@ async fn damage_beside_a_device_that_may_return_is_waited_for() {
 
 #[tokio::test]
 async fn unreadable_blocks_are_rebuilt_and_rewritten() {
-    let mut dice = Dice(9);
+    let mut dice = Random::new(9);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0 && !scheme.is_replica()) {
         let (cluster, body) = sealed(scheme, &mut dice).await;
         let id = ShardId { segment: segment(1), index: ShardIndex(0) };
@@ -199,7 +199,7 @@ async fn unreadable_blocks_are_rebuilt_and_rewritten() {
 
 #[tokio::test]
 async fn an_unreadable_source_is_rewritten_when_others_served() {
-    let mut dice = Dice(10);
+    let mut dice = Random::new(10);
     let (mut cluster, body) = sealed(Scheme::rs(4, 2).unwrap(), &mut dice).await;
     let id = ShardId { segment: segment(1), index: ShardIndex(2) };
     cluster.nodes[2].state().unreadable.insert((id, 0));

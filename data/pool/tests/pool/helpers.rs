@@ -1,7 +1,7 @@
 //! Nodes compute the shards that they miss, and the owner does what they do not (RFC 0033).
 
 use crate::background::slow_guests_down;
-use crate::cluster::{Cluster, Dice, device, segment};
+use crate::cluster::{Cluster, device, segment};
 use futures::future::join_all;
 use lsm_block::store::{Holes, SegmentStore, StoreError};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use xsan_env::BufPool;
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{Filled, Helper, Order, Pool, PoolConfig};
-use xsan_types::{Epoch, PoolId, Scheme, ShardIndex};
+use xsan_types::{Epoch, PoolId, Random, Scheme, ShardIndex};
 
 const BYTES: u64 = 300_000;
 /// The node that was away.
@@ -40,7 +40,7 @@ fn missing() -> Holes {
 /// Segment 0 is whole. So many others have the same bytes, and miss a position.
 async fn with_holes(segments: u64) -> Cluster {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(1).bytes(BYTES as usize);
+    let body = Random::new(1).bytes(BYTES as usize);
     cluster.seal(segment(0), &body).await.unwrap();
     cluster.take_down(&[LACKING]);
     for number in 1..=segments {

@@ -1,13 +1,13 @@
 //! Positions a seal had to leave out are rebuilt, from verified sources only.
 
-use crate::cluster::{Cluster, Dice, device, schemes, segment};
+use crate::cluster::{Cluster, device, schemes, segment};
 use crate::fake::CAPACITY;
 use lsm_block::store::{Holes, SegmentStore, StoreError};
-use xsan_types::{Scheme, ShardId, ShardIndex};
+use xsan_types::{Random, Scheme, ShardId, ShardIndex};
 
 #[tokio::test]
 async fn holes_are_filled_with_the_very_bytes_a_seal_would_have_written() {
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         for length in [4096, 100_000, 3_000_000] {
             let mut cluster = Cluster::new(scheme, 0);
@@ -34,7 +34,7 @@ async fn holes_are_filled_with_the_very_bytes_a_seal_would_have_written() {
 #[tokio::test]
 async fn a_shard_with_a_wrong_hash_is_never_a_source() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(2).bytes(2_000_000);
+    let body = Random::new(2).bytes(2_000_000);
     cluster.seal(segment(2), &body).await.unwrap();
     cluster.take_down(&[4]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
@@ -49,7 +49,7 @@ async fn a_shard_with_a_wrong_hash_is_never_a_source() {
 #[tokio::test]
 async fn too_few_good_sources_are_an_error_and_nothing_is_written() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(3).bytes(2_000_000);
+    let body = Random::new(3).bytes(2_000_000);
     cluster.take_down(&[0, 5]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
@@ -65,7 +65,8 @@ async fn too_few_good_sources_are_an_error_and_nothing_is_written() {
 #[tokio::test]
 async fn a_segment_is_not_lost_if_a_shard_has_arrived_that_was_noted_as_missing() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let (body, holes) = (Dice(3).bytes(500_000), |holes: &[u8]| Holes(holes.iter().copied().map(ShardIndex).collect()));
+    let (body, holes) =
+        (Random::new(3).bytes(500_000), |holes: &[u8]| Holes(holes.iter().copied().map(ShardIndex).collect()));
     cluster.take_down(&[0, 5]);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();
@@ -81,7 +82,7 @@ fn shard_id(index: usize) -> ShardId {
 /// Flips bits of a sealed segment at these positions and offsets, and asks for each of its shards.
 async fn assert_all_shards_are_computed(scheme: Scheme, flips: impl Iterator<Item = (usize, usize)>) {
     let cluster = Cluster::new(scheme, 0);
-    cluster.seal(segment(1), &Dice(8).bytes(2_000_000)).await.unwrap();
+    cluster.seal(segment(1), &Random::new(8).bytes(2_000_000)).await.unwrap();
     let right: Vec<_> = (0..scheme.width()).map(|index| cluster.shard(segment(1), index).unwrap()).collect();
     flips.for_each(|(index, offset)| cluster.damage(segment(1), index, offset));
     for (index, right) in right.iter().enumerate() {
@@ -111,7 +112,7 @@ async fn every_shard_is_computed_though_all_are_damaged_in_different_blocks() {
 #[tokio::test]
 async fn a_hole_is_filled_beside_damage_as_long_as_every_block_has_k_right_shards() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(9).bytes(2_000_000);
+    let body = Random::new(9).bytes(2_000_000);
     cluster.seal(segment(2), &body).await.unwrap();
     cluster.take_down(&[1]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
@@ -137,7 +138,7 @@ async fn a_source_that_fails_on_the_way_is_replaced() {
     for call in 2..6 {
         let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
         // Each source is read in more steps than there are calls to fail.
-        let body = Dice(4).bytes(12 << 20);
+        let body = Random::new(4).bytes(12 << 20);
         cluster.take_down(&[4]);
         let holes = cluster.seal(segment(1), &body).await.unwrap();
         cluster.bring_up_all();
@@ -148,14 +149,14 @@ async fn a_source_that_fails_on_the_way_is_replaced() {
         }
         assert_eq!(cluster.pool.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()));
         cluster.take_down(&[0, 1]);
-        cluster.check_reads(segment(1), &body, &mut Dice(5), 3, "after filling").await;
+        cluster.check_reads(segment(1), &body, &mut Random::new(5), 3, "after filling").await;
     }
 }
 
 #[tokio::test]
 async fn a_hole_is_filled_on_the_device_that_took_the_position_over() {
     let mut cluster = Cluster::new(Scheme::replica(3).unwrap(), 1);
-    let body = Dice(6).bytes(1_000_000);
+    let body = Random::new(6).bytes(1_000_000);
     cluster.take_down(&[1]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     assert_eq!(holes, Holes(vec![ShardIndex(1)]));
@@ -168,7 +169,7 @@ async fn a_hole_is_filled_on_the_device_that_took_the_position_over() {
 #[tokio::test]
 async fn nothing_is_read_for_a_device_without_room_for_what_it_misses() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(7).bytes(2_000_000);
+    let body = Random::new(7).bytes(2_000_000);
     cluster.take_down(&[4]);
     let holes = cluster.seal(segment(1), &body).await.unwrap();
     cluster.bring_up_all();

@@ -1,10 +1,10 @@
 //! A device that is late costs a read the time its peers need, not its own.
 
-use crate::cluster::{Cluster, Dice, schemes, segment};
+use crate::cluster::{Cluster, schemes, segment};
 use crate::fake::Stall;
 use futures::future::join_all;
 use lsm_block::store::StoreError;
-use xsan_types::Scheme;
+use xsan_types::{Random, Scheme};
 
 const STALLED: Stall = Stall { reads: true, puts: false, appends: false, frees: false };
 
@@ -12,7 +12,7 @@ const STALLED: Stall = Stall { reads: true, puts: false, appends: false, frees: 
 async fn a_stalled_device_is_gone_round() {
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         let cluster = Cluster::new(scheme, 0);
-        let body = Dice(1).bytes(1 << 20);
+        let body = Random::new(1).bytes(1 << 20);
         cluster.seal(segment(1), &body).await.unwrap();
         let stalled: Vec<usize> = (0..scheme.tolerates()).collect();
         stalled.iter().for_each(|&number| cluster.stall(number, STALLED));
@@ -30,16 +30,16 @@ async fn a_stalled_device_is_gone_round() {
 #[tokio::test]
 async fn quick_devices_are_never_hedged() {
     let cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(2).bytes(1 << 20);
+    let body = Random::new(2).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
-    cluster.check_reads(segment(1), &body, &mut Dice(3), 100, "quick").await;
+    cluster.check_reads(segment(1), &body, &mut Random::new(3), 100, "quick").await;
     assert_eq!(cluster.pool.stats().hedges, 0);
 }
 
 #[tokio::test]
 async fn a_late_answer_is_taken_when_nobody_else_has_one() {
     let mut cluster = Cluster::new(Scheme::rs(2, 1).unwrap(), 0);
-    let body = Dice(4).bytes(1 << 20);
+    let body = Random::new(4).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.take_down(&[1]);
     cluster.stall(0, STALLED);
@@ -56,7 +56,7 @@ async fn a_late_answer_is_taken_when_nobody_else_has_one() {
 #[tokio::test]
 async fn a_late_answer_that_is_wrong_is_not_taken_but_repaired() {
     let cluster = Cluster::new(Scheme::rs(2, 1).unwrap(), 0);
-    let body = Dice(5).bytes(1 << 20);
+    let body = Random::new(5).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     let good = cluster.shard(segment(1), 0).unwrap().bytes;
     cluster.damage(segment(1), 0, 3);
@@ -76,7 +76,7 @@ async fn a_late_answer_that_is_wrong_is_not_taken_but_repaired() {
 #[tokio::test]
 async fn when_everything_is_slow_only_a_part_is_asked_twice() {
     let cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(6).bytes(4 << 20);
+    let body = Random::new(6).bytes(4 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     (0..6).for_each(|number| cluster.stall(number, STALLED));
     let reads = join_all((0..1000).map(|block| cluster.read_blocks(segment(1), &body, block * 4096, 4096)));
@@ -96,7 +96,7 @@ async fn when_everything_is_slow_only_a_part_is_asked_twice() {
 #[tokio::test]
 async fn a_stalled_device_does_not_hold_up_the_search_for_damage() {
     let cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(7).bytes(1 << 20);
+    let body = Random::new(7).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.stall(5, STALLED);
     cluster.damage(segment(1), 0, 3);
@@ -115,7 +115,7 @@ async fn a_stalled_device_does_not_hold_up_the_search_for_damage() {
 #[tokio::test]
 async fn a_source_that_was_late_is_asked_again_when_the_others_are_not_right() {
     let cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(8).bytes(1 << 20);
+    let body = Random::new(8).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     [0, 1].into_iter().for_each(|index| cluster.damage(segment(1), index, 3));
     let nodes: Vec<usize> = (0..6).map(|index| cluster.node_of(segment(1), index)).collect();

@@ -1,12 +1,14 @@
 //! Journal sets and placement groups are planned well; journal calls reach their device and their answers come back.
 
-use crate::cluster::{Cluster, Dice, device, schemes, segment};
+use crate::cluster::{Cluster, device, schemes, segment};
 use crate::fake::{CAPACITY, Stall};
 use futures::FutureExt;
 use lsm_block::store::{SegmentStore, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::Buf;
-use xsan_types::{DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, Scheme, SetId, VolumeId};
+use xsan_types::{
+    DeviceId, FlushRequest, Generation, Incarnation, MemberRef, Random, RegisterView, Scheme, SetId, VolumeId,
+};
 use xsan_wire::node::{NodeError, reserve_bytes};
 
 fn rs42() -> Scheme {
@@ -195,7 +197,7 @@ async fn appends_start_when_called_not_when_waited_for() {
 #[tokio::test]
 async fn every_node_hears_of_deletes_and_registers_even_if_one_is_deaf() {
     let cluster = Cluster::new(rs42(), 3);
-    cluster.seal(segment(1), &Dice(1).bytes(100_000)).await.unwrap();
+    cluster.seal(segment(1), &Random::new(1).bytes(100_000)).await.unwrap();
     cluster.nodes[0].state().is_down = true;
     cluster.pool.delete(vec![segment(1)]).await.unwrap();
     let view = RegisterView { volume: VolumeId(7), generation: Generation(2), set: None, deleted: false };

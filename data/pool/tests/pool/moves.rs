@@ -1,8 +1,8 @@
 //! While positions move: written at the new place, read there and then at the old one (P11, RFC 0006).
 
-use crate::cluster::{Cluster, Dice, device, schemes, segment};
+use crate::cluster::{Cluster, device, schemes, segment};
 use lsm_block::store::{GroupLoss, Holes, SegmentStore, StoreError};
-use xsan_types::{DeviceId, PgId, PoolId, Scheme, SegmentName, ShardId, ShardIndex, VolumeId};
+use xsan_types::{DeviceId, PgId, PoolId, Random, Scheme, SegmentName, ShardId, ShardIndex, VolumeId};
 
 fn shard(name: SegmentName, index: usize) -> ShardId {
     ShardId { segment: name, index: ShardIndex(index as u8) }
@@ -35,7 +35,7 @@ impl Cluster {
 
 #[tokio::test]
 async fn reads_find_each_shard_wherever_it_is_while_it_moves() {
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     for scheme in schemes() {
         for is_left in [false, true] {
             let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
@@ -60,7 +60,7 @@ async fn reads_find_each_shard_wherever_it_is_while_it_moves() {
 #[tokio::test]
 async fn what_is_nowhere_is_told_apart_from_what_may_return_while_positions_move() {
     let scheme = Scheme::rs(4, 2).unwrap();
-    let body = Dice(8).bytes(1_000_000);
+    let body = Random::new(8).bytes(1_000_000);
     for is_left in [false, true] {
         let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
         cluster.seal(segment(1), &body).await.unwrap();
@@ -85,7 +85,7 @@ async fn what_is_nowhere_is_told_apart_from_what_may_return_while_positions_move
 #[tokio::test]
 async fn positions_without_a_device_bring_nothing_back() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(9).bytes(1_000_000);
+    let body = Random::new(9).bytes(1_000_000);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.nodes[..3].iter().for_each(|node| node.state().shards.clear());
     cluster.update(|view| view.table[0][0] = None);
@@ -97,17 +97,17 @@ async fn positions_without_a_device_bring_nothing_back() {
 async fn a_new_place_that_is_away_does_not_hide_what_is_at_the_old_one() {
     for scheme in schemes() {
         let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
-        let body = Dice(2).bytes(1_000_000);
+        let body = Random::new(2).bytes(1_000_000);
         cluster.seal(segment(1), &body).await.unwrap();
         cluster.begin_move();
         cluster.take_down(&(width..2 * width).collect::<Vec<_>>());
-        cluster.check_reads(segment(1), &body, &mut Dice(3), 5, "all new places are away").await;
+        cluster.check_reads(segment(1), &body, &mut Random::new(3), 5, "all new places are away").await;
     }
 }
 
 #[tokio::test]
 async fn what_is_lost_is_decoded_from_old_and_new_places() {
-    let mut dice = Dice(4);
+    let mut dice = Random::new(4);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         for _ in 0..4 {
             let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
@@ -128,7 +128,7 @@ async fn what_is_lost_is_decoded_from_old_and_new_places() {
 
 #[tokio::test]
 async fn holes_are_rebuilt_from_old_places_at_the_new_ones() {
-    let mut dice = Dice(5);
+    let mut dice = Random::new(5);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         for is_left in [false, true] {
             let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
@@ -157,7 +157,7 @@ async fn holes_are_rebuilt_from_old_places_at_the_new_ones() {
 async fn seals_write_to_new_places_only() {
     for scheme in schemes() {
         let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
-        let body = Dice(6).bytes(1_000_000);
+        let body = Random::new(6).bytes(1_000_000);
         cluster.begin_move();
         assert_eq!(cluster.seal(segment(1), &body).await, Ok(Holes::default()));
         for index in 0..width {
@@ -175,7 +175,7 @@ async fn seals_write_to_new_places_only() {
 #[tokio::test]
 async fn damage_at_an_old_place_is_repaired_there() {
     let mut cluster = Cluster::to_move(Scheme::rs(4, 2).unwrap());
-    let body = Dice(7).bytes(1_000_000);
+    let body = Random::new(7).bytes(1_000_000);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.damage(segment(1), 1, 5000);
     cluster.begin_move();
@@ -224,7 +224,7 @@ async fn devices_that_are_emptied_carry_no_new_sets_and_do_not_count() {
 
 #[tokio::test]
 async fn a_map_from_before_a_split_finds_a_new_group_at_the_holders_of_its_parent() {
-    let (scheme, mut dice) = (Scheme::rs(4, 2).unwrap(), Dice(2));
+    let (scheme, mut dice) = (Scheme::rs(4, 2).unwrap(), Random::new(2));
     let (mut cluster, body) = (Cluster::to_move(scheme), dice.bytes(300_000));
     let groups = cluster.view.table.len();
     let pg = PgId { pool: PoolId(1), index: 3 * groups as u32 };

@@ -1,14 +1,14 @@
 //! Whatever was sealed comes back, with up to m devices away; with more, the error says what to do.
 
-use crate::cluster::{Cluster, Dice, aligned, device, schemes, segment, unaligned};
+use crate::cluster::{Cluster, aligned, device, schemes, segment, unaligned};
 use lsm_block::store::{Check, SegmentRead, SegmentStore, StoreError, WantedBy};
-use xsan_types::{Crc32c, Scheme};
+use xsan_types::{Crc32c, Random, Scheme};
 
 const LENGTHS: [usize; 8] = [1, 4096, 5000, 65536, 262_144, 300_000, 1_000_000, 3 << 20];
 
 #[tokio::test]
 async fn every_range_comes_back_with_up_to_m_devices_away() {
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     for scheme in schemes() {
         for (number, length) in LENGTHS.into_iter().enumerate() {
             let mut cluster = Cluster::new(scheme, 0);
@@ -28,7 +28,7 @@ async fn every_range_comes_back_with_up_to_m_devices_away() {
 
 #[tokio::test]
 async fn bodies_in_any_pieces_give_the_same_shards() {
-    let mut dice = Dice(2);
+    let mut dice = Random::new(2);
     for scheme in schemes() {
         let cluster = Cluster::new(scheme, 0);
         let body = dice.bytes(1_234_567);
@@ -47,7 +47,7 @@ async fn bodies_in_any_pieces_give_the_same_shards() {
 #[tokio::test]
 async fn a_read_inside_one_unit_asks_one_device_once() {
     let cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(3).bytes(1 << 20);
+    let body = Random::new(3).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     for offset in [0, 4096, 61440, 65536, 3 * 65536 + 8192, (1 << 20) - 4096] {
         let before = cluster.pool.stats();
@@ -67,7 +67,7 @@ async fn a_read_inside_one_unit_asks_one_device_once() {
 #[tokio::test]
 async fn copies_share_the_reads() {
     let cluster = Cluster::new(Scheme::replica(3).unwrap(), 0);
-    let body = Dice(4).bytes(4 << 20);
+    let body = Random::new(4).bytes(4 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     for block in 0..1024 {
         cluster.read_blocks(segment(1), &body, block * 4096, 4096).await.unwrap();
@@ -81,7 +81,7 @@ async fn copies_share_the_reads() {
 #[tokio::test]
 async fn a_rebuilding_read_of_whole_rows_does_not_read_twice_what_it_has() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(5).bytes(1 << 20);
+    let body = Random::new(5).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.take_down(&[1]);
     let before = cluster.pool.stats();
@@ -93,7 +93,7 @@ async fn a_rebuilding_read_of_whole_rows_does_not_read_twice_what_it_has() {
 
 #[tokio::test]
 async fn a_device_that_fails_without_the_map_knowing_is_gone_round() {
-    let mut dice = Dice(6);
+    let mut dice = Random::new(6);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         let cluster = Cluster::new(scheme, 0);
         let body = dice.bytes(700_000);
@@ -109,7 +109,7 @@ async fn a_device_that_fails_without_the_map_knowing_is_gone_round() {
 async fn more_than_m_devices_away_is_said_so_and_passes_when_one_returns() {
     for scheme in schemes() {
         let mut cluster = Cluster::new(scheme, 0);
-        let body = Dice(7).bytes(1 << 20);
+        let body = Random::new(7).bytes(1 << 20);
         cluster.seal(segment(1), &body).await.unwrap();
         let away: Vec<usize> = (0..=scheme.tolerates()).collect();
         cluster.take_down(&away);
@@ -137,7 +137,7 @@ async fn a_segment_that_nobody_has_is_not_found() {
 #[tokio::test]
 async fn a_request_that_makes_no_sense_is_refused() {
     let cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(8).bytes(1 << 20);
+    let body = Random::new(8).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     let read = |offset, length, crcs: usize, segment_bytes| SegmentRead {
         segment: segment(1),
@@ -165,7 +165,7 @@ async fn a_request_that_makes_no_sense_is_refused() {
 #[tokio::test]
 async fn holes_of_the_map_are_gone_round() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(9).bytes(1 << 20);
+    let body = Random::new(9).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     cluster.update(|view| {
         view.table[0][2] = None;

@@ -1,6 +1,6 @@
 //! The same promises on storage nodes as they run, over disks in memory.
 
-use crate::cluster::{Dice, aligned, device, rows_band, schemes, segment};
+use crate::cluster::{aligned, device, rows_band, schemes, segment};
 use lsm_block::segment::Band;
 use lsm_block::store::{Check, Holes, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
@@ -9,7 +9,9 @@ use std::time::Duration;
 use xsan_env::{Buf, BufPool, Env, MemoryDisk, OsRuntime};
 use xsan_node::{DeviceHandle, DeviceIdentity, MemoryIndex, Node, NodeConfig};
 use xsan_pool::{DeviceView, Pool, PoolConfig, PoolView};
-use xsan_types::{ClusterId, Epoch, NodeId, PoolId, Scheme, SegmentName, ShardId, ShardIndex, UNIT_BYTES, crc32c};
+use xsan_types::{
+    ClusterId, Epoch, NodeId, PoolId, Random, Scheme, SegmentName, ShardId, ShardIndex, UNIT_BYTES, crc32c,
+};
 use xsan_wire::node::{NodeApi, reserve_bytes};
 
 const DISK_BYTES: u64 = 128 << 20;
@@ -102,7 +104,7 @@ impl Real {
             .await
     }
 
-    async fn check_reads(&self, name: SegmentName, body: &[u8], dice: &mut Dice, why: &str) {
+    async fn check_reads(&self, name: SegmentName, body: &[u8], dice: &mut Random, why: &str) {
         let blocks = body.len() / 4096;
         for round in 0..12 {
             let first = if round == 0 { 0 } else { dice.below(blocks as u64) as usize };
@@ -141,7 +143,7 @@ impl Real {
 
 #[tokio::test]
 async fn real_nodes_give_back_what_was_sealed_with_m_of_them_dead() {
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     for scheme in schemes() {
         for map_knows in [false, true] {
             let mut real = Real::new(scheme).await;
@@ -163,7 +165,7 @@ async fn real_nodes_give_back_what_was_sealed_with_m_of_them_dead() {
 
 #[tokio::test]
 async fn rotten_bits_and_unreadable_sectors_on_a_disk_are_repaired_there() {
-    let mut dice = Dice(2);
+    let mut dice = Random::new(2);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0 && !scheme.is_replica()) {
         let real = Real::new(scheme).await;
         let body = dice.bytes(1 << 20);
@@ -191,7 +193,7 @@ async fn rotten_bits_and_unreadable_sectors_on_a_disk_are_repaired_there() {
 
 #[tokio::test]
 async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
-    let mut dice = Dice(3);
+    let mut dice = Random::new(3);
     for scheme in schemes() {
         let row = scheme.k() * UNIT;
         let mut real = Real::new(scheme).await;
@@ -228,7 +230,7 @@ async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
 #[tokio::test]
 async fn a_restarted_node_ends_a_segment_of_rows() {
     let mut real = Real::new(Scheme::rs(2, 1).unwrap()).await;
-    let body = Dice(4).bytes(4 * UNIT);
+    let body = Random::new(4).bytes(4 * UNIT);
     let writer = real.pool.open_rows(segment(1)).await.unwrap();
     writer.append(Band::new(2, 0..16), vec![aligned(&body[..2 * UNIT])]).await.unwrap();
     real.kill(1, false).await;
@@ -236,7 +238,7 @@ async fn a_restarted_node_ends_a_segment_of_rows() {
     let second = writer.append(Band::new(2, 16..32), vec![aligned(&body[2 * UNIT..])]).await;
     assert_eq!(second, Err(StoreError::Unavailable { device: device(1) }));
     // What was complete is still there, for whoever recovers the volume.
-    real.check_reads(segment(1), &body[..2 * UNIT], &mut Dice(5), "after the restart").await;
+    real.check_reads(segment(1), &body[..2 * UNIT], &mut Random::new(5), "after the restart").await;
 }
 
 /// What recovery asks about a record of an older release (P9).
@@ -246,14 +248,14 @@ async fn a_position_denies_a_band_only_if_it_has_a_shorter_shard() {
     let row = Band::new(2, 0..16);
     let writer = real.pool.open_rows(segment(1)).await.unwrap();
     assert!(!real.pool.lacks_band(segment(1), row).await, "the disks may have been replaced");
-    writer.append(row, vec![aligned(&Dice(4).bytes(2 * UNIT))]).await.unwrap();
+    writer.append(row, vec![aligned(&Random::new(4).bytes(2 * UNIT))]).await.unwrap();
     assert!(!real.pool.lacks_band(segment(1), row).await);
     assert!(real.pool.lacks_band(segment(1), row.next(16)).await);
 }
 
 #[tokio::test]
 async fn holes_on_real_nodes_are_filled_from_verified_shards() {
-    let mut dice = Dice(6);
+    let mut dice = Random::new(6);
     for scheme in schemes().into_iter().filter(|scheme| scheme.tolerates() > 0) {
         let mut real = Real::new(scheme).await;
         let body = dice.bytes(1_228_800);
@@ -283,7 +285,7 @@ async fn holes_on_real_nodes_are_filled_from_verified_shards() {
 #[tokio::test]
 async fn deleted_segments_leave_no_shards() {
     let real = Real::new(Scheme::rs(4, 2).unwrap()).await;
-    let body = Dice(7).bytes(300_000);
+    let body = Random::new(7).bytes(300_000);
     real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
     real.pool.delete(vec![segment(1)]).await.unwrap();
     assert_eq!(real.read(segment(1), &body[..4096], 0, 4096).await.unwrap_err(), StoreError::NotFound);
@@ -292,7 +294,7 @@ async fn deleted_segments_leave_no_shards() {
 #[tokio::test]
 async fn seals_notice_that_the_smallest_device_is_full_and_leave_its_reserve() {
     let real = Real::with_last(Scheme::rs(2, 1).unwrap(), 64 << 20).await;
-    let body = Dice(8).bytes(4 << 20);
+    let body = Random::new(8).bytes(4 << 20);
     let mut number = 0;
     while !real.pool.is_full() {
         number += 1;

@@ -1,13 +1,13 @@
 //! Rows written straight to their shards are complete when all positions have them, and end as the shards of a seal.
 
-use crate::cluster::{Cluster, Dice, aligned, rows_band, schemes, segment, unaligned};
+use crate::cluster::{Cluster, aligned, rows_band, schemes, segment, unaligned};
 use crate::fake::Stall;
 use futures::FutureExt;
 use lsm_block::segment::Band;
 use lsm_block::store::{RowWriter, SegmentStore, StoreError, StoreResult};
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{Scheme, ShardIndex};
+use xsan_types::{Random, Scheme, ShardIndex};
 use xsan_wire::node::NodeError;
 
 const UNIT: usize = 65536;
@@ -28,7 +28,7 @@ fn rows_of(body: &[u8], row: usize, rows: std::ops::Range<usize>, piece: usize) 
 
 #[tokio::test]
 async fn rows_and_footer_give_the_shards_of_a_seal() {
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     for scheme in schemes() {
         let row = scheme.k() * UNIT;
         for (rows, footer) in [(1, 4096), (5, 20_480), (3, row), (2, row + 40_960), (4, 0), (0, 8192)] {
@@ -60,7 +60,7 @@ async fn rows_and_footer_give_the_shards_of_a_seal() {
 
 #[tokio::test]
 async fn bands_of_any_height_give_the_shards_of_a_seal_and_are_read_with_m_devices_away() {
-    let mut dice = Dice(11);
+    let mut dice = Random::new(11);
     for scheme in schemes() {
         let (mut cluster, rows) = (Cluster::new(scheme, 0), 5 * scheme.k() * UNIT);
         let body = dice.bytes(rows + 4096);
@@ -88,7 +88,7 @@ async fn bands_of_any_height_give_the_shards_of_a_seal_and_are_read_with_m_devic
 
 #[tokio::test]
 async fn open_rows_are_read_with_m_devices_away() {
-    let mut dice = Dice(2);
+    let mut dice = Random::new(2);
     for scheme in schemes() {
         let row = scheme.k() * UNIT;
         let mut cluster = Cluster::new(scheme, 0);
@@ -102,7 +102,7 @@ async fn open_rows_are_read_with_m_devices_away() {
 #[tokio::test]
 async fn writing_rows_reads_nothing_and_copies_no_aligned_data() {
     let cluster = Cluster::new(rs42(), 0);
-    let body = Dice(3).bytes(16 * 4 * UNIT);
+    let body = Random::new(3).bytes(16 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
     for row in 0..16 {
         writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 4 * UNIT)).await.unwrap();
@@ -116,7 +116,7 @@ async fn writing_rows_reads_nothing_and_copies_no_aligned_data() {
 #[tokio::test]
 async fn overlapping_appends_complete_when_all_before_them_are_there() {
     let cluster = Cluster::new(rs42(), 0);
-    let body = Dice(4).bytes(4 * 4 * UNIT);
+    let body = Random::new(4).bytes(4 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
     let append =
         |row: usize| writer.append(rows_band(rs42(), row..row + 1), rows_of(&body, 4 * UNIT, row..row + 1, 65536));
@@ -147,18 +147,18 @@ async fn overlapping_appends_complete_when_all_before_them_are_there() {
 #[tokio::test]
 async fn a_caller_who_leaves_harms_nobody() {
     let cluster = Cluster::new(rs42(), 0);
-    let body = Dice(5).bytes(3 * 4 * UNIT);
+    let body = Random::new(5).bytes(3 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
     drop(writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 4096)));
     drop(writer.append(rows_band(rs42(), 1..2), rows_of(&body, 4 * UNIT, 1..2, 4096)));
     writer.append(rows_band(rs42(), 2..3), rows_of(&body, 4 * UNIT, 2..3, 4096)).await.unwrap();
     writer.finish(Buf::new()).await.unwrap();
-    cluster.check_reads(segment(1), &body, &mut Dice(6), 3, "after dropped appends").await;
+    cluster.check_reads(segment(1), &body, &mut Random::new(6), 3, "after dropped appends").await;
 }
 
 #[tokio::test]
 async fn whatever_fails_fails_the_segment_and_says_it_is_a_device_not_the_owner() {
-    let body = Dice(7).bytes(2 * 4 * UNIT);
+    let body = Random::new(7).bytes(2 * 4 * UNIT);
     for failing in 0..6 {
         for call in 2..=4 {
             let cluster = Cluster::new(rs42(), 0);
@@ -184,7 +184,7 @@ async fn whatever_fails_fails_the_segment_and_says_it_is_a_device_not_the_owner(
 
 #[tokio::test]
 async fn a_restarted_process_and_a_full_device_fail_the_segment() {
-    let body = Dice(8).bytes(2 * 4 * UNIT);
+    let body = Random::new(8).bytes(2 * 4 * UNIT);
     let cluster = Cluster::new(rs42(), 0);
     let writer = open(&cluster, 1).await;
     writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536)).await.unwrap();
@@ -203,7 +203,7 @@ async fn a_restarted_process_and_a_full_device_fail_the_segment() {
 #[tokio::test]
 async fn a_device_that_hangs_fails_the_segment_when_the_map_says_it_is_down() {
     let mut cluster = Cluster::new(rs42(), 0);
-    let body = Dice(9).bytes(4 * UNIT);
+    let body = Random::new(9).bytes(4 * UNIT);
     let writer = open(&cluster, 1).await;
     cluster.stall(1, STALLED);
     let append = writer.append(rows_band(rs42(), 0..1), rows_of(&body, 4 * UNIT, 0..1, 65536));
@@ -223,7 +223,7 @@ async fn rows_are_not_opened_where_a_position_is_missing() {
 #[tokio::test]
 async fn appends_out_of_order_or_out_of_shape_are_refused() {
     let cluster = Cluster::new(rs42(), 0);
-    let body = Dice(10).bytes(2 * 4 * UNIT);
+    let body = Random::new(10).bytes(2 * 4 * UNIT);
     let writer = open(&cluster, 1).await;
     let append = |row, data: Vec<Buf>| writer.append(rows_band(rs42(), row..row + 1), data);
     assert_eq!(append(1, vec![aligned(&body[..4 * UNIT])]).await, Err(StoreError::Internal));
@@ -239,7 +239,7 @@ async fn appends_out_of_order_or_out_of_shape_are_refused() {
 #[tokio::test]
 async fn a_row_that_too_few_positions_have_is_not_there_once_all_have_answered() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(77).bytes(1 << 20);
+    let body = Random::new(77).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     for index in 0..3 {
         let number = cluster.node_of(segment(1), index);
@@ -257,7 +257,7 @@ async fn a_row_that_too_few_positions_have_is_not_there_once_all_have_answered()
 #[tokio::test]
 async fn a_row_that_too_few_positions_have_may_come_back_with_those_that_are_away() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(77).bytes(1 << 20);
+    let body = Random::new(77).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     let node = cluster.node_of(segment(1), 0);
     cluster.nodes[node].state().shards.clear();
@@ -274,7 +274,7 @@ async fn a_row_that_too_few_positions_have_may_come_back_with_those_that_are_awa
 #[tokio::test]
 async fn a_torn_row_is_wrong_not_late_once_all_have_answered() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
-    let body = Dice(78).bytes(1 << 20);
+    let body = Random::new(78).bytes(1 << 20);
     cluster.seal(segment(1), &body).await.unwrap();
     for index in 0..3 {
         cluster.damage(segment(1), index, 0);
@@ -292,7 +292,7 @@ async fn a_torn_row_is_wrong_not_late_once_all_have_answered() {
 #[tokio::test]
 async fn a_position_that_never_had_a_row_says_so() {
     let (cluster, row) = (Cluster::new(rs42(), 0), rs42().k() * UNIT);
-    let body = Dice(9).bytes(2 * row);
+    let body = Random::new(9).bytes(2 * row);
     let writer = open(&cluster, 1).await;
     writer.append(rows_band(rs42(), 0..2), rows_of(&body, row, 0..2, row)).await.unwrap();
     assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 16..32)).await);

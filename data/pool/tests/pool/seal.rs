@@ -1,11 +1,11 @@
 //! A seal puts a segment on every position that can be reached, and says which could not.
 
-use crate::cluster::{Cluster, Dice, device, schemes, segment};
+use crate::cluster::{Cluster, device, schemes, segment};
 use crate::fake::{CAPACITY, Stall};
 use lsm_block::store::{Holes, SegmentStore, StoreError};
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_types::{Epoch, Scheme, ShardIndex};
+use xsan_types::{Epoch, Random, Scheme, ShardIndex};
 use xsan_wire::node::NodeError;
 
 fn rs42() -> Scheme {
@@ -14,7 +14,7 @@ fn rs42() -> Scheme {
 
 #[tokio::test]
 async fn positions_that_are_down_become_holes_as_long_as_k_are_there() {
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     for scheme in schemes() {
         let body = dice.bytes(500_000);
         for away in 0..=scheme.tolerates() + 1 {
@@ -41,11 +41,11 @@ async fn writing_never_reads() {
     for scheme in schemes() {
         let mut cluster = Cluster::new(scheme, 0);
         for number in 0..5 {
-            cluster.seal(segment(number), &Dice(number).bytes(777_777)).await.unwrap();
+            cluster.seal(segment(number), &Random::new(number).bytes(777_777)).await.unwrap();
         }
         if scheme.tolerates() > 0 {
             cluster.take_down(&[0]);
-            cluster.seal(segment(9), &Dice(9).bytes(777_777)).await.unwrap();
+            cluster.seal(segment(9), &Random::new(9).bytes(777_777)).await.unwrap();
         }
         assert_eq!(cluster.pool.stats().shard_reads, 0);
         assert_eq!(cluster.nodes.iter().map(|node| node.state().reads).sum::<u64>(), 0);
@@ -54,14 +54,14 @@ async fn writing_never_reads() {
 
 #[tokio::test]
 async fn any_failing_call_becomes_a_hole_and_the_rest_is_whole() {
-    let body = Dice(2).bytes(500_000);
+    let body = Random::new(2).bytes(500_000);
     for failing in 0..6 {
         for error in [NodeError::Unavailable, NodeError::DeviceFailed, NodeError::Corrupt] {
             let cluster = Cluster::new(rs42(), 0);
             cluster.nodes[failing].state().fail_call = Some((1, error));
             assert_eq!(cluster.seal(segment(1), &body).await, Ok(Holes(vec![ShardIndex(failing as u8)])));
             cluster.nodes.iter().for_each(|node| node.state().calls = 9);
-            cluster.check_reads(segment(1), &body, &mut Dice(3), 2, "after a failure").await;
+            cluster.check_reads(segment(1), &body, &mut Random::new(3), 2, "after a failure").await;
         }
     }
 }
@@ -90,7 +90,7 @@ async fn a_shard_that_was_refused_is_sent_again_when_there_is_room_for_it() {
 #[tokio::test]
 async fn a_position_whose_device_fails_meanwhile_is_written_to_its_next_device() {
     let mut cluster = Cluster::new(rs42(), 1);
-    let body = Dice(4).bytes(500_000);
+    let body = Random::new(4).bytes(500_000);
     cluster.stall(2, Stall { puts: true, ..Stall::default() });
     let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&body)]);
     cluster.until(|cluster| cluster.shard(segment(1), 5).is_some()).await;
@@ -102,7 +102,7 @@ async fn a_position_whose_device_fails_meanwhile_is_written_to_its_next_device()
     });
     assert_eq!(sealing.await, Ok(Holes::default()));
     assert!(cluster.shard(segment(1), 2).is_some(), "on the spare device");
-    cluster.check_reads(segment(1), &body, &mut Dice(5), 3, "moved").await;
+    cluster.check_reads(segment(1), &body, &mut Random::new(5), 3, "moved").await;
 }
 
 #[tokio::test]
@@ -138,7 +138,7 @@ async fn memory_bounds_how_many_segments_are_sealed_at_once() {
     // A shard of 1 MiB in 4 units is 256 KiB: six of them are 1.5 MiB, so two seals fit into 3 MiB.
     let cluster = Cluster::with(rs42(), 0, |config| config.encode_bytes_max = 3 << 20);
     cluster.stall(0, Stall { puts: true, ..Stall::default() });
-    let body = Dice(6).bytes(1 << 20);
+    let body = Random::new(6).bytes(1 << 20);
     let seals: Vec<_> =
         (0..6).map(|number| cluster.pool.seal(segment(number), vec![crate::cluster::aligned(&body)])).collect();
     cluster.until(|cluster| cluster.nodes[0].state().puts_running.len() == 2).await;
@@ -151,7 +151,7 @@ async fn memory_bounds_how_many_segments_are_sealed_at_once() {
         assert_eq!(seal.await, Ok(Holes::default()));
     }
     // A segment larger than the budget runs alone instead of never.
-    assert_eq!(cluster.seal(segment(7), &Dice(7).bytes(5 << 20)).await, Ok(Holes::default()));
+    assert_eq!(cluster.seal(segment(7), &Random::new(7).bytes(5 << 20)).await, Ok(Holes::default()));
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn a_segment_is_not_encoded_by_the_thread_that_answers_guests() {
             // The only other thread is kept busy.
             let (release, held) = std::sync::mpsc::channel::<()>();
             drop(tokio::task::spawn_blocking(move || held.recv()));
-            let mut seal = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&Dice(8).bytes(1 << 20))]);
+            let mut seal = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&Random::new(8).bytes(1 << 20))]);
             for _ in 0..1000 {
                 xsan_env::yield_now().await;
             }
@@ -178,9 +178,9 @@ fn a_segment_is_not_encoded_by_the_thread_that_answers_guests() {
 async fn a_seal_that_nobody_waits_for_any_more_gives_its_memory_back() {
     let cluster = Cluster::with(rs42(), 0, |config| config.encode_bytes_max = 2 << 20);
     cluster.stall(0, Stall { puts: true, ..Stall::default() });
-    let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&Dice(9).bytes(1 << 20))]);
+    let sealing = cluster.pool.seal(segment(1), vec![crate::cluster::aligned(&Random::new(9).bytes(1 << 20))]);
     cluster.until(|cluster| cluster.nodes[0].state().puts_running.len() == 1).await;
     drop(sealing);
     cluster.stall(0, Stall::default());
-    assert_eq!(cluster.seal(segment(2), &Dice(10).bytes(1 << 20)).await, Ok(Holes::default()));
+    assert_eq!(cluster.seal(segment(2), &Random::new(10).bytes(1 << 20)).await, Ok(Holes::default()));
 }

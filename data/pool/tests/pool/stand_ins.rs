@@ -1,13 +1,13 @@
 //! A segment that is sealed during an outage keeps its redundancy (RFC 0035).
 
-use crate::cluster::{Cluster, Dice, aligned, device, segment};
+use crate::cluster::{Cluster, aligned, device, segment};
 use crate::fake::CAPACITY;
 use futures::FutureExt;
 use lsm_block::store::stand_ins::{id_of, original};
 use lsm_block::store::{Holes, SegmentStore, StoreError};
 use std::sync::Arc;
 use xsan_pool::{HomeStore, Pools, Protection, StandIns};
-use xsan_types::{Epoch, Scheme, ShardId, ShardIndex};
+use xsan_types::{Epoch, Random, Scheme, ShardId, ShardIndex};
 
 const BYTES: usize = 300_000;
 
@@ -31,7 +31,7 @@ impl Outage {
         cluster.update(|view| view.stand_ins = StandIns::IfSpace);
         cluster.take_down(offline);
         let store = HomeStore::new(Pools::default(), Arc::new(cluster.pool.clone()), Epoch(1));
-        Self { cluster, store, body: Dice(1).bytes(BYTES) }
+        Self { cluster, store, body: Random::new(1).bytes(BYTES) }
     }
 
     async fn sealed(scheme: Scheme, spare: usize, offline: &[usize]) -> Self {
@@ -101,7 +101,7 @@ async fn a_segment_sealed_during_an_outage_survives_the_loss_of_any_m_hosts() {
             let lost: Vec<usize> = (0..hosts).filter(|host| lost >> host & 1 == 1).collect();
             lost.iter().for_each(|&host| outage.wipe(host));
             outage.cluster.bring_up_all();
-            outage.cluster.check_reads(segment(1), &outage.body, &mut Dice(2), 2, &why).await;
+            outage.cluster.check_reads(segment(1), &outage.body, &mut Random::new(2), 2, &why).await;
 
             let missing: Vec<usize> =
                 (0..scheme.width()).filter(|at| offline.contains(at) || lost.contains(at)).collect();

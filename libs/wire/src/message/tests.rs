@@ -6,11 +6,11 @@ use proptest::prelude::*;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{
     ClosedMember, Crc32c, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, MemberState, OpenReplica,
-    PgId, PoolId, RegisterView, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
+    PgId, PoolId, Random, RegisterView, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
 /// Values by a dice: every field gets all of its bits.
-struct Dice(u64);
+struct Dice(Random);
 
 impl Dice {
     fn room(&mut self) -> Room {
@@ -18,10 +18,7 @@ impl Dice {
     }
 
     fn word(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
+        self.0.word()
     }
     fn small(&mut self) -> u32 {
         (self.word() >> 32) as u32
@@ -224,7 +221,7 @@ proptest! {
     #[test]
     fn every_request_is_read_as_it_was_written(seed in 1u64..) {
         let pool = BufPool::new(0, 0);
-        for mut request in Dice(seed).requests() {
+        for mut request in Dice(Random::new(seed)).requests() {
             let said = format!("{request:?}");
             let operation = request.operation();
             let payload = request.take_payload();
@@ -245,7 +242,7 @@ proptest! {
     #[test]
     fn every_answer_and_error_is_read_as_it_was_written(seed in 1u64..) {
         let pool = BufPool::new(0, 0);
-        for (operation, mut answer) in Dice(seed).answers() {
+        for (operation, mut answer) in Dice(Random::new(seed)).answers() {
             let said = format!("{answer:?}");
             let payload = answer.take_payload();
             let bytes = bytes_of(|out| answer.put(out));
@@ -281,9 +278,9 @@ fn a_list_that_claims_more_than_its_message_holds_takes_no_memory() {
         assert_eq!(list.map_err(|error| error.what), Err("a list longer than its message"));
     }
     let mut one = 1u32.to_le_bytes().to_vec();
-    one.extend(bytes_of(|out| out.put(&Dice(5).sealed())));
+    one.extend(bytes_of(|out| out.put(&Dice(Random::new(5)).sealed())));
     assert_eq!(one.len(), 4 + SealedSegment::BYTES_MIN);
-    assert_eq!(reader(&one).get::<Vec<SealedSegment>>(), Ok(vec![Dice(5).sealed()]));
+    assert_eq!(reader(&one).get::<Vec<SealedSegment>>(), Ok(vec![Dice(Random::new(5)).sealed()]));
 }
 
 #[test]

@@ -153,7 +153,7 @@ fn random_writes_cost_sixteen_bytes_a_block_and_their_garbage_is_bounded() {
     let (bytes, _) = costs.checkpoint();
     println!("{} bytes a block", bytes as f64 / BLOCKS as f64);
     assert!(bytes < BLOCKS * 16, "{bytes} bytes");
-    let mut dice = Dice(1);
+    let mut dice = Random::new(1);
     let mut most = 0;
     for _ in 0..40 {
         costs.write((0..4000).map(|_| dice.below(BLOCKS)).collect::<std::collections::BTreeSet<_>>().into_iter());

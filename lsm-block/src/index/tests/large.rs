@@ -125,7 +125,7 @@ impl Large {
 
 /// The cache is what the default budget of a host with 16 GiB leaves for it when all else is at its limit, per TiB.
 fn two_reads_with_nine_trees(blocks: u64) {
-    let (runs, mut dice) = (TREES_MAX - 1, Dice(1));
+    let (runs, mut dice) = (TREES_MAX - 1, Random::new(1));
     // One block of every leaf of the largest run, and so of all runs, and one below every inner page of the base.
     let (last, rows) = (runs - 1, blocks / stride(runs - 1));
     let of_runs = (0..rows).step_by(ROWS as usize).filter_map(|first| {
@@ -152,7 +152,7 @@ fn one_read_once_warm(blocks: u64) {
     let every_leaf: BTreeSet<u64> = (0..blocks).step_by(ROWS as usize).collect();
     let large = Large::new(blocks, 0, &every_leaf);
     let cache = Arc::new(PageCache::new(256 * MIB / ((48 << 18) / blocks) as usize));
-    let (index, mut dice) = (large.open(&cache), Dice(2));
+    let (index, mut dice) = (large.open(&cache), Random::new(2));
     every_leaf.iter().for_each(|&lba| _ = large.read(&index, lba));
     assert!((0..10_000).all(|_| large.read(&index, dice.below(blocks)) == 1));
     println!("{} bytes a block; {cache:?}", cache.bytes() as f64 / blocks as f64);

@@ -9,7 +9,7 @@ mod snapshots;
 use super::*;
 use crate::memory_store::{MemoryConfig, MemoryStore};
 use futures::FutureExt;
-use xsan_types::{Crc32c, Generation, Lba, PgId, PoolId, Sequence, Version};
+use xsan_types::{Crc32c, Generation, Lba, PgId, PoolId, Random, Sequence, Version};
 
 const VOLUME: VolumeId = VolumeId(7);
 
@@ -26,22 +26,6 @@ fn now<T>(future: impl Future<Output = T>) -> T {
 fn name(number: u64) -> SegmentName {
     let pg = PgId { pool: PoolId(1), index: (number % 6) as u32 };
     SegmentName { volume: VOLUME, generation: Generation(1), number, pg }
-}
-
-/// Pseudo-random numbers from a seed (splitmix64).
-struct Dice(u64);
-
-impl Dice {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let value = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        value ^ (value >> 31)
-    }
-
-    fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
 }
 
 /// The line of a data segment as its seal would tell it; nobody reads the segment here.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 const BLOCKS: u64 = 3000;
 
 pub(super) struct World {
-    pub dice: Dice,
+    pub dice: Random,
     pub store: MemoryStore,
     policy: Policy,
     pub index: Index,
@@ -57,7 +57,7 @@ fn newest<'a>(changes: impl Iterator<Item = &'a Change>) -> BTreeMap<u64, Versio
 
 impl World {
     pub fn new(seed: u64) -> Self {
-        let mut dice = Dice(seed);
+        let mut dice = Random::new(seed);
         let store = MemoryStore::new(MemoryConfig { seed, ..MemoryConfig::default() });
         // Small pages for deep trees; with and without runs; with and without room in the cache.
         let runs = dice.below(2) == 0;

@@ -51,7 +51,7 @@ pub fn restore(client: &mut Client<'_>) -> Result<()> {
     if client.backups.is_empty() {
         backup(client)?;
     }
-    let Backup { id, image } = &client.backups[client.random.below(client.backups.len())];
+    let Backup { id, image } = &client.backups[client.random.index(client.backups.len())];
     let (id, image) = (id.clone(), image.clone());
     restore_from(client, &id, image)
 }
@@ -76,7 +76,7 @@ fn restore_from(client: &mut Client<'_>, backup: &str, image: Image) -> Result<(
 }
 
 pub fn prune(client: &mut Client<'_>) -> Result<()> {
-    let backup = client.backups.remove(client.random.below(client.backups.len()));
+    let backup = client.backups.remove(client.random.index(client.backups.len()));
     let words = format!("backup prune {} {} --yes", repository(client, backup.image.is_secret)?, backup.id);
     client.xsan(words).run().map(drop)
 }

@@ -17,7 +17,7 @@ pub fn write(client: &mut Client<'_>) -> Result<()> {
 pub fn write_to(client: &mut Client<'_>, volume: usize) -> Result<()> {
     let (Volume { name, image, guest, .. }, random) = (&mut client.volumes[volume], &mut client.random);
     client.world.note(client.name, format_args!("write to {name}"));
-    for _ in 0..=random.below(3) {
+    for _ in 0..=random.index(3) {
         let count = random.pick(&[1, 4, 24]);
         let changes = image.random_changes(random, count);
         guest.change(&changes)?;
@@ -44,7 +44,7 @@ pub fn verify(client: &mut Client<'_>) -> Result<()> {
 
 /// Leaves the volume idle. Its next use is at a random host.
 pub fn restart_guest(client: &mut Client<'_>) -> Result<()> {
-    let (volume, host) = (client.pick_volume(), client.random.below(HOSTS));
+    let (volume, host) = (client.pick_volume(), client.random.index(HOSTS));
     let Volume { guest, attached, .. } = &mut client.volumes[volume];
     guest.close()?;
     if attached.is_none_or(|at| at.elapsed() > RESERVED_FOR) {

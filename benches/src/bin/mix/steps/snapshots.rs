@@ -27,13 +27,13 @@ fn take(client: &mut Client<'_>, volumes: &[usize]) -> Result<()> {
     let mut images: Vec<Image> = volumes.iter().map(|&volume| client.volumes[volume].image.clone()).collect();
     let command = client.xsan(format!("snapshot create {} --name {name}", names.join(" --with "))).done_if("exists");
     // The number of changes depends on timing, and must not affect the later steps of the seed.
-    let mut random = client.random.split();
+    let mut random = client.random.fork();
     let mut changes: Vec<(usize, Change)> = Vec::new();
     std::thread::scope(|scope| -> Result<()> {
         let taking = scope.spawn(|| command.run().map(drop).map_err(|error| error.to_string()));
         while !taking.is_finished() && changes.len() < CHANGES_MAX {
-            client.world.pause(Duration::from_millis(random.below(40) as u64))?;
-            let member = random.below(volumes.len());
+            client.world.pause(Duration::from_millis(random.index(40) as u64))?;
+            let member = random.index(volumes.len());
             let volume = &mut client.volumes[volumes[member]];
             for change in volume.image.random_changes(&mut random, 1) {
                 volume.guest.change(std::slice::from_ref(&change))?;
@@ -70,7 +70,7 @@ pub fn pick(client: &mut Client<'_>) -> Result<(usize, Snapshot, String)> {
         take(client, &[index])?;
     }
     let volume = &client.volumes[index];
-    let snapshot = volume.snapshots[client.random.below(volume.snapshots.len())].clone();
+    let snapshot = volume.snapshots[client.random.index(volume.snapshots.len())].clone();
     let export = format!("{}@{}", volume.name, snapshot.name);
     Ok((index, snapshot, export))
 }
@@ -99,7 +99,7 @@ pub fn read(client: &mut Client<'_>) -> Result<()> {
 
 pub fn delete(client: &mut Client<'_>, volume: usize) -> Result<()> {
     let volume = &mut client.volumes[volume];
-    let snapshot = volume.snapshots.remove(client.random.below(volume.snapshots.len()));
+    let snapshot = volume.snapshots.remove(client.random.index(volume.snapshots.len()));
     let words = format!("snapshot delete {}@{} --yes", volume.name, snapshot.name);
     client.xsan(words).done_if("not_found").run().map(drop)
 }

@@ -3,14 +3,14 @@
 use super::io;
 use crate::client::Client;
 use crate::image::{BLOCK, Image};
-use crate::random::Random;
 use crate::world::POOLS;
 use xsan_benches::cluster::items;
 use xsan_benches::process::Result;
+use xsan_types::Random;
 
 /// From 2 to 10 MiB.
 fn random_size(random: &mut Random) -> usize {
-    (512 + random.below(2048)) * BLOCK
+    (512 + random.index(2048)) * BLOCK
 }
 
 pub fn create(client: &mut Client<'_>) -> Result<()> {
