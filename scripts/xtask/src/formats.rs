@@ -2,7 +2,6 @@
 //!
 //! A document says `<!-- source: data/node/src/format.rs sha256:HEX -->`. Several such lines may stand in one document.
 
-use crate::sha256;
 use crate::tree::File;
 use std::collections::BTreeSet;
 use std::fs;
@@ -36,7 +35,7 @@ fn named_sources(text: &str) -> BTreeSet<&str> {
 
 fn hash_of(files: &[File], source: &str) -> Option<String> {
     let file = files.iter().find(|file| file.path == source)?;
-    Some(sha256::hex(file.text.as_bytes()))
+    Some(hmac_sha256::Hash::hash(file.text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Documents whose source has changed, is missing, or is named without a hash.

@@ -15,7 +15,6 @@ mod imports;
 mod modules;
 mod rules;
 mod scrub;
-mod sha256;
 mod sim;
 mod tidy;
 mod tree;
