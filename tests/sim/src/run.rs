@@ -11,8 +11,8 @@ use crate::planner::Planner;
 use crate::snapshots;
 use crate::world::World;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 /// How to run.
@@ -129,6 +129,19 @@ pub fn simulate(seed: u64, options: Options) -> Result<Report, Box<Failure>> {
     run_one(seed, options.print, LIMITS, |executor| main(executor, seed, options))
 }
 
+/// Warns, once per process, if this build cannot seed tokio's generator.
+fn warn_unless_repeatable() {
+    static WARNED: Once = Once::new();
+    if !cfg!(tokio_unstable) {
+        WARNED.call_once(|| {
+            eprintln!(
+                "warning: the simulator was built without `--cfg tokio_unstable`, so a seed may not repeat its run. \
+                 Unset RUSTFLAGS, or add that option to it, and build again in the repository."
+            );
+        });
+    }
+}
+
 /// Runs `main` in a world of its own, and tells how it ended.
 pub(crate) fn run_one<M: Future<Output = Report> + Send + 'static>(
     seed: u64,
@@ -136,6 +149,7 @@ pub(crate) fn run_one<M: Future<Output = Report> + Send + 'static>(
     limits: Limits,
     main: impl FnOnce(Executor) -> M,
 ) -> Result<Report, Box<Failure>> {
+    warn_unless_repeatable();
     let executor = Executor::new(seed, print);
     let running = executor.clone();
     let ended = catch_unwind(AssertUnwindSafe(|| {
