@@ -8,7 +8,7 @@ use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
     CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, KeyStatus, PolicyInfo, PolicyTerms, PoolStatus,
-    SetPolicy, route,
+    SetPolicy, missing_rebuild_default, route,
 };
 use xsan_types::{Scheme, format_bytes};
 
@@ -183,6 +183,9 @@ async fn pool_with(client: &Client, scheme: Scheme, domain: Option<FailureDomain
         return Ok(pool.name);
     }
     let made: CreatedPool = client.post("/v1/pools", &CreatePool::new(None, scheme, domain)).await?;
+    if let Some(warning) = missing_rebuild_default(client.status().await?.pool(&made.name)?) {
+        output::remark(&format!("warning: {warning}"));
+    }
     Ok(made.name)
 }
 

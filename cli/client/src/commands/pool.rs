@@ -160,7 +160,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 encrypt,
             };
             let made: CreatedPool = client.post("/v1/pools", &request).await?;
-            outlook::pool_created(client, &made, output).await?;
+            outlook::pool_created(client, &request, &made, output).await?;
         }
         PoolCommand::Set {
             name,
