@@ -21,6 +21,10 @@ use xsan_types::ErrorKind::Unavailable;
 /// Limits each step of the cleanup, which would wait for offline hosts.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Bypasses the trash, where a volume would keep its space.
+const PERMANENTLY: DeleteVolume = DeleteVolume { force: false, with_snapshots: false, now: true };
+const FORCED: DeleteVolume = DeleteVolume { force: true, ..PERMANENTLY };
+
 /// The volumes of one run.
 pub(crate) struct Volumes {
     client: Client,
@@ -92,7 +96,7 @@ impl Volumes {
         while let Some(name) = self.names.last() {
             progress::show(&format!("deleting {}", counted(self.names.len(), "volume")));
             // Forced, because the daemon may not have noticed yet that the connection is closed.
-            env.timeout(CLEANUP_TIMEOUT, delete(&self.client, name, true)).await.ok_or_else(timed_out)??;
+            env.timeout(CLEANUP_TIMEOUT, delete(&self.client, name, FORCED)).await.ok_or_else(timed_out)??;
             self.names.pop();
         }
         Ok(())
@@ -113,11 +117,24 @@ fn is_refusal(result: &Result<Done, Error>, kind: &str) -> bool {
     matches!(result, Err(Error::Refused(refusal)) if refusal.kind == kind)
 }
 
-/// Bypasses the trash, where the volume would keep its space. Succeeds if the volume is gone.
-async fn delete(client: &Client, name: &str, force: bool) -> Result<(), Error> {
-    let request = DeleteVolume { force, with_snapshots: false, now: true };
+/// Succeeds if the volume is gone.
+async fn delete(client: &Client, name: &str, request: DeleteVolume) -> Result<(), Error> {
     let deleted = client.delete(&route!("/v1/volumes/{}", name), &request).await;
     if is_refusal(&deleted, "not_found") { Ok(()) } else { deleted.map(drop) }
+}
+
+/// The volume of `xsan policy reservable --measure` also has a policy of its own name, and may have a snapshot.
+async fn delete_leftover(client: &Client, name: &str, policy: Option<&str>) -> Result<(), Error> {
+    let is_measurement = policy == Some(name);
+    delete(client, name, DeleteVolume { with_snapshots: is_measurement, ..PERMANENTLY }).await?;
+    if !is_measurement {
+        return Ok(());
+    }
+    match client.delete(&route!("/v1/policies/{}", name), &Done {}).await {
+        // A concurrent run has deleted it, or somebody has put it to use.
+        Ok(Done {}) | Err(Error::Refused(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// The result of [`remove_leftovers`].
@@ -147,11 +164,11 @@ impl Cleaned {
 /// Deletes the volumes of benchmarks that are known to have ended. For any others that are not connected, it prints a command.
 pub async fn remove_leftovers(client: &Client, status: &ClusterStatus) -> Result<Cleaned, Error> {
     let (mut cleaned, mut running) = (Cleaned::default(), 0_usize);
-    for VolumeInfo { name, incomplete, .. } in &status.volumes {
+    for VolumeInfo { name, incomplete, policy, .. } in &status.volumes {
         let Some(mark) = incomplete else { continue };
         match (mark.operation.as_str(), mark.running) {
             (BENCHMARK, Some(false)) => {
-                delete(client, name, false).await?;
+                delete_leftover(client, name, policy.as_deref()).await?;
                 cleaned.deleted.push(name.clone());
                 continue;
             }

@@ -1,4 +1,6 @@
 //! `xsan policy reservable`: the IOPS that policies can reserve (RFC 0022).
+//!
+//! The measured volume has the mark of a benchmark's volume (RFC 0049), so [`remove_leftovers`] deletes it after a kill.
 
 use super::arguments::{count, name};
 use super::image::{Disk, of_volume, open, too_little_room, unless_interrupted};
@@ -7,9 +9,11 @@ use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{
-    CreatePolicy, CreateSnapshot, CreateVolume, CreatedSnapshot, DeleteVolume, Done, MEASURED_DEPTH, PolicyTerms,
-    Reservable, SetReservable, VolumeInfo, route,
+    BENCHMARK, BENCHMARK_SETUP, CreatePolicy, CreateSnapshot, CreateVolume, CreatedSnapshot, DeleteVolume, Done,
+    MEASURED_DEPTH, MarkComplete, MarkIncomplete, PolicyTerms, Reservable, SetReservable, TOKEN_SEPARATOR, VolumeInfo,
+    route,
 };
+use xsan_bench_client::remove_leftovers;
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Request};
 use xsan_gateway::nbd::proto::command;
@@ -62,8 +66,15 @@ pub(super) async fn run(client: &Client, args: ReservableArgs, output: Output) -
 /// Measures a temporary volume. Returns the lower of its read and write IOPS.
 async fn measure(client: &Client, pool: Option<String>) -> Result<u64, Failure> {
     let env = os::OsRuntime::current();
-    let name = format!("measured-{:08x}", env.random() >> 32);
-    let measured = unless_interrupted(async { measure_on(client, &create(client, &name, pool).await?).await }).await;
+    let cleaned = remove_leftovers(client, &client.status().await?).await?;
+    if !cleaned.deleted.is_empty() {
+        output::remark(&cleaned.summary());
+    }
+    // 53 bits survive every JSON parser.
+    let token = env.random() >> 11;
+    let name = format!("measured-{:08x}", token as u32);
+    let work = async { measure_on(client, &create(client, &name, pool, token).await?).await };
+    let measured = unless_interrupted(work).await;
     if env.timeout(REMOVED_WITHIN, remove(client, &name)).await.is_none_or(|removed| removed.is_err()) {
         output::remark(&format!(
             "warning: could not remove the temporary volume and policy {name}; delete them if they still exist"
@@ -75,11 +86,12 @@ async fn measure(client: &Client, pool: Option<String>) -> Result<u64, Failure> 
 }
 
 /// Creates a volume with an empty policy of the same name, because the pool's policy may limit or reserve IOPS.
-async fn create(client: &Client, name: &str, pool: Option<String>) -> Result<VolumeInfo, Failure> {
+async fn create(client: &Client, name: &str, pool: Option<String>, token: u64) -> Result<VolumeInfo, Failure> {
     let policy = CreatePolicy { name: name.to_owned(), terms: PolicyTerms::default() };
     let _: Done = client.post("/v1/policies", &policy).await?;
     let (size, policy) = (BLOCK_BYTES << BLOCK_BITS, Some(policy.name));
-    let request = CreateVolume { name: name.to_owned(), size, pool, policy, ..CreateVolume::default() };
+    let incomplete = Some(MarkIncomplete::new(token, BENCHMARK_SETUP, None));
+    let request = CreateVolume { name: name.to_owned(), size, pool, policy, incomplete, ..CreateVolume::default() };
     let _: Done = client.post("/v1/volumes", &request).await?;
     Ok(client.volume(name).await?)
 }
@@ -109,20 +121,45 @@ async fn measure_on(client: &Client, volume: &VolumeInfo) -> Result<(u64, u64), 
     let seconds = 2 * MEASURE_FOR.as_secs();
     output::remark(&format!("measuring pool {pool} for {seconds} s with the temporary volume {name}"));
     let failed = |error| of_volume(name, &error);
-    let disk = open(volume, name).await?;
-    let write = disk.write_request(0, &[0xa5; BLOCK_BYTES as usize], 0);
-    let (written, writes) = load(disk, write, WRITES_MAX).await.map_err(failed)?;
+    // There is no mark while some host does not support it.
+    let token = volume.incomplete.as_ref().map(|mark| mark.token);
+    let export = token.map_or_else(|| name.clone(), |token| format!("{name}{TOKEN_SEPARATOR}{token}"));
+    // It stays connected to the end, which shows that the measurement is running.
+    let mut writer = open(volume, &export).await?;
+    set_mark(client, name, token).await?;
+    let write = writer.write_request(0, &[0xa5; BLOCK_BYTES as usize], 0);
+    let (written, writes) = load(&mut writer, write, WRITES_MAX).await.map_err(failed)?;
     // The volume has its newest writes in memory. A snapshot is read from the devices.
-    let request = CreateSnapshot { volumes: vec![name.clone()], name: None, lock_seconds: 0 };
-    let snapshot: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
-    let disk = open(volume, &format!("{name}@{}", snapshot.name)).await?;
+    let snapshot = take_snapshot(client, name, token).await?;
+    let mut reader = open(volume, &format!("{name}@{snapshot}")).await?;
     let read = Request { command: command::READ, length: BLOCK_BYTES, ..Request::default() };
-    let (_, reads) = load(disk, read, written).await.map_err(failed)?;
+    let (_, reads) = load(&mut reader, read, written).await.map_err(failed)?;
+    reader.disconnect().await.map_err(failed)?;
+    writer.disconnect().await.map_err(failed)?;
     Ok((writes, reads))
 }
 
+async fn set_mark(client: &Client, name: &str, token: Option<u64>) -> Result<(), Failure> {
+    if let Some(token) = token {
+        let mark = MarkIncomplete::new(token, BENCHMARK, None);
+        let _: Done = client.post(&route!("/v1/volumes/{}/incomplete", name), &mark).await?;
+    }
+    Ok(())
+}
+
+/// Returns the snapshot's name. The metadata refuses snapshots of marked volumes, so the mark is removed meanwhile.
+async fn take_snapshot(client: &Client, name: &str, token: Option<u64>) -> Result<String, Failure> {
+    if let Some(token) = token {
+        let _: Done = client.delete(&route!("/v1/volumes/{}/incomplete", name), &MarkComplete { token }).await?;
+    }
+    let request = CreateSnapshot { volumes: vec![name.to_owned()], name: None, lock_seconds: 0 };
+    let snapshot: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
+    set_mark(client, name, token).await?;
+    Ok(snapshot.name)
+}
+
 /// Sends a request for one block after the other, `most` times at most. Returns the count and the IOPS.
-async fn load(mut disk: Disk, request: Request<'_>, most: u64) -> Result<(u64, u64), ClientError> {
+async fn load(disk: &mut Disk, request: Request<'_>, most: u64) -> Result<(u64, u64), ClientError> {
     let env = os::OsRuntime::current();
     let (began, mut sent, mut answered) = (env.now(), 0, 0);
     loop {
@@ -132,7 +169,7 @@ async fn load(mut disk: Disk, request: Request<'_>, most: u64) -> Result<(u64, u
         }
         if answered == sent {
             let rate = sent as f64 / env.now().since(began).as_secs_f64();
-            return disk.disconnect().await.map(|()| (sent, rate as u64));
+            return Ok((sent, rate as u64));
         }
         disk.wait_any().await?.1.succeeded()?;
         answered += 1;
