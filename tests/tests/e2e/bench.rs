@@ -69,4 +69,37 @@ fn a_benchmark_reports_its_results_and_deletes_only_its_own_and_abandoned_volume
     assert_eq!(concurrent.0.wait().expect("it ends").code(), Some(CLOSED));
     wait_for_volumes(&cluster, &[USERS]);
     assert_eq!(cluster.ok(&["volume", "trash"]), serde_json::json!([]));
+
+    a_killed_measurement_is_cleaned_up(&cluster);
+}
+
+fn a_killed_measurement_is_cleaned_up(cluster: &Cluster) {
+    let marked = || {
+        let status = cluster.status();
+        let volumes = status["volumes"].as_array().expect("volumes");
+        volumes.iter().find(|volume| volume["incomplete"]["operation"] == "benchmark").cloned()
+    };
+    // It is repeated if the kill comes too late: the volume has no mark while its snapshot is taken.
+    eventually(120, "the volume of a killed measurement is deleted", || {
+        let command = cluster.client().args(["policy", "reservable", "--measure"]).stderr(Stdio::null()).spawn();
+        let mut measurement = Running(command.expect("it starts"));
+        eventually(120, "it measures", || {
+            match marked().is_some() || measurement.0.try_wait().expect("a state").is_some() {
+                true => Ok(()),
+                false => Err("no volume has the mark".to_owned()),
+            }
+        });
+        drop(measurement);
+        eventually(60, "it is known to have ended", || match marked() {
+            Some(volume) if volume["incomplete"]["running"] != false => Err(volume.to_string()),
+            _ => Ok(()),
+        });
+        let cleaned = cluster.run(&["bench", "--clean"]);
+        let report: serde_json::Value = serde_json::from_str(&cleaned.stdout).unwrap_or_default();
+        let name = report["deleted"][0].as_str().ok_or_else(|| format!("{cleaned:?}"))?;
+        for kind in ["volume", "policy"] {
+            assert!(!cluster.ok(&[kind, "list"]).to_string().contains(name), "the {kind} {name} is left");
+        }
+        Ok(())
+    });
 }
