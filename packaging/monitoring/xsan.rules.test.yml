@@ -93,6 +93,21 @@ tests:
           - { labels: '{alertname="XsanCertificateFailing",code="CERTIFICATE_INVALID"}', value: 1 }
           - { labels: '{alertname="XsanBackupFailing",code="BACKUP_NO_NODE"}', value: 1 }
           - { labels: '{alertname="XsanClockSkew",code="CLOCK_SKEW"}', value: 1 }
+  - name: a frozen guest is reported after one minute
+    interval: 1m
+    input_series:
+      - { series: 'up{job="san",instance="h1"}', values: 1x2 }
+      - { series: 'xsan_node_up{job="san",instance="h1",node="h1"}', values: 1x2 }
+      - { series: 'xsan_reservable_iops{job="san",instance="h1"}', values: 0x2 }
+      - { series: 'xsan_health_problems{code="GUEST_FROZEN",severity="warning"}', values: 1x2 }
+    promql_expr_test:
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 0m
+        exp_samples: []
+      - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="XsanGuestFrozen",code="GUEST_FROZEN"}', value: 1 }
   - name: refused connections are reported
     interval: 1m
     input_series:
