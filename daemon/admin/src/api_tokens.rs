@@ -3,9 +3,12 @@
 use crate::handler::{Admin, Answer, Refusal, Routes, done, invalid};
 use axum::Json;
 use axum::extract::Path;
+use xsan_api::text::in_words;
 use xsan_api::{ApiTokenInfo, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done, Role};
-use xsan_cluster::Member;
+use xsan_cluster::clock::ClusterTime;
+use xsan_cluster::{ClusterError, Member};
 use xsan_https::tokens;
+use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -36,14 +39,45 @@ async fn list(admin: Admin) -> Answer<Vec<ApiTokenInfo>> {
     Ok(Json(tokens::list(&admin.cluster.view(), admin.cluster.time().latest_millis)?))
 }
 
+/// A token starts by the earlier of two clocks and expires by the later one, so that neither can prolong it.
+fn check_lifetime(time: &ClusterTime, seconds: u64) -> Result<(), ClusterError> {
+    let spread = (time.latest_millis - time.millis) / 1000;
+    // A lifetime of 0 has its own message.
+    if !(1..=spread).contains(&seconds) {
+        return Ok(());
+    }
+    Err(ClusterError::Refused {
+        kind: ErrorKind::Unavailable,
+        message: format!(
+            "the API token would expire at once, because the hosts' clocks differ by {}",
+            in_words(spread)
+        ),
+        next_step: "correct the clocks that `xsan health` reports, and try again".into(),
+    })
+}
+
 async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateApiToken>) -> Answer<CreatedApiToken> {
-    let now_millis = admin.cluster.time().millis;
+    let time = admin.cluster.time();
+    check_lifetime(&time, request.seconds)?;
     let created =
-        member(&admin)?.transact(|view, changes| tokens::create(view, changes, &request, &caller, now_millis));
+        member(&admin)?.transact(|view, changes| tokens::create(view, changes, &request, &caller, time.millis));
     Ok(Json(created.await?))
 }
 
 async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let revoked = member(&admin)?.transact(|view, changes| tokens::revoke(view, changes, &name));
     done(revoked.await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_token_is_issued_that_has_already_expired() {
+        let time = ClusterTime::of_clocks(0, vec![3_600_000]);
+        assert!(check_lifetime(&time, 3600).is_err());
+        assert!(check_lifetime(&time, 3601).is_ok());
+        assert!(check_lifetime(&ClusterTime::of_clocks(0, vec![3_600_000; 2]), 1).is_ok());
+    }
 }
