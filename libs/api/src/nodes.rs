@@ -107,6 +107,17 @@ pub struct NodeStatus {
     pub workers: Option<usize>,
 }
 
+impl NodeStatus {
+    /// For how many seconds it has had its state; `None` if a wrong clock has dated the change in the future.
+    #[must_use]
+    pub fn seconds_in_state(&self, now_millis: u64) -> Option<u64> {
+        // Health tolerates this difference between clocks.
+        const SKEW_MILLIS: u64 = 10_000;
+        let is_plausible = self.since_millis.saturating_sub(now_millis) <= SKEW_MILLIS;
+        is_plausible.then(|| now_millis.saturating_sub(self.since_millis) / 1000)
+    }
+}
+
 /// The state of the rebuild of an offline node or disk (RFC 0014).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]

@@ -127,12 +127,10 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     let node = cx.status.node(name)?;
     let (subject, effect) = (&[("node", name)], what_if(cx, &[name]).await);
     let served = cx.status.volumes.iter().filter(|volume| volume.node.as_deref() == Some(name)).count();
+    // The start of a drain is not recorded.
+    let seconds = node.seconds_in_state(cx.now_millis).filter(|_| node.state != "draining");
     let mut details = vec![
-        // The start of a drain is not recorded.
-        (
-            "State",
-            html! { (node.state) @if node.state != "draining" { " for " (in_words(cx.now_millis.saturating_sub(node.since_millis) / 1000)) } },
-        ),
+        ("State", html! { (node.state) @if let Some(seconds) = seconds { " for " (in_words(seconds)) } }),
         ("Host", html! { (node.host) }),
         ("Location", html! { (rack_of(cx, node)) }),
         ("Serves", html! { a href=(route!("/volumes?node={}", name)) { (counted(served, "volume")) } }),

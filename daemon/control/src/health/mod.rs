@@ -1,6 +1,6 @@
 //! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
 
-mod clocks;
+pub mod clocks;
 pub(crate) mod cold;
 pub(crate) mod disks;
 mod domains;
@@ -353,18 +353,19 @@ impl Found {
 
     fn node(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
         let name = node.name.as_str();
-        let seconds = seen.now_millis.saturating_sub(node.since_millis) / 1000;
+        let seconds = node.seconds_in_state(seen.now_millis);
+        let since = seconds.map_or_else(|| "an unknown time".to_owned(), |seconds| format!("{seconds} s"));
         let objects = match node.state.as_str() {
             _ if serves(node) => return,
             "joining" => {
-                let severity = if seconds < JOINS_FOR { "notice" } else { "warning" };
-                let text = format!("node {name} has been joining for {seconds} s and holds no data yet");
+                let severity = if seconds.is_none_or(|seconds| seconds < JOINS_FOR) { "notice" } else { "warning" };
+                let text = format!("node {name} has been joining for {since} and holds no data yet");
                 let advice = "wait one minute, then check the node's log: it may have failed to open its devices";
                 self.add("NODE_JOINING", severity, name, text, advice)
             }
             "down" => {
                 let (reason, advice) = seen.why_down(node);
-                let text = format!("node {name} has been down for {seconds} s ({reason}); {}", fate(node, seen));
+                let text = format!("node {name} has been down for {since} ({reason}); {}", fate(node, seen));
                 self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)))
             }
             state if !seen.metadata_answers => {

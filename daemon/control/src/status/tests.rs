@@ -191,6 +191,16 @@ fn every_object_takes_the_condition_of_its_worst_problem() {
 }
 
 #[test]
+fn a_node_that_went_down_in_the_future_has_no_down_time() {
+    let mut cluster = Cluster::new(3, "2+1");
+    cluster.down = vec![3];
+    let mut facts = cluster.facts();
+    facts.nodes[2].since_millis = 3_600_000;
+    let problems = status(&facts).problems;
+    assert!(problems.iter().any(|problem| problem.message.contains("down for an unknown time")), "{problems:?}");
+}
+
+#[test]
 fn an_unanswered_request_does_not_prove_that_guests_are_blocked() {
     let mut cluster = Cluster::new(3, "2+1");
     cluster.down = vec![2, 3];
