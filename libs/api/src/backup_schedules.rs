@@ -83,6 +83,8 @@ pub struct BackupScheduleInfo {
     pub key_file: Option<String>,
     /// The interval.
     pub every_seconds: u32,
+    /// The time of day of a run, in seconds after midnight; absent if the interval moves it from day to day.
+    pub at_seconds: Option<u32>,
     /// Its time zone; absent for UTC.
     pub time_zone: Option<String>,
     /// See [`SetBackupSchedule::keep`].

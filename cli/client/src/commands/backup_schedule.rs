@@ -286,6 +286,9 @@ fn show(info: &BackupScheduleInfo) {
     line!("repository    {} (labels {}#…)", info.place, info.label);
     line!("key file      {}", info.key_file.as_deref().unwrap_or("none; backups are not encrypted"));
     line!("every         {}", output::duration(info.every_seconds.into()));
+    if let Some(at) = info.at_seconds {
+        line!("at            {:02}:{:02}", at / 3600, at / 60 % 60);
+    }
     line!("time zone     {}", info.time_zone.as_deref().unwrap_or("UTC"));
     match info.keep {
         0 => line!("retention     all backups are kept"),

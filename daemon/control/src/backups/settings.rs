@@ -12,6 +12,12 @@ fn invalid<T>(message: &str) -> Result<T, ClusterError> {
     Err(ClusterError::Invalid(message.to_owned()))
 }
 
+/// The time of day of a run, unless the interval moves it from day to day.
+pub(super) fn at_seconds(settings: &BackupSettings) -> Option<u32> {
+    let (every, day) = (settings.rule.every_seconds, DAY_SECONDS as u32);
+    (every.is_multiple_of(day) || day.is_multiple_of(every)).then_some(settings.offset_seconds % day)
+}
+
 /// Applies a request to the settings `old`. The caller checks the location, and fills in the repository's identity.
 /// `now_millis` is the local time in the schedule's time zone.
 ///
