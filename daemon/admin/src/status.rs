@@ -31,7 +31,8 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
 
 pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts, nbd: &[String]) -> ClusterStatus {
     let events = &mut cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
-    let (now_millis, own_millis) = (cluster.time().millis, cluster.env().wall_millis());
+    let time = cluster.time();
+    let (now_millis, own_millis) = (time.millis, cluster.env().wall_millis());
     // Events are dated by this host's clock.
     for event in events.iter_mut() {
         event.at_millis = now_millis.saturating_sub(own_millis.saturating_sub(event.at_millis));
@@ -40,22 +41,8 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts,
     let mut status = status::cluster_status(&observation);
     status.problems.splice(..0, crate::access::notices(facts, nbd));
     status.problems.splice(..0, crate::snapshots::locks::prolonged(cluster));
-    explain_paused_retention(cluster, &mut status);
+    status.problems.splice(..0, xsan_control::health::clocks::retention(&facts.view, &time));
     status
-}
-
-/// Retention deletes nothing while no other host's clock is known (RFC 0068), so the outage can fill a pool.
-fn explain_paused_retention(cluster: &dyn Cluster, status: &mut ClusterStatus) {
-    let view = cluster.view();
-    let has_schedules = view.schedules.keys().len() + view.backup_schedules.len() > 0;
-    if has_schedules
-        && cluster.time().possible_millis.is_none()
-        && let Some(down) = status.problems.iter_mut().find(|problem| problem.code == "NODE_DOWN")
-    {
-        down.message +=
-            "; schedules delete no old snapshots or backups until another host is online or all others are removed";
-        status::apply_problems(status);
-    }
 }
 
 async fn status(admin: Admin) -> Answer<ClusterStatus> {

@@ -58,21 +58,19 @@ pub fn kept_at<T: Copy + Ord>(
     rule: &Schedule,
     oldest_first: &[(u64, T)],
 ) -> BTreeSet<T> {
-    let Some(possible) = time.possible_millis else { return oldest_first.iter().map(|(_, one)| *one).collect() };
+    let Some(extended) = time.retention(rule) else { return oldest_first.iter().map(|(_, one)| *one).collect() };
     let local = |items: &[(u64, T)]| items.iter().map(|(at, one)| (zone.local(*at), *one)).collect::<Vec<_>>();
-    let mut kept = kept_in_order(rule, local(oldest_first));
-    for now_millis in BTreeSet::from(possible) {
-        let mut plausible = oldest_first.to_vec();
-        plausible.retain(|(at, _)| at.saturating_sub(now_millis) <= SKEW_MILLIS_MAX);
-        // `dedup_by` compares each item with the last one that it has retained.
-        plausible.dedup_by(|(at, _), (before, _)| before.saturating_sub(*at) > FUTURE_MILLIS_MAX);
-        if plausible.len() < oldest_first.len() {
-            kept.extend(kept_in_order(&Schedule { keep: 0, ..*rule }, local(&plausible)));
-            // The correction of a clock causes an early run with a true date.
-            plausible
-                .dedup_by(|(at, _), (before, _)| at.saturating_sub(*before) / 1000 < u64::from(rule.every_seconds));
-            kept.extend(plausible.iter().rev().take(rule.keep as usize).map(|(_, one)| *one));
-        }
+    let mut kept = kept_in_order(&extended, local(oldest_first));
+    // The dates reveal some jumps that were not recorded, for example because the host lost power just then.
+    let mut plausible = oldest_first.to_vec();
+    plausible.retain(|(at, _)| at.saturating_sub(time.latest_millis) <= SKEW_MILLIS_MAX);
+    // `dedup_by` compares each item with the last one that it has retained.
+    plausible.dedup_by(|(at, _), (before, _)| before.saturating_sub(*at) > FUTURE_MILLIS_MAX);
+    if plausible.len() < oldest_first.len() {
+        kept.extend(kept_in_order(&Schedule { keep: 0, ..*rule }, local(&plausible)));
+        // The correction of a clock causes an early run with a true date.
+        plausible.dedup_by(|(at, _), (before, _)| at.saturating_sub(*before) / 1000 < u64::from(rule.every_seconds));
+        kept.extend(plausible.iter().rev().take(rule.keep as usize).map(|(_, one)| *one));
     }
     kept
 }
@@ -181,13 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn runs_that_a_jumping_clock_causes_displace_no_history() {
+    fn runs_with_implausible_dates_displace_no_history() {
         let schedule = Schedule { every_seconds: 3600, keep: 4, daily: 3, weekly: 2 };
         let run = |snapshots: &mut Vec<Snapshot>, clock: u64, now: u64| {
             if due_in(&schedule, snapshots, clock) == 0 {
                 snapshots.push(made(clock));
-                let time =
-                    ClusterTime { possible_millis: Some([clock, now, now, now]), ..ClusterTime::of_clock(clock) };
+                let time = ClusterTime { latest_millis: now, ..ClusterTime::of_clock(clock) };
                 let outdated = outdated_in(&Zone::default(), &schedule, snapshots, &time);
                 snapshots.retain(|one| !outdated.contains(&one.name));
             }
@@ -212,7 +209,7 @@ mod tests {
     #[test]
     fn nothing_is_outdated_while_no_clock_is_confirmed() {
         let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 0, weekly: 0 };
-        let time = ClusterTime { possible_millis: None, ..ClusterTime::of_clock(9 * HOUR) };
+        let time = ClusterTime { jumps: None, ..ClusterTime::of_clock(9 * HOUR) };
         assert!(outdated_in(&Zone::default(), &schedule, &[made(HOUR), made(9 * HOUR)], &time).is_empty());
     }
 

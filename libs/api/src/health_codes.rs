@@ -422,6 +422,24 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/daemon.md",
     },
     HealthCode {
+        code: "RETENTION_EXTENDED",
+        severities: &["info"],
+        stalls: false,
+        meaning: "The time has jumped, or a host was off, and no second clock confirmed it. Schedules keep additional \
+             snapshots and backups, so that extra runs displace none.",
+        action: "Check the time with `timedatectl`. The schedules delete the surplus by themselves.",
+        page: "operate/clocks.md",
+    },
+    HealthCode {
+        code: "RETENTION_PAUSED",
+        severities: &["info"],
+        stalls: false,
+        meaning: "No other host has confirmed this host's clock since its daemon started, so schedules delete no \
+             snapshots or backups.",
+        action: "Bring another host online, or remove the hosts that will not return.",
+        page: "operate/clocks.md",
+    },
+    HealthCode {
         code: "SINGLE_VOTER",
         severities: &["info"],
         stalls: false,

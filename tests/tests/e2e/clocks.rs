@@ -64,6 +64,7 @@ fn a_jump_of_the_only_clock_ends_no_lock_even_across_a_reboot() {
     cluster.set_environment([("XSAN_FAULTS", machine.dir().display().to_string())]);
     cluster.start();
     cluster.create_volume("vm1", "16MiB");
+    cluster.ok(&words("snapshot schedule vm1 --every 1d --daily 7"));
     cluster.ok(&words("snapshot create vm1@short --lock 1s"));
     eventually(60, "a lock ends in time", || match cluster.run(&words("snapshot delete vm1@short --yes")) {
         deleted if deleted.code == 0 => Ok(()),
@@ -83,5 +84,5 @@ fn a_jump_of_the_only_clock_ends_no_lock_even_across_a_reboot() {
     let refused = cluster.run(&words("snapshot delete vm1@locked --yes"));
     assert!(refused.stderr.contains("is locked") && refused.stderr.contains("of running time"), "{refused:?}");
     let status = cluster.run(&["status"]).stdout;
-    assert!(status.contains("LOCK_PROLONGED"), "{status}");
+    assert!(status.contains("LOCK_PROLONGED") && status.contains("RETENTION_EXTENDED"), "{status}");
 }

@@ -59,6 +59,17 @@ impl World {
 }
 
 #[test]
+fn a_schedule_shows_its_time_of_day_and_that_its_retention_is_paused() {
+    let (mut world, time) = (World::new(), xsan_cluster::clock::ClusterTime::of_clock(NOON));
+    let paused = xsan_cluster::clock::ClusterTime { jumps: None, ..time };
+    let code = |world: &World, time| crate::health::clocks::retention(&world.0, time).map(|problem| problem.code);
+    assert_eq!(code(&world, &paused), None);
+    world.daily(1, "/nas", Some(7200));
+    assert_eq!(status::infos(&world.0, NOON)[0].at_seconds, Some(7200));
+    assert_eq!([code(&world, &time), code(&world, &paused)], [None, Some("RETENTION_PAUSED".to_owned())]);
+}
+
+#[test]
 fn a_schedule_runs_at_its_time_of_day_and_once_after_an_outage() {
     let mut world = World::new();
     assert_eq!(next_step(&world.0, NOON, false), Step::Wait(None), "nothing polls without a schedule");

@@ -1,7 +1,9 @@
-//! Hosts whose wall clocks differ from the others (RFC 0068).
+//! Hosts whose wall clocks differ from the others, and what an unconfirmed time means for retention (RFC 0068).
 
-use xsan_api::text::in_words;
+use raft_meta::{MetaState, Schedule};
+use xsan_api::text::{counted, in_words};
 use xsan_api::{ObjectKind, Problem};
+use xsan_cluster::clock::{ClusterTime, schedule_rules};
 use xsan_cluster::report::Facts;
 
 pub(super) fn problems(facts: &Facts) -> impl Iterator<Item = Problem> {
@@ -13,5 +15,33 @@ pub(super) fn problems(facts: &Facts) -> impl Iterator<Item = Problem> {
             "check the time on {name} with `timedatectl`, and synchronize all hosts with NTP; see docs/operate/clocks.md"
         );
         Some(Problem::new("CLOCK_SKEW", "warning", name, message, advice).about(ObjectKind::Node, [name]))
+    })
+}
+
+/// Reports that schedules keep more than their settings say, which can fill a pool.
+#[must_use]
+pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
+    let rule = schedule_rules(view).next()?;
+    if time.retention(rule).is_none() {
+        let message = "schedules delete no snapshots or backups, because no other host has confirmed this host's clock";
+        let advice = "bring another host online, or remove each host that will not return with \
+                      `xsan node remove NAME`; see docs/operate/clocks.md";
+        return Some(Problem::new("RETENTION_PAUSED", "info", "cluster", message.to_owned(), advice));
+    }
+    // Each reboot of a single host adds one, which is not worth a message.
+    let is_extended = |rule: &&Schedule| {
+        let added = |to: Schedule| (to.keep - rule.keep).max(to.daily - rule.daily).max(to.weekly - rule.weekly);
+        time.retention(rule).is_some_and(|extended| added(extended) > 1)
+    };
+    let count = schedule_rules(view).filter(is_extended).count();
+    (count > 0).then(|| {
+        let message = format!(
+            "the retention of {} is extended, because a clock was set or a host was off while no second clock \
+             confirmed the time",
+            counted(count, "schedule")
+        );
+        let advice = "check the time with `timedatectl`; the additional snapshots and backups are deleted \
+                      automatically; see docs/operate/clocks.md";
+        Problem::new("RETENTION_EXTENDED", "info", "cluster", message, advice)
     })
 }

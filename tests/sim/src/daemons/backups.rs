@@ -222,7 +222,12 @@ pub(super) async fn check(fleet: &Fleet) {
     share.contents().hangs = true;
     until(fleet, "a hung repository is not reported", || is_late_and_failed(fleet)).await;
     assert_eq!(most_snapshots(), 1, "snapshots besides the base are left");
-    assert!(share.contents().backups.len() <= KEEP as usize * fleet.seats().len(), "the retention was not applied");
+    // A leader that has just started may have known too few clocks to outvote the wrong one.
+    let jumps = fleet.any().expect("a daemon runs").host.member().time().jumps.map_or(0, |jumps| jumps.count());
+    assert!(
+        share.contents().backups.len() <= (KEEP + jumps) as usize * fleet.seats().len(),
+        "the retention was not applied"
+    );
     share.contents().hangs = false;
     next_success(fleet, "backups do not resume with the repository").await;
     let removed = fleet.any().expect("a daemon runs").call("DELETE /v1/backup-schedules/all", &Done {}).await;

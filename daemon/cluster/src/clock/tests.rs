@@ -1,0 +1,180 @@
+//! What one wrong clock does to the cluster's time, and to locks and retention in random histories.
+
+use super::timers::{Clocks, Timers};
+use super::{ClusterTime, FUTURE_MILLIS_MAX, SKEW_MILLIS_MAX, jumps};
+use crate::schedule::{due_in, outdated_in};
+use crate::zone::Zone;
+use raft_meta::{Name, Schedule, Snapshot};
+use std::collections::BTreeMap;
+use xsan_env::Moment;
+
+const NOW: u64 = 1_800_000_000_000;
+const MINUTE: u64 = 60_000;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
+const RULE: Schedule = Schedule { every_seconds: 4 * 3600, keep: 3, daily: 3, weekly: 0 };
+
+struct Peer {
+    is_online: bool,
+    /// How far its clock was ahead when it was last read.
+    reading: Option<i64>,
+}
+
+/// A host with up to three peers.
+#[derive(Default)]
+struct History {
+    seed: u64,
+    true_millis: u64,
+    boot_id: u128,
+    uptime_millis: u64,
+    /// The host whose clock is wrong; 0 is the one that decides.
+    wrong: u64,
+    error_millis: i64,
+    peers: BTreeMap<u64, Peer>,
+    stored: Timers,
+    snapshots: Vec<Snapshot>,
+    /// When each snapshot was truly created, and for how long it must be kept.
+    promises: BTreeMap<Name, (u64, u64)>,
+    /// The recorded and the true end of each lock.
+    locks: Vec<(u64, u64)>,
+}
+
+impl History {
+    fn error_of(&self, host: u64) -> i64 {
+        if host == self.wrong { self.error_millis } else { 0 }
+    }
+
+    /// As `Member::compared`.
+    fn compared(&mut self) -> (Timers, Clocks, bool) {
+        let errors = [0, 1, 2, 3].map(|host| self.error_of(host));
+        for (host, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_online) {
+            peer.reading = Some(errors[*host as usize]);
+        }
+        let clock = |error| self.true_millis.saturating_add_signed(error);
+        let readings = self.peers.values().filter_map(|peer| peer.reading).map(clock).collect();
+        let clocks = Clocks::new(clock(errors[0]), readings, !self.peers.is_empty());
+        let mut timers = self.stored.clone().at(self.boot_id, Moment(self.uptime_millis * 1_000_000));
+        let is_urgent = timers.compare(&clocks);
+        (timers, clocks, is_urgent)
+    }
+
+    /// Does what the daemon does at one moment, and checks the guarantees.
+    fn act(&mut self, is_store_due: bool) -> ClusterTime {
+        let (mut timers, clocks, is_urgent) = self.compared();
+        let time = timers.time(&clocks);
+        for (until, true_until) in &self.locks {
+            let has_ended = *until <= time.confirmed_millis;
+            assert!(!has_ended || *true_until <= self.true_millis, "seed {}: a lock has ended early", self.seed);
+        }
+        let is_run_due = due_in(&RULE, &self.snapshots, time.millis) == 0;
+        if is_run_due {
+            self.run_schedule(&time);
+        }
+        if is_store_due || (is_run_due && is_urgent) {
+            timers.follow_for_retention(&clocks, jumps::span_millis(&RULE));
+            self.stored = timers;
+        }
+        time
+    }
+
+    fn run_schedule(&mut self, time: &ClusterTime) {
+        if let Some(last) = self.snapshots.last().filter(|last| last.created_millis / DAY != time.millis / DAY) {
+            self.promises.get_mut(&last.name).expect("a promise").1 = u64::from(RULE.daily - 1) * DAY;
+        }
+        let name: Name = format!("s{}", self.promises.len()).parse().expect("a name");
+        self.promises.insert(name.clone(), (self.true_millis, u64::from(RULE.keep * RULE.every_seconds) * 1000));
+        self.snapshots.push(Snapshot { name, created_millis: time.millis, locked_until_millis: 0, is_scheduled: true });
+        for name in outdated_in(&Zone::default(), &RULE, &self.snapshots, time) {
+            let (created, kept_for) = self.promises[&name];
+            assert!(created + kept_for <= self.true_millis, "seed {}: {name} was deleted early", self.seed);
+            self.snapshots.retain(|one| one.name != name);
+        }
+    }
+
+    fn run(&mut self, steps: u64, step_millis: u64) {
+        for _ in 0..steps {
+            self.true_millis += step_millis;
+            self.uptime_millis += step_millis;
+            self.act(step_millis >= 10 * MINUTE);
+        }
+    }
+
+    fn lock(&mut self, for_millis: u64) {
+        let (mut timers, clocks, _) = self.compared();
+        if !clocks.lacks_readings && clocks.median.latest_millis - clocks.median.millis <= FUTURE_MILLIS_MAX {
+            self.locks.push((timers.start_lock(&clocks, for_millis), self.true_millis + for_millis));
+            self.stored = timers;
+        }
+    }
+
+    fn restart(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.reading = None);
+    }
+
+    fn step(&mut self, below: &mut impl FnMut(u64) -> u64) {
+        let peer = 1 + below(3);
+        match below(16) {
+            0..=4 => {
+                let minutes: u64 = [0, 10, 600, 6000, 500_000][below(5) as usize];
+                self.error_millis = (below(2 * minutes + 1).cast_signed() - minutes.cast_signed()) * 60_000;
+            }
+            5 => self.restart(),
+            6 => {
+                self.restart();
+                (self.boot_id, self.uptime_millis) = (self.boot_id + 1, 0);
+                self.true_millis += [MINUTE, HOUR, DAY][below(3) as usize] * below(10);
+            }
+            7 => _ = self.peers.insert(peer, Peer { is_online: true, reading: None }),
+            8 => _ = self.peers.remove(&peer),
+            9 => self.peers.retain(|_, peer| peer.is_online),
+            10 => self.peers.values_mut().for_each(|peer| peer.is_online = below(3) == 0),
+            11 => self.lock((1 + below(100)) * HOUR),
+            12 | 13 => self.run(below(10), MINUTE),
+            _ => self.run(below(16), HOUR),
+        }
+        self.act(false);
+    }
+}
+
+#[test]
+fn one_wrong_clock_deletes_and_unlocks_nothing_early_and_its_effects_end() {
+    for seed in 0..200_u64 {
+        let mut bytes = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
+        let mut below = |limit: u64| {
+            let mut word = [0; 8];
+            bytes.fill(&mut word);
+            u64::from_le_bytes(word) % limit
+        };
+        let mut history = History { seed, true_millis: NOW, wrong: seed % 2, ..History::default() };
+        history.act(true);
+        (0..100).for_each(|_| history.step(&mut below));
+
+        // A lock that a fast clock has dated lasts until that date.
+        history.error_millis = 0;
+        history.peers.retain(|_, peer| peer.is_online);
+        history.run(1, 400 * DAY);
+        history.run(8, DAY);
+        let time = history.act(true);
+        assert!(history.locks.iter().all(|(until, _)| *until <= time.confirmed_millis), "seed {seed}: a lock stays");
+        assert_eq!(history.snapshots.len(), 3, "seed {seed}: {:?}", history.snapshots);
+    }
+}
+
+#[test]
+fn one_wrong_clock_does_not_change_the_time_and_only_it_is_skewed() {
+    for wrong in [0, NOW - DAY, NOW + DAY, u64::MAX] {
+        for right in 2..6 {
+            let time = ClusterTime::of_clocks(wrong, vec![NOW; right]);
+            assert_eq!(time, ClusterTime::of_clock(NOW));
+            assert_eq!(time.skew_millis(wrong).map(i64::is_positive), Some(wrong > NOW));
+            assert_eq!(time.skew_millis(NOW + SKEW_MILLIS_MAX), None);
+        }
+    }
+}
+
+#[test]
+fn of_two_clocks_the_later_starts_a_lock_and_the_earlier_ends_it() {
+    let time = ClusterTime::of_clocks(NOW + DAY, vec![NOW]);
+    assert_eq!((time.latest_millis, time.confirmed_millis), (NOW + DAY, NOW));
+    assert_eq!([NOW, NOW + DAY].map(|clock| time.skew_millis(clock)), [Some(-86_400_000), Some(86_400_000)]);
+}
