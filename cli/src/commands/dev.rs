@@ -124,7 +124,6 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     let limits = Limits { tcp_multi_conn: args.tcp_multi_conn, ..Limits::default() };
     let gateway = Server::new(env.clone(), cluster.buffers().clone(), exports, limits);
     cluster.set_gateway(gateway.clone());
-    cluster.keep();
     let sockets = Sockets {
         dir: args.dir.clone(),
         unix: UnixOptions { mode: args.socket_mode.unwrap_or(0o660), group: args.socket_group.clone() },

@@ -37,7 +37,7 @@ pub trait PoolAccess: Send + Sync + 'static {
     fn pool(&self, id: PoolId) -> Option<Arc<Pool>>;
 }
 
-/// What the components of a daemon need of the cluster; cheap to clone. In `xsan dev` it is no node and has no remote peers.
+/// What the components of a daemon need of the cluster; cheap to clone.
 #[derive(Clone)]
 pub struct Member {
     /// Time, randomness and tasks.
@@ -57,16 +57,16 @@ impl Member {
         self.peers.own()
     }
 
-    /// Whether this process is `node`.
+    /// Whether this process runs `node`. Requests go only to the nodes that it does not run.
     #[must_use]
     pub fn is(&self, node: NodeId) -> bool {
-        self.own() == Some(node)
+        self.own().is_none_or(|own| own == node)
     }
 
     /// Whether this process is the metadata leader.
     #[must_use]
     pub fn leads(&self) -> bool {
-        self.own().is_none() || self.group.status().borrow().leader == Some(self.group.replica())
+        self.group.status().borrow().leader == Some(self.group.replica())
     }
 
     /// The metadata as this replica knows it, which may be stale.
@@ -80,7 +80,7 @@ impl Member {
     /// # Errors
     /// There is no quorum.
     pub async fn newest_view(&self) -> Result<Arc<MetaState>, ClusterError> {
-        // The only replica, that of `xsan dev`, is never stale.
+        // A process that runs all nodes has the only replica, which is never stale.
         if self.own().is_some() {
             self.consensus.read_barrier().await?;
         }

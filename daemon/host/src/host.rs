@@ -1,6 +1,7 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
 //! them, and starts and stops their tasks (RFC 0005). [`crate::join`] describes the directory.
 
+use crate::embedded::{EmbeddedNode, EmbeddedNodes};
 use crate::join::Admitter;
 use crate::join::identity::Identity;
 use crate::leader::{Leader, LeaderState};
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
+use xsan_admin::cluster::SelectVolume;
 use xsan_audit::{AuditLog, Logs, Stored};
 use xsan_cluster::connectivity::LinkProber;
 use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
@@ -58,6 +60,8 @@ const STOP_FOR: Duration = Duration::from_secs(5);
 /// A running daemon.
 pub struct Host {
     member: Member,
+    /// The nodes that it runs if it is no node itself.
+    pub(crate) embedded: Option<Arc<EmbeddedNodes>>,
     pub(crate) membership: Arc<Membership>,
     serving: Arc<Serving>,
     dir: PathBuf,
@@ -84,6 +88,13 @@ pub struct Host {
     _lock: Option<std::fs::File>,
 }
 
+/// What the tasks of a daemon's own node consume.
+struct NodeInputs {
+    listener: Listener,
+    heard: Receiver<Heard>,
+    prober: Arc<LinkProber>,
+}
+
 impl Host {
     /// Starts the daemon of the node in `dir`. It serves other nodes when this returns.
     ///
@@ -99,10 +110,12 @@ impl Host {
         let parts = Parts::of_machine(env, dir, settings, options).await?;
         let stored = events::open(env, dir).await?;
         let new_addresses = NewAddresses::read(dir, parts.identity.node, &parts.settings.address);
-        let host = Self::run_with_files(env, parts, stored, new_addresses, options.page_cache_bytes, options.tuning)?;
-        let checks = env.spawn("disk checks", Arc::clone(&host.telemetry).check_disks(Arc::<Self>::clone(&host)));
-        let addresses = env.spawn("new addresses", Arc::clone(&host.membership).retire_new_addresses());
-        host.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend([checks, addresses]);
+        let HostOptions { page_cache_bytes, tuning, .. } = options;
+        let (host, inputs) = Self::assemble(env, parts, stored, new_addresses, None, page_cache_bytes, tuning)?;
+        host.start_node_tasks(inputs);
+        host.start();
+        host.start_disk_checks();
+        host.add_tasks([env.spawn("new addresses", Arc::clone(&host.membership).retire_new_addresses())]);
         Ok(host)
     }
 
@@ -111,17 +124,34 @@ impl Host {
     /// # Errors
     /// A pool of the metadata cannot be served.
     pub fn run(env: &Env, parts: Parts, page_cache_bytes: usize, tuning: Tuning) -> Result<Arc<Self>, ClusterError> {
-        Self::run_with_files(env, parts, Stored::in_memory(), NewAddresses::default(), page_cache_bytes, tuning)
+        let (stored, new_addresses) = (Stored::in_memory(), NewAddresses::default());
+        let (host, inputs) = Self::assemble(env, parts, stored, new_addresses, None, page_cache_bytes, tuning)?;
+        host.start_node_tasks(inputs);
+        host.start();
+        Ok(host)
     }
 
-    fn run_with_files(
+    /// Assembles a daemon that is no node, and runs all `nodes` of its cluster. The caller opens them, and then calls [`Host::start`].
+    pub(crate) async fn embed(
+        env: &Env,
+        parts: Parts,
+        nodes: &Arc<EmbeddedNodes>,
+        page_cache_bytes: usize,
+        tuning: Tuning,
+    ) -> Result<Arc<Self>, ClusterError> {
+        let (stored, nodes) = (events::open(env, &parts.dir).await?, Some(Arc::clone(nodes)));
+        Ok(Self::assemble(env, parts, stored, NewAddresses::default(), nodes, page_cache_bytes, tuning)?.0)
+    }
+
+    fn assemble(
         env: &Env,
         parts: Parts,
         stored: Stored,
         new_addresses: NewAddresses,
+        embedded: Option<Arc<EmbeddedNodes>>,
         page_cache_bytes: usize,
         tuning: Tuning,
-    ) -> Result<Arc<Self>, ClusterError> {
+    ) -> Result<(Arc<Self>, NodeInputs), ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
         endpoint.set_peers(peer_count(&group.view(), &identity));
         let copies = Copies::new(env, &group, &node);
@@ -130,11 +160,11 @@ impl Host {
         let own: Arc<dyn NodeApi> = Arc::<Node>::clone(&node);
         #[cfg(feature = "canary")]
         let own = xsan_storage::canary::wrap(own);
-        let handle = Arc::new(NodeHandle::with_deadlines(env, Arc::clone(&own)));
-        let peers: Arc<dyn Peers> =
-            Arc::new(Neighbours { own: identity.node, storage: handle, links: Arc::clone(&links) });
-        let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, identity.node, &group, &copies, &peers));
-        let member = Member { env: env.clone(), group, consensus: Arc::clone(&consensus), peers: Arc::clone(&peers) };
+        let member = match &embedded {
+            Some(nodes) => embedding_member(env, group, nodes),
+            None => node_member(env, group, identity.node, &own, &links, &copies),
+        };
+        let (consensus, peers) = (Arc::clone(&member.consensus), Arc::clone(&member.peers));
         let registry = Registry::new();
         let (cache, segments) = (Arc::clone(&budget.cache), Arc::clone(&budget.segments));
         let volumes = VolumeManager::with_memory(
@@ -163,6 +193,7 @@ impl Host {
             Arc::new(Membership { member: member.clone(), links, identity, address, new_addresses, instance, beats });
         let logs = Logs::new(&member, stored);
         let events = Arc::clone(&logs.events);
+        let scrub_dir = member.own().map(|_| dir.clone());
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
             admitter: admitter(me, &member, &devices),
             follower: Follower::start(env, membership.identity.node, &node, &consensus, &peers),
@@ -170,10 +201,17 @@ impl Host {
             telemetry: Telemetry::new(&member),
             budget,
             scheduler: Scheduler::new(&serving),
-            scrubber: Arc::new(Scrubber::new(env, &node, serving.volumes(), Some(&dir), publisher(&member, &events))),
+            scrubber: Arc::new(Scrubber::new(
+                env,
+                &node,
+                serving.volumes(),
+                scrub_dir.as_deref(),
+                publisher(&member, &events),
+            )),
             server: Server::new(&endpoint, services(me, &membership, &serving, &devices, &prober, own)),
             endpoint,
             member,
+            embedded,
             membership,
             serving,
             dir,
@@ -192,23 +230,48 @@ impl Host {
         });
         host.learn(&host.view());
         host.pools().follow(&host.view())?;
-        host.start(listener, heard, prober);
-        Ok(host)
+        Ok((host, NodeInputs { listener, heard, prober }))
     }
 
-    fn start(self: &Arc<Self>, listener: Listener, heard: Receiver<Heard>, prober: Arc<LinkProber>) {
+    fn add_tasks(&self, tasks: impl IntoIterator<Item = TaskHandle>) {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(tasks);
+    }
+
+    /// Starts the tasks that serve volumes, keep the logs and lead the cluster.
+    pub(crate) fn start(self: &Arc<Self>) {
+        let env = self.env();
+        let events = events::follow(env.clone(), Arc::clone(&self.member.consensus), Arc::clone(&self.events));
+        self.add_tasks([
+            env.spawn("metadata", follow(Arc::clone(self))),
+            env.spawn("events", events),
+            env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
+        ]);
+        self.add_tasks(self.logs.start());
+        self.add_tasks(self.serving.start());
+        self.add_tasks(leader::start(self));
+    }
+
+    /// Starts to read the SMART data of the disks, which needs a real machine.
+    pub(crate) fn start_disk_checks(self: &Arc<Self>) {
+        let checks = Arc::clone(&self.telemetry).check_disks(Arc::<Self>::clone(self));
+        self.add_tasks([self.env().spawn("disk checks", checks)]);
+    }
+
+    /// Starts the tasks of an embedded node whose storage was opened.
+    pub(crate) fn run_embedded(&self, node: &EmbeddedNode, opened: Arc<Node>) {
+        node.run(opened, &self.member, self.volumes(), publisher(&self.member, &self.events));
+    }
+
+    /// Starts the tasks that look after its own disks, and that make it a member of the cluster.
+    fn start_node_tasks(self: &Arc<Self>, NodeInputs { listener, heard, prober }: NodeInputs) {
         let (server, host) = (self.server.clone(), Arc::clone(self));
         let (env, membership) = (self.env(), || Arc::clone(&self.membership));
-        let events = events::follow(env.clone(), Arc::clone(&self.member.consensus), Arc::clone(&self.events));
         let mut tasks = vec![
             env.spawn("nodes", async move { server.serve(listener).await }),
-            env.spawn("metadata", follow(Arc::clone(self))),
             env.spawn("metadata copy", Arc::clone(&self.copies).run()),
-            env.spawn("events", events),
             env.spawn("quorum", events::follow_quorum(env.clone(), self.group().clone(), Arc::clone(&self.events))),
             env.spawn("disks", Arc::clone(&self.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
-            env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
             env.spawn("rejoin", membership().rejoin()),
             env.spawn("introduction", membership().introduce(Arc::<Node>::clone(&self.node))),
             env.spawn("heartbeat", membership().send_heartbeats(move || Arc::clone(&host).heartbeat_state())),
@@ -217,15 +280,12 @@ impl Host {
             env.spawn("replicas", membership().add_replicas()),
             env.spawn("gate", gate::raise_version_when_supported(self.member.clone())),
         ];
-        tasks.extend(self.logs.start());
         if let Some(tls) = self.endpoint.tls().cloned() {
             let (member, identity, dir) = (self.member.clone(), self.identity().clone(), self.dir.clone());
             let rotator = certificates::Rotator { member, tls, identity, dir };
             tasks.push(env.spawn("certificate", rotator.run(publisher(&self.member, &self.events))));
         }
-        tasks.extend(self.serving.start());
-        tasks.extend(leader::start(self));
-        *self.tasks.lock().unwrap_or_else(PoisonError::into_inner) = tasks;
+        self.add_tasks(tasks);
     }
 
     /// Its handle on the cluster.
@@ -344,8 +404,7 @@ impl Host {
 
     /// Sets the gateway whose clients are counted and disconnected.
     pub fn set_gateway(&self, gateway: xsan_gateway::server::Server) {
-        let access = crate::access::enforce(self, &gateway, &self.dir);
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(access);
+        self.add_tasks(crate::access::enforce(self, &gateway, &self.dir));
         self.serving.set_gateway(gateway);
     }
 
@@ -403,7 +462,7 @@ impl Host {
     /// The report for these volumes, or for all.
     async fn report_on(&self, volumes: Option<&[xsan_types::VolumeId]>) -> NodeReport {
         let mut report = NodeReport::of_storage(&self.node).await;
-        self.serving.add_selected_to(&mut report, volumes);
+        self.add_process_to(&mut report, volumes);
         report.nbd_tcp = self.settings.nbd;
         report.nbd_socket = Some(xsan_api::socket_alias::nbd_socket(&self.dir));
         report.carries = self.follower.carries();
@@ -411,19 +470,38 @@ impl Host {
         let start = async { if volumes.is_none() { self.start_report(&report).await } else { None } };
         (report.system_disk, report.start) =
             futures::future::join(crate::system_disk::examine(&self.member, &self.dir), start).await;
-        report.backups = self.scheduler.progress();
-        report.frozen_guests = self.scheduler.frozen_guests();
-        report.memory = Some(self.budget.status());
-        report.workers = Some(self.member.env.workers().max(1));
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
         report.clock_skew_millis = self.member.time().skew_millis(self.member.env.wall_millis());
-        report.away = self.memory.away(self.member.env.now());
         self.devices.fill_report(&mut report);
         if volumes.is_none() {
             self.telemetry.fill_report(&mut report);
         }
         report
+    }
+
+    /// Adds what belongs to the process and not to a node: its volumes, backups and memory.
+    fn add_process_to(&self, report: &mut NodeReport, volumes: Option<&[xsan_types::VolumeId]>) {
+        self.serving.add_selected_to(report, volumes);
+        report.backups = self.scheduler.progress();
+        report.frozen_guests = self.scheduler.frozen_guests();
+        report.memory = Some(self.budget.status());
+        report.workers = Some(self.member.env.workers().max(1));
+        report.away = self.memory.away(self.member.env.now());
+    }
+
+    /// The reports of the nodes that this process runs. The first one also describes the process.
+    async fn local_reports(&self, volumes: Option<&[xsan_types::VolumeId]>) -> Reports {
+        let Some(embedded) = &self.embedded else {
+            return Reports { nodes: [(self.node_id(), self.report_on(volumes).await)].into(), others: Vec::new() };
+        };
+        let mut reports = Reports { nodes: embedded.reports().await.into_iter().collect(), others: Vec::new() };
+        reports.nodes.values_mut().for_each(|report| self.telemetry.fill_report(report));
+        reports.others.extend(reports.nodes.is_empty().then(NodeReport::default));
+        if let Some(first) = reports.nodes.values_mut().chain(&mut reports.others).next() {
+            self.add_process_to(first, volumes);
+        }
+        reports
     }
 
     /// `None` for a host that was not started from a file, as in the simulator.
@@ -447,15 +525,38 @@ impl Host {
 
     /// The metadata and the reports of all nodes.
     pub async fn facts(&self) -> Facts {
+        self.facts_on(None).await
+    }
+
+    /// The facts about the volume that `select` finds, or about all.
+    async fn facts_on(&self, select: Option<SelectVolume<'_>>) -> Facts {
         let metadata_answers = Cluster::catch_up(self).await;
         let view = self.view();
-        let nodes = self.membership.node_facts(&view, |node| self.report_of(node)).await;
-        Facts { view, metadata_answers, nodes, unplaced: None, io_backend: self.backend(), dir: self.dir.clone() }
+        let view = select.map_or_else(|| Arc::clone(&view), |select| Arc::new(view.only(select(&view))));
+        let request = &select.map(|_| PartialReport(view.volumes.keys().copied().collect()));
+        let volumes = request.as_ref().map(|request| request.0.as_slice());
+        let (nodes, unplaced) = if let Some(embedded) = &self.embedded {
+            let Reports { mut nodes, mut others } = self.local_reports(volumes).await;
+            (embedded.facts(&view, |node| nodes.remove(&node)), others.pop())
+        } else {
+            let report_of = |node| async move {
+                match request {
+                    _ if self.member.is(node) => Some(self.report_on(volumes).await),
+                    Some(request) => self.member.partial_report_of(node, request).await,
+                    None => self.member.report_of(node).await,
+                }
+            };
+            (self.membership.node_facts(&view, report_of).await, None)
+        };
+        Facts { view, metadata_answers, nodes, unplaced, io_backend: self.backend(), dir: self.dir.clone() }
     }
 
     /// Hands the volumes over, notifies the leader, and stops.
     pub async fn close(&self) {
         self.serving.close().await;
+        if let Some(embedded) = &self.embedded {
+            embedded.close().await;
+        }
         self.logs.close().await;
         self.devices.stamp_at_stop().await;
         self.membership.transfer_leadership().await;
@@ -495,6 +596,9 @@ impl Leader for Host {
     }
     fn reports(&self, view: Arc<MetaState>) -> BoxFuture<'_, Reports> {
         Box::pin(async move {
+            if self.embedded.is_some() {
+                return self.local_reports(None).await;
+            }
             // Also one that is called down: while a disk of it hangs, it may serve guests all the same.
             let nodes = view.nodes.values().filter(|node| answers(node.state) || node.state == NodeState::Down);
             let asked = nodes.map(|node| async { Some((node.id, self.report_of(node.id).await?)) });
@@ -551,26 +655,13 @@ impl Cluster for Host {
         &self.events
     }
     fn told_here(&self) -> BoxFuture<'_, Reports> {
-        Box::pin(async { Reports { nodes: [(self.node_id(), self.report().await)].into(), others: Vec::new() } })
+        Box::pin(self.local_reports(None))
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Box::pin(self.facts())
     }
-    fn facts_of<'a>(&'a self, select: xsan_admin::cluster::SelectVolume<'a>) -> BoxFuture<'a, Facts> {
-        Box::pin(async move {
-            let metadata_answers = Cluster::catch_up(self).await;
-            let view = self.view();
-            let view = Arc::new(view.only(select(&view)));
-            let request = &PartialReport(view.volumes.keys().copied().collect());
-            let report_of = |node| async move {
-                match self.member.is(node) {
-                    true => Some(self.report_on(Some(&request.0)).await),
-                    false => self.member.partial_report_of(node, request).await,
-                }
-            };
-            let nodes = self.membership.node_facts(&view, report_of).await;
-            Facts { view, metadata_answers, nodes, unplaced: None, io_backend: self.backend(), dir: self.dir.clone() }
-        })
+    fn facts_of<'a>(&'a self, select: SelectVolume<'a>) -> BoxFuture<'a, Facts> {
+        Box::pin(self.facts_on(Some(select)))
     }
     fn scrub(&self) -> BoxFuture<'_, Vec<String>> {
         self.scrubber.hurry();
@@ -592,6 +683,26 @@ impl Cluster for Host {
             Ok(crate::join::new_token_at(env, &**consensus, cluster, now_millis, good_for, uses).await?.to_string())
         })
     }
+}
+
+/// The handle of a node on its cluster. A proposal completes when the data disks of enough hosts hold it.
+fn node_member(
+    env: &Env,
+    group: RaftGroup,
+    own: NodeId,
+    storage: &Arc<dyn NodeApi>,
+    links: &Arc<Links>,
+    copies: &Arc<Copies>,
+) -> Member {
+    let storage = Arc::new(NodeHandle::with_deadlines(env, Arc::clone(storage)));
+    let peers: Arc<dyn Peers> = Arc::new(Neighbours { own, storage, links: Arc::clone(links) });
+    let consensus: Arc<dyn Consensus> = Arc::new(CopiedConsensus::new(env, own, &group, copies, &peers));
+    Member { env: env.clone(), group, consensus, peers }
+}
+
+/// The handle of a daemon that runs all nodes. Their disks share a file system with its replica, so they hold no copies of it.
+fn embedding_member(env: &Env, group: RaftGroup, nodes: &Arc<EmbeddedNodes>) -> Member {
+    Member { env: env.clone(), consensus: Arc::new(group.clone()), group, peers: Arc::<EmbeddedNodes>::clone(nodes) }
 }
 
 /// The number of other nodes. A replica that has just joined is still empty, but the identity lists them.

@@ -2,7 +2,6 @@
 
 use crate::settings::Settings;
 use crate::settings::devices::SettingsFile;
-use std::path::PathBuf;
 use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
 use xsan_keys::{KeyHost, Source};
@@ -35,18 +34,5 @@ impl KeyHost for OfHost {
 
     fn current_copies(&self) -> BoxFuture<'_, Vec<DeviceId>> {
         Box::pin(self.copies.current())
-    }
-}
-
-/// The key file of `xsan dev` in one process, which has no metadata copies.
-pub(crate) struct OfDev(pub Option<PathBuf>);
-
-impl KeyHost for OfDev {
-    fn source(&self) -> Option<Source> {
-        self.0.clone().map(Source::File)
-    }
-
-    fn current_copies(&self) -> BoxFuture<'_, Vec<DeviceId>> {
-        Box::pin(async { Vec::new() })
     }
 }

@@ -3,8 +3,8 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | [`host`], [`parts`] | the daemon of one host, built from the machine's resources or from the simulator's |
-//! | [`dev`] | a complete cluster in one process, on directories |
-//! | [`cluster`], [`admin`] | the operations that both offer, and the HTTP server for them |
+//! | [`dev`], `embedded` | starts that daemon with all storage nodes of a cluster in its process |
+//! | [`cluster`], [`admin`] | the operations that a daemon offers, and the HTTP server for them |
 //! | [`join`], [`settings`] | how a host becomes a node, and its configuration file |
 //! | [`membership`] | heartbeats and failure detection |
 //! | [`leader`] | the loops of the metadata leader: rebalancing, repair of idle volumes, the trash |
@@ -19,6 +19,7 @@
 
 mod compat {
     pub mod control;
+    mod dev;
     pub mod serving;
     pub mod storage;
 }
@@ -42,6 +43,7 @@ pub mod cluster {
 mod access;
 mod certificates;
 pub mod dev;
+mod embedded;
 pub mod events;
 pub mod host;
 pub mod join;

@@ -18,11 +18,14 @@ use xsan_storage::devices::Disks;
 use xsan_storage::files::lock_directory;
 use xsan_storage::memory::Budget;
 use xsan_storage::{Storage, metadata_copy};
-use xsan_types::DeviceId;
+use xsan_types::{DeviceId, NodeId};
 use xsan_wire::config::{Endpoint, Limits};
 
 /// Connections from other nodes. Hosts aim at far fewer, but keep their lanes while the cluster grows (RFC 0052).
 const CONNECTIONS_MAX: usize = 8192;
+
+/// The id of a daemon that is no node. The metadata counts nodes from 1.
+const NO_NODE: NodeId = NodeId(0);
 
 /// The options of a daemon that are not in its settings.
 #[derive(Clone, Copy, Debug)]
@@ -133,6 +136,36 @@ impl Parts {
             node,
             opened,
             disks,
+            reach: system_opener(env),
+        })
+    }
+
+    /// The resources of a daemon that is no node: it has no disks, no certificate and no connections (RFC 0072).
+    pub(crate) async fn without_node(
+        env: &Env,
+        dir: &Path,
+        settings: Settings,
+        storage: Storage,
+        group: RaftGroup,
+    ) -> Result<Self, ClusterError> {
+        let (cluster, buffers) = (group.view().cluster, storage.buffers().clone());
+        let node = storage.open_node(cluster, NO_NODE).await?;
+        let endpoint = Endpoint::new(env, buffers.clone(), cluster, NO_NODE);
+        let (authority, certificate, key, peers) = Default::default();
+        Ok(Self {
+            lock: None,
+            dir: dir.to_owned(),
+            settings,
+            identity: Identity { cluster, node: NO_NODE, authority, certificate, key, peers },
+            buffers,
+            storage,
+            links: Links::new(endpoint.clone(), Arc::new(Tcp)),
+            endpoint,
+            group,
+            listener: Listener::Memory(tokio::sync::Mutex::new(tokio::sync::mpsc::channel(1).1)),
+            node,
+            opened: BTreeMap::new(),
+            disks: Disks::default(),
             reach: system_opener(env),
         })
     }

@@ -11,6 +11,7 @@ impl Source for Host {
 
     fn open_devices(&self) -> Vec<Device> {
         let device = |(path, id)| Device { id, path, io: IoCounts::of_device(self.node(), id) };
-        self.devices().served().into_iter().map(device).collect()
+        let embedded = self.embedded.iter().flat_map(|nodes| nodes.open_devices());
+        self.devices().served().into_iter().map(device).chain(embedded).collect()
     }
 }

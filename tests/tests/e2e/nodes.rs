@@ -88,6 +88,35 @@ async fn a_cluster_in_one_process_starts_without_a_device_that_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_daemon_answers_while_all_nodes_are_stopped_and_they_stay_stopped_after_a_kill() {
+    let mut cluster = Cluster::new(&["--nodes", "2", "--device-size", "256MiB"]);
+    cluster.start();
+    cluster.create_volume("vm1", "16MiB");
+    let (mut guest, bytes) = (cluster.guest("vm1").await, vec![7; 64 << 10]);
+    guest.write(0, &bytes, 0).await.expect("a write");
+    guest.flush().await.expect("a flush");
+
+    stop(&cluster, &["n1", "n2"]);
+    let status = cluster.status();
+    let states: Vec<_> = status["nodes"].as_array().expect("nodes").iter().map(|node| &node["state"]).collect();
+    assert_eq!(states, ["down", "down"]);
+    assert_eq!(status["volumes"][0]["clients"], 1, "{status}");
+    start(&cluster, &["n1", "n2"]);
+    assert_eq!(within(60, "the connection survives", guest.read(0, 64 << 10)).await.expect("a read"), bytes);
+    drop(guest);
+
+    stop(&cluster, &["n1", "n2"]);
+    cluster.kill();
+    cluster.spawn();
+    eventually(120, "n1 is still stopped, and starts", || match cluster.run(&["node", "start", "n1"]) {
+        started if started.code == 0 => Ok(()),
+        refused => Err(refused.stderr),
+    });
+    start(&cluster, &["n2"]);
+    assert_eq!(cluster.guest("vm1").await.read(0, 64 << 10).await.expect("a read"), bytes);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_come_and_go_under_load_cost_nothing() {
     let mut random = Random::of_test();
     let cluster = Cluster::started();

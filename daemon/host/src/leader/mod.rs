@@ -1,4 +1,4 @@
-//! The loops that a process runs while it leads the metadata, in a daemon, in `xsan dev` and in the simulator. They gather
+//! The loops that a process runs while it leads the metadata, in a daemon and in the simulator. They gather
 //! reports, let [`xsan_control`] decide, and carry out the result.
 
 pub mod absence;
