@@ -109,7 +109,7 @@ impl Check<'_> {
 
     async fn on(&self, node: NodeId, step: Step) -> Result<String, ApiError> {
         let request = CheckBackup { destination: self.destination.clone(), step };
-        if self.member.own().is_none_or(|own| own == node) {
+        if self.member.is(node) {
             return request.perform(&self.member.env, self.runner).await;
         }
         let silent = || ApiError::new(ErrorKind::Unavailable, "the daemon did not respond", "try again");

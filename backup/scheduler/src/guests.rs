@@ -76,7 +76,7 @@ pub(crate) async fn find(
     volumes: &[VolumeId],
 ) -> Result<Found, ApiError> {
     let (view, request) = (member.view(), &FindGuest { domain: domain.to_owned() });
-    let is_other = |node: &&Node| member.own().is_some_and(|own| own != node.id) && answers(node.state);
+    let is_other = |node: &&Node| !member.is(node.id) && answers(node.state);
     let others: Vec<NodeId> = view.nodes.values().filter(is_other).map(|node| node.id).collect();
     let asked = others.into_iter().map(Some).chain([None]).map(|node| async move {
         let response = match node {

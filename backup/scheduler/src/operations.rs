@@ -200,10 +200,11 @@ impl Scheduler {
             ));
         };
         let check = Check { member: &self.member, runner: &**runner, destination: Destination::of(settings) };
-        if self.member.own().is_none() {
-            return Ok((check.run(*first, &[], may_create).await?, Vec::new()));
-        }
-        Ok((check.run(*first, others, may_create).await?, offline.iter().map(|node| node.name.to_string()).collect()))
+        // One check covers all nodes of a process.
+        let is_covered = |node: NodeId| self.member.is(*first) && self.member.is(node);
+        let others: Vec<NodeId> = others.iter().copied().filter(|node| !is_covered(*node)).collect();
+        let unchecked = offline.iter().filter(|node| !is_covered(node.id)).map(|node| node.name.to_string()).collect();
+        Ok((check.run(*first, &others, may_create).await?, unchecked))
     }
 
     /// Lists the backups of this cluster's volumes in the repository of a schedule.
@@ -214,7 +215,7 @@ impl Scheduler {
         let failed = |why: &str, advice| {
             ApiError::new(ErrorKind::Unavailable, format!("cannot list {}: {why}", settings.place), advice)
         };
-        if self.member.own().is_some_and(|own| !settings.nodes.is_empty() && !settings.nodes.contains(&own)) {
+        if !settings.nodes.is_empty() && !settings.nodes.iter().any(|node| self.member.is(*node)) {
             return Err(failed("this node does not run the schedule", "ask one of the schedule's nodes"));
         }
         let list = async {

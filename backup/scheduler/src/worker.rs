@@ -37,7 +37,7 @@ impl Drop for Task {
 
 fn assigned<'a>(member: &Member, view: &'a MetaState) -> BTreeMap<Key, (&'a Name, &'a BackupSchedule)> {
     let own = view.backup_schedules.iter().filter_map(|(name, schedule)| {
-        let attempt = schedule.running.filter(|attempt| member.own().is_none_or(|own| own == attempt.node))?;
+        let attempt = schedule.running.filter(|attempt| member.is(attempt.node))?;
         Some(((schedule.id, attempt.number), (name, schedule)))
     });
     own.collect()

@@ -54,13 +54,13 @@ fn failed(error: impl fmt::Display) -> ClusterError {
     refused(ErrorKind::Internal, format!("cannot issue a certificate: {error}"), "see `xsan health`")
 }
 
-/// Gives `xsan dev` a CA. It has none at first, because its nodes share a process.
+/// Creates the CA of a cluster that has none, because its nodes share a process.
 ///
 /// # Errors
 /// The metadata cannot be changed.
 pub async fn create_if_missing(member: &Member) -> Result<(), ClusterError> {
     let view = member.view();
-    if member.own().is_some() || view.hosts.authority.is_some() {
+    if view.hosts.authority.is_some() {
         return Ok(());
     }
     let ca = xsan_wire::Ca::new(view.cluster).map_err(failed)?;

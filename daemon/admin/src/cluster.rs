@@ -23,8 +23,7 @@ const CATCH_UP_FOR: Duration = Duration::from_secs(1);
 /// Finds a volume in the newest metadata.
 pub type SelectVolume<'a> = &'a (dyn Fn(&MetaState) -> Option<VolumeId> + Sync);
 
-/// A cluster as the admin API sees it. Operations on volumes and on the metadata are provided through [`Cluster::serving`], so a
-/// host's daemon and `xsan dev` implement only what differs between them.
+/// A cluster as the admin API sees it. Operations on volumes and on the metadata are provided through [`Cluster::serving`].
 pub trait Cluster: Send + Sync + 'static {
     /// Time, randomness and tasks.
     fn env(&self) -> &Env;

@@ -56,15 +56,15 @@ pub(crate) fn batch(entries: &Entries, ids: &[String]) -> Vec<AuditEntry> {
 /// Whether the cluster has other hosts, online or not.
 pub(crate) fn has_peers(member: &Member) -> bool {
     let is_peer = |node: &raft_meta::Node| node.state != NodeState::Removed && !member.is(node.id);
-    member.own().is_some() && member.view().nodes.values().any(is_peer)
+    member.view().nodes.values().any(is_peer)
 }
 
 /// The other hosts that are online, starting with the next higher id.
 pub(crate) fn ring(member: &Member) -> Vec<NodeId> {
-    let (Some(own), view) = (member.own(), member.view()) else { return Vec::new() };
-    let others = view.nodes.values().filter(|node| answers(node.state) && node.id != own);
+    let (own, view) = (member.own(), member.view());
+    let others = view.nodes.values().filter(|node| answers(node.state) && !member.is(node.id));
     let mut ring: Vec<NodeId> = others.map(|node| node.id).collect();
-    ring.sort_by_key(|node| (*node < own, *node));
+    ring.sort_by_key(|node| (Some(*node) < own, *node));
     ring
 }
 

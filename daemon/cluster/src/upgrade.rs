@@ -168,7 +168,7 @@ impl Member {
     async fn supported_versions(&self, view: &MetaState) -> Vec<(String, Option<u16>)> {
         let nodes = view.nodes.values().filter(|node| node.state != NodeState::Removed);
         futures::future::join_all(nodes.map(|node| async move {
-            let highest = match self.own().is_none_or(|own| own == node.id) {
+            let highest = match self.is(node.id) {
                 true => Some(FEATURE_VERSION),
                 false => self.report_of(node.id).await.map(|report| report.metadata_version),
             };

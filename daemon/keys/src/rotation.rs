@@ -42,7 +42,7 @@ pub struct Checked {
 
 /// One host in a survey.
 struct Host {
-    /// `None`: `xsan dev` in one process.
+    /// `None`: it runs all nodes.
     id: Option<NodeId>,
     name: String,
     is_own: bool,
@@ -294,15 +294,12 @@ impl Keyring {
 
     /// The hosts and devices from whose metadata a recovery could still need a former key.
     async fn stale_copies(self: &Arc<Self>) -> Vec<String> {
-        // `xsan dev` in one process has no copies.
-        if self.member.own().is_none() {
-            return Vec::new();
-        }
         let (hosts, view) = (self.survey(true).await, self.member.view());
         let checked = hosts.iter().filter_map(|host| host.checked.as_ref());
         let current: BTreeSet<DeviceId> = checked.flat_map(|checked| checked.current_copies.iter().copied()).collect();
-        let stale =
-            view.devices.values().filter(|device| !current.contains(&device.id) && !view.is_given_up(device.id));
+        // Only a node with a replica writes copies.
+        let with_copy = view.devices.values().filter(|device| view.hosts.nodes.contains_key(&device.node));
+        let stale = with_copy.filter(|device| !current.contains(&device.id) && !view.is_given_up(device.id));
         let devices =
             stale.filter_map(|device| Some(format!("device {} of {}", device.id, view.node(device.node)?.name)));
         let silent = hosts.iter().filter(|host| host.checked.is_none()).map(|host| format!("node {}", host.name));

@@ -123,7 +123,7 @@ impl Telemetry {
             return;
         }
         let number = self.member.env.wall_millis().saturating_sub(millis / 2) / TICK_MILLIS;
-        let processes = if self.member.own().is_some() { members(&self.member.view()).count() as u64 } else { 1 };
+        let processes = 1 + members(&self.member.view()).filter(|node| !self.member.is(node.id)).count() as u64;
         lock(&self.log).add(Step { number, ticks: 1, millis, processes, io: now.guests.since(before.guests) });
         let mut disks = lock(&self.disks);
         disks.retain(|id, _| now.devices.contains_key(id));
@@ -193,7 +193,7 @@ impl Telemetry {
     async fn collect(&self, range: HistoryRange, end: u64) -> History {
         let (view, request) = (self.member.view(), IoHistory(range));
         let mut calls = Vec::new();
-        for node in members(&view).filter(|node| self.member.own().is_some_and(|own| own != node.id)) {
+        for node in members(&view).filter(|node| !self.member.is(node.id)) {
             let call = self.member.call(node.id, &request, CALL_TIMEOUT);
             calls.push(async move { call.await.ok_or_else(|| node.name.to_string()) });
         }

@@ -1,7 +1,7 @@
 //! Serves volumes to guests: attached volumes, their ownership, QoS, snapshots and service addresses.
 //!
-//! [`Serving`] is the entry point. It needs only a [`Member`](xsan_cluster::Member), so a host's daemon and `xsan dev` use the
-//! same code. Each module uses only those above it:
+//! [`Serving`] is the entry point. It needs only a [`Member`](xsan_cluster::Member).
+//! Each module uses only those above it:
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -2,7 +2,7 @@
 //! Only a client that may write keeps a volume on its host (RFC 0067).
 //!
 //! The owner recorded in the metadata is only a hint, and nothing here fences anything: if two hosts both open a volume, its
-//! register decides (P2). `xsan dev` has no other hosts, so it records no owner and asks nobody.
+//! register decides (P2). A daemon that runs all nodes records no owner.
 
 use crate::attachments::Attachments;
 use crate::export::export_key;
@@ -137,7 +137,7 @@ impl Ownership {
     pub fn other_owner(&self, view: &MetaState, id: VolumeId) -> Option<NodeId> {
         let Served { node, .. } = *view.hosts.served.get(&id)?;
         let is_online = view.node(node).is_some_and(|node| answers(node.state));
-        (node != self.member.own()? && is_online).then_some(node)
+        (!self.member.is(node) && is_online).then_some(node)
     }
 
     /// The node that has to perform an operation on a volume; `None` if it is this one.
@@ -604,17 +604,12 @@ impl Ownership {
 
     /// Closes a volume cleanly, so that any node can open it next.
     pub async fn hand_over(&self, id: VolumeId) {
-        let attached = self.volumes.serving(id);
-        // A takeover that is still running is left to `fence`. `xsan dev` does not fence, so it waits for the takeover.
-        if attached.is_none() && self.member.own().is_some() {
-            return;
-        }
+        // A takeover that is still running is left to `fence`.
+        let Some(attached) = self.volumes.serving(id) else { return };
         if let Err(error) = self.volumes.detach(id).await {
             tracing::warn!(volume = %id, %error, "cannot hand over the volume");
         }
-        if let Some(attached) = attached {
-            self.env().timeout(RECORD_FOR, self.record_release(&attached)).await;
-        }
+        self.env().timeout(RECORD_FOR, self.record_release(&attached)).await;
     }
 
     /// Closes all volumes at shutdown.

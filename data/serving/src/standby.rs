@@ -52,10 +52,6 @@ impl Standby {
     /// Lets clients open a volume here while another node serves it.
     pub async fn grant(&self, name: &str) -> Result<(), ClusterError> {
         let member = &self.ownership.member;
-        if member.own().is_none() {
-            let reason = "all nodes run in one process, so a live migration does not need to move the volume";
-            return Err(ClusterError::Invalid(reason.into()));
-        }
         let (volume, _) = self.ownership.locate(name).await?;
         self.ownership.volumes.check_key(volume).await?;
         tracing::info!(volume = name, "on standby for a live migration to this node");

@@ -1,5 +1,5 @@
-//! Applies the metadata to a storage node: passes it the newest map, frees obsolete data, and runs the backfill. The daemon,
-//! `xsan dev` and the simulator share this code.
+//! Applies the metadata to a storage node: passes it the newest map, frees obsolete data, and runs the backfill. The daemon
+//! and the simulator share this code.
 
 use crate::backfill::{self, Backfill};
 use crate::lock;

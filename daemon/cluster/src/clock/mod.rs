@@ -142,7 +142,7 @@ impl Member {
 
     /// The states of the other hosts that have joined.
     fn peer_states<'a>(&'a self, view: &'a MetaState) -> impl Iterator<Item = NodeState> + 'a {
-        let others = view.nodes.values().filter(|node| self.own().is_some() && !self.is(node.id));
+        let others = view.nodes.values().filter(|node| !self.is(node.id));
         others.map(|node| node.state).filter(|state| !matches!(state, NodeState::Joining | NodeState::Removed))
     }
 

@@ -110,7 +110,7 @@ pub enum Step {
     Wait(Option<Duration>),
 }
 
-/// Decides the leader's next step. `one_process` is true in `xsan dev`.
+/// Decides the leader's next step. With `one_process`, all nodes share a daemon.
 #[must_use]
 pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
     // This counts as a failure: if the backup has crashed its node, it must not crash all others in quick succession.

@@ -73,8 +73,7 @@ impl Serving {
     async fn ask_all(&self, volume: VolumeId, action: ClientsAction) -> Result<Responses, ClusterError> {
         let (member, request) = (self.member(), &Clients { volume, action });
         let view = member.view();
-        let is_other =
-            |node: &&Node| node.state != NodeState::Removed && member.own().is_some_and(|own| own != node.id);
+        let is_other = |node: &&Node| node.state != NodeState::Removed && !member.is(node.id);
         let calls = view.nodes.values().filter(is_other).map(|node| async {
             let timeout = if answers(node.state) { RESPOND_WITHIN } else { DOWN_RESPOND_WITHIN };
             let began = member.env.now();

@@ -30,7 +30,7 @@ use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
 use xsan_keys::Keyring;
 use xsan_types::{ErrorKind, VolumeId};
 
-/// Serves the volumes of one process: a host's daemon, or `xsan dev`, which has no remote peers.
+/// Serves the volumes of one daemon.
 pub struct Serving {
     ownership: Arc<Ownership>,
     attachments: Arc<Attachments>,
@@ -89,24 +89,19 @@ impl Serving {
         let snapshots = async move {
             futures::future::join(schedules, member.keep_timers()).await;
         };
-        let mut tasks = vec![
+        let (announcer, member) = (Arc::clone(&self.announcer), self.member().clone());
+        vec![
             env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
             env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
             env.spawn("keys", Arc::clone(&self.keys).follow()),
             env.spawn("cold scrub", crate::cold_scrub::run(self.member().clone(), self.volumes().clone())),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
             env.spawn("snapshots", snapshots),
-        ];
-        if self.member().own().is_some() {
-            let (announcer, member) = (Arc::clone(&self.announcer), self.member().clone());
-            tasks.extend([
-                env.spawn("announcements", async move { announcer.run(&member).await }),
-                env.spawn("addresses", addresses::maintain(Arc::clone(&self.addresses))),
-                env.spawn("address owners", addresses::assign_owners(Arc::clone(&self.addresses))),
-                env.spawn("findings", self.volumes().clone().save_findings(self.dir.clone())),
-            ]);
-        }
-        tasks
+            env.spawn("announcements", async move { announcer.run(&member).await }),
+            env.spawn("addresses", addresses::maintain(Arc::clone(&self.addresses))),
+            env.spawn("address owners", addresses::assign_owners(Arc::clone(&self.addresses))),
+            env.spawn("findings", self.volumes().clone().save_findings(self.dir.clone())),
+        ]
     }
 
     /// The handle on the cluster.

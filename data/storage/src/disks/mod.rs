@@ -1,4 +1,4 @@
-//! Opens and formats disks, and adds them to a storage node with their shard indexes. `xsan dev` and the daemon share this code.
+//! Opens and formats disks, and adds them to a storage node with their shard indexes.
 
 pub mod blank;
 pub mod label;
