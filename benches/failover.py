@@ -21,6 +21,8 @@ import threading
 import time
 from pathlib import Path
 
+from nbd import Launcher
+
 GIB = 1 << 30
 BLOCK = 4096
 VOLUME = "failover"
@@ -168,15 +170,10 @@ class Cluster:
 
     def __init__(self, program, scratch, device_gib, nodes=6):
         self.program, self.dir = program, scratch / "cluster"
-        self.log = open(scratch / "cluster.log", "w", encoding="utf-8")
-        self.server = subprocess.Popen([program, "dev", "--processes", "--nodes", str(nodes), "--dir", str(self.dir),
-                                        "--device-size", f"{device_gib}GiB"],
-                                       stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
+        self.server = Launcher(program, self.dir, "--processes", "--nodes", str(nodes), "--device-size", f"{device_gib}GiB")
         self.nodes = [f"n{number}" for number in range(1, nodes + 1)]
         self.serving = "n1"
         self.dead = set()
-        self.restarted = {}
-        wait_for(self.is_up, "the cluster is up", 60)
 
     def xsan(self, node, *words):
         done = subprocess.run([str(self.program), "--admin", str(self.dir / node / "admin.sock"), *words], capture_output=True,
@@ -186,8 +183,6 @@ class Cluster:
         return done.stdout
 
     def is_up(self):
-        if self.server.poll() is not None:
-            raise RuntimeError("xsan dev ended")
         try:
             status = self.status()
             return len(status["nodes"]) == len(self.nodes) and all(node["answers"] for node in status["nodes"]) and status["pools"]
@@ -218,26 +213,11 @@ class Cluster:
         os.kill(self.pid(node), signal.SIGKILL)
 
     def start(self, node):
-        log = open(self.dir / node / "xsan.log", "a", encoding="utf-8")
-        old = self.restarted.get(node)
-        if old:
-            old.wait()
-        self.restarted[node] = subprocess.Popen([self.program, "node", "run", "--config", str(self.dir / node / "xsan.toml")],
-                                                stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        log.close()
+        self.server.start_node(node)
         self.dead.discard(node)
 
     def stop(self):
-        for process in [*self.restarted.values(), self.server]:
-            if process.poll() is None:
-                process.terminate()
-        for process in [*self.restarted.values(), self.server]:
-            try:
-                process.wait(60)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-        self.log.close()
+        self.server.stop()
 
 
 class Bench:

@@ -182,6 +182,32 @@ class Qemu(Target):
         return Process(self.server.pid)
 
 
+class Launcher:
+    """`xsan dev`, started by tests/launcher, which cargo builds unless XSAN_LAUNCHER names it. Its log is DIRECTORY.log."""
+
+    def __init__(self, program, directory, *options):
+        manifest = Path(__file__).resolve().parent.parent / "tests/launcher/Cargo.toml"
+        given = os.environ.get("XSAN_LAUNCHER")
+        command = [given] if given else ["cargo", "run", "--quiet", "--manifest-path", manifest, "--"]
+        self.launcher = subprocess.Popen([*command, program, directory, *options], stdin=subprocess.PIPE,
+                                         stdout=subprocess.PIPE, text=True)
+        self.pid = self.started_pid()
+
+    def started_pid(self):
+        line = self.launcher.stdout.readline()
+        if not line:
+            raise RuntimeError(f"the launcher ended with {self.launcher.wait()}")
+        return int(line)
+
+    def start_node(self, node):
+        print(node, file=self.launcher.stdin, flush=True)
+        self.started_pid()
+
+    def stop(self):
+        self.launcher.stdin.close()
+        self.launcher.wait()
+
+
 class Cluster:
     """`xsan dev` for the whole run; several targets share it."""
 
@@ -191,26 +217,16 @@ class Cluster:
 
     def __init__(self, program, scratch, *more):
         self.program, self.dir = program, scratch / type(self).__name__.lower()
-        self.log = open(scratch / f"{self.dir.name}.log", "w", encoding="utf-8")
-        self.command = [program, "dev", *self.options, *more, "--dir", str(self.dir)]
+        self.arguments = [*self.options, *more]
         self.pools = set()
         self.start()
 
     def start(self):
-        self.server = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
-
-        def ready():
-            try:
-                self.xsan("status")
-                return True
-            except RuntimeError:
-                return False
-
-        wait_for(ready, self.server, "xsan dev")
+        self.server = Launcher(self.program, self.dir, *self.arguments)
 
     def fill_holes(self):
         """Makes its device files like block devices, and like the file of qemu-nbd: a write to them allocates nothing."""
-        stop(self.server)
+        self.stop()
         for device in self.dir.glob("n*/*.img"):
             fill_holes(device)
         self.start()
@@ -225,8 +241,7 @@ class Cluster:
         return Process(self.server.pid)
 
     def stop(self):
-        stop(self.server)
-        self.log.close()
+        self.server.stop()
 
 
 class Processes(Cluster):

@@ -5,6 +5,7 @@ use crate::process::{Background, Result, Scratch, retry, run};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use xsan_launcher::{Daemons, Invitation, client, last_lines};
 
 const START_SECONDS: u64 = 180;
 
@@ -25,27 +26,27 @@ pub struct Program {
 /// The daemons are numbered from 0. They are killed when it is dropped.
 pub struct Cluster {
     program: Program,
-    daemons: Vec<Background>,
-    dir: Scratch,
+    daemons: Daemons,
+    /// Removed after the daemons are killed.
+    _dir: Scratch,
 }
 
 impl Cluster {
     /// Starts one daemon for each blank device, in a new directory in `parent`, and creates a pool with the flags `scheme`.
     pub fn start(program: &Program, parent: &Path, devices: &[PathBuf], scheme: &str) -> Result<Self> {
-        let mut cluster =
-            Self { program: program.clone(), daemons: Vec::new(), dir: Scratch::create(parent, "nodes")? };
-        let mut setup = vec!["cluster".to_owned(), "init".to_owned()];
+        let dir = Scratch::create(parent, "nodes")?;
+        let mut cluster = Self { program: program.clone(), daemons: Daemons::new(dir.path().to_owned()), _dir: dir };
+        let mut invitation = None;
         for (node, device) in devices.iter().enumerate() {
             let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
-            let (name, mut command) = (format!("n{node}"), Command::new(&program.path));
-            command.args(&setup).args(["--output", "json", "--no-start", "--skip-network-checks"]);
-            command.args(["--name", &name, "--host", &name, "--listen", &address, "--address", &address]);
-            let created: Value =
-                serde_json::from_str(&run(command.arg("--dir").arg(cluster.dir(node)).arg("--device").arg(device))?)?;
+            let mut command = cluster.daemons.create_command(node, Command::new(&program.path), invitation.as_ref());
+            command.args(["--skip-network-checks", "--host", &format!("n{node}")]);
+            command.args(["--listen", &address, "--address", &address, "--device"]).arg(device);
+            let created: Value = serde_json::from_str(&run(&mut command)?)?;
             cluster.apply_settings(node)?;
-            cluster.daemons.push(cluster.spawn(node)?);
+            cluster.spawn(node)?;
             if let Some(token) = created["token"].as_str() {
-                setup = ["node", "join", token, "--peer", &address].map(str::to_owned).to_vec();
+                invitation = Some(Invitation { token: token.to_owned(), peer: address });
                 cluster.wait_until_up()?;
             }
         }
@@ -56,18 +57,17 @@ impl Cluster {
 
     fn apply_settings(&self, node: usize) -> Result<()> {
         let key = |line: &str| line.split('=').next().unwrap_or_default().trim().to_owned();
-        let (file, settings) = (self.dir(node).join("xsan.toml"), &self.program.settings);
+        let (file, settings) = (self.daemons.config(node), &self.program.settings);
         let text = std::fs::read_to_string(&file)?;
         let kept = text.lines().filter(|line| settings.iter().all(|setting| key(setting) != key(line)));
         let lines: Vec<&str> = kept.chain(settings.iter().map(String::as_str)).collect();
         Ok(std::fs::write(file, lines.join("\n") + "\n")?)
     }
 
-    fn spawn(&self, node: usize) -> Result<Background> {
+    fn spawn(&mut self, node: usize) -> Result<()> {
         let mut command = Command::new(&self.program.path);
         command.envs(self.program.environment.iter().cloned());
-        command.args(["node", "run", "--until-stdin-ends", "--config"]).arg(self.dir(node).join("xsan.toml"));
-        Background::start(&mut command, &self.dir(node).join("xsan.log"))
+        self.daemons.spawn_attached(node, command)
     }
 
     fn wait_until_up(&mut self) -> Result<()> {
@@ -77,7 +77,7 @@ impl Cluster {
             }
             let nodes = self.xsan(0, "node list")?;
             let up = items(&nodes).iter().filter(|node| node["state"] == "up" && node["answers"] == true);
-            if up.count() == self.daemons.len() {
+            if up.count() == self.daemons.processes.len() {
                 Ok(Ok(()))
             } else {
                 Err(format!("not all nodes are up: {nodes}").into())
@@ -87,8 +87,8 @@ impl Cluster {
 
     /// Fails with the end of its log if a daemon has ended.
     pub fn check_running(&mut self) -> Result<()> {
-        for node in 0..self.daemons.len() {
-            if let Some(status) = self.daemons[node].ended()? {
+        for node in 0..self.daemons.processes.len() {
+            if let Some(status) = self.daemons.process(node)?.ended()? {
                 return Err(format!("daemon n{node} has ended ({status}):\n{}", self.log_tail(node)).into());
             }
         }
@@ -98,19 +98,17 @@ impl Cluster {
     /// The last lines of a daemon's log.
     #[must_use]
     pub fn log_tail(&self, node: usize) -> String {
-        let log = std::fs::read_to_string(self.dir(node).join("xsan.log")).unwrap_or_default();
-        let lines: Vec<&str> = log.lines().collect();
-        lines[lines.len().saturating_sub(20)..].join("\n")
+        last_lines(&self.daemons.log(node), 20)
     }
 
     /// Sends a daemon a signal.
     pub fn signal(&mut self, node: usize, signal: libc::c_int) -> Result<()> {
-        self.daemons[node].signal(signal)
+        self.daemons.process(node)?.signal(signal)
     }
 
     /// Stops a daemon with a signal.
     pub fn stop(&mut self, node: usize, signal: libc::c_int) -> Result<ExitStatus> {
-        self.daemons[node].stop(signal)
+        self.daemons.process(node)?.stop(signal)
     }
 
     /// Stops a daemon with a signal, and starts it again.
@@ -121,20 +119,20 @@ impl Cluster {
 
     /// Starts a daemon that was stopped, and waits until all are up.
     pub fn start_again(&mut self, node: usize) -> Result<()> {
-        self.daemons[node] = self.spawn(node)?;
+        self.spawn(node)?;
         self.wait_until_up()
     }
 
     /// The directory of a daemon.
     #[must_use]
     pub fn dir(&self, node: usize) -> PathBuf {
-        self.dir.path().join(format!("n{node}"))
+        self.daemons.dir(node)
     }
 
     /// The process IDs of the daemons.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        self.daemons.iter().map(Background::pid).collect()
+        self.daemons.processes.values().map(Background::pid).collect()
     }
 
     /// The URI of a volume at a daemon.
@@ -145,8 +143,7 @@ impl Cluster {
 
     /// Runs a command, whose words are separated by spaces, at a daemon. Returns its JSON.
     pub fn xsan(&self, node: usize, words: &str) -> Result<Value> {
-        let mut command = Command::new(&self.program.path);
-        command.arg("--admin").arg(self.dir(node).join("admin.sock")).args(["--output", "json"]);
+        let mut command = client(&self.program.path, &self.dir(node));
         Ok(serde_json::from_str(&run(command.args(words.split_whitespace()))?)?)
     }
 }

@@ -9,9 +9,10 @@ pub mod cluster;
 pub mod devices;
 pub mod fio;
 pub mod load;
-pub mod process;
 pub mod trend;
 pub mod usage;
+
+pub use xsan_launcher::process;
 
 use lsm_block::memory_store::{MemoryRegisters, MemoryStore};
 use lsm_block::{AckPolicy, Tuning, VolumeConfig};

@@ -2,15 +2,14 @@
 
 use crate::wait::eventually;
 use serde_json::Value;
-use std::fs::{File, OpenOptions};
-use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
 use xsan_gateway::client::{Client, ClientError, Connect};
+use xsan_launcher::{Dev, client, last_lines};
 
 /// A connection to a volume.
 pub type Guest = Client<UnixStream>;
@@ -97,14 +96,13 @@ fn built(variable: &str, name: &str) -> PathBuf {
 /// A cluster in a directory of its own, which goes with it.
 pub struct Cluster {
     root: PathBuf,
-    options: Vec<String>,
+    dev: Dev,
     /// A rule that its processes break.
     broken: Option<&'static str>,
     /// The program of an older release that it begins with.
     before: Option<PathBuf>,
     /// What its processes find in their environment beside all that.
     environment: Vec<(&'static str, String)>,
-    child: Option<Child>,
     _turn: Arc<Turn>,
 }
 
@@ -138,12 +136,11 @@ impl Cluster {
         drop(std::fs::remove_dir_all(&root));
         std::fs::create_dir(&root).expect("a directory for the test");
         Self {
+            dev: Dev::new(root.join("c"), root.join("log"), options.iter().map(ToString::to_string).collect()),
             root,
-            options: options.iter().map(ToString::to_string).collect(),
             broken: None,
             before: None,
             environment: Vec::new(),
-            child: None,
             _turn: turn,
         }
     }
@@ -151,13 +148,13 @@ impl Cluster {
     /// Where the cluster lies.
     #[must_use]
     pub fn dir(&self) -> PathBuf {
-        self.root.join("c")
+        self.dev.dir().to_owned()
     }
 
     /// Where `admin.sock` and `nbd.sock` lie: with a process per node, those of the first one.
     #[must_use]
     pub fn home(&self) -> PathBuf {
-        if self.options.iter().any(|option| option == "--processes") { self.dir().join("n1") } else { self.dir() }
+        self.dev.home()
     }
 
     /// The device file of node `number`, from 1.
@@ -185,9 +182,9 @@ impl Cluster {
         let began = Instant::now();
         self.spawn();
         let mut ended = None;
-        let patience = if self.home() == self.dir() { READY_SECONDS } else { PROCESSES_READY_SECONDS };
+        let patience = if self.dev.has_processes() { PROCESSES_READY_SECONDS } else { READY_SECONDS };
         eventually(patience, "the cluster is ready", || {
-            ended = self.child.as_mut().and_then(|child| child.try_wait().expect("state of the process"));
+            ended = self.dev.process.as_mut().and_then(|child| child.ended().expect("state of the process"));
             if ended.is_some() {
                 return Ok(());
             }
@@ -199,7 +196,7 @@ impl Cluster {
         match ended {
             None => Ok(began.elapsed()),
             Some(status) => {
-                self.child = None;
+                self.dev.process = None;
                 Err(status)
             }
         }
@@ -207,10 +204,7 @@ impl Cluster {
 
     /// Starts the process and does not wait.
     pub fn spawn(&mut self) {
-        assert!(self.child.is_none(), "it runs already");
-        let log = || OpenOptions::new().create(true).append(true).open(self.log_path()).expect("the log file");
-        let child = self.command().stdin(Stdio::null()).stdout(log()).stderr(log()).spawn();
-        self.child = Some(child.expect("the program starts"));
+        self.dev.spawn(self.first_program_in_environment()).expect("the program starts");
     }
 
     /// All its processes break this rule from the next start on.
@@ -255,16 +249,19 @@ impl Cluster {
     /// A `xsan dev` on the same directory with the same options.
     #[must_use]
     pub fn command(&self) -> Command {
+        self.dev.command(self.first_program_in_environment())
+    }
+
+    fn first_program_in_environment(&self) -> Command {
         let mut command = self.first_program_command();
-        command.args(["dev", "--dir"]).arg(self.dir()).args(&self.options).env("NO_COLOR", "1");
         command.envs(self.environment.iter().cloned());
         command
     }
 
     /// SIGKILL.
     pub fn kill(&mut self) {
-        let mut child = self.child.take().expect("it runs");
-        child.kill().expect("SIGKILL");
+        let mut child = self.dev.process.take().expect("it runs");
+        child.signal(libc::SIGKILL).expect("SIGKILL");
         child.wait().expect("the end of the process");
     }
 
@@ -273,12 +270,11 @@ impl Cluster {
     /// # Panics
     /// It did not end within 30 s, or not well.
     pub fn stop(&mut self) {
-        let mut child = self.child.take().expect("it runs");
-        let sent = Command::new("kill").args(["-TERM", &child.id().to_string()]).status();
-        assert!(sent.is_ok_and(|status| status.success()), "SIGTERM");
+        let mut child = self.dev.process.take().expect("it runs");
+        child.signal(libc::SIGTERM).expect("SIGTERM");
         let mut ended = None;
         eventually(30, "xsan dev ends after SIGTERM", || {
-            ended = child.try_wait().expect("state of the process");
+            ended = child.ended().expect("state of the process");
             ended.map(drop).ok_or_else(|| "it runs".to_owned())
         });
         let ended = ended.expect("it ended");
@@ -288,20 +284,18 @@ impl Cluster {
     /// Whether it was started and neither stopped nor killed since.
     #[must_use]
     pub fn is_started(&self) -> bool {
-        self.child.is_some()
+        self.dev.process.is_some()
     }
 
     /// Whether the process runs.
     pub fn runs(&mut self) -> bool {
-        self.child.as_mut().is_some_and(|child| child.try_wait().is_ok_and(|ended| ended.is_none()))
+        self.dev.process.as_mut().is_some_and(|child| child.ended().is_ok_and(|ended| ended.is_none()))
     }
 
     /// The command line against this cluster, to be given a command.
     #[must_use]
     pub fn client(&self) -> Command {
-        let mut command = Command::new(program());
-        command.arg("--admin").arg(self.home().join("admin.sock")).args(["--output", "json"]);
-        command
+        client(&program(), &self.home())
     }
 
     /// Runs a command of the command line against this cluster.
@@ -369,33 +363,25 @@ impl Cluster {
         connected.unwrap_or_else(|error| panic!("volume {volume} serves: {error}; the log:\n{}", self.log()))
     }
 
-    fn log_path(&self) -> PathBuf {
-        self.root.join("log")
+    /// How many starts with a process per node have become ready.
+    pub(crate) fn times_ready(&self) -> usize {
+        self.dev.times_ready()
     }
 
     /// What the process printed in all its lives.
     #[must_use]
     pub fn log(&self) -> String {
-        let mut text = Vec::new();
-        if let Ok(mut file) = File::open(self.log_path()) {
-            let _ = file.read_to_end(&mut text);
-        }
-        String::from_utf8_lossy(&text).into_owned()
+        self.dev.log()
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        drop(self.dev.process.take());
         let log = self.log();
         if std::thread::panicking() {
-            let tail: Vec<&str> = log.lines().rev().take(60).collect();
             // On stderr the log follows the reason of the failure. So the reason stays when long output is cut off.
-            eprintln!("--- the last lines of the log");
-            tail.iter().rev().for_each(|line| eprintln!("{line}"));
+            eprintln!("--- the last lines of the log\n{}", last_lines(&log, 60));
             if std::env::var_os("XSAN_TEST_KEEP").is_some() {
                 eprintln!("--- kept: {}", self.root.display());
                 return;

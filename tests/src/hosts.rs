@@ -8,9 +8,11 @@ use crate::wait::eventually;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use tokio::net::TcpSocket;
 use xsan_gateway::client::ClientError;
+use xsan_launcher::process::Background;
+use xsan_launcher::{Daemons, Invitation, client, last_lines};
 
 /// How long all nodes may take to be up.
 const UP_SECONDS: u64 = 60;
@@ -20,8 +22,8 @@ const DEVICE_SIZE: &str = "2GiB";
 /// `xsan dev --processes` in a directory of its own. Nodes are counted from 1.
 pub struct Hosts {
     cluster: Cluster,
-    /// Processes that were started here: in place of some that had ended, or on hosts of a network.
-    restarted: BTreeMap<usize, Child>,
+    /// It owns the processes that were started here: in place of some that had ended, or on hosts of a network.
+    daemons: Daemons,
     network: Option<Network>,
     /// By node, if faults of the machine are made.
     machines: BTreeMap<usize, Machine>,
@@ -32,8 +34,11 @@ pub struct Hosts {
 impl Hosts {
     fn new(nodes: usize, device_size: &str) -> Self {
         let nodes = nodes.to_string();
-        let cluster = Cluster::new(&["--processes", "--nodes", &nodes, "--device-size", device_size]);
-        Self { cluster, restarted: BTreeMap::new(), network: None, machines: BTreeMap::new(), ports: Vec::new() }
+        Self::of(Cluster::new(&["--processes", "--nodes", &nodes, "--device-size", device_size]), None)
+    }
+
+    fn of(cluster: Cluster, network: Option<Network>) -> Self {
+        Self { daemons: Daemons::new(cluster.dir()), cluster, network, machines: BTreeMap::new(), ports: Vec::new() }
     }
 
     /// `nodes` nodes of 2 GiB, all up, with their default pool.
@@ -117,13 +122,7 @@ impl Hosts {
     /// A command failed.
     pub fn in_network_without_pool(nodes: usize, others: usize) -> Result<Self, String> {
         let network = Network::new(nodes + others)?;
-        let mut hosts = Self {
-            cluster: Cluster::new(&["--processes"]),
-            restarted: BTreeMap::new(),
-            network: Some(network),
-            machines: BTreeMap::new(),
-            ports: Vec::new(),
-        };
+        let mut hosts = Self::of(Cluster::new(&["--processes"]), Some(network));
         let mut token = String::new();
         for node in 1..=nodes {
             let made = hosts.make(node, &token);
@@ -140,15 +139,9 @@ impl Hosts {
     fn make(&self, node: usize, token: &str) -> Outcome {
         let network = self.network();
         let (first, address) = (format!("{}:7400", network.address(1)), format!("{}:7400", network.address(node)));
-        let mut command = network.on(node, &program());
-        command.args(["--output", "json"]);
-        match node {
-            1 => command.args(["cluster", "init"]),
-            _ => command.args(["node", "join", token, "--peer", &first]),
-        };
-        let (name, host) = (format!("n{node}"), format!("h{node}"));
-        command.args(["--name", &name, "--host", &host, "--address", &address, "--dir"]).arg(self.dir(node));
-        outcome(command.args(["--device-size", DEVICE_SIZE, "--no-start"]))
+        let invitation = (node > 1).then(|| Invitation { token: token.to_owned(), peer: first });
+        let mut command = self.daemons.create_command(node, network.on(node, &program()), invitation.as_ref());
+        outcome(command.args(["--host", &format!("h{node}"), "--address", &address, "--device-size", DEVICE_SIZE]))
     }
 
     /// What is between the hosts.
@@ -192,11 +185,10 @@ impl Hosts {
             (1..=self.count()).for_each(|node| self.restart(node));
         } else {
             // A node that is killed before `xsan dev` is ready makes it end all the others.
-            let readies = |cluster: &Cluster| cluster.log().matches("processes ready").count();
-            let before = readies(&self.cluster);
+            let before = self.cluster.times_ready();
             self.cluster.start();
             eventually(UP_SECONDS, "all processes are ready", || match self.cluster.runs() {
-                _ if readies(&self.cluster) > before => Ok(()),
+                _ if self.cluster.times_ready() > before => Ok(()),
                 true => Err(self.run(1, &["health"]).stdout),
                 false => panic!("xsan dev has ended:\n{}", self.cluster.log()),
             });
@@ -206,11 +198,11 @@ impl Hosts {
 
     /// SIGTERM to all of them.
     pub fn stop(&mut self) {
-        let restarted: Vec<usize> = self.restarted.keys().copied().collect();
+        let restarted: Vec<usize> = self.daemons.processes.keys().copied().collect();
         for node in restarted {
             self.signal(node, "TERM");
-            let mut child = self.restarted.remove(&node).expect("listed");
-            eventually(30, "a node ends after SIGTERM", || match child.try_wait() {
+            let mut child = self.daemons.processes.remove(&node).expect("listed");
+            eventually(30, "a node ends after SIGTERM", || match child.ended() {
                 Ok(Some(_)) => Ok(()),
                 other => Err(format!("{other:?}")),
             });
@@ -255,17 +247,13 @@ impl Hosts {
     /// A node's directory.
     #[must_use]
     pub fn dir(&self, node: usize) -> PathBuf {
-        self.cluster.dir().join(format!("n{node}"))
+        self.daemons.dir(node)
     }
 
     /// The process of a node, if it runs.
     #[must_use]
     pub fn pid(&self, node: usize) -> Option<u32> {
-        let pid = std::fs::read_to_string(self.dir(node).join("pid")).ok()?.trim().parse().ok()?;
-        // The number may be another process's by now.
-        let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let config = self.dir(node).join("xsan.toml");
-        String::from_utf8_lossy(&command).contains(&*config.to_string_lossy()).then_some(pid)
+        self.daemons.pid(node)
     }
 
     /// Sends a signal to a node's process.
@@ -376,10 +364,7 @@ impl Hosts {
 
     /// Waits for the end of a node that was sent a signal.
     pub fn reap(&mut self, node: usize) {
-        if let Some(mut child) = self.restarted.remove(&node) {
-            // The end that was asked for.
-            let _ = child.wait();
-        }
+        self.daemons.reap(node).expect("the end of the process");
         eventually(60, "a killed node is gone", || match self.pid(node) {
             None => Ok(()),
             Some(pid) => Err(format!("process {pid}")),
@@ -421,35 +406,23 @@ impl Hosts {
         self.start_by(node, command);
     }
 
-    fn start_by(&mut self, node: usize, mut command: Command) {
+    fn start_by(&mut self, node: usize, command: Command) {
         assert!(self.pid(node).is_none(), "n{node} runs already");
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.dir(node).join("xsan.log"));
-        let log = log.expect("the node's log");
-        let child = command
-            .args(["node", "run", "--config"])
-            .arg(self.dir(node).join("xsan.toml"))
-            .env("NO_COLOR", "1")
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().expect("the node's log"))
-            .stderr(log)
-            .spawn();
-        let mut child = child.expect("the program starts");
+        self.daemons.spawn(node, command).expect("the program starts");
         // Until then it counts as one that does not run: a second one could be started, and the wrong one waited for.
         eventually(UP_SECONDS, "a started node has its number, or has ended", || {
-            match (child.try_wait(), self.pid(node)) {
+            let ended = self.daemons.process(node).and_then(Background::ended);
+            match (ended, self.pid(node)) {
                 (Ok(None), None) => Err("neither".into()),
                 _ => Ok(()),
             }
         });
-        self.restarted.insert(node, child);
     }
 
     /// Runs a command against a node.
     #[must_use]
     pub fn run(&self, node: usize, arguments: &[&str]) -> Outcome {
-        let mut command = Command::new(program());
-        command.arg("--admin").arg(self.dir(node).join("admin.sock")).args(["--output", "json"]).args(arguments);
-        outcome(&mut command)
+        outcome(client(&program(), &self.dir(node)).args(arguments))
     }
 
     /// As [`Hosts::run`]; the command must succeed, its JSON is returned.
@@ -515,17 +488,10 @@ impl Hosts {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
-        for (_, mut child) in std::mem::take(&mut self.restarted) {
-            // Gone already, perhaps.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.daemons.processes.clear();
         if std::thread::panicking() {
             for node in (1..).take_while(|&node| self.dir(node).exists()) {
-                let log = std::fs::read_to_string(self.dir(node).join("xsan.log")).unwrap_or_default();
-                let tail: Vec<&str> = log.lines().rev().take(25).collect();
-                eprintln!("--- the last lines of n{node}");
-                tail.iter().rev().for_each(|line| eprintln!("{line}"));
+                eprintln!("--- the last lines of n{node}\n{}", last_lines(&self.daemons.log(node), 25));
             }
         }
     }

@@ -49,6 +49,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-fuzz", &WITH_HOST),
     // Models of the protocol, not of the code: they must not be able to copy its mistakes.
     ("xsan-model", &[]),
+    // It drives any release, through the command line.
+    ("xsan-launcher", &[]),
     ("xsan-tests", &WITH_SIM),
     ("xsan-benches", &WITH_SIM),
     ("xtask", &[]),
@@ -101,7 +103,7 @@ const SERVICES: [&str; 27] = with(
 const DAEMON: [&str; 28] = with(&SERVICES, &["xsan-admin"]);
 const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
 const WITH_COMMANDS: [&str; 31] = with(&WITH_HOST, &["xsan-terminal"]);
-const WITH_SIM: [&str; 34] = with(&WITH_COMMANDS, &["xsan-cli", "xsan-cli-security", "xsan-sim"]);
+const WITH_SIM: [&str; 35] = with(&WITH_COMMANDS, &["xsan-cli", "xsan-cli-security", "xsan-sim", "xsan-launcher"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];

@@ -32,6 +32,7 @@ const UNSAFE_IN: &[&str] = &[
     "virt/src/lib.rs",
     "virt/src/libvirt/events.rs",
     "virt/src/libvirt/filesystems.rs",
+    "tests/launcher/",
     "benches/",
 ];
 /// Crates that may use the banned calls of clippy.toml, beside tests and examples: see the reasons there.
@@ -42,6 +43,7 @@ const BANNED_CALLS_IN: &[&str] = &[
     "tests/tests/",
     "benches/",
     "tests/fuzz/",
+    "tests/launcher/",
     "cli/src/",
     "cli/build.rs",
     "cli/client/",

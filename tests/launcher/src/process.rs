@@ -87,8 +87,13 @@ pub struct Background(Child);
 impl Background {
     /// Starts `command`, and appends its output to `log`. Its standard input ends with this process.
     pub fn start(command: &mut Command, log: &Path) -> Result<Self> {
+        Self::start_with(command, log, Stdio::piped())
+    }
+
+    /// As [`Background::start`], with another standard input.
+    pub fn start_with(command: &mut Command, log: &Path, stdin: Stdio) -> Result<Self> {
         let log = std::fs::OpenOptions::new().create(true).append(true).open(log)?;
-        let child = command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn();
+        let child = command.stdin(stdin).stdout(log.try_clone()?).stderr(log).spawn();
         Ok(Self(child.map_err(|error| cannot_run(command, &error))?))
     }
 
@@ -101,6 +106,11 @@ impl Background {
     /// Its exit status, if it has ended.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.0.try_wait()?)
+    }
+
+    /// Waits until it has ended, without a time limit.
+    pub fn wait(&mut self) -> Result<ExitStatus> {
+        Ok(self.0.wait()?)
     }
 
     /// Sends a signal, unless the process has ended.
