@@ -104,6 +104,26 @@ impl Real {
             .await
     }
 
+    /// Lets one read find the damage in a range of the first segment, and waits for its repairs, which must all succeed.
+    async fn read_and_repair(&self, body: &[u8], offset: usize, length: usize) {
+        loop {
+            let before = self.pool.stats();
+            assert!(*self.read(segment(1), body, offset, length).await.unwrap() == body[offset..offset + length]);
+            let after = self.pool.stats();
+            if after.damaged_blocks > before.damaged_blocks {
+                break;
+            }
+            // On a busy machine, other disks may answer in place of the damaged one. Such a read starts no repair.
+            assert!(after.hedges > before.hedges, "the read did not find the damage: {after:?}");
+        }
+        self.until(|real| {
+            let stats = real.pool.stats();
+            assert_eq!(stats.repairs_failed, 0, "{stats:?}");
+            stats.repaired_blocks == stats.damaged_blocks
+        })
+        .await;
+    }
+
     async fn check_reads(&self, name: SegmentName, body: &[u8], dice: &mut Random, why: &str) {
         let blocks = body.len() / 4096;
         for round in 0..12 {
@@ -172,22 +192,14 @@ async fn rotten_bits_and_unreadable_sectors_on_a_disk_are_repaired_there() {
         real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
         let at = real.find(0, &body[4096..8192]);
         real.disks[0].flip_bit(at + 99, 3);
-        assert!(*real.read(segment(1), &body, 4096, 4096).await.unwrap() == body[4096..8192], "{scheme}");
-        real.until(|real| real.disks[0].peek(at, 4096) == body[4096..8192]).await;
+        real.read_and_repair(&body, 4096, 4096).await;
+        assert!(real.disks[0].peek(at, 4096) == body[4096..8192], "{scheme}");
 
         real.disks[0].damage(at..at + 4096);
+        real.read_and_repair(&body, 0, 16384).await;
+        let before = real.pool.stats();
         assert!(*real.read(segment(1), &body, 0, 16384).await.unwrap() == body[..16384], "{scheme}");
-        real.until(|real| real.pool.stats().repaired_blocks >= 2).await;
-        // The counter does not say which repair has finished, so wait until the read succeeds.
-        for attempt in 0.. {
-            let degraded = real.pool.stats().degraded_reads;
-            assert!(*real.read(segment(1), &body, 0, 16384).await.unwrap() == body[..16384]);
-            if real.pool.stats().degraded_reads == degraded {
-                break;
-            }
-            assert!(attempt < 10_000, "{scheme}: the sector is not readable again: {:?}", real.pool.stats());
-            real.env.sleep(Duration::from_millis(1)).await;
-        }
+        assert_eq!(real.pool.stats().degraded_reads, before.degraded_reads, "{scheme}: the sector is still unreadable");
     }
 }
 
