@@ -208,11 +208,18 @@ mod soak {
     fn seeds_that_once_failed_hold() {
         let mut count = 0;
         for line in include_str!("../seeds/found.txt").lines().filter(|line| !line.starts_with('#')) {
-            let (seed, faults) = line.split_once(' ').expect("a seed and its faults");
+            let words: Vec<&str> = line.split(' ').collect();
+            let [seed, faults, mode @ ..] = words.as_slice() else { panic!("no seed and faults in `{line}`") };
             let seed = u64::from_str_radix(seed.trim_start_matches("0x"), 16).expect("a seed");
             let faults = faults.parse().expect("a number of faults");
-            if let Err(failure) = simulate(seed, Options { faults, ..SMALL }) {
-                panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults {faults} --trace");
+            let result = match mode {
+                [] => simulate(seed, Options { faults, ..SMALL }),
+                ["--beyond", "--daemons"] => simulate_daemons(seed, Options { faults, beyond: true, ..SMALL }),
+                _ => panic!("unknown options in `{line}`"),
+            };
+            if let Err(failure) = result {
+                let mode = mode.join(" ");
+                panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults {faults} --trace {mode}");
             }
             count += 1;
         }
