@@ -29,26 +29,43 @@ pub async fn holds(world: &World) -> Result<(), Broken> {
         let (needed, has_runs) = needed_bytes(&config, record, volume.shape.bytes)
             .await
             .map_err(|error| format!("{}: {error}", volume.name))?;
+        let in_use = segments_in_use(engine.index(), volume.shape.bytes)
+            .await
+            .map_err(|error| format!("{}: {error}", volume.name))?;
         let segments = engine.index().segments();
         let data = segments.iter().filter(|segment| segment.kind == SegmentKind::Data && !segment.is_cold);
+        // A segment that the cleaner has emptied stays listed until the runs that hide its entries are merged.
+        let (emptied, data): (Vec<_>, Vec<_>) =
+            data.partition(|one| has_runs && one.live > 0 && !in_use.contains(&one.sealed.name.number));
+        let emptied: u64 = emptied.iter().map(|one| one.sealed.bytes).sum();
         // What pins keep in a former pool is not packed, and neither is the plain data of an encrypted volume.
         let is_plain = |number| engine.index().locate(number).is_some_and(|it| it.protection != Protection::Encrypted);
         let is_packed =
             |name: SegmentName| name.pg.pool == record.pool && !(world.keys.is_some() && is_plain(name.number));
-        let (own, former): (Vec<_>, Vec<_>) = data.map(|one| one.sealed).partition(|one| is_packed(one.name));
+        let (own, former): (Vec<_>, Vec<_>) = data.iter().map(|one| one.sealed).partition(|one| is_packed(one.name));
         let [stored, former] = [own, former].map(|segments| segments.iter().map(|one| one.bytes).sum::<u64>());
         let pins = record.register().pins.len();
         let seen = format!(
-            "{} stores {stored} bytes ({former} more in former pools), and needs {needed} with {pins} pins",
+            "{} stores {stored} bytes ({former} more in former pools, {emptied} emptied), and needs {needed} with {pins} pins",
             volume.name
         );
         world.executor.note(|| seen.clone());
-        // Segments that the cleaner has emptied stay listed until the runs that hide their entries are merged.
-        if !has_runs && stored > needed / 10 * 13 + 2 * world.shape.tuning.clean_gain_bytes {
+        if stored > needed / 10 * 13 + 2 * world.shape.tuning.clean_gain_bytes {
             return Err(seen);
         }
     }
     Ok(())
+}
+
+/// The numbers of the stored segments, including packs, from which the volume reads at least one block.
+async fn segments_in_use(index: &Index, size: u64) -> Result<BTreeSet<u64>, IndexError> {
+    let mut found = Vec::new();
+    index.lookup(BlockRange::between(0, size / BLOCK_BYTES), &mut found).await?;
+    let stored = found.into_iter().filter_map(|found| match found {
+        Found::Data { place, .. } => Some(index.locate(place.number)?.stored.name.number),
+        Found::Hole => None,
+    });
+    Ok(stored.collect())
 }
 
 /// Also returns whether runs hide entries in the current checkpoint.
