@@ -30,6 +30,7 @@ use xsan_gateway::tls::Tls;
 use xsan_host::join::{JoinOptions, Place, preflight, unfinished};
 use xsan_host::settings::Settings;
 use xsan_host::{Host, HostOptions, join, settings};
+use xsan_terminal::commands::upgrade;
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -58,6 +59,13 @@ pub(super) enum ClusterCommand {
         /// How many hosts can join with it.
         #[arg(long, default_value_t = join::TOKEN_USES, value_parser = count::<u32>)]
         uses: u32,
+    },
+    /// Show the progress of an upgrade, keep a downgrade possible, or finalize the upgrade.
+    ///
+    /// Without a hold, a downgrade becomes impossible at most ten minutes after the last host is upgraded.
+    Upgrade {
+        #[command(subcommand)]
+        command: Option<upgrade::UpgradeCommand>,
     },
 }
 
@@ -127,6 +135,7 @@ pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, out
     match command {
         ClusterCommand::Init(node) => init(*node, output).await,
         ClusterCommand::Recover(args) => recover::run(*args, client, output).await,
+        ClusterCommand::Upgrade { command } => upgrade::run(&client.ok_or_else(no_admin)?, command, output).await,
         ClusterCommand::Token { command: Some(command), .. } => {
             token(&client.ok_or_else(no_admin)?, command, output).await
         }

@@ -164,7 +164,7 @@ enum Command {
     /// Attach volumes to libvirt guests.
     #[command(subcommand)]
     Virt(virt::VirtCommand),
-    /// Create a cluster, manage join tokens and recover quorum.
+    /// Create a cluster, manage join tokens and upgrades, and recover quorum.
     #[command(subcommand)]
     Cluster(host::ClusterCommand),
     /// Create, list and revoke tokens for the console and the admin API over HTTPS.
@@ -317,7 +317,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Grant(command) => grant::run(&client()?, command, cli.output).await,
         Command::Virt(command) => virt::run(client(), command, cli.output).await,
         Command::ApiToken(command) => token::run(&client()?, command, cli.output).await,
-        Command::Cluster(command @ host::ClusterCommand::Token { .. }) => {
+        Command::Cluster(command @ (host::ClusterCommand::Token { .. } | host::ClusterCommand::Upgrade { .. })) => {
             host::cluster(command, Some(client()?), cli.output).await
         }
         Command::Cluster(command) => host::cluster(command, client().ok(), cli.output).await,

@@ -31,6 +31,7 @@ pub mod tier;
 pub mod token;
 pub mod top;
 mod trash;
+pub mod upgrade;
 pub mod virt;
 pub mod volume;
 pub mod warnings;

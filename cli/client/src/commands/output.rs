@@ -72,6 +72,9 @@ pub(super) fn status(status: &ClusterStatus) {
     for progress in &status.moves {
         line!("{}", moving(progress));
     }
+    if let Some(version) = status.feature_version {
+        line!("feature version: {version}");
+    }
     for address in &status.nbd {
         line!("NBD: {address}");
     }

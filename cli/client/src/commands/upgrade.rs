@@ -1,0 +1,80 @@
+//! `xsan cluster upgrade`: the progress of an upgrade, and its point of no return.
+
+use crate::{Failure, Output, consent, output};
+use xsan_api::client::Client;
+use xsan_api::text::names;
+use xsan_api::{Done, NodeRelease, UpgradeStatus};
+
+#[derive(Debug, clap::Subcommand)]
+pub enum UpgradeCommand {
+    /// Show the feature version, the release of each node, and the next step. This is the default.
+    Status,
+    /// Keep the present feature version, so that hosts can be downgraded.
+    ///
+    /// Run it on an upgraded host, before you upgrade the last one. Features that need a higher version are refused until you
+    /// finalize.
+    Hold,
+    /// End a hold, and raise the feature version now. Afterwards, no host can be downgraded.
+    ///
+    /// All hosts must be upgraded and online.
+    Finalize {
+        /// Do not ask for confirmation.
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// Runs a subcommand.
+///
+/// # Errors
+/// A request fails, or is not confirmed.
+pub async fn run(client: &Client, command: Option<UpgradeCommand>, format: Output) -> Result<(), Failure> {
+    let status: UpgradeStatus = match command.unwrap_or(UpgradeCommand::Status) {
+        UpgradeCommand::Status => client.get("/v1/upgrade").await?,
+        UpgradeCommand::Hold => client.post("/v1/upgrade/hold", &Done {}).await?,
+        UpgradeCommand::Finalize { yes } => {
+            consent::confirm(yes, "Finalize the upgrade? No host can be downgraded afterwards.")?;
+            client.post("/v1/upgrade/finalize", &Done {}).await?
+        }
+    };
+    output::show(format, &status, || {
+        let held = if status.held { ", held" } else { "" };
+        let (version, oldest) = (status.feature_version, &status.oldest_release);
+        output::put(&format!("feature version {version}{held}; the oldest release that supports it is {oldest}"));
+        output::table(&["NODE", "RELEASE", "SUPPORTS"], &[2], status.nodes.iter().map(row).collect());
+        output::put(&next_step(&status));
+    });
+    Ok(())
+}
+
+fn row(node: &NodeRelease) -> Vec<String> {
+    let (release, supported) = match node.supported_feature_version {
+        Some(supported) => (node.version.as_deref().unwrap_or("unknown"), supported.to_string()),
+        None => ("not responding", "-".to_owned()),
+    };
+    vec![node.name.clone(), release.to_owned(), supported]
+}
+
+fn next_step(status: &UpgradeStatus) -> String {
+    const FINALIZE: &str = "`xsan cluster upgrade finalize`";
+    let newest = status.nodes.iter().filter_map(|node| node.supported_feature_version).max();
+    let others = status.nodes.iter().filter(|node| node.supported_feature_version.is_none_or(|it| Some(it) != newest));
+    let others = names(&others.map(|node| node.name.as_str()).collect::<Vec<_>>());
+    match (status.state.as_str(), status.held) {
+        ("mixed", true) => format!("next, upgrade {others}; then run {FINALIZE}"),
+        ("mixed", false) => format!(
+            "next, upgrade {others}; a downgrade is impossible from ten minutes later at the latest, unless you first run \
+             `xsan cluster upgrade hold`"
+        ),
+        ("ready", true) => format!("all nodes are upgraded; run {FINALIZE} when you no longer need to downgrade"),
+        ("ready", false) => format!(
+            "all nodes are upgraded, and the feature version rises in about ten minutes at the latest; run {FINALIZE} to \
+             raise it now"
+        ),
+        ("complete", true) => {
+            format!("no node supports a higher feature version; upgrade them, or end the hold with {FINALIZE}")
+        }
+        ("complete", false) => "the cluster has the highest feature version that its nodes support".to_owned(),
+        _ => format!("the feature version cannot rise while these nodes do not respond: {others}"),
+    }
+}
