@@ -77,6 +77,15 @@ pub fn program() -> PathBuf {
     built("XSAN_BIN", "xsan")
 }
 
+/// The program of the previous release, for the tests in modules named `soak::previous_release`.
+///
+/// # Panics
+/// `XSAN_BIN_BEFORE` is not set.
+#[must_use]
+pub fn previous_program() -> PathBuf {
+    std::env::var_os("XSAN_BIN_BEFORE").expect("this test needs XSAN_BIN_BEFORE: run scripts/test-upgrade").into()
+}
+
 /// The program with a rule of the protocol broken: `XSAN_CANARY_BIN`, or the one that was built with the tests.
 #[must_use]
 pub fn broken_program() -> PathBuf {
@@ -217,9 +226,9 @@ impl Cluster {
         self.environment = variables.into_iter().collect();
     }
 
-    /// It begins with the program that `XSAN_BIN_BEFORE` names, if any does. Processes that are started again run the one under test.
+    /// It begins with the [`previous_program`]. Processes that are started again run the one under test.
     pub fn begin_before_upgrade(&mut self) {
-        self.before = std::env::var_os("XSAN_BIN_BEFORE").map(PathBuf::from);
+        self.before = Some(previous_program());
     }
 
     /// From the next start on, `xsan dev` is the program under test.

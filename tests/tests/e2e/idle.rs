@@ -99,10 +99,12 @@ async fn idle_volumes_get_what_a_host_missed_and_nothing_moves_when_all_is_whole
     }
 }
 
-/// Hosts are upgraded one after the other, each when all is well again. The older ones, which `XSAN_BIN_BEFORE` may name, lead at first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_volumes_are_known_to_be_whole_once_the_first_host_is_upgraded() {
-    let mut hosts = Hosts::before_upgrade(3);
+async fn idle_volumes_are_known_to_be_healthy_after_their_host_has_restarted() {
+    restart_host_of_idle_volume(Hosts::started(3)).await;
+}
+
+async fn restart_host_of_idle_volume(mut hosts: Hosts) {
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     write(&hosts, 2, "vm1").await;
     restart_in_order(&mut hosts, 2);
@@ -231,4 +233,13 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
     assert_ne!(refused.kind(), xsan_types::ErrorKind::NotFound, "the volume exists");
     let refused = hosts.run(1, &["volume", "attach", "vm1"]);
     assert!(refused.code == 9 && refused.stderr.contains("vm1 is lost"), "{refused:?}");
+}
+
+mod soak {
+    mod previous_release {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn idle_volumes_are_known_to_be_healthy_once_the_first_host_is_upgraded() {
+            crate::idle::restart_host_of_idle_volume(xsan_tests::Hosts::before_upgrade(3)).await;
+        }
+    }
 }

@@ -78,10 +78,13 @@ async fn flushed_writes_never_revert_when_their_server_and_another_host_are_repl
     assert!(opened > 0, "every journal was lost, so no rows were recovered");
 }
 
-/// With `XSAN_BIN_BEFORE`, n1 runs this release and the others the older one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_release_recovers_the_flushed_rows_of_the_other() {
-    let mut hosts = Hosts::before_upgrade(3);
+async fn each_host_recovers_the_flushed_rows_of_the_other() {
+    recover_both_ways(Hosts::started(3)).await;
+}
+
+/// Only n1 is restarted, so the others keep the release with which the cluster began.
+async fn recover_both_ways(mut hosts: Hosts) {
     hosts.signal(1, "TERM");
     hosts.reap(1);
     hosts.restart(1);
@@ -96,5 +99,14 @@ async fn each_release_recovers_the_flushed_rows_of_the_other() {
         });
         assert_eq!(count_unreadable(&hosts, successor, volume).await, 0);
         hosts.restart(owner);
+    }
+}
+
+mod soak {
+    mod previous_release {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn each_release_recovers_the_flushed_rows_of_the_other() {
+            crate::silent_loss::recover_both_ways(xsan_tests::Hosts::before_upgrade(3)).await;
+        }
     }
 }

@@ -261,21 +261,25 @@ mod soak {
         history.verify(&cluster).await;
     }
 
-    /// `XSAN_BIN_BEFORE` names the release that takes the snapshots. No guest opens the volume after the restart.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_snapshots_of_an_idle_volume_shrink_after_an_upgrade() {
-        let mut cluster = Cluster::new(&["--device-size", "1GiB"]);
-        cluster.begin_before_upgrade();
-        cluster.start();
-        let (mut history, mut guest) = History::new(&cluster, 64 * MIB, false).await;
-        history.rounds(&cluster, &mut guest, 8, Pattern::Skewed, 48 * MIB).await;
-        drop(guest);
-        println!("before: needed {}, stored {}", history.needed(), super::stored(&cluster));
-        cluster.stop();
-        cluster.upgrade();
-        history.may_have_copies = true;
-        cluster.start();
-        history.settles(&cluster);
-        history.verify(&cluster).await;
+    mod previous_release {
+        use crate::snapshot_space::{Cluster, History, MIB, Pattern, stored};
+
+        /// The previous release takes the snapshots. No guest opens the volume after the restart.
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn the_snapshots_of_an_idle_volume_shrink_after_an_upgrade() {
+            let mut cluster = Cluster::new(&["--device-size", "1GiB"]);
+            cluster.begin_before_upgrade();
+            cluster.start();
+            let (mut history, mut guest) = History::new(&cluster, 64 * MIB, false).await;
+            history.rounds(&cluster, &mut guest, 8, Pattern::Skewed, 48 * MIB).await;
+            drop(guest);
+            println!("before: needed {}, stored {}", history.needed(), stored(&cluster));
+            cluster.stop();
+            cluster.upgrade();
+            history.may_have_copies = true;
+            cluster.start();
+            history.settles(&cluster);
+            history.verify(&cluster).await;
+        }
     }
 }

@@ -29,7 +29,6 @@ fn the_command_reference_is_current() {
     assert!(is_current, "docs/reference/commands.md is stale: run this test with XSAN_GOLDEN=write");
 }
 
-/// With `XSAN_BIN_BEFORE`, hosts 2 and 3 run an older release, which may report no version.
 #[test]
 fn each_host_reports_the_version_and_commit_that_it_runs() {
     let version = printed(&["--version"]);
@@ -40,19 +39,12 @@ fn each_host_reports_the_version_and_commit_that_it_runs() {
         assert!(digits.len() >= 7 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()), "{version}");
     }
 
-    let mut hosts = Hosts::before_upgrade(3);
-    hosts.signal(1, "TERM");
-    hosts.reap(1);
-    hosts.restart(1);
-    hosts.wait_until_whole(1, 60);
+    let hosts = Hosts::started(3);
     let nodes = hosts.ok(1, &["node", "list"]);
-    assert_eq!(nodes[0]["version"], version);
-    if std::env::var_os("XSAN_BIN_BEFORE").is_none() {
-        assert_eq!(nodes[2]["version"], version);
-    }
+    assert!(nodes[0]["version"] == version && nodes[2]["version"] == version, "{nodes}");
     let table = printed(&["--admin", &name(&hosts.dir(1).join("admin.sock")), "node", "list"]);
-    for (node, expected) in [("n1", version), ("n3", nodes[2]["version"].as_str().unwrap_or("unknown"))] {
-        assert!(table.lines().any(|row| row.contains(node) && row.contains(expected)), "{table}");
+    for node in ["n1", "n3"] {
+        assert!(table.lines().any(|row| row.contains(node) && row.contains(version)), "{table}");
     }
 }
 
