@@ -1,4 +1,4 @@
-//! The project's own chores: `cargo xtask verify | build | test | lint | doc | tidy | fix | sim | fuzz`.
+//! The project's own chores: `cargo xtask verify | build | test | lint | doc | tidy | fix | sim | fuzz | merge-rustdoc`.
 //!
 //! One entry point, the same on a desk and in CI. `verify` and `tidy` never write to the tree; `fix` does.
 #![forbid(unsafe_code)]
@@ -14,6 +14,7 @@ mod graph;
 mod imports;
 mod modules;
 mod rules;
+mod rustdoc;
 mod scrub;
 mod sim;
 mod tidy;
@@ -37,6 +38,8 @@ usage: cargo xtask COMMAND
   sim [OPTIONS]     hunts for seeds that break a promise, or tells the story of one (`sim --help`; also --hours H).
   fuzz [OPTIONS]    hunts for bytes that break a decoder, or runs those of a file (`fuzz --help`; tests/fuzz/README.md).
   fix               what can be repaired without thought: formatting and the hashes in format documents.
+  merge-rustdoc FILE...
+                    prints the rustdoc JSON of several crates as that of one, for scripts/check-api.
 ";
 
 fn main() -> ExitCode {
@@ -53,6 +56,7 @@ fn main() -> ExitCode {
         ["fix"] => verify::fix(),
         ["sim", rest @ ..] => tree::root().and_then(|root| sim::sim(&root, rest)),
         ["fuzz", rest @ ..] => tree::root().and_then(|root| fuzz::fuzz(&root, rest)),
+        ["merge-rustdoc", files @ ..] => rustdoc::print_merged(files),
         ["help" | "--help" | "-h"] => {
             print!("{HELP}");
             Ok(())
