@@ -1,5 +1,6 @@
 //! A cluster as its user meets it: the program, its directory, its command line and its NBD socket.
 
+use crate::tools::{name, succeed};
 use crate::wait::eventually;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -112,6 +113,8 @@ pub struct Cluster {
     before: Option<PathBuf>,
     /// What its processes find in their environment beside all that.
     environment: Vec<(&'static str, String)>,
+    /// The working directory of its processes, if it is not that of the test.
+    pub(crate) working_dir: Option<PathBuf>,
     _turn: Arc<Turn>,
 }
 
@@ -150,8 +153,16 @@ impl Cluster {
             broken: None,
             before: None,
             environment: Vec::new(),
+            working_dir: None,
             _turn: turn,
         }
+    }
+
+    /// Unpacks a cluster that `scripts/store-clusters` has stored. Returns the directory that has the archive's contents.
+    /// The cluster's processes start there, because its stored paths begin with `/proc/self/cwd`.
+    pub fn unpack(&mut self, archive: &Path) -> PathBuf {
+        succeed("tar", &["--extract", "--no-same-owner", "--file", &name(archive), "--directory", &name(&self.root)]);
+        self.working_dir.insert(self.root.clone()).clone()
     }
 
     /// Where the cluster lies.
@@ -264,6 +275,9 @@ impl Cluster {
     fn first_program_in_environment(&self) -> Command {
         let mut command = self.first_program_command();
         command.envs(self.environment.iter().cloned());
+        if let Some(dir) = &self.working_dir {
+            command.current_dir(dir);
+        }
         command
     }
 

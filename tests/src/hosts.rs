@@ -37,7 +37,9 @@ impl Hosts {
         Self::of(Cluster::new(&["--processes", "--nodes", &nodes, "--device-size", device_size]), None)
     }
 
-    fn of(cluster: Cluster, network: Option<Network>) -> Self {
+    /// Hosts for the node directories of `cluster`. Nothing runs yet.
+    #[must_use]
+    pub fn of(cluster: Cluster, network: Option<Network>) -> Self {
         Self { daemons: Daemons::new(cluster.dir()), cluster, network, machines: BTreeMap::new(), ports: Vec::new() }
     }
 
@@ -406,8 +408,11 @@ impl Hosts {
         self.start_by(node, command);
     }
 
-    fn start_by(&mut self, node: usize, command: Command) {
+    fn start_by(&mut self, node: usize, mut command: Command) {
         assert!(self.pid(node).is_none(), "n{node} runs already");
+        if let Some(dir) = &self.cluster.working_dir {
+            command.current_dir(dir);
+        }
         self.daemons.spawn(node, command).expect("the program starts");
         // Until then it counts as one that does not run: a second one could be started, and the wrong one waited for.
         eventually(UP_SECONDS, "a started node has its number, or has ended", || {

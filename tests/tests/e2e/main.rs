@@ -71,6 +71,7 @@ mod snapshot_space;
 mod snapshots;
 mod space;
 mod standby;
+mod stored;
 mod strangers;
 mod support;
 mod survival;

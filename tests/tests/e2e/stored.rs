@@ -1,0 +1,185 @@
+//! Clusters that the releases have created, and that `scripts/store-clusters` has stored in `tests/releases`, open with all their data.
+
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use xsan_gateway::nbd::proto::export_flag;
+use xsan_launcher::client;
+use xsan_tests::cluster::{Guest, READY_SECONDS, connect, outcome, program};
+use xsan_tests::tools::{installed, name, skipped};
+use xsan_tests::{Cluster, Hosts, Network, within};
+
+/// The files of a directory by name. There are none if the release lacks the feature.
+fn files(dir: &Path) -> BTreeMap<String, PathBuf> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().map(|entry| entry.expect("an entry"));
+    entries.map(|entry| (entry.file_name().into_string().expect("UTF-8"), entry.path())).collect()
+}
+
+fn images(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    files(dir).into_iter().map(|(name, path)| (name, std::fs::read(path).expect("an image"))).collect()
+}
+
+/// A stored cluster, and what it must contain.
+struct Stored {
+    root: PathBuf,
+    /// The directory of the sockets that are used.
+    sockets: PathBuf,
+    volumes: BTreeMap<String, Vec<u8>>,
+    /// Snapshots, and volumes whose grant refuses writes.
+    read_only: BTreeMap<String, Vec<u8>>,
+}
+
+impl Stored {
+    fn unpack(cluster: &mut Cluster, archive: &str) -> Self {
+        let root = cluster.unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("releases/{archive}.tar.xz")));
+        let volumes = images(&root.join("expected/volumes"));
+        assert!(!volumes.is_empty(), "{archive} has no images");
+        let mut read_only = images(&root.join("expected/snapshots"));
+        read_only.extend(images(&root.join("expected/read-only")));
+        Self { root, sockets: cluster.home(), volumes, read_only }
+    }
+
+    fn ok(&self, arguments: &[&str]) -> Value {
+        let outcome = outcome(client(&program(), &self.sockets).args(arguments));
+        assert_eq!(outcome.code, 0, "xsan {arguments:?}: {outcome:?}");
+        outcome.json()
+    }
+
+    async fn guest(&self, export: &str) -> Guest {
+        let connected = within(2 * READY_SECONDS, export, connect(&self.sockets, export)).await;
+        connected.unwrap_or_else(|error| panic!("{export}: {error}"))
+    }
+
+    async fn compare(&self, export: &str, expected: &[u8]) {
+        let mut guest = self.guest(export).await;
+        assert_eq!(guest.size(), expected.len() as u64, "{export}");
+        assert_eq!(
+            guest.description().flags & export_flag::READ_ONLY != 0,
+            self.read_only.contains_key(export),
+            "{export}"
+        );
+        let found = within(2 * READY_SECONDS, export, guest.read(0, expected.len() as u64)).await;
+        let found = found.unwrap_or_else(|error| panic!("{export}: {error}"));
+        let wrong = || found.iter().zip(expected).position(|(found, expected)| found != expected);
+        assert!(found == expected, "{export} differs at byte {:?}", wrong());
+        guest.disconnect().await.expect("a clean end");
+    }
+
+    async fn compare_all(&self) {
+        for (export, expected) in self.volumes.iter().chain(&self.read_only) {
+            self.compare(export, expected).await;
+        }
+    }
+
+    fn restore_trash(&mut self) {
+        for (volume, image) in images(&self.root.join("expected/trash")) {
+            self.ok(&["volume", "restore", &volume]);
+            self.volumes.insert(volume, image);
+        }
+    }
+
+    /// Overwrites parts of blocks that are sealed, that are only in the journal, and that snapshots share.
+    async fn write(&mut self) {
+        const OFFSET: usize = 10_000;
+        let data: Vec<u8> = (0..5_000_u32).flat_map(u32::to_le_bytes).collect();
+        for volume in self.volumes.keys() {
+            let mut guest = self.guest(volume).await;
+            within(2 * READY_SECONDS, volume, guest.write(OFFSET as u64, &data, 0)).await.expect("a write");
+            within(2 * READY_SECONDS, volume, guest.flush()).await.expect("a flush");
+            guest.disconnect().await.expect("a clean end");
+        }
+        self.volumes.values_mut().for_each(|image| image[OFFSET..][..data.len()].copy_from_slice(&data));
+    }
+
+    /// Restores every backup, and one that is added to a repository of the release.
+    async fn compare_backups(&self) {
+        for (repository, dir) in files(&self.root.join("expected/backups")) {
+            let place = self.root.join("backups").join(repository);
+            let key = place.with_extension("key");
+            let key = if key.exists() { vec!["--key-file".to_owned(), name(&key)] } else { Vec::new() };
+            let (key, place) = (key.iter().map(String::as_str).collect::<Vec<_>>(), name(&place));
+            let mut backups = images(&dir);
+            // Deriving a key takes long.
+            if key.is_empty() {
+                let made = self.ok(&["backup", "create", "replicated", "--to", &place]);
+                backups.insert(made["id"].as_str().expect("an ID").to_owned(), self.volumes["replicated"].clone());
+            }
+            for (id, expected) in backups {
+                let volume = format!("from-{id}");
+                self.ok(&[&["backup", "restore", &id, &volume, "--from", &place][..], &key].concat());
+                self.compare(&volume, &expected).await;
+            }
+        }
+    }
+
+    async fn compare_and_write(&mut self) {
+        self.compare_all().await;
+        self.restore_trash();
+        self.write().await;
+    }
+}
+
+async fn dev_directory_opens(release: &str) {
+    if !installed(&["tar", "xz"]) {
+        return;
+    }
+    let mut cluster = Cluster::new(&["--key-file", "cluster.key"]);
+    let mut stored = Stored::unpack(&mut cluster, &format!("{release}-dev"));
+    let key = stored.root.join("cluster.key");
+    if !key.exists() {
+        stored.ok(&["key", "generate", &name(&key)]);
+    }
+    cluster.start();
+    stored.compare_and_write().await;
+    cluster.kill();
+    cluster.start();
+    stored.compare_all().await;
+    stored.compare_backups().await;
+}
+
+async fn hosts_open(release: &str) {
+    if !installed(&["tar", "xz"]) {
+        return;
+    }
+    let network = match Network::new(3) {
+        Ok(network) => network,
+        Err(reason) => return skipped(&format!("no network namespaces here: {reason}")),
+    };
+    let mut cluster = Cluster::new(&["--processes"]);
+    let mut stored = Stored::unpack(&mut cluster, &format!("{release}-hosts"));
+    let mut hosts = Hosts::of(cluster, Some(network));
+    hosts.start();
+    stored.compare_and_write().await;
+    hosts.kill_all();
+    hosts.start();
+    stored.compare_all().await;
+    stored.compare_backups().await;
+}
+
+macro_rules! releases {
+    ($($module:ident = $release:literal),*) => {
+        const RELEASES: &[&str] = &[$($release),*];
+        $(mod $module {
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn a_dev_directory_opens_with_all_its_data() {
+                super::dev_directory_opens($release).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn hosts_open_with_all_their_data() {
+                super::hosts_open($release).await;
+            }
+        })*
+    };
+}
+
+releases!(of_8ec7a24 = "8ec7a24", of_8acb475 = "8acb475", of_c4a0cf54 = "c4a0cf54");
+
+#[test]
+fn every_release_has_stored_clusters() {
+    let listed = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/releases"));
+    for commit in listed.expect("the list of releases").lines().filter_map(|line| line.split_whitespace().next()) {
+        let is_stored = RELEASES.iter().any(|release| commit.starts_with(release));
+        assert!(is_stored, "run scripts/store-clusters with the program of {commit}, and add it to this file");
+    }
+}
