@@ -4,7 +4,7 @@ mod login;
 mod processes;
 
 use super::arguments::{memory_size, size};
-use super::serve::{Signals, Sockets, start_workers};
+use super::serve::{Sockets, start_workers};
 use super::{Failure, output};
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
@@ -19,6 +19,7 @@ use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::{Tls, server_config};
 use xsan_host::settings::WORKERS_MAX;
 use xsan_host::{DevCluster, DevOptions};
+use xsan_terminal::signals::Signals;
 
 #[derive(Debug, Args)]
 #[command(

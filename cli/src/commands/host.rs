@@ -11,7 +11,7 @@ use self::new_node::NewNode;
 use self::start::start_daemon;
 use super::arguments::{count, seconds};
 use super::failure::no_admin;
-use super::serve::{Signals, Sockets, start_workers};
+use super::serve::{Sockets, start_workers};
 use super::service::Manager;
 use super::{Failure, Output, node_dir, output, warnings};
 use clap::{Args, Subcommand};
@@ -31,6 +31,7 @@ use xsan_host::join::{JoinOptions, Place, preflight, unfinished};
 use xsan_host::settings::Settings;
 use xsan_host::{Host, HostOptions, join, settings};
 use xsan_terminal::commands::upgrade;
+use xsan_terminal::signals::Signals;
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]

@@ -1,7 +1,5 @@
 //! What every server of this program has: an NBD gateway and an admin API on sockets of its directory, until a signal ends it.
 
-pub(super) use xsan_terminal::signals::Signals;
-
 use super::service::give_to_qemu;
 use super::{Failure, output, virtio};
 use std::net::SocketAddr;

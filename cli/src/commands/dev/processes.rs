@@ -4,7 +4,6 @@
 
 use super::{DevArgs, login};
 use crate::commands::host::start;
-use crate::commands::serve::Signals;
 use crate::commands::{Failure, log, output};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -25,6 +24,7 @@ use xsan_host::join::identity::Identity;
 use xsan_host::settings::Settings;
 use xsan_host::{join, settings};
 use xsan_storage::files::lock_directory;
+use xsan_terminal::signals::Signals;
 
 /// How long a process has to end in order.
 const END_FOR: Duration = Duration::from_secs(30);
