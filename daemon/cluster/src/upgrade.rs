@@ -55,6 +55,15 @@ pub fn is_held(view: &MetaState) -> bool {
     Gate::of(view) == Some(Gate::Held)
 }
 
+/// The higher feature version to which a host has begun to raise the cluster's, if any.
+#[must_use]
+pub fn pending_version(view: &MetaState) -> Option<u16> {
+    match Gate::of(view) {
+        Some(Gate::Raising(next)) if next > view.version() => Some(next),
+        _ => None,
+    }
+}
+
 /// The oldest release that supports a feature version.
 #[must_use]
 pub fn oldest_release(version: u16) -> &'static str {
@@ -76,17 +85,17 @@ fn raising(view: &MetaState, version: u16) -> Transaction {
 
 fn holding(view: &MetaState) -> Result<Transaction, ClusterError> {
     let version = view.version();
-    let (message, next_step) = match Gate::of(view) {
-        Some(Gate::Raising(next)) if next > version => (
+    let (message, next_step) = match pending_version(view) {
+        Some(next) => (
             format!("it is too late for a hold: a host has begun to raise the feature version to {next}"),
-            "complete the upgrade with `xsan cluster upgrade finalize`",
+            "upgrade all hosts, then run `xsan cluster upgrade finalize`",
         ),
         // The record itself would raise the version.
-        _ if version < RECORDS_SINCE => (
+        None if version < RECORDS_SINCE => (
             format!("feature version {version} cannot be held, because a hold needs feature version {RECORDS_SINCE}"),
             "to be able to downgrade, keep one host on the previous release; see docs/operate/upgrade.md",
         ),
-        _ => return Ok(Gate::Held.store(view)),
+        None => return Ok(Gate::Held.store(view)),
     };
     Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step: next_step.to_owned() })
 }

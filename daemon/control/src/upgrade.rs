@@ -5,7 +5,7 @@ use raft_meta::format::SNAPSHOT_VERSION_UNTOLD;
 use xsan_api::{NodeRelease, Problem, UpgradeStatus};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
-use xsan_cluster::upgrade::{is_held, oldest_release};
+use xsan_cluster::upgrade::{is_held, oldest_release, pending_version};
 
 /// The feature version, and the release of each node.
 #[must_use]
@@ -16,7 +16,14 @@ pub fn status(facts: &Facts) -> UpgradeStatus {
         let supported = report.map(|report| report.metadata_version.max(SNAPSHOT_VERSION_UNTOLD));
         NodeRelease::new(node_name(view, node.id), report.and_then(|report| report.version.clone()), supported)
     });
-    UpgradeStatus::new(view.version(), oldest_release(view.version()).to_owned(), is_held(view), nodes.collect())
+    // The log may already contain a command of a pending version.
+    let pending = pending_version(view);
+    let oldest = oldest_release(pending.unwrap_or(view.version())).to_owned();
+    let mut status = UpgradeStatus::new(view.version(), oldest, is_held(view), nodes.collect());
+    if pending.is_some() {
+        "raising".clone_into(&mut status.state);
+    }
+    status
 }
 
 /// A hold is only `info`, because the upgrade of each host waits for a healthy cluster.

@@ -14,7 +14,7 @@ pub struct UpgradeStatus {
     /// Whether the feature version is held.
     pub held: bool,
     /// `complete`, `mixed` (some nodes support a higher feature version than others), `ready` (all support a higher one than the
-    /// cluster has) or `unknown` (a node does not respond).
+    /// cluster has), `unknown` (a node does not respond) or `raising` (a raise has begun, so it is too late for a hold).
     pub state: String,
     /// The nodes.
     pub nodes: Vec<NodeRelease>,

@@ -11,7 +11,7 @@ pub enum UpgradeCommand {
     Status,
     /// Keep the present feature version, so that hosts can be downgraded.
     ///
-    /// Run it on an upgraded host, before you upgrade the last one. Features that need a higher version are refused until you
+    /// Run it on an upgraded host, at the latest right after you upgrade the last one. Features that need a higher version are refused until you
     /// finalize.
     Hold,
     /// End a hold, and raise the feature version now. Afterwards, no host can be downgraded.
@@ -68,9 +68,12 @@ fn next_step(status: &UpgradeStatus) -> String {
         ),
         ("ready", true) => format!("all nodes are upgraded; run {FINALIZE} when you no longer need to downgrade"),
         ("ready", false) => format!(
-            "all nodes are upgraded, and the feature version rises in about ten minutes at the latest; run {FINALIZE} to \
-             raise it now"
+            "all nodes are upgraded, and the feature version rises in about ten minutes at the latest; to keep a downgrade \
+             possible, run `xsan cluster upgrade hold` now"
         ),
+        ("raising", _) => {
+            format!("a host has begun to raise the feature version; upgrade all nodes, then run {FINALIZE}")
+        }
         ("complete", true) => {
             format!("no node supports a higher feature version; upgrade them, or end the hold with {FINALIZE}")
         }
