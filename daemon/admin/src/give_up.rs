@@ -15,7 +15,8 @@ pub(super) fn is_unusable(facts: &Facts, device: DeviceId) -> bool {
     facts.is_missing(device) || facts.has_failed(device) || node.is_some_and(|node| node.state == NodeState::Down)
 }
 
-/// Marks devices as lost. Without consent, their data must be readable from the others, and fit there.
+/// Marks devices as lost. Without consent, their data must be readable from the others, and fit there. Below [`GIVE_UP_SINCE`] it
+/// must always fit, because only a rebuild lets the devices be removed.
 pub(super) async fn give_up(
     admin: &Admin,
     facts: &Facts,
@@ -23,7 +24,7 @@ pub(super) async fn give_up(
     accept_data_loss: bool,
 ) -> Result<(), ClusterError> {
     survival::check_consent(facts, devices, accept_data_loss)?;
-    if !accept_data_loss {
+    if !accept_data_loss || facts.view.version() < GIVE_UP_SINCE {
         check_fit(facts, devices)?;
     }
     for &device in devices {
@@ -40,7 +41,7 @@ pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<(), C
         _ if !view.is_in_use(device) => Command::RemoveDevice { device },
         _ => {
             return Err(ClusterError::Invalid(format!(
-                "device {device} is given up, but until an upgrade is finalized (see `xsan cluster upgrade`), a cluster can remove it only after its data has \
+                "device {device} is given up, but during an upgrade, a cluster can remove it only after its data has \
                  been rebuilt; repeat the command when `xsan job list` shows no rebuild, and add disks if it cannot start"
             )));
         }
@@ -52,8 +53,12 @@ pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<(), C
 pub(super) fn check_fit(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Result<(), ClusterError> {
     let force = if devices.iter().all(|device| is_unusable(facts, *device)) { "" } else { "--force " };
     headroom::check_without(facts, devices).map_err(|error| {
-        ClusterError::Invalid(format!(
-            "{error}. To discard the disk and continue with less redundancy, pass {force}--accept-data-loss"
-        ))
+        ClusterError::Invalid(match facts.view.version() {
+            GIVE_UP_SINCE.. => format!("{error}. To discard the disk and continue with less redundancy, pass {force}--accept-data-loss"),
+            _ => format!(
+                "{error}. Or replace the host with `xsan node join --replace`, or the disk with `xsan device replace`: during an \
+                 upgrade, a cluster cannot continue with less redundancy"
+            ),
+        })
     })
 }

@@ -121,7 +121,9 @@ impl DevCluster {
             create_pool(&cluster, "default", default_scheme(cluster.nodes().len()), None, None).await?;
         }
         // No other host can be older, so there is nothing to wait for.
-        if let Some(command) = cluster.view().raise_command(FEATURE_VERSION) {
+        if let Some(command) = cluster.view().raise_command(FEATURE_VERSION)
+            && !xsan_cluster::upgrade::is_held(&cluster.view())
+        {
             cluster.propose(command).await?;
         }
         cluster.host.pools().poll().await?;

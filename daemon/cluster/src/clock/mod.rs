@@ -185,8 +185,8 @@ impl Member {
     pub async fn start_lock(&self, for_millis: u64) -> Result<u64, ClusterError> {
         self.check_clocks_for_lock().await?;
         let view = self.view();
-        // A lock must not require a feature version that other hosts may lack.
-        if view.version() < CLOCKS_SINCE && self.has_peers(&view) {
+        // A lock is no new feature, so it must work during an upgrade. It gets its timer once the version has risen.
+        if view.version() < CLOCKS_SINCE {
             return Ok(self.time().latest_millis.saturating_add(for_millis));
         }
         let start = |view: &MetaState, changes: &mut Transaction| {

@@ -89,6 +89,7 @@ fn a_held_feature_version_rises_only_when_the_upgrade_is_finalized() {
 
     hosts.ok(1, &["pool", "create", "p", "--replicas", "1"]);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "4MiB", "--quota", "4MiB"]);
+    hosts.ok(1, &["snapshot", "create", "vm1@locked", "--lock", "1d"]);
     hosts.stop();
     hosts.start();
     let option = ["option", "set", "pool", "p", "boot-wait=1m"];

@@ -166,6 +166,15 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     hosts.ok(2, &["pool", "create", "later", "--ec", "2+1", "--encrypt"]);
     let encrypted = ["volume", "create", "vm2", "--size", "4MiB", "--pool", "default", "--encrypt"];
     assert_held(&hosts, 3, &encrypted);
+    hosts.kill(3);
+    eventually(60, "n3 is down", || match hosts.state(1, 3) {
+        state if state == "down" => Ok(()),
+        state => Err(state),
+    });
+    let refused = hosts.run(1, &["node", "remove", "n3", "--accept-data-loss", "--yes"]);
+    assert!(refused.code == 2 && refused.stderr.contains("--replace"), "its data fits nowhere: {refused:?}");
+    hosts.restart(3);
+    hosts.wait_until_whole(1, 60);
     hosts.stop();
     (1..=3).for_each(|node| hosts.restart(node));
     hosts.wait_until_whole(1, 60);
