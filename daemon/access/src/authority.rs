@@ -60,7 +60,7 @@ fn failed(error: impl fmt::Display) -> ClusterError {
 /// The metadata cannot be changed.
 pub async fn create_if_missing(member: &Member) -> Result<(), ClusterError> {
     let view = member.view();
-    if view.hosts.authority.is_some() {
+    if member.own().is_some() || view.hosts.authority.is_some() {
         return Ok(());
     }
     let ca = xsan_wire::Ca::new(view.cluster).map_err(failed)?;

@@ -520,7 +520,7 @@ impl Host {
 
     /// The report of a node, which may be this one; `None` if it does not respond in time.
     pub async fn report_of(&self, node: NodeId) -> Option<NodeReport> {
-        if self.member.is(node) { Some(self.report().await) } else { self.member.report_of(node).await }
+        if node == self.node_id() { Some(self.report().await) } else { self.member.report_of(node).await }
     }
 
     /// The metadata and the reports of all nodes.
@@ -798,7 +798,7 @@ fn services(
 
 /// Applies each change of the metadata to this host.
 async fn follow(host: Arc<Host>) {
-    let mut applied = host.member.group.subscribe();
+    let (mut applied, mut arrivals) = (host.member.group.subscribe(), host.volumes().arrivals());
     loop {
         applied.borrow_and_update();
         let view = host.view();
@@ -810,8 +810,11 @@ async fn follow(host: Arc<Host>) {
         if fences {
             host.serving.fence(&view);
         }
-        if applied.changed().await.is_err() {
-            return;
+        tokio::select! {
+            biased;
+            changed = applied.changed() => if changed.is_err() { return },
+            // A volume may have gone to the trash while it was opened. Without a record of its owner, no change follows.
+            Ok(()) = arrivals.changed(), if host.embedded.is_some() => {}
         }
     }
 }
