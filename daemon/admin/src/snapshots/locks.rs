@@ -11,8 +11,8 @@ use xsan_types::ErrorKind;
 fn cause(cluster: &dyn Cluster, until_millis: u64) -> (String, String) {
     let timed_millis = cluster.serving().map_or(0, |serving| serving.member().timed_lock_millis(until_millis));
     if timed_millis == 0 {
-        let advice = "check this host's clock, and that the other hosts are online; see docs/operate/clocks.md";
-        return ("only this host's clock shows that the time has passed".into(), advice.into());
+        let advice = "check the clocks, and that all hosts are online; see docs/operate/clocks.md";
+        return ("no second clock confirms that the time has passed".into(), advice.into());
     }
     let left = in_words(timed_millis.div_ceil(1000));
     (
@@ -32,14 +32,15 @@ pub(super) fn locked(cluster: &dyn Cluster, which: &Which, until_millis: u64) ->
     ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step }
 }
 
-/// Reports the locks that hold although their dates have passed by the cluster's time.
+/// Reports the locks that hold although their dates have passed by the cluster's time, or by the later of two clocks.
 pub(crate) fn prolonged(cluster: &dyn Cluster) -> Option<Problem> {
     let (view, time) = (cluster.view(), cluster.time());
-    if time.confirmed_millis >= time.millis {
+    let now_millis = if time.skew_millis(time.millis).is_some() { time.latest_millis } else { time.millis };
+    if time.confirmed_millis >= now_millis {
         return None;
     }
     let snapshots = view.volumes.values().flat_map(|volume| view.snapshots_of(volume.id).map(move |it| (volume, it.2)));
-    let dates = time.confirmed_millis + 1..=time.millis;
+    let dates = time.confirmed_millis + 1..=now_millis;
     let held: Vec<_> = snapshots.filter(|(_, snapshot)| dates.contains(&snapshot.locked_until_millis)).collect();
     let (volume, last) = held.iter().max_by_key(|(_, snapshot)| snapshot.locked_until_millis)?;
     let (cause, advice) = cause(cluster, last.locked_until_millis);

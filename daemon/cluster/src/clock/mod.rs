@@ -21,7 +21,7 @@ use xsan_types::ErrorKind;
 /// Health reports a clock that differs by more.
 pub(crate) const SKEW_MILLIS_MAX: u64 = 10_000;
 
-/// How often, and how many times, a host that has just started looks for the clock of an online peer before it refuses a lock.
+/// How often, and how many times, a host that has just started looks for the clock of an online peer.
 const READING_EVERY: Duration = Duration::from_millis(250);
 const READING_TRIES: u32 = 40;
 
@@ -120,11 +120,11 @@ impl Member {
         }
     }
 
-    /// For how much more running time a timer holds a lock that ends at `until_millis`; 0 if it waits for another host instead.
+    /// For how much more running time a timer holds a lock that ends at `until_millis`; 0 if it waits for a clock instead.
     #[must_use]
     pub fn timed_lock_millis(&self, until_millis: u64) -> u64 {
         let compared = self.compared(&self.view()).ok().filter(|(_, clocks, _)| !clocks.lacks_readings);
-        compared.map_or(0, |(timers, ..)| timers.millis_until(until_millis))
+        compared.map_or(0, |(timers, clocks, _)| timers.millis_until(&clocks, until_millis))
     }
 
     fn clocks(&self, view: &MetaState) -> Clocks {
@@ -150,12 +150,19 @@ impl Member {
         self.peer_states(view).next().is_some()
     }
 
+    /// Whether the clock of an online peer is still unknown.
+    fn awaits_reading(&self) -> bool {
+        let view = self.view();
+        self.clocks(&view).count <= self.peer_states(&view).filter(|state| *state != NodeState::Down).count()
+    }
+
     /// Waits until the clocks can date a lock. Nobody could shorten one that a fast clock has started.
     async fn check_clocks_for_lock(&self) -> Result<(), ClusterError> {
         let mut tries = 0;
         loop {
-            let view = self.view();
-            let clocks = self.clocks(&view);
+            // First, so that a reading which arrives in between is not missed.
+            let awaits_reading = self.awaits_reading();
+            let clocks = self.clocks(&self.view());
             let spread = clocks.median.latest_millis - clocks.median.millis;
             let (reason, next_step) = if clocks.lacks_readings {
                 let advice = "see `xsan health`, and try again when another host is online";
@@ -167,8 +174,6 @@ impl Member {
             } else {
                 return Ok(());
             };
-            let online = self.peer_states(&view).filter(|state| *state != NodeState::Down).count();
-            let awaits_reading = clocks.count <= online;
             tries += 1;
             if !awaits_reading || tries > READING_TRIES {
                 let (message, next_step) = (format!("cannot lock a snapshot, because {reason}"), next_step.into());
@@ -203,6 +208,13 @@ impl Member {
 
     /// Stores the progress of the timers, and the jumps of the cluster's time. Runs until the metadata shuts down.
     pub async fn keep_timers(&self) {
+        // Without the first reading, an outage would count as a jump.
+        for _ in 0..READING_TRIES {
+            if !(self.clocks(&self.view()).lacks_readings && self.awaits_reading()) {
+                break;
+            }
+            self.env.sleep(READING_EVERY).await;
+        }
         let mut applied = self.group.subscribe();
         let (mut needs, mut due) = (None, None);
         loop {
@@ -226,8 +238,10 @@ impl Member {
                     }
                 };
             }
-            let changed = match due {
-                Some(due) => self.env.timeout(due.since(self.env.now()), applied.changed()).await,
+            // A reading does not change the metadata.
+            let wake = due.map(|due: Moment| if lacks_readings { due.min(now.after(STORE_RETRY_AFTER)) } else { due });
+            let changed = match wake {
+                Some(wake) => self.env.timeout(wake.since(self.env.now()), applied.changed()).await,
                 None => Some(applied.changed().await),
             };
             if changed.is_some_and(|changed| changed.is_err()) {
@@ -271,7 +285,7 @@ impl Member {
             timers.cover(&clocks, clocks.median.millis.max(last.created_millis), last.locked_until_millis);
             is_needed = true;
         }
-        timers.follow_for_retention(&clocks, schedule_rules(view).map(jumps::span_millis).max().unwrap_or(0));
+        timers.follow(&clocks, schedule_rules(view).map(jumps::span_millis).max().unwrap_or(0));
         Ok((is_needed || !timers.is_empty()).then_some(timers))
     }
 }

@@ -71,7 +71,7 @@ impl History {
             self.run_schedule(&time);
         }
         if is_store_due || (is_run_due && is_urgent) {
-            timers.follow_for_retention(&clocks, jumps::span_millis(&RULE));
+            timers.follow(&clocks, jumps::span_millis(&RULE));
             self.stored = timers;
         }
         time

@@ -55,11 +55,11 @@ pub(super) struct Timers {
     nanos: u64,
     /// The latest end of a lock that has had a timer.
     covered_millis: u64,
-    /// For locks that one clock has dated. Nothing sets them, because that clock may have been slow.
+    /// For locks that one clock has dated. They are never set to a date, because that clock may have been slow.
     locks: Vec<Timer>,
     /// For locks that several clocks have dated. It never shows more than the true time.
     shared: Option<Timer>,
-    /// Present while a schedule exists.
+    /// Present while a schedule exists or one of `locks` runs.
     followed: Option<Followed>,
     jumps: Jumps,
 }
@@ -102,7 +102,12 @@ impl Timers {
         let (Some(before), now) = (self.followed, clocks.shown()) else { return false };
         let is_true = before.is_confirmed && now.is_confirmed;
         let has_jumped = !is_true && before.millis.abs_diff(now.millis) > SKEW_MILLIS_MAX;
-        if has_jumped {
+        if is_true {
+            // Time that no host has measured, less the possible error of both confirmations.
+            let missed = now.millis.saturating_sub(before.millis).saturating_sub(2 * SKEW_MILLIS_MAX);
+            self.locks.iter_mut().for_each(|timer| timer.millis = timer.millis.saturating_add(missed));
+            self.drop_ended();
+        } else if has_jumped {
             self.jumps.add(before.millis, now.millis);
         }
         // Small steps of an unconfirmed time add up until they count as a jump.
@@ -161,16 +166,18 @@ impl Timers {
         self.drop_ended();
     }
 
-    /// Records jumps from now on, and remembers them for `span_millis`; 0 ends that.
-    pub(super) fn follow_for_retention(&mut self, clocks: &Clocks, span_millis: u64) {
-        self.followed = (span_millis > 0).then(|| self.followed.unwrap_or_else(|| clocks.shown()));
+    /// Follows the cluster's time while that is needed, and remembers its jumps for `span_millis`, the longest retention.
+    pub(super) fn follow(&mut self, clocks: &Clocks, span_millis: u64) {
+        let is_needed = span_millis > 0 || !self.locks.is_empty();
+        self.followed = is_needed.then(|| self.followed.unwrap_or_else(|| clocks.shown()));
         self.jumps.forget_older_than(span_millis);
     }
 
     /// The running time until no timer holds a lock that ends at `until_millis`.
-    pub(super) fn millis_until(&self, until_millis: u64) -> u64 {
+    pub(super) fn millis_until(&self, clocks: &Clocks, until_millis: u64) -> u64 {
         let left = |timer: &Timer| timer.ends_millis.min(until_millis).saturating_sub(timer.millis);
-        self.of_locks().map(left).max().unwrap_or(0)
+        // With a second clock, the shared timer waits for that clock and not for running time.
+        self.locks.iter().chain(self.shared.iter().filter(|_| clocks.count == 1)).map(left).max().unwrap_or(0)
     }
 }
 
@@ -205,7 +212,8 @@ mod tests {
         let mut timers = timers.at(7, day(2));
         timers.start_lock(&clocks(&[367]), 40 * DAY);
         let rebooted = timers.at(7, day(10)).at(8, day(500));
-        assert_eq!([30, 407].map(|days| rebooted.millis_until(NOW + days * DAY)), [20 * DAY, 32 * DAY]);
+        let left = [30, 407].map(|days| rebooted.millis_until(&clocks(&[999]), NOW + days * DAY));
+        assert_eq!(left, [20 * DAY, 32 * DAY]);
         let days = [500, 519, 520, 532].map(|days| confirmed_day(rebooted.clone().at(8, day(days)), &[999]));
         assert_eq!(days, [10, 29, 395, 999]);
         let ended = rebooted.at(8, day(532));
@@ -223,9 +231,19 @@ mod tests {
     }
 
     #[test]
+    fn after_hosts_have_joined_an_outage_no_longer_prolongs_the_lock_of_a_single_host() {
+        let mut timers = Timers::default().at(7, day(0));
+        timers.start_lock(&clocks(&[0]), 30 * DAY);
+        timers.follow(&clocks(&[0, 0]), 0);
+        let mut timers = timers.at(8, day(0));
+        timers.compare(&clocks(&[5, 5]));
+        assert_eq!(timers.time(&clocks(&[5, 5])).confirmed_millis, NOW + 5 * DAY - 2 * SKEW_MILLIS_MAX);
+    }
+
+    #[test]
     fn an_outage_is_no_jump_if_several_clocks_confirm_the_time_before_and_after() {
         let mut timers = Timers::default().at(7, day(0));
-        timers.follow_for_retention(&clocks(&[0, 0]), 30 * DAY);
+        timers.follow(&clocks(&[0, 0]), 30 * DAY);
         let mut timers = timers.at(8, day(0));
         assert!(!timers.compare(&clocks(&[365, 5, 5])));
         assert!(timers.compare(&clocks(&[365])) && !timers.compare(&clocks(&[365])));

@@ -23,7 +23,8 @@ pub(super) fn problems(facts: &Facts) -> impl Iterator<Item = Problem> {
 pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
     let rule = schedule_rules(view).next()?;
     if time.retention(rule).is_none() {
-        let message = "schedules delete no snapshots or backups, because no other host has confirmed this host's clock";
+        let message =
+            "schedules delete no old snapshots or backups, because no other host has confirmed this host's clock";
         let advice = "bring another host online, or remove each host that will not return with \
                       `xsan node remove NAME`; see docs/operate/clocks.md";
         return Some(Problem::new("RETENTION_PAUSED", "info", "cluster", message.to_owned(), advice));
