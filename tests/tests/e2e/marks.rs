@@ -70,7 +70,7 @@ fn no_volume_is_lost_because_a_host_is_away_that_may_know_no_trash() {
     // Else it would say what it knows when the pool is made.
     hosts.kill(3);
     let warnings = hosts.ok(1, &["pool", "create", "--replicas", "2"])["warnings"].to_string();
-    assert!(warnings.contains("run `xsan pool set default --rebuild-after 10m`"), "{warnings}");
+    assert!(warnings.contains("run `xsan pool set replica-2 --rebuild-after 10m`"), "{warnings}");
     hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB"]);
     hosts.ok(1, &["volume", "create", "vm2", "--size", "1GiB"]);
     let refused = hosts.run(1, &["volume", "delete", "vm1", "--yes"]);
@@ -80,7 +80,7 @@ fn no_volume_is_lost_because_a_host_is_away_that_may_know_no_trash() {
     hosts.restart(3);
     hosts.wait_until_whole(1, 60);
     assert_eq!(hosts.ok(1, &["volume", "delete", "vm2", "--yes"])["kept_seconds"], 24 * 3600);
-    hosts.ok(1, &["pool", "set", "default", "--rebuild-after", "10m"]);
+    hosts.ok(1, &["pool", "set", "replica-2", "--rebuild-after", "10m"]);
     hosts.kill(3);
     hosts.ok(1, &["volume", "restore", "vm2"]);
     hosts.ok(1, &["volume", "delete", "vm2", "--yes"]);
