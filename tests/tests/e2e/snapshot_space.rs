@@ -215,7 +215,7 @@ async fn snapshots_cost_the_blocks_that_they_need_and_the_figures_say_so() {
 }
 
 mod soak {
-    use super::{Cluster, History, MIB, Pattern, figure, pool, started};
+    use super::{History, MIB, Pattern, figure, pool, started};
 
     async fn many_snapshots(pattern: Pattern, round_bytes: u64, is_compressed: bool) {
         let cluster = started("300MiB");

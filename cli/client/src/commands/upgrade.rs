@@ -56,6 +56,7 @@ fn row(node: &NodeRelease) -> Vec<String> {
 }
 
 fn next_step(status: &UpgradeStatus) -> String {
+    const HOLD: &str = "`xsan cluster upgrade hold`";
     const FINALIZE: &str = "`xsan cluster upgrade finalize`";
     let newest = status.nodes.iter().filter_map(|node| node.supported_feature_version).max();
     let others = status.nodes.iter().filter(|node| node.supported_feature_version.is_none_or(|it| Some(it) != newest));
@@ -64,12 +65,12 @@ fn next_step(status: &UpgradeStatus) -> String {
         ("mixed", true) => format!("next, upgrade {others}; then run {FINALIZE}"),
         ("mixed", false) => format!(
             "next, upgrade {others}; a downgrade is impossible from ten minutes later at the latest, unless you first run \
-             `xsan cluster upgrade hold`"
+             {HOLD}"
         ),
         ("ready", true) => format!("all nodes are upgraded; run {FINALIZE} when you no longer need to downgrade"),
         ("ready", false) => format!(
-            "all nodes are upgraded, and the feature version rises in about ten minutes at the latest; to keep a downgrade \
-             possible, run `xsan cluster upgrade hold` now"
+            "all nodes are upgraded, and the feature version rises within about ten minutes; to keep a downgrade possible, \
+             run {HOLD} now"
         ),
         ("raising", _) => {
             format!("a host has begun to raise the feature version; upgrade all nodes, then run {FINALIZE}")
