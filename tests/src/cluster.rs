@@ -78,7 +78,7 @@ pub fn program() -> PathBuf {
     built("XSAN_BIN", "xsan")
 }
 
-/// The program of the previous release, for the tests in modules named `soak::previous_release`.
+/// The program of the previous release, for the tests in modules named `previous_release`.
 ///
 /// # Panics
 /// `XSAN_BIN_BEFORE` is not set.

@@ -102,11 +102,9 @@ async fn recover_both_ways(mut hosts: Hosts) {
     }
 }
 
-mod soak {
-    mod previous_release {
-        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        async fn each_release_recovers_the_flushed_rows_of_the_other() {
-            crate::silent_loss::recover_both_ways(xsan_tests::Hosts::before_upgrade(3)).await;
-        }
+mod previous_release {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn each_release_recovers_the_flushed_rows_of_the_other() {
+        super::recover_both_ways(xsan_tests::Hosts::before_upgrade(3)).await;
     }
 }

@@ -1,8 +1,6 @@
 //! Rolling restarts and the hold on the feature version, by docs/operate/upgrade.md.
 
-mod soak {
-    mod previous_release;
-}
+mod previous_release;
 
 use futures::join;
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! Upgrades from the release that `XSAN_BIN_BEFORE` names, and downgrades to it.
 
+use super::{assert_held, feature_version, finalize, roll, when_available};
 use crate::encryption::{add_setting, generate_key};
-use crate::upgrade::{assert_held, feature_version, finalize, roll, when_available};
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
