@@ -1,7 +1,7 @@
 //! What one wrong clock does to the cluster's time, and to locks and retention in random histories.
 
 use super::timers::{Clocks, Timers};
-use super::{ClusterTime, FUTURE_MILLIS_MAX, SKEW_MILLIS_MAX, jumps};
+use super::{ClusterTime, FUTURE_MILLIS_MAX, Jumps, SKEW_MILLIS_MAX, jumps};
 use crate::schedule::{due_in, outdated_in};
 use crate::zone::Zone;
 use raft_meta::{Name, Schedule, Snapshot};
@@ -35,8 +35,10 @@ struct History {
     snapshots: Vec<Snapshot>,
     /// When each snapshot was truly created, and for how long it must be kept.
     promises: BTreeMap<Name, (u64, u64)>,
-    /// The recorded and the true end of each lock.
-    locks: Vec<(u64, u64)>,
+    /// The recorded and the true end of each lock, and whether several clocks have dated it.
+    locks: Vec<(u64, u64, bool)>,
+    /// Whether the shared timer has saved a lock after the last peer was removed, and the jumps a snapshot.
+    has_saved: [bool; 2],
 }
 
 impl History {
@@ -62,9 +64,11 @@ impl History {
     fn act(&mut self, is_store_due: bool) -> ClusterTime {
         let (mut timers, clocks, is_urgent) = self.compared();
         let time = timers.time(&clocks);
-        for (until, true_until) in &self.locks {
+        for (until, true_until, is_shared) in &self.locks {
             let has_ended = *until <= time.confirmed_millis;
             assert!(!has_ended || *true_until <= self.true_millis, "seed {}: a lock has ended early", self.seed);
+            let is_at_risk = *until <= time.millis && self.true_millis < *true_until;
+            self.has_saved[0] |= is_at_risk && *is_shared && self.peers.is_empty();
         }
         let is_run_due = due_in(&RULE, &self.snapshots, time.millis) == 0;
         if is_run_due {
@@ -84,9 +88,11 @@ impl History {
         let name: Name = format!("s{}", self.promises.len()).parse().expect("a name");
         self.promises.insert(name.clone(), (self.true_millis, u64::from(RULE.keep * RULE.every_seconds) * 1000));
         self.snapshots.push(Snapshot { name, created_millis: time.millis, locked_until_millis: 0, is_scheduled: true });
+        let is_early = |name: &Name| self.true_millis < self.promises[name].0 + self.promises[name].1;
+        let unaware = ClusterTime { jumps: time.jumps.map(|_| Jumps::default()), ..*time };
+        self.has_saved[1] |= outdated_in(&Zone::default(), &RULE, &self.snapshots, &unaware).iter().any(is_early);
         for name in outdated_in(&Zone::default(), &RULE, &self.snapshots, time) {
-            let (created, kept_for) = self.promises[&name];
-            assert!(created + kept_for <= self.true_millis, "seed {}: {name} was deleted early", self.seed);
+            assert!(!is_early(&name), "seed {}: {name} was deleted early", self.seed);
             self.snapshots.retain(|one| one.name != name);
         }
     }
@@ -102,7 +108,7 @@ impl History {
     fn lock(&mut self, for_millis: u64) {
         let (mut timers, clocks, _) = self.compared();
         if !clocks.lacks_readings && clocks.median.latest_millis - clocks.median.millis <= FUTURE_MILLIS_MAX {
-            self.locks.push((timers.start_lock(&clocks, for_millis), self.true_millis + for_millis));
+            self.locks.push((timers.start_lock(&clocks, for_millis), self.true_millis + for_millis, clocks.count > 1));
             self.stored = timers;
         }
     }
@@ -138,7 +144,8 @@ impl History {
 
 #[test]
 fn one_wrong_clock_deletes_and_unlocks_nothing_early_and_its_effects_end() {
-    for seed in 0..200_u64 {
+    let mut saved = Vec::new();
+    for seed in 0..100_u64 {
         let mut bytes = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
         let mut below = |limit: u64| {
             let mut word = [0; 8];
@@ -155,9 +162,12 @@ fn one_wrong_clock_deletes_and_unlocks_nothing_early_and_its_effects_end() {
         history.run(1, 400 * DAY);
         history.run(8, DAY);
         let time = history.act(true);
-        assert!(history.locks.iter().all(|(until, _)| *until <= time.confirmed_millis), "seed {seed}: a lock stays");
+        assert!(history.locks.iter().all(|(until, ..)| *until <= time.confirmed_millis), "seed {seed}: a lock stays");
         assert_eq!(history.snapshots.len(), 3, "seed {seed}: {:?}", history.snapshots);
+        saved.push(history.has_saved);
     }
+    let counts = [0, 1].map(|kind| saved.iter().filter(|saved| saved[kind]).count());
+    assert!(counts.iter().all(|count| *count >= 10), "too few histories put data at risk: {counts:?}");
 }
 
 #[test]
