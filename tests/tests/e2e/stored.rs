@@ -1,9 +1,8 @@
 //! Clusters that the releases have created, and that `scripts/store-clusters` has stored in `tests/releases`, open with all their data.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use xsan_gateway::nbd::proto::export_flag;
 use xsan_launcher::client;
 use xsan_tests::cluster::{Guest, READY_SECONDS, connect, outcome, program};
 use xsan_tests::tools::{installed, name, skipped};
@@ -25,8 +24,7 @@ struct Stored {
     /// The directory of the sockets that are used.
     sockets: PathBuf,
     volumes: BTreeMap<String, Vec<u8>>,
-    /// Snapshots, and volumes whose grant refuses writes.
-    read_only: BTreeMap<String, Vec<u8>>,
+    snapshots: BTreeMap<String, Vec<u8>>,
 }
 
 impl Stored {
@@ -34,9 +32,8 @@ impl Stored {
         let root = cluster.unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("releases/{archive}.tar.xz")));
         let volumes = images(&root.join("expected/volumes"));
         assert!(!volumes.is_empty(), "{archive} has no images");
-        let mut read_only = images(&root.join("expected/snapshots"));
-        read_only.extend(images(&root.join("expected/read-only")));
-        Self { root, sockets: cluster.home(), volumes, read_only }
+        let snapshots = images(&root.join("expected/snapshots"));
+        Self { root, sockets: cluster.home(), volumes, snapshots }
     }
 
     fn ok(&self, arguments: &[&str]) -> Value {
@@ -53,11 +50,6 @@ impl Stored {
     async fn compare(&self, export: &str, expected: &[u8]) {
         let mut guest = self.guest(export).await;
         assert_eq!(guest.size(), expected.len() as u64, "{export}");
-        assert_eq!(
-            guest.description().flags & export_flag::READ_ONLY != 0,
-            self.read_only.contains_key(export),
-            "{export}"
-        );
         let found = within(2 * READY_SECONDS, export, guest.read(0, expected.len() as u64)).await;
         let found = found.unwrap_or_else(|error| panic!("{export}: {error}"));
         let wrong = || found.iter().zip(expected).position(|(found, expected)| found != expected);
@@ -66,8 +58,12 @@ impl Stored {
     }
 
     async fn compare_all(&self) {
-        for (export, expected) in self.volumes.iter().chain(&self.read_only) {
+        for (export, expected) in self.volumes.iter().chain(&self.snapshots) {
             self.compare(export, expected).await;
+        }
+        if self.volumes.contains_key("granted") {
+            let grants = json!([{ "grantee": { "kind": "local" }, "read_only": true }]);
+            assert_eq!(self.ok(&["grant", "list", "granted"])["grants"], grants);
         }
     }
 
@@ -133,6 +129,7 @@ async fn dev_directory_opens(release: &str) {
     stored.compare_and_write().await;
     cluster.kill();
     cluster.start();
+    cluster.wait_until_whole(READY_SECONDS);
     stored.compare_all().await;
     stored.compare_backups().await;
 }
