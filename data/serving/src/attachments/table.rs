@@ -2,7 +2,7 @@
 //!
 //! An entry overrides the metadata. It exists while its client is connected, or while the two may differ.
 
-use raft_meta::format::{ATTACHMENTS_SINCE, CONDITIONAL_TAKE_SINCE};
+use raft_meta::format::ATTACHMENTS_SINCE;
 use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_gateway::observer::Departure;
@@ -49,12 +49,6 @@ pub(super) fn peer_of(client: &ClientId) -> &str {
 /// Whether a client may not write.
 pub(crate) fn is_reader(client: &ClientId) -> bool {
     client.key.starts_with(READER_PREFIX)
-}
-
-/// Whether the metadata may have a record of a client. An older release cannot parse the key of a reader, so it would never notice
-/// that the process has exited.
-fn can_record(view: &MetaState, client: &ClientId) -> bool {
-    view.version() >= if is_reader(client) { CONDITIONAL_TAKE_SINCE } else { ATTACHMENTS_SINCE }
 }
 
 #[derive(Default)]
@@ -277,7 +271,7 @@ impl Table {
     /// Records how a connection that was served has ended.
     pub fn ended(&mut self, view: &MetaState, key: &Key, departure: Departure) {
         // Without the metadata, no other node could replace an anonymous client.
-        let can_hold = can_record(view, &key.1) || origin(&key.1).is_none();
+        let can_hold = view.version() >= ATTACHMENTS_SINCE || origin(&key.1).is_none();
         let is_held =
             departure == Departure::Interrupted && can_hold && self.unconnected(view, key.0).len() < ATTACHMENTS_MAX;
         self.entries.entry(key.clone()).and_modify(|entry| entry.is_held = is_held || entry.is_unconfirmed);
@@ -317,7 +311,7 @@ impl Table {
             }
             let (is_due, attachment) = match entry.is_attached() {
                 true if entry.is_recorded => return entry.connections > 0,
-                true => (can_record(view, client), entry.attachment.as_ref()),
+                true => (view.version() >= ATTACHMENTS_SINCE, entry.attachment.as_ref()),
                 false if !entry.is_proposed && !is_recorded(view, key) => return false,
                 false => (with_own_removals || client.node != self.own, None),
             };

@@ -1,6 +1,6 @@
 use super::program;
 use super::table::{Identity, Key, Table};
-use raft_meta::format::{ATTACHMENTS_SINCE, CONDITIONAL_TAKE_SINCE};
+use raft_meta::format::ATTACHMENTS_SINCE;
 use raft_meta::{AckPolicy, Attachment, Command, MetaState, NodeState, Served};
 use xsan_gateway::observer::Departure::{self, Interrupted, Left};
 use xsan_types::{ClusterId, DeviceId, Generation, NodeId, PoolId, VolumeId};
@@ -78,7 +78,7 @@ fn a_client_stays_attached_across_a_restart_until_it_leaves() {
 
 #[test]
 fn a_reader_neither_continues_a_guest_nor_conflicts_with_one() {
-    let (view, mut table) = (metadata(CONDITIONAL_TAKE_SINCE), table(1));
+    let (view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));
     for identity in [remote(), process().read_only()] {
         let key = connect(&mut table, &view, identity);
         end(&mut table, &view, &key, Interrupted);
@@ -175,15 +175,6 @@ fn before_the_feature_version_a_process_is_remembered_in_memory_and_recorded_lat
     }
     assert_eq!((record(&mut table, &mut view), table.disconnected(&view, VOLUME).len()), (0, 1));
     view.apply(&Command::RaiseVersion { version: ATTACHMENTS_SINCE }).unwrap();
-    assert_eq!(record(&mut table, &mut view), 1);
-}
-
-#[test]
-fn a_reader_is_not_recorded_while_a_downgrade_is_possible() {
-    let (mut view, mut table) = (metadata(CONDITIONAL_TAKE_SINCE - 1), table(1));
-    connect(&mut table, &view, process().read_only());
-    assert_eq!(record(&mut table, &mut view), 0);
-    view.apply(&Command::RaiseVersion { version: CONDITIONAL_TAKE_SINCE }).unwrap();
     assert_eq!(record(&mut table, &mut view), 1);
 }
 

@@ -180,7 +180,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     hosts.wait_until_whole(1, 60);
     assert_eq!(feature_version(&hosts, 2), held);
 
-    // The previous release would never forget a record of this client.
+    // The record of a read-only client has a key that the previous release does not write.
     let reader = hosts.connect(1, "new-plain#read-only").await.expect("a read-only client");
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, Hosts::restart_before_upgrade).await;
     drop(reader);
