@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use xsan_launcher::client;
 use xsan_tests::cluster::{Guest, READY_SECONDS, connect, outcome, program};
-use xsan_tests::tools::{installed, name, skipped};
+use xsan_tests::tools::{installed, name, skipped, tool};
 use xsan_tests::{Cluster, Hosts, Network, within};
 
 /// The files of a directory by name. There are none if the release lacks the feature.
@@ -18,6 +18,11 @@ fn images(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     files(dir).into_iter().map(|(name, path)| (name, std::fs::read(path).expect("an image"))).collect()
 }
 
+fn allows_direct_writes(dir: &Path, bytes: usize) -> bool {
+    let arguments = ["if=/dev/zero", "of=probe", "oflag=direct", "count=1", &format!("bs={bytes}")];
+    outcome(tool("dd").args(arguments).current_dir(dir)).code == 0
+}
+
 /// A stored cluster, and what it must contain.
 struct Stored {
     root: PathBuf,
@@ -28,12 +33,19 @@ struct Stored {
 }
 
 impl Stored {
-    fn unpack(cluster: &mut Cluster, archive: &str) -> Self {
+    fn unpack(cluster: &mut Cluster, archive: &str) -> Option<Self> {
+        if !installed(&["tar", "xz"]) {
+            return None;
+        }
         let root = cluster.unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("releases/{archive}.tar.xz")));
+        if !allows_direct_writes(&root, 512) && allows_direct_writes(&root, 4096) {
+            skipped("the stored devices need sectors of 512 bytes; set TMPDIR to a directory on such a disk");
+            return None;
+        }
         let volumes = images(&root.join("expected/volumes"));
         assert!(!volumes.is_empty(), "{archive} has no images");
         let snapshots = images(&root.join("expected/snapshots"));
-        Self { root, sockets: cluster.home(), volumes, snapshots }
+        Some(Self { root, sockets: cluster.home(), volumes, snapshots })
     }
 
     fn ok(&self, arguments: &[&str]) -> Value {
@@ -116,11 +128,8 @@ impl Stored {
 }
 
 async fn dev_directory_opens(release: &str) {
-    if !installed(&["tar", "xz"]) {
-        return;
-    }
     let mut cluster = Cluster::new(&["--key-file", "cluster.key"]);
-    let mut stored = Stored::unpack(&mut cluster, &format!("{release}-dev"));
+    let Some(mut stored) = Stored::unpack(&mut cluster, &format!("{release}-dev")) else { return };
     let key = stored.root.join("cluster.key");
     if !key.exists() {
         stored.ok(&["key", "generate", &name(&key)]);
@@ -135,15 +144,12 @@ async fn dev_directory_opens(release: &str) {
 }
 
 async fn hosts_open(release: &str) {
-    if !installed(&["tar", "xz"]) {
-        return;
-    }
     let network = match Network::new(3) {
         Ok(network) => network,
         Err(reason) => return skipped(&format!("no network namespaces here: {reason}")),
     };
     let mut cluster = Cluster::new(&["--processes"]);
-    let mut stored = Stored::unpack(&mut cluster, &format!("{release}-hosts"));
+    let Some(mut stored) = Stored::unpack(&mut cluster, &format!("{release}-hosts")) else { return };
     let mut hosts = Hosts::of(cluster, Some(network));
     hosts.start();
     stored.compare_and_write().await;
