@@ -10,7 +10,7 @@ pub use jumps::Jumps;
 use crate::error::ClusterError;
 use crate::member::Member;
 use raft_meta::format::CLOCKS_SINCE;
-use raft_meta::{Consensus, MetaError, MetaState, NodeState, Schedule, Transaction};
+use raft_meta::{Consensus, MetaState, NodeState, Schedule, Transaction};
 use std::sync::Arc;
 use std::time::Duration;
 use timers::{Clocks, Timers};
@@ -113,18 +113,15 @@ impl Member {
     /// The cluster's time. It uses the readings that link probes have brought, and sends no message.
     #[must_use]
     pub fn time(&self) -> ClusterTime {
-        let view = self.view();
-        match self.compared(&view) {
-            Ok((timers, clocks, _)) => timers.time(&clocks),
-            Err(_) => self.clocks(&view).median.in_doubt(),
-        }
+        let (timers, clocks, _) = self.compared(&self.view());
+        timers.time(&clocks)
     }
 
     /// For how much more running time a timer holds a lock that ends at `until_millis`; 0 if it waits for a clock instead.
     #[must_use]
     pub fn timed_lock_millis(&self, until_millis: u64) -> u64 {
-        let compared = self.compared(&self.view()).ok().filter(|(_, clocks, _)| !clocks.lacks_readings);
-        compared.map_or(0, |(timers, clocks, _)| timers.millis_until(&clocks, until_millis))
+        let (timers, clocks, _) = self.compared(&self.view());
+        if clocks.lacks_readings { 0 } else { timers.millis_until(&clocks, until_millis) }
     }
 
     fn clocks(&self, view: &MetaState) -> Clocks {
@@ -134,10 +131,10 @@ impl Member {
     }
 
     /// The stored timers after a comparison with the clocks, those clocks, and whether the timers must be stored at once.
-    fn compared(&self, view: &MetaState) -> Result<(Timers, Clocks, bool), MetaError> {
-        let (mut timers, clocks) = (Timers::load(view, self.env.boot_id(), self.env.now())?, self.clocks(view));
+    fn compared(&self, view: &MetaState) -> (Timers, Clocks, bool) {
+        let (mut timers, clocks) = (Timers::stored(view).at(self.env.boot_id(), self.env.now()), self.clocks(view));
         let is_urgent = timers.compare(&clocks);
-        Ok((timers, clocks, is_urgent))
+        (timers, clocks, is_urgent)
     }
 
     /// The states of the other hosts that have joined.
@@ -195,7 +192,7 @@ impl Member {
             return Ok(self.time().latest_millis.saturating_add(for_millis));
         }
         let start = |view: &MetaState, changes: &mut Transaction| {
-            let (before, clocks, _) = self.compared(view)?;
+            let (before, clocks, _) = self.compared(view);
             let mut timers = before.clone();
             let until_millis = timers.start_lock(&clocks, for_millis);
             if timers != before {
@@ -221,12 +218,9 @@ impl Member {
             // Each run of a schedule changes the metadata, so a jump that has caused one is seen.
             applied.borrow_and_update();
             let (view, now) = (self.view(), self.env.now());
-            let (are_running, lacks_readings, is_urgent) = match self.compared(&view) {
-                Ok((timers, clocks, is_urgent)) => (!timers.is_empty(), clocks.lacks_readings, is_urgent),
-                Err(_) => (false, false, false),
-            };
+            let (timers, Clocks { lacks_readings, .. }, is_urgent) = self.compared(&view);
             let (stores, has_schedules) = (self.stores_timers(&view), schedule_rules(&view).next().is_some());
-            let current = Some([stores, has_schedules, are_running, lacks_readings]);
+            let current = Some([stores, has_schedules, !timers.is_empty(), lacks_readings]);
             drop(view);
             if current != needs || (stores && is_urgent) || due.is_some_and(|due| due <= now) {
                 needs = current;
@@ -258,10 +252,10 @@ impl Member {
     /// Returns whether any timer runs.
     async fn store_timers(&self) -> Result<bool, ClusterError> {
         let view = self.view();
-        let Some(timers) = self.updated_timers(&view)? else { return Ok(false) };
+        let Some(timers) = self.updated_timers(&view) else { return Ok(false) };
         if self.stores_timers(&view) {
             let store = |view: &MetaState, changes: &mut Transaction| {
-                if let Some(timers) = self.updated_timers(view)? {
+                if let Some(timers) = self.updated_timers(view) {
                     changes.put(view, None, "", &timers);
                 }
                 Ok(())
@@ -272,12 +266,12 @@ impl Member {
     }
 
     /// The timers as they should be stored now; `None` if none is stored or needed.
-    fn updated_timers(&self, view: &MetaState) -> Result<Option<Timers>, MetaError> {
+    fn updated_timers(&self, view: &MetaState) -> Option<Timers> {
         if view.version() < CLOCKS_SINCE {
-            return Ok(None);
+            return None;
         }
-        let (mut timers, clocks, _) = self.compared(view)?;
-        let mut is_needed = view.record::<Timers>(None, "")?.is_some_and(|stored| !stored.is_empty());
+        let (mut timers, clocks, _) = self.compared(view);
+        let mut is_needed = !Timers::stored(view).is_empty();
         // A lock has no timer yet if it was set at an earlier feature version.
         let snapshots = view.volumes.keys().flat_map(|volume| view.snapshots_of(*volume)).map(|(.., it)| it);
         let last = snapshots.max_by_key(|it| it.locked_until_millis);
@@ -286,6 +280,6 @@ impl Member {
             is_needed = true;
         }
         timers.follow(&clocks, schedule_rules(view).map(jumps::span_millis).max().unwrap_or(0));
-        Ok((is_needed || !timers.is_empty()).then_some(timers))
+        (is_needed || !timers.is_empty()).then_some(timers)
     }
 }

@@ -2,7 +2,7 @@
 //! (docs/format/clocks.md). Pure. The time between two boots is unknown, and does not count.
 
 use super::{ClusterTime, Jumps, SKEW_MILLIS_MAX};
-use raft_meta::{MetaError, MetaState, Record, Table};
+use raft_meta::{MetaState, Record, Table};
 use serde::{Deserialize, Serialize};
 use xsan_env::Moment;
 
@@ -69,9 +69,9 @@ impl Record for Timers {
 }
 
 impl Timers {
-    /// The stored timers, advanced to `now`.
-    pub(super) fn load(view: &MetaState, boot_id: u128, now: Moment) -> Result<Self, MetaError> {
-        Ok(view.record::<Self>(None, "")?.unwrap_or_default().at(boot_id, now))
+    /// A record that cannot be decoded counts as absent. Every lock then gets a new timer, instead of lasting forever.
+    pub(super) fn stored(view: &MetaState) -> Self {
+        view.record(None, "").ok().flatten().unwrap_or_default()
     }
 
     /// Timers of another boot continue from where they were stored.
