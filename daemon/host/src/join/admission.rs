@@ -4,7 +4,7 @@ use super::callback;
 use super::messages::{
     self, Admitted, BroughtDisk, CallBack, Check, CheckAnswer, CheckRequest, JoinAnswer, JoinRequest,
 };
-use super::plan::{Plan, plan};
+use super::plan::{Plan, inherited, plan};
 use super::refused;
 use raft_meta::format::{SAFEGUARDS_SINCE, SNAPSHOT_VERSION_UNTOLD};
 use raft_meta::{
@@ -155,7 +155,7 @@ async fn admit(admitter: &Admitter, request: &[u8], from: &str) -> Result<Admitt
     let ca = Ca::from_pem(view.cluster, &authority.key, &authority.certificate).map_err(refused)?;
     let certificate = ca.issue(node, &request.public_key).map_err(refused)?;
     let peers = view.hosts.nodes.iter().filter(|&(&id, _)| id != node);
-    let mut devices: Vec<_> = view.devices_of(node).collect();
+    let mut devices: Vec<_> = inherited(&view, node).collect();
     devices.sort_by_key(|device| std::cmp::Reverse(device.capacity));
     tracing::info!(%node, from, "a host is joining the cluster");
     Ok(Admitted {

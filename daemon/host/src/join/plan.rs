@@ -3,7 +3,7 @@
 use super::messages::BroughtDisk;
 use super::new_disks::check_count;
 use raft_meta::disks::superseding_stamp;
-use raft_meta::{Candidacy, MetaState, NodeState};
+use raft_meta::{Candidacy, DeviceRecord, MetaState, NodeState};
 use std::collections::BTreeMap;
 use xsan_cluster::error::ClusterError;
 use xsan_types::{DeviceId, NodeId};
@@ -47,7 +47,7 @@ pub(super) fn plan(
     }
     let Some(old) = own.filter(|_| candidacy.replaces) else { return Ok(plan) };
     let is_absent = |device: &DeviceId| brought.iter().all(|disk| disk.device != *device);
-    let absent: Vec<DeviceId> = view.devices_of(old).map(|device| device.id).filter(is_absent).collect();
+    let absent: Vec<DeviceId> = inherited(view, old).map(|device| device.id).filter(is_absent).collect();
     let kept = brought.len() - plan.moved.len();
     let blanks = disks.map_or(absent.len(), |disks| disks.saturating_sub(brought.len()));
     if kept > 0 && blanks == 0 {
@@ -66,6 +66,11 @@ pub(super) fn plan(
     let stamp = superseding_stamp(absent.iter().map(|device| view.witnessed_stamp(*device)).max().unwrap_or(0));
     plan.blank = absent.into_iter().map(|device| (device, stamp)).collect();
     Ok(plan)
+}
+
+/// The devices that continue on a host which replaces `node`. The daemon would drop a disk with the id of one that was given up.
+pub(super) fn inherited(view: &MetaState, node: NodeId) -> impl Iterator<Item = &DeviceRecord> {
+    view.devices_of(node).filter(|device| !view.is_refused(device.id))
 }
 
 fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, ClusterError> {
@@ -90,4 +95,37 @@ fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, Clus
         Some(old) => return Ok(old.id),
     };
     Err(ClusterError::Invalid(refusal))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::{Command, Outcome};
+    use xsan_types::{ClusterId, Name};
+
+    #[test]
+    fn a_replacement_does_not_continue_a_device_that_was_given_up() {
+        let (mut view, name) = (MetaState::new(ClusterId(1), true), "h3".parse::<Name>().expect("a name"));
+        let add = Command::AddNode { name: name.clone(), host: name.clone(), rack: None, zone: None };
+        let Ok(Outcome::Node(node)) = view.apply(&add) else { panic!("not added") };
+        let (kept, lost) = (DeviceId(1), DeviceId(2));
+        for device in [kept, lost] {
+            view.apply(&Command::AddDevice { device, node, capacity: 1 << 30 }).expect("added");
+        }
+        view.apply(&Command::LoseDevice { device: lost }).expect("given up");
+        let candidacy = Candidacy {
+            token: None,
+            now_millis: 0,
+            name: name.clone(),
+            host: name,
+            rack: None,
+            zone: None,
+            address: "127.0.0.1:1".to_owned(),
+            public_key: Default::default(),
+            replica: 9,
+            replaces: true,
+        };
+        let plan = plan(&view, &candidacy, Some(1), &[]).expect("one disk is enough");
+        assert_eq!(plan.blank.into_keys().collect::<Vec<_>>(), [kept]);
+    }
 }
