@@ -175,13 +175,7 @@ fn tests(root: &Path) -> Outcome {
         ));
     }
     println!("cargo-nextest is not installed: using cargo test");
-    outcome_of(with_clippy(root, &["test", "--no-fail-fast"], ALL).args([
-        "--",
-        "--skip",
-        "soak::",
-        "--skip",
-        "previous_release::",
-    ]))
+    outcome_of(with_clippy(root, &["test", "--no-fail-fast"], ALL).args(["--", "--skip", "soak::"]))
 }
 
 /// Known holes in dependencies, from a database that is fetched; without network from the cached one.

@@ -237,6 +237,7 @@ async fn an_idle_volume_is_rebuilt_on_a_replaced_host_and_one_that_is_lost_is_ca
 
 mod previous_release {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the previous release: run scripts/test-upgrade"]
     async fn idle_volumes_are_known_to_be_healthy_once_the_first_host_is_upgraded() {
         super::restart_host_of_idle_volume(xsan_tests::Hosts::before_upgrade(3)).await;
     }

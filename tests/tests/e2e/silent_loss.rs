@@ -104,6 +104,7 @@ async fn recover_both_ways(mut hosts: Hosts) {
 
 mod previous_release {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the previous release: run scripts/test-upgrade"]
     async fn each_release_recovers_the_flushed_rows_of_the_other() {
         super::recover_both_ways(xsan_tests::Hosts::before_upgrade(3)).await;
     }

@@ -266,6 +266,7 @@ mod soak {
 
         /// The previous release takes the snapshots. No guest opens the volume after the restart.
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        #[ignore = "needs the previous release: run scripts/test-upgrade"]
         async fn the_snapshots_of_an_idle_volume_shrink_after_an_upgrade() {
             let mut cluster = Cluster::new(&["--device-size", "1GiB"]);
             cluster.begin_before_upgrade();

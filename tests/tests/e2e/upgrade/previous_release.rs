@@ -141,6 +141,7 @@ fn assert_previous_release_is_refused(hosts: &mut Hosts) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the previous release: run scripts/test-upgrade"]
 async fn every_host_can_go_back_while_the_feature_version_is_held() {
     let (mut random, mut hosts) = (Random::of_test(), previous_cluster());
     let mut contents = Contents { expected: BTreeMap::new(), random: random.fork() };
@@ -207,6 +208,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the previous release: run scripts/test-upgrade"]
 async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_then_rules_out_a_downgrade() {
     let (mut random, mut hosts) = (Random::of_test(), Hosts::before_upgrade(3));
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
@@ -230,6 +232,7 @@ async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_then_rules_out
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the previous release: run scripts/test-upgrade"]
 async fn an_upgraded_host_gives_an_older_one_what_it_missed() {
     let mut random = Random::of_test();
     let mut hosts = Hosts::before_upgrade(3);
