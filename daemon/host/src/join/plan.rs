@@ -100,8 +100,8 @@ fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, Clus
 #[cfg(test)]
 mod tests {
     use super::*;
-    use raft_meta::{Command, Outcome};
-    use xsan_types::{ClusterId, Name};
+    use raft_meta::{Command, Name, Outcome};
+    use xsan_types::ClusterId;
 
     #[test]
     fn a_replacement_does_not_continue_a_device_that_was_given_up() {
