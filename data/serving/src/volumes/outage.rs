@@ -4,6 +4,7 @@ use crate::attachments::is_reader;
 use crate::power_cut::Witness;
 use lsm_block::store::Outage;
 use raft_meta::{ClientId, MetaState};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use xsan_env::Env;
 use xsan_types::{NodeId, SetMember, VolumeId};
@@ -22,21 +23,26 @@ pub(super) async fn assess(
     let mut clients = view.attachments.get(&id).into_iter().flatten().filter(|(client, _)| !is_reader(client));
     Outage {
         is_beyond_tolerance: extent.is_beyond_tolerance,
-        has_surviving_clients: clients
-            .any(|(client, _)| host_of(view, id, client).is_none_or(|it| !extent.nodes.contains(&it))),
+        has_surviving_clients: clients.any(|(client, _)| may_have_survived(view, id, client, &extent.nodes)),
     }
 }
 
-/// The node on whose host a client runs; `None` for a machine outside the cluster.
-fn host_of(view: &MetaState, volume: VolumeId, client: &ClientId) -> Option<NodeId> {
-    let Some(origin) = client.key.strip_prefix("tcp/") else { return client.node };
-    let source: IpAddr = origin.split('#').next()?.parse().ok()?;
+/// Whether a client runs on none of the hosts that have lost power.
+fn may_have_survived(view: &MetaState, volume: VolumeId, client: &ClientId, failed: &BTreeSet<NodeId>) -> bool {
+    // A local client without a node shares its machine with all nodes.
+    let near_its_node = client.node.is_some_and(|node| !failed.contains(&node));
+    let Some(origin) = client.key.strip_prefix("tcp/") else { return near_its_node };
+    let Some(source) = origin.split('#').next().and_then(|source| source.parse::<IpAddr>().ok()) else { return true };
     // A host connects to its own service address from that address.
     if source.is_loopback() || view.addresses.get(&volume).is_some_and(|record| record.place.address == source) {
-        return client.node;
+        return near_its_node;
     }
     let has_source = |address: &str| address.parse::<SocketAddr>().is_ok_and(|address| address.ip() == source);
-    view.hosts.nodes.iter().find(|(_, record)| has_source(&record.address)).map(|(node, _)| *node)
+    view.hosts
+        .nodes
+        .iter()
+        .find(|(_, record)| has_source(&record.address))
+        .is_none_or(|(node, _)| !failed.contains(node))
 }
 
 #[cfg(test)]
@@ -47,8 +53,13 @@ mod tests {
     #[test]
     fn a_client_on_another_machine_does_not_die_with_the_node_that_served_it() {
         let view = MetaState::new(ClusterId(1), false);
-        let host = |key: &str| host_of(&view, VolumeId(1), &ClientId { node: Some(NodeId(2)), key: key.to_owned() });
         let keys = ["unix/node2#0", "tcp/127.0.0.1#0", "tcp/192.0.2.7#1", "tcp/an unknown address#0"];
-        assert_eq!(keys.map(host), [Some(NodeId(2)), Some(NodeId(2)), None, None]);
+        let survivors = |node: Option<u32>| {
+            let client = |key: &str| ClientId { node: node.map(NodeId), key: key.to_owned() };
+            keys.map(|key| may_have_survived(&view, VolumeId(1), &client(key), &[NodeId(2)].into()))
+        };
+        assert_eq!(survivors(Some(2)), [false, false, true, true]);
+        assert_eq!(survivors(None), [false, false, true, true], "all nodes run in one process");
+        assert_eq!(survivors(Some(3)), [true; 4]);
     }
 }
