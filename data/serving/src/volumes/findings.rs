@@ -69,7 +69,7 @@ fn describe_loss(attached: &Attached, status: &VolumeStatus) -> String {
     let (name, lost, all) = (attached.name(), status.segments_lost, status.segments);
     format!(
         "volume {name} has lost data in {lost} of its {all} segments: reads of that data fail, and the rest is \
-         readable"
+         readable; the lost blocks may already have been overwritten"
     )
 }
 

@@ -38,7 +38,7 @@ impl Audit {
         for volume in volumes {
             let Some(info) = status.volumes.iter().find(|info| info.id == volume.id.0) else { continue };
             if info.redundancy == "lost" {
-                volume.note_lost();
+                volume.note_lost(has_destroyed_segment(fleet, volume.id));
             }
             // Behind a broken link, a seal may have missed a host since.
             if is_ok || info.redundancy == "whole" && fleet.cables.is_mended() {
@@ -87,6 +87,20 @@ async fn check_redundancy(fleet: &Fleet, volumes: BTreeSet<VolumeId>, with_journ
         }
     }
     Ok(())
+}
+
+/// Whether the volume is served, and lists a segment of which the surviving disks have too few shards.
+fn has_destroyed_segment(fleet: &Fleet, id: VolumeId) -> bool {
+    let shards = shards_on_disks(fleet, id);
+    fleet.machines().iter().filter_map(|machine| machine.daemon()).any(|daemon| {
+        let (view, Some(owner)) = (daemon.host.view(), daemon.host.volumes().serving(id)) else { return false };
+        let segments = owner.volume.index().segments();
+        let mut own = segments.iter().filter(|it| !it.is_cold).map(|it| it.sealed.name).filter(|it| it.volume == id);
+        own.any(|name| {
+            let held: BTreeSet<_> = shards.get(&name).into_iter().flatten().map(|(index, _)| index).collect();
+            view.pools.get(&name.pg.pool).is_some_and(|pool| held.len() < pool.scheme.k())
+        })
+    })
 }
 
 fn check_journal(fleet: &Fleet, view: &MetaState, volume: &Volume) -> Result<(), String> {

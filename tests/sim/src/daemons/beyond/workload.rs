@@ -39,6 +39,8 @@ pub(super) struct Tracked {
     may_lose_data: AtomicBool,
     /// Status has called it lost.
     was_lost: AtomicBool,
+    /// The disks have confirmed that. The loss can still end, if the guest had overwritten the blocks on the missing shards.
+    was_destroyed: AtomicBool,
     /// The failures that all pools with its data tolerate.
     tolerates: AtomicUsize,
 }
@@ -58,6 +60,7 @@ impl Tracked {
             has_consent: AtomicBool::new(false),
             may_lose_data: AtomicBool::new(false),
             was_lost: AtomicBool::new(false),
+            was_destroyed: AtomicBool::new(false),
             tolerates: AtomicUsize::new(1),
         })
     }
@@ -110,7 +113,8 @@ impl Tracked {
     }
 
     /// Status calls it lost.
-    pub(super) fn note_lost(&self) {
+    pub(super) fn note_lost(&self, has_destroyed_segment: bool) {
+        self.was_destroyed.fetch_or(has_destroyed_segment, Ordering::Relaxed);
         self.was_lost.store(true, Ordering::Relaxed);
         if !self.may_lose_data.load(Ordering::Relaxed) {
             self.fleet.executor.fail(format!("{} has lost data, although enough data disks have survived", self.name));
@@ -119,7 +123,7 @@ impl Tracked {
 
     /// All surviving disks are back, and status says whether it `is_lost`.
     pub(super) fn judge_loss(&self, is_lost: bool) {
-        if !is_lost && self.was_lost.load(Ordering::Relaxed) {
+        if !is_lost && self.was_lost.load(Ordering::Relaxed) && !self.was_destroyed.load(Ordering::Relaxed) {
             self.fleet.executor.fail(format!("{} was reported as lost, and its data has returned", self.name));
         } else if is_lost && !self.has_consent.load(Ordering::Relaxed) {
             self.fleet.executor.fail(format!("{} has lost data, and no command has asked for consent", self.name));
