@@ -56,8 +56,8 @@ pub(super) fn check_fit(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Result<(
         ClusterError::Invalid(match facts.view.version() {
             GIVE_UP_SINCE.. => format!("{error}. To discard the disk and continue with less redundancy, pass {force}--accept-data-loss"),
             _ => format!(
-                "{error}. Or replace the host with `xsan node join --replace`, or the disk with `xsan device replace`: during an \
-                 upgrade, a cluster cannot continue with less redundancy"
+                "{error}. Or replace the host with `xsan node join --replace`, or the disk with `xsan device replace`. To \
+                 continue with less redundancy instead, first run `xsan cluster upgrade finalize`"
             ),
         })
     })

@@ -2,7 +2,7 @@
 
 use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;
-use xsan_api::{Role, UpgradeStatus};
+use xsan_api::{FinalizeUpgrade, Role, UpgradeStatus};
 use xsan_cluster::{ClusterError, Member};
 
 pub(super) fn routes() -> Routes {
@@ -25,7 +25,7 @@ async fn hold(admin: Admin) -> Answer<UpgradeStatus> {
     show(admin).await
 }
 
-async fn finalize(admin: Admin) -> Answer<UpgradeStatus> {
-    member(&admin)?.finalize_upgrade().await?;
+async fn finalize(admin: Admin, Json(request): Json<FinalizeUpgrade>) -> Answer<UpgradeStatus> {
+    member(&admin)?.finalize_upgrade(&request.without).await?;
     show(admin).await
 }

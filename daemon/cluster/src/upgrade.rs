@@ -159,13 +159,31 @@ impl Member {
     /// Ends a hold, and raises the feature version to that of this release.
     ///
     /// # Errors
-    /// The hosts differ in their feature versions, or one does not respond; there is no quorum.
-    pub async fn finalize_upgrade(&self) -> Result<(), ClusterError> {
+    /// The hosts differ in their feature versions; one does not respond and is not in `without`; there is no quorum.
+    pub async fn finalize_upgrade(&self, without: &[String]) -> Result<(), ClusterError> {
         let view = self.newest_view().await?;
-        let supported = self.supported_versions(&view).await;
+        for name in without {
+            let node = view.node_named(name).ok_or_else(|| ClusterError::NoNode(name.clone()))?;
+            if node.state != NodeState::Down {
+                return Err(ClusterError::Invalid(format!("node {name} is not down, so it cannot be left out")));
+            }
+        }
+        let mut supported = self.supported_versions(&view).await;
+        supported.retain(|(name, highest)| highest.is_some() || !without.contains(name));
         // If another host is newer than this one, the hold is meant for that upgrade.
         let newest = supported.iter().filter_map(|(_, highest)| *highest).fold(FEATURE_VERSION, u16::max);
-        check_supported(&supported, newest)?;
+        check_supported(&supported, newest).map_err(|error| match &error {
+            ClusterError::SilentHosts(names) => ClusterError::Refused {
+                kind: ErrorKind::Unavailable,
+                message: error.to_string(),
+                next_step: format!(
+                    "bring the hosts back and try again; if they will not return, run `xsan cluster upgrade finalize \
+                     --without {}`",
+                    names.replace(' ', "")
+                ),
+            },
+            _ => error,
+        })?;
         self.change_gate(|view| Ok(raising(view, FEATURE_VERSION))).await?;
         if let Some(raise) = self.view().raise_command(FEATURE_VERSION) {
             self.consensus.propose(raise).await?;

@@ -1,7 +1,7 @@
 //! The progress of an upgrade (RFC 0071).
 
 use raft_meta::MetaState;
-use raft_meta::format::SNAPSHOT_VERSION_UNTOLD;
+use raft_meta::format::{FEATURE_VERSION, SNAPSHOT_VERSION_UNTOLD};
 use xsan_api::{NodeRelease, Problem, UpgradeStatus};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
@@ -29,7 +29,11 @@ pub fn status(facts: &Facts) -> UpgradeStatus {
 /// A hold is only `info`, because the upgrade of each host waits for a healthy cluster.
 pub(crate) fn problem(view: &MetaState) -> Option<Problem> {
     is_held(view).then(|| {
-        let message = format!("feature version {} is held, so newer features are disabled", view.version());
+        let effect = match view.version() < FEATURE_VERSION {
+            true => ", so newer features are disabled",
+            false => " for the next upgrade",
+        };
+        let message = format!("feature version {} is held{effect}", view.version());
         let advice =
             "when all hosts are upgraded and you no longer need to downgrade, run `xsan cluster upgrade finalize`";
         Problem::new("UPGRADE_HELD", "info", "upgrade", message, advice)

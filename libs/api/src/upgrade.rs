@@ -20,6 +20,14 @@ pub struct UpgradeStatus {
     pub nodes: Vec<NodeRelease>,
 }
 
+/// Ends a hold, and raises the feature version.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct FinalizeUpgrade {
+    /// Nodes that are down and are not waited for. If one returns with an older release, its daemon exits.
+    #[serde(default)]
+    pub without: Vec<String>,
+}
+
 /// The release that a node runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]

@@ -3,7 +3,7 @@
 use crate::{Failure, Output, consent, output};
 use xsan_api::client::Client;
 use xsan_api::text::names;
-use xsan_api::{Done, NodeRelease, UpgradeStatus};
+use xsan_api::{Done, FinalizeUpgrade, NodeRelease, UpgradeStatus};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum UpgradeCommand {
@@ -16,8 +16,11 @@ pub enum UpgradeCommand {
     Hold,
     /// End a hold, and raise the feature version now. Afterwards, no host can be downgraded.
     ///
-    /// All hosts must be upgraded and online.
+    /// All hosts must be upgraded, and online unless you leave them out.
     Finalize {
+        /// Do not wait for these nodes, which must be down. If one returns with an older release, its daemon exits until you upgrade it.
+        #[arg(long, value_name = "NODE", value_delimiter = ',')]
+        without: Vec<String>,
         /// Do not ask for confirmation.
         #[arg(long)]
         yes: bool,
@@ -32,9 +35,9 @@ pub async fn run(client: &Client, command: Option<UpgradeCommand>, format: Outpu
     let status: UpgradeStatus = match command.unwrap_or(UpgradeCommand::Status) {
         UpgradeCommand::Status => client.get("/v1/upgrade").await?,
         UpgradeCommand::Hold => client.post("/v1/upgrade/hold", &Done {}).await?,
-        UpgradeCommand::Finalize { yes } => {
+        UpgradeCommand::Finalize { without, yes } => {
             consent::confirm(yes, "Finalize the upgrade? No host can be downgraded afterwards.")?;
-            client.post("/v1/upgrade/finalize", &Done {}).await?
+            client.post("/v1/upgrade/finalize", &FinalizeUpgrade { without }).await?
         }
     };
     output::show(format, &status, || {
@@ -62,7 +65,7 @@ fn next_step(status: &UpgradeStatus) -> String {
     let others = status.nodes.iter().filter(|node| node.supported_feature_version.is_none_or(|it| Some(it) != newest));
     let others = names(&others.map(|node| node.name.as_str()).collect::<Vec<_>>());
     match (status.state.as_str(), status.held) {
-        ("mixed", true) => format!("next, upgrade {others}; then run {FINALIZE}"),
+        ("mixed", true) => format!("to complete the upgrade, upgrade {others}, and then run {FINALIZE}"),
         ("mixed", false) => format!(
             "next, upgrade {others}; a downgrade is impossible from ten minutes later at the latest, unless you first run \
              {HOLD}"
@@ -76,9 +79,12 @@ fn next_step(status: &UpgradeStatus) -> String {
             format!("a host has begun to raise the feature version; upgrade all nodes, then run {FINALIZE}")
         }
         ("complete", true) => {
-            format!("no node supports a higher feature version; upgrade them, or end the hold with {FINALIZE}")
+            format!("the hold applies to the next upgrade, and permits no earlier release; to end it, run {FINALIZE}")
         }
         ("complete", false) => "the cluster has the highest feature version that its nodes support".to_owned(),
-        _ => format!("the feature version cannot rise while these nodes do not respond: {others}"),
+        _ => format!(
+            "the feature version cannot rise while these nodes do not respond: {others}; bring them back, or pass \
+             --without to {FINALIZE}"
+        ),
     }
 }

@@ -105,3 +105,35 @@ fn a_held_feature_version_rises_only_when_the_upgrade_is_finalized() {
     let audit = hosts.ok(1, &["audit"]).to_string();
     assert!(audit.contains("POST /v1/upgrade/hold") && audit.contains("POST /v1/upgrade/finalize"), "{audit}");
 }
+
+#[test]
+fn a_host_that_dies_during_a_hold_can_be_given_up_without_a_spare() {
+    let mut hosts = match Hosts::in_network_without_pool(3, 0) {
+        Ok(hosts) => hosts,
+        Err(error) => return skipped(&format!("no network namespaces here: {error}")),
+    };
+    when_available(&hosts, 1, &["api-token", "create", "first", "--role", "viewer"]);
+    when_available(&hosts, 1, &["cluster", "upgrade", "hold"]);
+    hosts.ok(1, &["pool", "create", "p", "--replicas", "3"]);
+    eventually(120, "the quorum survives the loss of a host", || {
+        let status = hosts.status(1);
+        let voters = status["nodes"].as_array().expect("nodes").iter().filter(|node| node["metadata"] == "voter");
+        if voters.count() >= 2 { Ok(()) } else { Err(status.to_string()) }
+    });
+    hosts.kill(3);
+    eventually(120, "the host is down", || if hosts.state(1, 3) == "down" { Ok(()) } else { Err("it is up".into()) });
+
+    let remove = ["node", "remove", "n3", "--accept-data-loss"];
+    let advises = |command: &[&str], advice: &str| {
+        eventually(60, advice, || match hosts.run(1, command) {
+            refused if refused.code != 0 && refused.stderr.contains(advice) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    };
+    advises(&remove, "`xsan cluster upgrade finalize`");
+    advises(&["cluster", "upgrade", "finalize", "--yes"], "finalize --without n3`");
+    advises(&["cluster", "upgrade", "finalize", "--yes", "--without", "n1"], "is not down");
+    assert_eq!(feature_version(&hosts, 1), (22, true));
+    when_available(&hosts, 1, &["cluster", "upgrade", "finalize", "--yes", "--without", "n3"]);
+    when_available(&hosts, 1, &remove);
+}
