@@ -69,7 +69,7 @@ fn pages_in_use(path: &Path, range: std::ops::Range<u64>) -> Vec<u64> {
     while offset < end {
         let length = (buffer.len() as u64).min(end - offset) as usize;
         file.read_exact_at(&mut buffer[..length], offset).expect("bytes of the device");
-        let used = buffer[..length].chunks(PAGE).enumerate().filter(|(_, page)| page.iter().any(|&byte| byte != 0));
+        let used = buffer[..length].chunks(PAGE).enumerate().filter(|(_, page)| **page != [0; PAGE][..page.len()]);
         pages.extend(used.map(|(index, _)| offset + (index * PAGE) as u64));
         offset += length as u64;
     }
