@@ -121,9 +121,8 @@ pub(super) async fn run(args: DevArgs) -> Result<(), Failure> {
     let tls = tls(&args, &env)?;
     let cluster = Arc::new(DevCluster::open(&env, options).await?);
     drop(env.spawn("memory", xsan_env::allocator::release_regularly(env.clone(), cluster.buffers().clone())));
-    let exports = Arc::new(cluster.volumes().clone());
     let limits = Limits { tcp_multi_conn: args.tcp_multi_conn, ..Limits::default() };
-    let gateway = Server::new(env.clone(), cluster.buffers().clone(), exports, limits);
+    let gateway = Server::new(env.clone(), cluster.buffers().clone(), cluster.exports(), limits);
     cluster.set_gateway(gateway.clone());
     let sockets = Sockets {
         dir: args.dir.clone(),

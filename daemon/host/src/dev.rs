@@ -174,6 +174,12 @@ impl DevCluster {
         self.host.volumes()
     }
 
+    /// What a gateway serves.
+    #[must_use]
+    pub fn exports(&self) -> Arc<Serving> {
+        Arc::clone(self.host.serving())
+    }
+
     /// The nodes, in order.
     #[must_use]
     pub fn nodes(&self) -> &[DevNode] {

@@ -1,5 +1,4 @@
-//! A gateway process: the volumes that it has taken over, and the NBD server that guests reach them by. The same parts
-//! as in production, put together as `xsan dev` does it.
+//! A gateway process: the volumes that it has taken over, and the NBD server through which guests reach them.
 
 use crate::executor::{Dice, Owner};
 use crate::link::Weather;
