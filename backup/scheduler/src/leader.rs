@@ -1,42 +1,49 @@
 //! While this process leads, starts the attempts that are due and deletes the snapshots that no schedule needs.
 
+use raft_meta::Consensus;
 use raft_meta::format::BACKUP_SCHEDULES_SINCE;
-use raft_meta::{Command, Consensus};
+use std::sync::Arc;
 use std::time::Duration;
-use xsan_cluster::Member;
+use xsan_cluster::ClusterError;
+use xsan_cluster::clock::Timekeeper;
 use xsan_control::backups::snapshots::Orphans;
 use xsan_control::backups::{Step, next_step};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// The next command, or how long to wait for a change of the metadata.
-fn decide(member: &Member, orphans: &mut Orphans) -> Result<Command, Option<Duration>> {
-    let (view, time) = (member.view(), member.time());
-    if !member.leads() || view.version() < BACKUP_SCHEDULES_SINCE {
-        return Err(None);
+/// Proposes the next command, if there is one. Returns how long to wait for a change of the metadata.
+async fn advance(keeper: &Timekeeper, orphans: &mut Orphans) -> Result<Option<Duration>, ClusterError> {
+    let member = keeper.member();
+    while member.leads() && member.view().version() >= BACKUP_SCHEDULES_SINCE {
+        let time = keeper.recorded_time().await?;
+        let view = member.view();
+        let command = match next_step(&view, time.millis, member.own().is_none()) {
+            Step::Propose(command) => command.into(),
+            Step::Wait(wait) => match orphans.next(&view, time.confirmed_millis) {
+                Some(command) => command,
+                None => return Ok(wait),
+            },
+        };
+        member.propose(command).await?;
     }
-    match next_step(&view, time.millis, member.own().is_none()) {
-        Step::Propose(command) => Ok(command.into()),
-        Step::Wait(wait) => orphans.next(&view, time.confirmed_millis).ok_or(wait),
-    }
+    Ok(None)
 }
 
 /// Runs until it is aborted or the metadata shuts down.
-pub(crate) async fn run(member: Member) {
+pub(crate) async fn run(keeper: Arc<Timekeeper>) {
+    let member = keeper.member();
     let (mut status, mut applied) = (member.group.status(), member.group.subscribe());
     let mut orphans = Orphans::default();
     loop {
         status.borrow_and_update();
         applied.borrow_and_update();
-        let wait = match decide(&member, &mut orphans) {
-            Ok(command) => {
-                if let Err(error) = member.propose(command).await {
-                    tracing::info!(%error, "cannot advance a backup schedule; will retry");
-                    member.env.sleep(RETRY_AFTER).await;
-                }
+        let wait = match advance(&keeper, &mut orphans).await {
+            Ok(wait) => wait,
+            Err(error) => {
+                tracing::info!(%error, "cannot advance a backup schedule; will retry");
+                member.env.sleep(RETRY_AFTER).await;
                 continue;
             }
-            Err(wait) => wait,
         };
         let changed = async {
             tokio::select! {

@@ -61,7 +61,7 @@ pub fn kept_at<T: Copy + Ord>(
     let Some(extended) = time.retention(rule) else { return oldest_first.iter().map(|(_, one)| *one).collect() };
     let local = |items: &[(u64, T)]| items.iter().map(|(at, one)| (zone.local(*at), *one)).collect::<Vec<_>>();
     let mut kept = kept_in_order(&extended, local(oldest_first));
-    // The dates reveal some jumps that were not recorded, for example because the host lost power just then.
+    // Below the feature version of timers, only the dates reveal a jump.
     let mut plausible = oldest_first.to_vec();
     plausible.retain(|(at, _)| at.saturating_sub(time.latest_millis) <= SKEW_MILLIS_MAX);
     // `dedup_by` compares each item with the last one that it has retained.

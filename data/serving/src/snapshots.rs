@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_api::text::name_of_time;
 use xsan_cluster::ClusterError;
-use xsan_cluster::clock::{Clock, ClusterTime};
+use xsan_cluster::clock::{ClusterTime, Timekeeper};
 use xsan_cluster::schedule::{due_in, outdated_in};
 use xsan_cluster::zone::Zone;
 use xsan_env::{Env, Moment};
@@ -65,14 +65,35 @@ impl Timers {
     }
 }
 
-/// As [`follow_with`], for a process that knows only its own clock.
-pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
-    let own = env.clone();
-    follow_with(env, Arc::new(move || ClusterTime::of_clock(own.wall_millis())), volumes, meta).await;
+/// What schedules follow.
+#[derive(Clone)]
+pub(crate) enum Clock {
+    Own(Env),
+    Cluster(Arc<Timekeeper>),
 }
 
-/// Performs that work for the attached volumes, until it is aborted.
-pub async fn follow_with(env: Env, clock: Clock, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
+impl Clock {
+    fn millis(&self) -> u64 {
+        match self {
+            Self::Own(env) => env.wall_millis(),
+            Self::Cluster(keeper) => keeper.member().time().millis,
+        }
+    }
+
+    async fn recorded_time(&self) -> Result<ClusterTime, ClusterError> {
+        match self {
+            Self::Own(env) => Ok(ClusterTime::of_clock(env.wall_millis())),
+            Self::Cluster(keeper) => keeper.recorded_time().await,
+        }
+    }
+}
+
+/// Performs that work for the attached volumes by the clock of this process alone, until it is aborted.
+pub async fn follow(env: Env, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
+    follow_with(env.clone(), Clock::Own(env), volumes, meta).await;
+}
+
+pub(crate) async fn follow_with(env: Env, clock: Clock, volumes: VolumeManager, meta: Arc<dyn Consensus>) {
     let (mut applied, mut arrivals) = (meta.subscribe(), volumes.arrivals());
     let (mut cursor, mut timers) = (VolumeCursor::default(), Timers::default());
     loop {
@@ -134,16 +155,15 @@ fn run_schedule(
     schedule: Schedule,
     meta: &Arc<dyn Consensus>,
 ) -> Duration {
-    let known: Vec<_> = volumes.view().snapshots_of(attached.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
-    let due = due_in(&schedule, &known, clock().millis);
+    let due = due_in(&schedule, &snapshots_of(&volumes.view(), attached.id), clock.millis());
     if due > 0 {
         return Duration::from_millis(due);
     }
     if !attached.snapshot_tasks.is_creating.swap(true, Ordering::Relaxed) {
         let (env, volumes, attached, meta) = (env.clone(), volumes.clone(), Arc::clone(attached), Arc::clone(meta));
-        let clock = Arc::clone(clock);
+        let clock = clock.clone();
         drop(env.clone().spawn("created a scheduled snapshot", async move {
-            if let Err(error) = snapshot_on_schedule(&env, &clock, &volumes, &attached, &*meta).await {
+            if let Err(error) = snapshot_on_schedule(&env, &clock, &volumes, &attached, schedule, &*meta).await {
                 tracing::warn!(volume = attached.name(), %error, "cannot create a scheduled snapshot; will retry");
                 env.sleep(RETRY_AFTER).await;
             }
@@ -154,16 +174,25 @@ fn run_schedule(
     Duration::from_secs(schedule.every_seconds.into()).min(RETRY_AFTER)
 }
 
+fn snapshots_of(view: &MetaState, volume: VolumeId) -> Vec<Snapshot> {
+    view.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.clone()).collect()
+}
+
 async fn snapshot_on_schedule(
     env: &Env,
     clock: &Clock,
     volumes: &VolumeManager,
     attached: &Arc<Attached>,
+    schedule: Schedule,
     meta: &dyn Consensus,
 ) -> Result<(), ClusterError> {
     let (volume, pin) = (attached.id, attached.pin(env).await?);
     // Taken after the pin, so that the content is no newer than the name says.
-    let time = clock();
+    let time = clock.recorded_time().await?;
+    if due_in(&schedule, &snapshots_of(&meta.view(), volume), time.millis) > 0 {
+        // The clock has been corrected. A pin without a name is released.
+        return Ok(());
+    }
     let (created_millis, now_millis) = (time.millis, time.confirmed_millis);
     let name = name_of_time(created_millis).parse()?;
     let snapshot = Snapshot { name, created_millis, locked_until_millis: 0, is_scheduled: true };
@@ -172,7 +201,7 @@ async fn snapshot_on_schedule(
     let view = meta.view();
     // The retention may have been extended meanwhile.
     let Some(schedule) = view.schedules.get(&volume).copied() else { return Ok(()) };
-    let known: Vec<_> = view.snapshots_of(volume).map(|(_, _, snapshot)| snapshot.clone()).collect();
+    let known = snapshots_of(&view, volume);
     let unneeded = match repeated(volumes, volume, &known).await? {
         Some(name) => vec![name],
         None => outdated_in(&Zone::of_snapshots(&view, volume), &schedule, &known, &time),

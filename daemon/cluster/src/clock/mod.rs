@@ -1,16 +1,18 @@
 //! The cluster's time (RFC 0068): a date has passed when the clocks of most hosts have passed it.
 
 mod jumps;
+mod keeper;
 #[cfg(test)]
 mod tests;
 mod timers;
 
 pub use jumps::Jumps;
+pub use keeper::Timekeeper;
 
 use crate::error::ClusterError;
 use crate::member::Member;
 use raft_meta::format::CLOCKS_SINCE;
-use raft_meta::{Consensus, MetaState, NodeState, Schedule, Transaction};
+use raft_meta::{MetaState, NodeState, Schedule, Transaction};
 use std::sync::Arc;
 use std::time::Duration;
 use timers::{Clocks, Timers};
@@ -24,10 +26,6 @@ pub(crate) const SKEW_MILLIS_MAX: u64 = 10_000;
 /// How often, and how many times, a host that has just started looks for the clock of an online peer.
 const READING_EVERY: Duration = Duration::from_millis(250);
 const READING_TRIES: u32 = 40;
-
-/// How often running timers are stored. A reboot loses the time since then.
-const STORE_EVERY: Duration = Duration::from_secs(600);
-const STORE_RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// A recorded time that is further in the future came from a wrong clock.
 pub const FUTURE_MILLIS_MAX: u64 = 300_000;
@@ -113,14 +111,14 @@ impl Member {
     /// The cluster's time. It uses the readings that link probes have brought, and sends no message.
     #[must_use]
     pub fn time(&self) -> ClusterTime {
-        let (timers, clocks, _) = self.compared(&self.view());
+        let (timers, clocks) = self.compared(&self.view());
         timers.time(&clocks)
     }
 
     /// For how much more running time a timer holds a lock that ends at `until_millis`; 0 if it waits for a clock instead.
     #[must_use]
     pub fn timed_lock_millis(&self, until_millis: u64) -> u64 {
-        let (timers, clocks, _) = self.compared(&self.view());
+        let (timers, clocks) = self.compared(&self.view());
         if clocks.lacks_readings { 0 } else { timers.millis_until(&clocks, until_millis) }
     }
 
@@ -130,11 +128,11 @@ impl Member {
         Clocks::new(self.env.wall_millis(), self.peers.clocks(self.env.now()), expects_readings)
     }
 
-    /// The stored timers after a comparison with the clocks, those clocks, and whether the timers must be stored at once.
-    fn compared(&self, view: &MetaState) -> (Timers, Clocks, bool) {
+    /// The stored timers after a comparison with the clocks, and those clocks.
+    fn compared(&self, view: &MetaState) -> (Timers, Clocks) {
         let (mut timers, clocks) = (Timers::stored(view).at(self.env.boot_id(), self.env.now()), self.clocks(view));
-        let is_urgent = timers.compare(&clocks);
-        (timers, clocks, is_urgent)
+        timers.compare(&clocks);
+        (timers, clocks)
     }
 
     /// The states of the other hosts that have joined.
@@ -192,7 +190,7 @@ impl Member {
             return Ok(self.time().latest_millis.saturating_add(for_millis));
         }
         let start = |view: &MetaState, changes: &mut Transaction| {
-            let (before, clocks, _) = self.compared(view);
+            let (before, clocks) = self.compared(view);
             let mut timers = before.clone();
             let until_millis = timers.start_lock(&clocks, for_millis);
             if timers != before {
@@ -201,85 +199,5 @@ impl Member {
             Ok(until_millis)
         };
         self.transact(start).await
-    }
-
-    /// Stores the progress of the timers, and the jumps of the cluster's time. Runs until the metadata shuts down.
-    pub async fn keep_timers(&self) {
-        // Without the first reading, an outage would count as a jump.
-        for _ in 0..READING_TRIES {
-            if !(self.clocks(&self.view()).lacks_readings && self.awaits_reading()) {
-                break;
-            }
-            self.env.sleep(READING_EVERY).await;
-        }
-        let mut applied = self.group.subscribe();
-        let (mut needs, mut due) = (None, None);
-        loop {
-            // Each run of a schedule changes the metadata, so a jump that has caused one is seen.
-            applied.borrow_and_update();
-            let (view, now) = (self.view(), self.env.now());
-            let (timers, Clocks { lacks_readings, .. }, is_urgent) = self.compared(&view);
-            let (stores, has_schedules) = (self.stores_timers(&view), schedule_rules(&view).next().is_some());
-            let current = Some([stores, has_schedules, !timers.is_empty(), lacks_readings]);
-            drop(view);
-            if current != needs || (stores && is_urgent) || due.is_some_and(|due| due <= now) {
-                needs = current;
-                due = match self.store_timers().await {
-                    Ok(are_running) => are_running.then(|| now.after(STORE_EVERY)),
-                    Err(error) => {
-                        tracing::debug!(%error, "cannot store the timers of locks and retention; will retry");
-                        Some(self.env.now().after(STORE_RETRY_AFTER))
-                    }
-                };
-            }
-            // A reading does not change the metadata.
-            let wake = due.map(|due: Moment| if lacks_readings { due.min(now.after(STORE_RETRY_AFTER)) } else { due });
-            let changed = match wake {
-                Some(wake) => self.env.timeout(wake.since(self.env.now()), applied.changed()).await,
-                None => Some(applied.changed().await),
-            };
-            if changed.is_some_and(|changed| changed.is_err()) {
-                return;
-            }
-        }
-    }
-
-    /// A background task must not raise the feature version, and hosts must not take the timers from each other.
-    fn stores_timers(&self, view: &MetaState) -> bool {
-        view.version() >= CLOCKS_SINCE && (self.leads() || !self.has_peers(view))
-    }
-
-    /// Returns whether any timer runs.
-    async fn store_timers(&self) -> Result<bool, ClusterError> {
-        let view = self.view();
-        let Some(timers) = self.updated_timers(&view) else { return Ok(false) };
-        if self.stores_timers(&view) {
-            let store = |view: &MetaState, changes: &mut Transaction| {
-                if let Some(timers) = self.updated_timers(view) {
-                    changes.put(view, None, "", &timers);
-                }
-                Ok(())
-            };
-            self.transact(store).await?;
-        }
-        Ok(!timers.is_empty())
-    }
-
-    /// The timers as they should be stored now; `None` if none is stored or needed.
-    fn updated_timers(&self, view: &MetaState) -> Option<Timers> {
-        if view.version() < CLOCKS_SINCE {
-            return None;
-        }
-        let (mut timers, clocks, _) = self.compared(view);
-        let mut is_needed = !Timers::stored(view).is_empty();
-        // A lock has no timer yet if it was set at an earlier feature version.
-        let snapshots = view.volumes.keys().flat_map(|volume| view.snapshots_of(*volume)).map(|(.., it)| it);
-        let last = snapshots.max_by_key(|it| it.locked_until_millis);
-        if let Some(last) = last.filter(|last| !clocks.lacks_readings && !timers.covers(last.locked_until_millis)) {
-            timers.cover(&clocks, clocks.median.millis.max(last.created_millis), last.locked_until_millis);
-            is_needed = true;
-        }
-        timers.follow(&clocks, schedule_rules(view).map(jumps::span_millis).max().unwrap_or(0));
-        (is_needed || !timers.is_empty()).then_some(timers)
     }
 }

@@ -46,7 +46,7 @@ impl History {
         if host == self.wrong { self.error_millis } else { 0 }
     }
 
-    /// As `Member::compared`.
+    /// As `Timekeeper::compared`.
     fn compared(&mut self) -> (Timers, Clocks, bool) {
         let errors = [0, 1, 2, 3].map(|host| self.error_of(host));
         for (host, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_online) {
@@ -56,7 +56,7 @@ impl History {
         let readings = self.peers.values().filter_map(|peer| peer.reading).map(clock).collect();
         let clocks = Clocks::new(clock(errors[0]), readings, !self.peers.is_empty());
         let mut timers = self.stored.clone().at(self.boot_id, Moment(self.uptime_millis * 1_000_000));
-        let is_urgent = timers.compare(&clocks);
+        let is_urgent = timers.compare(&clocks).is_some();
         (timers, clocks, is_urgent)
     }
 

@@ -34,6 +34,14 @@ impl Clocks {
     }
 }
 
+/// What a comparison of the timers with the clocks has shown, other than the passing of time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// Two clocks have begun or ceased to agree.
+    Confirmation,
+    Jump,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Timer {
     /// What its clock shows, had it never been set.
@@ -92,14 +100,14 @@ impl Timers {
         self.shared.take_if(|timer| timer.millis >= timer.ends_millis);
     }
 
-    /// Compares the timers with the clocks. Returns whether that has shown something which must be stored at once.
-    pub(super) fn compare(&mut self, clocks: &Clocks) -> bool {
+    /// Compares the timers with the clocks. A change must be stored at once.
+    pub(super) fn compare(&mut self, clocks: &Clocks) -> Option<Change> {
         if let Some(shared) = self.shared.as_mut().filter(|_| clocks.count > 1) {
             // The true time lies between the two middle clocks.
             shared.millis = shared.millis.clamp(clocks.median.millis, clocks.median.latest_millis);
             self.drop_ended();
         }
-        let (Some(before), now) = (self.followed, clocks.shown()) else { return false };
+        let (before, now) = (self.followed?, clocks.shown());
         let is_true = before.is_confirmed && now.is_confirmed;
         let has_jumped = !is_true && before.millis.abs_diff(now.millis) > SKEW_MILLIS_MAX;
         if is_true {
@@ -113,7 +121,8 @@ impl Timers {
         // Small steps of an unconfirmed time add up until they count as a jump.
         let millis = if has_jumped || now.is_confirmed { now.millis } else { before.millis };
         self.followed = Some(Followed { millis, ..now });
-        has_jumped || before.is_confirmed != now.is_confirmed
+        let confirmation = (before.is_confirmed != now.is_confirmed).then_some(Change::Confirmation);
+        has_jumped.then_some(Change::Jump).or(confirmation)
     }
 
     /// The cluster's time, after [`Self::compare`].
@@ -245,8 +254,8 @@ mod tests {
         let mut timers = Timers::default().at(7, day(0));
         timers.follow(&clocks(&[0, 0]), 30 * DAY);
         let mut timers = timers.at(8, day(0));
-        assert!(!timers.compare(&clocks(&[365, 5, 5])));
-        assert!(timers.compare(&clocks(&[365])) && !timers.compare(&clocks(&[365])));
+        let changes = [&[365, 5, 5][..], &[365], &[365]].map(|days| timers.compare(&clocks(days)));
+        assert_eq!(changes, [None, Some(Change::Jump), None]);
         assert_eq!(timers.jumps.count(), 1);
     }
 
