@@ -133,6 +133,12 @@ impl<'a> Known<'a> {
         matches!(self.condition(volume), Condition::Closed(fault) if fault.is_lost)
     }
 
+    /// Whether it is known to need a part that is lost.
+    #[must_use]
+    pub fn has_confirmed_loss(&self, volume: &Volume) -> bool {
+        matches!(self.condition(volume), Condition::Closed(fault) if fault.is_lost && !fault.is_unconfirmed)
+    }
+
     /// Whether it is lost, and nothing more of it can be rebuilt.
     #[must_use]
     pub fn is_beyond_repair(&self, volume: &Volume) -> bool {
@@ -483,7 +489,7 @@ mod tests {
         let volume = &state.volumes[&id];
         let is_beyond = |has_filled_all, planned: Epoch| {
             let mut report = word(&state, id, &[2]);
-            report.findings[0].fault = Some(Fault { is_lost: true, why: String::new() });
+            report.findings[0].fault = Some(Fault { is_lost: true, ..Fault::default() });
             report.findings[0].has_filled_all = has_filled_all;
             let mut known = Known::new(&state, [&report]);
             known.since(volume.pool, planned);
@@ -507,7 +513,7 @@ mod tests {
         let Ok(Outcome::Volume(clone)) = made else { panic!("a clone") };
         let origin_of = |volume: VolumeId, is_lost| {
             let mut report = word(&state, id, &[]);
-            report.findings[0].fault = Some(Fault { is_lost, why: String::new() });
+            report.findings[0].fault = Some(Fault { is_lost, ..Fault::default() });
             Known::new(&state, [&report]).lost_origin(&state.volumes[&volume]).map(|origin| origin.id)
         };
         assert_eq!([origin_of(clone, true), origin_of(clone, false), origin_of(id, true)], [Some(id), None, None]);

@@ -3,7 +3,7 @@
 use crate::health::suspects;
 use crate::survival::offline::needs_redundancy;
 use raft_meta::{Job, MetaState, NodeState};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use xsan_api::Event;
 use xsan_api::text::{counted, exact_duration};
 use xsan_cluster::events::News;
@@ -37,8 +37,8 @@ pub struct Watch {
     full: BTreeSet<DeviceId>,
     /// Volumes whose writes found no room.
     refused: BTreeSet<VolumeId>,
-    /// Volumes that have lost data.
-    lost: BTreeSet<VolumeId>,
+    /// Volumes with lost segments, and whether their loss was ever confirmed.
+    lost: BTreeMap<VolumeId, bool>,
     /// The messages of the write conflicts.
     conflicts: BTreeSet<String>,
 }
@@ -99,9 +99,13 @@ impl Watch {
     fn look_for_losses(&mut self, view: &MetaState, known: &Known<'_>, news: &mut News) {
         let before = std::mem::take(&mut self.lost);
         for volume in view.live_volumes() {
-            let Condition::Closed(Fault { is_lost: true, why }) = known.condition(volume) else { continue };
-            self.lost.insert(volume.id);
-            if !before.contains(&volume.id) {
+            let Condition::Closed(Fault { is_lost: true, is_unconfirmed, why }) = known.condition(volume) else {
+                continue;
+            };
+            let was_confirmed = before.get(&volume.id).copied();
+            let is_confirmed = !is_unconfirmed || was_confirmed == Some(true);
+            self.lost.insert(volume.id, is_confirmed);
+            if was_confirmed != Some(is_confirmed) {
                 news.push(("data_lost".into(), volume.name.to_string(), why));
             }
         }

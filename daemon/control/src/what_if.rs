@@ -59,8 +59,10 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
                 pool.name
             ));
         }
-        if volumes.iter().any(|volume| known.is_lost(volume) && !view.is_trashed(volume.id)) {
-            fatal.push(format!("pool {}: data is already lost: see `xsan health`", pool.name));
+        let damaged = volumes.iter().filter(|volume| known.is_lost(volume) && !view.is_trashed(volume.id));
+        if let Some(is_confirmed) = damaged.map(|volume| known.has_confirmed_loss(volume)).max() {
+            let state = if is_confirmed { "is already lost" } else { "may already be lost" };
+            fatal.push(format!("pool {}: data {state}: see `xsan health`", pool.name));
         }
         unknown.extend(doubt(&known, pool, &volumes, &survival));
     }

@@ -545,7 +545,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "VOLUME_LOST",
         severities: &["error"],
         stalls: true,
-        meaning: "Too few shards of some data remain. Reads of the affected blocks fail.",
+        meaning: "Too few shards of some segments remain. The message says whether a block that the volume uses is unreadable.",
         action: "Bring back any disk that held the data. Otherwise run `xsan volume lost NAME --read`, then \
              salvage or restore the volume.",
         page: "recover/lost-data.md",

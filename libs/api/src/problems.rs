@@ -103,6 +103,9 @@ pub struct ObjectCondition {
     pub message: String,
 }
 
+/// The label of a loss that is not confirmed.
+pub(crate) const POSSIBLE_LOSS: &str = "data possibly lost";
+
 /// A problem that `xsan health` reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
@@ -120,6 +123,9 @@ pub struct Problem {
     /// The objects whose condition it affects.
     #[serde(default)]
     pub objects: ProblemObjects,
+    /// It reports a loss of data, but no block that is in use is known to be unreadable.
+    #[serde(default)]
+    pub unconfirmed: bool,
 }
 
 impl Problem {
@@ -129,7 +135,7 @@ impl Problem {
     pub fn new(code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) -> Self {
         let objects = ProblemObjects::implied_by(code, subject);
         let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
-        Self { code, severity, subject, message, advice: advice.into(), objects }
+        Self { code, severity, subject, message, advice: advice.into(), objects, unconfirmed: false }
     }
 
     /// Whether it keeps the daemon of this node from starting again.
@@ -150,7 +156,7 @@ impl Problem {
         self.severity == "error" && HEALTH_CODES.iter().any(|known| known.code == self.code && known.stalls)
     }
 
-    /// Whether it reports lost data.
+    /// Whether it reports lost data, confirmed or not.
     #[must_use]
     pub fn is_data_loss(&self) -> bool {
         matches!(self.code.as_str(), "VOLUME_LOST" | "COLD_DATA_LOST")
@@ -174,12 +180,15 @@ impl Problem {
     pub fn rank(&self) -> impl Ord + Copy + use<> {
         let severity = ["info", "notice", "warning"].iter().position(|known| *known == self.severity).unwrap_or(3);
         let place = LABELS.iter().position(|(code, _)| *code == self.code).unwrap_or(LABELS.len());
-        (severity, self.stalls(), Reverse(place))
+        (severity, self.stalls(), Reverse(place), !self.unconfirmed)
     }
 
     /// The problem in a few words. A code without a label is spelled out.
     #[must_use]
     pub fn label(&self) -> String {
+        if self.unconfirmed {
+            return POSSIBLE_LOSS.to_owned();
+        }
         if let Some((_, label)) = LABELS.iter().find(|(code, _)| *code == self.code) {
             return (*label).to_owned();
         }

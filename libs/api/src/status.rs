@@ -53,12 +53,13 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// `data lost` or `data suspect`, if so. `health` does not say that.
+    /// `data lost`, `data possibly lost` or `data suspect`, if so. `health` does not say that.
     #[must_use]
     pub fn data_alarm(&self) -> Option<&'static str> {
-        match self.problems.iter().any(Problem::is_data_loss) {
-            true => Some("data lost"),
-            false => self.problems.iter().any(|problem| problem.code == "VOLUME_SUSPECT").then_some("data suspect"),
+        match self.problems.iter().filter(|problem| problem.is_data_loss()).map(|problem| problem.unconfirmed).min() {
+            Some(false) => Some("data lost"),
+            Some(true) => Some(crate::problems::POSSIBLE_LOSS),
+            None => self.problems.iter().any(|problem| problem.code == "VOLUME_SUSPECT").then_some("data suspect"),
         }
     }
 

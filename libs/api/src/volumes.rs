@@ -79,6 +79,9 @@ pub struct VolumeInfo {
     /// could not repair a shard) or `lost`. For a clone, it includes the data of its parents.
     #[serde(default)]
     pub redundancy: String,
+    /// It is `lost` because segments are damaged beyond repair, but no block that it uses is known to be unreadable.
+    #[serde(default)]
+    pub loss_unconfirmed: bool,
     /// Why a `mending` or `lacking` volume is not being repaired; `None`: repair is making progress, or the volume is neither.
     pub repair_waits: Option<crate::RepairWait>,
     /// Why it may lack flushed writes although reads succeed; `None`: it is not suspect.

@@ -371,6 +371,7 @@ fn volume_state(volume: &VolumeInfo) -> String {
     let state = &*volume.incomplete.as_ref().map_or_else(|| volume.state.clone(), |mark| mark.summary());
     let lacks = volume.lacking_places().join(", ");
     let text = match volume.redundancy.as_str() {
+        "lost" if volume.loss_unconfirmed => format!("{state}, data possibly lost"),
         "lost" if state == "idle" => "data lost".to_owned(),
         "lost" => format!("{state}, has lost data"),
         "waiting" if lacks.is_empty() => "waiting for hosts".to_owned(),

@@ -78,10 +78,13 @@ pub struct Silent {
 }
 
 /// Why a volume cannot be served.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     /// Whoever comes back, too little of it is left.
     pub is_lost: bool,
+    /// Segments are lost, but no block that the volume uses is known to be unreadable.
+    #[serde(default)]
+    pub is_unconfirmed: bool,
     /// For people.
     pub why: String,
 }

@@ -2,12 +2,14 @@
 
 use super::widgets::Tone;
 use super::words::capitalized;
-use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, Problem, VolumeInfo};
+use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, VolumeInfo};
 
 pub(crate) fn cluster(overview: &Overview) -> (Tone, &str) {
+    let losses = || overview.status.problems.iter().filter(|problem| problem.is_data_loss());
     match overview.status.health.as_str() {
         _ if !overview.has_quorum => (Tone::Bad, "No quorum"),
-        _ if overview.status.problems.iter().any(Problem::is_data_loss) => (Tone::Bad, "Data lost"),
+        _ if losses().any(|loss| !loss.unconfirmed) => (Tone::Bad, "Data lost"),
+        _ if losses().next().is_some() => (Tone::Bad, "Data possibly lost"),
         "stalled" => (Tone::Bad, "Stalled"),
         _ if overview.status.data_alarm().is_some() => (Tone::Bad, "Data suspect"),
         "ok" => (Tone::Good, "Healthy"),

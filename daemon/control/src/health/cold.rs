@@ -44,7 +44,8 @@ pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
         }
     };
     let advice = format!("restore the objects in the bucket and run `xsan scrub start`; otherwise {otherwise}");
-    let problem = Problem::new("COLD_DATA_LOST", "error", &name, message, advice);
+    // Only the owner of the volume checks whether the missing blocks are in use, and reports that as `VOLUME_LOST`.
+    let problem = Problem { unconfirmed: true, ..Problem::new("COLD_DATA_LOST", "error", &name, message, advice) };
     Some(problem.about(ObjectKind::Volume, (!view.is_trashed(volume.id)).then_some(&name)))
 }
 

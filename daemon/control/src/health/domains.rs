@@ -11,6 +11,7 @@ pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
             code: "FAILURE_DOMAIN_SHARED".into(),
             severity: "warning".into(),
             subject: name.to_string(),
+            unconfirmed: false,
             objects: ProblemObjects { pools: vec![name.to_string()], ..ProblemObjects::default() },
             message: format!(
                 "pool {name} has several shards of some segments on one {domain}, because a disk was moved there: \

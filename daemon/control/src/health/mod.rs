@@ -728,7 +728,7 @@ impl Found {
             let name = &volume.name;
             let text = volume.reason.clone().unwrap_or_else(|| format!("volume {name} is lost"));
             let snapshots = if volume.snapshots > 0 {
-                "; the volume is reported as lost while snapshots or clones need the lost data"
+                "; the problem remains while snapshots or clones use the damaged segments"
             } else {
                 ""
             };
@@ -737,7 +737,9 @@ impl Found {
                  volume lost {name} --read` lists what to restore from a backup, and `xsan volume salvage {name} \
                  {name}-salvaged` copies the readable data to a new volume{snapshots}"
             );
-            self.add("VOLUME_LOST", "error", name, text, advice).set(ObjectKind::Pool, [&volume.pool]);
+            let problem =
+                Problem::new("VOLUME_LOST", "error", name, text, advice).about(ObjectKind::Pool, [&volume.pool]);
+            self.0.push(Problem { unconfirmed: volume.loss_unconfirmed, ..problem });
         }
     }
 }

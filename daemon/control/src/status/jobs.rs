@@ -114,7 +114,10 @@ fn unless_blocked(job: JobStatus, volume: &VolumeInfo, engine: Option<EngineStat
         None => Some("it is queued: idle volumes are opened a few at a time".into()),
     };
     let is_stuck = volume.redundancy == "lost" && wait.is_some();
-    let loss = is_stuck.then(|| "lost data cannot be copied; overwrite it or delete the volume".to_owned());
+    let loss = is_stuck.then(|| match volume.loss_unconfirmed {
+        true => "it has damaged segments, which may hold data that cannot be copied; see `xsan health`".to_owned(),
+        false => "lost data cannot be copied; overwrite it or delete the volume".to_owned(),
+    });
     match obstacle(volume).or(loss).or(wait.filter(|_| job.reason.is_none())) {
         None => job,
         reason => JobStatus { state: "waits".into(), rate: None, eta_seconds: None, reason, ..job },

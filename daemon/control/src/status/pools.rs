@@ -127,8 +127,11 @@ fn pool_state(
     // The list of volumes omits the trash, so the totals would seem to disagree.
     let trash = if trashed > 0 { format!(" (including {trashed} in the trash)") } else { String::new() };
     let of_all = |some: usize, what: &str| format!("{some} of {} volumes{trash} {what}", volumes.len());
-    match (count("lost"), away, count("mending"), count("unchecked")) {
+    let unconfirmed = volumes.iter().filter(|volume| volume.loss_unconfirmed).count();
+    match (count("lost").saturating_sub(unconfirmed), away, count("mending"), count("unchecked")) {
+        (lost @ 1.., ..) if unconfirmed > 0 => format!("{}, {unconfirmed} more possibly", of_all(lost, "lost")),
         (lost @ 1.., ..) => of_all(lost, "lost"),
+        _ if unconfirmed > 0 => of_all(unconfirmed, "possibly lost"),
         _ if !waits_for.is_empty() && !volumes.is_empty() => format!("waits for {}", waits_for.join(", ")),
         _ if count("damaged") > 0 => of_all(count("damaged"), "damaged"),
         (_, [_, ..], ..) => format!("without {}", away.join(", ")),

@@ -126,7 +126,7 @@ fn deleting_a_lost_parent_and_its_clone_ends_the_problem() {
         report(&mut facts, 1).findings[0].fault = serde_json::from_value(json!({ "is_lost": true, "why": "" })).ok();
         status(&facts)
     };
-    assert_eq!(label(&with_loss(&cluster).volumes[0].condition), "data lost");
+    assert_eq!(label(&with_loss(&cluster).volumes[0].condition), "data possibly lost");
     cluster.state.apply(&TrashCommand::Put { volume: clone, now_millis: 0, seconds: 600 }.into()).expect("deleted");
     let status = with_loss(&cluster);
     assert_eq!((status.health.as_str(), status.pools[0].state.as_str()), ("ok", "whole"));
@@ -325,6 +325,32 @@ fn the_trash_shows_which_volumes_are_lost_or_suspect() {
 }
 
 #[test]
+fn a_loss_raises_the_alarm_at_once_and_is_stated_as_a_fact_only_when_confirmed() {
+    let mut cluster = Cluster::new(3, "2+1");
+    let with_loss = |cluster: &Cluster, is_unconfirmed: bool| {
+        let mut facts = cluster.facts();
+        served(&mut facts, cluster.volume).engine.segments_lost = 1;
+        let fault = json!({ "is_lost": true, "is_unconfirmed": is_unconfirmed, "why": "" });
+        report(&mut facts, 1).findings[0].fault = serde_json::from_value(fault).ok();
+        facts
+    };
+    let cases =
+        [(true, "data possibly lost", "1 of 1 volumes possibly lost"), (false, "data lost", "1 of 1 volumes lost")];
+    for (is_unconfirmed, expected, pool) in cases {
+        let status = status(&with_loss(&cluster, is_unconfirmed));
+        let volume = &status.volumes[0];
+        assert!(codes(&status).contains(&"VOLUME_LOST"));
+        assert_eq!((status.health.as_str(), volume.redundancy.as_str()), ("stalled", "lost"));
+        assert_eq!((status.data_alarm(), label(&volume.condition)), (Some(expected), expected));
+        assert_eq!((volume.loss_unconfirmed, status.pools[0].state.as_str()), (is_unconfirmed, pool));
+    }
+    put_in_trash(&mut cluster);
+    let facts = with_loss(&cluster, true);
+    let (known, volume) = (Known::new(&facts.view, facts.reports()), facts.view.trashed_named("v"));
+    assert_eq!(label(&trash_condition(&facts.view, &known, volume.expect("in the trash"))), "data possibly lost");
+}
+
+#[test]
 fn a_suspect_volume_raises_the_alarm_and_has_one_event() {
     use crate::events::{differences, unreported_suspects};
     let mut cluster = Cluster::new(3, "2+1");
@@ -362,7 +388,7 @@ fn a_cold_loss_is_a_problem_until_no_guest_can_read_the_volume() {
         losses.insert(1, 0..1);
     });
     cluster.state.apply(&loss.expect("a change").into()).expect("recorded");
-    assert_eq!(status(&cluster.facts()).data_alarm(), Some("data lost"));
+    assert_eq!(status(&cluster.facts()).data_alarm(), Some("data possibly lost"));
     put_in_trash(&mut cluster);
     assert_eq!(status(&cluster.facts()).health, "ok");
     assert_eq!(tiers::infos(&cluster.facts())[0].lost, ["v"]);

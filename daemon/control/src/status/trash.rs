@@ -13,7 +13,9 @@ pub fn trash_condition(view: &MetaState, known: &Known<'_>, volume: &Volume) -> 
     let name = volume.name.as_str();
     let problem = |code: &str, severity: &str, message: String| Problem::new(code, severity, name, message, "");
     let checked = match origin_fault(known, volume).map_or_else(|| known.condition(volume), Condition::Closed) {
-        Condition::Closed(fault) if fault.is_lost => Some(problem("VOLUME_LOST", "error", fault.why)),
+        Condition::Closed(fault) if fault.is_lost => {
+            Some(Problem { unconfirmed: fault.is_unconfirmed, ..problem("VOLUME_LOST", "error", fault.why) })
+        }
         Condition::Closed(fault) => Some(problem("VOLUME_UNAVAILABLE", "error", fault.why)),
         Condition::Unchecked => Some(problem(
             "POSITIONS_UNCHECKED",

@@ -87,18 +87,18 @@ fn closed_because(condition: &Condition) -> Option<String> {
 /// What the take-over of a volume waits for. Its guests wait too, long before it gives up.
 fn take_over_fault(facts: &Facts, volume: &raft_meta::Volume) -> Option<Fault> {
     let why = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume.id))?;
-    Some(Fault { is_lost: false, why: format!("opening it is delayed: {why}") })
+    Some(Fault { why: format!("opening it is delayed: {why}"), ..Fault::default() })
 }
 
 /// What a clone shares with a volume that has lost data.
 pub(super) fn origin_fault(known: &Known<'_>, volume: &raft_meta::Volume) -> Option<Fault> {
     let origin = known.lost_origin(volume).filter(|_| !known.is_lost(volume))?;
-    Some(Fault { is_lost: true, why: shares_a_loss(volume, origin) })
+    Some(Fault { is_lost: true, is_unconfirmed: true, why: shares_a_loss(volume, origin) })
 }
 
 fn shares_a_loss(clone: &raft_meta::Volume, origin: &raft_meta::Volume) -> String {
     let (clone, origin) = (&clone.name, &origin.name);
-    format!("volume {clone} is a clone of {origin}, which has lost data: the blocks that they share may be lost")
+    format!("volume {clone} is a clone of {origin}, which has damaged segments: the blocks that they share may be lost")
 }
 
 /// Why more of a volume may be lost than its owner knows, one sentence each.
@@ -231,6 +231,7 @@ pub(super) fn volume_infos(
             },
             condition: None,
             redundancy: redundancy.to_owned(),
+            loss_unconfirmed: matches!(&condition, Condition::Closed(fault) if fault.is_unconfirmed),
             repair_waits,
             lacks: names_of_nodes(facts, &lacks),
             lacks_removed_disk: name_of_removed(facts, &lacks).is_some(),
@@ -328,7 +329,7 @@ mod tests {
             assert_eq!(told(&condition, &[1, 2], 1), ("waiting", vec![1, 2]), "{condition:?}");
         }
         assert_eq!(told(&Condition::Blank, &[1, 2], 1).0, "empty");
-        let lost = Condition::Closed(Fault { is_lost: true, why: String::new() });
+        let lost = Condition::Closed(Fault { is_lost: true, ..Fault::default() });
         assert_eq!(told(&lost, &[1, 2], 1).0, "lost");
     }
 }

@@ -26,7 +26,8 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
         let is_short = verdict.lacks_journal
             || view.pools.get(&volume.pool).is_some_and(|pool| verdict.missing > pool.scheme.tolerates());
         let (why, is_certain, is_pending) = match (known.condition(volume), verdict.fate) {
-            _ if known.is_lost(volume) => ("data is already lost, and more may be lost".to_owned(), false, false),
+            _ if known.has_confirmed_loss(volume) => ("data is already lost, and more may be lost".to_owned(), false, false),
+            _ if known.is_lost(volume) => ("data may already be lost, and more may be lost".to_owned(), false, false),
             (_, Fate::Lost) if verdict.lacks_journal => {
                 ("the newest writes are on no other disk".to_owned(), true, false)
             }

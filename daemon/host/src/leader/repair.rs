@@ -248,9 +248,10 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
     Ok(copied > 0)
 }
 
-/// Whether all responding devices hold their shards, except those of lost segments.
+/// Whether all responding devices hold their shards, except those of lost segments, whose blocks have been checked.
 fn is_done(volumes: &VolumeManager, attached: &Attached, finding: &Finding) -> bool {
     let present = volumes.pools().get(attached.pool()).map(|pool| pool.devices()).unwrap_or_default();
     let only_losses_are_left = finding.fault.is_some() && finding.has_filled_all;
-    finding.asked.is_some() && (only_losses_are_left || !finding.lacks.iter().any(|device| present.contains(device)))
+    let is_repaired = only_losses_are_left || !finding.lacks.iter().any(|device| present.contains(device));
+    finding.asked.is_some() && is_repaired && !attached.is_checking_loss()
 }

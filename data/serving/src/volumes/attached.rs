@@ -4,6 +4,7 @@ use super::Inner;
 use super::capacity::Limits;
 use super::cold_losses::Recorded;
 use super::encryption::VolumeKeys;
+use super::loss_check::LossCheck;
 use super::migration::Migration;
 use super::pins::Pins;
 use crate::qos::VolumeQos;
@@ -49,6 +50,7 @@ pub struct Attached {
     pub(super) keys: Arc<VolumeKeys>,
     pub(super) limits: Limits,
     pub(super) cold_losses: Recorded,
+    pub(super) loss_check: LossCheck,
     pub(super) name: RwLock<String>,
     /// Cleared under the lock of the map of attached volumes.
     pub(super) for_repair: AtomicBool,
@@ -60,7 +62,7 @@ pub struct Attached {
     /// A client that may write, or the operator, has asked for it here.
     pub(crate) is_requested: AtomicBool,
     moved: AtomicBool,
-    is_active: Arc<AtomicBool>,
+    pub(super) is_active: Arc<AtomicBool>,
 }
 
 impl Attached {
@@ -88,6 +90,7 @@ impl Attached {
             keys,
             migration: Migration::default(),
             cold_losses: Recorded::default(),
+            loss_check: LossCheck::default(),
             limits: Limits::new(&manager.env, &manager.waiting),
             name: RwLock::new(record.name.to_string()),
             for_repair: AtomicBool::new(for_repair),

@@ -5,6 +5,7 @@
     reason = "the file is a cache: if it is lost or torn, idle volumes are checked again"
 )]
 
+use super::loss_check::Blocks;
 use super::{Attached, VolumeManager};
 use crate::lock;
 use lsm_block::VolumeStatus;
@@ -64,13 +65,14 @@ impl VolumeManager {
     }
 }
 
-/// Describes a partial loss for the user.
-fn describe_loss(attached: &Attached, status: &VolumeStatus) -> String {
-    let (name, lost, all) = (attached.name(), status.segments_lost, status.segments);
-    format!(
-        "volume {name} has lost data in {lost} of its {all} segments: reads of that data fail, and the rest is \
-         readable; the lost blocks may already have been overwritten"
-    )
+/// The fault of a volume that has segments which cannot be repaired.
+fn partial_loss(attached: &Attached, status: &VolumeStatus) -> Fault {
+    let blocks = attached.blocks_in_lost_segments(status);
+    Fault {
+        is_lost: true,
+        is_unconfirmed: blocks != Blocks::Unreadable,
+        why: blocks.describe(&attached.name(), status),
+    }
 }
 
 /// See [`Finding::groups`].
@@ -163,7 +165,7 @@ impl Findings {
         let asked = attached.volume.lacks(since.epoch);
         let status = attached.volume.status();
         let (epoch, devices) = attached.volume.asked_last();
-        let lost = (status.segments_lost > 0).then(|| Fault { is_lost: true, why: describe_loss(attached, &status) });
+        let lost = (status.segments_lost > 0).then(|| partial_loss(attached, &status));
         Finding {
             volume: attached.id,
             generation: status.generation,
@@ -209,7 +211,7 @@ impl Findings {
 
     /// Records that a volume could not be opened.
     pub fn note_fault(&self, volume: VolumeId, generation: Generation, kind: ErrorKind, why: String) {
-        let fault = Some(Fault { is_lost: kind == ErrorKind::Corrupt, why });
+        let fault = Some(Fault { is_lost: kind == ErrorKind::Corrupt, is_unconfirmed: false, why });
         self.note(Finding { volume, generation, fault, ..Finding::default() });
     }
 
@@ -308,7 +310,7 @@ mod tests {
         assert!(told(Some(now - 9 * minute)).asked.is_some());
         let old = told(Some(now - 11 * minute));
         assert_eq!((old.asked, old.space), (None, Some(Default::default())));
-        let fault = Some(Fault { is_lost: true, why: String::new() });
+        let fault = Some(Fault { is_lost: true, ..Fault::default() });
         findings.note(Finding { fault, ..finding(Some(now - 11 * minute)) });
         assert!(findings.retained(&state)[0].asked.is_some(), "the backoff decides when it is checked again");
     }

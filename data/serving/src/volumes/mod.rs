@@ -7,6 +7,7 @@ mod changes;
 mod cold_losses;
 mod encryption;
 pub mod findings;
+mod loss_check;
 mod migration;
 mod outage;
 pub(crate) mod pins;

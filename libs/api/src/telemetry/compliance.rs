@@ -90,7 +90,11 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     let lacks = volume.lacking_places().join(", ");
     match volume.redundancy.as_str() {
         "lost" => {
-            return because(State::NotCompliant, format!("some data is lost; see `xsan volume lost {}`", volume.name));
+            let verb = if volume.loss_unconfirmed { "may be" } else { "is" };
+            return because(
+                State::NotCompliant,
+                format!("some data {verb} lost; see `xsan volume lost {}`", volume.name),
+            );
         }
         "waiting" => return because(State::NotCompliant, "I/O may be blocked; see `xsan health`".to_owned()),
         "damaged" => return because(State::NotCompliant, format!("shards on {lacks} are damaged; see `xsan health`")),

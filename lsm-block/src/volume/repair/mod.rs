@@ -157,7 +157,7 @@ impl ShardRepair {
         if !is_degraded || has_progressed {
             shared.losses.has_shards(number);
         } else if matches!(remaining, Err(StoreError::Corrupt { .. })) && shared.losses.lacks_shards(number) {
-            tracing::error!(volume = %shared.id, number, "too few shards of a segment remain: its data is lost");
+            tracing::error!(volume = %shared.id, number, "too few shards of a segment remain: it cannot be repaired");
             return true;
         }
         if let (Ok(holes), Some(record)) = (remaining, record) {

@@ -38,7 +38,7 @@ impl Audit {
         for volume in volumes {
             let Some(info) = status.volumes.iter().find(|info| info.id == volume.id.0) else { continue };
             if info.redundancy == "lost" {
-                volume.note_lost(has_destroyed_segment(fleet, volume.id));
+                volume.note_lost(!info.loss_unconfirmed, has_destroyed_segment(fleet, volume.id));
             }
             // Behind a broken link, a seal may have missed a host since.
             if is_ok || info.redundancy == "whole" && fleet.cables.is_mended() {

@@ -39,8 +39,12 @@ pub(super) struct Tracked {
     may_lose_data: AtomicBool,
     /// Status has called it lost.
     was_lost: AtomicBool,
-    /// The disks have confirmed that. The loss can still end, if the guest had overwritten the blocks on the missing shards.
+    /// Status has stated that as a fact: a block in use is unreadable.
+    was_confirmed: AtomicBool,
+    /// The disks had too few shards of a segment. That is all that an unconfirmed loss claims.
     was_destroyed: AtomicBool,
+    /// The guest has written since the owner knew of a loss, and may have replaced the lost blocks.
+    was_rewritten: AtomicBool,
     /// The failures that all pools with its data tolerate.
     tolerates: AtomicUsize,
 }
@@ -60,7 +64,9 @@ impl Tracked {
             has_consent: AtomicBool::new(false),
             may_lose_data: AtomicBool::new(false),
             was_lost: AtomicBool::new(false),
+            was_confirmed: AtomicBool::new(false),
             was_destroyed: AtomicBool::new(false),
+            was_rewritten: AtomicBool::new(false),
             tolerates: AtomicUsize::new(1),
         })
     }
@@ -102,6 +108,9 @@ impl Tracked {
     pub(super) fn expect_disaster(&self, view: &MetaState) {
         self.may_lose_data.store(false, Ordering::Relaxed);
         self.has_consent.store(false, Ordering::Relaxed);
+        for flag in [&self.was_lost, &self.was_confirmed, &self.was_destroyed, &self.was_rewritten] {
+            flag.store(false, Ordering::Relaxed);
+        }
         let volume = view.volume(self.id).expect("it was not purged");
         let pools = view.pools_of(volume).chain(view.pools_read_by(volume));
         let tolerates = pools.map(|pool| view.pools[&pool].scheme.tolerates()).min().expect("it has a pool");
@@ -113,7 +122,8 @@ impl Tracked {
     }
 
     /// Status calls it lost.
-    pub(super) fn note_lost(&self, has_destroyed_segment: bool) {
+    pub(super) fn note_lost(&self, is_confirmed: bool, has_destroyed_segment: bool) {
+        self.was_confirmed.fetch_or(is_confirmed, Ordering::Relaxed);
         self.was_destroyed.fetch_or(has_destroyed_segment, Ordering::Relaxed);
         self.was_lost.store(true, Ordering::Relaxed);
         if !self.may_lose_data.load(Ordering::Relaxed) {
@@ -123,7 +133,9 @@ impl Tracked {
 
     /// All surviving disks are back, and status says whether it `is_lost`.
     pub(super) fn judge_loss(&self, is_lost: bool) {
-        if !is_lost && self.was_lost.load(Ordering::Relaxed) && !self.was_destroyed.load(Ordering::Relaxed) {
+        let is_set = |flag: &AtomicBool| flag.load(Ordering::Relaxed);
+        let may_end = is_set(&self.was_destroyed) && (!is_set(&self.was_confirmed) || is_set(&self.was_rewritten));
+        if !is_lost && is_set(&self.was_lost) && !may_end {
             self.fleet.executor.fail(format!("{} was reported as lost, and its data has returned", self.name));
         } else if is_lost && !self.has_consent.load(Ordering::Relaxed) {
             self.fleet.executor.fail(format!("{} has lost data, and no command has asked for consent", self.name));
@@ -190,6 +202,8 @@ impl Tracked {
         let ticket = self.model().begin(offset, length, false);
         connection.client.write(offset, &content(offset, length, ticket.stamp), 0).await?;
         Tally::count(&self.fleet.tally.writes);
+        let owner = connection.daemon.host.volumes().serving(self.id);
+        self.was_rewritten.fetch_or(owner.is_some_and(|it| it.volume.status().segments_lost > 0), Ordering::Relaxed);
         self.model().acknowledge(ticket, false).expect("only flushed writes must survive");
         Ok(())
     }
