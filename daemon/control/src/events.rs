@@ -174,8 +174,11 @@ fn nodes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
                 |state: &MetaState| state.hosts.nodes.get(&node.id).map(|at| (at.since_millis, at.reason.clone()));
             let noted = record(now).filter(|_| record(before) != record(now));
             let why = noted.map_or_else(String::new, |(_, reason)| format!(": {reason}"));
+            let is_given_up =
+                node.state == NodeState::Draining && now.devices_of(node.id).all(|it| now.is_given_up(it.id));
+            let state = if is_given_up { "without usable disks".to_owned() } else { node.state.to_string() };
             let kind = if now.node(node.id).is_none() { "node_removed" } else { "node_state" };
-            told.push((kind, name.clone(), format!("node {name} was {} and is {}{why}", old.state, node.state)));
+            told.push((kind, name.clone(), format!("node {name} was {} and is {state}{why}", old.state)));
         }
     }
 }

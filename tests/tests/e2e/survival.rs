@@ -276,18 +276,16 @@ async fn a_new_volume_prefers_redundancy_and_unusable_capacity_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_that_keeps_going_down_is_said_to_flap() {
+async fn a_host_that_is_restarted_cleanly_is_not_said_to_flap() {
     let mut hosts = cluster(3);
     write(&hosts, 0..4).await;
     let wait_for = |hosts: &Hosts, wanted: &str| {
         eventually(60, wanted, || Some(hosts.state(1, 3)).filter(|state| state != wanted).map_or(Ok(()), Err));
     };
-    for round in 1..=3 {
+    for _ in 0..3 {
         hosts.signal(3, "TERM");
         hosts.reap(3);
-        problem(&hosts, "NODE_DOWN", |message, _| {
-            message.contains("n3") && (round < 3 || message.contains("flapping"))
-        });
+        problem(&hosts, "NODE_DOWN", |message, _| message.contains("n3") && !message.contains("flapping"));
         hosts.restart(3);
         wait_for(&hosts, "up");
     }

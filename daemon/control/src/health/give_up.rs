@@ -1,7 +1,8 @@
 //! Advice for hosts and disks that will not return, and the pools that they leave too small (RFC 0065).
 
-use super::{Found, Seen};
+use super::{Found, Seen, serves};
 use crate::headroom::{domains, misfit};
+use crate::survival::offline::{names_of_away, offline_devices};
 use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::counted;
 use xsan_api::{DeviceInfo, NodeStatus};
@@ -20,7 +21,35 @@ pub(super) fn is_undersized(view: &MetaState, pool: &Pool) -> bool {
     !view.lost_targets(pool).is_empty() && misfit(view, pool).is_some()
 }
 
+/// Whether a node had data, and all of it was given up. Bringing it back restores none.
+pub(super) fn is_given_up(node: &NodeStatus) -> bool {
+    node.devices.iter().any(|device| device.given_up)
+        && node.devices.iter().all(|device| device.given_up || device.state == "empty")
+}
+
+/// Whether a node has a disk that is offline, and whose data counts again when it returns.
+pub(super) fn has_disk_to_return(node: &NodeStatus) -> bool {
+    let mut needed = node.devices.iter().filter(|device| !device.given_up && device.state != "empty");
+    needed.any(|device| !serves(node) || device.missing || device.failed)
+}
+
 impl Seen<'_> {
+    /// Whether disks of these nodes were given up or removed, and no other disk of theirs is offline.
+    pub(super) fn lacks_only_given_up(&self, lacks: &[String]) -> bool {
+        let is_final = |name: &String| match self.nodes.iter().find(|node| node.name == *name) {
+            Some(node) => node.devices.iter().any(|device| device.given_up) && !has_disk_to_return(node),
+            None => true,
+        };
+        !lacks.is_empty() && lacks.iter().all(is_final) && self.advice_for_running(lacks).is_none()
+    }
+
+    /// The offline hosts and disks of a pool that were not given up.
+    pub(super) fn awaited_by(&self, pool: &str) -> Vec<String> {
+        let view = &self.facts.view;
+        let offline = view.pool_named(pool).into_iter().flat_map(|pool| offline_devices(self.facts, pool));
+        names_of_away(self.facts, &offline.filter(|device| !view.is_given_up(*device)).collect())
+    }
+
     /// What to add to the advice of bringing hosts and disks back: the commands for those that are destroyed.
     pub(super) fn or_give_up(&self, is_meant: impl Fn(&DeviceInfo) -> bool) -> String {
         let mut commands = Vec::new();

@@ -636,7 +636,13 @@ impl Found {
                 0 => "has no redundancy".to_owned(),
                 count => format!("tolerates only {}", counted(count, format!("failed {}", pool.failure_domain))),
             };
+            let awaited = seen.awaited_by(name);
+            let has_given_up = !awaited.is_empty() && awaited != pool.away;
             let which = match pool.away.len() {
+                _ if has_given_up && needed < awaited.len() => {
+                    format!("at least {needed} of {}", awaited.join(", "))
+                }
+                _ if has_given_up => awaited.join(", "),
                 1 => "it".to_owned(),
                 count if needed < count => format!("at least {needed} of them"),
                 _ => "they".to_owned(),
@@ -661,9 +667,11 @@ impl Found {
 
     fn waiting_volumes(&mut self, seen: &Seen<'_>) {
         let away = seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining");
+        // A node whose disks were given up can only help as a voter.
+        let away = away.filter(|node| !(seen.metadata_answers && give_up::is_given_up(node)));
         let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
         let names = away.join(", ");
-        let mut devices = seen.nodes.iter().flat_map(|node| &node.devices);
+        let mut devices = seen.nodes.iter().flat_map(|node| &node.devices).filter(|device| !device.given_up);
         let has_unusable_disk = devices.any(|device| (device.missing || device.failed) && device.state != "empty");
         // One without a reason of its own waits with its pool, and that is told once for all of them.
         let waits = |volume: &&VolumeInfo| {

@@ -1,6 +1,6 @@
 //! Problems and advice that follow from what survives (RFC 0042).
 
-use super::give_up::node_command;
+use super::give_up::{is_given_up, node_command};
 use super::links::advice_for;
 use super::{Found, Seen, subject, these};
 use crate::headroom::check_without;
@@ -10,10 +10,10 @@ use crate::survival::{AtRisk, Verdict, data_loss};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::in_words;
 use xsan_api::unusable_capacity;
-use xsan_api::{Fate, NodeStatus, VolumeInfo};
+use xsan_api::{Event, Fate, NodeStatus, VolumeInfo};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
-/// A node flaps if it went down so often within the time for which the detector remembers that.
+/// A node flaps if it failed so often within the time for which the detector remembers that.
 const FLAPS_MIN: usize = 3;
 
 /// The detector's reason for marking a node down. Its timeout is omitted, because it would contradict the downtime.
@@ -23,6 +23,12 @@ fn without_timeout(reason: &str) -> &str {
         Some(("its disk has not answered", _)) => "its disk stopped responding",
         _ => reason,
     }
+}
+
+/// Whether a node went down without shutting down cleanly. The detector counts only these against it, too.
+fn is_failure(event: &Event) -> bool {
+    let is_clean = event.message.ends_with(&raft_meta::detector::Reason::Left.to_string());
+    event.kind == "node_state" && event.message.contains(" and is down") && !is_clean
 }
 
 impl Seen<'_> {
@@ -65,7 +71,7 @@ impl Seen<'_> {
         let detector = raft_meta::detector::Options::default();
         let since = self.now_millis.saturating_sub(detector.flaps_within.as_millis() as u64);
         let recent = self.events.iter().filter(|event| event.at_millis >= since && event.subject == node.name);
-        let downs = recent.filter(|event| event.kind == "node_state" && event.message.contains(" and is down")).count();
+        let downs = recent.filter(|event| is_failure(event)).count();
         let reason = without_timeout(&node.reason);
         if downs < FLAPS_MIN {
             return (reason.to_owned(), None);
@@ -125,15 +131,21 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
         return format!("{restart}; it cannot be replaced or removed while the metadata has no quorum");
     }
     let (devices, replace, give_up) = (seen.devices_of(node), seen.replace_command(node), node_command(name));
-    let is_given_up = node.devices.iter().all(|device| device.given_up || device.state == "empty");
+    let is_unneeded = node.devices.iter().all(|device| device.given_up || device.state == "empty");
     if seen.facts.view.is_left_out(NodeId(node.id)) {
-        let remove = if is_given_up { format!("`xsan node remove {name}`") } else { give_up };
+        let remove = if is_unneeded { format!("`xsan node remove {name}`") } else { give_up };
         return format!(
             "keep its daemon stopped, delete identity.json from its node directory if it is still there, and join it again \
              with its data disks: {replace}; if it will not return, run {remove}"
         );
     }
-    if is_given_up {
+    if is_given_up(node) {
+        return format!(
+            "its disks were given up, so starting it restores no data; run `xsan node remove {name}`, or, to keep the host, \
+             {restart} and add a blank disk (`xsan device add PATH`)"
+        );
+    }
+    if is_unneeded {
         return format!("{restart}; if it will not return, run `xsan node remove {name}`");
     }
     let at_risk = data_loss(seen.facts, &devices);

@@ -1,6 +1,6 @@
 //! Volumes whose shards are missing, damaged or not checked. Those in the trash count: clones read them, and they can be restored.
 
-use super::give_up::is_undersized;
+use super::give_up::{has_disk_to_return, is_given_up, is_undersized};
 use super::{Found, Seen, serves, subject, these, volume_names};
 use crate::survival::offline::check_blocked_by;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use xsan_types::VolumeId;
 
 /// What to do about shards that are missing on these nodes, if some of them are offline.
 fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
-    let away = nodes.iter().filter(|node| !serves(node) && lacks.contains(&node.name));
+    let away = nodes.iter().filter(|node| !serves(node) && !is_given_up(node) && lacks.contains(&node.name));
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
     let first = away.first()?;
     Some(match nodes.iter().all(|node| node.address.is_empty()) {
@@ -26,6 +26,9 @@ fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
 fn repair_advice(seen: &Seen<'_>, volumes: &[&VolumeInfo], lacks: &[String], wait: Option<RepairWait>) -> String {
     let advice = match wait {
         None => "no action is needed; until repair finishes, the pool tolerates fewer failures (see `xsan pool list`)",
+        Some(RepairWait::Offline) if seen.lacks_only_given_up(lacks) => {
+            "`xsan job list` shows the rebuild, and what it waits for"
+        }
         Some(wait @ RepairWait::Offline) => {
             let cause = seen.advice_for_running(lacks).or_else(|| bring_back(lacks, seen.nodes));
             return cause.unwrap_or_else(|| wait.advice().to_owned());
@@ -70,9 +73,14 @@ impl Found {
         }
         for ((_, lacks, wait), group) in groups {
             let verb = if group.len() == 1 { "is" } else { "are" };
-            let state = if wait == Some(RepairWait::Offline) { "unavailable" } else { "missing" };
+            let (state, repair) = match wait {
+                Some(RepairWait::Offline) if seen.lacks_only_given_up(&lacks) => {
+                    ("missing", "their disks were given up, and redundancy is restored by a rebuild")
+                }
+                Some(wait @ RepairWait::Offline) => ("unavailable", wait.reason()),
+                _ => ("missing", wait.map_or("repair is in progress", RepairWait::reason)),
+            };
             let on = if lacks.is_empty() { String::new() } else { format!(" on {}", lacks.join(", ")) };
-            let repair = wait.map_or("repair is in progress", RepairWait::reason);
             let text = format!("{} {verb} degraded: shards are {state}{on}; {repair}", these(&group));
             let advice = repair_advice(seen, &group, &lacks, wait);
             self.add_for_data(seen, "POSITIONS_MISSING", "warning", &group, text, advice);
@@ -85,8 +93,13 @@ impl Found {
                 "{}: the journal is degraded, so the newest writes have fewer copies than required",
                 these(&short)
             );
-            let advice =
-                "bring the offline hosts or disks back, or replace them; the journal then uses them automatically";
+            let has_given_up = seen.nodes.iter().flat_map(|node| &node.devices).any(|device| device.given_up);
+            let advice = match has_given_up && !seen.nodes.iter().any(has_disk_to_return) {
+                true => "replace the disks that were given up, or add a host; the journal then uses them automatically",
+                false => {
+                    "bring the offline hosts or disks back, or replace them; the journal then uses them automatically"
+                }
+            };
             self.add_for_data(seen, "JOURNAL_SHORT", "warning", &short, text, advice);
         }
     }

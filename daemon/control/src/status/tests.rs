@@ -393,3 +393,53 @@ fn a_cold_loss_is_a_problem_until_no_guest_can_read_the_volume() {
     assert_eq!(status(&cluster.facts()).health, "ok");
     assert_eq!(tiers::infos(&cluster.facts())[0].lost, ["v"]);
 }
+
+#[test]
+fn only_failures_count_as_flapping() {
+    use raft_meta::detector::Reason;
+    let mut cluster = Cluster::new(3, "2+1");
+    cluster.down = vec![3];
+    let facts = cluster.facts();
+    for (reason, is_flapping) in [(Reason::Left, false), (Reason::Silent(std::time::Duration::from_secs(3)), true)] {
+        let message = format!("node n3 was up and is down: {reason}");
+        let event = |number| Event {
+            number,
+            at_millis: 0,
+            kind: "node_state".into(),
+            subject: "n3".into(),
+            message: message.clone(),
+        };
+        let events = [1, 2, 3].map(event);
+        let seen = Observation { facts: &facts, events: &events, now_millis: 0, nbd: &[], nbd_socket: Path::new("") };
+        let down = cluster_status(&seen).problems.into_iter().find(|problem| problem.code == "NODE_DOWN");
+        assert_eq!(down.expect("n3 is down").message.contains("flapping"), is_flapping);
+    }
+}
+
+#[test]
+fn no_advice_brings_back_a_host_whose_disks_were_given_up() {
+    let mut cluster = Cluster::new(4, "2+1");
+    cluster.down = vec![4];
+    let advises_return = |cluster: &Cluster| {
+        let is_return = |advice: &str| advice.starts_with("bring ") || advice.starts_with("run `xsan node start");
+        let problems = status(&cluster.facts()).problems;
+        problems.iter().any(|problem| problem.code == "POSITIONS_MISSING" && is_return(&problem.advice))
+    };
+    assert!(advises_return(&cluster));
+    cluster.state.apply(&Command::LoseDevice { device: DeviceId(4) }).expect("given up");
+    assert!(!advises_return(&cluster));
+
+    let mut facts = cluster.facts();
+    facts.nodes.iter_mut().for_each(|node| node.address = "192.0.2.1:7000".into());
+    let down = status(&facts).problems.into_iter().find(|problem| problem.code == "NODE_DOWN");
+    assert!(down.expect("n4 is down").advice.starts_with("its disks were given up"));
+}
+
+#[test]
+fn giving_up_the_last_disk_of_a_node_is_not_recorded_as_a_drain() {
+    let mut cluster = Cluster::new(4, "2+1");
+    let before = cluster.state.clone();
+    cluster.state.apply(&Command::LoseDevice { device: DeviceId(4) }).expect("given up");
+    let events = crate::events::differences(&before, &cluster.state);
+    assert!(events.iter().any(|event| event.2 == "node n4 was up and is without usable disks"), "{events:?}");
+}

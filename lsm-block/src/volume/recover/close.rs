@@ -74,7 +74,7 @@ impl Recovery<'_> {
             if silent == 0 || outage.is_beyond_tolerance {
                 tracing::warn!(
                     volume = %self.config.id, set = %set.id, lost, silent,
-                    "all journal members lost power: writes that were not flushed may be lost"
+                    "no journal member is certain to be complete: writes that were not flushed may be lost"
                 );
                 return Ok(Journal { has_surviving_clients: outage.has_surviving_clients, ..journal });
             }

@@ -7,17 +7,18 @@ use crate::error::VolumeError;
 use crate::volume::AckPolicy;
 use xsan_types::{MemberState, RegisterError};
 
-/// Reasons, as the operator sees them.
+/// Reasons, as the operator sees them. They name no cause: a member looks the same after a power loss, a disk reset, and the loss of
+/// its node directory.
 pub(super) const ROWS_MISSING: &str =
     "recent writes were missing on more disks than the pool tolerates; their blocks have their earlier content";
 const JOURNAL_CUT: &str = "flushed journal records were damaged on every copy; the writes from there on are missing";
 const JOURNAL_DAMAGED: &str =
     "the journal ended in a damaged record on every copy that could be read; the latest writes may be missing";
 const JOURNAL_UNVERIFIED: &str =
-    "only one copy of the journal was left and its host had lost power; the latest writes could not be verified";
-const CLIENT_SURVIVED: &str = "all copies of the journal lost power, but a client may have kept running; it may miss writes that it had not flushed";
+    "only one copy of the journal was left, and it may be incomplete; the latest writes could not be verified";
+const CLIENT_SURVIVED: &str = "every copy of the journal that was read may be incomplete, and a client may have kept running; it may miss writes that it had not flushed";
 const JOURNAL_SHORT: &str =
-    "one copy of the journal was unreadable and another had lost power; the latest writes may be missing";
+    "one copy of the journal was unreadable and another may be incomplete; the latest writes may be missing";
 
 impl Recovery<'_> {
     /// The next record. If all members have answered and none can give a record that is known to be written, one that has only lost
