@@ -270,6 +270,23 @@ async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until
     store(false);
     assert!(guest.read(0, 12 * MIB).await.expect("a read") == content);
     reports(&cluster, false);
+
+    // Only blocks that are in use make a loss a fact.
+    let is_confirmed = |wanted: bool| {
+        eventually(60, &format!("the loss is confirmed: {wanted}"), || {
+            let volume = cluster.ok(&["volume", "stat", "vm1"]);
+            let is_fact = volume["redundancy"] == "lost" && volume["loss_unconfirmed"] != true;
+            if is_fact == wanted { Ok(()) } else { Err(volume.to_string()) }
+        });
+    };
+    store(true);
+    let lost = cluster.ok(&["volume", "lost", "vm1", "--read"]);
+    is_confirmed(true);
+    for range in lost["unreadable"].as_array().expect("a list") {
+        let [offset, bytes] = ["offset", "bytes"].map(|field| range[field].as_u64().expect("a number"));
+        guest.write(offset, &vec![1; bytes as usize], 0).await.expect("a write");
+    }
+    is_confirmed(false);
 }
 
 mod soak {
