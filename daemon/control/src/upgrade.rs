@@ -39,3 +39,34 @@ pub(crate) fn problem(view: &MetaState) -> Option<Problem> {
         Problem::new("UPGRADE_HELD", "info", "upgrade", message, advice)
     })
 }
+
+/// The reason and the advice for a node that is down because its release does not support the feature version.
+pub(crate) fn why_down(facts: &Facts, node: u32) -> Option<(String, Option<String>)> {
+    let report = facts.nodes.iter().find(|it| it.id.0 == node)?.while_down.as_ref()?;
+    let version = facts.view.version();
+    // Zero means that it names no version.
+    (1..version).contains(&report.metadata_version).then(|| {
+        let advice =
+            format!("install release {} or later on its host, and restart the daemon", oldest_release(version));
+        (format!("it responds, but its release does not support feature version {version}"), Some(advice))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::survival::tests::Cluster;
+    use raft_meta::Command;
+    use xsan_cluster::report::NodeReport;
+
+    #[test]
+    fn a_host_that_returns_with_an_older_release_is_told_to_upgrade() {
+        let mut cluster = Cluster::new(3, "2+1");
+        cluster.state.apply(&Command::RaiseVersion { version: FEATURE_VERSION }).expect("raised");
+        let mut facts = cluster.facts();
+        for (metadata_version, is_told) in [(FEATURE_VERSION - 1, true), (FEATURE_VERSION, false)] {
+            facts.nodes[2].while_down = Some(NodeReport { metadata_version, ..NodeReport::default() });
+            assert_eq!(why_down(&facts, 3).is_some(), is_told);
+        }
+    }
+}

@@ -70,6 +70,7 @@ impl Speaker {
                 unreachable: Vec::new(),
                 leaving: false,
                 report: None,
+                feature_version: Some(raft_meta::format::FEATURE_VERSION),
             };
             let delay = self.dice.skewed(self.weather.delay_us.load(Ordering::Relaxed).max(1));
             self.env.sleep(Duration::from_micros(delay)).await;

@@ -364,7 +364,8 @@ impl Found {
                 self.add("NODE_JOINING", severity, name, text, advice)
             }
             "down" => {
-                let (reason, advice) = seen.why_down(node);
+                let (reason, advice) =
+                    crate::upgrade::why_down(seen.facts, node.id).unwrap_or_else(|| seen.why_down(node));
                 let text = format!("node {name} has been down for {since} ({reason}); {}", fate(node, seen));
                 self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)))
             }

@@ -3,6 +3,7 @@
 
 use crate::leader::Leader;
 use raft_meta::detector::{Beat, Detector, Observed, Options};
+use raft_meta::format::RECORDS_SINCE;
 use raft_meta::raft::Status;
 use raft_meta::{Command, Consensus, GroupOptions, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,16 @@ pub struct Heartbeat {
     /// The version of its report. Older releases send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<ReportVersion>,
+    /// The highest feature version that it supports. Releases that send none support at most [`RECORDS_SINCE`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_version: Option<u16>,
+}
+
+impl Heartbeat {
+    /// Whether the sender can apply metadata of this feature version.
+    fn supports(&self, version: u16) -> bool {
+        self.feature_version.unwrap_or(RECORDS_SINCE) >= version
+    }
 }
 
 /// A heartbeat with its sender and time of arrival.
@@ -113,7 +124,11 @@ async fn listen(process: &dyn Leader, detector: &mut Detector, beats: &mut mpsc:
     let has_suspect = view.nodes.values().any(|node| node.state == NodeState::Suspect);
     let is_up = |node| view.node(node).is_some_and(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
     let mut hear = |Heard { from, instance, at, beat }| {
-        let Heartbeat { disk_silent_millis, unreachable, leaving, report } = beat;
+        // A release ignores a snapshot that it cannot decode, and keeps running with stale metadata. It must stay down (RFC 0071).
+        if !beat.supports(view.version()) {
+            return true;
+        }
+        let Heartbeat { disk_silent_millis, unreachable, leaving, report, .. } = beat;
         process.memory().reports.heard(from, instance, report, at);
         let disk_silent_for = Duration::from_millis(disk_silent_millis);
         detector.heard(from, Beat { instance, disk_silent_for, unreachable, leaving }, at);
@@ -161,4 +176,18 @@ async fn judge(process: &dyn Leader, detector: &mut Detector, term: u64) -> u32 
         }
     }
     proposed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_heartbeat_counts_only_up_to_the_feature_version_of_its_release() {
+        let of_c4a0cf54 = r#"{"disk_silent_millis":0,"unreachable":[],"leaving":false}"#;
+        let old: Heartbeat = serde_json::from_str(of_c4a0cf54).expect("a heartbeat");
+        assert!(old.supports(22) && !old.supports(23));
+        let new = Heartbeat { feature_version: Some(24), ..old };
+        assert!(new.supports(24) && !new.supports(25));
+    }
 }

@@ -14,6 +14,7 @@ use self::detection::{Beats, Heartbeat};
 use self::new_addresses::NewAddresses;
 use crate::join::identity::Identity;
 use raft_meta::detector::Options;
+use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, MetaState, NodeState, ReplicaId};
 use serde::{Deserialize, Serialize};
@@ -100,7 +101,8 @@ impl Membership {
         // If the heartbeat arrives, the leader is reachable.
         unreachable.retain(|node| *node != leader);
         let disk_silent_millis = u64::try_from(disk_silent_for.as_millis()).unwrap_or(u64::MAX);
-        let beat = Heartbeat { disk_silent_millis, unreachable, leaving, report };
+        let beat =
+            Heartbeat { disk_silent_millis, unreachable, leaving, report, feature_version: Some(FEATURE_VERSION) };
         match self.member.is(leader) {
             true => self.beats.push(leader, self.instance, now, beat),
             false => rpc::send(&self.links.peer(leader), Operation::Heartbeat, &beat),
