@@ -4,6 +4,7 @@
 //! host first stores its intent in the record that a hold would occupy, and only one of the two can succeed.
 
 use crate::error::ClusterError;
+use crate::maps::answers;
 use crate::member::{Member, TRANSACTION_ATTEMPTS};
 use raft_meta::format::{FEATURE_VERSION, RECORDS_SINCE, SNAPSHOT_VERSION_UNTOLD, TURN_BACK_SINCE};
 use raft_meta::{MetaError, MetaState, NodeState, Record, Table, Transaction};
@@ -164,7 +165,8 @@ impl Member {
         let view = self.newest_view().await?;
         for name in without {
             let node = view.node_named(name).ok_or_else(|| ClusterError::NoNode(name.clone()))?;
-            if node.state != NodeState::Down {
+            // A node whose join was never completed is not marked down.
+            if answers(node.state) {
                 return Err(ClusterError::Invalid(format!("node {name} is not down, so it cannot be left out")));
             }
         }

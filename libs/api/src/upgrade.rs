@@ -23,7 +23,7 @@ pub struct UpgradeStatus {
 /// Ends a hold, and raises the feature version.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct FinalizeUpgrade {
-    /// Nodes that are down and are not waited for. If one returns with an older release, its daemon exits.
+    /// Nodes that are down and are not waited for. If one returns with an older release, it stays down.
     #[serde(default)]
     pub without: Vec<String>,
 }

@@ -18,7 +18,7 @@ pub enum UpgradeCommand {
     ///
     /// All hosts must be upgraded, and online unless you leave them out.
     Finalize {
-        /// Do not wait for these nodes, which must be down. If one returns with an older release, its daemon exits until you upgrade it.
+        /// Do not wait for these nodes, which must be down. If one returns with an older release, it stays down until you upgrade it.
         #[arg(long, value_name = "NODE", value_delimiter = ',')]
         without: Vec<String>,
         /// Do not ask for confirmation.
@@ -62,9 +62,15 @@ fn next_step(status: &UpgradeStatus) -> String {
     const HOLD: &str = "`xsan cluster upgrade hold`";
     const FINALIZE: &str = "`xsan cluster upgrade finalize`";
     let newest = status.nodes.iter().filter_map(|node| node.supported_feature_version).max();
+    // Nothing remains to be finalized, although nodes may have been left out.
+    let is_final = !status.held && newest == Some(status.feature_version);
     let others = status.nodes.iter().filter(|node| node.supported_feature_version.is_none_or(|it| Some(it) != newest));
     let others = names(&others.map(|node| node.name.as_str()).collect::<Vec<_>>());
     match (status.state.as_str(), status.held) {
+        ("mixed" | "unknown", _) if is_final => format!(
+            "the feature version is final; to take part in the cluster, {others} must run release {} or later",
+            status.oldest_release
+        ),
         ("mixed", true) => format!("to complete the upgrade, upgrade {others}, and then run {FINALIZE}"),
         ("mixed", false) => format!(
             "next, upgrade {others}; a downgrade is impossible from ten minutes later at the latest, unless you first run \
@@ -86,5 +92,24 @@ fn next_step(status: &UpgradeStatus) -> String {
             "the feature version cannot rise while these nodes do not respond: {others}; bring them back, or pass \
              --without to {FINALIZE}"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advice(version: u16, held: bool, of_n2: Option<u16>) -> String {
+        let nodes = [("n1", Some(24)), ("n2", of_n2)].map(|(name, it)| NodeRelease::new(name.into(), None, it));
+        next_step(&UpgradeStatus::new(version, "0.2.0".into(), held, nodes.into()))
+    }
+
+    #[test]
+    fn after_finalizing_without_a_node_neither_a_hold_nor_finalizing_is_advised() {
+        for of_n2 in [None, Some(22)] {
+            assert!(advice(22, true, of_n2).contains("finalize"));
+            let afterwards = advice(24, false, of_n2);
+            assert!(afterwards.ends_with("n2 must run release 0.2.0 or later"), "{afterwards}");
+        }
     }
 }
