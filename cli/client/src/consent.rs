@@ -13,6 +13,9 @@ use xsan_env::os;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 const ASKS_MAX: u32 = 120;
 
+/// The query for [`to_loss`] that makes a removal fail before the prompt if the feature version would refuse it afterwards.
+pub const FOR_REMOVAL: &str = "?for_removal=true";
+
 /// Asks for confirmation, unless `--yes` was given.
 pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if yes { Ok(()) } else { ask(&format!("{question} Type yes: "), "yes", "confirmation is required", "changed") }

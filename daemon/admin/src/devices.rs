@@ -1,6 +1,6 @@
 //! Adding, replacing and removing devices.
 
-use super::give_up::{check_fit, give_up, is_unusable, remove_lost};
+use super::give_up::{self, LossQuery, check_fit, check_version, give_up, is_unusable, remove_lost};
 use super::handler::{Admin, Answer, Routes, detached, invalid};
 use axum::Json;
 use axum::extract::{Path, Query};
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use xsan_api::{AddDevice, AddedDevice, RemoveDevice, RemovedDevice, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_control::headroom;
-use xsan_control::survival::{self, AtRisk, failed_device};
+use xsan_control::survival::{AtRisk, failed_device};
 use xsan_placement::DeviceState;
 use xsan_types::DeviceId;
 
@@ -66,9 +66,9 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
     Ok(Json(AddedDevice { device: device.to_string() }))
 }
 
-async fn data_loss(admin: Admin, Path(id): Path<String>) -> Answer<Vec<AtRisk>> {
+async fn data_loss(admin: Admin, Path(id): Path<String>, Query(query): Query<LossQuery>) -> Answer<Vec<AtRisk>> {
     let facts = admin.cluster.facts().await;
-    Ok(Json(survival::data_loss(&facts, &BTreeSet::from([find_device(&admin, &id)?]))))
+    Ok(Json(give_up::data_loss(&facts, &BTreeSet::from([find_device(&admin, &id)?]), &query)?))
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]
@@ -106,6 +106,7 @@ async fn remove_device(
         } else if lost || is_discarded && accept_data_loss {
             give_up(&admin, &facts, &devices, accept_data_loss).await?;
         } else if !is_draining {
+            check_version(&facts, &devices)?;
             failed_device::check_removal(&facts, device, accept_data_loss)?;
             check_fit(&facts, &devices)?;
             admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
@@ -114,8 +115,7 @@ async fn remove_device(
     // A lost device stays listed only to show the progress of its rebuild.
     let view = admin.cluster.view();
     let is_rebuilt = |pool| view.is_on(pool, device) && headroom::misfit(&view, pool).is_none();
-    if view.is_given_up(device) && !view.pools.values().any(is_rebuilt) {
-        remove_lost(&admin, device).await?;
+    if view.is_given_up(device) && !view.pools.values().any(is_rebuilt) && remove_lost(&admin, device).await? {
         return Ok(Json(RemovedDevice::Removed));
     }
     Ok(Json(RemovedDevice::Leaving))

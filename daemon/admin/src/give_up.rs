@@ -6,7 +6,8 @@ use raft_meta::{Command, NodeState};
 use std::collections::BTreeSet;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
-use xsan_control::{headroom, survival};
+use xsan_control::headroom;
+use xsan_control::survival::{self, AtRisk};
 use xsan_types::DeviceId;
 
 /// Whether a device is missing, has failed, or is on a node that is down.
@@ -15,38 +16,72 @@ pub(super) fn is_unusable(facts: &Facts, device: DeviceId) -> bool {
     facts.is_missing(device) || facts.has_failed(device) || node.is_some_and(|node| node.state == NodeState::Down)
 }
 
-/// Marks devices as lost. Without consent, their data must be readable from the others, and fit there. Below [`GIVE_UP_SINCE`] it
-/// must always fit, because only a rebuild lets the devices be removed.
+/// The query of the routes that list what would be lost.
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+pub(super) struct LossQuery {
+    /// Refuses the request if the feature version would refuse the removal even with consent.
+    #[serde(default)]
+    for_removal: bool,
+}
+
+/// The volumes that depend on devices.
+pub(super) fn data_loss(
+    facts: &Facts,
+    devices: &BTreeSet<DeviceId>,
+    query: &LossQuery,
+) -> Result<Vec<AtRisk>, ClusterError> {
+    if query.for_removal {
+        check_version(facts, devices)?;
+    }
+    Ok(survival::data_loss(facts, devices))
+}
+
+/// Below [`GIVE_UP_SINCE`], the data must fit on the other devices, because only a rebuild lets the devices be removed. Consent
+/// does not change that, so this is checked before consent is requested.
+pub(super) fn check_version(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Result<(), ClusterError> {
+    let is_needed = |device: &DeviceId| facts.view.is_in_use(*device) && !facts.view.is_given_up(*device);
+    match facts.view.version() < GIVE_UP_SINCE && devices.iter().any(is_needed) {
+        true => check_fit(facts, devices),
+        false => Ok(()),
+    }
+}
+
+/// Marks devices as lost. Without consent, their data must be readable from the others, and fit there.
 pub(super) async fn give_up(
     admin: &Admin,
     facts: &Facts,
     devices: &BTreeSet<DeviceId>,
     accept_data_loss: bool,
 ) -> Result<(), ClusterError> {
+    check_version(facts, devices)?;
     survival::check_consent(facts, devices, accept_data_loss)?;
-    if !accept_data_loss || facts.view.version() < GIVE_UP_SINCE {
+    if !accept_data_loss {
         check_fit(facts, devices)?;
     }
-    for &device in devices {
+    // A client repeats its request during the rebuild, so only changes are proposed.
+    for &device in devices.iter().filter(|device| !facts.view.is_given_up(**device)) {
         admin.cluster.propose(Command::LoseDevice { device }).await?;
     }
     Ok(())
 }
 
-/// Removes a device that was given up, whether or not tables and journal sets name it.
-pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<(), ClusterError> {
+/// Removes a device that was given up, whether or not tables and journal sets name it. Below [`GIVE_UP_SINCE`], it returns false
+/// until they no longer do.
+pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<bool, ClusterError> {
     let view = admin.cluster.view();
     let command = match view.version() {
         GIVE_UP_SINCE.. => Command::RemoveLostDevice { device },
         _ if !view.is_in_use(device) => Command::RemoveDevice { device },
-        _ => {
+        version => {
+            let mut pools = view.pools.values().filter(|pool| view.is_on(pool, device));
+            let Some(why) = pools.find_map(|pool| headroom::misfit(&view, pool)) else { return Ok(false) };
             return Err(ClusterError::Invalid(format!(
-                "device {device} is given up, but during an upgrade, a cluster can remove it only after its data has \
-                 been rebuilt; repeat the command when `xsan job list` shows no rebuild, and add disks if it cannot start"
+                "device {device} is given up, but feature version {version} keeps it until its data is rebuilt, and {why}. \
+                 Add hosts or devices, or run `xsan cluster upgrade finalize`; then repeat the command"
             )));
         }
     };
-    admin.cluster.propose(command).await.map(drop)
+    admin.cluster.propose(command).await.map(|_| true)
 }
 
 /// Checks that the data of `devices` fits on the others. The refusal names the option that continues regardless.

@@ -1,13 +1,15 @@
 //! Nodes, and the tokens that let new ones join.
 
-use super::give_up::{give_up, remove_lost};
+use super::give_up::{self, LossQuery, check_version, give_up, remove_lost};
 use super::handler::{Admin, Answer, Routes, detached, done, invalid, require};
 use axum::Json;
 use axum::extract::{Path, Query};
 use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, RenameNode, Role, StopNode, TokenInfo};
+use xsan_api::{
+    Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, RemovedNode, RenameNode, Role, StopNode, TokenInfo,
+};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_control::headroom;
@@ -64,9 +66,9 @@ fn devices_in_use(view: &raft_meta::MetaState, node: NodeId) -> BTreeSet<DeviceI
     view.devices_of(node).map(|device| device.id).filter(|device| view.is_in_use(*device)).collect()
 }
 
-async fn data_loss(admin: Admin, Path(name): Path<String>) -> Answer<Vec<AtRisk>> {
+async fn data_loss(admin: Admin, Path(name): Path<String>, Query(query): Query<LossQuery>) -> Answer<Vec<AtRisk>> {
     let facts = admin.cluster.facts().await;
-    Ok(Json(survival::data_loss(&facts, &devices_in_use(&facts.view, find_node(&admin, &name)?))))
+    Ok(Json(give_up::data_loss(&facts, &devices_in_use(&facts.view, find_node(&admin, &name)?), &query)?))
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]
@@ -76,7 +78,7 @@ struct RemoveQuery {
     accept_data_loss: bool,
 }
 
-async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<Done> {
+async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<RemovedNode> {
     admin.cluster.catch_up().await;
     let node = find_node(&admin, &name)?;
     let state = admin.cluster.view().node(node).map(|node| node.state);
@@ -88,15 +90,28 @@ async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query
     if query.accept_data_loss {
         give_up(&admin, &facts, &devices, true).await?;
     } else {
+        check_version(&facts, &devices)?;
         survival::check_consent(&facts, &devices, false)?;
     }
     let view = admin.cluster.view();
     if devices.iter().all(|device| view.is_given_up(*device)) {
         for device in devices {
-            remove_lost(&admin, device).await?;
+            if remove_lost(&admin, device).await? {
+                continue;
+            }
+            // Clients that predate `leaving` never send the query, and would take any success for the removal.
+            return match query.accept_data_loss {
+                true => Ok(Json(RemovedNode::LEAVING)),
+                false => invalid(format!(
+                    "the devices of node {name} are given up, but feature version {} keeps the node until their data is \
+                     rebuilt; to wait for that, run `xsan node remove {name} --accept-data-loss`",
+                    view.version()
+                )),
+            };
         }
     }
-    done(admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await)
+    admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await?;
+    Ok(Json(RemovedNode::default()))
 }
 
 async fn drain_node(

@@ -10,6 +10,9 @@ use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, Remov
 use xsan_api::{DiskHealth, NodeStatus, Overview, latency_in_words};
 use xsan_env::os;
 
+/// After so many attempts to remove a device, the command says that it is waiting: there is no move whose progress it could show.
+const SILENT_ATTEMPTS: u64 = 40;
+
 #[derive(Debug, Subcommand)]
 pub enum DeviceCommand {
     /// List the devices of all nodes.
@@ -103,7 +106,7 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         }
         DeviceCommand::Remove { device, consent, force, no_wait } => {
             let (node, found) = find(client, &device).await?;
-            let request = removal_request(client, &node, &found, consent, force).await?;
+            let request = removal_request(client, &node, &found, consent, force, consent::FOR_REMOVAL).await?;
             let outcome = remove(client, &found.id, request, consent.copy_first, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
@@ -123,7 +126,7 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         }
         DeviceCommand::Replace { device, path, consent, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
-            let (request, old) = (removal_request(client, &old_node, &found, consent, false).await?, found.id);
+            let (request, old) = (removal_request(client, &old_node, &found, consent, false, "").await?, found.id);
             // In this request the flag would also accept an older copy, so consent for a failed disk goes with its removal.
             let replaces = (!(found.failed && request.accept_data_loss)).then(|| old.clone());
             let added = add(client, AddDevice { path, replaces, accept_data_loss: false }).await?;
@@ -153,17 +156,20 @@ async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure
     Ok(client.post("/v1/devices", &AddDevice { path, ..request }).await?)
 }
 
-/// The request that removes a device. If that discards its contents, the operator is asked first.
+/// The request that removes a device. If that discards its contents, the operator is asked first. `query` is for the
+/// list of losses.
 async fn removal_request(
     client: &Client,
     node: &NodeStatus,
     device: &DeviceInfo,
     consent: Consent,
     force: bool,
+    query: &str,
 ) -> Result<RemoveDevice, Failure> {
     let (id, mut accept_data_loss) = (&device.id, consent.accept_data_loss);
     if !device.given_up && (device.missing || device.failed || node.state == "down" || force) {
-        let accepted = consent::to_loss(client, &route!("/v1/devices/{}/data-loss", id), accept_data_loss).await;
+        let path = route!("/v1/devices/{}/data-loss", id) + query;
+        let accepted = consent::to_loss(client, &path, accept_data_loss).await;
         accept_data_loss = accepted.map_err(|failure| match device.failed && !consent.copy_first && !force {
             true => failure.and("if the disk can still be read, use --accept-data-loss with --copy-first"),
             false => failure,
@@ -192,6 +198,7 @@ async fn remove(
     no_wait: bool,
 ) -> Result<RemovedDevice, Failure> {
     let path = route!("/v1/devices/{}", device) + if copy_first { "?copy_first=true" } else { "" };
+    let mut attempts = 0;
     loop {
         let outcome: RemovedDevice = match client.delete(&path, &request).await {
             // The end of a move has volumes checked again, and the daemon refuses until that is done.
@@ -203,6 +210,10 @@ async fn remove(
         };
         if outcome == RemovedDevice::Removed || no_wait {
             return Ok(outcome);
+        }
+        attempts += 1;
+        if attempts == SILENT_ATTEMPTS {
+            output::remark(&format!("device {device} is still in use; `xsan health` shows what the cluster waits for"));
         }
         os::OsRuntime::current().sleep(moves::POLL_EVERY).await;
         moves::wait_for_evacuation(client, |_, info| info.id == device).await?;

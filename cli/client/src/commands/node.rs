@@ -7,9 +7,10 @@ use clap::Subcommand;
 use serde::Serialize;
 use xsan_api::client::Client;
 use xsan_api::{
-    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, Outlook, RenameNode, StopNode, VolumeInfo,
-    route,
+    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, Outlook, RemovedNode, RenameNode,
+    StopNode, VolumeInfo, route,
 };
+use xsan_env::os;
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -70,7 +71,8 @@ pub enum NodeCommand {
     ///
     /// The node must be down, and cannot rejoin. Asks for confirmation. Either drain it first (see `xsan node drain`), or
     /// give up its disks with --accept-data-loss. That takes effect at once and needs no spare machine: volumes stop
-    /// waiting for the node, reads of lost blocks fail, and the other data is rebuilt.
+    /// waiting for the node, reads of lost blocks fail, and the other data is rebuilt. During an upgrade, the command waits
+    /// for that rebuild.
     Remove {
         /// Node name.
         #[arg(value_parser = name)]
@@ -81,6 +83,9 @@ pub enum NodeCommand {
         /// Give up the node's disks, even if that loses data. `--yes` alone does not allow this.
         #[arg(long)]
         accept_data_loss: bool,
+        /// During an upgrade, return without waiting for the rebuild. Run the command again later to finish.
+        #[arg(long, requires = "accept_data_loss")]
+        no_wait: bool,
     },
     /// Stop a node of a test cluster (`xsan dev` only).
     ///
@@ -121,8 +126,8 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
             let done: Done = client.patch(&route!("/v1/nodes/{}", name), &request).await?;
             output::done(output, &done, &format!("node {name} renamed to {new_name}"));
         }
-        NodeCommand::Remove { name, yes, accept_data_loss } => {
-            remove(client, &name, yes, accept_data_loss, output).await?
+        NodeCommand::Remove { name, yes, accept_data_loss, no_wait } => {
+            remove(client, &name, yes, accept_data_loss, no_wait, output).await?
         }
         NodeCommand::Maintenance { name, time, end: _ } => {
             let request = Maintenance { seconds: time.unwrap_or(0) };
@@ -165,18 +170,44 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
     Ok(())
 }
 
-async fn remove(client: &Client, name: &str, yes: bool, accepted: bool, output: Output) -> Result<(), Failure> {
+async fn remove(
+    client: &Client,
+    name: &str,
+    yes: bool,
+    accepted: bool,
+    no_wait: bool,
+    output: Output,
+) -> Result<(), Failure> {
     let status = client.status().await?;
     let holds_data =
         |node: &xsan_api::NodeStatus| node.state == "down" && node.devices.iter().any(|it| it.state != "empty");
     let holds_data = status.node(name).is_ok_and(holds_data);
     let accepted = match holds_data {
-        true => consent::to_loss(client, &route!("/v1/nodes/{}/data-loss", name), accepted).await?,
+        true => {
+            consent::to_loss(client, &(route!("/v1/nodes/{}/data-loss", name) + consent::FOR_REMOVAL), accepted).await?
+        }
         false => accepted,
     };
     confirm(yes || accepted, &format!("Remove node {name} permanently? It cannot rejoin the cluster."))?;
     let path = route!("/v1/nodes/{}", name) + if accepted { "?accept_data_loss=true" } else { "" };
-    let done: Done = client.delete(&path, &Done {}).await?;
+    let mut done: RemovedNode = client.delete(&path, &Done {}).await?;
+    if done.leaving {
+        let text = format!(
+            "the devices of node {name} are given up. During an upgrade, the node stays in the cluster until their data is \
+             rebuilt; `xsan job list` shows the progress"
+        );
+        if no_wait {
+            output::done(output, &done, &format!("{text}. Run this command again later to finish"));
+            return Ok(());
+        }
+        output::remark(&format!("{text}. If you interrupt this command, run it again later to finish"));
+        warnings::warn_of(client, "JOB_PAUSED", "moves").await;
+    }
+    while done.leaving {
+        os::OsRuntime::current().sleep(moves::POLL_EVERY).await;
+        moves::wait_for_evacuation(client, |node, _| node.name == name).await?;
+        done = client.delete(&path, &Done {}).await?;
+    }
     let rest = if holds_data { moves::redundancy_caveat(&client.status().await?) } else { String::new() };
     output::done(output, &done, &format!("node {name} removed{rest}"));
     Ok(())
