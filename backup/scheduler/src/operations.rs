@@ -112,6 +112,10 @@ impl Scheduler {
         let (guest, disks) = self.merge_guest(&view, old, &mut request).await?;
         let now_millis = self.member.time().millis;
         let new_zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
+        if new_zone.as_ref().and_then(Zone::name).is_some() {
+            // The check of the repository below may create it, so a refusal must come first.
+            self.member.check_all_know(CLOCKS_SINCE).await?;
+        }
         let zone = new_zone.clone().or_else(|| old.map(|old| Zone::of_backups(&view, old.id))).unwrap_or_default();
         let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, zone.local(now_millis))?;
         settings.volumes.extend(disks);

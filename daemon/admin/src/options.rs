@@ -4,10 +4,10 @@ use super::handler::{Admin, Answer, Routes, find_policy, find_pool, find_volume,
 use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::Path;
-use raft_meta::MetaState;
 use raft_meta::options::{
     BURST, Changes, Definition, Kind, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, SHARED, Scope, Tag, Target,
 };
+use raft_meta::{Command, MetaState};
 use serde_json::Value;
 use xsan_api::{Caller, OptionInfo, Role, SetOptions};
 use xsan_cluster::error::ClusterError;
@@ -90,21 +90,24 @@ pub(super) fn parsed(tag: Tag, text: &str, view: &MetaState) -> Result<(Tag, Opt
 
 /// Checks that all hosts support these options, before an object is created for them.
 pub(super) async fn check_supported(cluster: &dyn Cluster, changes: &Changes) -> Result<(), ClusterError> {
-    crate::keys::check_changes(cluster, changes).await?;
-    cluster.check_all_know(changes.keys().map(|tag| tag.definition().since).max().unwrap_or(0)).await
+    cluster.check_all_know(changes.keys().map(|tag| tag.definition().since).max().unwrap_or(0)).await?;
+    crate::keys::check_changes(cluster, changes).await
 }
 
 /// Changes options of one object.
 pub(super) async fn set(cluster: &dyn Cluster, target: Target, mut changes: Changes) -> Result<(), ClusterError> {
     let view = cluster.view();
-    crate::keys::check_changes(cluster, &changes).await?;
     let mut unshared = None;
     match target {
         Target::Policy(_) => complete_limits(&view, &target, &mut changes)?,
         Target::Volume(id) if view.is_shared(id) && changes.get(&SHARED) == Some(&None) => unshared = view.volume(id),
         _ => {}
     }
-    for command in view.option_commands(target, changes) {
+    let commands = view.option_commands(target, changes.clone());
+    // This comes first, because checking the keys may choose the cluster key, and a refusal must change nothing.
+    cluster.check_all_know(commands.iter().map(Command::version).max().unwrap_or(0)).await?;
+    crate::keys::check_changes(cluster, &changes).await?;
+    for command in commands {
         cluster.propose(command).await?;
     }
     if let Some(volume) = unshared {

@@ -5,7 +5,7 @@ use super::{clients, creation, options, pools, trash};
 use axum::Json;
 use axum::extract::Path;
 use lsm_block::volume::SIZE_MAX;
-use raft_meta::format::RESERVATIONS_SINCE;
+use raft_meta::format::{CREATION_SINCE, RESERVATIONS_SINCE};
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, Tag, Target};
 use raft_meta::{
     AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, Outcome,
@@ -78,6 +78,10 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
         (ENCRYPT, request.encrypt.then_some(1)),
     ]);
     changes.retain(|_, value| value.is_some());
+    if request.encrypt {
+        // A key would not help at a lower feature version, so the version is checked first.
+        admin.cluster.check_all_know(CREATION_SINCE).await?;
+    }
     options::check_supported(&*admin.cluster, &changes).await?;
     let place = request.address.as_ref().and_then(|asked| service_address(asked).transpose()).transpose()?;
     if let Some(place) = &place {

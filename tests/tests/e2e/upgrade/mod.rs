@@ -93,6 +93,14 @@ fn a_held_feature_version_rises_only_when_the_upgrade_is_finalized() {
     let option = ["option", "set", "pool", "p", "boot-wait=1m"];
     assert_held(&hosts, 1, &option);
     assert_held(&hosts, 1, &["snapshot", "schedule", "vm1", "--every", "1d", "--time-zone", "Europe/Berlin"]);
+    // The version is named before a key is requested, or a repository is created.
+    assert_held(&hosts, 1, &["volume", "create", "vm2", "--size", "4MiB", "--encrypt"]);
+    assert_held(&hosts, 1, &["option", "set", "pool", "p", "encrypt=true", "boot-wait=1m"]);
+    let repository = hosts.dir(1).with_file_name("backups");
+    std::fs::create_dir(&repository).expect("a directory");
+    let backups = ["backup", "schedule", "set", "b", "vm1", "--every", "1d", "--time-zone", "Europe/Berlin", "--to"];
+    assert_held(&hosts, 1, &[&backups[..], &[repository.to_str().expect("UTF-8")]].concat());
+    assert_eq!(repository.read_dir().expect("listed").count(), 0);
     let (status, health) = (hosts.status(1), hosts.run(1, &["health"]).stdout);
     assert!(status["feature_version"] == 22 && health.contains("UPGRADE_HELD"), "{status}");
     assert_eq!(hosts.run(1, &["cluster", "upgrade", "finalize"]).code, 2, "it needs a confirmation");
