@@ -115,22 +115,30 @@ fn a_held_feature_version_rises_only_when_the_upgrade_is_finalized() {
 }
 
 #[test]
-fn a_host_that_dies_during_a_hold_can_be_given_up_without_a_spare() {
-    let mut hosts = match Hosts::in_network_without_pool(3, 0) {
+fn a_host_that_dies_during_a_hold_can_be_given_up_with_or_without_a_spare() {
+    let mut hosts = match Hosts::in_network_without_pool(4, 0) {
         Ok(hosts) => hosts,
         Err(error) => return skipped(&format!("no network namespaces here: {error}")),
     };
     when_available(&hosts, 1, &["api-token", "create", "first", "--role", "viewer"]);
     when_available(&hosts, 1, &["cluster", "upgrade", "hold"]);
     hosts.ok(1, &["pool", "create", "p", "--replicas", "3"]);
-    eventually(120, "the quorum survives the loss of a host", || {
-        let status = hosts.status(1);
-        let voters = status["nodes"].as_array().expect("nodes").iter().filter(|node| node["metadata"] == "voter");
-        if voters.count() >= 2 { Ok(()) } else { Err(status.to_string()) }
-    });
-    hosts.kill(3);
-    eventually(120, "the host is down", || if hosts.state(1, 3) == "down" { Ok(()) } else { Err("it is up".into()) });
+    let lose = |hosts: &mut Hosts, node: usize| {
+        eventually(120, "the quorum survives the loss of a host", || {
+            let status = hosts.status(1);
+            let voters = status["nodes"].as_array().expect("nodes").iter().filter(|node| node["metadata"] == "voter");
+            if voters.count() == 3 { Ok(()) } else { Err(status.to_string()) }
+        });
+        hosts.kill(node);
+        eventually(120, "the host is down", || if hosts.state(1, node) == "down" { Ok(()) } else { Err("up".into()) });
+    };
 
+    // The data fits on the other hosts, so the command waits for the rebuild.
+    lose(&mut hosts, 4);
+    when_available(&hosts, 1, &["node", "remove", "n4", "--accept-data-loss"]);
+    assert_eq!(hosts.status(1)["nodes"].as_array().map(Vec::len), Some(3));
+
+    lose(&mut hosts, 3);
     let remove = ["node", "remove", "n3", "--accept-data-loss"];
     let advises = |command: &[&str], advice: &str| {
         eventually(60, advice, || match hosts.run(1, command) {
