@@ -83,6 +83,8 @@ pub enum Canary {
     NeverProbes,
     /// RFC 0031: devices that were given up are taken for away.
     GivenUpIsAway,
+    /// RFC 0071: a hold on the feature version has no effect.
+    HoldIsIgnored,
     /// R7: a read that fails returns zeroes.
     ErrorsAreZeroes,
     /// R4: a salvage does not list its doubtful ranges.
@@ -95,7 +97,7 @@ pub enum Canary {
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 33] = [
+    pub const SEEN: [(Self, u64); 34] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 3),
         (Self::CopyLies, 4),
@@ -125,6 +127,7 @@ impl Canary {
         (Self::WritesNeverAge, 1),
         (Self::NeverProbes, 1),
         (Self::GivenUpIsAway, 1),
+        (Self::HoldIsIgnored, 1),
         (Self::ErrorsAreZeroes, 1),
         (Self::SalvageHidesDoubts, 1),
         (Self::ShardsAreVolatile, 1),
@@ -134,7 +137,8 @@ impl Canary {
     /// Whether only whole daemons have the rule.
     #[must_use]
     pub fn is_of_daemons(self) -> bool {
-        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway) || self.is_beyond()
+        matches!(self, Self::WritesNeverAge | Self::NeverProbes | Self::GivenUpIsAway | Self::HoldIsIgnored)
+            || self.is_beyond()
     }
 
     /// Whether the rule matters only when whole daemons lose more than the pool tolerates.
@@ -189,6 +193,7 @@ impl Canary {
             }
             Self::NeverProbes => failure.what.contains("is taken for well"),
             Self::GivenUpIsAway => failure.what.contains("are still waited for"),
+            Self::HoldIsIgnored => failure.what.contains("the held feature version has risen"),
             Self::ErrorsAreZeroes => failure.what.contains("returns wrong data"),
             Self::SalvageHidesDoubts => failure.what.contains("differs from the report of its salvage"),
             Self::ShardsAreVolatile => failure.what.contains("is reported as readable, and is not after a restart"),

@@ -8,6 +8,7 @@
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use xsan_sim::daemons::simulate_hold;
 use xsan_sim::{Canary, Dice, Failure, Options, Report, Shape, first_seen, simulate, simulate_daemons};
 
 /// A long hunt says how far it is.
@@ -32,6 +33,7 @@ xsan-sim: deterministic simulation of an XSAN cluster
   --encrypt        Also encrypt all volumes, from the start or online
   --daemons        Simulate complete daemons, including membership and failover; with --beyond, hosts also
                    lose system disks, and a simulated operator follows the advice of `xsan health`
+  --hold           Simulate complete daemons whose feature version is held, and then finalized
   --scale H V      Count the calls, bytes and memory of idling, a restart and a lost host, with H hosts
                    (at least 4) and V volumes
   --keep-going     Continue after a seed fails
@@ -49,6 +51,7 @@ struct Arguments {
     full: bool,
     idle: bool,
     daemons: bool,
+    hold: bool,
     scale: Option<(u64, u64)>,
     canaries: Vec<Canary>,
     options: Options,
@@ -78,6 +81,7 @@ fn parse() -> Result<Arguments, String> {
         full: false,
         idle: false,
         daemons: false,
+        hold: false,
         scale: None,
         canaries: Vec::new(),
         options: Options::default(),
@@ -100,6 +104,7 @@ fn parse() -> Result<Arguments, String> {
             "--full" => arguments.full = true,
             "--idle" => arguments.idle = true,
             "--daemons" => arguments.daemons = true,
+            "--hold" => arguments.hold = true,
             "--scale" => match (number(words.next())?, number(words.next())?) {
                 (..4, _) => return Err("--scale needs at least 4 hosts".to_owned()),
                 size => arguments.scale = Some(size),
@@ -197,7 +202,11 @@ fn main() -> ExitCode {
     let (mut packed, mut shared, mut evacuated) = (0, 0, 0);
     let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
     let limit = arguments.seconds.map(Duration::from_secs);
-    let run: Run = if arguments.daemons { simulate_daemons } else { simulate };
+    let (run, mode): (Run, _) = match (arguments.hold, arguments.daemons) {
+        (true, _) => (simulate_hold, " --hold"),
+        (false, true) => (simulate_daemons, " --daemons"),
+        (false, false) => (simulate, ""),
+    };
     for seed in first.. {
         let over = match limit {
             Some(limit) => began.elapsed() >= limit,
@@ -231,9 +240,8 @@ fn main() -> ExitCode {
             Err(failure) => {
                 failures += 1;
                 println!(
-                    "FAILED {failure}\n  to reproduce: xsan-sim --seed {seed:#x} --faults {}{}{}{}{}{}{} --trace",
+                    "FAILED {failure}\n  to reproduce: xsan-sim --seed {seed:#x} --faults {}{mode}{}{}{}{}{} --trace",
                     least_faults(run, seed, arguments.options),
-                    if arguments.daemons { " --daemons" } else { "" },
                     if arguments.options.beyond { " --beyond" } else { "" },
                     if arguments.options.snapshots { " --snapshots" } else { "" },
                     if arguments.options.homes { " --homes" } else { "" },

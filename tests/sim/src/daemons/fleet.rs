@@ -68,10 +68,26 @@ impl Fleet {
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         // On three hosts every volume depends on all of them.
         fleet.form(if options.beyond { [3, 3, 4, 4, 5][dice.below(5) as usize] } else { HOSTS }).await;
-        for number in (0..VOLUMES).filter(|_| !options.beyond) {
-            fleet.seat_guest(number).await;
+        if !options.beyond {
+            fleet.seat_guests().await;
         }
         fleet
+    }
+
+    /// A cluster with a pool and no volumes, whose feature version has not risen since an upgrade.
+    pub(super) async fn upgraded(executor: &Executor, dice: &mut Dice) -> Arc<Self> {
+        let shape = Shape::draw(dice);
+        let fleet = Arc::new(Self { is_upgraded: true, ..Self::new(executor, dice, shape, Options::default()) });
+        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
+        fleet.form(HOSTS).await;
+        fleet
+    }
+
+    /// Creates the volumes, with a guest each.
+    pub(super) async fn seat_guests(self: &Arc<Self>) {
+        for number in 0..VOLUMES {
+            self.seat_guest(number).await;
+        }
     }
 
     /// A new cluster with a pool and no volumes, whose traffic is counted.

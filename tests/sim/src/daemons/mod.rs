@@ -19,10 +19,12 @@ mod network;
 mod scale;
 mod story;
 mod traffic;
+mod upgrade;
 
 pub use jobs::{simulate_drain_after_changes, simulate_missed_report};
 pub use scale::{Cost, simulate_scale};
 pub use traffic::{Count, Purpose};
+pub use upgrade::simulate_hold;
 
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};
@@ -77,6 +79,9 @@ pub fn simulate_two_failed_disks(seed: u64, has_spares: bool) -> Result<Report, 
 }
 
 async fn main(executor: Executor, seed: u64, options: Options) -> Report {
+    if options.canary == Canary::HoldIsIgnored {
+        return upgrade::run(executor, seed, options).await;
+    }
     let options = Options { beyond: options.beyond || options.canary.is_beyond(), ..options };
     let mut dice = Dice::new(seed);
     let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice, options).await;
