@@ -9,6 +9,7 @@ mod client;
 mod closing;
 mod command;
 mod guest;
+mod hold;
 mod image;
 mod operator;
 mod resources;

@@ -1,5 +1,6 @@
 //! Changes to the whole cluster, and failures of one host at a time. To add one, give it a row in [`CHANGES`] or [`FAILURES`].
 
+use crate::hold::Hold;
 use crate::world::{HOSTS, LASTING_HOSTS, POOLS, World, key_file};
 use crate::{DISK_BYTES, alarms, word};
 use std::collections::BTreeSet;
@@ -40,6 +41,8 @@ struct Operator<'a> {
 }
 
 pub fn run(world: &World, random: Random) -> Result<()> {
+    // A stream of its own, which leaves the other steps of a seed as they are.
+    let mut hold = Hold::new(Random::hashed(random.clone().word()));
     let mut operator = Operator { world, random, tiered: BTreeSet::new(), disk: None };
     POOLS.into_iter().try_for_each(|pool| set_tier(&mut operator, pool))?;
     // Errors are explained only during failures, so there are calm periods between them.
@@ -49,6 +52,7 @@ pub fn run(world: &World, random: Random) -> Result<()> {
         if world.is_time_up() {
             break;
         }
+        world.act(NAME, || hold.step(world));
         let (name, action) = operator.random.pick(actions);
         world.note(NAME, format_args!("step {name}"));
         world.act(NAME, || action(&mut operator).map(|()| world.count(name)));
