@@ -6,8 +6,8 @@ use super::{Failure, Output, consent, moves, output, warnings};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use xsan_api::client::{Client, ClientError};
+use xsan_api::{AVOID_DATA_LOSS, DiskHealth, NodeStatus, Overview, latency_in_words};
 use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, RemovedDevice, route};
-use xsan_api::{DiskHealth, NodeStatus, Overview, latency_in_words};
 use xsan_env::os;
 
 /// After so many attempts to remove a device, the command says that it is waiting: there is no move whose progress it could show.
@@ -170,10 +170,13 @@ async fn removal_request(
     if !device.given_up && (device.missing || device.failed || node.state == "down" || force) {
         let path = route!("/v1/devices/{}/data-loss", id) + query;
         let accepted = consent::to_loss(client, &path, accept_data_loss).await;
-        accept_data_loss = accepted.map_err(|failure| match device.failed && !consent.copy_first && !force {
-            true => failure.and("if the disk can still be read, use --accept-data-loss with --copy-first"),
-            false => failure,
-        })?;
+        let may_copy = device.failed && !consent.copy_first && !force;
+        let lacks_consent = |error: ApiError| error.next_step.as_deref() == Some(AVOID_DATA_LOSS);
+        accept_data_loss =
+            accepted.map_err(|failure| match may_copy && failure.error().is_some_and(lacks_consent) {
+                true => failure.and("if the disk can still be read, use --accept-data-loss with --copy-first"),
+                false => failure,
+            })?;
         if force && !accept_data_loss {
             return Err(Failure::Usage(
                 format!("no volume would lose data without device {id} now, but --force requires --accept-data-loss"),
