@@ -78,12 +78,12 @@ fn print_known(name: &str, known: &LostData) {
     }
     if *is_index_lost && !ranges.is_empty() {
         print_ranges(ranges);
-        line!("reads of these ranges fail in part or entirely");
+        line!("reads of these ranges may fail");
         print_salvage_advice(name, known);
     } else if !ranges.is_empty() {
         print_ranges(ranges);
         line!(
-            "reads of these ranges fail in part or entirely; the rest of volume {name} is available, and reads that succeed return \
+            "reads of these ranges may fail; the rest of volume {name} is available, and reads that succeed return \
              correct data; overwriting all the ranges clears the loss\n{PAUSED_GUEST}"
         );
     } else if *unsure_segments == 0 && doubts.is_empty() {
