@@ -47,10 +47,7 @@ impl Random {
 
     /// `count` bytes that cannot be compressed.
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
-        let mut bytes = vec![0; count.next_multiple_of(8)];
-        bytes.as_chunks_mut().0.iter_mut().for_each(|word| *word = self.next().to_le_bytes());
-        bytes.truncate(count);
-        bytes
+        self.0.bytes(count)
     }
 
     /// Another generator, independent of what follows here.

@@ -173,12 +173,7 @@ struct Memory {
 
 impl Memory {
     fn new() -> Self {
-        let mut state = 1u64;
-        let mut bytes = vec![0; COLD_BYTES + PAGE];
-        for word in bytes.as_chunks_mut().0 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            *word = (state ^ state >> 29).to_le_bytes();
-        }
+        let bytes = xsan_types::Random::new(1).bytes(COLD_BYTES + PAGE);
         let start = bytes.as_ptr().align_offset(PAGE);
         Self { bytes, start }
     }

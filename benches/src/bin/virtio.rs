@@ -64,11 +64,8 @@ struct Target {
 
 /// Requests in a second, and microseconds of the server's CPU for each.
 async fn run(target: &mut Target, size: u64, depth: u16, is_write: bool) -> (f64, f64) {
-    let (data, mut at) = (vec![7; BLOCK], 1_u64);
-    let mut next = || {
-        at = at.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (at >> 20) % (size / BLOCK as u64) * BLOCK as u64
-    };
+    let (data, mut random) = (vec![7; BLOCK], xsan_types::Random::new(1));
+    let mut next = || random.below(size / BLOCK as u64) * BLOCK as u64;
     let (began, cpu, mut count) = (Instant::now(), cpu_seconds(target.pid), 0_u64);
     for slot in 0..depth {
         target.disk.begin(slot, is_write, next(), &data).await;

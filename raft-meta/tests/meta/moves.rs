@@ -241,6 +241,7 @@ fn a_move_that_the_old_commands_began_continues_after_the_upgrade() {
 /// Replicas of different releases must compute the same plans, so the digest may change only with the feature version.
 #[test]
 fn random_failures_keep_the_rule_and_give_the_plans_of_version_19() {
+    // The digest depends on this generator.
     let (mut random, mut digest) = (1u64, 0u64);
     let mut below = |bound: u32| {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

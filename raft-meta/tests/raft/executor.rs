@@ -1,4 +1,5 @@
 //! One thread, one clock, one seed. A ready task is picked at random; time jumps to the next timer when none is ready.
+//! The simulator's executor depends on the entire daemon, and so on this crate.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};

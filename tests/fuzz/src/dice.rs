@@ -1,6 +1,6 @@
 //! Random numbers from a seed: the same seed, the same numbers.
 
-/// xorshift64*.
+/// xorshift64*. Not the shared generator: the corpus depends on these numbers.
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
