@@ -2,20 +2,17 @@
 
 use raft_meta::Consensus;
 use raft_meta::format::BACKUP_SCHEDULES_SINCE;
-use std::sync::Arc;
 use std::time::Duration;
-use xsan_cluster::ClusterError;
-use xsan_cluster::clock::Timekeeper;
+use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::snapshots::Orphans;
 use xsan_control::backups::{Step, next_step};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Proposes the next command, if there is one. Returns how long to wait for a change of the metadata.
-async fn advance(keeper: &Timekeeper, orphans: &mut Orphans) -> Result<Option<Duration>, ClusterError> {
-    let member = keeper.member();
+async fn advance(member: &Member, orphans: &mut Orphans) -> Result<Option<Duration>, ClusterError> {
     while member.leads() && member.view().version() >= BACKUP_SCHEDULES_SINCE {
-        let time = keeper.recorded_time().await?;
+        let time = member.recorded_time().await?;
         let view = member.view();
         let command = match next_step(&view, time.millis, member.own().is_none()) {
             Step::Propose(command) => command.into(),
@@ -30,14 +27,13 @@ async fn advance(keeper: &Timekeeper, orphans: &mut Orphans) -> Result<Option<Du
 }
 
 /// Runs until it is aborted or the metadata shuts down.
-pub(crate) async fn run(keeper: Arc<Timekeeper>) {
-    let member = keeper.member();
+pub(crate) async fn run(member: Member) {
     let (mut status, mut applied) = (member.group.status(), member.group.subscribe());
     let mut orphans = Orphans::default();
     loop {
         status.borrow_and_update();
         applied.borrow_and_update();
-        let wait = match advance(&keeper, &mut orphans).await {
+        let wait = match advance(&member, &mut orphans).await {
             Ok(wait) => wait,
             Err(error) => {
                 tracing::info!(%error, "cannot advance a backup schedule; will retry");

@@ -62,8 +62,7 @@ impl Scheduler {
         let backups = async move {
             futures::future::join(attempts, runner.thaw_guests()).await;
         };
-        let schedules = leader::run(Arc::clone(self.serving.timekeeper()));
-        [env.spawn("backup schedules", schedules), env.spawn("backups", backups)]
+        [env.spawn("backup schedules", leader::run(self.member.clone())), env.spawn("backups", backups)]
     }
 
     /// Serves another host's request; `None` if the scheduler has not started.

@@ -32,7 +32,7 @@ impl Group {
             [name] => vec![serving.pin(name).await?],
             names => serving.pin_group(names).await?,
         };
-        let created_millis = serving.timekeeper().recorded_time().await?.millis;
+        let created_millis = member.recorded_time().await?.millis;
         let snapshot =
             Snapshot { name: self.name.parse()?, created_millis, locked_until_millis: 0, is_scheduled: false };
         member.propose(Command::Snapshot(SnapshotCommand::Name { pins, snapshot })).await.map(drop)

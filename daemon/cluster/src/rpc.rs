@@ -45,6 +45,7 @@ pub enum Operation {
     DevicesChanged = 40,
     FindGuest = 44,
     SnapshotGuest = 45,
+    RecordedTime = 46,
     IoHistory = 60,
     Audit = 59,
 }

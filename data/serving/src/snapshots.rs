@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_api::text::name_of_time;
-use xsan_cluster::ClusterError;
-use xsan_cluster::clock::{ClusterTime, Timekeeper};
+use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::schedule::{due_in, outdated_in};
 use xsan_cluster::zone::Zone;
+use xsan_cluster::{ClusterError, Member};
 use xsan_env::{Env, Moment};
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
@@ -69,21 +69,21 @@ impl Timers {
 #[derive(Clone)]
 pub(crate) enum Clock {
     Own(Env),
-    Cluster(Arc<Timekeeper>),
+    Cluster(Member),
 }
 
 impl Clock {
     fn millis(&self) -> u64 {
         match self {
             Self::Own(env) => env.wall_millis(),
-            Self::Cluster(keeper) => keeper.member().time().millis,
+            Self::Cluster(member) => member.time().millis,
         }
     }
 
     async fn recorded_time(&self) -> Result<ClusterTime, ClusterError> {
         match self {
             Self::Own(env) => Ok(ClusterTime::of_clock(env.wall_millis())),
-            Self::Cluster(keeper) => keeper.recorded_time().await,
+            Self::Cluster(member) => member.recorded_time().await,
         }
     }
 }
@@ -186,11 +186,17 @@ async fn snapshot_on_schedule(
     schedule: Schedule,
     meta: &dyn Consensus,
 ) -> Result<(), ClusterError> {
-    let (volume, pin) = (attached.id, attached.pin(env).await?);
+    let volume = attached.id;
+    let is_due = |time: &ClusterTime| due_in(&schedule, &snapshots_of(&meta.view(), volume), time.millis) == 0;
+    // The clocks that this host knows may disagree with the leader's time.
+    if !is_due(&clock.recorded_time().await?) {
+        return Ok(());
+    }
+    let pin = attached.pin(env).await?;
     // Taken after the pin, so that the content is no newer than the name says.
     let time = clock.recorded_time().await?;
-    if due_in(&schedule, &snapshots_of(&meta.view(), volume), time.millis) > 0 {
-        // The clock has been corrected. A pin without a name is released.
+    if !is_due(&time) {
+        // A pin without a name is released.
         return Ok(());
     }
     let (created_millis, now_millis) = (time.millis, time.confirmed_millis);

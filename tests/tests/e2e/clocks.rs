@@ -86,3 +86,20 @@ fn a_jump_of_the_only_clock_ends_no_lock_even_across_a_reboot() {
     let status = cluster.run(&["status"]).stdout;
     assert!(status.contains("LOCK_PROLONGED") && status.contains("RETENTION_EXTENDED"), "{status}");
 }
+
+#[test]
+fn schedules_run_on_every_host_while_two_clocks_disagree() {
+    let mut hosts = Hosts::on_machines(2, "none", &mut Random::of_test());
+    hosts.machine(1).set_date(0);
+    hosts.machine(2).set_date(40 * DAY_MILLIS);
+    wait_for_skew(&hosts, &["n1", "n2"]);
+    for node in 1..=2 {
+        hosts.ok(node, &words(&format!("volume create vm{node} --size 16MiB")));
+        hosts.ok(node, &words(&format!("volume attach vm{node}")));
+        hosts.ok(node, &words(&format!("snapshot schedule vm{node} --every 1h --keep 2")));
+        eventually(60, "the schedule has run", || match hosts.ok(node, &words(&format!("snapshot list vm{node}"))) {
+            listed if listed.as_array().is_some_and(|all| all.len() == 1) => Ok(()),
+            listed => Err(listed.to_string()),
+        });
+    }
+}

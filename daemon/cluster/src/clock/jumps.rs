@@ -67,18 +67,18 @@ impl Jumps {
 
     /// The rule, with each count increased by what the jumps can have added within the time that this count covers.
     pub(super) fn extend(&self, rule: &Schedule) -> Schedule {
-        let extended = |count: u32, period: u64, per_jump: u32| {
+        let extended = |count: u32, period: u64| {
             let recent = || self.0.iter().filter(|group| group.age_millis < period.saturating_mul(count.into()));
-            let by_count = recent().map(|group| group.count).fold(0, u32::saturating_add).saturating_mul(per_jump);
+            // A jump causes one run, and can land just before a scheduled time or midnight, which adds another.
+            let by_count = recent().map(|group| group.count).fold(0, u32::saturating_add).saturating_mul(2);
             let by_distance = recent().map(|group| group.forward_millis).fold(0, u64::saturating_add).div_ceil(period);
             count.saturating_add(by_count.min(u32::try_from(by_distance).unwrap_or(u32::MAX)))
         };
         let [interval, day, week] = periods(rule);
-        // A jump causes at most one run. It can land in another day just before midnight, which adds two days.
         Schedule {
-            keep: extended(rule.keep, interval, 1),
-            daily: extended(rule.daily, day, 2),
-            weekly: extended(rule.weekly, week, 2),
+            keep: extended(rule.keep, interval),
+            daily: extended(rule.daily, day),
+            weekly: extended(rule.weekly, week),
             ..*rule
         }
     }
@@ -99,7 +99,7 @@ mod tests {
     fn a_jump_extends_each_count_for_the_time_that_it_covers() {
         let mut jumps = Jumps::default();
         jumps.add(HOUR, 0);
-        assert_eq!(counts(&jumps), [25, 9, 0]);
+        assert_eq!(counts(&jumps), [26, 9, 0]);
         jumps.advance(24 * HOUR);
         assert_eq!(counts(&jumps), [24, 9, 0]);
         jumps.advance(6 * 24 * HOUR);

@@ -5,42 +5,53 @@ use super::{ClusterTime, READING_EVERY, READING_TRIES, jumps, schedule_rules};
 use crate::error::ClusterError;
 use crate::member::Member;
 use raft_meta::format::CLOCKS_SINCE;
-use raft_meta::{Consensus, MetaState, Transaction};
-use std::sync::{Mutex, PoisonError};
+use raft_meta::raft::Status;
+use raft_meta::{Consensus, MetaError, MetaState, Transaction};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use xsan_env::Moment;
 
 /// How often running timers are stored. A reboot loses the time since then.
 const STORE_EVERY: Duration = Duration::from_secs(600);
 const STORE_RETRY_AFTER: Duration = Duration::from_secs(5);
+/// The leader may wait for a reading, and then makes a proposal.
+const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// Follows the stored timers on one host.
-pub struct Timekeeper {
-    member: Member,
-    /// The stored timers, and when this process first saw them. They are at least that old, whichever host has stored them.
-    seen: Mutex<(Timers, Moment)>,
-}
+/// Requests [`Member::record_time`] from the leader.
+#[derive(Serialize, Deserialize)]
+pub struct RecordedTime;
+crate::request!(RecordedTime -> ClusterTime);
 
-impl Timekeeper {
-    /// It stores nothing before [`Self::run`] or [`Self::recorded_time`] is called.
-    #[must_use]
-    pub fn new(member: &Member) -> Self {
-        Self { member: member.clone(), seen: Mutex::new((Timers::default(), member.env.now())) }
-    }
-
-    /// The host that it serves.
-    #[must_use]
-    pub fn member(&self) -> &Member {
-        &self.member
-    }
-
-    /// The cluster's time, to start or date a run of a schedule. A jump that has led to it is stored first, so that retention
-    /// allows for the run even if the clock is corrected at once.
+impl Member {
+    /// The time by which a run of a schedule starts and is dated. Every jump that has led to it is stored, so retention allows for
+    /// the run even if the clock is corrected at once. Unless two clocks confirm it, it is the leader's time.
     ///
     /// # Errors
-    /// The jump cannot be stored.
+    /// The leader does not respond, or cannot store a jump.
     pub async fn recorded_time(&self) -> Result<ClusterTime, ClusterError> {
-        let (timers, clocks, change) = self.compared(&self.member.view());
+        let view = self.view();
+        let (timers, clocks, change) = self.compared(&view);
+        if view.version() < CLOCKS_SINCE || (change.is_none() && clocks.are_confirmed()) {
+            return Ok(timers.time(&clocks));
+        }
+        if self.stores_timers(&view) {
+            return self.record_time().await;
+        }
+        let leader_of = |status: &Status| Some(status.members.get(&status.leader?)?.node);
+        let leader = leader_of(&self.group.status().borrow()).ok_or(MetaError::NoAnswer)?;
+        self.call(leader, &RecordedTime, ANSWER_WITHIN).await.ok_or_else(|| self.no_answer(leader))
+    }
+
+    /// The cluster's time on the leader, which first stores a jump that it sees.
+    ///
+    /// # Errors
+    /// This host does not lead, or cannot store the jump.
+    pub async fn record_time(&self) -> Result<ClusterTime, ClusterError> {
+        let view = self.view();
+        if !self.stores_timers(&view) {
+            return Err(MetaError::NoAnswer.into());
+        }
+        let (timers, clocks, change) = self.compared(&view);
         if change != Some(Change::Jump) {
             return Ok(timers.time(&clocks));
         }
@@ -52,18 +63,18 @@ impl Timekeeper {
             }
             Ok(timers.time(&clocks))
         };
-        self.member.transact(record).await
+        self.transact(record).await
     }
 
     /// Stores the timers while this host leads. Runs until the metadata shuts down.
-    pub async fn run(&self) {
-        let Member { env, group, .. } = &self.member;
+    pub async fn keep_timers(&self) {
+        let Self { env, group, .. } = self;
         self.wait_for_first_reading().await;
         let mut applied = group.subscribe();
         let (mut needs, mut due) = (None, None);
         loop {
             applied.borrow_and_update();
-            let (view, now) = (self.member.view(), env.now());
+            let (view, now) = (self.view(), env.now());
             let (timers, Clocks { lacks_readings, .. }, change) = self.compared(&view);
             let (stores, has_schedules) = (self.stores_timers(&view), schedule_rules(&view).next().is_some());
             let current = Some([stores, has_schedules, !timers.is_empty(), lacks_readings]);
@@ -92,37 +103,22 @@ impl Timekeeper {
 
     /// Without a reading, an outage would count as a jump.
     async fn wait_for_first_reading(&self) {
-        let member = &self.member;
         for _ in 0..READING_TRIES {
-            if !(member.clocks(&member.view()).lacks_readings && member.awaits_reading()) {
+            if !(self.clocks(&self.view()).lacks_readings && self.awaits_reading()) {
                 return;
             }
-            member.env.sleep(READING_EVERY).await;
+            self.env.sleep(READING_EVERY).await;
         }
-    }
-
-    /// The stored timers after a comparison with the clocks, those clocks, and what the comparison has shown.
-    fn compared(&self, view: &MetaState) -> (Timers, Clocks, Option<Change>) {
-        let (stored, env) = (Timers::stored(view), &self.member.env);
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if seen.0 != stored {
-            *seen = (stored.clone(), env.now());
-        }
-        let mut timers = stored.at(env.boot_id(), seen.1).at(env.boot_id(), env.now());
-        drop(seen);
-        let clocks = self.member.clocks(view);
-        let change = timers.compare(&clocks);
-        (timers, clocks, change)
     }
 
     /// A background task must not raise the feature version, and hosts must not take the timers from each other.
     fn stores_timers(&self, view: &MetaState) -> bool {
-        view.version() >= CLOCKS_SINCE && (self.member.leads() || !self.member.has_peers(view))
+        view.version() >= CLOCKS_SINCE && (self.leads() || !self.has_peers(view))
     }
 
     /// Returns whether any timer runs.
     async fn store_timers(&self) -> Result<bool, ClusterError> {
-        let view = self.member.view();
+        let view = self.view();
         let Some(timers) = self.updated_timers(&view) else { return Ok(false) };
         if self.stores_timers(&view) {
             let store = |view: &MetaState, changes: &mut Transaction| {
@@ -131,7 +127,7 @@ impl Timekeeper {
                 }
                 Ok(())
             };
-            self.member.transact(store).await?;
+            self.transact(store).await?;
         }
         Ok(!timers.is_empty())
     }

@@ -7,15 +7,16 @@ mod tests;
 mod timers;
 
 pub use jumps::Jumps;
-pub use keeper::Timekeeper;
+pub use keeper::RecordedTime;
 
 use crate::error::ClusterError;
 use crate::member::Member;
 use raft_meta::format::CLOCKS_SINCE;
 use raft_meta::{MetaState, NodeState, Schedule, Transaction};
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
-use timers::{Clocks, Timers};
+use timers::{Change, Clocks, Timers};
 use xsan_api::text::in_words;
 use xsan_env::Moment;
 use xsan_types::ErrorKind;
@@ -34,7 +35,7 @@ pub const FUTURE_MILLIS_MAX: u64 = 300_000;
 pub type Clock = Arc<dyn Fn() -> ClusterTime + Send + Sync>;
 
 /// The present, in milliseconds since 1970. While three or more clocks are known, one wrong clock affects none of the fields.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterTime {
     /// The median of the known clocks; of two middle ones, the earlier. Dates and schedules use it.
     pub millis: u64,
@@ -111,14 +112,14 @@ impl Member {
     /// The cluster's time. It uses the readings that link probes have brought, and sends no message.
     #[must_use]
     pub fn time(&self) -> ClusterTime {
-        let (timers, clocks) = self.compared(&self.view());
+        let (timers, clocks, _) = self.compared(&self.view());
         timers.time(&clocks)
     }
 
     /// For how much more running time a timer holds a lock that ends at `until_millis`; 0 if it waits for a clock instead.
     #[must_use]
     pub fn timed_lock_millis(&self, until_millis: u64) -> u64 {
-        let (timers, clocks) = self.compared(&self.view());
+        let (timers, clocks, _) = self.compared(&self.view());
         if clocks.lacks_readings { 0 } else { timers.millis_until(&clocks, until_millis) }
     }
 
@@ -128,11 +129,11 @@ impl Member {
         Clocks::new(self.env.wall_millis(), self.peers.clocks(self.env.now()), expects_readings)
     }
 
-    /// The stored timers after a comparison with the clocks, and those clocks.
-    fn compared(&self, view: &MetaState) -> (Timers, Clocks) {
+    /// The stored timers after a comparison with the clocks, those clocks, and what the comparison has shown.
+    fn compared(&self, view: &MetaState) -> (Timers, Clocks, Option<Change>) {
         let (mut timers, clocks) = (Timers::stored(view).at(self.env.boot_id(), self.env.now()), self.clocks(view));
-        timers.compare(&clocks);
-        (timers, clocks)
+        let change = timers.compare(&clocks);
+        (timers, clocks, change)
     }
 
     /// The states of the other hosts that have joined.
@@ -190,7 +191,7 @@ impl Member {
             return Ok(self.time().latest_millis.saturating_add(for_millis));
         }
         let start = |view: &MetaState, changes: &mut Transaction| {
-            let (before, clocks) = self.compared(view);
+            let (before, clocks, _) = self.compared(view);
             let mut timers = before.clone();
             let until_millis = timers.start_lock(&clocks, for_millis);
             if timers != before {

@@ -7,12 +7,14 @@ use crate::zone::Zone;
 use raft_meta::{Name, Schedule, Snapshot};
 use std::collections::BTreeMap;
 use xsan_env::Moment;
+use xsan_types::Random;
 
 const NOW: u64 = 1_800_000_000_000;
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 const DAY: u64 = 24 * HOUR;
 const RULE: Schedule = Schedule { every_seconds: 4 * 3600, keep: 3, daily: 3, weekly: 0 };
+const INTERVAL: u64 = RULE.every_seconds as u64 * 1000;
 
 struct Peer {
     is_online: bool,
@@ -24,6 +26,8 @@ struct Peer {
 #[derive(Default)]
 struct History {
     seed: u64,
+    /// Runs are due at multiples of the interval, as those of backups are.
+    is_on_grid: bool,
     true_millis: u64,
     boot_id: u128,
     uptime_millis: u64,
@@ -46,7 +50,7 @@ impl History {
         if host == self.wrong { self.error_millis } else { 0 }
     }
 
-    /// As `Timekeeper::compared`.
+    /// As `Member::compared`.
     fn compared(&mut self) -> (Timers, Clocks, bool) {
         let errors = [0, 1, 2, 3].map(|host| self.error_of(host));
         for (host, peer) in self.peers.iter_mut().filter(|(_, peer)| peer.is_online) {
@@ -70,7 +74,9 @@ impl History {
             let is_at_risk = *until <= time.millis && self.true_millis < *true_until;
             self.has_saved[0] |= is_at_risk && *is_shared && self.peers.is_empty();
         }
-        let is_run_due = due_in(&RULE, &self.snapshots, time.millis) == 0;
+        let period = |millis: u64| millis / INTERVAL;
+        let is_past_grid = self.snapshots.last().is_some_and(|last| period(last.created_millis) < period(time.millis));
+        let is_run_due = due_in(&RULE, &self.snapshots, time.millis) == 0 || (self.is_on_grid && is_past_grid);
         if is_run_due {
             self.run_schedule(&time);
         }
@@ -86,7 +92,9 @@ impl History {
             self.promises.get_mut(&last.name).expect("a promise").1 = u64::from(RULE.daily - 1) * DAY;
         }
         let name: Name = format!("s{}", self.promises.len()).parse().expect("a name");
-        self.promises.insert(name.clone(), (self.true_millis, u64::from(RULE.keep * RULE.every_seconds) * 1000));
+        // A run on a grid can be late, and the next one is not.
+        let intervals = u64::from(RULE.keep - u32::from(self.is_on_grid));
+        self.promises.insert(name.clone(), (self.true_millis, intervals * INTERVAL));
         self.snapshots.push(Snapshot { name, created_millis: time.millis, locked_until_millis: 0, is_scheduled: true });
         let is_early = |name: &Name| self.true_millis < self.promises[name].0 + self.promises[name].1;
         let unaware = ClusterTime { jumps: time.jumps.map(|_| Jumps::default()), ..*time };
@@ -146,13 +154,10 @@ impl History {
 fn one_wrong_clock_deletes_and_unlocks_nothing_early_and_its_effects_end() {
     let mut saved = Vec::new();
     for seed in 0..100_u64 {
-        let mut bytes = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
-        let mut below = |limit: u64| {
-            let mut word = [0; 8];
-            bytes.fill(&mut word);
-            u64::from_le_bytes(word) % limit
-        };
-        let mut history = History { seed, true_millis: NOW, wrong: seed % 2, ..History::default() };
+        let mut random = Random::hashed(seed);
+        let mut below = |limit: u64| random.below(limit);
+        let mut history =
+            History { seed, true_millis: NOW, wrong: seed % 2, is_on_grid: seed % 4 > 1, ..History::default() };
         history.act(true);
         (0..100).for_each(|_| history.step(&mut below));
 
@@ -168,6 +173,19 @@ fn one_wrong_clock_deletes_and_unlocks_nothing_early_and_its_effects_end() {
     }
     let counts = [0, 1].map(|kind| saved.iter().filter(|saved| saved[kind]).count());
     assert!(counts.iter().all(|count| *count >= 10), "too few histories put data at risk: {counts:?}");
+}
+
+#[test]
+fn jumps_to_just_before_scheduled_times_displace_no_backup() {
+    let mut history = History { true_millis: NOW, is_on_grid: true, ..History::default() };
+    history.run(12, HOUR);
+    for jump in 1..4 {
+        let target = (history.true_millis + jump * 2 * INTERVAL).next_multiple_of(INTERVAL) - MINUTE;
+        history.error_millis = (target - history.true_millis).cast_signed();
+        history.act(false);
+        history.run(2, MINUTE);
+    }
+    assert!(history.has_saved[1]);
 }
 
 #[test]

@@ -27,10 +27,13 @@ impl Clocks {
         Self { median: ClusterTime::of_clocks(own, peers), count, lacks_readings }
     }
 
-    /// The median, and whether it is right even if one clock is wrong.
+    /// Whether the median is right even if one clock is wrong.
+    pub(super) fn are_confirmed(&self) -> bool {
+        self.count > 1 && self.median.latest_millis - self.median.millis <= SKEW_MILLIS_MAX
+    }
+
     fn shown(&self) -> Followed {
-        let ClusterTime { millis, latest_millis, .. } = self.median;
-        Followed { millis, is_confirmed: self.count > 1 && latest_millis - millis <= SKEW_MILLIS_MAX }
+        Followed { millis: self.median.millis, is_confirmed: self.are_confirmed() }
     }
 }
 

@@ -29,7 +29,7 @@ pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
                       `xsan node remove NAME`; see docs/operate/clocks.md";
         return Some(Problem::new("RETENTION_PAUSED", "info", "cluster", message.to_owned(), advice));
     }
-    // Each reboot of a single host adds one, which is not worth a message.
+    // A short reboot of a single host adds one, which is not worth a message.
     let is_extended = |rule: &&Schedule| {
         let added = |to: Schedule| (to.keep - rule.keep).max(to.daily - rule.daily).max(to.weekly - rule.weekly);
         time.retention(rule).is_some_and(|extended| added(extended) > 1)

@@ -20,7 +20,6 @@ use raft_meta::MetaState;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use xsan_cluster::announce::Announcer;
-use xsan_cluster::clock::Timekeeper;
 use xsan_cluster::report::{NodeReport, ReportVersion, VersionCounter};
 use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Member};
@@ -39,7 +38,6 @@ pub struct Serving {
     addresses: Arc<ServiceAddresses>,
     standby: Arc<Standby>,
     keys: Arc<Keyring>,
-    timekeeper: Arc<Timekeeper>,
     paused: PausedVolumes,
     announcer: Arc<Announcer>,
     writers: Writers,
@@ -71,7 +69,6 @@ impl Serving {
             addresses: ServiceAddresses::new(&ownership, addresses),
             standby: Standby::new(&ownership),
             keys,
-            timekeeper: Arc::new(Timekeeper::new(member)),
             paused: PausedVolumes::default(),
             announcer: Arc::default(),
             writers: Writers::default(),
@@ -85,11 +82,11 @@ impl Serving {
     #[must_use]
     pub fn start(&self) -> Vec<TaskHandle> {
         let Member { env, consensus, .. } = self.member();
-        let (keeper, volumes) = (Arc::clone(&self.timekeeper), self.volumes().clone());
-        let clock = snapshots::Clock::Cluster(Arc::clone(&keeper));
+        let (member, volumes) = (self.member().clone(), self.volumes().clone());
+        let clock = snapshots::Clock::Cluster(member.clone());
         let schedules = snapshots::follow_with(env.clone(), clock, volumes, Arc::clone(consensus));
         let snapshots = async move {
-            futures::future::join(schedules, keeper.run()).await;
+            futures::future::join(schedules, member.keep_timers()).await;
         };
         let (announcer, member) = (Arc::clone(&self.announcer), self.member().clone());
         vec![
@@ -122,12 +119,6 @@ impl Serving {
     #[must_use]
     pub fn keys(&self) -> &Arc<Keyring> {
         &self.keys
-    }
-
-    /// The source of the time for schedules.
-    #[must_use]
-    pub fn timekeeper(&self) -> &Arc<Timekeeper> {
-        &self.timekeeper
     }
 
     /// The pools.

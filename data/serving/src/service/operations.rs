@@ -19,6 +19,7 @@ use std::time::Duration;
 use xsan_api::Unreadable;
 use xsan_cluster::ClusterError;
 use xsan_cluster::announce::DevicesChanged;
+use xsan_cluster::clock::RecordedTime;
 use xsan_cluster::maps::answers;
 use xsan_cluster::rpc::{Handlers, Operation, Request};
 use xsan_env::Env;
@@ -79,6 +80,7 @@ impl Serving {
             this.pools.devices_changed(from);
             Some(())
         });
+        handlers.on(self, |this, _, RecordedTime| async move { this.member().record_time().await.ok() });
         handlers.on(&self.keys, |keys, _, request| async move { Some(keys.check_here(request).await) });
         let qos = Arc::clone(self.volumes().qos());
         handlers.on_message(Operation::Pressure, move |from, pressure| qos.receive(from.node, pressure));

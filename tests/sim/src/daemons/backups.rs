@@ -225,7 +225,7 @@ pub(super) async fn check(fleet: &Fleet) {
     // A leader that has just started may have known too few clocks to outvote the wrong one.
     let jumps = fleet.any().expect("a daemon runs").host.member().time().jumps.map_or(0, |jumps| jumps.count());
     assert!(
-        share.contents().backups.len() <= (KEEP + jumps) as usize * fleet.seats().len(),
+        share.contents().backups.len() <= (KEEP + 2 * jumps) as usize * fleet.seats().len(),
         "the retention was not applied"
     );
     share.contents().hangs = false;
