@@ -21,12 +21,17 @@ use xsan_env::{Env, Moment};
 use xsan_serving::volumes::VolumeManager;
 use xsan_types::{DeviceId, NodeId};
 
+/// A process, and the highest feature version in its report; `None` while the report is being fetched.
+pub(crate) type Release = (u64, Option<u16>);
+
 /// What a leader keeps in memory between its checks.
 #[derive(Default)]
 pub struct LeaderState {
     pub(crate) absences: Mutex<Absences>,
     pub(crate) rebuilds: Mutex<Rebuilds>,
     pub(crate) reports: ReportCache,
+    /// Of the nodes whose heartbeats name no feature version.
+    pub(crate) releases: Mutex<BTreeMap<NodeId, Release>>,
 }
 
 impl LeaderState {

@@ -1,9 +1,9 @@
 //! Failure detection: the metadata leader derives the states of nodes from their heartbeats (RFC 0005). Hosts and the simulator
 //! run the same code.
 
+use super::releases;
 use crate::leader::Leader;
 use raft_meta::detector::{Beat, Detector, Observed, Options};
-use raft_meta::format::RECORDS_SINCE;
 use raft_meta::raft::Status;
 use raft_meta::{Command, Consensus, GroupOptions, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
@@ -32,16 +32,9 @@ pub struct Heartbeat {
     /// The version of its report. Older releases send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<ReportVersion>,
-    /// The highest feature version that it supports. Releases that send none support at most [`RECORDS_SINCE`].
+    /// The highest feature version that it supports. Older releases send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feature_version: Option<u16>,
-}
-
-impl Heartbeat {
-    /// Whether the sender can apply metadata of this feature version.
-    fn supports(&self, version: u16) -> bool {
-        self.feature_version.unwrap_or(RECORDS_SINCE) >= version
-    }
 }
 
 /// A heartbeat with its sender and time of arrival.
@@ -110,7 +103,7 @@ pub async fn lead(process: Arc<dyn Leader>, options: Options, mut beats: mpsc::R
             looked = now;
             proposed = judge(&*process, &mut detector, term).await;
             let pause = detector.next_at().map_or(options.beat_every, |at| at.since(now).min(options.beat_every));
-            listen(&*process, &mut detector, &mut beats, pause.max(Duration::from_millis(5))).await;
+            listen(&process, &mut detector, &mut beats, pause.max(Duration::from_millis(5))).await;
         }
         process.memory().reports.clear();
         tracing::info!("this node is no longer the metadata leader");
@@ -119,13 +112,17 @@ pub async fn lead(process: Arc<dyn Leader>, options: Options, mut beats: mpsc::R
 
 /// Passes heartbeats to the detector for up to `pause`. It ends early after one that may change the state of a node: evaluating all
 /// nodes after each heartbeat would take quadratic time.
-async fn listen(process: &dyn Leader, detector: &mut Detector, beats: &mut mpsc::Receiver<Heard>, pause: Duration) {
+async fn listen(
+    process: &Arc<dyn Leader>,
+    detector: &mut Detector,
+    beats: &mut mpsc::Receiver<Heard>,
+    pause: Duration,
+) {
     let view: Arc<MetaState> = process.group().view();
     let has_suspect = view.nodes.values().any(|node| node.state == NodeState::Suspect);
     let is_up = |node| view.node(node).is_some_and(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
     let mut hear = |Heard { from, instance, at, beat }| {
-        // A release ignores a snapshot that it cannot decode, and keeps running with stale metadata. It must stay down (RFC 0071).
-        if !beat.supports(view.version()) {
+        if !releases::admits(process, &view, from, instance, beat.feature_version) {
             return true;
         }
         let Heartbeat { disk_silent_millis, unreachable, leaving, report, .. } = beat;
@@ -176,18 +173,4 @@ async fn judge(process: &dyn Leader, detector: &mut Detector, term: u64) -> u32 
         }
     }
     proposed
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_heartbeat_counts_only_up_to_the_feature_version_of_its_release() {
-        let of_c4a0cf54 = r#"{"disk_silent_millis":0,"unreachable":[],"leaving":false}"#;
-        let old: Heartbeat = serde_json::from_str(of_c4a0cf54).expect("a heartbeat");
-        assert!(old.supports(22) && !old.supports(23));
-        let new = Heartbeat { feature_version: Some(24), ..old };
-        assert!(new.supports(24) && !new.supports(25));
-    }
 }

@@ -5,6 +5,7 @@ pub mod gate;
 mod introduction;
 pub(crate) mod new_addresses;
 pub(crate) mod rejoin;
+mod releases;
 
 #[doc(hidden)]
 pub use crate::compat::serving::membership::*;
