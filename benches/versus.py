@@ -41,7 +41,10 @@ def row(clusters, job, rounds):
         for cluster in reversed(clusters) if number % 2 else clusters:
             samples[cluster].append(turn(cluster, *job))
     medians = [map(statistics.median, zip(*samples[cluster])) for cluster in clusters]
-    return "| {}-{}-qd{} | ".format(*job) + " | ".join(f"{old:,.0f} / {new:,.0f}" for old, new in zip(*medians)) + " |"
+    cells = [f"{old:,.0f} / {new:,.0f}" for old, new in zip(*medians)]
+    # Neighbouring turns meet the same noise, so their ratios vary less than the medians do.
+    low, middle, high = statistics.quantiles([new[0] / old[0] for old, new in zip(*samples.values())], n=4)
+    return "| {}-{}-qd{} | ".format(*job) + " | ".join(cells) + f" | {middle:.3f} ({low:.2f} to {high:.2f}) |"
 
 
 def main():
@@ -51,6 +54,8 @@ def main():
     parser.add_argument("--dir", type=Path, required=True, help="where the clusters lie; their folders there are removed afterwards")
     parser.add_argument("--rounds", type=int, default=10)
     options = parser.parse_args()
+    if options.rounds < 2:
+        parser.error("--rounds must be at least 2")
     with contextlib.ExitStack() as undo:
         clusters = []
         for name, program in (("old", options.old), ("new", options.new)):
@@ -62,7 +67,7 @@ def main():
             cluster.xsan("volume", "create", VOLUME, "--size", "4GiB")
             turn(cluster, "write", "1m", 8, SIZE)
             clusters.append(cluster)
-        print("| old / new | requests a second | CPU µs each | p99 µs |\n|---|--:|--:|--:|")
+        print("| old / new | requests a second | CPU µs each | p99 µs | ratio of the rates (quartiles) |\n|---|--:|--:|--:|--:|")
         for job in JOBS:
             print(row(clusters, job, options.rounds), flush=True)
 
