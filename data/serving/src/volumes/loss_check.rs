@@ -17,6 +17,10 @@ use xsan_types::BLOCK_BYTES;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// How long a result is valid. A guest may overwrite the unreadable block, or its cold object may be restored.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
+/// How long readable blocks are not read again. Their remaining shards can be damaged without any notice.
+const READABLE_FOR: Duration = Duration::from_secs(300);
+/// An attempt ends after so many reads with an unknown result.
+const FAILURES_MAX: usize = 16;
 /// Small, because every block of a failed read is read again separately.
 const READ_BYTES: u64 = 64 << 10;
 
@@ -72,7 +76,10 @@ impl Attached {
         drop(state);
         if starts {
             let (volume, state) = (Arc::clone(&self.volume), Arc::clone(&self.loss_check.0));
-            self.env.spawn("loss check", run(self.env.clone(), volume, state, Arc::clone(&self.is_active)));
+            let check = run(self.env.clone(), Arc::clone(&volume), state, Arc::clone(&self.is_active));
+            self.env.spawn("loss check", async move {
+                futures::future::select(volume.stopped(), Box::pin(check)).await;
+            });
         }
         blocks
     }
@@ -88,34 +95,27 @@ impl Attached {
 
 /// Sets `is_active` after each attempt, so that the next heartbeat reports the result.
 async fn run(env: Env, volume: Arc<Volume>, state: Arc<Mutex<State>>, is_active: Arc<AtomicBool>) {
-    let (mut candidates, mut readable_at) = (VecDeque::new(), None);
+    let (mut search, mut readable_at, mut checked_at) = (Search::default(), None, env.now());
     loop {
         let status = volume.status();
-        if status.health.is_final() {
-            // The last finding of the volume still needs the result.
-            return;
-        }
         if status.segments_lost == 0 {
             *lock(&state) = State::default();
             return;
         }
         // A new map may have taken further shards from the same segments.
-        let damage = Some((status.segments_lost, status.checked_epoch));
-        if readable_at == damage {
+        let damage = Some((status.segments_lost, status.checked_epoch, volume.cold_losses()));
+        if readable_at == damage && env.now().since(checked_at) < READABLE_FOR {
             env.sleep(POLL_EVERY).await;
             continue;
         }
-        let blocks = check(&volume, &mut candidates).await.unwrap_or_else(|error| {
-            tracing::debug!(volume = %status.id, %error, "cannot check which blocks are lost; will retry");
-            candidates.clear();
-            Blocks::Unchecked
-        });
+        let blocks = search.check(&volume).await;
         if volume.status().health.is_final() {
+            // The last finding of the volume needs the previous result.
             return;
         }
         *lock(&state) = State { is_running: true, blocks, segments: status.segments_lost };
         is_active.store(true, Ordering::Release);
-        readable_at = damage.filter(|_| blocks == Blocks::Readable);
+        (readable_at, checked_at) = (damage.filter(|_| blocks == Blocks::Readable), env.now());
         if blocks != Blocks::Readable {
             env.sleep(REPEAT_AFTER).await;
         } else if status.delta_bytes > 0 {
@@ -125,31 +125,70 @@ async fn run(env: Env, volume: Arc<Volume>, state: Arc<Mutex<State>>, is_active:
     }
 }
 
-/// Continues with the `candidates` of the last check, because listing them reads the entire index.
-async fn check(volume: &Volume, candidates: &mut VecDeque<Range<u64>>) -> Result<Blocks, VolumeError> {
-    if has_unreadable(volume, candidates).await? {
-        return Ok(Blocks::Unreadable);
-    }
-    *candidates = volume.lost().await?.into();
-    Ok(if has_unreadable(volume, candidates).await? { Blocks::Unreadable } else { Blocks::Readable })
+/// The search for an unreadable block. Each attempt continues the last, because listing the candidates reads the entire index.
+#[derive(Default)]
+struct Search {
+    /// The offset of the block that was found.
+    found: Option<u64>,
+    /// Ranges that have not been read yet.
+    candidates: VecDeque<Range<u64>>,
 }
 
-/// Reads and removes `ranges` up to the first unreadable block, which becomes the first range.
-async fn has_unreadable(volume: &Volume, ranges: &mut VecDeque<Range<u64>>) -> Result<bool, VolumeError> {
-    while let Some(range) = ranges.pop_front().filter(|_| volume.status().segments_lost > 0) {
-        let end = range.end.min(range.start + READ_BYTES);
-        let lost = volume.unreadable(range.start, end - range.start).await?;
-        let block = lost.first().map(|lost| lost.start..lost.start + BLOCK_BYTES);
-        let rest = block.as_ref().map_or(end, |block| block.end)..range.end;
-        if !rest.is_empty() {
-            ranges.push_front(rest);
+impl Search {
+    async fn check(&mut self, volume: &Volume) -> Blocks {
+        if let Some(offset) = self.found {
+            // An offline host does not disprove what was found.
+            if !matches!(first_unreadable(volume, offset..offset + BLOCK_BYTES).await, Ok(None)) {
+                return Blocks::Unreadable;
+            }
+            self.found = None;
         }
-        if let Some(block) = block {
-            ranges.push_front(block);
-            return Ok(true);
+        match self.read_candidates(volume).await {
+            Blocks::Readable => {}
+            blocks => return blocks,
         }
-        // Reads of trimmed blocks never wait.
-        xsan_env::yield_now().await;
+        let Ok(ranges) = volume.lost().await else { return Blocks::Unchecked };
+        self.candidates = ranges.into();
+        self.read_candidates(volume).await
     }
-    Ok(false)
+
+    /// Reads up to the first unreadable block. Reads with an unknown result are repeated last, so that they hide no other block.
+    async fn read_candidates(&mut self, volume: &Volume) -> Blocks {
+        let mut unknown = Vec::new();
+        while self.found.is_none()
+            && unknown.len() < FAILURES_MAX
+            && volume.status().segments_lost > 0
+            && let Some(range) = self.candidates.pop_front()
+        {
+            let end = range.end.min(range.start + READ_BYTES);
+            match first_unreadable(volume, range.start..end).await {
+                Ok(found) => self.found = found,
+                Err(error) => {
+                    tracing::debug!(%error, "cannot check which blocks are lost; will retry");
+                    unknown.push(range.start..end);
+                }
+            }
+            let rest = self.found.map_or(end, |offset| offset + BLOCK_BYTES)..range.end;
+            if !rest.is_empty() {
+                self.candidates.push_front(rest);
+            }
+            // Reads of trimmed blocks never wait.
+            xsan_env::yield_now().await;
+        }
+        let is_complete = unknown.is_empty();
+        self.candidates.extend(unknown);
+        match self.found {
+            Some(_) => Blocks::Unreadable,
+            None if is_complete => Blocks::Readable,
+            None => Blocks::Unchecked,
+        }
+    }
+}
+
+/// The offset of the first unreadable block of a range, which may lie beyond the end of a volume that has shrunk.
+async fn first_unreadable(volume: &Volume, range: Range<u64>) -> Result<Option<u64>, VolumeError> {
+    match range.end.min(volume.size()).saturating_sub(range.start) {
+        0 => Ok(None),
+        length => Ok(volume.unreadable(range.start, length).await?.first().map(|lost| lost.start)),
+    }
 }
