@@ -271,7 +271,12 @@ async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until
     assert!(guest.read(0, 12 * MIB).await.expect("a read") == content);
     reports(&cluster, false);
 
-    // Only blocks that are in use make a loss a fact.
+    // Only blocks that are in use make a loss a fact. The restart empties the cache of the tier.
+    drop(guest);
+    cluster.stop();
+    store(true);
+    cluster.start();
+    let mut guest = cluster.guest("vm1").await;
     let is_confirmed = |wanted: bool| {
         eventually(60, &format!("the loss is confirmed: {wanted}"), || {
             let volume = cluster.ok(&["volume", "stat", "vm1"]);
@@ -279,7 +284,6 @@ async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until
             if is_fact == wanted { Ok(()) } else { Err(volume.to_string()) }
         });
     };
-    store(true);
     let lost = cluster.ok(&["volume", "lost", "vm1", "--read"]);
     is_confirmed(true);
     for range in lost["unreadable"].as_array().expect("a list") {
