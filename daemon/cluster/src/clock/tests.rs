@@ -153,7 +153,7 @@ impl History {
 #[test]
 fn one_wrong_clock_deletes_and_unlocks_nothing_early_and_its_effects_end() {
     let mut saved = Vec::new();
-    for seed in 0..100_u64 {
+    for seed in 0..128_u64 {
         let mut random = Random::hashed(seed);
         let mut below = |limit: u64| random.below(limit);
         let mut history =
