@@ -270,11 +270,18 @@ async fn a_cold_loss_that_a_read_or_a_scrub_finds_is_known_to_later_owners_until
     store(false);
     assert!(guest.read(0, 12 * MIB).await.expect("a read") == content);
     reports(&cluster, false);
+}
 
-    // Only blocks that are in use make a loss a fact. The restart empties the cache of the tier.
-    drop(guest);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_loss_is_stated_as_a_fact_only_while_a_block_in_use_is_unreadable() {
+    let (mut cluster, bucket, _) = cold_volume().await;
     cluster.stop();
-    store(true);
+    let volume = entries(&entries(&bucket)[0]).into_iter().find(|path| path.is_dir()).expect("the volume's directory");
+    for object in entries(&volume) {
+        let mut bytes = std::fs::read(&object).expect("an object");
+        bytes[4096] ^= 1;
+        std::fs::write(object, bytes).expect("written");
+    }
     cluster.start();
     let mut guest = cluster.guest("vm1").await;
     let is_confirmed = |wanted: bool| {
