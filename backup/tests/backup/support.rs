@@ -96,7 +96,7 @@ impl Source for Snapshot {
         self.read_blocks.fetch_add(range.count, Ordering::Relaxed);
         assert!(range.count <= 32, "{range:?}");
         let blocks = &self.volume.0[range.start.0 as usize..range.end().0 as usize];
-        Box::pin(std::future::ready(Ok(blocks.iter().flat_map(|&content| block(content)).collect())))
+        Box::pin(std::future::ready(Ok(blocks.iter().map(|&content| block(content)).collect::<Vec<_>>().concat())))
     }
 }
 
