@@ -39,7 +39,9 @@ impl Member {
         }
         let leader_of = |status: &Status| Some(status.members.get(&status.leader?)?.node);
         let leader = leader_of(&self.group.status().borrow()).ok_or(MetaError::NoAnswer)?;
-        self.call(leader, &RecordedTime, ANSWER_WITHIN).await.ok_or_else(|| self.no_answer(leader))
+        let time = self.call(leader, &RecordedTime, ANSWER_WITHIN).await.ok_or_else(|| self.no_answer(leader))?;
+        // This host's health reports that retention is paused.
+        Ok(if clocks.lacks_readings { time.in_doubt() } else { time })
     }
 
     /// The cluster's time on the leader, which first stores a jump that it sees.
