@@ -176,7 +176,7 @@ impl Host {
             Arc::clone(&consensus),
             tuning,
         );
-        let limits = storage.budget().work_limits(env);
+        let (limits, progress) = (storage.budget().work_limits(env), storage.progress_directory());
         let pools = Pools::new(env, &registry, &buffers, &peers, &volumes, parts.reach).with_limits(limits);
         pools.witness().note_power_loss(env.now(), node.devices_after_power_loss());
         let addresses = AddressSettings { nbd: settings.nbd, interface: settings.service_interface.clone() };
@@ -197,7 +197,15 @@ impl Host {
         let scrub_dir = member.own().map(|_| dir.clone());
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
             admitter: admitter(me, &member, &devices),
-            follower: Follower::start_with_limits(env, membership.identity.node, &node, &consensus, &peers, limits),
+            follower: Follower::start_on_host(
+                env,
+                membership.identity.node,
+                &node,
+                &consensus,
+                &peers,
+                limits,
+                progress,
+            ),
             memory: LeaderState::default(),
             telemetry: Telemetry::new(&member),
             budget,

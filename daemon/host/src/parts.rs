@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::ClusterError;
 use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
+use xsan_env::file::OsDirectory;
 use xsan_env::os_disk::Backend;
 use xsan_env::{BufPool, Disk, Env, Listener};
 use xsan_node::Node;
@@ -94,6 +95,8 @@ impl Parts {
         let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
         let buffers = budget.buffers(env, options.arena_bytes);
         let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
+        // A full system disk must not keep the daemon from starting.
+        let storage = storage.with_progress_directory(OsDirectory::open(env, dir.join("backfill")).await.ok());
         let endpoint = Endpoint::new(env, buffers.clone(), identity.cluster, identity.node)
             .with_tls(identity.tls(env)?)
             .with_limits(Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() });

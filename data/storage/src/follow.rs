@@ -12,6 +12,7 @@ use std::time::Duration;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::CarryReport;
 use xsan_env::Env;
+use xsan_env::file::Directory;
 use xsan_env::runtime::TaskHandle;
 use xsan_node::Node;
 use xsan_pool::WorkLimits;
@@ -34,21 +35,22 @@ impl Follower {
     /// Has `node`, whose id is `own`, follow `meta`. It takes shards from the moment that it has the newest map.
     #[must_use]
     pub fn start(env: &Env, own: NodeId, node: &Arc<Node>, meta: &Arc<dyn Consensus>, peers: &Arc<dyn Peers>) -> Self {
-        Self::start_with_limits(env, own, node, meta, peers, WorkLimits::default())
+        Self::start_on_host(env, own, node, meta, peers, WorkLimits::default(), None)
     }
 
-    /// As [`Follower::start`], on a host whose memory budget is known.
+    /// As [`Follower::start`], on a host with a memory budget and a directory for the progress of drains.
     #[must_use]
-    pub fn start_with_limits(
+    pub fn start_on_host(
         env: &Env,
         own: NodeId,
         node: &Arc<Node>,
         meta: &Arc<dyn Consensus>,
         peers: &Arc<dyn Peers>,
         limits: WorkLimits,
+        directory: Option<Arc<dyn Directory>>,
     ) -> Self {
         let backfill = Backfill::new(env.clone(), own, Arc::clone(node), Arc::clone(meta), Arc::clone(peers));
-        let backfill = Arc::new(backfill.with_limits(limits));
+        let backfill = Arc::new(backfill.with_limits(limits).with_directory(directory));
         let tasks = vec![
             env.spawn("map", follow_map(env.clone(), Arc::clone(node), Arc::clone(meta))),
             // Apart from the map: its disks may hang while pools go on.

@@ -1,6 +1,7 @@
 //! Copies the shards of moved positions from one device to their targets, and reports the device as emptied (RFC 0006, rule 2).
 
 use super::Work;
+use super::cursors::Window;
 use super::pass::{Pass, RETRY_MAX, may_be_needed};
 use super::progress::Outcome;
 use super::queue::LaneId;
@@ -10,8 +11,9 @@ use crate::map::set_map;
 use futures::future::{join, join_all};
 use raft_meta::{Command, MetaState};
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_types::{SegmentName, ShardId, VolumeId};
 use xsan_wire::node::{NodeApi, NodeError, ShardInfo};
@@ -62,18 +64,31 @@ pub(super) async fn copy_all(pass: &Pass) {
     set_map(&pass.backfill.node, Arc::clone(&pass.view));
     // From here on, only these can become sealed shards of moved positions.
     let open = pass.retry(None, || open_shards(pass)).await;
+    let (windows, has_open) = (&Mutex::<BTreeMap<LaneId, Window>>::default(), &AtomicBool::new(!open.is_empty()));
+    let start = |lane, info: ShardInfo| {
+        lock(windows).entry(lane).or_default().start(info.shard);
+        async move {
+            let outcome = pass.retry(Some(info.shard), || try_copy(pass, lane, info)).await;
+            lock(&pass.progress).record(pass.backfill.env.now(), lane, info.bytes, outcome);
+            let finished = lock(windows).entry(lane).or_default().finish(info.shard);
+            if let Some((route, shard)) = lane.and_then(|target| pass.drain_route(target)).zip(finished)
+                && !has_open.load(Relaxed)
+            {
+                pass.backfill.cursors.advance(route, shard);
+            }
+        }
+    };
     let sealed = async {
-        pass.for_each_shard(|lane, info| copy_shard(pass, lane, info)).await;
+        pass.for_each_shard(start).await;
         lock(&pass.progress).is_copied = true;
     };
-    join(sealed, wait_for_seals(pass)).await;
-    // The listing may have passed them before they were sealed.
-    join_all(open.into_iter().map(|shard| copy_if_sealed(pass, shard))).await;
-}
-
-async fn copy_shard(pass: &Pass, lane: LaneId, info: ShardInfo) {
-    let outcome = pass.retry(Some(info.shard), || try_copy(pass, lane, info)).await;
-    lock(&pass.progress).record(pass.backfill.env.now(), lane, info.bytes, outcome);
+    // The listing may pass these before they are sealed. No cursor may, until they are copied.
+    let unsealed = async {
+        wait_for_seals(pass).await;
+        join_all(open.into_iter().map(|shard| copy_if_sealed(pass, shard))).await;
+        has_open.store(false, Relaxed);
+    };
+    join(sealed, unsealed).await;
 }
 
 pub(super) async fn try_copy(pass: &Pass, lane: LaneId, info: ShardInfo) -> Result<Outcome, String> {

@@ -1,7 +1,7 @@
 //! Backfill: copies the shards of moved positions from this node's devices to their targets, and then frees them (P11, RFC 0006).
 //!
-//! Each device has its own task for each pool, which lives as long as the pool's map. Nothing is stored: after a start, or under a new
-//! map, a task asks the targets which shards they already have.
+//! Each device has its own task for each pool, which lives as long as the pool's map. After a start, or under a new map, a task
+//! asks the targets which shards they already have.
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -10,9 +10,11 @@
 //! | `queue` | which shards of a device are next (pure) |
 //! | `slots` | which of the host's shards may be in flight (a pure core) |
 //! | `transfer` | the calls for one shard |
+//! | `cursors` | how far the targets of a drain have confirmed its shards |
 //! | `progress` | bytes, rate and time left (pure) |
 
 mod copy;
+mod cursors;
 mod free;
 mod pass;
 mod progress;
@@ -24,6 +26,7 @@ mod transfer;
 
 use crate::lock;
 use crate::map::wait_for_newest;
+use cursors::Cursors;
 use pass::Pass;
 use progress::Progress;
 use raft_meta::{Consensus, Job, MetaState, Pool};
@@ -36,6 +39,7 @@ use transfer::Target;
 use xsan_cluster::maps::awaits_its_positions;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::CarryReport;
+use xsan_env::file::Directory;
 use xsan_env::runtime::TaskHandle;
 use xsan_env::{Env, Moment};
 use xsan_node::Node;
@@ -61,15 +65,15 @@ struct Work {
     pool: PoolId,
     map_epoch: Epoch,
     device: DeviceId,
-    /// A drained device also copies its stand-ins (RFC 0035).
-    copies_stand_ins: bool,
+    /// A drained device may be removed next. It also copies its stand-ins (RFC 0035), and relies on no old copy at a target.
+    is_drained: bool,
     /// How many devices are lost. What was copied to one no longer counts, even if no other device can take its positions.
     lost_devices: usize,
 }
 
 impl Work {
     fn new(kind: Kind, pool: &Pool, device: DeviceId) -> Self {
-        Self { kind, pool: pool.id, map_epoch: pool.map_epoch, device, copies_stand_ins: false, lost_devices: 0 }
+        Self { kind, pool: pool.id, map_epoch: pool.map_epoch, device, is_drained: false, lost_devices: 0 }
     }
 }
 
@@ -94,10 +98,23 @@ pub struct Backfill {
     slots: Slots,
     targets: Mutex<BTreeMap<DeviceId, Arc<Target>>>,
     copies: Mutex<BTreeMap<Work, Arc<Mutex<Progress>>>>,
+    cursors: Cursors,
+    directory: Option<Arc<dyn Directory>>,
 }
 
 /// Copies and frees shards until it is aborted.
 pub async fn run(backfill: Arc<Backfill>) {
+    let Some(directory) = backfill.directory.as_deref() else { return follow(&backfill).await };
+    backfill.cursors.load(directory).await;
+    tokio::select! {
+        biased;
+        () = follow(&backfill) => {}
+        () = backfill.cursors.keep_saving(&backfill.env, directory) => {}
+    }
+}
+
+/// Keeps a task running for each piece of work that the metadata calls for.
+async fn follow(backfill: &Arc<Backfill>) {
     let (mut applied, mut added) = (backfill.meta.subscribe(), backfill.node.device_changes());
     wait_for_newest(&backfill.env, &*backfill.meta).await;
     let free_at = backfill.env.now().after(FREE_AFTER);
@@ -117,8 +134,9 @@ pub async fn run(backfill: Arc<Backfill>) {
         backfill.slots.set_limits(Limits::new(backfill.memory_bytes, devices.len(), source_hosts));
         tasks.retain(|work, _| due.contains(work));
         lock(&backfill.copies).retain(|work, _| due.contains(work));
+        backfill.cursors.retain(|route| view.pools.get(&route.pool).is_some_and(|it| it.map_epoch == route.map_epoch));
         for work in due.into_iter().filter(|_| !is_paused) {
-            tasks.entry(work).or_insert_with(|| start(&backfill, &view, work, free_at));
+            tasks.entry(work).or_insert_with(|| start(backfill, &view, work, free_at));
         }
         drop(view);
         let changed = tokio::select! {
@@ -143,8 +161,8 @@ fn due_work(view: &MetaState, own: NodeId, open: &[(DeviceId, bool)]) -> (BTreeS
             let Some(record) = view.devices.get(&device) else { continue };
             let free = Work::new(Kind::Free, pool, device);
             if sources.contains(&device) {
-                let (copies_stand_ins, lost_devices) = (record.state == DeviceState::Out, view.lost_devices.len());
-                due.insert(Work { kind: Kind::Copy, copies_stand_ins, lost_devices, ..free });
+                let (is_drained, lost_devices) = (record.state == DeviceState::Out, view.lost_devices.len());
+                due.insert(Work { kind: Kind::Copy, is_drained, lost_devices, ..free });
             }
             // Nothing can be freed on a failed device.
             if record.node == own && !failed && !awaits_its_positions(view, pool, device) {
@@ -182,6 +200,8 @@ impl Backfill {
             slots: Slots::new(Limits::new(memory_bytes, 1, 1)),
             targets: Mutex::default(),
             copies: Mutex::default(),
+            cursors: Cursors::default(),
+            directory: None,
         }
     }
 
@@ -189,6 +209,12 @@ impl Backfill {
     #[must_use]
     pub fn with_limits(self, limits: WorkLimits) -> Self {
         Self { memory_bytes: limits.bytes, ..self }
+    }
+
+    /// Saves the progress of drains there. Without a directory, targets verify their copies again after a restart.
+    #[must_use]
+    pub fn with_directory(self, directory: Option<Arc<dyn Directory>>) -> Self {
+        Self { directory, ..self }
     }
 
     /// The progress of each device.

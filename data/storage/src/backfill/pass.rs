@@ -1,5 +1,6 @@
 //! One pass over the shards of a pool that must leave a device: lists them, runs a job on each, and retries what fails.
 
+use super::cursors::Route;
 use super::progress::Progress;
 use super::queue::{LaneId, Page, Position, Queue};
 use super::{Backfill, Kind, Work};
@@ -11,7 +12,7 @@ use lsm_block::store::stand_ins::original;
 use raft_meta::MetaState;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_types::ShardId;
+use xsan_types::{DeviceId, ShardId};
 use xsan_wire::node::{NodeError, ShardInfo};
 
 /// Index entries that are listed at a time.
@@ -93,16 +94,22 @@ impl Pass {
 
     /// `None` if this pass leaves the shard alone.
     pub(super) fn lane_of(&self, shard: ShardId) -> Option<LaneId> {
-        let Work { kind, pool, device, copies_stand_ins, .. } = self.work;
+        let Work { kind, pool, device, is_drained, .. } = self.work;
         if shard.segment.pg.pool != pool {
             return None;
         }
         // Stand-ins are freed by the volume's owner.
         if original(shard.segment).is_some() {
-            return copies_stand_ins.then_some(None);
+            return is_drained.then_some(None);
         }
         let target = place(&self.view, shard.segment.pg, shard.index).filter(|target| *target != device)?;
         (kind == Kind::Copy || is_settled(&self.view, shard)).then_some(Some(target))
+    }
+
+    /// `None` unless the device is drained.
+    pub(super) fn drain_route(&self, target: DeviceId) -> Option<Route> {
+        let Work { pool, map_epoch, device: source, is_drained, .. } = self.work;
+        is_drained.then_some(Route { pool, map_epoch, source, target })
     }
 
     /// Repeats a step until it succeeds, and reports why it has not.

@@ -4,6 +4,7 @@ use crate::map::place;
 use crate::testing::{POOL, TestNode, metadata, numbered_shard};
 use futures::FutureExt;
 use raft_meta::{Command, NodeState};
+use xsan_env::file::MemoryDirectory;
 use xsan_env::memory::{Fault, Operation};
 use xsan_env::{Buf, OsRuntime};
 use xsan_types::{ShardId, ShardIndex};
@@ -52,6 +53,11 @@ impl Bench {
         Pass::new(&backfill, view, work)
     }
 
+    fn drain(&self) -> Pass {
+        let pass = self.pass(Kind::Copy);
+        Pass { work: Work { is_drained: true, ..pass.work }, ..pass }
+    }
+
     async fn first(&self) -> (LaneId, ShardInfo) {
         let info = self.source.node.shard_info(self.source.device, self.moved[0]).await;
         (Some(self.target.device), info.expect("it is stored"))
@@ -86,6 +92,27 @@ async fn a_backfill_resumes_after_a_restart_without_reading_what_it_has_copied()
     assert!(after[0] - before[0] == 1 && after[1] - before[1] <= 2, "{before:?}, then {after:?}");
     let report = lock(&pass.progress).report(bench.env.now());
     assert_eq!((report.done_bytes, report.total_bytes, report.waits_for), (40 * 8192, 40 * 8192, None));
+}
+
+#[tokio::test]
+async fn a_drain_replaces_a_damaged_copy_at_its_target_and_verifies_nothing_twice() {
+    let bench = Bench::new(20).await;
+    for shard in &bench.moved[..19] {
+        bench.target.put(*shard).await;
+    }
+    bench.target.disk.fault_nth(Operation::Write, 1, Fault::Lost);
+    bench.target.put(bench.moved[19]).await;
+    let verify = || bench.target.node.verify_shard(bench.target.device, bench.moved[19]);
+    assert!(verify().await.is_err());
+    let (pass, directory) = (bench.drain(), MemoryDirectory::new());
+    copy::copy_all(&pass).await;
+    assert_eq!(verify().await, Ok(()));
+
+    pass.backfill.cursors.save(&directory).await.expect("saved");
+    let (restarted, before) = (bench.drain(), bench.target.node.counters().device_reads);
+    restarted.backfill.cursors.load(&directory).await;
+    copy::copy_all(&restarted).await;
+    assert!(bench.target.node.counters().device_reads - before <= 2, "only the reads that fence it");
 }
 
 #[tokio::test]

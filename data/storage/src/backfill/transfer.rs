@@ -92,10 +92,16 @@ impl<'a> Transfer<'a> {
     /// Whether the target has the shard. As a rule its index answers that, and no data is read.
     ///
     /// The target reads the shard if it is unconfirmed. It also does so until it is fenced: it may still be freeing what it lists, under
-    /// a map in which the position was not its own. The model `resume` checks this rule.
+    /// a map in which the position was not its own. The model `resume` checks this rule. For a drained device it reads every
+    /// copy that it has not confirmed during this move, because the source may be gone before it could verify them.
     pub(super) async fn is_present(&self) -> Result<bool, String> {
+        let route = self.pass.drain_route(self.device);
+        // Stand-ins have no fixed target, and therefore no cursor.
+        let (shard, cursors) = (self.info.shard, &self.pass.backfill.cursors);
+        let may_be_old = route.is_some_and(|route| original(shard.segment).is_some() || !cursors.covers(route, shard));
         let can_trust = || {
-            *lock(&self.target.fenced) >= self.pass.work.map_epoch
+            !may_be_old
+                && *lock(&self.target.fenced) >= self.pass.work.map_epoch
                 && !lock(&self.target.unconfirmed).contains(&self.info.shard)
         };
         loop {

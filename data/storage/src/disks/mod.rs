@@ -9,6 +9,7 @@ use crate::memory::Budget;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::ClusterError;
+use xsan_env::file::Directory;
 use xsan_env::os_disk::{Backend, DiskOptions, IoDriver};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Disk, Env};
@@ -42,19 +43,38 @@ pub struct Storage {
     driver: Arc<dyn DiskDriver>,
     buffers: BufPool,
     budget: Budget,
+    progress_directory: Option<Arc<dyn Directory>>,
 }
 
 impl Storage {
     /// Devices are reached through `driver`, with memory from `buffers`.
     #[must_use]
     pub fn new(env: &Env, driver: impl DiskDriver, buffers: &BufPool) -> Self {
-        Self { env: env.clone(), driver: Arc::new(driver), buffers: buffers.clone(), budget: Budget::default() }
+        Self {
+            env: env.clone(),
+            driver: Arc::new(driver),
+            buffers: buffers.clone(),
+            budget: Budget::default(),
+            progress_directory: None,
+        }
     }
 
     /// The nodes that it opens share this budget.
     #[must_use]
     pub fn with_budget(self, budget: Budget) -> Self {
         Self { budget, ..self }
+    }
+
+    /// The host saves the progress of drains in this directory.
+    #[must_use]
+    pub fn with_progress_directory(self, directory: Option<impl Directory>) -> Self {
+        Self { progress_directory: directory.map(|it| Arc::new(it) as _), ..self }
+    }
+
+    /// See [`Storage::with_progress_directory`].
+    #[must_use]
+    pub fn progress_directory(&self) -> Option<Arc<dyn Directory>> {
+        self.progress_directory.clone()
     }
 
     /// The memory budget of the process.

@@ -96,6 +96,7 @@ struct State {
     has_system_disk: bool,
     /// Its replica of the metadata.
     files: MemoryDirectory,
+    progress: MemoryDirectory,
     peers: BTreeMap<NodeId, String>,
     daemon: Option<Daemon>,
 }
@@ -130,6 +131,7 @@ impl Machine {
             replaced_disks: 0,
             has_system_disk: true,
             files: MemoryDirectory::new(),
+            progress: MemoryDirectory::new(),
             peers: BTreeMap::new(),
             daemon: None,
         };
@@ -298,12 +300,13 @@ impl Machine {
         prepare_repair(&dir, &identity, &group, &opened).await.map_err(|error| error.to_string())?;
         let budget =
             if is_modelled { Budget::simulated(SERVER_BUDGET_BYTES, SERVER_WORKERS) } else { Budget::default() };
+        let progress = Some(self.state().progress.clone());
         let parts = Parts {
             lock: None,
             dir,
             settings: self.settings(),
             identity,
-            storage: Storage::new(&env, NoMoreDisks, &buffers).with_budget(budget),
+            storage: Storage::new(&env, NoMoreDisks, &buffers).with_budget(budget).with_progress_directory(progress),
             buffers: buffers.clone(),
             endpoint,
             links,
@@ -385,6 +388,7 @@ impl Machine {
     /// Its identity, its replica and its shard index are lost. Its daemon does not run.
     pub(super) fn lose_system_disk(&self) {
         self.new_replica_directory();
+        self.state().progress = MemoryDirectory::new();
         self.storage.lose_index();
         self.state().has_system_disk = false;
     }
