@@ -23,6 +23,8 @@ struct Allowance {
     free_bytes: u64,
     since: Moment,
     used_bytes: u64,
+    /// What was used under the previous record, and is not counted in this one: open segments, and writes since the leader's check.
+    carried_bytes: u64,
 }
 
 /// How much of each pool's recorded free space this process has used. It keeps fast guests from outrunning the leader's checks.
@@ -32,12 +34,18 @@ pub(super) struct Allowances(Mutex<BTreeMap<PoolId, Allowance>>);
 impl Allowances {
     /// Uses `bytes` if `fits` accepts the amount that was used before.
     fn take(&self, pool: PoolId, free_bytes: u64, now: Moment, bytes: u64, fits: impl FnOnce(u64) -> bool) -> bool {
-        let (mut all, unused) = (lock(&self.0), Allowance { free_bytes, since: now, used_bytes: 0 });
+        let (mut all, unused) = (lock(&self.0), Allowance { free_bytes, since: now, used_bytes: 0, carried_bytes: 0 });
         let allowance = all.entry(pool).or_insert(unused);
-        if allowance.free_bytes != free_bytes || now.since(allowance.since) >= RENEWED_AFTER {
+        if now.since(allowance.since) >= RENEWED_AFTER {
             *allowance = unused;
+        } else if free_bytes != allowance.free_bytes {
+            let Allowance { used_bytes, carried_bytes, .. } = *allowance;
+            let uncounted =
+                (carried_bytes + used_bytes).saturating_sub(allowance.free_bytes.saturating_sub(free_bytes));
+            // Overwrites are never counted, so nothing is carried twice.
+            *allowance = Allowance { carried_bytes: uncounted.min(used_bytes), ..unused };
         }
-        let is_taken = fits(allowance.used_bytes);
+        let is_taken = fits(allowance.carried_bytes + allowance.used_bytes);
         if is_taken {
             allowance.used_bytes += bytes;
         }
@@ -156,6 +164,7 @@ mod tests {
             allowances.take(PoolId(1), free, now, 60, |used| used < free)
         };
         assert_eq!([take(100, 0), take(100, 1), take(100, 2)], [true, true, false]);
+        assert!(!take(60, 2), "the leader has not counted all writes yet");
         assert_eq!([take(50, 3), take(50, 17)], [true, false]);
         assert!(take(50, 18), "guests continue without a leader");
         assert_eq!([take(0, 19), take(0, 100)], [false, false]);
