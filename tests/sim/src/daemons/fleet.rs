@@ -98,6 +98,20 @@ impl Fleet {
         fleet
     }
 
+    /// A cluster with a pool and no volumes, whose disks are as small as possible.
+    pub(super) async fn with_small_disks(executor: &Executor, dice: &mut Dice) -> Arc<Self> {
+        let shape = Shape::draw(dice);
+        let mut fleet = Self::new(executor, dice, shape, Options::default());
+        (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
+        // The other policy lets runs hide as much garbage as there is data, whereas a daemon's hide 1/64.
+        fleet.shape.tuning.index = Tuning::default().index;
+        // A shard takes up to 64 KiB more than its size. The reserve's margin covers that only for large shards.
+        fleet.shape.tuning.segment_bytes = 2 << 20;
+        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
+        fleet.form(HOSTS).await;
+        Arc::new(fleet)
+    }
+
     /// A cluster on modelled hardware that has no hosts yet.
     pub(super) fn modelled(executor: &Executor, dice: &mut Dice, shape: Shape, rack: Rack) -> Arc<Self> {
         let fleet = Self::new(executor, dice, shape, Options::default());

@@ -17,6 +17,7 @@ mod jobs;
 mod links;
 mod machine;
 mod network;
+mod reserve;
 mod scale;
 mod stalls;
 mod story;
@@ -46,6 +47,8 @@ const FAULTS_PER_LOSS: u64 = 6;
 const FAULTS_PER_DISASTER: u64 = 4;
 /// With one seed in so many, each host has two disks.
 const TWO_DISKS_EVERY: u64 = 8;
+/// With one seed in so many, the pool is filled up to its rebuild reserve.
+const FULL_POOL_EVERY: u64 = 16;
 
 /// Runs one seed; of `options` only the number of faults, `beyond`, `snapshots` (schedules run while a clock jumps), the canary and whether the story is told.
 ///
@@ -87,11 +90,11 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         return upgrade::run(executor, seed, options).await;
     }
     let options = Options { beyond: options.beyond || options.canary.is_beyond(), ..options };
-    if seed % TWO_DISKS_EVERY == TWO_DISKS_EVERY - 1
-        && options.canary == Canary::Off
-        && !options.beyond
-        && !options.snapshots
-    {
+    let is_plain = options.canary == Canary::Off && !options.beyond && !options.snapshots;
+    if is_plain && seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 2 {
+        return reserve::run(&executor, seed, options.faults).await.report();
+    }
+    if is_plain && seed % TWO_DISKS_EVERY == TWO_DISKS_EVERY - 1 {
         return stalls::run(&executor, seed, options.faults).await.report();
     }
     let mut dice = Dice::new(seed);

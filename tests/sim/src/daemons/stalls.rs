@@ -69,7 +69,7 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
 }
 
 impl Story {
-    async fn choose_priority(&mut self) {
+    pub(super) async fn choose_priority(&mut self) {
         let priority = if self.dice.chance(500) { "guests" } else { "redundancy" };
         self.note(|| format!("rebuild-priority is set to {priority}"));
         self.fleet.request(&format!("PATCH /v1/options/pool/{POOL}"), json!({ "rebuild-priority": priority })).await;
@@ -204,7 +204,7 @@ impl Story {
         self.wait_for(NOTICED_WITHIN, "the disk returns", is_online).await;
     }
 
-    async fn wait_for<F: Future<Output = bool>>(&self, limit: Duration, what: &str, is_so: impl Fn() -> F) {
+    pub(super) async fn wait_for<F: Future<Output = bool>>(&self, limit: Duration, what: &str, is_so: impl Fn() -> F) {
         let deadline = self.fleet.env.now().after(limit);
         while !is_so().await {
             assert!(self.fleet.env.now() < deadline, "not within {limit:?}: {what}");
