@@ -73,7 +73,9 @@ impl Cursors {
     }
 
     pub(super) fn retain(&self, is_current: impl Fn(&Route) -> bool) {
-        if lock(&self.confirmed).extract_if(.., |route, _| !is_current(route)).count() > 0 {
+        let mut confirmed = lock(&self.confirmed);
+        if !confirmed.keys().all(&is_current) {
+            confirmed.retain(|route, _| is_current(route));
             self.changed.notify_one();
         }
     }
