@@ -168,6 +168,8 @@ impl Shared {
         let pressures = groups().map(|devices| devices.map(DeviceStatus::pressure).fold(0.0, f64::max));
         let pressure = pressures.sum::<f64>() / view.best.len().max(1) as f64;
         self.note_pressure(pressure);
+        // While writes wait, any garbage is worth cleaning. A small device is full before it reports much need.
+        let part = if self.full.is_everywhere() && pressure >= 1.0 { 1.0 } else { part };
         let spare: u64 =
             groups().filter_map(|devices| devices.map(DeviceStatus::spare_bytes).min()).fold(0, u64::saturating_add);
         let spare_bytes = (spare / view.best.len().max(1) as u64).saturating_mul(self.scheme().k() as u64);

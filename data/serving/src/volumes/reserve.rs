@@ -3,10 +3,10 @@
 use super::Attached;
 use super::capacity::COUNT_EVERY;
 use crate::lock;
-use lsm_block::VolumeError;
+use lsm_block::{Volume, VolumeError};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use xsan_cluster::reserve::Limit;
 use xsan_env::Moment;
@@ -17,6 +17,10 @@ use xsan_types::PoolId;
 const RENEWED_AFTER: Duration = Duration::from_secs(15);
 /// How often a write that is held back looks at the limit again.
 const RECHECK_EVERY: Duration = Duration::from_millis(250);
+/// A volume that is overwritten at the limit checks after this time whether the reserve seems to be used up.
+const VERIFY_AFTER: Duration = Duration::from_secs(30);
+/// It then rests for this multiple of the time that its recount took.
+const REST_FACTOR: u32 = 20;
 
 #[derive(Clone, Copy)]
 struct Allowance {
@@ -59,6 +63,7 @@ pub(super) struct Uncounted {
     /// No write or trim was admitted since the last recount.
     is_counted: AtomicBool,
     is_counting: AtomicBool,
+    is_verifying: AtomicBool,
     /// When it was last trimmed while the pool was at its limit.
     trimmed_at: Mutex<Option<Moment>>,
 }
@@ -82,6 +87,7 @@ pub(super) async fn admit(
         if allowances.take(pool, free_bytes, env.now(), length, |used| used + length <= free_bytes / 2) {
             break;
         }
+        verify_usage(attached);
         let new = added_bytes(attached, offset, length).await;
         if new == 0 || allowances.take(pool, free_bytes, env.now(), new, |used| used < free_bytes) {
             break;
@@ -126,16 +132,43 @@ fn recount(attached: &Attached) {
     let (env, volume, uncounted) = (attached.env.clone(), Arc::downgrade(&attached.volume), Arc::clone(uncounted));
     drop(attached.env.spawn("recount for the rebuild reserve", async move {
         env.sleep(COUNT_EVERY).await;
-        uncounted.is_counted.store(true, Ordering::Relaxed);
-        // The first answer may come from a checkpoint that was already running.
-        for _ in 0..2 {
-            let Some(count) = volume.upgrade().map(|volume| volume.count_live()) else { return };
-            if count.await.is_err() {
-                uncounted.is_counted.store(false, Ordering::Relaxed);
-            }
-        }
+        count(&volume, &uncounted).await;
         uncounted.is_counting.store(false, Ordering::Relaxed);
     }));
+}
+
+/// Uncounted overwrites can make the reserve seem used up. Cleaning then stops counting them, and a rebuild may not start.
+fn verify_usage(attached: &Attached) {
+    if attached.uncounted.is_verifying.swap(true, Ordering::Relaxed) {
+        return;
+    }
+    let (env, meta, pool) = (attached.env.clone(), Arc::clone(&attached.meta), attached.pool());
+    let (volume, uncounted) = (Arc::downgrade(&attached.volume), Arc::clone(&attached.uncounted));
+    drop(attached.env.spawn("usage of the rebuild reserve", async move {
+        env.sleep(VERIFY_AFTER).await;
+        while !uncounted.is_counted.load(Ordering::Relaxed)
+            && volume.strong_count() > 0
+            && let Some(Limit { free_bytes: 0, fill_percent, .. }) = Limit::of(&meta.view(), pool)
+        {
+            let began = env.now();
+            if fill_percent == 100 {
+                count(&volume, &uncounted).await;
+            }
+            env.sleep(VERIFY_AFTER.max(env.now().since(began) * REST_FACTOR)).await;
+        }
+        uncounted.is_verifying.store(false, Ordering::Relaxed);
+    }));
+}
+
+async fn count(volume: &Weak<Volume>, uncounted: &Uncounted) {
+    uncounted.is_counted.store(true, Ordering::Relaxed);
+    // The first answer may come from a checkpoint that was already running.
+    for _ in 0..2 {
+        let Some(count) = volume.upgrade().map(|volume| volume.count_live()) else { return };
+        if count.await.is_err() {
+            uncounted.is_counted.store(false, Ordering::Relaxed);
+        }
+    }
 }
 
 /// How much a write may add to the data on the devices.

@@ -207,7 +207,10 @@ impl Story {
     pub(super) async fn wait_for<F: Future<Output = bool>>(&self, limit: Duration, what: &str, is_so: impl Fn() -> F) {
         let deadline = self.fleet.env.now().after(limit);
         while !is_so().await {
-            assert!(self.fleet.env.now() < deadline, "not within {limit:?}: {what}");
+            if self.fleet.env.now() >= deadline {
+                let problems: Vec<_> = self.fleet.status().await.problems.into_iter().map(|it| it.message).collect();
+                panic!("not within {limit:?}: {what}; health reports {problems:?}");
+            }
             self.fleet.env.sleep(LOOK_EVERY).await;
         }
     }
