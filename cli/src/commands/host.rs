@@ -342,6 +342,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     host.close().await;
     // Gone already if somebody tidied up.
     let _ = std::fs::remove_file(pid);
+    host.unlock().await;
     if let Some(error) = fatal {
         return Err(error.into());
     }

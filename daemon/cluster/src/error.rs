@@ -592,7 +592,8 @@ impl ClusterError {
             Self::Busy(dir) => {
                 format!(
                     "a daemon that is stopping can need some seconds, so try again; otherwise stop the other process, \
-                     or connect to it: `xsan --admin {} status`",
+                     or connect to it: `xsan --admin {} status`. If it was killed and `ps` shows it as <defunct>, it is waiting \
+                     for a disk that hangs: remove that disk, or reboot the host",
                     shell(dir.join("admin.sock"))
                 )
             }

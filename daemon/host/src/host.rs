@@ -85,7 +85,7 @@ pub struct Host {
     server: Server,
     endpoint: Endpoint,
     tasks: Mutex<Vec<TaskHandle>>,
-    _lock: Option<std::fs::File>,
+    lock: Option<std::fs::File>,
 }
 
 /// What the tasks of a daemon's own node consume.
@@ -235,7 +235,7 @@ impl Host {
             buffers,
             node,
             tasks: Mutex::default(),
-            _lock: parts.lock,
+            lock: parts.lock,
         });
         host.learn(&host.view());
         host.pools().follow(&host.view())?;
@@ -582,6 +582,21 @@ impl Host {
         self.server.stop(STOP_FOR).await;
         self.node.close().await;
         self.member.group.close().await;
+    }
+
+    /// Lets another daemon use the disks and the directory, after [`Host::close`]. The end of the process is not enough: a thread that
+    /// waits for a stalled disk keeps all its files open. That disk stays locked.
+    pub async fn unlock(&self) {
+        let (env, node) = (&self.member.env, Arc::clone(&self.node));
+        let close_disks = async move {
+            for device in node.device_ids() {
+                node.remove_device(device).await;
+            }
+        };
+        // Closing a shard index blocks its thread.
+        env.timeout(STOP_FOR, env.on_worker(0).run("close disks", close_disks)).await;
+        // Otherwise the kernel does it later.
+        let _ = self.lock.as_ref().map(std::fs::File::unlock);
     }
 }
 
