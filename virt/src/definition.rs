@@ -112,6 +112,20 @@ pub(crate) fn check_memory(xml: &str) -> Result<(), UnfitMemory> {
     }
 }
 
+/// The IDs of a guest's I/O threads, that with the fewest devices first.
+pub(crate) fn io_threads(xml: &str) -> Vec<u32> {
+    let Ok(document) = Document::parse(xml) else { return Vec::new() };
+    let (root, number) = (document.root_element(), |text: Option<&str>| text?.trim().parse::<u32>().ok());
+    // libvirt omits the list if the IDs count from 1.
+    let mut ids: Vec<u32> = match child(root, "iothreadids") {
+        Some(list) => list.children().filter_map(|thread| number(thread.attribute("id"))).collect(),
+        None => (1..=child(root, "iothreads").and_then(|count| number(count.text())).unwrap_or(0)).take(256).collect(),
+    };
+    let drivers = || root.descendants().filter(|node| node.has_tag_name("driver"));
+    ids.sort_by_cached_key(|id| drivers().filter(|driver| number(driver.attribute("iothread")) == Some(*id)).count());
+    ids
+}
+
 fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'input>> {
     parent.children().find(|node| node.has_tag_name(name))
 }
@@ -119,6 +133,14 @@ fn child<'a, 'input>(parent: Node<'a, 'input>, name: &str) -> Option<Node<'a, 'i
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_io_thread_with_the_fewest_devices_comes_first() {
+        let threads = |rest: &str| io_threads(&format!("<domain>{rest}</domain>"));
+        assert!(threads("").is_empty());
+        assert_eq!(threads("<iothreads>2</iothreads><devices><disk><driver iothread='1'/></disk></devices>"), [2, 1]);
+        assert_eq!(threads("<iothreads>1</iothreads><iothreadids> <iothread id='5'/> </iothreadids>"), [5]);
+    }
 
     #[test]
     fn only_memory_that_the_daemon_accepts_is_fit_for_a_virtio_disk() {

@@ -61,6 +61,13 @@ impl SectorSize {
     }
 }
 
+/// Assigns the element of an NBD disk to an I/O thread. libvirt refuses one that the guest does not have.
+#[must_use]
+pub fn on_io_thread(element: String, thread: Option<u32>) -> String {
+    let Some(thread) = thread else { return element };
+    element.replacen("<driver name='qemu'", &format!("<driver name='qemu' iothread='{thread}'"), 1)
+}
+
 /// Who may open a volume. A daemon of an older release admits everyone.
 pub(crate) async fn access(client: &Client, name: &str) -> Result<VolumeAccess, Error> {
     match client.get(&route!("/v1/volumes/{}/grants", name)).await {

@@ -281,7 +281,8 @@ pub async fn attach_with(
         require_shared_memory(libvirt, domain, scope).await?;
         disk::virtio(&status, volume, &access, &target).await?
     } else {
-        sector_size.apply(&disk::nbd(&status, volume, &access, &target)?)
+        let element = sector_size.apply(&disk::nbd(&status, volume, &access, &target)?);
+        disk::on_io_thread(element, io_thread(libvirt, domain, scope).await?)
     };
     match libvirt.attach_device(domain, &xml, scope).await {
         // QEMU does not pass the daemon's reason on.
@@ -298,6 +299,16 @@ pub async fn attach_with(
         }
         attached => attached.map(|()| Attached { xml, target, live: scope.live }),
     }
+}
+
+/// The least used I/O thread that the guest has in all of `scope`.
+async fn io_thread(libvirt: &impl Libvirt, domain: &str, scope: Scope) -> Result<Option<u32>, Error> {
+    let mut threads = definition::io_threads(&libvirt.definition(domain, !scope.live).await?);
+    if scope.live && scope.config && !threads.is_empty() {
+        let persistent = definition::io_threads(&libvirt.definition(domain, true).await?);
+        threads.retain(|thread| persistent.contains(thread));
+    }
+    Ok(threads.first().copied())
 }
 
 /// libvirt would accept the disk, and the guest would then fail to start.

@@ -173,6 +173,9 @@ fn a_virtio_disk_limits_its_queues_and_is_not_attached_a_second_time() {
     let element = cluster.ok(&["virt", "xml", "data1", "--virtio"]);
     assert!(element["xml"].as_str().is_some_and(|xml| xml.contains(" queues='16'")), "{element}");
 
+    let threaded = cluster.ok(&["virt", "xml", "data1", "--iothread", "2"]);
+    assert!(threaded["xml"].as_str().is_some_and(|xml| xml.contains("<driver name='qemu' iothread='2' ")));
+
     let large = ["virt", "xml", "data1", "--sector-size", "4096"];
     assert!(cluster.ok(&large)["xml"].as_str().is_some_and(|xml| xml.contains("logical_block_size='4096'")));
     assert_eq!(cluster.run(&[&large[..], &["--virtio"]].concat()).code, 2);

@@ -74,6 +74,9 @@ pub enum VirtCommand {
         /// Logical sector size in bytes. It must be the one with which the volume was partitioned.
         #[arg(long, value_enum, default_value = "512", value_name = "BYTES")]
         sector_size: SectorSize,
+        /// Serve the disk in this I/O thread of QEMU instead of its main loop. For thread 1, the guest needs `<iothreads>1</iothreads>`.
+        #[arg(long, value_name = "ID", conflicts_with = "virtio", value_parser = clap::value_parser!(u32).range(1..))]
+        iothread: Option<u32>,
     },
     #[command(flatten)]
     Backup(super::backup::GuestCommand),
@@ -154,9 +157,10 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
             let text = format!("volume {volume} of guest {domain} resized to {}", format_bytes(size));
             output::done(output, &json!({ "size": size }), &text);
         }
-        VirtCommand::Xml { volume, target, virtio, sector_size } => {
+        VirtCommand::Xml { volume, target, virtio, sector_size, iothread } => {
             sector_size.check(virtio)?;
             let xml = sector_size.apply(&disk::element(&client?, &volume, &target, virtio).await?);
+            let xml = disk::on_io_thread(xml, iothread);
             output::done(output, &json!({ "xml": xml }), xml.trim_end());
         }
         VirtCommand::Backup(command) => super::backup::run_guest(client, command, output).await?,
