@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{ClusterStatus, DeviceInfo, NodeStatus};
+use xsan_api::{ClusterStatus, DeviceInfo, MoveStatus, NodeStatus};
 use xsan_env::os;
 
 /// The interval between status requests.
@@ -31,9 +31,15 @@ pub(super) async fn wait_for_evacuation(
             }
             return Ok(());
         }
-        let lines: Vec<String> = status.moves.iter().map(output::moving).collect();
-        let line =
-            if lines.is_empty() { "waiting for the cluster to plan the move".to_owned() } else { lines.join("; ") };
+        let is_own = |id: &str| status.devices().any(|(node, device)| device.id == id && is_selected(node, device));
+        let (own, others): (Vec<_>, Vec<_>) = status.moves.iter().partition(|it| is_own(&it.device));
+        let line = match status.problems.iter().find(|it| it.code == "JOB_PAUSED" && it.subject == "moves") {
+            _ if !own.is_empty() => progress_line(&own),
+            Some(paused) => format!("waiting: {}; {}", paused.message, paused.advice),
+            None if others.is_empty() => "waiting for the cluster to plan the move".to_owned(),
+            // All moves of a pool end together.
+            None => progress_line(&others),
+        };
         if is_terminal {
             let _ = write!(std::io::stderr().lock(), "\r\x1b[K{line}");
         } else if line != last {
@@ -42,6 +48,13 @@ pub(super) async fn wait_for_evacuation(
         last = line;
         env.sleep(POLL_EVERY).await;
     }
+}
+
+/// A host has many disks, so the line shows the one that waits or takes longest.
+fn progress_line(moves: &[&MoveStatus]) -> String {
+    let last = moves.iter().max_by_key(|it| (it.waits_for.is_some(), it.eta_seconds));
+    let line = last.map(|it| output::moving(it)).unwrap_or_default();
+    if moves.len() > 1 { format!("{line} ({} more in `xsan job list`)", moves.len() - 1) } else { line }
 }
 
 /// The shards of a missing or failed disk are rebuilt after it has left the placement, and only if enough other disks are online.

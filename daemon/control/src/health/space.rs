@@ -47,7 +47,7 @@ pub(super) fn rebuild_space(pool: &PoolStatus) -> Option<Problem> {
         (Some(unit), Some(bytes @ 1..)) => (
             severity,
             format!(
-                "pool {name} could not be rebuilt after the next loss of a {unit}: {} would not fit on the remaining disks",
+                "pool {name} could not be rebuilt after the next loss of a {unit}: it holds {} more than it could store then",
                 format_bytes(bytes)
             ),
             "bring offline hosts back, add hosts or devices (`xsan device add PATH`), or delete data".to_owned(),

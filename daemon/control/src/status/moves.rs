@@ -2,12 +2,14 @@
 
 use crate::survival::Survival;
 use crate::survival::offline::{has_too_few_shards, is_away, names_of_away, names_of_nodes, offline_devices};
-use raft_meta::{Pool, Volume};
+use raft_meta::{Job, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::{EngineStatus, MoveStatus};
+use xsan_cluster::capacity::Room;
 use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::{Condition, Known, lacks_nothing_at};
 use xsan_cluster::report::{CarryReport, Facts};
+use xsan_cluster::reserve::{Limit, Usage};
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, format_bytes};
 
@@ -121,6 +123,9 @@ impl Moves<'_> {
     /// Adds a remedy to the reason that the device's node gives.
     fn of_backfill(&self, pool: &Pool, carry: CarryReport, full: Option<Wait>) -> Option<Wait> {
         let reason = carry.waits_for?;
+        if self.facts.view.is_paused(Job::Moves) {
+            return Some(Wait { reason, remedy: Some("run `xsan job resume moves`".to_owned()) });
+        }
         if carry.open_volumes.is_empty() && full.is_some() {
             return full;
         }
@@ -177,7 +182,12 @@ impl Moves<'_> {
     /// Assumes that all `left_bytes` go to full devices: when the move stops, the others have received their share.
     fn full_destination(&self, pool: &Pool, device: DeviceId, left_bytes: u64) -> Option<Wait> {
         let full = names_of_nodes(self.facts, &self.full(&self.facts.view.new_places_of(pool, device)));
+        if full.is_empty() {
+            return None;
+        }
+        let awaits_cleaning = self.fits_without_garbage(pool);
         let missing = match left_bytes {
+            _ if awaits_cleaning => " (the data fits once garbage is cleaned)".to_owned(),
             0 => String::new(),
             bytes => format!(" (about {} more is needed)", format_bytes(bytes)),
         };
@@ -186,7 +196,17 @@ impl Moves<'_> {
             true => format!("bring {} back online, {ADD_SPACE}", names_of_away(self.facts, &[device].into()).concat()),
             false => ADD_SPACE.to_owned(),
         };
-        (!full.is_empty()).then_some(Wait { reason, remedy: Some(remedy) })
+        let first = if awaits_cleaning { "wait for cleaning; if no progress is made, " } else { "" };
+        Some(Wait { reason, remedy: Some(format!("{first}{remedy}")) })
+    }
+
+    /// With a rebuild reserve, a rebuild starts before the garbage is freed (RFC 0079).
+    fn fits_without_garbage(&self, pool: &Pool) -> bool {
+        let (view, known) = (&self.facts.view, self.known);
+        Limit::of(view, pool.id).is_some() && {
+            let usage = Usage::of(view, known);
+            usage.is_complete && usage.needed_bytes(pool) <= Room::of(view, known, pool).usable_bytes
+        }
     }
 
     /// A rebuild that only has lost segments left waits for devices that may still hold them.
@@ -275,6 +295,10 @@ fn rebuilt_bytes(facts: &Facts, pool: &Pool, device: DeviceId) -> (u64, u64) {
     let places = pool.table.positions.iter().flatten().zip(pool.places().positions.iter().flatten());
     let positions = places.filter(|(from, to)| **from == Some(device) && from != to).count() as u64;
     let on_it = |all: u64| all.saturating_mul(positions).div_ceil(pool.table.positions.len().max(1) as u64);
+    // An owner counts the segments that lack any shard, so all offline devices progress together.
+    let (offline, groups) = (offline_devices(facts, pool), &pool.table.positions);
+    let is_offline = |holder: &DeviceId| *holder == device || offline.contains(holder);
+    let degraded_groups = groups.iter().filter(|group| group.iter().flatten().any(is_offline)).count();
     let of_volume = |volume: &Volume| {
         let total = on_it(known.space(volume).map_or(0, |space| space.stored_bytes)) / pool.scheme.k() as u64;
         // While devices are asked anew, what was found missing before still counts.
@@ -282,7 +306,8 @@ fn rebuilt_bytes(facts: &Facts, pool: &Pool, device: DeviceId) -> (u64, u64) {
         let left = match facts.volume(volume.id).map(|told| &told.engine).filter(is_counted) {
             _ if lacks_nothing_at(&new_places, &known.condition(volume)) => 0,
             Some(engine) if engine.segments_with_holes > 0 => {
-                let each = total.div_ceil(on_it(engine.segments as u64).max(1));
+                let degraded = engine.segments.saturating_mul(degraded_groups).div_ceil(groups.len().max(1));
+                let each = total.div_ceil(degraded.max(1) as u64);
                 each.saturating_mul(engine.segments_with_holes as u64).min(total)
             }
             _ => total,

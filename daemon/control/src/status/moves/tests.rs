@@ -123,3 +123,15 @@ fn a_rebuild_with_no_bytes_left_names_the_volume_that_does_not_open() {
     let (reason, advice) = blocked(&facts);
     assert!(reason.starts_with("volume v ") && advice.starts_with("bring n5 "), "{reason}");
 }
+
+#[test]
+fn the_progress_of_a_rebuild_is_shared_by_all_offline_devices() {
+    let (mut facts, volume) = rebuilding();
+    (facts.nodes[3].state, facts.nodes[3].report) = (NodeState::Down, None);
+    let groups = &facts.view.pool_named("p").expect("the pool").table.positions;
+    let degraded = groups.iter().filter(|group| group.iter().flatten().any(|device| device.0 >= 4)).count();
+    let engine = &mut report(&mut facts, 1).volumes.get_mut(&volume).expect("it is served").engine;
+    (engine.segments, engine.segments_with_holes) = (32 * 4, degraded * 3);
+    let progress = status(&facts).moves.remove(0);
+    assert!((24..=25).contains(&(progress.done_bytes * 100 / progress.total_bytes)), "{progress:?}");
+}
