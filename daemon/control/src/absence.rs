@@ -181,9 +181,18 @@ fn obstacle(view: &MetaState, reports: &[&NodeReport], missing: &BTreeSet<Device
     let devices: Vec<_> = topology.devices().iter().filter(|device| missing.contains(&device.id)).collect();
     for pool in view.pools.values() {
         let of_it: Vec<_> = devices.iter().filter(|device| view.is_on(pool, device.id)).collect();
-        let is_elsewhere = |one: &_| !topology.share_domain(of_it[0], one, pool.failure_domain);
-        if of_it.iter().any(|one| is_elsewhere(one)) {
+        let shares_domain = |one, other| topology.share_domain(one, other, pool.failure_domain);
+        let domains = |is_counted: &dyn Fn(DeviceId) -> bool| {
+            let counted: Vec<_> = of_it.iter().filter(|device| is_counted(device.id)).map(|device| **device).collect();
+            (0..counted.len()).filter(|at| !counted[..*at].iter().any(|one| shares_domain(one, counted[*at]))).count()
+        };
+        // A network or power failure does not explain a disk that is missing from a running host.
+        let node = |device| view.node(view.devices.get(&device)?.node);
+        if domains(&|device| node(device).is_none_or(|node| node.state == NodeState::Down)) > 1 {
             return Some(format!("more than one {} is offline", pool.failure_domain));
+        }
+        if domains(&|_| true) > pool.scheme.tolerates().max(1) {
+            return Some(format!("disks are offline in more failure domains than pool {} tolerates", pool.name));
         }
     }
     let mut after = view.clone();
@@ -211,6 +220,10 @@ mod tests {
 
     /// Nodes that are up, with a device each, and a pool of two copies that waits for ten minutes.
     fn cluster(nodes: u32) -> MetaState {
+        with_scheme(nodes, Scheme::replica(2).expect("a scheme"))
+    }
+
+    fn with_scheme(nodes: u32, scheme: Scheme) -> MetaState {
         let mut state = MetaState::new(ClusterId(1), false);
         for number in 1..=nodes {
             let [name, host] = [format!("n{number}"), format!("h{number}")].map(|text| text.parse().expect("a name"));
@@ -222,7 +235,7 @@ mod tests {
             ];
             commands.iter().for_each(|command| drop(state.apply(command).expect("done")));
         }
-        let (name, scheme) = ("p".parse().expect("a name"), Scheme::replica(2).expect("a scheme"));
+        let name = "p".parse().expect("a name");
         let ack = AckPolicy::Replicated;
         let pool = Command::CreatePool { name, scheme, failure_domain: None, pg_count: Some(64), ack };
         state.apply(&pool).expect("a pool");
@@ -261,6 +274,18 @@ mod tests {
     fn seen(state: &MetaState, used: u64, away: &[(u32, u64)]) -> Prospect {
         let away = away.iter().map(|(number, seconds)| (device(*number), Duration::from_secs(*seconds))).collect();
         prospect(state, &reports(state, used).all().collect::<Vec<_>>(), &away)
+    }
+
+    #[test]
+    fn failed_disks_of_running_hosts_are_rebuilt_as_far_as_the_pool_tolerates() {
+        let mut state = with_scheme(6, Scheme::replica(3).expect("a scheme"));
+        let offline = [(2, 700), (3, 700), (4, 700)];
+        assert_eq!(seen(&state, GIB, &offline[..2]).due(&state), [device(2), device(3)].into());
+        assert!(seen(&state, GIB, &offline).obstacle.is_some_and(|why| why.ends_with("than pool p tolerates")));
+        down(&mut state, 2);
+        assert_eq!(seen(&state, GIB, &offline[..2]).obstacle, None);
+        down(&mut state, 3);
+        assert_eq!(seen(&state, GIB, &offline[..2]).obstacle.as_deref(), Some("more than one host is offline"));
     }
 
     #[test]

@@ -78,7 +78,7 @@ pub fn check_without(facts: &Facts, out: &BTreeSet<DeviceId>) -> Result<(), Clus
     let gets_worse = |pool: &&Pool| misfit(view, pool).is_none() || domains(&after, pool) < domains(view, pool);
     match after.pools.values().filter(gets_worse).find_map(|pool| misfit(&after, pool)) {
         Some(why) => Err(format!("{why}; add hosts or devices first")),
-        None => check_room(view, &facts.reports().collect::<Vec<_>>(), out),
+        None => check_room_for_rebuild(view, &facts.reports().collect::<Vec<_>>(), out),
     }
     .map_err(ClusterError::Invalid)
 }
