@@ -26,6 +26,10 @@ rules! {
         LostNeedsProof = "lost-needs-proof", "P9: without one, only if more than m of its nodes were given up";
         DoubtIsTold = "doubt-is-told", "P9: else the volume is marked suspect";
         PowerExplains = "power-explains", "P9: unless every member has lost power";
+        AnswerAfterFlush = "answer-after-flush", "P4: an append is answered as flushed only after a flush, whatever the disk reports";
+        EveryMemberFlushed = "every-member-flushed", "P4: FLUSH needs no call only if every member has answered so";
+        EveryRowFlushed = "every-row-flushed", "P9: a record carries the mark only if every position has answered so";
+        RecordMarks = "record-marks", "P9: FLUSH omits the mark only for rows whose record carries one";
         SameVersion = "same-version", "P9: what is written again keeps its version";
     }
 }
@@ -53,6 +57,8 @@ struct Attempt {
     /// Nodes that answered for its row, and for a flush of it.
     answered: Bits,
     flushed: Bits,
+    /// Its record carries a flush mark.
+    is_marked: bool,
     /// It was written again; what was sent may still arrive, but nobody waits for it.
     is_given_up: bool,
     /// More failed than the scheme tolerates since it was sent.
@@ -83,6 +89,8 @@ struct Node {
     stored: u8,
     durable: u8,
     answered: u8,
+    /// Entries that it has answered as flushed.
+    flushed: u8,
 }
 
 /// The stage of a FLUSH that covers these attempts.
@@ -163,6 +171,8 @@ enum Broken {
 pub struct Rows {
     rules: Rules<RowRule>,
     budget: Budget,
+    /// A node may flush with any append, or not. That covers requests for it, mixed and changing disks, and older hosts.
+    is_eager: bool,
 }
 
 impl Ruled for Rows {
@@ -170,7 +180,8 @@ impl Ruled for Rows {
     const NAME: &'static str = "rows";
     const WORDS: &'static str = "\
 large and small writes, again (a large write repeated inline after a failure), flush, pc crashes of nodes' processes,
-power losses of single nodes, lost nodes, rot (a node's rows vanish unnoticed, as when it is replaced), blackout";
+power losses of single nodes, lost nodes, rot (a node's rows vanish unnoticed, as when it is replaced), blackout,
+eager=1 (nodes may flush with any append)";
     const NEEDED: &'static [(RowRule, &'static str)] = &[
         (RowRule::RecordAfterRows, "large=1 pc=2"),
         (RowRule::AllRows, "large=1 lost=1"),
@@ -187,10 +198,14 @@ power losses of single nodes, lost nodes, rot (a node's rows vanish unnoticed, a
         (RowRule::DoubtIsTold, "large=1 rot=2"),
         (RowRule::PowerExplains, "large=1 flush=1 blackout=1"),
         (RowRule::SameVersion, "large=1 small=1 again=1"),
+        (RowRule::AnswerAfterFlush, "eager=1 small=1 flush=1 blackout=1"),
+        (RowRule::EveryMemberFlushed, "eager=1 small=1 flush=1 blackout=1 lost=1"),
+        (RowRule::EveryRowFlushed, "eager=1 large=1 flush=1 blackout=1"),
+        (RowRule::RecordMarks, "eager=1 large=1 flush=1 blackout=1 rot=2"),
     ];
 
     fn build(words: &[&str], rules: Rules<RowRule>) -> Result<Self, String> {
-        let mut budget = Budget::default();
+        let (mut budget, mut eager) = (Budget::default(), 0);
         read_words(words, |name, number| {
             let place = match name {
                 "large" => &mut budget.large,
@@ -202,12 +217,13 @@ power losses of single nodes, lost nodes, rot (a node's rows vanish unnoticed, a
                 "lost" => &mut budget.nodes_lost,
                 "rot" => &mut budget.rots,
                 "blackout" => &mut budget.blackouts,
+                "eager" => &mut eager,
                 _ => return None,
             };
             *place = number;
             Some(())
         })?;
-        Ok(Self { rules, budget })
+        Ok(Self { rules, budget, is_eager: eager > 0 })
     }
 }
 
@@ -304,8 +320,12 @@ impl Rows {
         let attempt = state.attempt(id);
         if state.record_end(id).is_none()
             && (self.has_rows(attempt) || !self.hold(RowRule::RecordAfterRows))
-            && let Some(next) = state.append(Entry::Record(id))
+            && let Some(mut next) = state.append(Entry::Record(id))
         {
+            next.attempts[usize::from(id)].is_marked = match self.hold(RowRule::EveryRowFlushed) {
+                true => attempt.flushed.covers(attempt.nodes),
+                false => !attempt.flushed.is_empty(),
+            };
             steps.add(next, || format!("the owner appends the record of w{}", attempt.write));
         }
     }
@@ -343,7 +363,8 @@ impl Rows {
 
     fn flush(&self, state: &State, steps: &mut Steps<State>) {
         let mark = |covered: Bits, is_due: bool| {
-            let rows: Bits = covered.iter().filter(|id| !state.attempt(*id).nodes.is_empty()).collect();
+            let lacks_mark = |attempt: &Attempt| !attempt.nodes.is_empty() && !attempt.is_marked;
+            let rows: Bits = covered.iter().filter(|id| lacks_mark(state.attempt(*id))).collect();
             if is_due && !rows.is_empty() { state.append(Entry::Mark(rows)) } else { Some(*state) }
         };
         let marks_last = self.hold(RowRule::MarkAfterFlush);
@@ -369,7 +390,8 @@ impl Rows {
                 }
             }
             Flush::Journal(covered, entries) => {
-                if MEMBERS.iter().all(|node| state.node(*node).durable >= entries) {
+                let flushed = MEMBERS.iter().filter(|node| state.node(**node).flushed >= entries).count();
+                if flushed == MEMBERS.len() || flushed > 0 && !self.hold(RowRule::EveryMemberFlushed) {
                     let mut next = State { flush: Flush::Idle, ..*state };
                     let writes = covered.iter().map(|id| state.attempt(id).write);
                     next.newest_flushed = writes.fold(state.newest_flushed, u8::max);
@@ -388,11 +410,16 @@ impl Rows {
                 let mut next = *state;
                 (next.nodes[place].stored, next.nodes[place].answered) = (stored + 1, stored + 1);
                 steps.add(next, || format!("n{node} stores entry {stored}, answers"));
+                if self.is_eager {
+                    next.nodes[place].flushed = stored + 1;
+                    next.nodes[place].durable = if self.hold(RowRule::AnswerAfterFlush) { stored + 1 } else { durable };
+                    steps.add(next, || format!("n{node} stores entry {stored}, answers that it is flushed"));
+                }
             }
             // In either stage: a cache may write the journal back before the rows.
             if state.flush != Flush::Idle && durable < stored {
                 let mut next = *state;
-                next.nodes[place].durable = stored;
+                (next.nodes[place].durable, next.nodes[place].flushed) = (stored, stored);
                 steps.add(next, || format!("n{node} flushes its member, answers"));
             }
         }
@@ -405,6 +432,14 @@ impl Rows {
                 row.stored.add(node);
                 row.answered.add(node);
                 steps.add(next, || format!("n{node} stores its row of w{}, answers", attempt.write));
+                if self.is_eager {
+                    let row = &mut next.attempts[usize::from(id)];
+                    if self.hold(RowRule::AnswerAfterFlush) {
+                        row.durable.add(node);
+                    }
+                    row.flushed.add(node);
+                    steps.add(next, || format!("n{node} stores and flushes its row of w{}, answers", attempt.write));
+                }
             }
             let is_asked = matches!(state.flush, Flush::Rows(covered) if covered.has(id));
             if is_asked && (!has_restarted || !self.hold(RowRule::RowIncarnations)) && !attempt.flushed.has(node) {
@@ -457,6 +492,9 @@ impl Rows {
                 Entry::Mark(rows) => marked |= rows,
                 Entry::Unused => {}
             }
+        }
+        if self.hold(RowRule::RecordMarks) {
+            marked |= found.iter().copied().filter(|id| state.attempt(*id).is_marked).collect::<Bits>();
         }
         let can_read = |id: u8| state.attempt(id).nodes.is_empty() || state.seen[usize::from(id)].count() >= K;
         let newest = found.iter().filter(|id| can_read(**id)).map(|id| state.attempt(*id).version).max();
