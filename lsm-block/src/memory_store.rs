@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
 use xsan_types::{
-    BLOCK_BYTES, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, Random,
+    Appended, BLOCK_BYTES, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, Random,
     RegisterView, SEGMENT_BYTES_MAX, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
@@ -128,6 +128,7 @@ impl MemoryStore {
             incarnations: u64::from(config.devices),
             random: Random::new(config.seed),
             leaving: BTreeSet::new(),
+            write_through: BTreeSet::new(),
             group_loss: GroupLoss::Tolerated,
             home: Home { pool: PoolId(1), change: 0 },
             unreadable: BTreeMap::new(),
@@ -211,6 +212,12 @@ impl MemoryStore {
     /// These bytes of every replica on this device cannot be read.
     pub fn set_bad_sectors(&self, device: DeviceId, bytes: std::ops::Range<u64>) {
         self.change(|state| state.unreadable.insert(device, bytes));
+    }
+
+    /// Whether a device flushes with every append (RFC 0080).
+    pub fn set_write_through(&self, device: DeviceId, is_so: bool) {
+        let devices = &mut self.state().write_through;
+        _ = if is_so { devices.insert(device) } else { devices.remove(&device) };
     }
 
     /// Whether a device is being emptied: it carries no new members.
@@ -581,6 +588,21 @@ impl SegmentStore for MemoryStore {
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
         self.record(segment, &data);
         self.call(Some(member.device), move |state| state.append(member, segment, offset, data))
+    }
+
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        flush: bool,
+    ) -> StoreResult<Appended> {
+        self.record(segment, &data);
+        self.call(Some(member.device), move |state| {
+            let length = state.append(member, segment, offset, data)?;
+            Ok(Appended { length, is_flushed: state.flush_after_append(member.device, flush) })
+        })
     }
 
     fn flush(&self, request: FlushRequest) -> StoreResult<()> {

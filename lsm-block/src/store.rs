@@ -14,7 +14,7 @@ use std::time::Duration;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
-    BLOCK_BYTES, ChangeToken, CheckpointRef, ClosedMember, Crc32c, DeviceId, Epoch, ErrorKind, FlushRequest,
+    Appended, BLOCK_BYTES, ChangeToken, CheckpointRef, ClosedMember, Crc32c, DeviceId, Epoch, ErrorKind, FlushRequest,
     Generation, Incarnation, MemberRef, PgId, PoolId, Register, RegisterChange, RegisterError, RegisterView,
     SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId, crc32c,
 };
@@ -362,6 +362,19 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// when there is none for new data.
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
 
+    /// The same, possibly followed by a flush: see `NodeApi::append_with`.
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        _flush: bool,
+    ) -> StoreResult<Appended> {
+        let length = self.append(member, segment, offset, data);
+        Box::pin(async move { length.await.map(Appended::unflushed) })
+    }
+
     /// See `NodeApi::flush`.
     fn flush(&self, request: FlushRequest) -> StoreResult<()>;
 
@@ -525,6 +538,12 @@ pub trait RowWriter: Send + Sync + 'static {
     /// Writes the band that follows the last one; `data` concatenated is its blocks. Complete when all k+m positions have
     /// it. Calls may overlap.
     fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()>;
+
+    /// The same, possibly followed by a flush. Answers whether all positions have flushed this band and the earlier ones.
+    fn append_with(&self, band: Band, data: Vec<Buf>, _flush: bool) -> StoreResult<bool> {
+        let append = self.append(band, data);
+        Box::pin(async move { append.await.map(|()| false) })
+    }
 
     /// Devices, incarnations and contiguous lengths to name in a FLUSH: everything whose append has completed.
     fn flush_requests(&self) -> Vec<FlushRequest>;

@@ -179,6 +179,7 @@ mod tests {
             members: 0,
             failed: false,
             lacks_room: false,
+            write_through: None,
             io: DeviceIo::default(),
         };
         NodeReport { devices: vec![device], ..NodeReport::default() }

@@ -259,6 +259,7 @@ mod tests {
                 members: 0,
                 failed: false,
                 lacks_room: false,
+                write_through: None,
                 io: DeviceIo::default(),
             };
             (node.id, NodeReport { devices: vec![told], ..NodeReport::default() })

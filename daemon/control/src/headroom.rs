@@ -308,6 +308,7 @@ mod tests {
             members: 0,
             failed: false,
             lacks_room: false,
+            write_through: None,
             io: DeviceIo::default(),
         });
         let report = NodeReport { devices: devices.collect(), ..NodeReport::default() };

@@ -155,6 +155,10 @@ impl Disk for WatchedDisk {
         self.disk.physical_sector()
     }
 
+    fn is_write_through(&self) -> bool {
+        self.disk.is_write_through()
+    }
+
     fn attachment(&self) -> u64 {
         self.disk.attachment()
     }
@@ -172,7 +176,8 @@ impl Disk for WatchedDisk {
     }
 
     fn flush(&self) -> IoFuture<()> {
-        self.count(Kind::Flush, self.disk.flush())
+        // Without a cache the kernel answers, also for a disk that is stalled.
+        if self.is_write_through() { self.disk.flush() } else { self.count(Kind::Flush, self.disk.flush()) }
     }
 
     fn discard(&self, offset: u64, bytes: u64) -> IoFuture<()> {

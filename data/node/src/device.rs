@@ -226,7 +226,7 @@ impl Device {
             used.extend(crate::rebuild::places_of(&changes));
             let found =
                 crate::rebuild::scan(env, &disk, &buffers, &superblock, &used, progress).await.map_err(unknown)?;
-            tracing::warn!(device = %superblock.device, shards = found.len(), "shard index rebuilt");
+            tracing::warn!(device = %superblock.device, "shard index rebuilt from the scan and the device log");
             // The log's changes come after what the headers say.
             changes.splice(0..0, found.into_iter().map(|(shard, entry)| IndexChange::Put(shard, entry)));
         }

@@ -76,6 +76,13 @@ impl Device {
         async move { outcome.await.unwrap_or(Err(NodeError::Unavailable)) }
     }
 
+    /// A flush that is not worth sharing, because the disk has no cache.
+    pub(crate) async fn flush_alone(&self) -> Result<(), NodeError> {
+        let _watch = self.unanswered.watch(self.env.now());
+        self.disk.flush().await.map_err(|error| self.fail("a flush", &error))?;
+        self.check_writable()
+    }
+
     async fn serve_flushes(self: Arc<Self>) {
         loop {
             let waiting = {

@@ -12,8 +12,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{
-    ClosedMember, FlushRequest, Generation, MemberRef, MemberState, OpenReplica, RegisterView, SEGMENT_BYTES_MAX,
-    SealedSegment, SegmentName, SetId, VolumeId,
+    Appended, ClosedMember, FlushRequest, Generation, MemberRef, MemberState, OpenReplica, RegisterView,
+    SEGMENT_BYTES_MAX, SealedSegment, SegmentName, SetId, VolumeId,
 };
 use xsan_wire::node::{CreateMember, CreatedMember, NodeError, NodeResult, Room};
 
@@ -212,6 +212,29 @@ impl Device {
             device.flush().await?;
             // Closed meanwhile: the flush happened, but a newer owner decides now.
             device.is_complete(&request).map(|_| ())
+        })
+    }
+
+    /// Follows an append with the flush that its owner would send next, if that `is_wanted` or costs nothing (RFC 0080).
+    pub(crate) fn flush_after(
+        self: &Arc<Self>,
+        append: NodeResult<u64>,
+        member: Option<MemberRef>,
+        is_wanted: bool,
+    ) -> NodeResult<Appended> {
+        let flushing = (is_wanted || self.disk.is_write_through()).then(|| Arc::clone(self));
+        Box::pin(async move {
+            let length = append.await?;
+            let Some(device) = flushing else { return Ok(Appended::unflushed(length)) };
+            // An append has waited for the log records that it needs. The group flush would also wait for all others.
+            if device.disk.is_write_through() {
+                device.flush_alone().await?
+            } else {
+                device.flush().await?
+            }
+            // A close does not wait for the flush, and nothing may succeed after it (C7).
+            member.iter().try_for_each(|at| device.confirm(at))?;
+            Ok(Appended { length, is_flushed: true })
         })
     }
 

@@ -19,12 +19,12 @@ use std::sync::{Arc, PoisonError, RwLock};
 use tokio::sync::watch;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_types::{
-    ClosedMember, ClusterId, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, NodeId, PoolId,
-    RegisterView, SealedSegment, SegmentName, SetId, ShardId, VolumeId,
+    Appended, ClosedMember, ClusterId, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, NodeId,
+    PoolId, RegisterView, SealedSegment, SegmentName, SetId, ShardId, VolumeId,
 };
 use xsan_wire::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority, PutShard, Room,
-    ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
+    PutShard, Room, ShardInfo,
 };
 
 /// A test read is one block.
@@ -447,6 +447,12 @@ impl Node {
         self.device(id).is_ok_and(|device| device.lacks_room.load(Ordering::Relaxed))
     }
 
+    /// Whether a device's disk reports that it has no volatile write cache; `None` if the device is not open.
+    #[must_use]
+    pub fn is_write_through(&self, id: DeviceId) -> Option<bool> {
+        self.device(id).ok().map(|device| device.disk.is_write_through())
+    }
+
     /// The pools whose rebuild or move a device has recently held back for guests.
     #[must_use]
     pub fn throttled_pools(&self) -> std::collections::BTreeSet<PoolId> {
@@ -540,6 +546,19 @@ impl NodeApi for Node {
 
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
         self.on(member.device, |device| device.append(member, segment, offset, data, room))
+    }
+
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
+        self.on(member.device, |device| {
+            device.flush_after(device.append(member, segment, offset, data, mode.room), Some(member), mode.flush)
+        })
     }
 
     fn flush(&self, request: FlushRequest) -> NodeResult<()> {
@@ -653,6 +672,20 @@ impl NodeApi for Node {
         room: Room,
     ) -> NodeResult<u64> {
         self.on(device, |device| device.append_shard(incarnation, shard, offset, data, room))
+    }
+
+    fn append_shard_with(
+        &self,
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        offset: u64,
+        data: Vec<Buf>,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
+        self.on(device, |device| {
+            device.flush_after(device.append_shard(incarnation, shard, offset, data, mode.room), None, mode.flush)
+        })
     }
 
     fn finish_shard(

@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
-    ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView, SealedSegment,
-    SegmentName, SetId, ShardId, ShardIndex, VolumeId,
+    Appended, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView,
+    SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
 /// The pools of a process, by id. Clones are the same.
@@ -135,6 +135,8 @@ impl SegmentStore for HomeStore {
         fn create_member(device: DeviceId, volume: VolumeId, set: SetId, manifest: Vec<SealedSegment>)
             -> StoreResult<NewMember>;
         fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
+        fn append_with(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, flush: bool)
+            -> StoreResult<Appended>;
         fn flush(request: FlushRequest) -> StoreResult<()>;
         fn confirm(member: MemberRef) -> StoreResult<()>;
         fn close(device: DeviceId, volume: VolumeId, generation: Generation) -> StoreResult<Vec<ClosedMember>>;

@@ -6,8 +6,10 @@ use crate::view::{Link, View};
 use lsm_block::store::{HeldShard, StoreError, StoreResult};
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{ClosedMember, DeviceId, Generation, MemberRef, RegisterView, SegmentName, SetId, ShardId, VolumeId};
-use xsan_wire::node::{NodeApi, NodeError, NodeResult};
+use xsan_types::{
+    Appended, ClosedMember, DeviceId, Generation, MemberRef, RegisterView, SegmentName, SetId, ShardId, VolumeId,
+};
+use xsan_wire::node::{AppendMode, NodeApi, NodeError, NodeResult};
 
 /// Shards asked for at once.
 const LIST_MAX: u32 = 1024;
@@ -53,9 +55,12 @@ pub(crate) fn append(
     segment: SegmentName,
     offset: u64,
     data: Buf,
-) -> StoreResult<u64> {
+    flush: bool,
+) -> StoreResult<Appended> {
     let bytes = data.len() as u64;
-    let append = move |link: &Link, room| link.node.append(member, segment, offset, data.clone(), room);
+    let append = move |link: &Link, room| {
+        link.node.append_with(member, segment, offset, data.clone(), AppendMode { room, flush })
+    };
     call(&shared.view(), member.device, |link| insist(shared, link, bytes, append), std::convert::identity)
 }
 

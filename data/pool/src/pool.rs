@@ -14,13 +14,14 @@ use crate::salvage::Salvages;
 use crate::stand_ins::{self, Ledger, StandIns};
 use crate::stats::{PoolStats, Stats};
 use crate::suspects::Suspects;
+use crate::task::worker_for;
 use crate::view::{PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::original;
 use lsm_block::store::{
     Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
-    StoreError, StoreResult, Work,
+    StoreError, StoreResult, WantedBy, Work,
 };
 use std::collections::BTreeSet;
 use std::convert::identity;
@@ -32,8 +33,8 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, BufPool, Env};
 use xsan_erasure::{Codec, Stripe};
 use xsan_types::{
-    ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView, SEGMENT_BYTES_MAX,
-    Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
+    Appended, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, MemberRef, PgId, PoolId, RegisterView,
+    SEGMENT_BYTES_MAX, Scheme, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 use xsan_wire::node::{CreateMember, CreatedMember};
 
@@ -323,6 +324,17 @@ impl Shared {
     }
 }
 
+/// Reads from the positions, the bucket or stand-ins.
+fn read_anywhere(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> {
+    let bucket = shared.cold.bucket().filter(|_| read.may_be_cold);
+    let has_bucket = bucket.is_some();
+    let first = match bucket {
+        None => read::read(shared, read.clone()),
+        Some(bucket) => bucket::read(shared, bucket, read.clone()),
+    };
+    read::or_stand_ins(shared, read, has_bucket, first)
+}
+
 impl SegmentStore for Pool {
     fn home(&self) -> Home {
         Home { pool: self.id(), change: 0 }
@@ -391,7 +403,19 @@ impl SegmentStore for Pool {
     }
 
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
-        members::append(&self.shared, member, segment, offset, data)
+        let append = self.append_with(member, segment, offset, data, false);
+        Box::pin(async move { Ok(append.await?.length) })
+    }
+
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        flush: bool,
+    ) -> StoreResult<Appended> {
+        members::append(&self.shared, member, segment, offset, data, flush)
     }
 
     fn flush(&self, request: FlushRequest) -> StoreResult<()> {
@@ -447,13 +471,14 @@ impl SegmentStore for Pool {
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
-        let bucket = self.shared.cold.bucket().filter(|_| read.may_be_cold);
-        let has_bucket = bucket.is_some();
-        let first = match bucket {
-            None => read::read(&self.shared, read.clone()),
-            Some(bucket) => bucket::read(&self.shared, bucket, read.clone()),
+        // Background work has left the volume's worker already.
+        let bytes = if read.wanted_by == WantedBy::Background { 0 } else { read.length.into() };
+        let spread = || plan::hash(read.segment.number, read.offset);
+        let Some(worker) = worker_for(&self.shared.env, bytes, spread) else {
+            return read_anywhere(&self.shared, read);
         };
-        read::or_stand_ins(&self.shared, read, has_bucket, first)
+        let shared = Arc::clone(&self.shared);
+        worker.run("large read", async move { read_anywhere(&shared, read).await })
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {

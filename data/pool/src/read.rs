@@ -26,6 +26,9 @@ const HEDGE_ROUNDS_MAX: usize = 16;
 /// Background reads queue behind whole shards. If they were hedged as early as others, a busy pool would read much of it k times.
 const BACKGROUND_LATE_AFTER: Duration = Duration::from_secs(1);
 
+/// A copy on another host is read only if the local one has so many more reads in flight.
+const REMOTE_PENALTY: u32 = 32;
+
 /// Bytes of a block.
 pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
 
@@ -360,7 +363,7 @@ fn validate(shared: &Shared, read: &SegmentRead) -> Result<Stripe, StoreError> {
     shared.stripe(read.segment_bytes)
 }
 
-/// The position to ask for a piece: that of its shard, or for copies the least busy device that is up.
+/// The position to ask for a piece: that of its shard, or for copies the least busy device that is up, preferably a local one.
 fn position_of(reading: &Reading, piece: &Piece) -> usize {
     let scheme = reading.shared.scheme();
     if !scheme.is_replica() {
@@ -371,7 +374,7 @@ fn position_of(reading: &Reading, piece: &Piece) -> usize {
     let start = crate::plan::hash(reading.segment.number, piece.shard_offset >> 16) as usize % width;
     let busy = |index: usize| {
         let link = reading.source(index)?.0.first;
-        Some((link.load.is_late(), link.load.inflight()))
+        Some((link.load.is_late(), link.load.inflight() + if link.is_local { 0 } else { REMOTE_PENALTY }))
     };
     let around = (0..width).map(|step| (start + step) % width);
     around.filter_map(|index| Some((busy(index)?, index))).min_by_key(|&(busy, _)| busy).map_or(0, |(_, index)| index)

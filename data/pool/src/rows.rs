@@ -11,7 +11,7 @@ use crate::encode::{Body, encode_row};
 use crate::hasher::ShardHasher;
 use crate::pool::Shared;
 use crate::room::insist;
-use crate::task::Pacer;
+use crate::task::{Pacer, worker_for};
 use crate::view::Link;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -23,14 +23,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, oneshot, watch};
 use xsan_env::{Buf, BufMut};
 use xsan_types::{
-    BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SEGMENT_BYTES_MAX, Scheme, SegmentName, ShardId, ShardIndex,
+    Appended, BLOCK_BYTES, DeviceId, FlushRequest, Incarnation, SEGMENT_BYTES_MAX, Scheme, SegmentName, ShardId,
+    ShardIndex,
 };
-use xsan_wire::node::NodeError;
+use xsan_wire::node::{AppendMode, NodeError};
 
 /// Rows written but not hashed, beyond which hashing goes before writing more.
 const HASH_BYTES_MAX: usize = 16 << 20;
 
-type Done = oneshot::Sender<Result<(), StoreError>>;
+/// `true`: all positions have also flushed it.
+type Done = oneshot::Sender<Result<bool, StoreError>>;
 
 /// Where one shard goes.
 struct Position {
@@ -69,15 +71,16 @@ enum FinishState {
 }
 
 enum Job {
-    Append { band: Band, data: Vec<Buf>, done: Done },
+    Append { band: Band, data: Vec<Buf>, flush: bool, done: Done },
     Finish { last: Band, footer: Buf, done: Done },
 }
 
 /// What the task carries along.
 struct Work {
-    running: FuturesUnordered<futures::future::BoxFuture<'static, (usize, Result<u64, NodeError>)>>,
+    running: FuturesUnordered<futures::future::BoxFuture<'static, (usize, Result<Appended, NodeError>)>>,
     /// Per position.
     contiguous: Vec<u64>,
+    flushed: Vec<u64>,
     /// One per position; copies share one.
     hashers: Vec<ShardHasher>,
     /// In order for every shard.
@@ -135,6 +138,7 @@ impl Work {
         Self {
             running: FuturesUnordered::new(),
             contiguous: vec![0; width],
+            flushed: vec![0; width],
             hashers: (0..if scheme.is_replica() { 1 } else { width }).map(|_| ShardHasher::default()).collect(),
             to_hash: VecDeque::new(),
             to_hash_bytes: 0,
@@ -150,6 +154,11 @@ impl Work {
 
 impl RowWriter for Rows {
     fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()> {
+        let append = self.append_with(band, data, false);
+        Box::pin(async move { append.await.map(drop) })
+    }
+
+    fn append_with(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
         let inner = &self.0;
         let bytes: u64 = data.iter().map(|piece| piece.len() as u64).sum();
         let (done, answer) = oneshot::channel();
@@ -166,7 +175,7 @@ impl RowWriter for Rows {
             return refuse(StoreError::Internal);
         }
         state.last = band;
-        inner.start(state, Job::Append { band, data, done });
+        inner.start(state, bytes, Job::Append { band, data, flush, done });
         wait_for(answer)
     }
 
@@ -206,16 +215,16 @@ impl RowWriter for Rows {
             return refuse(StoreError::Internal);
         }
         state.finish = FinishState::Asked;
-        inner.start(state, Job::Finish { last, footer, done });
-        wait_for(answer)
+        inner.start(state, 0, Job::Finish { last, footer, done });
+        Box::pin(wait_for(answer).map(|finished| finished.map(drop)))
     }
 }
 
-fn refuse(error: StoreError) -> StoreResult<()> {
+fn refuse<T: Send + 'static>(error: StoreError) -> StoreResult<T> {
     Box::pin(std::future::ready(Err(error)))
 }
 
-fn wait_for(answer: oneshot::Receiver<Result<(), StoreError>>) -> StoreResult<()> {
+fn wait_for(answer: oneshot::Receiver<Result<bool, StoreError>>) -> StoreResult<bool> {
     // The task answers everything it takes unless it panics or the runtime goes down.
     Box::pin(answer.map(|answer| answer.unwrap_or(Err(StoreError::Internal))))
 }
@@ -234,13 +243,15 @@ impl Inner {
     }
 
     /// Queues a job, and starts the task if none runs.
-    fn start(self: &Arc<Self>, mut state: MutexGuard<'_, State>, job: Job) {
+    fn start(self: &Arc<Self>, mut state: MutexGuard<'_, State>, bytes: u64, job: Job) {
         state.queue.push_back(job);
         let work = state.work.take();
         drop(state);
         match work {
             Some(work) => {
-                self.shared.env.spawn("rows", run(Arc::clone(self), work));
+                // No append is in flight, so a change of the worker, and with it of the connections, reorders none.
+                let other = worker_for(&self.shared.env, bytes, || self.segment.number);
+                other.as_ref().unwrap_or(&self.shared.env).spawn("rows", run(Arc::clone(self), work));
             }
             None => self.wake.notify_one(),
         }
@@ -330,18 +341,18 @@ fn all_up(inner: &Inner) -> Result<(), StoreError> {
 
 async fn start_job(inner: &Arc<Inner>, work: &mut Work, job: Job, pacer: &mut Pacer) -> Result<(), StoreError> {
     match job {
-        Job::Append { band, data, done } => {
+        Job::Append { band, data, flush, done } => {
             let segment_bytes = u64::from(band.blocks()) * BLOCK_BYTES;
             // Before the work: if it fails, the caller is among those who are told.
             work.waiting.push_back(Waiting { shard_bytes: band.shard_bytes().end, segment_bytes, done });
-            write(inner, work, band, data, pacer).await
+            write(inner, work, band, data, flush, pacer).await
         }
         Job::Finish { last, footer, done } => {
             let shard_bytes = inner.shared.stripe(last.segment_bytes() + footer.len() as u64)?.shard_bytes();
             work.finish = Some((shard_bytes, done));
             // The last row of a segment is only as high as its bytes need: they lie in it as in a band.
             let height = (shard_bytes - last.shard_bytes().end) / BLOCK_BYTES;
-            write(inner, work, last.next(height as u32), vec![footer], pacer).await
+            write(inner, work, last.next(height as u32), vec![footer], false, pacer).await
         }
     }
 }
@@ -352,6 +363,7 @@ async fn write(
     work: &mut Work,
     band: Band,
     data: Vec<Buf>,
+    flush: bool,
     pacer: &mut Pacer,
 ) -> Result<(), StoreError> {
     let shared = &*inner.shared;
@@ -374,7 +386,14 @@ async fn write(
         shared.stats.shard_write_bytes.add(end - offset);
         let (incarnation, shard) = (position.incarnation, inner.shard(index));
         let answer = insist(&inner.shared, &position.link, end - offset, move |link, room| {
-            link.node.append_shard(link.device, incarnation, shard, offset, pieces.clone(), room)
+            link.node.append_shard_with(
+                link.device,
+                incarnation,
+                shard,
+                offset,
+                pieces.clone(),
+                AppendMode { room, flush },
+            )
         });
         work.running.push(Box::pin(answer.map(move |answer| (index, answer))));
     }
@@ -408,10 +427,17 @@ async fn encode_units(
 }
 
 /// Notes how far a position has come and answers the appends that are complete now.
-fn take_answer(inner: &Inner, work: &mut Work, index: usize, answer: Result<u64, NodeError>) -> Result<(), StoreError> {
-    let length = answer.map_err(|error| row_error(inner.device(index), &error))?;
+fn take_answer(
+    inner: &Inner,
+    work: &mut Work,
+    index: usize,
+    answer: Result<Appended, NodeError>,
+) -> Result<(), StoreError> {
+    let appended = answer.map_err(|error| row_error(inner.device(index), &error))?;
     let contiguous = work.contiguous.get_mut(index).ok_or(StoreError::Internal)?;
-    *contiguous = length.max(*contiguous);
+    *contiguous = appended.length.max(*contiguous);
+    let flushed = work.flushed.get_mut(index).ok_or(StoreError::Internal)?;
+    *flushed = appended.flushed_length().max(*flushed);
     let everywhere = work.contiguous.iter().copied().min().unwrap_or(0);
     while let Some(first) = work.waiting.front()
         && first.shard_bytes <= everywhere
@@ -421,7 +447,7 @@ fn take_answer(inner: &Inner, work: &mut Work, index: usize, answer: Result<u64,
         inner.shared.stats.row_appends.inc();
         inner.shared.stats.row_bytes.add(first.segment_bytes);
         // A caller who does not wait any more does not want to know.
-        let _ = first.done.send(Ok(()));
+        let _ = first.done.send(Ok(work.flushed.iter().all(|length| *length >= first.shard_bytes)));
     }
     Ok(())
 }
@@ -468,7 +494,7 @@ async fn settle(inner: &Arc<Inner>, work: &mut Work, changes: &mut watch::Receiv
     inner.shared.stats.rows_finished.inc();
     if let Some((_, done)) = work.finish.take() {
         // As above: whoever has gone does not want to know.
-        let _ = done.send(Ok(()));
+        let _ = done.send(Ok(true));
     }
     Ok(())
 }

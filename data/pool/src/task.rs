@@ -54,3 +54,13 @@ pub(crate) fn run_beside<T: Send + 'static>(
         receiver.await.unwrap_or(Err(StoreError::Internal))
     })
 }
+
+/// From this size on, a request costs much more than the two wake-ups of a move to another worker.
+const LARGE_BYTES: u64 = 256 << 10;
+/// Large requests use so many workers after the volume's own. They are usually on its NUMA node.
+const NEIGHBORS: u64 = 4;
+
+/// Another worker for the parity, checksums and TLS of a request, if it is large.
+pub(crate) fn worker_for(env: &Env, bytes: u64, spread: impl FnOnce() -> u64) -> Option<Env> {
+    if bytes < LARGE_BYTES { None } else { env.on_other_worker(spread() % NEIGHBORS) }
+}

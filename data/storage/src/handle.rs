@@ -5,13 +5,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::{Buf, Env};
 use xsan_types::{
-    ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment, SegmentName,
-    SetId, ShardId, VolumeId,
+    Appended, ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment,
+    SegmentName, SetId, ShardId, VolumeId,
 };
 use xsan_wire::config::Limits;
 use xsan_wire::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority, PutShard, Room,
-    ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
+    PutShard, Room, ShardInfo,
 };
 
 /// The calls of a node while it runs, `Unavailable` while it does not. A call that is under way when the node stops ends with
@@ -96,6 +96,7 @@ impl NodeApi for NodeHandle {
         call_in_bulk: devices() -> Vec<DeviceStatus>;
         call: create_member(request: CreateMember) -> CreatedMember;
         call: append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> u64;
+        call: append_with(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, mode: AppendMode) -> Appended;
         call: flush(request: FlushRequest) -> ();
         call: confirm(member: MemberRef) -> ();
         call: close(device: DeviceId, volume: VolumeId, generation: Generation) -> Vec<ClosedMember>;
@@ -115,6 +116,7 @@ impl NodeApi for NodeHandle {
         call_in_bulk: delete_segments(segments: Vec<SegmentName>) -> ();
         call_in_bulk: list_shards(device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32) -> Vec<ShardInfo>;
         call: append_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: Room) -> u64;
+        call: append_shard_with(device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, mode: AppendMode) -> Appended;
         call: finish_shard(device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32]) -> ();
     }
 }

@@ -163,6 +163,9 @@ pub struct DeviceInfo {
     /// It is a file on a full file system, so writes that need more space fail.
     #[serde(default)]
     pub lacks_room: bool,
+    /// The kernel reports no volatile write cache, so flushes cost nothing. False for a file; null if its node does not report it.
+    #[serde(default)]
+    pub write_through: Option<bool>,
     /// Its node responds, but cannot open its disk.
     #[serde(default)]
     pub missing: bool,
@@ -177,6 +180,14 @@ pub struct DeviceInfo {
     /// Its I/O counters.
     #[serde(default)]
     pub io: DeviceIo,
+}
+
+impl DeviceInfo {
+    /// [`DeviceInfo::write_through`] in words.
+    #[must_use]
+    pub fn cache_mode(&self) -> Option<&'static str> {
+        self.write_through.map(|is_so| if is_so { "write-through" } else { "write-back" })
+    }
 }
 
 /// The progress and findings of a node's scrub. It is exchanged and stored as JSON, so fields may be added but never changed.

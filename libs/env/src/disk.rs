@@ -36,6 +36,10 @@ pub trait Disk: Send + Sync + 'static {
     /// Which attachment of the medium to its host this is, among those since the host's boot. Under another number than before its
     /// own cache may have been lost, as by a power loss of the host: it was unplugged. 0 where that is not told.
     fn attachment(&self) -> u64;
+    /// Whether it recently reported that it has no volatile write cache, so that a flush costs nothing. Durability never depends on it.
+    fn is_write_through(&self) -> bool {
+        false
+    }
     /// Fills `into` (its whole length) from `offset`.
     fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut>;
     /// Writes all of `data` at `offset`.

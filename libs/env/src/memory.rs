@@ -52,6 +52,7 @@ struct State {
     plans: Plans,
     counters: Counters,
     poisoned: bool,
+    reports_write_through: bool,
     /// Number of crashes so far; what was opened or started before the last one is dead.
     crashes: u64,
     /// Those of them in which it lost power.
@@ -114,6 +115,7 @@ impl MemoryDisk {
         assert!(matches!(sector, 512 | 4096) && bytes.is_multiple_of(u64::from(sector)), "{bytes} in {sector}");
         let geometry = Geometry { bytes, sector };
         let state = State {
+            reports_write_through: false,
             media: Media::new(sector),
             plans: Plans::new(mix(bytes)),
             counters: Counters::default(),
@@ -185,6 +187,11 @@ impl MemoryDisk {
     /// Every request fails with `errno` from now on; `None` revives the device.
     pub fn set_dead(&self, errno: Option<i32>) {
         self.state().plans.dead = errno;
+    }
+
+    /// Sets what [`Disk::is_write_through`] says. Unflushed writes can still be lost, as when the report is outdated.
+    pub fn report_write_through(&self, is_write_through: bool) {
+        self.state().reports_write_through = is_write_through;
     }
 
     /// Writes at `from` and behind it find no room (ENOSPC) until [`MemoryDisk::heal`], as in a file of a full file system.
@@ -455,6 +462,10 @@ impl Disk for MemoryDisk {
         self.shared.geometry
     }
 
+    fn is_write_through(&self) -> bool {
+        self.state().reports_write_through
+    }
+
     fn attachment(&self) -> u64 {
         self.state().power_losses
     }
@@ -509,6 +520,10 @@ impl Opened {
 impl Disk for Opened {
     fn geometry(&self) -> Geometry {
         self.disk.geometry()
+    }
+
+    fn is_write_through(&self) -> bool {
+        self.disk.is_write_through()
     }
 
     fn attachment(&self) -> u64 {

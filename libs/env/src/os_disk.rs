@@ -9,6 +9,7 @@ mod file;
 mod request;
 #[cfg(any(test, feature = "faults"))]
 mod witness;
+mod write_cache;
 
 pub use file::DiskOptions;
 pub(crate) use file::{DiskFile, NO_SLOT};
@@ -151,6 +152,9 @@ impl IoDriver {
 
     /// Assigns an open file to a worker.
     async fn assign(&self, file: DiskFile) -> io::Result<Arc<dyn Disk>> {
+        if let Some(cache) = &file.write_cache {
+            cache.follow(&self.env);
+        }
         let (env, engines) = (self.env.assign_near(Work::Disk, file.numa_node()), Arc::clone(&self.engines));
         let (assigned, file) = env.run("disk ring", async move { (engines.for_disk(&file), file) }).await;
         Ok(Arc::new(OsDisk { env, file: Arc::new(file), engines: Arc::clone(&self.engines), assigned: assigned? }))
@@ -207,6 +211,10 @@ impl Disk for OsDisk {
         self.file.physical_sector()
     }
 
+    fn is_write_through(&self) -> bool {
+        self.file.write_cache.as_ref().is_some_and(|cache| cache.is_write_through())
+    }
+
     fn attachment(&self) -> u64 {
         self.file.attachment()
     }
@@ -237,7 +245,15 @@ impl Disk for OsDisk {
     }
 
     fn flush(&self) -> IoFuture<()> {
-        self.write_body(0, 0, Body::Flush)
+        if !self.is_write_through() || self.file.check_poison().is_err() {
+            return self.write_body(0, 0, Body::Flush);
+        }
+        // The kernel completes it without the disk, whereas a ring would pass it to a thread. If the cache was just turned on, this
+        // blocks for a real flush.
+        let request = Request::new(&self.file, 0, 0, Body::Flush);
+        // SAFETY: no engine has the request.
+        unsafe { request.run_blocking() };
+        Box::pin(DoneFuture(request))
     }
 
     fn discard(&self, offset: u64, bytes: u64) -> IoFuture<()> {

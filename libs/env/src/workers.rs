@@ -295,6 +295,13 @@ impl Env {
         self.bound(|group| Target::Worker(number % group.workers.len(), None))
     }
 
+    /// Starts its tasks on the `nth` worker after the caller's, never on that one. `None`: the caller is no worker, or the only one.
+    #[must_use]
+    pub fn on_other_worker(&self, nth: u64) -> Option<Self> {
+        let own = self.current_worker()?;
+        Some(self.on_worker(own + 1 + nth.checked_rem(self.workers() as u64 - 1)? as usize))
+    }
+
     /// Starts its tasks on the control runtime, which serves no guests.
     #[must_use]
     pub fn on_control(&self) -> Self {

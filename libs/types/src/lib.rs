@@ -23,8 +23,8 @@ pub use id::{
     VolumeId,
 };
 pub use member::{
-    ClosedMember, FlushRequest, MemberRef, MemberState, OpenReplica, RegisterView, SEGMENT_BYTES_MAX, SealedSegment,
-    ShardId, UNIT_BYTES,
+    Appended, ClosedMember, FlushRequest, MemberRef, MemberState, OpenReplica, RegisterView, SEGMENT_BYTES_MAX,
+    SealedSegment, ShardId, UNIT_BYTES,
 };
 pub use name::SegmentName;
 pub use quantity::{ParseQuantityError, parse_count, parse_duration, parse_rate};

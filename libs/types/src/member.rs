@@ -108,6 +108,29 @@ pub struct ClosedMember {
     pub replicas: Vec<OpenReplica>,
 }
 
+/// The answer to an append that may include a flush (P4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Appended {
+    /// The contiguous length that is complete on the device.
+    pub length: u64,
+    /// A device flush has ended that began after this length was complete.
+    pub is_flushed: bool,
+}
+
+impl Appended {
+    /// The answer of a node that has not flushed.
+    #[must_use]
+    pub fn unflushed(length: u64) -> Self {
+        Self { length, is_flushed: false }
+    }
+
+    /// The length that this answer proves to be flushed.
+    #[must_use]
+    pub fn flushed_length(self) -> u64 {
+        if self.is_flushed { self.length } else { 0 }
+    }
+}
+
 /// What to make stable on one device: one device flush that begins after all of this is complete (P4, P9).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlushRequest {

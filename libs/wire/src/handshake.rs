@@ -255,9 +255,9 @@ mod tests {
         let judge = |versions| Hello { versions, ..hello() }.judge(CLUSTER, NodeId(5), None);
         assert_eq!(judge((1, 1)), Ok(WireVersion::V1));
         assert_eq!(judge((0, 1)), Ok(WireVersion::V1));
-        assert_eq!(judge((1, 9)), Ok(WireVersion::V2));
-        for outside in [(0, 0), (3, 9), (9, 2), (u16::MAX, u16::MAX)] {
-            assert_eq!(judge(outside), Err(Refusal::Version(1, 2)), "{outside:?}");
+        assert_eq!(judge((1, 9)), Ok(WireVersion::V3));
+        for outside in [(0, 0), (4, 9), (9, 2), (u16::MAX, u16::MAX)] {
+            assert_eq!(judge(outside), Err(Refusal::Version(1, 3)), "{outside:?}");
         }
     }
 

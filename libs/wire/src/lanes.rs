@@ -1,11 +1,11 @@
 //! The links of one class to one peer (RFC 0052). A thread uses the same one for as long as the peer's process runs, so its calls
 //! keep their order.
 
+use crate::codec::WireVersion;
 use crate::config::Endpoint;
 use crate::handshake::Class;
-use crate::link::{Allowance, Link, LinkState, SharedWindow, Siblings};
+use crate::link::{Allowance, Link, LinkState, PeerVersion, SharedWindow, Siblings};
 use crate::transport::Connect;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use xsan_types::NodeId;
 
@@ -32,11 +32,11 @@ impl Lanes {
         target: NodeId,
         class: Class,
         connect: &Arc<dyn Connect>,
-        accepts_lanes: &Arc<AtomicBool>,
+        peer_version: &Arc<PeerVersion>,
         window: &Arc<SharedWindow>,
     ) -> Self {
         let siblings = Siblings {
-            accepts_lanes: Arc::clone(accepts_lanes),
+            peer_version: Arc::clone(peer_version),
             queued_bytes: Arc::default(),
             window: Arc::clone(window),
         };
@@ -53,9 +53,8 @@ impl Lanes {
             .links
             .get_or_init(|| (0..lane_count(workers, self.endpoint.peers())).map(|_| OnceLock::new()).collect());
         let peer = self.target.0 as usize;
-        // A peer of wire version 1 may be limited to 1,024 open files, so all workers share one lane. The choice changes only
-        // before a process of the peer has answered anything, and every append follows such an answer.
-        let worker = env.current_worker().filter(|_| self.siblings.accepts_lanes.load(Ordering::Relaxed));
+        // A peer of wire version 1 may be limited to 1,024 open files, so all workers share one lane.
+        let worker = env.current_worker().filter(|_| self.siblings.peer_version.is_at_least(WireVersion::V2));
         let lane = lane_of(worker.unwrap_or(peer) % workers, links.len(), workers);
         links[lane].get_or_init(|| {
             let mut endpoint = self.endpoint.clone();

@@ -23,7 +23,7 @@ use outbox::{Outbox, Request};
 pub(crate) use outbox::{SMALL_BYTES_MAX, Waiting};
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -53,11 +53,21 @@ pub enum LinkState {
     },
 }
 
+/// The wire version of the latest handshake of any class with a peer. It changes only before a process of the peer has answered
+/// anything, and every append follows such an answer.
+#[derive(Default)]
+pub(crate) struct PeerVersion(AtomicU16);
+
+impl PeerVersion {
+    pub(crate) fn is_at_least(&self, version: WireVersion) -> bool {
+        self.0.load(Ordering::Relaxed) >= version.number()
+    }
+}
+
 /// What a link shares with the other links to its peer.
 #[derive(Default)]
 pub(crate) struct Siblings {
-    /// The latest handshake of any class agreed on wire version 2 or later.
-    pub(crate) accepts_lanes: Arc<AtomicBool>,
+    pub(crate) peer_version: Arc<PeerVersion>,
     /// The bytes in the queues of all lanes of the link's class.
     pub(crate) queued_bytes: Arc<AtomicU64>,
     /// What all links of the class borrow from.
@@ -85,8 +95,7 @@ struct Shared {
     /// Number of this link, the same for all its connections.
     number: u64,
     connect: Arc<dyn Connect>,
-    /// See [`Siblings::accepts_lanes`].
-    accepts_lanes: Arc<AtomicBool>,
+    peer_version: Arc<PeerVersion>,
     /// Divided by the number of peers, it limits the window that the server offers.
     allowance: Allowance,
     state: Mutex<State>,
@@ -142,7 +151,7 @@ impl Link {
             class,
             number: endpoint.env.random(),
             connect: Arc::clone(connect),
-            accepts_lanes: Arc::clone(&siblings.accepts_lanes),
+            peer_version: Arc::clone(&siblings.peer_version),
             allowance,
             state: Mutex::new(state),
             task: AtomicWaker::new(),
@@ -320,7 +329,7 @@ impl Shared {
             return Err(ConnectError::WrongNode { wanted: self.target, found: welcome.node });
         }
         let version = WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
-        self.accepts_lanes.store(version >= WireVersion::V2, Ordering::Relaxed);
+        self.peer_version.0.store(version.number(), Ordering::Relaxed);
         input.set_bounds(Bounds::PEERS);
         Ok((transport, input, welcome))
     }

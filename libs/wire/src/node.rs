@@ -6,7 +6,7 @@
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{
-    ClosedMember, DeviceId, Epoch, ErrorKind, FlushRequest, Generation, Incarnation, MemberRef, RegisterView,
+    Appended, ClosedMember, DeviceId, Epoch, ErrorKind, FlushRequest, Generation, Incarnation, MemberRef, RegisterView,
     SealedSegment, SegmentName, SetId, ShardId, UNIT_BYTES, VolumeId,
 };
 
@@ -79,6 +79,20 @@ pub enum Room {
     Free,
     /// The reserve as well: for what must always work.
     Reserve,
+}
+
+/// The options of an append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AppendMode {
+    /// Which space it may take.
+    pub room: Room,
+    /// The node should flush before it answers. A disk without a volatile cache always does.
+    pub flush: bool,
+}
+
+/// The answer of a node that cannot flush with an append.
+pub(crate) fn unflushed(length: NodeResult<u64>) -> NodeResult<Appended> {
+    Box::pin(async move { length.await.map(Appended::unflushed) })
 }
 
 /// How a device schedules a background call beside guests' requests (RFC 0024).
@@ -268,6 +282,18 @@ pub trait NodeApi: Send + Sync + 'static {
     /// be sent again, for other room, and whatever was sent behind them is refused or waits for them.
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64>;
 
+    /// The same, possibly followed by a flush (RFC 0080). Only the answer tells whether there was one.
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
+        unflushed(self.append(member, segment, offset, data, mode.room))
+    }
+
     /// One device flush that begins after everything named is complete (P4). Concurrent requests share the *next* flush.
     fn flush(&self, request: FlushRequest) -> NodeResult<()>;
 
@@ -363,6 +389,19 @@ pub trait NodeApi: Send + Sync + 'static {
         data: Vec<Buf>,
         room: Room,
     ) -> NodeResult<u64>;
+
+    /// The same, possibly followed by a flush, as in [`NodeApi::append_with`].
+    fn append_shard_with(
+        &self,
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        offset: u64,
+        data: Vec<Buf>,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
+        unflushed(self.append_shard(device, incarnation, shard, offset, data, mode.room))
+    }
 
     /// Turns an open shard of exactly `bytes` bytes into a sealed one; flushed when answered. Repeats are no-ops.
     fn finish_shard(

@@ -4,7 +4,7 @@ use crate::config::Endpoint;
 use crate::error::CallError;
 use crate::handshake::Class;
 use crate::lanes::Lanes;
-use crate::link::{Call, Link, LinkState, Waiting};
+use crate::link::{Call, Link, LinkState, PeerVersion, Waiting};
 use crate::payload::Payload;
 use crate::service::ServiceId;
 use crate::transport::Connect;
@@ -29,6 +29,7 @@ pub struct Peer {
     /// A second guest link, on which small reads bypass large calls.
     bypass: Lanes,
     is_isolated: AtomicBool,
+    pub(crate) version: Arc<PeerVersion>,
 }
 
 impl fmt::Debug for Peer {
@@ -41,13 +42,13 @@ impl Peer {
     /// The node `node`, reached by `connect`. Nothing is connected yet.
     #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
-        let accepts_lanes = Arc::default();
+        let version = Arc::default();
         let (guest_window, bulk_window) = (Arc::default(), Arc::default());
         // Control links never borrow.
         let window = |class| if class == Class::Bulk { &bulk_window } else { &guest_window };
-        let lanes = |class| Lanes::new(endpoint, node, class, connect, &accepts_lanes, window(class));
+        let lanes = |class| Lanes::new(endpoint, node, class, connect, &version, window(class));
         let (links, bypass) = (Class::ALL.map(lanes), lanes(Class::Guest));
-        Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated: AtomicBool::new(false) })
+        Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated: AtomicBool::new(false), version })
     }
 
     /// Which node it is.

@@ -6,8 +6,8 @@ use crate::handshake::Class;
 use crate::link::{Call, SMALL_BYTES_MAX, Waiting};
 use crate::message::{NodeAnswer, NodeRequest};
 use crate::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority, PutShard, Room,
-    ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
+    PutShard, Room, ShardInfo, unflushed,
 };
 use crate::peer::Peer;
 use crate::service::ServiceId;
@@ -16,8 +16,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use xsan_env::Buf;
 use xsan_types::{
-    ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment, SegmentName,
-    SetId, ShardId, VolumeId,
+    Appended, ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment,
+    SegmentName, SetId, ShardId, VolumeId,
 };
 
 /// A [`NodeApi`] over the wire. A call is sent when it is made, not when its future is polled, and a thread's calls of one class and device begin
@@ -110,6 +110,15 @@ impl RemoteNode {
         self.call(request, |answer| if let NodeAnswer::Length(length) = answer { Some(length) } else { None })
     }
 
+    fn appended(&self, request: NodeRequest) -> NodeResult<Appended> {
+        self.call(request, |answer| if let NodeAnswer::Appended(appended) = answer { Some(appended) } else { None })
+    }
+
+    /// Other new calls are repeated in their older form when a peer refuses them. That would reorder appends.
+    fn flushes_appends(&self) -> bool {
+        self.peer.version.is_at_least(WireVersion::V3)
+    }
+
     /// A read that answers with other than the wanted bytes' number is no answer.
     fn read(&self, request: NodeRequest) -> NodeResult<Buf> {
         let wanted = request.answer_bytes();
@@ -154,6 +163,20 @@ impl NodeApi for RemoteNode {
 
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
         self.length(NodeRequest::Append { member, segment, offset, data, room })
+    }
+
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
+        match self.flushes_appends() {
+            true => self.appended(NodeRequest::AppendWith { member, segment, offset, data, mode }),
+            false => unflushed(self.append(member, segment, offset, data, mode.room)),
+        }
     }
 
     fn flush(&self, request: FlushRequest) -> NodeResult<()> {
@@ -269,6 +292,21 @@ impl NodeApi for RemoteNode {
         room: Room,
     ) -> NodeResult<u64> {
         self.length(NodeRequest::AppendShard { device, incarnation, shard, offset, data, room })
+    }
+
+    fn append_shard_with(
+        &self,
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        offset: u64,
+        data: Vec<Buf>,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
+        match self.flushes_appends() {
+            true => self.appended(NodeRequest::AppendShardWith { device, incarnation, shard, offset, data, mode }),
+            false => unflushed(self.append_shard(device, incarnation, shard, offset, data, mode.room)),
+        }
     }
 
     fn finish_shard(

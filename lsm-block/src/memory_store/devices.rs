@@ -153,6 +153,7 @@ pub(super) struct State {
     pub(super) random: Random,
     /// Devices that are being emptied.
     pub(super) leaving: BTreeSet<DeviceId>,
+    pub(super) write_through: BTreeSet<DeviceId>,
     pub(super) group_loss: GroupLoss,
     pub(super) home: Home,
     /// Where replicas on a device cannot be read.
@@ -287,6 +288,16 @@ impl State {
         for &(shard, length) in &request.shards {
             self.check_open_shard(device, shard, length);
         }
+        self.flush_device(device);
+        Ok(())
+    }
+
+    /// Returns whether the device has flushed.
+    pub(super) fn flush_after_append(&mut self, device: DeviceId, is_wanted: bool) -> bool {
+        (is_wanted || self.write_through.contains(&device)).then(|| self.flush_device(device)).is_some()
+    }
+
+    fn flush_device(&mut self, device: DeviceId) {
         for member in self.device_mut(device).members.values_mut() {
             for append in member.replicas.values_mut().flat_map(|replica| &mut replica.appends) {
                 append.flushed = true;
@@ -295,7 +306,6 @@ impl State {
         for rows in self.rows.values_mut() {
             rows.flush(device);
         }
-        Ok(())
     }
 
     pub(super) fn close(

@@ -226,6 +226,11 @@ impl MemoryRows {
 
 impl RowWriter for MemoryRows {
     fn append(&self, band: Band, data: Vec<Buf>) -> StoreResult<()> {
+        let append = self.append_with(band, data, false);
+        Box::pin(async move { append.await.map(drop) })
+    }
+
+    fn append_with(&self, band: Band, data: Vec<Buf>, flush: bool) -> StoreResult<bool> {
         let data = super::concat(&data);
         assert!(!data.is_empty() && data.len() == band.blocks() as usize * BLOCK, "all blocks of the band");
         {
@@ -235,7 +240,14 @@ impl RowWriter for MemoryRows {
         }
         let segment = self.segment;
         self.store.record(segment, &data);
-        self.store.call(None, move |state| state.append_rows(segment, band, data))
+        self.store.call(None, move |state| {
+            state.append_rows(segment, band, data)?;
+            for device in state.positions(segment.pg.index) {
+                state.flush_after_append(device, flush);
+            }
+            let is_flushed = |position: &Position| position.flushed >= band.shard_blocks().end;
+            Ok(state.rows.get(&segment).is_some_and(|rows| rows.positions.iter().all(is_flushed)))
+        })
     }
 
     fn flush_requests(&self) -> Vec<FlushRequest> {

@@ -97,12 +97,8 @@ impl Context {
         fallback: Event,
         work: impl Future<Output = Event> + Send + 'static,
     ) {
-        let env = &self.shared.env;
-        let (Some(own), others @ 1..) = (env.current_worker(), env.workers().saturating_sub(1)) else {
-            return self.spawn(name, fallback, work);
-        };
+        let Some(other) = self.shared.env.on_other_worker(spread) else { return self.spawn(name, fallback, work) };
         let (done, result) = oneshot::channel();
-        let other = env.on_worker(own + 1 + (spread % others as u64) as usize);
         other.spawn(name, work.map(|event| drop(done.send(event))));
         self.join(name, result, fallback);
     }

@@ -242,14 +242,14 @@ fn a_taker_calls_flushed_rows_lost_whose_hosts_were_replaced() {
 fn a_power_loss_at_any_step_of_a_flush_fails_no_read_and_marks_no_volume() {
     in_jumping_time(async |env| {
         let mut outcomes = std::collections::BTreeSet::new();
-        // Six positions flush, three members take the mark, three flush. Every call from the given one on is held up.
-        for stalled in 0..=12 {
+        // Six positions flush, three members take the mark and flush it. Every call from the given one on is held up.
+        for stalled in 0..=9 {
             let (mut rig, volume, _) = with_open_rows(&env).await;
             volume.flush().await.expect("a flush");
             volume.write(0, Buf::copied(&vec![2; ROWS_BYTES as usize]), false).await.expect("a write");
-            (stalled..12).for_each(|call| rig.store.plan(call, Fault::Stall));
+            (stalled..9).for_each(|call| rig.store.plan(call, Fault::Stall));
             let is_flushed = env.timeout(Duration::from_millis(100), volume.flush()).await.is_some();
-            assert_eq!(is_flushed, stalled == 12);
+            assert_eq!(is_flushed, stalled == 9);
             volume.abandon();
             rig.store.power_loss_everywhere();
             rig.restart_all();

@@ -12,6 +12,7 @@ mod cache;
 mod clean;
 mod clock;
 mod cold;
+mod commits;
 mod compression;
 mod contradictions;
 mod encryption;

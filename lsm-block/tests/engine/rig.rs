@@ -362,6 +362,10 @@ impl Rig {
     pub async fn step(&mut self, volume: Arc<Volume>, step: u64, seed: u64) -> Arc<Volume> {
         let context = format!("seed {seed}, step {step}");
         let what = self.dice.below(100);
+        // Every eight steps the devices change their cache mode: all have a cache, then none, then some.
+        for device in self.store.devices() {
+            self.store.set_write_through(device, [false, true, device.0 % 2 == 0][((seed + step / 8) % 3) as usize]);
+        }
         if std::env::var_os("XSAN_TEST_TRACE").is_some() {
             eprintln!("{context}: {what}, down {:?}, {:?}", self.down, volume.status());
         }

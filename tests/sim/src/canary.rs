@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use xsan_env::Buf;
 use xsan_env::memory::mix;
 use xsan_types::{
-    BLOCK_BYTES, ClosedMember, DeviceId, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName, SetId,
-    ShardId, UNIT_BYTES, VolumeId,
+    Appended, BLOCK_BYTES, ClosedMember, DeviceId, MemberRef, MemberState, RegisterChange, RegisterError, SegmentName,
+    SetId, ShardId, UNIT_BYTES, VolumeId,
 };
 use xsan_wire::node::{NodeApi, NodeError, NodeResult, PutShard, ShardInfo};
 
@@ -28,6 +28,8 @@ pub enum Canary {
     AppendLies,
     /// P4: a flush is answered without being done.
     FlushLies,
+    /// P4: every append counts as flushed, as if no disk had a volatile cache.
+    CacheIsIgnored,
     /// P3: a member that was started again answers flushes as if it were the one before (C4).
     RestartedFlushes,
     /// P3, P10: a member that lost power is taken for one that has all it acknowledged (C2).
@@ -97,9 +99,10 @@ pub enum Canary {
 
 impl Canary {
     /// Those that must be seen, and a seed in which each was.
-    pub const SEEN: [(Self, u64); 34] = [
+    pub const SEEN: [(Self, u64); 35] = [
         (Self::AppendLies, 1),
         (Self::FlushLies, 3),
+        (Self::CacheIsIgnored, 3),
         (Self::CopyLies, 4),
         (Self::ClosedTakes, 1),
         (Self::RefusedIsDone, 0x15),
@@ -255,9 +258,10 @@ impl Liar {
         if lies { data.iter().map(zeroes).collect() } else { data }
     }
 
-    pub(crate) fn takes(&self, answer: Result<u64, NodeError>, end: u64) -> Result<u64, NodeError> {
+    pub(crate) fn takes(&self, answer: Result<Appended, NodeError>, end: u64) -> Result<Appended, NodeError> {
         match answer {
-            Err(NodeError::Closed) if self.canary == Canary::ClosedTakes => Ok(end),
+            Err(NodeError::Closed) if self.canary == Canary::ClosedTakes => Ok(Appended::unflushed(end)),
+            Ok(appended) if self.canary == Canary::CacheIsIgnored => Ok(Appended { is_flushed: true, ..appended }),
             answer => answer,
         }
     }

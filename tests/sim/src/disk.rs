@@ -36,9 +36,12 @@ impl HostStorage {
         // The disk draws its own faults from its size: another size, other faults.
         let bytes = shape.device_bytes() + (number << 20);
         let (world, sector, delay_max) = (world.clone(), shape.sector, shape.disk_delay_max);
+        let is_write_through = shape.write_through >> (number % 8) & 1 == 1;
         let make = Box::new(move || {
             let delay = Duration::from_micros(5)..delay_max;
-            MemoryDisk::with_latency(&format!("disk of n{number}"), bytes, sector, &world, delay)
+            let disk = MemoryDisk::with_latency(&format!("disk of n{number}"), bytes, sector, &world, delay);
+            disk.report_write_through(is_write_through);
+            disk
         });
         let held = Mutex::new(Held { disk: make(), index: Arc::default() });
         Self { make, held }

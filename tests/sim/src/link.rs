@@ -24,12 +24,12 @@ use xsan_host::VolumeManager;
 use xsan_pool::{Filled, Helper, Order};
 use xsan_serving::rebuild;
 use xsan_types::{
-    ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment, SegmentName,
-    SetId, ShardId, VolumeId,
+    Appended, ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment,
+    SegmentName, SetId, ShardId, VolumeId,
 };
 use xsan_wire::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority, PutShard, Room,
-    ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
+    PutShard, Room, ShardInfo,
 };
 
 /// How calls fare, in thousandths; changed by the planner while the run goes on.
@@ -323,12 +323,23 @@ impl NodeApi for NodeLink {
         self.call("create_member", |node| node.create_member(request))
     }
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64> {
+        let answer = self.append_with(member, segment, offset, data, AppendMode { room, flush: false });
+        Box::pin(answer.map(|answer| Ok(answer?.length)))
+    }
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
         let end = offset + data.len() as u64;
         if self.liar.drops_append(segment, offset) {
-            return Box::pin(std::future::ready(Ok(end)));
+            return Box::pin(std::future::ready(Ok(Appended::unflushed(end))));
         }
         let data = self.liar.copies(&member, data);
-        let answer = self.call("append", move |node| node.append(member, segment, offset, data, room));
+        let answer = self.call("append", move |node| node.append_with(member, segment, offset, data, mode));
         let liar = Arc::clone(&self.liar);
         Box::pin(answer.map(move |answer| liar.takes(answer, end)))
     }
@@ -442,11 +453,24 @@ impl NodeApi for NodeLink {
         data: Vec<Buf>,
         room: Room,
     ) -> NodeResult<u64> {
+        let answer =
+            self.append_shard_with(device, incarnation, shard, offset, data, AppendMode { room, flush: false });
+        Box::pin(answer.map(|answer| Ok(answer?.length)))
+    }
+    fn append_shard_with(
+        &self,
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        offset: u64,
+        data: Vec<Buf>,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
         if offset == 0 && !data.is_empty() {
             self.first_rows.notify_waiters();
         }
         let data = self.liar.bands(offset, data);
-        self.call("append_shard", move |node| node.append_shard(device, incarnation, shard, offset, data, room))
+        self.call("append_shard", move |node| node.append_shard_with(device, incarnation, shard, offset, data, mode))
     }
     fn finish_shard(
         &self,

@@ -32,6 +32,8 @@ pub struct Shape {
     pub idle: Vec<VolumeShape>,
     /// Logical sector of the disks.
     pub sector: u32,
+    /// Bit n: the disks of host n, modulo 8, report that they have no volatile cache.
+    pub write_through: u8,
     /// Longest disk request.
     pub disk_delay_max: Duration,
     /// Bounds of the volumes.
@@ -85,6 +87,7 @@ impl Shape {
             volumes: (0..volumes).map(|_| VolumeShape::draw(dice, pools, bytes)).collect(),
             pools: schemes,
             sector: if dice.chance(300) { 4096 } else { 512 },
+            write_through: write_through(&mut dice.clone()),
             disk_delay_max: Duration::from_micros([50, 500, 5_000][dice.below(3) as usize]),
             tuning: Tuning {
                 segment_bytes: 1 << 20,
@@ -158,6 +161,12 @@ impl Shape {
     pub fn tolerates(&self) -> usize {
         self.pools.iter().map(|scheme| scheme.tolerates()).min().unwrap_or(0)
     }
+}
+
+/// All disks in a quarter of the runs, and some in another quarter.
+fn write_through(dice: &mut Dice) -> u8 {
+    let some = dice.word() as u8;
+    [0, 0, u8::MAX, some][dice.below(4) as usize]
 }
 
 /// Half of the runs have an index as a large volume has it: several trees above each other, deep ones.

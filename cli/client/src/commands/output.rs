@@ -184,8 +184,9 @@ pub(super) fn node(node: &NodeStatus) {
             _ => "",
         };
         let capacity = format_bytes(device.capacity);
+        let cache = device.cache_mode().map(|mode| format!(", {mode}")).unwrap_or_default();
         match node.answers {
-            true => line!("device    {} {} of {capacity}{state}", device.id, format_bytes(device.used)),
+            true => line!("device    {} {} of {capacity}{cache}{state}", device.id, format_bytes(device.used)),
             false => line!("device    {} of {capacity}", device.id),
         }
     }
@@ -353,7 +354,9 @@ pub(super) fn pool(pool: &PoolStatus) {
             line!("limit      {}, as before the rebuild reserve was used or has shrunk", format_bytes(bytes));
         }
         (_, Some(bytes)) => line!("limit      {}; the rest is the rebuild reserve", format_bytes(bytes)),
-        (true, None) => line!("limit      none yet, although the rebuild reserve is on; see `xsan health`"),
+        (true, None) => {
+            line!("limit      none yet, although the rebuild reserve is on; if that lasts a minute, see `xsan health`")
+        }
         (false, None) => {}
     }
     line!("volumes    {} (total size {})", pool.volumes, known(room.volume_bytes));

@@ -25,6 +25,9 @@ pub struct DeviceReport {
     /// The file system that it lies in as a file is full.
     #[serde(default)]
     pub lacks_room: bool,
+    /// Its disk has no volatile write cache. Older releases do not report it.
+    #[serde(default)]
+    pub write_through: Option<bool>,
     /// What was asked of it.
     #[serde(default)]
     pub io: DeviceIo,
@@ -57,7 +60,17 @@ pub(super) fn device_report(node: &Node, status: &DeviceStatus) -> DeviceReport 
         write_micros: counters.device_write_micros,
         flush_micros: counters.device_flush_micros,
     };
-    DeviceReport { id: device, capacity, used, shards, members, failed, lacks_room: node.lacks_room(device), io }
+    DeviceReport {
+        id: device,
+        capacity,
+        used,
+        shards,
+        members,
+        failed,
+        lacks_room: node.lacks_room(device),
+        write_through: node.is_write_through(device),
+        io,
+    }
 }
 
 /// How far a device is with what it has to carry. Travels as JSON: fields are added, never changed.

@@ -58,6 +58,7 @@ fn report(state: &MetaState, volumes: &[(u64, u64)]) -> NodeReport {
         members: 0,
         failed: false,
         lacks_room: false,
+        write_through: None,
         io: DeviceIo::default(),
     });
     let mut report = NodeReport { devices: devices.collect(), ..NodeReport::default() };

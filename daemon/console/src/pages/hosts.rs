@@ -174,7 +174,11 @@ fn disks(cx: &Context, node: &NodeStatus) -> Markup {
             tr data-key=(device.id) {
                 td {
                     p.code.path { (device.path.as_deref().unwrap_or("unknown path")) }
-                    p.muted.small { (words::device(&device.id)) @if let Some(health) = health { " · " (health.kind.in_text()) } }
+                    p.muted.small {
+                        (words::device(&device.id))
+                        @if let Some(health) = health { " · " (health.kind.in_text()) }
+                        @if let Some(mode) = device.cache_mode() { " · " (mode) }
+                    }
                 }
                 td {
                     (badge(states::device(device)))

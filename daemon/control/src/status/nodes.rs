@@ -19,6 +19,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         used: device.used,
         failed: device.failed,
         lacks_room: device.lacks_room,
+        write_through: device.write_through,
         missing: false,
         given_up: facts.view.is_given_up(device.id),
         state: device_state(facts, device.id),

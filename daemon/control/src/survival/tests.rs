@@ -68,6 +68,7 @@ impl Cluster {
             members: 0,
             failed: false,
             lacks_room: false,
+            write_through: None,
             io: Default::default(),
         };
         let mut report = NodeReport { devices: vec![device], ..NodeReport::default() };

@@ -79,6 +79,21 @@ async fn copies_share_the_reads() {
 }
 
 #[tokio::test]
+async fn a_local_copy_is_read_while_it_is_online() {
+    let mut cluster = Cluster::new(Scheme::replica(3).unwrap(), 0);
+    let body = Random::new(4).bytes(1 << 20);
+    cluster.seal(segment(1), &body).await.unwrap();
+    cluster.update(|view| view.devices.get_mut(&crate::cluster::device(1)).unwrap().is_local = true);
+    for _ in 0..2 {
+        for block in 0..256 {
+            cluster.read_blocks(segment(1), &body, block * 4096, 4096).await.unwrap();
+        }
+        assert_eq!(cluster.nodes[1].state().reads, 256);
+        cluster.take_down(&[1]);
+    }
+}
+
+#[tokio::test]
 async fn a_rebuilding_read_of_whole_rows_does_not_read_twice_what_it_has() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
     let body = Random::new(5).bytes(1 << 20);

@@ -270,6 +270,10 @@ impl Disk for HeldDisk {
         self.0.disk.physical_sector()
     }
 
+    fn is_write_through(&self) -> bool {
+        self.0.disk.is_write_through()
+    }
+
     fn attachment(&self) -> u64 {
         self.0.disk.attachment()
     }

@@ -2,6 +2,7 @@
 
 #[cfg(any(test, feature = "faults"))]
 use super::witness::Witness;
+use super::write_cache::WriteCache;
 use crate::disk::Geometry;
 use crate::error::{EnvError, file_error};
 use crate::runtime::Env;
@@ -11,10 +12,8 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-#[cfg(any(test, feature = "faults"))]
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// How long an open waits for a lock that a handle just dropped, or a process just killed, still holds: its last requests run out first.
@@ -61,6 +60,8 @@ pub(crate) struct DiskFile {
     numa_node: Option<usize>,
     /// It is on FUSE, where `io_uring_enter` itself may wait for the file system, and with it a whole worker.
     pub(super) blocks_rings: bool,
+    /// `None` for a file: a flush also commits the metadata of its file system.
+    pub(super) write_cache: Option<Arc<WriteCache>>,
     /// Its index among the registered descriptors of each ring, by the ring's number.
     pub(crate) slots: Box<[AtomicU32]>,
     /// Frees each of these slots.
@@ -169,6 +170,7 @@ fn open_locked(options: DiskOptions, rings: usize) -> io::Result<DiskFile> {
     let blocks_rings = found.is_file() && rustix::fs::fstatfs(&file).is_ok_and(|found| found.f_type == FUSE_MAGIC);
     Ok(DiskFile {
         blocks_rings,
+        write_cache: if direct && !found.is_file() { WriteCache::of(&sysfs_directory(&found)) } else { None },
         file,
         path,
         geometry,

@@ -5,7 +5,7 @@ use crate::codec::{Field, Malformed, Reader, Writer, structures};
 use crate::node::{CreatedMember, DeviceStatus, NodeError, ShardInfo};
 use crate::payload::Payload;
 use xsan_env::{Buf, BufPool};
-use xsan_types::{ClosedMember, DeviceId, Incarnation, ShardId};
+use xsan_types::{Appended, ClosedMember, DeviceId, Incarnation, ShardId};
 
 /// What a call of `NodeApi` answers when it succeeds.
 #[derive(Clone, Debug)]
@@ -26,9 +26,12 @@ pub enum NodeAnswer {
     Shard(ShardInfo),
     /// Of `list_shards`.
     Shards(Vec<ShardInfo>),
+    /// Of the appends that may flush.
+    Appended(Appended),
 }
 
 structures! {
+    Appended { length: u64, is_flushed: bool }
     CreatedMember { incarnation: Incarnation, sector: u32 }
     ShardInfo { shard: ShardId, bytes: u64, hash: [u8; 32], open: bool }
     DeviceStatus {
@@ -60,6 +63,7 @@ impl NodeAnswer {
             Self::Devices(devices) => out.put(devices),
             Self::Created(created) => out.put(created),
             Self::Length(length) => out.put(length),
+            Self::Appended(appended) => out.put(appended),
             Self::Closed(members) => out.put(members),
             Self::Shard(info) => out.put(info),
             Self::Shards(infos) => out.put(infos),
@@ -82,6 +86,7 @@ impl NodeAnswer {
             | operation::APPEND_RESERVE
             | operation::APPEND_SHARD
             | operation::APPEND_SHARD_RESERVE => Self::Length(input.get()?),
+            operation::APPEND_WITH | operation::APPEND_SHARD_WITH => Self::Appended(input.get()?),
             operation::CLOSE => Self::Closed(input.get()?),
             operation::READ_REPLICA | operation::READ_SHARD | operation::READ_SHARD_WITH => {
                 Self::Bytes(payload.into_one(pool))

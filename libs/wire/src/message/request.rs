@@ -1,7 +1,7 @@
 //! What a node is asked.
 
 use crate::codec::{Field, Malformed, Reader, Writer, structures};
-use crate::node::{CreateMember, HoldShard, Priority, PutShard, Room};
+use crate::node::{AppendMode, CreateMember, HoldShard, Priority, PutShard, Room};
 use crate::payload::Payload;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{
@@ -40,6 +40,8 @@ pub mod operation {
     pub const PUT_SHARD_FREE: u16 = 23;
     pub const PUT_SHARD_WITH: u16 = 24;
     pub const READ_SHARD_WITH: u16 = 25;
+    pub const APPEND_WITH: u16 = 26;
+    pub const APPEND_SHARD_WITH: u16 = 27;
 
     /// The first call of the release that introduced a later call. A node that lacks `operation` lacks all from that one on.
     pub(crate) fn first_of_its_release(operation: u16) -> u16 {
@@ -59,26 +61,116 @@ pub mod operation {
 pub enum NodeRequest {
     Devices,
     CreateMember(CreateMember),
-    Append { member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room },
+    Append {
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        room: Room,
+    },
     Flush(FlushRequest),
     Confirm(MemberRef),
-    Close { device: DeviceId, volume: VolumeId, generation: Generation },
-    ReadReplica { device: DeviceId, volume: VolumeId, set: SetId, segment: SegmentName, offset: u64, length: u32 },
-    Sealed { member: MemberRef, segment: SealedSegment },
-    TrimManifest { member: MemberRef, border: u64, undecided: Vec<u64> },
+    Close {
+        device: DeviceId,
+        volume: VolumeId,
+        generation: Generation,
+    },
+    ReadReplica {
+        device: DeviceId,
+        volume: VolumeId,
+        set: SetId,
+        segment: SegmentName,
+        offset: u64,
+        length: u32,
+    },
+    Sealed {
+        member: MemberRef,
+        segment: SealedSegment,
+    },
+    TrimManifest {
+        member: MemberRef,
+        border: u64,
+        undecided: Vec<u64>,
+    },
     Registered(RegisterView),
     PutShard(PutShard),
-    ReadShard { device: DeviceId, shard: ShardId, offset: u64, length: u32 },
-    RepairShard { device: DeviceId, shard: ShardId, offset: u64, data: Buf },
-    ShardInfo { device: DeviceId, shard: ShardId },
-    VerifyShard { device: DeviceId, shard: ShardId },
+    ReadShard {
+        device: DeviceId,
+        shard: ShardId,
+        offset: u64,
+        length: u32,
+    },
+    RepairShard {
+        device: DeviceId,
+        shard: ShardId,
+        offset: u64,
+        data: Buf,
+    },
+    ShardInfo {
+        device: DeviceId,
+        shard: ShardId,
+    },
+    VerifyShard {
+        device: DeviceId,
+        shard: ShardId,
+    },
     DeleteSegments(Vec<SegmentName>),
-    ListShards { device: DeviceId, volume: VolumeId, after: Option<ShardId>, limit: u32 },
-    AppendShard { device: DeviceId, incarnation: Incarnation, shard: ShardId, offset: u64, data: Vec<Buf>, room: Room },
-    FinishShard { device: DeviceId, incarnation: Incarnation, shard: ShardId, bytes: u64, hash: [u8; 32] },
+    ListShards {
+        device: DeviceId,
+        volume: VolumeId,
+        after: Option<ShardId>,
+        limit: u32,
+    },
+    AppendShard {
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        offset: u64,
+        data: Vec<Buf>,
+        room: Room,
+    },
+    FinishShard {
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        bytes: u64,
+        hash: [u8; 32],
+    },
     HoldShard(HoldShard),
     PutShardWith(PutShard, Priority),
-    ReadShardWith { device: DeviceId, shard: ShardId, offset: u64, length: u32, priority: Priority },
+    ReadShardWith {
+        device: DeviceId,
+        shard: ShardId,
+        offset: u64,
+        length: u32,
+        priority: Priority,
+    },
+    AppendWith {
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        mode: AppendMode,
+    },
+    AppendShardWith {
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        offset: u64,
+        data: Vec<Buf>,
+        mode: AppendMode,
+    },
+}
+
+impl Field for AppendMode {
+    const BYTES_MIN: usize = 2;
+    fn put(&self, out: &mut Writer<'_>) {
+        out.put(&(self.room == Room::Reserve));
+        out.put(&self.flush);
+    }
+    fn get(input: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(Self { room: if input.get::<bool>()? { Room::Reserve } else { Room::Free }, flush: input.get()? })
+    }
 }
 
 impl Field for Priority {
@@ -143,6 +235,8 @@ impl NodeRequest {
             Self::HoldShard(_) => operation::HOLD_SHARD,
             Self::PutShardWith(..) => operation::PUT_SHARD_WITH,
             Self::ReadShardWith { .. } => operation::READ_SHARD_WITH,
+            Self::AppendWith { .. } => operation::APPEND_WITH,
+            Self::AppendShardWith { .. } => operation::APPEND_SHARD_WITH,
         }
     }
 
@@ -151,6 +245,7 @@ impl NodeRequest {
         match self {
             Self::Devices | Self::Registered(_) | Self::DeleteSegments(_) => None,
             Self::Append { member, .. }
+            | Self::AppendWith { member, .. }
             | Self::Confirm(member)
             | Self::Sealed { member, .. }
             | Self::TrimManifest { member, .. } => Some(member.device),
@@ -168,6 +263,7 @@ impl NodeRequest {
             | Self::VerifyShard { device, .. }
             | Self::ListShards { device, .. }
             | Self::AppendShard { device, .. }
+            | Self::AppendShardWith { device, .. }
             | Self::FinishShard { device, .. } => Some(*device),
         }
     }
@@ -197,22 +293,27 @@ impl NodeRequest {
     #[must_use]
     pub fn take_payload(&mut self) -> Payload {
         match self {
-            Self::Append { data, .. } | Self::RepairShard { data, .. } => std::mem::take(data).into(),
+            Self::Append { data, .. } | Self::AppendWith { data, .. } | Self::RepairShard { data, .. } => {
+                std::mem::take(data).into()
+            }
             Self::PutShard(request) | Self::PutShardWith(request, _) => std::mem::take(&mut request.data).into(),
-            Self::AppendShard { data, .. } => std::mem::take(data).into(),
+            Self::AppendShard { data, .. } | Self::AppendShardWith { data, .. } => std::mem::take(data).into(),
             _ => Payload::None,
         }
     }
 
     /// Whether bulk bytes belong to the call.
     fn has_payload(&self) -> bool {
-        self.takes_pieces() || matches!(self, Self::Append { .. } | Self::RepairShard { .. })
+        self.takes_pieces() || matches!(self, Self::Append { .. } | Self::AppendWith { .. } | Self::RepairShard { .. })
     }
 
     /// Whether the node takes the bulk bytes in pieces.
     #[must_use]
     pub fn takes_pieces(&self) -> bool {
-        matches!(self, Self::PutShard(_) | Self::PutShardWith(..) | Self::AppendShard { .. })
+        matches!(
+            self,
+            Self::PutShard(_) | Self::PutShardWith(..) | Self::AppendShard { .. } | Self::AppendShardWith { .. }
+        )
     }
 
     /// Bulk bytes that the answer will have.
@@ -232,6 +333,10 @@ impl NodeRequest {
             Self::Devices => {}
             Self::CreateMember(request) => out.put(request),
             Self::Append { member, segment, offset, data: _, room: _ } => put!(out, member, segment, offset),
+            Self::AppendWith { member, segment, offset, data: _, mode } => put!(out, member, segment, offset, mode),
+            Self::AppendShardWith { device, incarnation, shard, offset, data: _, mode } => {
+                put!(out, device, incarnation, shard, offset, mode);
+            }
             Self::Flush(request) => out.put(request),
             Self::Confirm(member) => out.put(member),
             Self::Close { device, volume, generation } => put!(out, device, volume, generation),
@@ -305,6 +410,21 @@ impl NodeRequest {
                 offset: input.get()?,
                 data: payload.into_one(pool),
                 room,
+            },
+            operation::APPEND_WITH => Self::AppendWith {
+                member: input.get()?,
+                segment: input.get()?,
+                offset: input.get()?,
+                data: payload.into_one(pool),
+                mode: input.get()?,
+            },
+            operation::APPEND_SHARD_WITH => Self::AppendShardWith {
+                device: input.get()?,
+                incarnation: input.get()?,
+                shard: input.get()?,
+                offset: input.get()?,
+                data: payload.into_pieces(),
+                mode: input.get()?,
             },
             operation::FLUSH => Self::Flush(input.get()?),
             operation::CONFIRM => Self::Confirm(input.get()?),

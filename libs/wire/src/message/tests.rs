@@ -1,12 +1,14 @@
 use super::*;
 use crate::codec::{Field, Reader, WireVersion, Writer};
-use crate::node::{CreateMember, CreatedMember, DeviceStatus, NodeError, Priority, PutShard, Room, ShardInfo};
+use crate::node::{
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, NodeError, Priority, PutShard, Room, ShardInfo,
+};
 use crate::payload::Payload;
 use proptest::prelude::*;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{
-    ClosedMember, Crc32c, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, MemberState, OpenReplica,
-    PgId, PoolId, Random, RegisterView, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
+    Appended, ClosedMember, Crc32c, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, MemberState,
+    OpenReplica, PgId, PoolId, Random, RegisterView, SealedSegment, SegmentName, SetId, ShardId, ShardIndex, VolumeId,
 };
 
 /// Values by a dice: every field gets all of its bits.
@@ -107,6 +109,21 @@ impl Dice {
                 data: self.buf(),
                 room: self.room(),
             },
+            Ask::AppendWith {
+                member: self.member(),
+                segment: self.segment(),
+                offset: self.word(),
+                data: self.buf(),
+                mode: AppendMode { room: self.room(), flush: true },
+            },
+            Ask::AppendShardWith {
+                device: self.device(),
+                incarnation: Incarnation(self.word()),
+                shard: self.shard(),
+                offset: self.word(),
+                data: vec![self.buf()],
+                mode: AppendMode { room: self.room(), flush: false },
+            },
             Ask::Flush(FlushRequest {
                 device: self.device(),
                 incarnation: Incarnation(self.word()),
@@ -205,6 +222,8 @@ impl Dice {
             (operation::CLOSE, NodeAnswer::Closed(self.list(Self::closed))),
             (operation::READ_REPLICA, NodeAnswer::Bytes(self.buf())),
             (operation::READ_SHARD, NodeAnswer::Bytes(self.buf())),
+            (operation::APPEND_WITH, NodeAnswer::Appended(Appended { length: self.word(), is_flushed: true })),
+            (operation::APPEND_SHARD_WITH, NodeAnswer::Appended(Appended::unflushed(self.word()))),
             (operation::READ_SHARD_WITH, NodeAnswer::Bytes(self.buf())),
             (operation::SHARD_INFO, NodeAnswer::Shard(self.info())),
             (operation::LIST_SHARDS, NodeAnswer::Shards(self.list(Self::info))),

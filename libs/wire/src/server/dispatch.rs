@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, BufPool};
-use xsan_types::ClosedMember;
+use xsan_types::{Appended, ClosedMember};
 
 /// A call that runs. The node's own future, without a box around it.
 pub(super) enum Running {
@@ -20,6 +20,7 @@ pub(super) enum Running {
     Devices(NodeResult<Vec<DeviceStatus>>),
     Created(NodeResult<CreatedMember>),
     Length(NodeResult<u64>),
+    Appended(NodeResult<Appended>),
     Closed(NodeResult<Vec<ClosedMember>>),
     Bytes(NodeResult<Buf>),
     Shard(NodeResult<ShardInfo>),
@@ -49,6 +50,7 @@ impl Future for Running {
             Self::Devices(future) => node!(future, NodeAnswer::Devices),
             Self::Created(future) => node!(future, NodeAnswer::Created),
             Self::Length(future) => node!(future, NodeAnswer::Length),
+            Self::Appended(future) => node!(future, NodeAnswer::Appended),
             Self::Closed(future) => node!(future, NodeAnswer::Closed),
             Self::Bytes(future) => node!(future, NodeAnswer::Bytes),
             Self::Shard(future) => node!(future, NodeAnswer::Shard),
@@ -96,6 +98,12 @@ fn call(node: &dyn NodeApi, class: Class, request: NodeRequest) -> Running {
         Ask::CreateMember(request) => Running::Created(node.create_member(request)),
         Ask::Append { member, segment, offset, data, room } => {
             Running::Length(node.append(member, segment, offset, data, room))
+        }
+        Ask::AppendWith { member, segment, offset, data, mode } => {
+            Running::Appended(node.append_with(member, segment, offset, data, mode))
+        }
+        Ask::AppendShardWith { device, incarnation, shard, offset, data, mode } => {
+            Running::Appended(node.append_shard_with(device, incarnation, shard, offset, data, mode))
         }
         Ask::Flush(request) => Running::Done(node.flush(request)),
         Ask::Confirm(member) => Running::Done(node.confirm(member)),

@@ -6,15 +6,15 @@ use std::fmt::Write as _;
 use std::io::IoSlice;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{
-    ClosedMember, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberState, OpenReplica, RegisterView,
-    VolumeId,
+    Appended, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberState, OpenReplica,
+    RegisterView, VolumeId,
 };
 use xsan_wire::codec::{Reader, WireVersion, Writer};
 use xsan_wire::frame::{Bounds, FLAG_PIECES, Header, Input, Kind, Output, PayloadCheck};
 use xsan_wire::handshake::{Hello, Welcome};
 use xsan_wire::message::{NodeAnswer, NodeRequest, get_error, operation, put_error};
 use xsan_wire::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeError, Priority, PutShard, Room, ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeError, Priority, PutShard, Room, ShardInfo,
 };
 use xsan_wire::payload::Payload;
 use xsan_wire::{Class, Refusal};
@@ -167,9 +167,9 @@ fn handshakes() -> Vec<Golden> {
     ]
 }
 
-fn goldens() -> Vec<Golden> {
-    let mut all = handshakes();
-    for (id, mut request) in (100..).zip(requests()) {
+fn calls(requests: Vec<NodeRequest>, answers: Vec<(u16, NodeAnswer)>) -> Vec<Golden> {
+    let mut all = Vec::new();
+    for (id, mut request) in (100..).zip(requests) {
         let said = format!("{request:?}");
         let flags = if request.takes_pieces() { FLAG_PIECES } else { 0 };
         let header = Header {
@@ -184,13 +184,19 @@ fn goldens() -> Vec<Golden> {
         let name = format!("request-{}", request.operation());
         all.push(Golden { name, header, meta: laid_out(|out| request.put(out)), payload, said });
     }
-    for (operation, mut answer) in answers() {
+    for (operation, mut answer) in answers {
         let said = format!("{answer:?}");
         let header = Header { service: 1, id: u64::from(operation), ..Header::of(Kind::Answer) };
         let payload = answer.take_payload();
         let name = format!("answer-{operation}");
         all.push(Golden { name, header, meta: laid_out(|out| answer.put(out)), payload, said });
     }
+    all
+}
+
+fn goldens() -> Vec<Golden> {
+    let mut all = handshakes();
+    all.extend(calls(requests(), answers()));
     let errors = [
         NodeError::Unavailable,
         NodeError::Closed,
@@ -254,6 +260,33 @@ fn version_2_under_tls_is_written_as_frozen() {
     let written: String = changed.map(|((bytes, name), _)| format!("{name} {}\n", hex(&bytes))).collect();
     let expected = include_str!("../golden/v2-tls.txt").split_inclusive('\n').filter(|line| !line.starts_with('#'));
     assert_eq!(written, expected.collect::<String>());
+}
+
+#[test]
+fn the_calls_of_version_3_are_written_as_frozen() {
+    let (device, incarnation, data) = (DeviceId(7), Incarnation(99), Buf::copied(b"bulk"));
+    let [flushed, plain] = [(Room::Free, true), (Room::Reserve, false)].map(|(room, flush)| AppendMode { room, flush });
+    let requests = vec![
+        NodeRequest::AppendWith {
+            member: member(),
+            segment: segment(6),
+            offset: 512,
+            data: data.clone(),
+            mode: flushed,
+        },
+        NodeRequest::AppendShardWith {
+            device,
+            incarnation,
+            shard: shard(1),
+            offset: 65_536,
+            data: vec![data],
+            mode: plain,
+        },
+    ];
+    let answers = vec![(operation::APPEND_WITH, NodeAnswer::Appended(Appended { length: 4608, is_flushed: true }))];
+    let line = |golden: &Golden| format!("{} {}", golden.name, hex(&frame_bytes(golden, PayloadCheck::Tls)));
+    let expected: Vec<_> = include_str!("../golden/v3-tls.txt").lines().filter(|line| !line.starts_with('#')).collect();
+    assert_eq!(calls(requests, answers).iter().map(line).collect::<Vec<_>>(), expected);
 }
 
 #[test]

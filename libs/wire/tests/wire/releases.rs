@@ -10,12 +10,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Env, Stream};
-use xsan_types::{DeviceId, Epoch, Incarnation, NodeId};
+use xsan_types::{Appended, DeviceId, Epoch, Incarnation, NodeId};
 use xsan_wire::codec::{WireVersion, Writer};
 use xsan_wire::frame::{Bounds, Header, Input, Kind, PayloadCheck};
 use xsan_wire::handshake::{Hello, Welcome};
 use xsan_wire::message::{NodeRequest, operation};
-use xsan_wire::node::{NodeApi, Priority, PutShard, Room};
+use xsan_wire::node::{AppendMode, NodeApi, Priority, PutShard, Room};
 use xsan_wire::{Ca, Class, Connect, NodeKey, Peer, RemoteNode};
 
 /// What a server was asked, by numbers.
@@ -74,6 +74,21 @@ fn a_node_of_the_first_release_gets_the_calls_that_it_knows() {
         }
         // Each connection learns it once: bytes are not sent twice for ever.
         assert_eq!(*lock(&asked), [21, 3, 18, 23, 11, 3, 18, 11]);
+    });
+}
+
+#[test]
+fn an_older_node_gets_plain_appends_which_do_not_count_as_flushed() {
+    run(|env| async move {
+        let (asked, mode) = (Asked::default(), AppendMode { room: Room::Free, flush: true });
+        let remote = RemoteNode::new(Peer::new(&endpoint(&env, CLIENT), SERVER, &connector(&env, &asked)));
+        for _ in 0..2 {
+            let record = remote.append_with(member(), segment(1), 0, pattern(4096), mode).await;
+            let row =
+                remote.append_shard_with(DeviceId(1), Incarnation(9), shard(1), 0, vec![pattern(4096)], mode).await;
+            assert_eq!([record.ok(), row.ok()], [Some(Appended::unflushed(4096)); 2]);
+        }
+        assert_eq!(*lock(&asked), [3, 18, 3, 18]);
     });
 }
 

@@ -14,10 +14,11 @@ use crate::store::{StoreError, StoreResult, WantedBy};
 use crate::volume::segments::open::OpenSegment;
 use crate::volume::segments::reader::{Blocks, SegmentReader};
 use crate::volume::shared::{Piece, ServingSet, Shared, count};
-use futures::future::{join_all, try_join, try_join_all};
+use futures::future::{Either, join_all, select, try_join, try_join_all};
 use spans::Span;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -90,13 +91,25 @@ pub(super) async fn read(shared: Arc<Shared>, offset: u64, length: u64) -> Resul
     let range = BlockRange::between(first, (offset + length).div_ceil(BLOCK_BYTES));
     let _under_way = shared.readahead.begin();
     readahead::follow(&shared, range);
-    let read = read_range(&shared, range).await;
+    let has_lease = shared.set.borrow().confirmed_within(shared.env.now(), shared.tuning.read_window);
+    let read = match has_lease {
+        true => read_range(&shared, range).await,
+        false => Box::pin(read_and_renew(&shared, range)).await,
+    };
     // Also after a failure: a newer owner may have freed the data, and the client must then go there.
     if !read.as_ref().is_err_and(waits) {
         confirm(&shared).await?;
     }
     let (_, pieces) = read?;
     Ok(trim(pieces, offset - first * BLOCK_BYTES, length))
+}
+
+/// Renews the lease while the blocks are read, so that the check afterwards needs no round trip.
+async fn read_and_renew(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Found>, Vec<Piece>), VolumeError> {
+    match select(pin!(read_range(shared, range)), pin!(confirm(shared))).await {
+        Either::Left((read, renewal)) => renewal.await.and(read),
+        Either::Right((_, read)) => read.await,
+    }
 }
 
 /// The content of one block and its version (`None`: a hole, returned as zeroes).

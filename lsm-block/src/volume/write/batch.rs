@@ -15,7 +15,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, Lba, Version};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 /// A write of fewer blocks than a unit goes to a row segment only if it was gathered with others.
-const LARGE_BLOCKS: usize = UNIT_BLOCKS as usize;
+pub(super) const LARGE_BLOCKS: usize = UNIT_BLOCKS as usize;
 /// One block in so many of a large write is tried, to see whether it shrinks.
 const TRIED_EVERY: usize = 127;
 
@@ -93,10 +93,7 @@ impl Writer {
                 Operation::Zero { offset, length, fua } => {
                     self.add_zero(offset, length, (request.done, fua), base, extents, on_trim)
                 }
-                Operation::Flush => {
-                    count(&self.shared.counters.flushes, 1);
-                    self.await_flush(request.done);
-                }
+                Operation::Flush => self.begin_flush(request.done),
                 _ if extents.is_empty() => return Some(request),
                 _ => {
                     self.backlog.push_front(Queued { request, base, beyond_end });

@@ -66,6 +66,13 @@ impl Writer {
         self.start_flush_round();
     }
 
+    /// A guest's FLUSH.
+    pub(super) fn begin_flush(&mut self, done: Done) {
+        count(&self.shared.counters.flushes, 1);
+        self.commits.note_flush();
+        self.await_flush(done);
+    }
+
     /// From now on the request waits for stable media alone.
     pub(super) fn await_flush(&mut self, mut done: Done) {
         done.since = self.shared.env.now();

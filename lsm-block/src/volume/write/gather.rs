@@ -1,6 +1,7 @@
 //! Decides which waiting writes form one band (RFC 0025), and when they wait for more.
 
 use super::Writer;
+use super::batch::LARGE_BLOCKS;
 use super::extents::{ENTRIES_MAX, ROWS_BLOCKS_MAX};
 use super::journal::Stage;
 use super::path_selector::{Activity, WritePath};
@@ -69,7 +70,9 @@ impl Writer {
             (false, true) => BLOCKS_WANTED,
             (false, false) => return false,
         };
-        let mut blocks = self.backlog.iter().map(|queued| blocks_of(&queued.request).filter(|&blocks| blocks > 0));
+        // A small write behind a large one is often a database's log, for which a commit waits.
+        let least = if last.rows.as_ref().is_some_and(|rows| rows.is_large) { LARGE_BLOCKS } else { 1 };
+        let mut blocks = self.backlog.iter().map(|queued| blocks_of(&queued.request).filter(|&blocks| blocks >= least));
         blocks.try_fold(0, |sum, blocks| Some(sum + blocks?).filter(|&sum| sum < wanted)).is_some()
     }
 

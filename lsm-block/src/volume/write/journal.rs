@@ -2,7 +2,7 @@
 
 use crate::index::Change;
 use crate::segment::tags::{Protection, Tags};
-use crate::segment::{Band, Entry, FooterEntry};
+use crate::segment::{Band, Entry, FlushMark, FooterEntry};
 use crate::store::{Holes, RowWriter};
 use crate::volume::request::Done;
 use crate::volume::segments::footers::BlockRef;
@@ -10,7 +10,7 @@ use crate::volume::segments::memory::MemoryCharge;
 use crate::volume::segments::open::RecordMemory;
 use std::sync::Arc;
 use xsan_env::{Buf, Moment};
-use xsan_types::{BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
+use xsan_types::{Appended, BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
 
 /// How far a segment is on its way from open to sealed (P6).
 #[derive(Clone)]
@@ -38,7 +38,7 @@ pub(super) struct Segment {
     pub end: u64,
     /// Bytes acknowledged by every member.
     pub acknowledged: u64,
-    /// Of them covered by a flush of every member.
+    /// Bytes covered by a flush of every member. They may not all be acknowledged yet.
     pub flushed: u64,
     /// Dense blocks.
     pub blocks: u32,
@@ -48,6 +48,8 @@ pub(super) struct Segment {
     pub held: MemoryCharge,
     /// Contiguous length each member answered (P4).
     pub contiguous: Vec<u64>,
+    /// The length that each member has flushed with an append.
+    pub flushed_by: Vec<u64>,
     /// Batches not acknowledged yet, and flush marks that not every member has yet.
     pub pending: usize,
     /// Takes no more batches. Records of pending ones may still follow their rows.
@@ -71,11 +73,18 @@ impl Segment {
             records: Vec::new(),
             held,
             contiguous: vec![0; members],
+            flushed_by: vec![0; members],
             pending: 0,
             frozen: false,
             stage: Stage::Open,
             rows: Vec::new(),
         }
+    }
+
+    pub(super) fn note_answer(&mut self, member: usize, appended: Appended) {
+        self.contiguous[member] = self.contiguous[member].max(appended.length);
+        self.flushed_by[member] = self.flushed_by[member].max(appended.flushed_length());
+        self.flushed = self.flushed.max(self.flushed_by.iter().copied().min().unwrap_or(0));
     }
 
     /// Whether its shards may be written now: all of it acknowledged, nothing it points to unsealed.
@@ -148,9 +157,20 @@ pub(super) struct BatchRows {
     pub tags: Tags,
     /// All k+m positions have them.
     pub is_written: bool,
+    /// They have also flushed them, so the record carries the flush mark.
+    pub is_flushed: bool,
+    /// The rows ask for a flush. If they get it, so does the record.
+    pub flush: bool,
+    /// One of its writes fills a row by itself.
+    pub is_large: bool,
 }
 
 impl BatchRows {
+    /// The mark in its record.
+    pub(super) fn mark(&self) -> Option<FlushMark> {
+        self.is_flushed.then_some(FlushMark { number: self.number, shard_blocks: self.band.shard_blocks().end })
+    }
+
     /// The block at `position` of the row segment.
     pub(super) fn block(&self, position: u32) -> Option<Buf> {
         let mut skip = self.band.ordinal(position)? as usize * BLOCK_BYTES as usize;

@@ -6,12 +6,13 @@
 //! | [`gather`], [`path_selector`] | choose between bands and the journal |
 //! | [`batch`], [`extents`] | split requests into block-aligned extents |
 //! | [`records`], [`journal`], [`rows`] | lay the extents out in segments, and send them (P4, P9) |
-//! | [`row_flush`], [`flush`] | make them durable |
+//! | [`row_flush`], [`flush`], [`commits`] | make them durable |
 //! | [`seal`] | turn a full segment into shards (P6) |
 //! | [`set_change`] | replace the journal set (P5) |
 //! | [`paced`], [`space`], [`stall`] | handle requests that cannot proceed |
 
 mod batch;
+mod commits;
 mod extents;
 mod flush;
 mod gather;
@@ -36,6 +37,7 @@ use super::shared::{ServingSet, Shared, count_time};
 use crate::error::VolumeError;
 use crate::store::{RowWriter, StoreError};
 use batch::{Base, Queued};
+use commits::CommitPredictor;
 use flush::Flushing;
 use journal::{Batch, RowSegment, Segment};
 use path_selector::PathSelector;
@@ -47,14 +49,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use xsan_env::{BufMut, Moment};
-use xsan_types::{BLOCK_BYTES, SealedSegment, SegmentName, Sequence, SetId};
+use xsan_types::{Appended, BLOCK_BYTES, SealedSegment, SegmentName, Sequence, SetId};
 
 /// The result of an operation of the write path.
 pub enum WriteEvent {
     /// A member answered an append.
-    Appended { set: SetId, member: usize, number: u64, result: Result<u64, StoreError>, sent: Moment },
-    /// All positions answered the rows of a batch.
-    RowsWritten { batch: u64, result: Result<(), StoreError> },
+    Appended { set: SetId, member: usize, number: u64, result: Result<Appended, StoreError>, sent: Moment },
+    /// All positions answered the rows of a batch; `true` if they have also flushed them.
+    RowsWritten { batch: u64, result: Result<bool, StoreError> },
     /// A row segment was opened.
     RowsOpened { name: SegmentName, result: Result<Arc<dyn RowWriter>, StoreError> },
     /// The shards of a segment, or of its replacement, are written.
@@ -130,6 +132,7 @@ pub struct Writer {
     /// How many requests guests have recently kept outstanding.
     depth: usize,
     selector: PathSelector,
+    commits: CommitPredictor,
     flushing: Flushing,
     space: SpaceWait,
     stall: Stall,
@@ -165,6 +168,7 @@ impl Writer {
             is_cutting: false,
             depth: 0,
             selector: PathSelector::default(),
+            commits: CommitPredictor::default(),
             flushing: Flushing::default(),
             space: SpaceWait::default(),
             stall: Stall::default(),
@@ -296,16 +300,15 @@ impl Writer {
         self.grow_set_soon();
     }
 
-    fn appended(&mut self, set: SetId, member: usize, number: u64, result: Result<u64, StoreError>, sent: Moment) {
+    fn appended(&mut self, set: SetId, member: usize, number: u64, result: Result<Appended, StoreError>, sent: Moment) {
         if set != self.set.id {
             return;
         }
         match result {
-            Ok(contiguous) => {
+            Ok(appended) => {
                 self.set.confirm(member, sent);
                 if let Some(segment) = self.segments.get_mut(&number) {
-                    let known = &mut segment.contiguous[member];
-                    *known = (*known).max(contiguous);
+                    segment.note_answer(member, appended);
                 }
             }
             Err(error) => self.member_failed(member, &error),

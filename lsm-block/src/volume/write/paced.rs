@@ -4,7 +4,6 @@ use super::batch::Queued;
 use super::path_selector::PathSelector;
 use super::{Backpressure, Writer};
 use crate::volume::request::Operation;
-use crate::volume::shared::count;
 use std::collections::VecDeque;
 
 impl Writer {
@@ -32,8 +31,7 @@ impl Writer {
             std::mem::take(&mut self.backlog).into_iter().partition(is_flush);
         self.backlog = others;
         for flush in flushes {
-            count(&self.shared.counters.flushes, 1);
-            self.await_flush(flush.request.done);
+            self.begin_flush(flush.request.done);
         }
     }
 }

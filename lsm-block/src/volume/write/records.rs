@@ -17,6 +17,7 @@ use crate::volume::segments::memory::{MemoryCharge, SMALL_SEGMENT_BYTES};
 use crate::volume::segments::open::{OpenSegment, RecordMemory};
 use crate::volume::shared::count;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use xsan_env::{Buf, BufMut, BufPool};
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SegmentName, Version, crc32c};
 
@@ -28,7 +29,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 enum Payload {
     /// The memory of the record, with its blocks in place.
     Inline(BufMut),
-    Rows(RowsRef),
+    Rows(RowsRef, Option<FlushMark>),
     Mark(FlushMark),
 }
 
@@ -37,11 +38,13 @@ impl Writer {
     pub(super) fn send(&mut self, mut extents: Extents) {
         let others = self.in_flight.len();
         let mut requests = std::mem::take(&mut extents.requests);
+        let persists = self.shared.persists.load(Ordering::Relaxed);
+        let flush = self.commits.note_batch() || persists || requests.iter().any(|(_, fua)| *fua);
         while let Some(band) = self.band_for(&extents) {
             let is_kept = !fill_rows(&extents.direct, band.k());
             let taken = extents.take_direct(band.blocks() as usize);
             let requests = if extents.is_empty() { std::mem::take(&mut requests) } else { Vec::new() };
-            self.send_band(band, taken, is_kept, requests);
+            self.send_band(band, taken, is_kept, requests, flush);
             if self.rows_capacity() == 0 {
                 self.next_rows();
             }
@@ -49,7 +52,7 @@ impl Writer {
         // What fills no band. Inline records are small: cut it. (A batch limit bounds the whole.)
         extents.inline.extend(extents.direct.into_iter().flat_map(|extent| extent.cut(INLINE_BLOCKS_MAX)));
         if !extents.inline.is_empty() {
-            self.send_inline(&extents.inline, requests);
+            self.send_inline(&extents.inline, requests, flush);
         }
         self.join_from(others, false);
     }
@@ -77,7 +80,7 @@ impl Writer {
     }
 
     /// `is_kept`: its blocks stay in memory until the seal, as those of the journal do.
-    fn send_band(&mut self, band: Band, extents: Vec<Extent>, is_kept: bool, requests: Vec<(Done, bool)>) {
+    fn send_band(&mut self, band: Band, extents: Vec<Extent>, is_kept: bool, requests: Vec<(Done, bool)>, flush: bool) {
         let number = self.rows.expect("rows were ready");
         let mut pieces: Vec<Buf> = data_of(&extents).cloned().collect();
         let (stored, tags) = match self.shared.cipher.encryptor(band.blocks() as u16) {
@@ -99,12 +102,23 @@ impl Writer {
         self.shared.open.push_band(number, band, is_kept.then(|| stored[0].clone()), &tags);
         count(&self.shared.counters.row_bytes, crcs.len() as u64 * BLOCK_BYTES);
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        let append = writer.append(band, stored);
+        let append = writer.append_with(band, stored, flush);
         let id = self.next_batch;
         self.cx.push(async move { Event::Write(WriteEvent::RowsWritten { batch: id, result: append.await }) });
         // The segment is chosen now, so that the batch stays on its side of a checkpoint's cut.
         let journal = self.segment_for_rows(number, entries.len());
-        let extent = BatchRows { number, band, pieces, entries, crcs, tags, is_written: false };
+        let extent = BatchRows {
+            number,
+            band,
+            pieces,
+            entries,
+            crcs,
+            tags,
+            is_written: false,
+            is_flushed: false,
+            flush,
+            is_large: !is_kept,
+        };
         self.push_batch(journal, None, changes, requests, Some(extent));
     }
 
@@ -124,9 +138,9 @@ impl Writer {
                 first_block: rows.band.first_block(),
                 is_whole_rows: rows.band.is_whole_rows(),
             };
-            let number = batch.number;
-            self.in_flight[index].end =
-                Some(self.append_record(number, &entries, &crcs, &tags, Payload::Rows(reference)));
+            let (number, payload, flush) =
+                (batch.number, Payload::Rows(reference, rows.mark()), rows.flush && rows.is_flushed);
+            self.in_flight[index].end = Some(self.append_record(number, &entries, &crcs, &tags, payload, flush));
         }
     }
 
@@ -134,7 +148,9 @@ impl Writer {
     pub(super) fn append_mark(&mut self, mark: FlushMark) -> (u64, u64) {
         let number = self.segment_for_rows(mark.number, 0);
         self.segments.get_mut(&number).expect("current segment").pending += 1;
-        (number, self.append_record(number, &[], &[], &Tags::default(), Payload::Mark(mark)))
+        // The next flush of rows begins when the members have answered. It should overlap their flush.
+        let flush = self.flushing.before_rows.is_empty();
+        (number, self.append_record(number, &[], &[], &Tags::default(), Payload::Mark(mark), flush))
     }
 
     /// The journal segment for a record about the row segment `rows`. It is not sealed before that one.
@@ -148,7 +164,7 @@ impl Writer {
         number
     }
 
-    fn send_inline(&mut self, extents: &[Extent], mut requests: Vec<(Done, bool)>) {
+    fn send_inline(&mut self, extents: &[Extent], mut requests: Vec<(Done, bool)>, flush: bool) {
         let mut rest = extents;
         while !rest.is_empty() {
             let mut blocks = 0;
@@ -164,11 +180,11 @@ impl Writer {
             let (now, later) = rest.split_at(fits);
             rest = later;
             let requests = if rest.is_empty() { std::mem::take(&mut requests) } else { Vec::new() };
-            self.send_inline_record(now, requests);
+            self.send_inline_record(now, requests, flush);
         }
     }
 
-    fn send_inline_record(&mut self, extents: &[Extent], requests: Vec<(Done, bool)>) {
+    fn send_inline_record(&mut self, extents: &[Extent], requests: Vec<(Done, bool)>, flush: bool) {
         let blocks: usize =
             extents.iter().filter(|p| matches!(p.content, Content::Blocks(_))).map(|p| p.count as usize).sum();
         self.ensure_open(extents.len(), blocks);
@@ -183,7 +199,8 @@ impl Writer {
         let crcs: Vec<Crc32c> = memory[header..].chunks(BLOCK).map(crc32c).collect();
         let (entries, changes) = describe(extents, self.shared.generation, number, first_block.., &crcs);
         self.written_bytes += crcs.len() as u64 * BLOCK_BYTES;
-        let end = self.append_record(number, &entries, &crcs, &tags.unwrap_or_default(), Payload::Inline(memory));
+        let end =
+            self.append_record(number, &entries, &crcs, &tags.unwrap_or_default(), Payload::Inline(memory), flush);
         self.push_batch(number, Some(end), changes, requests, None);
     }
 
@@ -201,12 +218,20 @@ impl Writer {
     }
 
     /// Writes one record into the memory of segment `number` and appends it to every member. Returns its end.
-    fn append_record(&mut self, number: u64, entries: &[Entry], crcs: &[Crc32c], tags: &Tags, payload: Payload) -> u64 {
+    fn append_record(
+        &mut self,
+        number: u64,
+        entries: &[Entry],
+        crcs: &[Crc32c],
+        tags: &Tags,
+        payload: Payload,
+        flush: bool,
+    ) -> u64 {
         let header =
-            self.header_bytes(entries.len(), crcs.len(), matches!(payload, Payload::Rows(_)), !tags.is_empty());
+            self.header_bytes(entries.len(), crcs.len(), matches!(payload, Payload::Rows(..)), !tags.is_empty());
         let (mut memory, rows, mark) = match payload {
             Payload::Inline(memory) => (memory, None, None),
-            Payload::Rows(rows) => (self.record_memory(number, header), Some(rows), None),
+            Payload::Rows(rows, mark) => (self.record_memory(number, header), Some(rows), mark),
             Payload::Mark(mark) => (self.record_memory(number, header), None, Some(mark)),
         };
         let segment = self.segments.get_mut(&number).expect("a batch's segment is unsealed");
@@ -228,7 +253,7 @@ impl Writer {
         let (name, end, none) = (segment.name, segment.end, Tags::default());
         self.shared.open.push_record(number, record, if rows.is_none() { tags } else { &none });
         count(&self.shared.counters.journal_bytes, bytes.len() as u64);
-        self.append_to_members(name, offset, &bytes);
+        self.append_to_members(name, offset, &bytes, flush);
         end
     }
 
@@ -249,13 +274,13 @@ impl Writer {
     }
 
     /// Appends a record to every member; while the set changes, later.
-    pub(super) fn append_to_members(&mut self, name: SegmentName, offset: u64, bytes: &Buf) {
+    pub(super) fn append_to_members(&mut self, name: SegmentName, offset: u64, bytes: &Buf, flush: bool) {
         if self.sets.is_changing() {
             return;
         }
         let sent = self.shared.env.now();
         for (member, at) in self.set.members.iter().enumerate() {
-            let (id, append) = (self.set.id, self.shared.store.append(at.at, name, offset, bytes.clone()));
+            let (id, append) = (self.set.id, self.shared.store.append_with(at.at, name, offset, bytes.clone(), flush));
             self.cx.push(async move {
                 Event::Write(WriteEvent::Appended { set: id, member, number: name.number, result: append.await, sent })
             });
@@ -290,7 +315,7 @@ impl Writer {
             .collect();
         tracing::warn!(volume = %self.shared.id, batch = id, blocks = extents.len(), "rows failed, writing them to the journal");
         let others = self.in_flight.len();
-        self.send_inline(&extents, requests);
+        self.send_inline(&extents, requests, rows.flush);
         self.join_from(others, more);
         for (step, batch) in self.in_flight.split_off(others).into_iter().enumerate() {
             self.in_flight.insert(index + step, batch);

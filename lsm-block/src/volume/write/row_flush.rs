@@ -1,7 +1,7 @@
 //! The first stage of a flush (P9): flushes the rows, then appends flush marks to the journal.
 //!
-//! The journal is flushed afterwards, so a mark is never stable before its rows. Recovery relies on that to tell rows that were lost
-//! from rows that a power loss has torn.
+//! A mark is never stable before its rows. Recovery relies on that to tell rows that were lost from rows that a power loss has torn.
+//! Rows that were flushed with their append skip this stage, because their record carries the mark.
 
 use super::journal::{self, RowSegment};
 use super::{WriteEvent, Writer};
@@ -9,6 +9,7 @@ use crate::segment::FlushMark;
 use crate::volume::context::Event;
 use crate::volume::request::Done;
 use crate::volume::segments::memory::{MemoryCharge, SMALL_SEGMENT_BYTES};
+use crate::volume::shared::Shared;
 
 /// A flush of rows in progress.
 pub(super) struct RowFlush {
@@ -21,6 +22,17 @@ enum Stage {
     Flushing(Vec<(FlushMark, usize)>),
     /// The marks are on their way to the members: their journal segments and their ends.
     Marking(Vec<(u64, u64)>),
+}
+
+impl RowSegment {
+    /// Every position has flushed up to `mark`, which covers so many acknowledged changes.
+    pub(super) fn note_flushed(&mut self, shared: &Shared, mark: FlushMark, changes: usize) {
+        self.flushed = self.flushed.max(changes);
+        if !self.failed && matches!(self.stage, journal::Stage::Open) && !shared.memory.is_plenty() {
+            self.held = MemoryCharge::new(&shared.memory);
+            self.held.add(shared.open.release_bands(mark.number, mark.shard_blocks));
+        }
+    }
 }
 
 impl Writer {
@@ -76,11 +88,7 @@ impl Writer {
         for (mark, changes) in marks {
             // One that was sealed meanwhile is in every manifest, and needs no mark.
             if let Some(rows) = self.row_segments.get_mut(&mark.number) {
-                rows.flushed = changes;
-                if !rows.failed && matches!(rows.stage, journal::Stage::Open) && !self.shared.memory.is_plenty() {
-                    rows.held = MemoryCharge::new(&self.shared.memory);
-                    rows.held.add(self.shared.open.release_bands(mark.number, mark.shard_blocks));
-                }
+                rows.note_flushed(&self.shared, mark, changes);
                 ends.push(self.append_mark(mark));
             }
         }

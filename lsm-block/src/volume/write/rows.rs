@@ -151,12 +151,12 @@ impl Writer {
         unused
     }
 
-    pub(super) fn rows_written(&mut self, batch: u64, result: Result<(), StoreError>) {
+    pub(super) fn rows_written(&mut self, batch: u64, result: Result<bool, StoreError>) {
         let Some(index) = self.in_flight.iter().position(|waiting| waiting.id == batch) else { return };
         match result {
-            Ok(()) => {
+            Ok(is_flushed) => {
                 if let Some(rows) = &mut self.in_flight[index].rows {
-                    rows.is_written = true;
+                    (rows.is_written, rows.is_flushed) = (true, is_flushed);
                 }
                 // Opened ahead, so that the next large write finds rows ready.
                 if self.rows.is_some() && self.rows_capacity() == 0 {
@@ -177,8 +177,12 @@ impl Writer {
         if let Some(rows) = self.row_segments.get_mut(&extent.number) {
             rows.acknowledged_blocks = extent.band.shard_blocks().end;
             rows.pending -= 1;
-            rows.dirty = true;
+            // A mark covers all earlier bands too.
+            rows.dirty = !extent.is_flushed;
             rows.acknowledged.extend_from_slice(changes);
+            if let Some(mark) = extent.mark() {
+                rows.note_flushed(&self.shared, mark, rows.acknowledged.len());
+            }
         }
     }
 

@@ -426,6 +426,7 @@ impl Writer {
         for segment in self.segments.values_mut() {
             let copied = contents.end(segment.name);
             segment.contiguous = vec![copied; set.members.len()];
+            segment.flushed_by = segment.contiguous.clone();
             segment.flushed = copied;
         }
         for (number, _) in self.entering(|sealed| contents.lists(sealed)) {
@@ -471,7 +472,7 @@ impl Writer {
             records.extend(rest.map(|record| (segment.name, record.offset, record.bytes.clone())));
         }
         for (name, offset, bytes) in records {
-            self.append_to_members(name, offset, &bytes);
+            self.append_to_members(name, offset, &bytes, false);
         }
     }
 }

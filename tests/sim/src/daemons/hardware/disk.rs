@@ -242,6 +242,10 @@ impl Disk for ModelDisk {
         Geometry { bytes: DISK_BYTES, sector: PAGE_BYTES as u32 }
     }
 
+    fn is_write_through(&self) -> bool {
+        lock(&self.0.state).queue.as_ref().is_some_and(Queue::is_write_through)
+    }
+
     fn attachment(&self) -> u64 {
         0
     }
@@ -268,7 +272,12 @@ impl Disk for ModelDisk {
     }
 
     fn flush(&self) -> IoFuture<()> {
-        self.submit(Kind::Flush, 0, 0, |_| ())
+        // Without a cache the kernel answers.
+        if self.is_write_through() {
+            Box::pin(std::future::ready(Ok(())))
+        } else {
+            self.submit(Kind::Flush, 0, 0, |_| ())
+        }
     }
 
     fn discard(&self, _offset: u64, _bytes: u64) -> IoFuture<()> {
