@@ -101,8 +101,8 @@ impl Canary {
     /// Those that must be seen, and a seed in which each was.
     pub const SEEN: [(Self, u64); 35] = [
         (Self::AppendLies, 1),
-        (Self::FlushLies, 3),
-        (Self::CacheIsIgnored, 3),
+        (Self::FlushLies, 6),
+        (Self::CacheIsIgnored, 6),
         (Self::CopyLies, 4),
         (Self::ClosedTakes, 1),
         (Self::RefusedIsDone, 0x15),
@@ -160,6 +160,7 @@ impl Canary {
     #[must_use]
     pub fn ordeal(self) -> Option<Fault> {
         match self {
+            Self::FlushLies | Self::CacheIsIgnored => Some(Fault::Blackout),
             Self::RestartedFlushes => Some(Fault::LateFlush),
             Self::RefusedIsDone | Self::ConfirmLies | Self::ClosedTakes => Some(Fault::SecondGateway),
             Self::FlushedIsWhole | Self::LostIsEmpty | Self::AwayIsAbsent => Some(Fault::OneMember),
@@ -174,6 +175,7 @@ impl Canary {
             Self::RebuiltLies | Self::PositionsForgotten | Self::NeverTurnsBack => shape.rebuild_after.is_some(),
             // Guests soon overwrite what the rebuild of their own volumes waits for.
             Self::NeverDiverts => shape.rebuild_after.is_some() && shape.can_spare_two() && !shape.idle.is_empty(),
+            Self::FlushLies | Self::CacheIsIgnored => shape.write_through == 0,
             Self::DamagedIsAbsent => shape.scrub_every.is_some(),
             _ => true,
         }

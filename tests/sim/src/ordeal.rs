@@ -88,6 +88,28 @@ impl Planner {
         self.world.stop_gateway(&gateway);
     }
 
+    /// Replaces the gateways by one that commits each write, as a database does (RFC 0080). Other guests soon cause flushes that would
+    /// make up for a missing one.
+    pub(crate) async fn commit_some(&mut self) {
+        self.stop_gateways();
+        let (volume, gateway) = (self.draw_volume(), self.world.start_gateway());
+        let (world, dice) = (&self.world, &mut self.dice);
+        let commits = async {
+            let attached = world.open(&gateway, &volume).await?;
+            for _ in 0..dice.between(1, 5) {
+                let blocks = if dice.chance(300) { 64 } else { 1 };
+                write_blocks(world, dice, &volume, &attached.volume, blocks).await.ok()?;
+                let began = volume.model().flushing();
+                attached.volume.flush().await.ok()?;
+                volume.model().flushed(began);
+            }
+            Some(())
+        };
+        let committed = world.env.timeout(Duration::from_secs(5), commits).await.flatten();
+        world.executor.note(|| format!("all commits are answered: {}", committed.is_some()));
+        world.stop_gateway(&gateway);
+    }
+
     /// All members of a journal but one lose power, and come back. A flush is answered after that. Then the one that
     /// did not lose power loses its disk: what was flushed must be on the others (R7, third row).
     pub(crate) async fn flush_after_power_loss(&mut self) {
@@ -143,13 +165,25 @@ pub(crate) async fn write_some(
     engine: &Volume,
 ) -> Result<(), VolumeError> {
     for _ in 0..dice.between(1, 20) {
-        let length = dice.between(1, 8) * BLOCK_BYTES;
-        let offset = dice.below((engine.size() - length) / BLOCK_BYTES) * BLOCK_BYTES;
-        let ticket = volume.model().begin(offset, length, false);
-        engine.write(offset, Buf::copied(&content(offset, length, ticket.stamp)), false).await?;
-        if let Err(broken) = volume.model().acknowledge(ticket, false) {
-            world.executor.fail(format!("{}: {broken}", volume.name));
-        }
+        let blocks = dice.between(1, 8);
+        write_blocks(world, dice, volume, engine, blocks).await?;
+    }
+    Ok(())
+}
+
+async fn write_blocks(
+    world: &World,
+    dice: &mut Dice,
+    volume: &TestVolume,
+    engine: &Volume,
+    blocks: u64,
+) -> Result<(), VolumeError> {
+    let length = (blocks * BLOCK_BYTES).min(engine.size() - BLOCK_BYTES);
+    let offset = dice.below((engine.size() - length) / BLOCK_BYTES) * BLOCK_BYTES;
+    let ticket = volume.model().begin(offset, length, false);
+    engine.write(offset, Buf::copied(&content(offset, length, ticket.stamp)), false).await?;
+    if let Err(broken) = volume.model().acknowledge(ticket, false) {
+        world.executor.fail(format!("{}: {broken}", volume.name));
     }
     Ok(())
 }

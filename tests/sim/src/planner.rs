@@ -85,7 +85,12 @@ impl Planner {
             Fault::LostNode => self.lose_node().await,
             Fault::Heal => self.heal().await,
             Fault::AllCrash => self.restart_everything(false).await,
-            Fault::Blackout => self.restart_everything(true).await,
+            Fault::Blackout => {
+                if self.dice.chance(500) {
+                    self.commit_some().await;
+                }
+                self.restart_everything(true).await;
+            }
             Fault::Metadata => self.disturb_meta().await,
             Fault::DiskStall => self.stall_disk(),
             Fault::DiskFull => self.fill_disks(),
