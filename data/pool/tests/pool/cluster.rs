@@ -48,7 +48,10 @@ impl Cluster {
     }
 
     pub fn with(scheme: Scheme, spare: usize, adjust: impl FnOnce(&mut PoolConfig)) -> Self {
-        let env = OsRuntime::current();
+        Self::on(OsRuntime::current(), scheme, spare, adjust)
+    }
+
+    pub fn on(env: Env, scheme: Scheme, spare: usize, adjust: impl FnOnce(&mut PoolConfig)) -> Self {
         let count = scheme.width() + spare;
         let nodes: Vec<Arc<FakeNode>> = (0..count).map(|number| FakeNode::new(device(number))).collect();
         let table = (0..count)

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 use xsan_env::{Buf, BufMut};
 use xsan_types::{
-    ClosedMember, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment,
-    SegmentName, SetId, ShardId, VolumeId,
+    Appended, ClosedMember, DeviceId, Epoch, FlushRequest, Generation, Incarnation, MemberRef, RegisterView,
+    SealedSegment, SegmentName, SetId, ShardId, VolumeId,
 };
 use xsan_wire::node::{
-    CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority, PutShard, Room,
-    ShardInfo,
+    AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
+    PutShard, Room, ShardInfo,
 };
 
 /// Bytes of the device.
@@ -52,6 +52,9 @@ pub struct State {
     /// Fails the call with this number (counted over all calls from now) with the error.
     pub fail_call: Option<(u64, NodeError)>,
     pub calls: u64,
+    /// The thread of the last call.
+    pub caller: Option<std::thread::ThreadId>,
+    pub is_write_through: bool,
     pub shards: BTreeMap<ShardId, Shard>,
     /// Shards whose block (by number) cannot be read until it is written.
     pub unreadable: BTreeSet<(ShardId, u64)>,
@@ -96,6 +99,7 @@ impl FakeNode {
     ) -> NodeResult<T> {
         let mut state = self.state();
         state.calls += 1;
+        state.caller = Some(std::thread::current().id());
         let calls = state.calls;
         let result = match state.fail_call.clone() {
             _ if state.is_down => Err(NodeError::Unavailable),
@@ -362,6 +366,20 @@ impl NodeApi for FakeNode {
                 if state.is_full { Err(NodeError::NoSpace) } else { state.append(shard, offset, &data) }
             },
         )
+    }
+
+    fn append_shard_with(
+        &self,
+        device: DeviceId,
+        incarnation: Incarnation,
+        shard: ShardId,
+        offset: u64,
+        data: Vec<Buf>,
+        mode: AppendMode,
+    ) -> NodeResult<Appended> {
+        let is_flushed = mode.flush || self.state().is_write_through;
+        let length = self.append_shard(device, incarnation, shard, offset, data, mode.room);
+        Box::pin(async move { Ok(Appended { length: length.await?, is_flushed }) })
     }
 
     fn finish_shard(

@@ -302,3 +302,34 @@ async fn a_position_that_never_had_a_row_says_so() {
     cluster.nodes[2].state().shards.clear();
     assert!(!cluster.pool.lacks_band(segment(1), Band::new(4, 18..19)).await, "a disk may have been replaced");
 }
+
+#[tokio::test]
+async fn a_band_counts_as_flushed_only_if_every_position_says_so() {
+    let (cluster, row) = (Cluster::new(rs42(), 0), aligned(&vec![1; 4 * UNIT]));
+    let writer = open(&cluster, 1).await;
+    for (at, (write_through, flush, expected)) in
+        [(6, false, true), (5, false, false), (5, true, true)].into_iter().enumerate()
+    {
+        (0..).zip(&cluster.nodes).for_each(|(number, node)| node.state().is_write_through = number < write_through);
+        assert_eq!(writer.append_with(rows_band(rs42(), at..at + 1), vec![row.clone()], flush).await, Ok(expected));
+    }
+}
+
+#[tokio::test]
+async fn only_large_writes_and_reads_leave_the_worker_of_their_volume() {
+    let env = xsan_env::workers::start(2).unwrap();
+    let (cluster, body) = (Cluster::on(env.clone(), rs42(), 0, |_| {}), vec![1; 4 * UNIT]);
+    let requests = async move {
+        let has_left = || cluster.nodes[0].state().caller != Some(std::thread::current().id());
+        for (number, blocks, leaves) in [(1, 1, false), (2, 16, true)] {
+            let (writer, bytes) = (open(&cluster, number).await, blocks as usize * 4 * 4096);
+            writer.append(Band::new(4, 0..blocks), vec![aligned(&body[..bytes])]).await.unwrap();
+            assert_eq!(has_left(), leaves, "a write of {bytes} bytes");
+        }
+        for (bytes, leaves) in [(4096, false), (body.len(), true)] {
+            cluster.read_blocks(segment(2), &body, 0, bytes).await.unwrap();
+            assert_eq!(has_left(), leaves, "a read of {bytes} bytes");
+        }
+    };
+    env.on_worker(0).run("volume", requests).await;
+}

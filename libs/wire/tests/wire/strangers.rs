@@ -222,13 +222,13 @@ fn hello(versions: (u16, u16)) -> Vec<u8> {
 fn an_old_protocol_version_is_refused_with_what_is_spoken_here() {
     run(|env| async move {
         let far = pair(&env);
-        for outside in [(0, 0), (3, 9)] {
-            assert_eq!(refusal_in(&stranger(&env, &far, &hello(outside)).await), Refusal::Version(1, 2));
+        for outside in [(0, 0), (4, 9)] {
+            assert_eq!(refusal_in(&stranger(&env, &far, &hello(outside)).await), Refusal::Version(1, 3));
         }
         // A frame of another layout cannot even be read: it is told the same.
         let mut other_layout = hello((1, 1));
         other_layout[4] = 2;
-        assert_eq!(refusal_in(&stranger(&env, &far, &other_layout).await), Refusal::Version(1, 2));
+        assert_eq!(refusal_in(&stranger(&env, &far, &other_layout).await), Refusal::Version(1, 3));
     });
 }
 
