@@ -21,6 +21,9 @@ pub struct Program {
     /// Further environment variables of the daemons.
     #[arg(skip)]
     pub environment: Vec<(&'static str, String)>,
+    /// The delay of a round trip between two daemons.
+    #[arg(skip)]
+    pub round_trip: std::time::Duration,
 }
 
 /// The daemons are numbered from 0. They are killed when it is dropped.
@@ -38,10 +41,11 @@ impl Cluster {
         let mut cluster = Self { program: program.clone(), daemons: Daemons::new(dir.path().to_owned()), _dir: dir };
         let mut invitation = None;
         for (node, device) in devices.iter().enumerate() {
-            let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+            let listen = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+            let address = crate::relay::start(&listen, program.round_trip)?;
             let mut command = cluster.daemons.create_command(node, Command::new(&program.path), invitation.as_ref());
             command.args(["--skip-network-checks", "--host", &format!("n{node}")]);
-            command.args(["--listen", &address, "--address", &address, "--device"]).arg(device);
+            command.args(["--listen", &listen, "--address", &address, "--device"]).arg(device);
             let created: Value = serde_json::from_str(&run(&mut command)?)?;
             cluster.apply_settings(node)?;
             cluster.spawn(node)?;
@@ -115,6 +119,14 @@ impl Cluster {
     pub fn restart(&mut self, node: usize, signal: libc::c_int) -> Result<()> {
         self.stop(node, signal)?;
         self.start_again(node)
+    }
+
+    /// Stops all daemons with a signal, and starts them again.
+    pub fn restart_all(&mut self, signal: libc::c_int) -> Result<()> {
+        let mut nodes = 0..self.daemons.processes.len();
+        nodes.clone().try_for_each(|node| self.stop(node, signal).map(drop))?;
+        nodes.try_for_each(|node| self.spawn(node))?;
+        self.wait_until_up()
     }
 
     /// Starts a daemon that was stopped, and waits until all are up.

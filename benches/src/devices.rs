@@ -19,6 +19,8 @@ pub enum Kind {
     Sparse,
     /// Loop devices with direct I/O on prewritten files. Needs root.
     Loop,
+    /// The same, but they report that they have no volatile cache. Needs root.
+    WriteThrough,
     /// Block devices in memory. Needs root.
     Zram,
 }
@@ -50,13 +52,29 @@ impl Device {
         }
         let backing = dir.sparse_file(name, bytes)?;
         let path = match kind {
-            Kind::Loop => {
+            Kind::Loop | Kind::WriteThrough => {
                 let attach = ["--find", "--show", "--direct-io=on"];
                 run(Command::new("losetup").args(attach).arg(&backing))?.trim().into()
             }
             _ => backing.clone(),
         };
-        Ok(Self { path, kind, backing, bytes })
+        let device = Self { path, kind, backing, bytes };
+        device.report_cache("write through")?;
+        Ok(device)
+    }
+
+    fn report_cache(&self, mode: &str) -> std::io::Result<()> {
+        let Some(name) = self.path.file_name().filter(|_| self.kind == Kind::WriteThrough) else { return Ok(()) };
+        std::fs::write(Path::new("/sys/block").join(name).join("queue/write_cache"), mode)
+    }
+
+    /// So many devices that are ready for use.
+    pub fn create_blank(kind: Kind, dir: &Scratch, count: usize, bytes: u64) -> Result<Vec<Self>> {
+        let create = |number| {
+            let device = Self::create(kind, dir, &format!("disk{number}"), bytes)?;
+            device.reset().map(|()| device)
+        };
+        (0..count).map(create).collect()
     }
 
     /// Makes the device blank, and fills the holes that discards have left.
@@ -66,7 +84,9 @@ impl Device {
                 let file = std::fs::File::create(&self.backing)?;
                 return Ok(file.set_len(self.bytes)?);
             }
-            Kind::Prewritten | Kind::Loop => write_zeroes(&self.backing, holes(&self.backing, self.bytes)?)?,
+            Kind::Prewritten | Kind::Loop | Kind::WriteThrough => {
+                write_zeroes(&self.backing, holes(&self.backing, self.bytes)?)?
+            }
             Kind::Zram => {}
         }
         // The superblocks are at both ends.
@@ -76,9 +96,11 @@ impl Device {
 
 impl Drop for Device {
     fn drop(&mut self) {
+        // The mode outlives the attachment, and the next user of the loop device may need its flushes.
+        let is_restored = self.report_cache("write back").is_ok();
         let removed = match (self.kind, self.path.to_string_lossy().strip_prefix("/dev/zram")) {
             // The kernel defers this while the device is open.
-            (Kind::Loop, _) => {
+            (Kind::Loop | Kind::WriteThrough, _) => {
                 Command::new("losetup").arg("--detach").arg(&self.path).status().is_ok_and(|it| it.success())
             }
             // udev opens a device briefly after it was written.
@@ -88,10 +110,16 @@ impl Drop for Device {
             }),
             _ => true,
         };
-        if !removed {
+        if !removed || !is_restored {
             eprintln!("warning: could not remove {}", self.path.display());
         }
     }
+}
+
+/// The path of each device.
+#[must_use]
+pub fn paths(devices: &[Device]) -> Vec<PathBuf> {
+    devices.iter().map(|device| device.path.clone()).collect()
 }
 
 /// The start and end of each hole.

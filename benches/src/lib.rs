@@ -9,6 +9,7 @@ pub mod cluster;
 pub mod devices;
 pub mod fio;
 pub mod load;
+pub mod relay;
 pub mod trend;
 pub mod usage;
 

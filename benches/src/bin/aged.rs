@@ -18,7 +18,7 @@ use xsan_benches::fio::{Done, fio};
 use xsan_benches::process::{self, Result, Scratch};
 
 const MIB: u64 = 1 << 20;
-const DISKS: u64 = 6;
+const DISKS: usize = 6;
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 
 /// Measure random writes to an aged 4+2 pool of six daemons, and print the results beside the targets.
@@ -142,11 +142,8 @@ fn main() -> ExitCode {
 fn measure(options: &Options) -> Result<()> {
     let Options { disk_mib, live_percent, volumes, write_kib, depth, overwrite_percent, seconds, .. } = *options;
     let dir = Scratch::create(&options.dir, "aged")?;
-    let create = |disk| Device::create(options.devices, &dir, &format!("disk{disk}"), disk_mib * MIB);
-    let disks = (0..DISKS).map(create).collect::<Result<Vec<Device>>>()?;
-    disks.iter().try_for_each(Device::reset)?;
-    let paths: Vec<PathBuf> = disks.iter().map(|disk| disk.path.clone()).collect();
-    let mut cluster = Cluster::start(&options.program, dir.path(), &paths, "--ec 4+2")?;
+    let disks = Device::create_blank(options.devices, &dir, DISKS, disk_mib * MIB)?;
+    let mut cluster = Cluster::start(&options.program, dir.path(), &devices::paths(&disks), "--ec 4+2")?;
 
     let usable_mib = number(&cluster.xsan(0, "status")?["pools"][0], "usable_bytes")? as u64 / MIB;
     let volume_mib = usable_mib * live_percent / 100 / volumes;

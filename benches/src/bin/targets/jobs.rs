@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use xsan_benches::cluster::{Cluster, items, number};
+use xsan_benches::cluster::{Cluster, Program, items, number};
 use xsan_benches::cpu_seconds;
-use xsan_benches::devices::{Device, Kind};
+use xsan_benches::devices::{Device, Kind, paths};
 use xsan_benches::fio::{Done, fio};
 use xsan_benches::process::{Background, Result, Scratch, pause, retry, run};
 
@@ -31,6 +31,8 @@ pub enum Job {
     Raw(Load),
     /// Writes to 64 volumes, which are then left idle.
     Many,
+    /// Writes to 32 volumes, with so many workers in each daemon.
+    Spread(usize),
     /// Sequential reads before and after random overwrites.
     Fragmented,
     /// The load of the program `workers`, with so many workers.
@@ -65,6 +67,7 @@ impl<'a> Bench<'a> {
             Job::Xsan(load) => self.xsan(load),
             Job::Raw(load) => self.raw(load),
             Job::Many => self.many(),
+            Job::Spread(workers) => self.spread(workers),
             Job::Fragmented => self.fragmented(),
             Job::Workers(count) => self.workers(count),
             Job::Large => self.large(),
@@ -73,9 +76,12 @@ impl<'a> Bench<'a> {
 
     /// A new cluster with these volumes, and their URIs.
     fn cluster(&self, volumes: usize) -> Result<(Cluster, Vec<String>)> {
+        self.cluster_of(&self.options.program, volumes)
+    }
+
+    fn cluster_of(&self, program: &Program, volumes: usize) -> Result<(Cluster, Vec<String>)> {
         self.devices.iter().try_for_each(Device::reset)?;
-        let paths: Vec<PathBuf> = self.devices.iter().map(|device| device.path.clone()).collect();
-        let cluster = Cluster::start(&self.options.program, self.dir.path(), &paths, "--ec 4+2")?;
+        let cluster = Cluster::start(program, self.dir.path(), &paths(&self.devices), "--ec 4+2")?;
         let mut uris = Vec::new();
         for number in 0..volumes {
             cluster.xsan(0, &format!("volume create v{number} --size {VOLUME_BYTES}"))?;
@@ -98,17 +104,19 @@ impl<'a> Bench<'a> {
     fn xsan(&self, Load(load): Load) -> Result<Sample> {
         let (cluster, uris) = self.cluster(1)?;
         let (pids, is_read) = (cluster.pids(), load.contains("read"));
+        let worker = volume_worker(pids[0], &uris)?;
         if is_read {
             fio(&uris, &format!("{FILL} --size={VOLUME_BYTES}"))?;
         }
         let before = counters(&cluster)?;
-        let cpu = settled_cpu(&pids)?;
+        let (cpu, worker_cpu) = (settled_cpu(&pids)?, thread_micros(&worker));
         let done = self.timed(&uris, load)?;
         if !is_read {
             // A snapshot forces the deferred work: it seals the open segment and writes a checkpoint.
             cluster.xsan(0, "snapshot create v0")?;
         }
         let mut sample = sample(done, settled_cpu(&pids)? - cpu);
+        sample.insert("worker_cpu_us", (thread_micros(&worker) - worker_cpu) as f64 / done.requests);
         sample.extend(per_request(&before, &counters(&cluster)?, done)?);
         Ok(sample)
     }
@@ -148,6 +156,16 @@ impl<'a> Bench<'a> {
         sample.insert("idle_cpu_percent", (total_cpu(&pids) - cpu) * 100.0 / began.elapsed().as_secs_f64());
         sample.extend(per_request(&before, &counters(&cluster)?, done)?);
         Ok(sample)
+    }
+
+    fn spread(&self, workers: usize) -> Result<Sample> {
+        let mut program = self.options.program.clone();
+        program.settings.retain(|setting| !setting.starts_with("workers"));
+        program.settings.push(format!("workers={workers}"));
+        let (cluster, uris) = self.cluster_of(&program, 32)?;
+        let cpu = settled_cpu(&cluster.pids())?;
+        let done = self.timed(&uris, "--rw=randwrite --bs=4k --iodepth=2")?;
+        Ok(sample(done, total_cpu(&cluster.pids()) - cpu))
     }
 
     fn fragmented(&self) -> Result<Sample> {
@@ -227,4 +245,20 @@ fn settled_cpu(pids: &[u32]) -> Result<f64> {
         }
     }
     Ok(cpu)
+}
+
+/// The thread that serves an empty volume, in /proc: it alone works for reads of holes.
+fn volume_worker(pid: u32, uris: &[String]) -> Result<PathBuf> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().map(|thread| thread.path());
+    let is_worker =
+        |thread: &PathBuf| std::fs::read(thread.join("comm")).is_ok_and(|it| it.starts_with(b"xsan-worker"));
+    let before: Vec<_> = threads.filter(is_worker).map(|thread| (thread_micros(&thread), thread)).collect();
+    fio(uris, "--rw=randread --bs=4k --size=8m")?;
+    let busiest = before.into_iter().max_by_key(|(before, thread)| thread_micros(thread).saturating_sub(*before));
+    Ok(busiest.ok_or("the daemon has no workers")?.1)
+}
+
+fn thread_micros(thread: &Path) -> u64 {
+    let times = std::fs::read_to_string(thread.join("schedstat")).unwrap_or_default();
+    times.split(' ').next().and_then(|nanos| nanos.parse::<u64>().ok()).unwrap_or(0) / 1000
 }

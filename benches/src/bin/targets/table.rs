@@ -10,6 +10,7 @@ const WRITE_QD32: Load = Load("--rw=randwrite --bs=4k --iodepth=32");
 const READ_QD32: Load = Load("--rw=randread --bs=4k --iodepth=32");
 const WRITE_64K: Load = Load("--rw=randwrite --bs=64k --iodepth=16");
 const WRITE_1M: Load = Load("--rw=write --bs=1m --iodepth=8");
+const READ_1M: Load = Load("--rw=read --bs=1m --iodepth=8");
 
 /// One sample for each round.
 pub type Samples = BTreeMap<Job, Vec<Sample>>;
@@ -37,7 +38,13 @@ const fn against_raw(name: &'static str, text: &'static str, load: Load, figure:
     Row { name, text, figure: (Job::Xsan(load), figure), baseline: Some((Job::Raw(load), figure)), target }
 }
 
-pub const ROWS: [Row; 12] = {
+/// The CPU time of the volume's worker, which limits the speed of one volume, against that of qemu-nbd.
+const fn worker_against_raw(name: &'static str, text: &'static str, load: Load, target: Target) -> Row {
+    Row { figure: (Job::Xsan(load), "worker_cpu_us"), ..against_raw(name, text, load, "cpu_us", target) }
+}
+
+/// The rows `worker-*`, `spread` and `fragmented` are goals. The others guard against regression on two shared cores.
+pub const ROWS: [Row; 16] = {
     use Target::{AtLeast, AtMost};
     [
         Row {
@@ -45,7 +52,7 @@ pub const ROWS: [Row; 12] = {
             text: "64 volumes at depth 2, 4k writes: rate against one volume at depth 32",
             figure: (Job::Many, "iops"),
             baseline: Some((Job::Xsan(WRITE_QD32), "iops")),
-            target: AtLeast(0.9),
+            target: AtLeast(0.7),
         },
         Row {
             name: "many-writes",
@@ -54,12 +61,32 @@ pub const ROWS: [Row; 12] = {
             baseline: None,
             target: AtMost(0.5),
         },
-        against_raw("write-qd32", "4k writes at depth 32: rate against raw", WRITE_QD32, "iops", AtLeast(1.0)),
-        against_raw("write-qd32-cpu", "4k writes at depth 32: CPU against raw", WRITE_QD32, "cpu_us", AtMost(1.5)),
-        against_raw("write-qd1", "4k writes at depth 1: rate against raw", WRITE_QD1, "iops", AtLeast(0.4)),
-        against_raw("read-qd32", "4k reads at depth 32: rate against raw", READ_QD32, "iops", AtLeast(1.5)),
-        against_raw("write-64k", "64k writes at depth 16: rate against raw", WRITE_64K, "iops", AtLeast(0.4)),
-        against_raw("write-1m-cpu", "1M writes: CPU against raw", WRITE_1M, "cpu_us", AtMost(3.5)),
+        against_raw("write-qd32", "4k writes at depth 32: rate against raw", WRITE_QD32, "iops", AtLeast(0.5)),
+        against_raw("write-qd32-cpu", "4k writes at depth 32: CPU against raw", WRITE_QD32, "cpu_us", AtMost(3.0)),
+        against_raw("write-qd1", "4k writes at depth 1: rate against raw", WRITE_QD1, "iops", AtLeast(0.2)),
+        against_raw("read-qd32", "4k reads at depth 32: rate against raw", READ_QD32, "iops", AtLeast(0.8)),
+        against_raw("write-64k", "64k writes at depth 16: rate against raw", WRITE_64K, "iops", AtLeast(0.17)),
+        against_raw("write-1m-cpu", "1M writes: CPU against raw", WRITE_1M, "cpu_us", AtMost(7.0)),
+        worker_against_raw(
+            "worker-write-1m",
+            "1M writes: CPU of the volume's worker against raw",
+            WRITE_1M,
+            AtMost(1.3),
+        ),
+        worker_against_raw("worker-read-1m", "1M reads: CPU of the volume's worker against raw", READ_1M, AtMost(1.0)),
+        worker_against_raw(
+            "worker-write-qd32",
+            "4k writes at depth 32: CPU of the volume's worker against raw",
+            WRITE_QD32,
+            AtMost(0.9),
+        ),
+        Row {
+            name: "spread",
+            text: "32 volumes at depth 2, 4k writes: CPU with 32 workers against one",
+            figure: (Job::Spread(32), "cpu_us"),
+            baseline: Some((Job::Spread(1), "cpu_us")),
+            target: AtMost(1.5),
+        },
         Row {
             name: "large",
             text: "random reads over a large volume, warm: device reads per read",
@@ -72,14 +99,14 @@ pub const ROWS: [Row; 12] = {
             text: "sequential reads after random overwrites: rate against before",
             figure: (Job::Fragmented, "iops"),
             baseline: Some((Job::Fragmented, "iops_before")),
-            target: AtLeast(0.8),
+            target: AtLeast(0.65),
         },
         Row {
             name: "idle",
             text: "64 idle volumes: CPU in % of a core",
             figure: (Job::Many, "idle_cpu_percent"),
             baseline: None,
-            target: AtMost(2.0),
+            target: AtMost(3.2),
         },
         Row {
             name: "workers",
@@ -146,8 +173,8 @@ pub fn markdown(rows: &[Evaluated]) -> String {
     for row in rows {
         let result = row.result.map_or_else(|| "failed".to_owned(), |result| format!("{result:.2}"));
         let target = match row.target {
-            Target::AtLeast(bound) => format!("≥ {bound:.1}"),
-            Target::AtMost(bound) => format!("≤ {bound:.1}"),
+            Target::AtLeast(bound) => format!("≥ {bound}"),
+            Target::AtMost(bound) => format!("≤ {bound}"),
         };
         let met = row.met.map_or("", |met| if met { "yes" } else { "no" });
         let [lowest, highest] = [f64::min, f64::max].map(|pick| row.rounds.iter().copied().reduce(pick).unwrap_or(0.0));
@@ -177,9 +204,9 @@ mod tests {
         ]);
         let table = markdown(&ROWS.map(|row| row.evaluate(&samples)));
         assert!(
-            table.contains("depth 1: rate against raw | 0.50 | ≥ 0.4 | yes | 0.20 to 0.60 | 200 against 950 IOPS |"),
+            table.contains("depth 1: rate against raw | 0.50 | ≥ 0.2 | yes | 0.20 to 0.60 | 200 against 950 IOPS |"),
             "{table}"
         );
-        assert!(table.contains("1M writes: CPU against raw | failed | ≤ 3.5 |  |  |  |"), "{table}");
+        assert!(table.contains("1M writes: CPU against raw | failed | ≤ 7 |  |  |  |"), "{table}");
     }
 }
