@@ -22,6 +22,9 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 const MADE: &str = "made";
 /// Holds a [`LogPosition`]. Earlier releases neither write nor read it.
 const LOG: &str = "log";
+/// That value is written with every shard, and padded to this length. A start takes time for each entry of the journal, but only
+/// the journal's bytes can be limited.
+const LOG_VALUE_BYTES: usize = 1024;
 /// Holds the stored free map. Earlier releases leave it as it is, and it then names a past epoch.
 const FREE_MAP: &str = "free";
 /// How often the index was made stable: a mark, and a file that never says more than the mark did. The engine (fjall 3.1,
@@ -214,7 +217,8 @@ impl ShardIndex for FjallIndex {
     }
 
     fn set_log_position(&self, LogPosition { epoch, frames }: LogPosition) -> IndexResult<()> {
-        let value = postcard::to_allocvec(&(epoch, frames)).map_err(|_| IndexError::Damaged)?;
+        let mut value = postcard::to_allocvec(&(epoch, frames)).map_err(|_| IndexError::Damaged)?;
+        value.resize(LOG_VALUE_BYTES, 0);
         insert(&self.marks, LOG.as_bytes(), &value)
     }
 
@@ -259,7 +263,10 @@ mod tests {
         drop(index);
         let index = FjallIndex::open_now(&directory).expect("sound");
         assert_eq!(index.log_position().expect("read"), position);
-        assert_eq!(index.marks.get("log").expect("read").as_deref(), Some(&[3, 0xac, 2][..]));
+        let padded = [&[3, 0xac, 2][..], &[0; 1021]].concat();
+        assert_eq!(index.marks.get("log").expect("read").as_deref(), Some(&padded[..]));
+        index.marks.insert("log", &padded[..3]).expect("written");
+        assert_eq!(index.log_position().expect("read"), position, "earlier releases do not pad it");
         drop(index);
         std::fs::remove_dir_all(directory).expect("removed");
     }
