@@ -23,5 +23,5 @@ pub use store::{
 };
 pub use volume::{
     AckPolicy, Health, Piece, SegmentMemory, Snapshot, Tuning, Volume, VolumeConfig, VolumeCounters, VolumeStatus,
-    WaitReason,
+    WaitReason, WritePaths,
 };

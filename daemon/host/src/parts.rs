@@ -39,11 +39,38 @@ pub struct HostOptions {
     pub page_cache_bytes: usize,
     /// The tuning of the volume engine.
     pub tuning: Tuning,
+    /// Small appends of several volumes may share a device write (RFC 0051).
+    pub shares_writes: bool,
+}
+
+impl HostOptions {
+    /// The write paths that [`HostOptions::without`] knows.
+    pub const WRITE_PATHS: [&str; 4] = ["rows", "bands", "choice", "shared"];
+
+    /// Turns a write path off, so that a benchmark can measure its gain. `None`: there is no such path.
+    #[must_use]
+    pub fn without(mut self, write_path: &str) -> Option<Self> {
+        let paths = &mut self.tuning.write_paths;
+        *match write_path {
+            "rows" => &mut paths.rows,
+            "bands" => &mut paths.bands,
+            "choice" => &mut paths.choice,
+            "shared" => &mut self.shares_writes,
+            _ => return None,
+        } = false;
+        Some(self)
+    }
 }
 
 impl Default for HostOptions {
     fn default() -> Self {
-        Self { backend: Backend::Auto, arena_bytes: 96 << 20, page_cache_bytes: usize::MAX, tuning: Tuning::default() }
+        Self {
+            backend: Backend::Auto,
+            arena_bytes: 96 << 20,
+            page_cache_bytes: usize::MAX,
+            tuning: Tuning::default(),
+            shares_writes: true,
+        }
     }
 }
 
@@ -95,6 +122,7 @@ impl Parts {
         let identity = Identity::read(dir)?.ok_or_else(|| ClusterError::NoMember(dir.to_owned()))?;
         let buffers = budget.buffers(env, options.arena_bytes);
         let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
+        let storage = storage.with_shared_writes(options.shares_writes);
         // A full system disk must not keep the daemon from starting.
         let storage = storage.with_progress_directory(OsDirectory::open(env, dir.join("backfill")).await.ok());
         let endpoint = Endpoint::new(env, buffers.clone(), identity.cluster, identity.node)

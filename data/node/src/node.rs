@@ -56,6 +56,7 @@ pub struct NodeConfig {
     node: NodeId,
     buffers: BufPool,
     awaits_map: bool,
+    shares_writes: bool,
     locations: Arc<LocationMemory>,
 }
 
@@ -63,7 +64,7 @@ impl NodeConfig {
     /// A node of `cluster`; memory for I/O comes from `buffers`.
     #[must_use]
     pub fn new(cluster: ClusterId, node: NodeId, buffers: BufPool) -> Self {
-        Self { cluster, node, buffers, awaits_map: false, locations: Arc::default() }
+        Self { cluster, node, buffers, awaits_map: false, shares_writes: true, locations: Arc::default() }
     }
 
     /// Its devices cache shard locations in this memory.
@@ -77,6 +78,12 @@ impl NodeConfig {
     #[must_use]
     pub fn awaiting_map(self) -> Self {
         Self { awaits_map: true, ..self }
+    }
+
+    /// Whether small appends of several volumes may share a device write (RFC 0051). Benchmarks turn that off.
+    #[must_use]
+    pub fn with_shared_writes(self, shares_writes: bool) -> Self {
+        Self { shares_writes, ..self }
     }
 }
 
@@ -189,7 +196,7 @@ impl Node {
         // Held over both: a map that comes meanwhile reaches it either way.
         let map = self.map.read().unwrap_or_else(PoisonError::into_inner);
         match &*map {
-            Some(map) => device.set_map(Arc::clone(map)),
+            Some(map) => device.set_map(Arc::clone(map), config.shares_writes),
             None if config.awaits_map => device.await_map(),
             None => {}
         }
@@ -290,7 +297,7 @@ impl Node {
             *known = Some(Arc::clone(map));
         }
         for device in self.all() {
-            device.set_map(Arc::clone(map));
+            device.set_map(Arc::clone(map), self.config.shares_writes);
         }
     }
 

@@ -95,14 +95,14 @@ impl Device {
     }
 
     /// From here on puts of positions that are others' are refused.
-    pub(crate) fn set_map(&self, map: Arc<dyn Assignment>) {
+    pub(crate) fn set_map(&self, map: Arc<dyn Assignment>, shares_writes: bool) {
         if map.allows_physical_sectors() && self.disk.physical_sector() > 512 {
             self.sector.store(4096, Ordering::Relaxed);
         }
         let unthrottled_pools = map.unthrottled_pools();
         let mut inner = self.lock();
         inner.places.unthrottled_pools = unthrottled_pools;
-        inner.sharing.is_allowed |= map.allows_shared_writes();
+        inner.sharing.is_allowed |= shares_writes && map.allows_shared_writes();
         if inner.places.map.as_ref().is_none_or(|known| known.epoch() < map.epoch()) {
             inner.places.map = Some(map);
         }

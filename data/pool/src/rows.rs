@@ -11,7 +11,7 @@ use crate::encode::{Body, encode_row};
 use crate::hasher::ShardHasher;
 use crate::pool::Shared;
 use crate::room::insist;
-use crate::task::{Pacer, worker_for};
+use crate::task::{LARGE_BAND_BYTES, Pacer, helper_worker};
 use crate::view::Link;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -250,7 +250,7 @@ impl Inner {
         match work {
             Some(work) => {
                 // No append is in flight, so a change of the worker, and with it of the connections, reorders none.
-                let other = worker_for(&self.shared.env, bytes, || self.segment.number);
+                let other = helper_worker(&self.shared.env, self.segment.number).filter(|_| bytes >= LARGE_BAND_BYTES);
                 other.as_ref().unwrap_or(&self.shared.env).spawn("rows", run(Arc::clone(self), work));
             }
             None => self.wake.notify_one(),

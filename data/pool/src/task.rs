@@ -55,12 +55,14 @@ pub(crate) fn run_beside<T: Send + 'static>(
     })
 }
 
-/// From this size on, a request costs much more than the two wake-ups of a move to another worker.
-const LARGE_BYTES: u64 = 256 << 10;
+/// From this size on, a read costs much more than the two wake-ups of a move to another worker.
+pub(crate) const LARGE_READ_BYTES: u64 = 256 << 10;
+/// The same for a band, which needs parity, hashes and a call to every position.
+pub(crate) const LARGE_BAND_BYTES: u64 = 32 << 10;
 /// Large requests use so many workers after the volume's own. They are usually on its NUMA node.
 const NEIGHBORS: u64 = 4;
 
-/// Another worker for the parity, checksums and TLS of a request, if it is large.
-pub(crate) fn worker_for(env: &Env, bytes: u64, spread: impl FnOnce() -> u64) -> Option<Env> {
-    if bytes < LARGE_BYTES { None } else { env.on_other_worker(spread() % NEIGHBORS) }
+/// Another worker for the parity, checksums and TLS of a large request.
+pub(crate) fn helper_worker(env: &Env, spread: u64) -> Option<Env> {
+    env.on_other_worker(spread % NEIGHBORS)
 }

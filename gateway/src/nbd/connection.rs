@@ -19,6 +19,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use xsan_env::net::WorkerStream;
 use xsan_env::{Moment, Stream};
 
 /// Option data that is looked at; longer is thrown away and answered with TOO_BIG.
@@ -76,19 +77,9 @@ where
 
 /// As [`serve`], but the transmission runs on the export's worker.
 pub(crate) async fn serve_on_worker(shared: Arc<Shared>, stream: Stream, tls: Tls, guard: Arc<Guard>) {
-    let Some(mut connection) = negotiate(&shared, stream, &tls, &guard).await else { return };
+    let Some(connection) = negotiate(&shared, WorkerStream::from(stream), &tls, &guard).await else { return };
     let worker = shared.worker_for(&*connection.export);
-    let transmission = async move {
-        let stream = match &mut connection.channel {
-            Channel::Plain(stream) => stream,
-            Channel::Tls(stream) => stream.get_mut().0.get_mut(),
-        };
-        match stream.register_here() {
-            Ok(()) => connection.transmit(&shared, &guard).await,
-            Err(error) => tracing::warn!(peer = guard.peer().address, %error, "cannot move a connection to its worker"),
-        }
-    };
-    worker.run("nbd connection", transmission).await;
+    worker.run("nbd connection", async move { connection.transmit(&shared, &guard).await }).await;
 }
 
 async fn negotiate<S>(shared: &Arc<Shared>, mut stream: S, tls: &Tls, guard: &Arc<Guard>) -> Option<Negotiated<S>>

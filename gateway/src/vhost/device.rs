@@ -28,6 +28,7 @@ use std::task::{Context, Poll};
 use xsan_env::Stream;
 use xsan_env::inflight::InFlight;
 use xsan_env::shared::{Event, SharedFile, Signal};
+use xsan_env::workers::LastWorker;
 
 /// The number of request queues that a virtio disk offers.
 pub const QUEUES_MAX: usize = 16;
@@ -125,6 +126,7 @@ struct Device {
     stopping: Option<(usize, Header)>,
     /// QEMU hears there that the disk has another size.
     back_channel: Option<Stream>,
+    worker: LastWorker,
 }
 
 /// Serves a connection to the only export that is offered.
@@ -154,11 +156,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
     worker.run("virtio disk", transmit(shared, stream, export, name, guard)).await;
 }
 
-async fn transmit(shared: Arc<Shared>, mut stream: Stream, export: Arc<dyn Export>, name: String, guard: Arc<Guard>) {
-    if let Err(error) = stream.register_here() {
-        tracing::warn!(volume = name, %error, "cannot move a connection to its worker");
-        return;
-    }
+async fn transmit(shared: Arc<Shared>, stream: Stream, export: Arc<dyn Export>, name: String, guard: Arc<Guard>) {
     tracing::info!(volume = name, peer = guard.peer().address, "vhost-user client connected");
     let mut device = Device {
         account: shared.admission.account(),
@@ -179,6 +177,7 @@ async fn transmit(shared: Arc<Shared>, mut stream: Stream, export: Arc<dyn Expor
         ops: InFlight::default(),
         stopping: None,
         back_channel: None,
+        worker: LastWorker::default(),
         shared,
     };
     let end = poll_fn(|context| device.poll_run(context)).await;
@@ -209,8 +208,19 @@ impl Device {
         }
     }
 
+    /// Lets this worker watch the socket and the queues, so that their events need no other thread.
+    fn register_here(&mut self) -> std::io::Result<()> {
+        for ring in &mut self.rings {
+            ring.kick = ring.kick.take().map(Event::register_here).transpose()?;
+        }
+        self.stream.register_here()
+    }
+
     /// Does what there is to do.
     fn run(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        if self.worker.has_changed() {
+            self.register_here()?;
+        }
         loop {
             let order = self.guard.session().order(context);
             if order >= Order::Cut || order == Order::Drain && self.ops.is_empty() {

@@ -13,3 +13,4 @@ mod support;
 mod tls;
 mod transmission;
 mod waiting;
+mod workers;

@@ -1,7 +1,7 @@
 //! A server on exports in memory, and exports that can be held up or made to fail.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::watch;
 use xsan_env::net::Stream;
 use xsan_env::runtime::BoxFuture;
@@ -32,6 +32,7 @@ pub struct Held {
     held: watch::Sender<bool>,
     failure: Mutex<Option<ExportError>>,
     pub started: watch::Sender<usize>,
+    pub worker: OnceLock<Env>,
 }
 
 impl Held {
@@ -47,6 +48,7 @@ impl Held {
             held: watch::Sender::new(false),
             failure: Mutex::new(None),
             started: watch::Sender::new(0),
+            worker: OnceLock::new(),
         })
     }
 
@@ -102,6 +104,9 @@ impl Held {
 impl Export for Held {
     fn key(&self) -> String {
         self.inner.key()
+    }
+    fn worker(&self) -> Option<Env> {
+        self.worker.get().cloned()
     }
     fn is_shared(&self) -> bool {
         self.is_shared.load(Ordering::Relaxed)
@@ -189,7 +194,12 @@ impl World {
         Self::serving(OsRuntime::current(), export, others, Limits::default())
     }
 
-    fn serving(env: Env, export: Arc<Held>, others: impl IntoIterator<Item = Arc<dyn Export>>, limits: Limits) -> Self {
+    pub fn serving(
+        env: Env,
+        export: Arc<Held>,
+        others: impl IntoIterator<Item = Arc<dyn Export>>,
+        limits: Limits,
+    ) -> Self {
         let exports = MemoryExports::new([Arc::clone(&export) as Arc<dyn Export>].into_iter().chain(others));
         let server = Server::new(env.clone(), pool(), Arc::new(exports), limits);
         Self { env, server, export }

@@ -7,10 +7,12 @@ mod files;
 mod listen;
 mod pipe;
 mod watch;
+mod worker_stream;
 
 pub use listen::{Dialer, Listener, UnixOptions};
 pub use pipe::Pipe;
 pub use watch::Watch;
+pub use worker_stream::WorkerStream;
 
 use crate::blocking::{Queue, Threads};
 use crate::descriptors::Purpose;

@@ -32,6 +32,14 @@ impl Event {
         Ok(Self(unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?))
     }
 
+    /// Lets the caller's runtime watch it from now on.
+    ///
+    /// # Errors
+    /// Those of the operating system.
+    pub fn register_here(self) -> io::Result<Self> {
+        Self::new(SharedFile(self.0.into_inner()))
+    }
+
     /// Ready once for all that happened since the last time.
     ///
     /// # Errors

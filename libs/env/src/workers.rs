@@ -2,19 +2,23 @@
 //!
 //! The [`Env`] that [`start`] returns starts each task on the caller's worker, or on the control runtime if the caller is not a worker.
 //! [`Env::assign`], [`Env::on_worker`] and [`Env::on_control`] return one that is bound to a thread. Without workers, as in the
-//! simulator, they return a clone.
+//! simulator, they return a clone. Volumes and guest connections later change their worker with the load (RFC 0081).
+
+mod assignment;
+mod balance;
 
 use crate::blocking::Queue;
 use crate::os::{self, OsRuntime};
 use crate::runtime::{BoxFuture, Env, Moment, Runtime, TaskHandle};
 use crate::topology::{self, NumaNode};
+use assignment::{Assignment, Balancer, CpuClock};
 use futures::FutureExt;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -88,8 +92,9 @@ fn start_on(nodes: Vec<Option<NumaNode>>) -> io::Result<Env> {
     let id = GROUPS.fetch_add(1, Ordering::Relaxed);
     let control = OsRuntime::new(Handle::try_current().map_err(io::Error::other)?)?.for_daemon();
     let assigned = Mutex::new(vec![Assigned::default(); nodes.len()]);
+    let balancer = Balancer::new(nodes.len());
     let workers = nodes.into_iter().enumerate().map(|(number, node)| Worker::start(id, number, node));
-    let group = Group { id, control, workers: workers.collect::<io::Result<_>>()?, assigned };
+    let group = Group { id, control, workers: workers.collect::<io::Result<_>>()?, assigned, balancer };
     Ok(Placement::env(&Arc::new(group), Target::Caller))
 }
 
@@ -101,6 +106,9 @@ pub(crate) fn current() -> Option<usize> {
 struct Worker {
     handle: Handle,
     numa_node: Option<usize>,
+    cpu_clock: CpuClock,
+    /// It was overloaded or served guests when the workers were last compared.
+    is_occupied: AtomicBool,
     /// Dropping it stops the thread.
     _running: oneshot::Sender<()>,
 }
@@ -119,13 +127,14 @@ impl Worker {
                 Ok(runtime) => runtime,
                 Err(error) => return drop(started.send(Err(error))),
             };
-            drop(started.send(Ok(runtime.handle().clone())));
+            drop(started.send(Ok((runtime.handle().clone(), CpuClock::of_this_thread()))));
             CURRENT.set(Some((group, number)));
             let _ = runtime.block_on(stopped);
             CURRENT.set(None);
             drop(EARLIEST.take());
         })?;
-        Ok(Self { handle: handle.recv().map_err(io::Error::other)??, numa_node, _running: running })
+        let (handle, cpu_clock) = handle.recv().map_err(io::Error::other)??;
+        Ok(Self { handle, numa_node, cpu_clock, is_occupied: false.into(), _running: running })
     }
 }
 
@@ -135,6 +144,7 @@ struct Group {
     control: OsRuntime,
     workers: Vec<Worker>,
     assigned: Mutex<Vec<Assigned>>,
+    balancer: Balancer,
 }
 
 impl Group {
@@ -155,12 +165,11 @@ fn least_loaded(assigned: &[Assigned], work: Work, is_near: impl Fn(usize) -> bo
 }
 
 /// Where tasks start.
-#[derive(Clone, Copy)]
 enum Target {
     Caller,
     Control,
-    /// With the work that counts as assigned to it.
-    Worker(usize, Option<Work>),
+    Worker(usize),
+    Assigned(Arc<Assignment>),
 }
 
 /// The workers of a process, and the thread on which one [`Env`] starts its tasks.
@@ -176,19 +185,32 @@ impl Placement {
 
     /// The worker for a task that the calling thread starts; `None` is the control runtime.
     fn worker(&self) -> Option<usize> {
-        match self.target {
+        match &self.target {
             Target::Caller => self.group.current(),
             Target::Control => None,
-            Target::Worker(number, _) => Some(number),
+            Target::Worker(number) => Some(*number),
+            Target::Assigned(assignment) => Some(assignment.worker()),
+        }
+    }
+
+    /// The assignment that its tasks follow, if that can move.
+    fn movable(&self) -> Option<&Arc<Assignment>> {
+        match &self.target {
+            Target::Assigned(assignment) if assignment.is_movable() && self.group.workers.len() > 1 => Some(assignment),
+            _ => None,
         }
     }
 }
 
-impl Drop for Placement {
-    fn drop(&mut self) {
-        if let Target::Worker(number, Some(work)) = self.target {
-            self.group.assigned()[number][work as usize] -= 1;
-        }
+/// Notices that a task has changed its worker. It must then register its sockets there.
+#[derive(Debug, Default)]
+pub struct LastWorker(Option<usize>);
+
+impl LastWorker {
+    /// Whether the caller runs on another worker than at the last call. Before the first one, it ran on none.
+    pub fn has_changed(&mut self) -> bool {
+        let now = current();
+        std::mem::replace(&mut self.0, now) != now
     }
 }
 
@@ -210,6 +232,9 @@ impl Runtime for Placement {
     }
 
     fn spawn(&self, name: &'static str, task: BoxFuture<'static, ()>) -> TaskHandle {
+        if let Some(assignment) = self.movable() {
+            return assignment.spawn(name, task);
+        }
         match self.worker() {
             Some(number) => os::spawn_on(&self.group.workers[number].handle, name, task),
             None => self.group.control.spawn(name, task),
@@ -292,14 +317,18 @@ impl Env {
     /// Starts its tasks on this worker, modulo the number of workers.
     #[must_use]
     pub fn on_worker(&self, number: usize) -> Self {
-        self.bound(|group| Target::Worker(number % group.workers.len(), None))
+        self.bound(|group| Target::Worker(number % group.workers.len()))
     }
 
-    /// Starts its tasks on the `nth` worker after the caller's, never on that one. `None`: the caller is no worker, or the only one.
+    /// Starts its tasks on the `nth` worker after the caller's, never on that one. Workers that are overloaded or serve guests are
+    /// skipped, unless all are. `None`: the caller is no worker, or the only one.
     #[must_use]
     pub fn on_other_worker(&self, nth: u64) -> Option<Self> {
-        let own = self.current_worker()?;
-        Some(self.on_worker(own + 1 + nth.checked_rem(self.workers() as u64 - 1)? as usize))
+        let (own, workers) = (self.current_worker()?, &self.placement()?.group.workers);
+        let others = || (own + 1..workers.len()).chain(0..own);
+        let spare = || others().filter(|other| !workers[*other].is_occupied.load(Ordering::Relaxed));
+        let chosen = nth.checked_rem(spare().count() as u64).and_then(|nth| spare().nth(nth as usize));
+        Some(self.on_worker(chosen.or_else(|| others().nth(nth.checked_rem(workers.len() as u64 - 1)? as usize))?))
     }
 
     /// Starts its tasks on the control runtime, which serves no guests.
@@ -310,6 +339,8 @@ impl Env {
 
     /// Starts its tasks on the worker that has the least of this work. It counts as assigned until the last clone is dropped.
     /// A worker that calls this keeps the work itself, because it is going to use it.
+    ///
+    /// The tasks of a volume or a guest connection may move to another worker together, at any await.
     #[must_use]
     pub fn assign(&self, work: Work) -> Self {
         self.assign_near(work, None)
@@ -322,18 +353,40 @@ impl Env {
             let is_near = |number: usize| group.workers[number].numa_node == numa_node;
             let number = group.current().unwrap_or_else(|| least_loaded(&assigned, work, is_near));
             assigned[number][work as usize] += 1;
-            Target::Worker(number, Some(work))
+            Target::Assigned(Assignment::new(group, work, number))
         })
     }
 
-    fn bound(&self, target: impl FnOnce(&Group) -> Target) -> Self {
+    fn movable(&self) -> Option<&Arc<Assignment>> {
+        self.placement()?.movable()
+    }
+
+    /// Keeps its tasks on their worker, or lets them move again. Only one of these tasks may call it.
+    pub fn pin_to_worker(&self, is_pinned: bool) {
+        self.movable().inspect(|assignment| assignment.pin(is_pinned));
+    }
+
+    /// Whether its tasks move as soon as they are not pinned. The task that unpins them is polled again after the move.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        self.movable().is_some_and(|assignment| assignment.is_moving())
+    }
+
+    /// Moves its tasks to this worker, modulo the number of workers, after one of them has next run. Does nothing unless it is from
+    /// [`Env::assign`], or while another move is pending.
+    pub fn move_to_worker(&self, number: usize) {
+        self.movable().inspect(|assignment| assignment.request_move(number % self.workers()));
+    }
+
+    fn bound(&self, target: impl FnOnce(&Arc<Group>) -> Target) -> Self {
         match self.placement() {
             Some(Placement { group, .. }) => Placement::env(group, target(group)),
             None => self.clone(),
         }
     }
 
-    /// Runs `work` on the thread on which this starts its tasks: in the caller's task if that is already there, otherwise in a new one.
+    /// Runs `work` on the thread on which this starts its tasks: in the caller's task if that is already there and need not move,
+    /// otherwise in a new one.
     /// Dropping the future cancels the work at its next await.
     pub fn run<T: Send + 'static>(
         &self,
@@ -341,7 +394,7 @@ impl Env {
         work: impl Future<Output = T> + Send + 'static,
     ) -> BoxFuture<'static, T> {
         let work: BoxFuture<'static, T> = Box::pin(work);
-        if self.placement().is_none_or(|placement| placement.worker() == placement.group.current()) {
+        if self.placement().is_none_or(|it| it.movable().is_none() && it.worker() == it.group.current()) {
             return work;
         }
         let (done, outcome) = oneshot::channel();

@@ -307,7 +307,7 @@ impl Shared {
         let shaken = self.shake(entry, stream, address);
         let shaken = self.until_ordered(entry, self.endpoint.env.timeout(limit, shaken)).await;
         let Some(shaken) = shaken else { return Ok(()) };
-        let (mut transport, input, peer) = match shaken.unwrap_or(Err(ConnectError::Silent))? {
+        let (transport, input, peer) = match shaken.unwrap_or(Err(ConnectError::Silent))? {
             Shaken::Peer(peer) => *peer,
             Shaken::Joiner(stream, address) => {
                 let joined = self.let_join(*stream, address);
@@ -326,11 +326,7 @@ impl Shared {
             Class::Control => self.endpoint.env.on_control(),
         };
         let (shared, entry) = (Arc::clone(self), Arc::clone(entry));
-        let session = async move {
-            transport.stream_mut().register_here().map_err(ConnectError::Io)?;
-            session::run(&shared, &entry, transport, input, peer).await
-        };
-        env.run("wire-session", session).await
+        env.run("wire-session", async move { session::run(&shared, &entry, transport, input, peer).await }).await
     }
 
     /// Runs a handshake; `None`: the server stops, or a newer connection has taken this one's place.

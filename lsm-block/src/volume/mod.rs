@@ -68,6 +68,23 @@ pub enum AckPolicy {
     Persisted,
 }
 
+/// The alternatives to the journal. Benchmarks turn them off to measure their gain; all are read in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WritePaths {
+    /// Large writes go directly to their shards (P9).
+    pub rows: bool,
+    /// So do concurrent small writes (RFC 0025). This needs `rows`.
+    pub bands: bool,
+    /// They take the journal instead while that is measured to be faster.
+    pub choice: bool,
+}
+
+impl Default for WritePaths {
+    fn default() -> Self {
+        Self { rows: true, bands: true, choice: true }
+    }
+}
+
 /// Bounds of a volume; the defaults need no tuning.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
@@ -77,6 +94,8 @@ pub struct Tuning {
     pub batches_in_flight: usize,
     /// For so long bands or the journal are tried, to see which is faster (RFC 0025).
     pub way_turn: Duration,
+    /// The write paths in use.
+    pub write_paths: WritePaths,
     /// Segments being sealed before writes wait.
     pub seals_in_flight: usize,
     /// How long I/O waits for nodes to return.
@@ -108,6 +127,7 @@ impl Default for Tuning {
             segment_bytes: crate::segment::SEGMENT_BYTES,
             batches_in_flight: 3,
             way_turn: Duration::from_millis(200),
+            write_paths: WritePaths::default(),
             seals_in_flight: 2,
             io_timeout: Duration::from_secs(60),
             read_window: Duration::from_millis(500),

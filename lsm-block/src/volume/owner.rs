@@ -95,6 +95,7 @@ impl Owner {
             // Calls that fail immediately can produce events without end. Let other tasks run.
             tokio::task::coop::consume_budget().await;
         }
+        self.shared.env.pin_to_worker(false);
         self.fail_requests();
         self.shared.note_activity();
     }
@@ -200,7 +201,7 @@ impl Owner {
         while self.writer.takes_requests(self.backpressure()) && self.writer.has_backlog() {
             // New requests join those that have waited.
             self.writer.take_requests();
-            if self.writer.gathers() || !self.build_batch() {
+            if self.writer.waits_for_more() || !self.build_batch() {
                 break;
             }
             self.cleaner.note_written(&self.writer.cx, self.writer.written_bytes());
@@ -225,12 +226,14 @@ impl Owner {
         self.start_idle_timer();
         self.writer.start_stall_timer(self.backpressure());
         self.writer.sample_activity();
+        // Appends keep their order only on the connections of one worker.
+        self.shared.env.pin_to_worker(self.writer.is_appending());
     }
 
     fn backpressure(&self) -> Backpressure {
         Backpressure {
             is_delta_full: self.checkpoints.is_delta_full(),
-            is_held: self.barrier.holds_writes(),
+            is_held: self.barrier.holds_writes() || self.shared.env.is_moving(),
             is_paced: self.cleaner.delays_writes(),
         }
     }

@@ -32,6 +32,7 @@ mod silent_loss;
 mod slow_register;
 mod snapshots;
 mod stall;
+mod workers;
 
 use clock::in_jumping_time;
 use futures::future::join_all;

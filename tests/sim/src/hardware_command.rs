@@ -4,7 +4,9 @@ use crate::{number, show_logs};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use xsan_sim::daemons::hardware::{Cache, DiskProfile, ImageStore, Job, Row, Selection, Variant, measure};
+use xsan_sim::daemons::hardware::{
+    Cache, DiskProfile, ImageStore, Job, Row, Selection, Variant, compare_write_paths, measure,
+};
 
 pub const HELP: &str = "\
 xsan-sim --hardware: measure background jobs on modelled disks and links. A LIST is separated by commas.
@@ -13,6 +15,7 @@ xsan-sim --hardware: measure background jobs on modelled disks and links. A LIST
   --job LIST       rebuild-disk, rebuild-host, drain-disk, drain-host, add-host, pause, restart-source,
                    restart-target, scrub, stall (default: all)
   --variant LIST   Of the first five jobs: quiet, guests, twice (default: all)
+  --write-paths    Instead of jobs, compare the rates of writes with each write path turned off
   --gbe N          The speed of the links in Gbit/s (default: 25)
   --rate N         The rate of the disks in MB/s, instead of that of their profile
   --cache MODE     write-back or write-through (default: write-back for hard disks only)
@@ -31,6 +34,7 @@ xsan-sim --hardware: measure background jobs on modelled disks and links. A LIST
 struct Arguments {
     selection: Selection,
     images: ImageDirectory,
+    write_paths: bool,
     explain: bool,
     json: bool,
     check: bool,
@@ -97,6 +101,7 @@ fn parse() -> Result<Arguments, String> {
             "--images" => arguments.images.0 = Some(words.next().ok_or("--images needs a directory")?.into()),
             "--trace" => selection.print = true,
             "--logs" => show_logs(),
+            "--write-paths" => arguments.write_paths = true,
             "--explain" => arguments.explain = true,
             "--limit" => {
                 let text = words.next().unwrap_or_default();
@@ -117,8 +122,17 @@ fn parse() -> Result<Arguments, String> {
     Ok(arguments)
 }
 
+fn print_write_paths(selection: &Selection, json: bool) -> ExitCode {
+    let mut rows = Vec::new();
+    let compared = compare_write_paths(selection, |row| if json { rows.push(row) } else { println!("{row}") });
+    if json {
+        println!("{:#}", serde_json::json!({ "gbe": selection.link.gigabits, "rows": rows }));
+    }
+    compared.inspect_err(|failure| eprintln!("{failure}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
 pub fn run() -> ExitCode {
-    let Arguments { selection, images, explain, json, check, limits } = match parse() {
+    let Arguments { selection, images, write_paths, explain, json, check, limits } = match parse() {
         Ok(arguments) => arguments,
         Err(message) => {
             eprintln!("{message}");
@@ -127,6 +141,9 @@ pub fn run() -> ExitCode {
     };
     if !json {
         println!("Modelled: rs(4,2), {} GbE; CPU time is not modelled.", selection.link.gigabits);
+    }
+    if write_paths {
+        return print_write_paths(&selection, json);
     }
     let mut rows = Vec::new();
     measure(&selection, &images, |row| {

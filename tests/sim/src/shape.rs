@@ -38,6 +38,8 @@ pub struct Shape {
     pub disk_delay_max: Duration,
     /// Bounds of the volumes.
     pub tuning: Tuning,
+    /// Small appends of several volumes may share a device write. Only complete daemons heed it.
+    pub shares_writes: bool,
     /// How many seconds a host may be away before its data is rebuilt on the others, if that is to happen.
     pub rebuild_after: Option<u32>,
     /// How patient the cluster is with nodes that are not heard.
@@ -93,6 +95,7 @@ impl Shape {
                 segment_bytes: 1 << 20,
                 batches_in_flight: dice.between(1, 4) as usize,
                 way_turn: millis(dice.clone().between(1, 200)),
+                write_paths: Default::default(),
                 seals_in_flight: dice.between(1, 3) as usize,
                 io_timeout: Duration::from_secs(30),
                 read_window: millis(dice.between(5, 300)),
@@ -107,6 +110,7 @@ impl Shape {
                 // By a copy of the dice: seeds that were found before mean what they meant.
                 index: index_policy(&mut dice.clone()),
             },
+            shares_writes: true,
             room,
             idle: match dice.chance(300) {
                 true => (0..dice.between(3, 12)).map(|_| VolumeShape::draw(dice, pools, IDLE_BYTES)).collect(),

@@ -2,6 +2,7 @@
 
 use crate::metrics::series;
 use std::path::Path;
+use std::time::Duration;
 use xsan_tests::cluster::connect;
 use xsan_tests::{Cluster, eventually};
 
@@ -22,7 +23,7 @@ fn control_sleeps(pid: i32) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn volumes_and_connections_are_spread_over_the_workers() {
+async fn light_volumes_come_to_share_a_worker_while_guests_use_them() {
     let mut cluster = Cluster::new(&["--processes", "--nodes", "3", "--device-size", "1GiB", "--workers", "2"]);
     cluster.start();
     let mut guests = Vec::new();
@@ -34,9 +35,19 @@ async fn volumes_and_connections_are_spread_over_the_workers() {
         assert_eq!(guest.read(1 << 20, 1 << 20).await.expect("a read"), vec![2; 1 << 20]);
         guests.push(guest);
     }
-    assert_eq!(per_worker(&cluster.home(), "volumes"), [1.0, 1.0]);
-    let connections = per_worker(&cluster.dir().join("n2"), "connections");
-    assert!(connections.len() == 2 && !connections.contains(&0.0), "{connections:?}");
+    for round in 1_u64.. {
+        let data = round.to_le_bytes().repeat(512);
+        for (guest, block) in (0..16).map(|request| (request % 2, request as u64 * 4096)) {
+            guests[guest].write(block, &data, 0).await.expect("a write");
+            assert_eq!(guests[guest].read(block, 4096).await.expect("a read"), data);
+            // The pause keeps the load light.
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        match per_worker(&cluster.home(), "volumes") {
+            volumes if volumes == [2.0, 0.0] => break,
+            volumes => assert!(round < 300, "{volumes:?}"),
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -44,6 +44,7 @@ pub struct Storage {
     buffers: BufPool,
     budget: Budget,
     progress_directory: Option<Arc<dyn Directory>>,
+    shares_writes: bool,
 }
 
 impl Storage {
@@ -56,6 +57,7 @@ impl Storage {
             buffers: buffers.clone(),
             budget: Budget::default(),
             progress_directory: None,
+            shares_writes: true,
         }
     }
 
@@ -63,6 +65,12 @@ impl Storage {
     #[must_use]
     pub fn with_budget(self, budget: Budget) -> Self {
         Self { budget, ..self }
+    }
+
+    /// See [`NodeConfig::with_shared_writes`].
+    #[must_use]
+    pub fn with_shared_writes(self, shares_writes: bool) -> Self {
+        Self { shares_writes, ..self }
     }
 
     /// The host saves the progress of drains in this directory.
@@ -131,6 +139,7 @@ impl Storage {
     /// None that is known.
     pub async fn open_node(&self, cluster: ClusterId, id: NodeId) -> Result<Arc<Node>, ClusterError> {
         let config = NodeConfig::new(cluster, id, self.buffers.clone()).with_location_memory(&self.budget.locations);
+        let config = config.with_shared_writes(self.shares_writes);
         let node = Node::open(&self.env, config.awaiting_map(), Vec::new()).await;
         node.map_err(|error| ClusterError::Node { node: id.to_string(), reason: error.to_string() })
     }

@@ -54,7 +54,8 @@ impl Stream {
     /// `WouldBlock`: the peer does not read; `Unsupported`: not a unix socket; those of the connection.
     pub fn write_with_file(&self, from: &[u8], file: Option<&SharedFile>) -> io::Result<()> {
         let Self::Unix(stream) = self else { return Err(io::ErrorKind::Unsupported.into()) };
-        let sent = stream.try_io(Interest::WRITABLE, || send(stream, from, file))?;
+        // Not through the runtime, which does not know yet that a newly registered socket is writable.
+        let sent = send(stream, from, file)?;
         if sent == from.len() { Ok(()) } else { Err(io::ErrorKind::WriteZero.into()) }
     }
 }

@@ -101,3 +101,77 @@ async fn a_buffer_returns_to_the_pool_of_its_worker() {
     assert_ne!(first, second);
     assert_eq!([address_on(0).await, address_on(1).await], [first, second]);
 }
+
+/// A task of `env` that answers each question with its worker, after it has pinned or unpinned itself.
+fn pinner(env: &Env) -> (TaskHandle, impl AsyncFn(bool) -> Option<usize>) {
+    let (ask, mut questions) = tokio::sync::mpsc::channel::<(bool, oneshot::Sender<_>)>(1);
+    let own = env.clone();
+    let task = env.spawn("test", async move {
+        while let Some((is_pinned, answer)) = questions.recv().await {
+            own.pin_to_worker(is_pinned);
+            // A move happens here.
+            crate::yield_now().await;
+            answer.send(current()).expect("the test waits");
+        }
+    });
+    (task, async move |is_pinned| {
+        let (answer, worker) = oneshot::channel();
+        ask.send((is_pinned, answer)).await.expect("it runs");
+        worker.await.expect("it answers")
+    })
+}
+
+#[tokio::test]
+async fn the_tasks_of_a_volume_move_together_unless_they_are_pinned() {
+    let env = start(2).expect("workers");
+    let volume = env.assign(Work::Volume);
+    let (task, worker_if_pinned) = pinner(&volume);
+    assert_eq!(worker_if_pinned(true).await, Some(0));
+    volume.move_to_worker(1);
+    assert_eq!([worker_of(&volume).await, worker_if_pinned(true).await], [Some(0); 2]);
+    assert!(volume.is_moving());
+    assert_eq!([worker_if_pinned(false).await, worker_of(&volume).await], [Some(1); 2]);
+    assert_eq!(env.worker_loads().iter().map(|load| load.volumes).collect::<Vec<_>>(), [0, 1]);
+    task.abort();
+    task.join().await;
+}
+
+#[tokio::test]
+async fn light_volumes_come_to_share_a_worker_and_part_when_it_is_overloaded() {
+    let env = start(2).expect("workers");
+    let is_heavy = Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let load = |volume: Env| {
+        let (own, is_heavy) = (volume.clone(), Arc::clone(&is_heavy));
+        AbortOnDrop(volume.spawn("test", async move {
+            loop {
+                match is_heavy.load(Ordering::Relaxed) {
+                    true => crate::yield_now().await,
+                    false => own.sleep(Duration::from_millis(2)).await,
+                }
+            }
+        }))
+    };
+    let _tasks = [env.assign(Work::Volume), env.assign(Work::Volume)].map(load);
+    for (heavy, expected) in [(false, [2, 0]), (true, [1, 1])] {
+        is_heavy.store(heavy, Ordering::Relaxed);
+        let is_reached = async {
+            while env.worker_loads().iter().map(|load| load.volumes).ne(expected) {
+                env.sleep(Duration::from_millis(10)).await;
+            }
+        };
+        env.timeout(Duration::from_secs(60), is_reached).await.expect("the volumes move");
+    }
+}
+
+#[tokio::test]
+async fn large_requests_avoid_occupied_workers() {
+    let env = start(4).expect("workers");
+    let helpers = async |occupied: [bool; 4]| {
+        let (workers, own) = (&env.placement().expect("workers").group.workers, env.clone());
+        workers.iter().zip(occupied).for_each(|(worker, it)| worker.is_occupied.store(it, Ordering::Relaxed));
+        let helper = move |nth| own.on_other_worker(nth)?.placement()?.worker();
+        env.on_worker(1).run("test", async move { [0, 1, 2].map(helper).map(Option::unwrap) }).await
+    };
+    assert_eq!(helpers([false, false, true, false]).await, [3, 0, 3]);
+    assert_eq!(helpers([true; 4]).await, [2, 3, 0]);
+}

@@ -19,6 +19,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use xsan_env::Moment;
 use xsan_env::inflight::InFlight;
+use xsan_env::workers::LastWorker;
 
 /// How long the end of the stream may take to be sent.
 const SHUTDOWN_FOR: Duration = Duration::from_secs(1);
@@ -50,6 +51,7 @@ struct Session<'a> {
     /// `sends` at the last look, and when to look again: a client that takes nothing is given up.
     stalled: Option<(u64, Moment)>,
     timer: Timer,
+    worker: LastWorker,
 }
 
 /// Serves a peer until the connection has ended and nothing it began is under way.
@@ -77,6 +79,7 @@ pub(super) async fn run(
         sends: 0,
         stalled: None,
         timer: Timer::new(&shared.endpoint.env),
+        worker: LastWorker::default(),
     };
     let end = poll_fn(|context| session.poll_run(context)).await;
     shared.is_quiet(entry);
@@ -97,6 +100,9 @@ pub(super) async fn run(
 impl Session<'_> {
     fn poll_run(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ConnectError>> {
         self.entry.task.register(context.waker());
+        if self.worker.has_changed() {
+            self.transport.stream_mut().register_here().map_err(ConnectError::Io)?;
+        }
         self.transport.begin_turn();
         loop {
             let mut order = if self.entry.is_cut() { Order::Cut } else { self.shared.order() };

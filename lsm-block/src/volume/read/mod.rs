@@ -7,6 +7,7 @@ mod spans;
 mod streams;
 pub mod tags;
 
+use crate::encryption::ELSEWHERE_BYTES_MIN;
 use crate::error::VolumeError;
 use crate::index::{Found, Index, Place, SegmentLocation};
 use crate::segment::tags::Protection;
@@ -30,6 +31,8 @@ use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SealedSegment, SegmentNam
 const READ_BLOCKS_MAX: usize = 1024;
 /// Longer reads pass the cache by: they are seldom repeated, and to copy them would slow them down.
 const CACHED_BLOCKS_MAX: u64 = 16;
+/// Large reads are decrypted on so many workers after the volume's own.
+const DECRYPTING_WORKERS: u64 = 4;
 /// How long to wait for nodes to come back before a read is tried again, if no change is reported.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -134,11 +137,12 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
                 shared.wake_cleaner();
             }
         };
-        match try_planned(shared, range, &mut found, &read, WantedBy::Guest, planned).await {
-            Ok(Some(fetched)) => {
-                let pieces = fetched.decrypt(&shared.cipher, &shared.index, range.start, &found)?;
-                return Ok((found, pieces));
-            }
+        // A flattened clone needs its parent's key until this is released.
+        let token = shared.read_token();
+        let tried = try_planned(shared, range, &mut found, &read, WantedBy::Guest, planned).await;
+        let _token = matches!(tried, Ok(Some(_))).then_some(token);
+        match tried {
+            Ok(Some(fetched)) => return decrypt(shared, range.start, found, fetched).await,
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if waits(&error) => {
                 if shared.env.now() >= deadline && !waits_for_long(&error) {
@@ -155,6 +159,25 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
     }
 }
 
+/// Decrypts the blocks of a read, on another worker if they are many.
+async fn decrypt(
+    shared: &Arc<Shared>,
+    first: Lba,
+    found: Vec<Found>,
+    fetched: Fetched,
+) -> Result<(Vec<Found>, Vec<Piece>), VolumeError> {
+    let is_large = fetched.tags.len() * BLOCK_BYTES as usize >= ELSEWHERE_BYTES_MIN;
+    let other =
+        is_large.then(|| shared.env.on_other_worker(xsan_types::random::mix(first.0) % DECRYPTING_WORKERS)).flatten();
+    let work = move |shared: &Shared| {
+        let pieces = fetched.decrypt(&shared.cipher, &shared.index, first, &found)?;
+        Ok((found, pieces))
+    };
+    let Some(other) = other else { return work(shared) };
+    let shared = Arc::clone(shared);
+    other.run("decrypt", async move { work(&shared) }).await
+}
+
 /// One try, which needs no key. `None`: a segment was sealed or packed between two look-ups.
 pub(super) async fn try_range(
     shared: &Arc<Shared>,
@@ -162,10 +185,11 @@ pub(super) async fn try_range(
     found: &mut Vec<Found>,
     read: ReadStored<'_>,
 ) -> Result<Option<Fetched>, VolumeError> {
+    let _token = shared.read_token();
     try_planned(shared, range, found, read, WantedBy::Background, |_| ()).await
 }
 
-/// The same; `planned` sees the runs before they are read.
+/// The same; `planned` sees the runs before they are read. The caller holds a read token, so that the names are not deleted (R5).
 async fn try_planned(
     shared: &Arc<Shared>,
     range: BlockRange,
@@ -174,8 +198,6 @@ async fn try_planned(
     tags_wanted_by: WantedBy,
     planned: impl FnOnce(&[Run]),
 ) -> Result<Option<Fetched>, VolumeError> {
-    // Names found under this token are not deleted while it is held (R5).
-    let _token = shared.read_token();
     let checkpoints = || shared.counters.checkpoints.load(Ordering::Relaxed);
     let (moves, checkpoints_before) = (shared.open.moves(), checkpoints());
     found.clear();

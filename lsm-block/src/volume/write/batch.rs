@@ -1,5 +1,6 @@
 //! Builds batches: splits waiting requests into block-aligned extents, and merges writes of partial blocks with the old content.
 
+use super::ciphertext::{Ciphertext, Encryption};
 use super::extents::{Content, Extent, Extents, INLINE_BLOCKS_MAX, ROWS_BLOCKS_MAX};
 use super::{WriteEvent, Writer};
 use crate::error::VolumeError;
@@ -26,11 +27,18 @@ pub(super) struct Queued {
     pub base: Option<Base>,
     /// The tail that a shrink discards: not held against the new size.
     pub beyond_end: bool,
+    pub encryption: Encryption,
+}
+
+impl Queued {
+    pub(super) fn is_being_encrypted(&self) -> bool {
+        matches!(self.encryption, Encryption::Running(_))
+    }
 }
 
 impl From<Request> for Queued {
     fn from(request: Request) -> Self {
-        Self { request, base: None, beyond_end: false }
+        Self { request, base: None, beyond_end: false, encryption: Encryption::Undecided }
     }
 }
 
@@ -71,7 +79,10 @@ impl Writer {
         let OpenBatch { extents, requests_left } = batch;
         // Refused requests leave a band empty, so the next ones are taken.
         while !extents.full() && (*requests_left > 0 || extents.is_empty()) {
-            let Queued { request, base, beyond_end } = self.backlog.pop_front()?;
+            if self.backlog.front()?.is_being_encrypted() {
+                break;
+            }
+            let Queued { request, base, beyond_end, encryption } = self.backlog.pop_front()?;
             *requests_left = requests_left.saturating_sub(1);
             let is_outside = |offset: u64, length| !beyond_end && offset.saturating_add(length) > self.shared.size();
             match request.operation {
@@ -79,7 +90,7 @@ impl Writer {
                     request.done.send(Err(VolumeError::MissingKey { volume: self.shared.id }))
                 }
                 Operation::Write { .. } if self.shared.store.is_full() => {
-                    self.space.push(Queued { request, base, beyond_end })
+                    self.space.push(Queued { request, base, beyond_end, encryption })
                 }
                 Operation::Write { offset, data, .. } if is_outside(offset, data.len() as u64) => {
                     request.done.send(Err(VolumeError::Invalid))
@@ -88,7 +99,7 @@ impl Writer {
                     request.done.send(Err(VolumeError::Invalid))
                 }
                 Operation::Write { offset, data, fua } => {
-                    self.add_write(offset, data, (request.done, fua), base, extents)
+                    self.add_write(offset, data, (request.done, fua), base, encryption, extents)
                 }
                 Operation::Zero { offset, length, fua } => {
                     self.add_zero(offset, length, (request.done, fua), base, extents, on_trim)
@@ -96,7 +107,7 @@ impl Writer {
                 Operation::Flush => self.begin_flush(request.done),
                 _ if extents.is_empty() => return Some(request),
                 _ => {
-                    self.backlog.push_front(Queued { request, base, beyond_end });
+                    self.backlog.push_front(Queued { request, base, beyond_end, encryption });
                     break;
                 }
             }
@@ -132,6 +143,7 @@ impl Writer {
         mut data: Buf,
         (done, fua): (Done, bool),
         mut base: Option<Base>,
+        encryption: Encryption,
         extents: &mut Extents,
     ) {
         while !data.is_empty() {
@@ -151,9 +163,9 @@ impl Writer {
             } else {
                 if extents.full() {
                     let rest = Request { operation: Operation::Write { offset, data, fua }, done };
-                    return self.backlog.push_front(rest.into());
+                    return self.backlog.push_front(Queued { encryption, ..rest.into() });
                 }
-                let taken = self.push_blocks(extents, lba, &data);
+                let taken = self.push_blocks(extents, lba, &data, encryption.result());
                 data = data.slice(taken..);
                 offset += taken as u64;
                 count(&self.shared.counters.write_bytes, taken as u64);
@@ -211,7 +223,7 @@ impl Writer {
 
     fn next_extent(&mut self, lba: Lba, count: u64, content: Content) -> Extent {
         self.sequence = self.sequence.next();
-        Extent { lba, count, content, sequence: self.sequence }
+        Extent { lba, count, content, sequence: self.sequence, ciphertext: None }
     }
 
     fn push_extent(&mut self, extents: &mut Extents, lba: Lba, count: u64, content: Content) {
@@ -222,7 +234,13 @@ impl Writer {
     }
 
     /// Takes as many whole blocks of `data` as this batch can hold, at least one. Answers their bytes.
-    fn push_blocks(&mut self, extents: &mut Extents, lba: Lba, data: &Buf) -> usize {
+    fn push_blocks(
+        &mut self,
+        extents: &mut Extents,
+        lba: Lba,
+        data: &Buf,
+        ciphertext: Option<Arc<Ciphertext>>,
+    ) -> usize {
         let by_rows = extents.is_gathered || self.may_go_by_rows(data);
         let capacity =
             if by_rows { ROWS_BLOCKS_MAX - extents.direct_blocks } else { INLINE_BLOCKS_MAX - extents.inline_blocks };
@@ -230,7 +248,7 @@ impl Writer {
         let content = Content::Blocks(data.slice(..blocks * BLOCK));
         if extents.is_gathered || (by_rows && blocks >= LARGE_BLOCKS) {
             extents.direct_blocks += blocks;
-            extents.direct.push(self.next_extent(lba, blocks as u64, content));
+            extents.direct.push(Extent { ciphertext, ..self.next_extent(lba, blocks as u64, content) });
         } else {
             self.push_extent(extents, lba, blocks as u64, content);
         }
@@ -238,9 +256,13 @@ impl Writer {
     }
 
     fn may_go_by_rows(&mut self, data: &Buf) -> bool {
+        self.suits_rows(data) && self.rows_ready()
+    }
+
+    pub(super) fn suits_rows(&self, data: &Buf) -> bool {
         // Rows are stored as they come: only what goes through the journal is compressed at its seal.
         let is_to_shrink = || self.shared.compresses() && shrinks(data.chunks_exact(BLOCK).step_by(TRIED_EVERY));
-        data.len() / BLOCK >= LARGE_BLOCKS && data.is_aligned(BLOCK) && !is_to_shrink() && self.rows_ready()
+        data.len() / BLOCK >= LARGE_BLOCKS && data.is_aligned(BLOCK) && !is_to_shrink()
     }
 
     /// The newest content of a block: in this batch, in flight, or in the index (H11).

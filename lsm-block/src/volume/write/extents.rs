@@ -1,7 +1,9 @@
 //! The extents of a batch: block-aligned pieces of requests, and the limits on their number and size.
 
+use super::ciphertext::Ciphertext;
 use crate::segment::{Entry, EntryKind};
 use crate::volume::request::Done;
+use std::sync::Arc;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba, Sequence};
 
@@ -25,6 +27,8 @@ pub(super) struct Extent {
     pub count: u64,
     pub content: Content,
     pub sequence: Sequence,
+    /// That of its whole request, if it was encrypted in advance.
+    pub ciphertext: Option<Arc<Ciphertext>>,
 }
 
 impl Extent {
@@ -39,7 +43,13 @@ impl Extent {
         let piece = |from: usize, to: usize| {
             let content = Content::Blocks(data.slice(from * BLOCK..to * BLOCK));
             let (lba, count) = (Lba(self.lba.0 + from as u64), (to - from) as u64);
-            (from < to).then_some(Self { lba, count, content, sequence: self.sequence })
+            (from < to).then_some(Self {
+                lba,
+                count,
+                content,
+                sequence: self.sequence,
+                ciphertext: self.ciphertext.clone(),
+            })
         };
         (piece(0, count), piece(count, self.count as usize))
     }

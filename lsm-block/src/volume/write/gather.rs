@@ -50,18 +50,18 @@ fn band_of(blocks: impl Iterator<Item = usize>, k: usize) -> Option<usize> {
 impl Writer {
     /// Only what goes through the journal is compressed at its seal.
     fn may_write_bands(&self) -> bool {
-        self.shared.bands.load(Ordering::Relaxed) && !self.shared.compresses()
+        self.shared.bands.load(Ordering::Relaxed) && self.shared.tuning.write_paths.bands && !self.shared.compresses()
     }
 
     fn waiting_blocks(&self) -> impl Iterator<Item = usize> {
-        self.backlog.iter().map_while(|queued| blocks_of(&queued.request))
+        self.backlog.iter().map_while(|queued| blocks_of(&queued.request).filter(|_| !queued.is_being_encrypted()))
     }
 
     /// Whether the backlog waits for more. The batches in flight end that at the latest, so a lone write never waits.
     ///
     /// Every batch costs the same calls and device writes, whatever its size. Guests that keep many writes outstanding are therefore
     /// served in two halves: one is in flight while the other arrives.
-    pub fn gathers(&self) -> bool {
+    pub(super) fn gathers(&self) -> bool {
         let Some(last) = self.in_flight.back() else { return false };
         let follows_band = last.is_band() && self.selector.now() == WritePath::Bands && self.may_write_bands();
         let wants_half = self.depth >= DEPTH_MIN && self.backlog.len() < self.depth.div_ceil(2);
@@ -94,7 +94,9 @@ impl Writer {
             return None;
         }
         band_of(self.waiting_blocks(), 1)?;
-        self.selector.note_choice();
+        if self.shared.tuning.write_paths.choice {
+            self.selector.note_choice();
+        }
         if self.selector.now() == WritePath::Journal || !self.rows_ready() {
             return None;
         }

@@ -4,6 +4,7 @@
 //! | Module | Step |
 //! |---|---|
 //! | [`gather`], [`path_selector`] | choose between bands and the journal |
+//! | [`ciphertext`] | encrypt large writes on other workers |
 //! | [`batch`], [`extents`] | split requests into block-aligned extents |
 //! | [`records`], [`journal`], [`rows`] | lay the extents out in segments, and send them (P4, P9) |
 //! | [`row_flush`], [`flush`], [`commits`] | make them durable |
@@ -12,6 +13,7 @@
 //! | [`paced`], [`space`], [`stall`] | handle requests that cannot proceed |
 
 mod batch;
+mod ciphertext;
 mod commits;
 mod extents;
 mod flush;
@@ -37,10 +39,12 @@ use super::shared::{ServingSet, Shared, count_time};
 use crate::error::VolumeError;
 use crate::store::{RowWriter, StoreError};
 use batch::{Base, Queued};
+use ciphertext::Ciphertext;
 use commits::CommitPredictor;
 use flush::Flushing;
 use journal::{Batch, RowSegment, Segment};
 use path_selector::PathSelector;
+use row_flush::RowFlush;
 use seal::Written;
 use set_change::SetChanges;
 use space::SpaceWait;
@@ -69,6 +73,8 @@ pub enum WriteEvent {
     Flushed { set: SetId, result: Result<(), (usize, StoreError)> },
     /// The old content of a partial block arrived.
     Fetched { parked: u64, base: Result<Base, VolumeError> },
+    /// A large write in the backlog is encrypted; `None` if its task has failed.
+    Encrypted { request: u64, ciphertext: Option<Arc<Ciphertext>> },
     /// Every member was asked whether it is live.
     Confirmed { set: SetId, sent: Moment, results: Vec<Result<(), StoreError>> },
 }
@@ -78,7 +84,7 @@ pub enum WriteEvent {
 pub struct Backpressure {
     /// The index needs a checkpoint before it takes more changes.
     pub is_delta_full: bool,
-    /// A snapshot of several volumes is being taken.
+    /// A snapshot of several volumes is being taken, or the volume is about to change its worker.
     pub is_held: bool,
     /// Guests write faster than cleaning frees space.
     pub is_paced: bool,
@@ -99,6 +105,7 @@ pub struct Writer {
     /// Requests that wait for the old content of a block.
     parked: Vec<(u64, Request)>,
     next_parked: u64,
+    next_encrypted: u64,
     next_batch: u64,
     sequence: Sequence,
     written_bytes: u64,
@@ -148,6 +155,7 @@ impl Writer {
             in_flight: VecDeque::new(),
             parked: Vec::new(),
             next_parked: 0,
+            next_encrypted: 0,
             next_batch: 0,
             sequence: Sequence(0),
             written_bytes: 0,
@@ -193,6 +201,11 @@ impl Writer {
         self.in_flight.is_empty()
     }
 
+    /// Whether an append may be in flight: of a batch, of a flush mark, or of a copy for a new set.
+    pub fn is_appending(&self) -> bool {
+        !self.is_drained() || self.flushing.rows.as_ref().is_some_and(RowFlush::is_marking) || !self.sets.is_idle()
+    }
+
     pub fn has_open_segment(&self) -> bool {
         self.current.is_some() || self.rows.is_some()
     }
@@ -212,15 +225,21 @@ impl Writer {
 
     /// Whether waiting requests need the loop to run.
     pub fn has_work(&self, backpressure: Backpressure) -> bool {
-        let waits = self.shared.has_requests() || (self.has_backlog() && !self.gathers());
+        let waits = self.shared.has_requests() || (self.has_backlog() && !self.waits_for_more());
         // Other volumes may have used up the memory since the last event. The stall timer must then be started.
         (waits && (self.takes_requests(backpressure) || !self.stall.is_watched()))
             || (backpressure.is_paced && self.closing.is_none() && self.shared.has_requests())
     }
 
+    /// Whether the backlog cannot go yet, although the writer takes requests.
+    pub fn waits_for_more(&self) -> bool {
+        self.backlog.front().is_some_and(Queued::is_being_encrypted) || self.gathers()
+    }
+
     /// Appends new requests to the backlog.
     pub fn take_requests(&mut self) {
         self.backlog.extend(self.shared.take_requests().into_iter().map(Queued::from));
+        self.encrypt_ahead();
         self.observe_depth();
     }
 
@@ -283,6 +302,7 @@ impl Writer {
             WriteEvent::RowsFlushed { has_failed } => self.rows_flushed(has_failed),
             WriteEvent::Flushed { set, result } => self.flushed(set, result),
             WriteEvent::Fetched { parked, base } => self.fetched(parked, base),
+            WriteEvent::Encrypted { request, ciphertext } => self.encrypted(request, ciphertext),
             WriteEvent::Confirmed { set, sent, results } => self.confirmed(set, sent, results),
         }
         None

@@ -1,5 +1,6 @@
 //! Lays the extents of a batch out as records of the open segment and as bands of a row segment, and sends them.
 
+use super::ciphertext::Ciphertext;
 use super::extents::{Content, ENTRIES_MAX, Extent, Extents, INLINE_BLOCKS_MAX};
 use super::journal::{Batch, BatchRows, Segment};
 use super::{WriteEvent, Writer};
@@ -309,6 +310,7 @@ impl Writer {
                     count: 1,
                     content: Content::Blocks(rows.block(place.position)?),
                     sequence: version.sequence,
+                    ciphertext: None,
                 }),
                 Change::Zero { .. } => None,
             })
@@ -365,20 +367,20 @@ impl Writer {
     }
 
     /// An encrypted copy of a band's blocks, in one piece if it `is_kept`. Rows are never compressed.
-    fn encrypt_band(&mut self, encryptor: Encryptor, extents: &[Extent], is_kept: bool) -> (Vec<Buf>, Tags) {
-        let mut copies = if is_kept {
-            vec![self.keep(extents)]
-        } else {
-            let copy = |piece: &[u8]| {
-                let mut memory = self.shared.buffers.get(piece.len());
-                memory.copy_from_slice(piece);
-                memory
-            };
-            // Larger buffers are not pooled.
-            data_of(extents).flat_map(|piece| piece.chunks(CHUNK_BYTES)).map(copy).collect()
-        };
-        let tags = encrypt(encryptor, extents, copies.iter_mut().flat_map(|copy| copy.chunks_mut(BLOCK)), false);
-        (copies.into_iter().map(BufMut::freeze).collect(), tags)
+    fn encrypt_band(&mut self, mut encryptor: Encryptor, extents: &[Extent], is_kept: bool) -> (Vec<Buf>, Tags) {
+        if is_kept {
+            let mut copy = self.keep(extents);
+            let tags = encrypt(encryptor, extents, copy.chunks_mut(BLOCK), false);
+            return (vec![copy.freeze()], tags);
+        }
+        let (mut pieces, mut tags) = (Vec::new(), Vec::new());
+        for extent in extents {
+            let Content::Blocks(data) = &extent.content else { continue };
+            let encrypt_now = || Arc::new(Ciphertext::new(&mut encryptor, &self.shared.buffers, extent.lba, data));
+            let ciphertext = extent.ciphertext.clone().unwrap_or_else(encrypt_now);
+            ciphertext.append_to(BlockRange { start: extent.lba, count: extent.count }, &mut pieces, &mut tags);
+        }
+        (pieces, tags.into_iter().collect())
     }
 }
 

@@ -24,6 +24,12 @@ enum Stage {
     Marking(Vec<(u64, u64)>),
 }
 
+impl RowFlush {
+    pub(super) fn is_marking(&self) -> bool {
+        matches!(self.stage, Stage::Marking(_))
+    }
+}
+
 impl RowSegment {
     /// Every position has flushed up to `mark`, which covers so many acknowledged changes.
     pub(super) fn note_flushed(&mut self, shared: &Shared, mark: FlushMark, changes: usize) {

@@ -48,7 +48,7 @@ impl Writer {
 
     /// Whether rows can be written now; asks for a row segment when there is none, and for the next one before the open one is full.
     pub(super) fn rows_ready(&mut self) -> bool {
-        if !self.shared.store.rows_possible() {
+        if !self.shared.tuning.write_paths.rows || !self.shared.store.rows_possible() {
             return false;
         }
         let held = self.rows.and_then(|number| self.row_segments.get(&number)).map_or(0, |rows| rows.held.bytes());

@@ -290,6 +290,7 @@ impl Machine {
         let opened = probed.map(|(device, handle)| (*device, Arc::clone(&handle.disk))).collect();
         let devices = devices.into_iter().map(|(_, handle)| handle).collect();
         let config = NodeConfig::new(CLUSTER, node_id, buffers.clone()).awaiting_map();
+        let config = config.with_shared_writes(shape.shares_writes);
         let ahead = (self.canary == Canary::WritesNeverAge).then(|| executor.env_ahead(owner, boot_id));
         let node = Node::open(ahead.as_ref().unwrap_or(&env), config, devices).await;
         let node = node.map_err(|error| format!("{} does not open: {error}", self.name()))?;

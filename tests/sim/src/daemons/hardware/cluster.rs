@@ -10,8 +10,8 @@ use crate::executor::{Dice, Executor, WORLD};
 use crate::model::content;
 use crate::shape::Shape;
 use futures::future::join_all;
+use lsm_block::Piece;
 use lsm_block::segment::SEGMENT_BYTES;
-use lsm_block::{Piece, Tuning};
 use raft_meta::NodeState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::{Buf, BufMut, Env};
+use xsan_host::HostOptions;
 use xsan_serving::volumes::Attached;
 use xsan_types::{BLOCK_BYTES, DeviceId, Scheme, VolumeId};
 
@@ -104,10 +105,10 @@ pub(super) struct Cluster {
     pub subject: Arc<Machine>,
 }
 
-fn fleet(executor: &Executor, rack: Rack) -> Arc<Fleet> {
+fn fleet(executor: &Executor, rack: Rack, options: HostOptions) -> Arc<Fleet> {
     executor.ignore_cpu_time();
     let mut dice = Dice::new(rack.world.random());
-    let shape = Shape { tuning: Tuning::default(), ..Shape::draw(&mut dice) };
+    let shape = Shape { tuning: options.tuning, shares_writes: options.shares_writes, ..Shape::draw(&mut dice) };
     Fleet::modelled(executor, &mut dice, shape, rack)
 }
 
@@ -124,16 +125,7 @@ fn written_at(volume: VolumeId, offset: u64) -> Buf {
 impl Image {
     /// Forms a cluster, fills it and stops it.
     pub(super) async fn create(executor: Executor, layout: Layout) -> Self {
-        let (world, ledger) = (executor.env(WORLD, 1), Ledger::default());
-        let switch = Switch::new(&world, None, &ledger);
-        let rack = Rack { world, switch, ledger: ledger.clone(), profile: None, disks: layout.disks, image: None };
-        let fleet = fleet(&executor, rack);
-        for _ in 0..layout.hosts {
-            fleet.join().await;
-        }
-        let cluster = Cluster::ready(fleet, ledger, layout).await;
-        let (host, scheme) = (cluster.fleet.any().expect("it runs").host, Scheme::rs(DATA_SHARDS, 2).expect("valid"));
-        xsan_host::create_pool(&*host, POOL, scheme, None, None).await.expect("all hosts are up");
+        let cluster = Cluster::form(&executor, layout, None, HostOptions::default()).await;
         let even = layout.even_volumes() as u64;
         cluster.fill(0..even).await;
         if layout.is_focused {
@@ -155,7 +147,7 @@ impl Image {
         let (world, ledger, layout) = (executor.env(WORLD, 1), Ledger::default(), self.layout);
         let (switch, image) = (Switch::new(&world, Some(link), &ledger), Some(Arc::clone(&self)));
         let rack = Rack { world, switch, ledger: ledger.clone(), profile: Some(disk), disks: layout.disks, image };
-        let fleet = fleet(executor, rack);
+        let fleet = fleet(executor, rack, HostOptions::default());
         join_all(self.systems.iter().map(|system| fleet.restore(system))).await;
         let cluster = Cluster::ready(fleet, ledger, layout).await;
         cluster.volumes().await;
@@ -165,6 +157,26 @@ impl Image {
 }
 
 impl Cluster {
+    /// A new cluster with an empty pool. Without `hardware`, its disks and links have no delays.
+    pub(super) async fn form(
+        executor: &Executor,
+        layout: Layout,
+        hardware: Option<(DiskProfile, LinkProfile)>,
+        options: HostOptions,
+    ) -> Self {
+        let (world, ledger, (profile, link)) = (executor.env(WORLD, 1), Ledger::default(), hardware.unzip());
+        let switch = Switch::new(&world, link, &ledger);
+        let rack = Rack { world, switch, ledger: ledger.clone(), profile, disks: layout.disks, image: None };
+        let fleet = fleet(executor, rack, options);
+        for _ in 0..layout.hosts {
+            fleet.join().await;
+        }
+        let cluster = Self::ready(fleet, ledger, layout).await;
+        let (host, scheme) = (cluster.fleet.any().expect("it runs").host, Scheme::rs(DATA_SHARDS, 2).expect("valid"));
+        xsan_host::create_pool(&*host, POOL, scheme, None, None).await.expect("all hosts are up");
+        cluster
+    }
+
     async fn ready(fleet: Arc<Fleet>, ledger: Ledger, layout: Layout) -> Self {
         let subject = fleet.machines().into_iter().max_by_key(|machine| machine.number).expect("there are hosts");
         let cluster = Self { fleet, ledger, layout, subject };

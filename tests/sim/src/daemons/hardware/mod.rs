@@ -12,6 +12,7 @@ mod profile;
 mod queue;
 mod switch;
 mod table;
+mod write_paths;
 
 pub use account::{Account, Load};
 pub use bound::Limit;
@@ -22,3 +23,4 @@ pub use jobs::Job;
 pub use profile::{Cache, DiskProfile, LinkProfile, Mechanics};
 pub(super) use switch::Switch;
 pub use table::{ImageStore, Row, Selection, Variant, measure};
+pub use write_paths::{PathRow, compare_write_paths};

@@ -146,7 +146,7 @@ pub fn measure(selection: &Selection, store: &dyn ImageStore, mut report: impl F
 }
 
 /// Runs `main` in a simulation of its own.
-fn simulate<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+pub(super) fn simulate<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     seed: u64,
     print: bool,
     main: impl FnOnce(Executor) -> F,
