@@ -1,6 +1,7 @@
 //! A cluster of daemons on this machine, which communicate over loopback with TLS. It is driven only through the command line, so
 //! that any release can be measured.
 
+use crate::devices::Kind;
 use crate::process::{Background, Result, Scratch, retry, run};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,32 @@ pub struct Program {
     /// The delay of a round trip between two daemons.
     #[arg(skip)]
     pub round_trip: std::time::Duration,
+}
+
+impl Program {
+    /// The same with a new cluster key in `dir`, so that volumes can be encrypted.
+    pub fn with_key(&self, dir: &Path) -> Result<Self> {
+        let (key, mut program) = (std::path::absolute(dir.join("cluster.key"))?, self.clone());
+        if !key.exists() {
+            run(Command::new(&self.path).args(["key", "generate"]).arg(&key))?;
+        }
+        program.settings.push(format!("key_file = {key:?}"));
+        Ok(program)
+    }
+}
+
+/// The options of every benchmark that starts a cluster.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Testbed {
+    /// How the daemons are run.
+    #[command(flatten)]
+    pub program: Program,
+    /// Directory for the devices and daemons. What is created there is removed afterwards.
+    #[arg(long, default_value = "/var/tmp")]
+    pub dir: PathBuf,
+    /// Kind of devices.
+    #[arg(long, value_enum, default_value_t = Kind::Prewritten)]
+    pub devices: Kind,
 }
 
 /// The daemons are numbered from 0. They are killed when it is dropped.

@@ -8,10 +8,9 @@
 
 use clap::{Parser, value_parser};
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
-use xsan_benches::cluster::{Cluster, Program, items, number};
+use xsan_benches::cluster::{Cluster, Testbed, items, number};
 use xsan_benches::cpu_seconds;
 use xsan_benches::devices::{self, Device};
 use xsan_benches::fio::{Done, fio};
@@ -27,13 +26,7 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 #[derive(Parser)]
 struct Options {
     #[command(flatten)]
-    program: Program,
-    /// Directory for the devices and daemons. What is created there is removed afterwards.
-    #[arg(long, default_value = "/var/tmp")]
-    dir: PathBuf,
-    /// Kind of devices.
-    #[arg(long, value_enum, default_value_t = devices::Kind::Prewritten)]
-    devices: devices::Kind,
+    testbed: Testbed,
     /// Size of each disk.
     #[arg(long, default_value_t = 1024, value_parser = value_parser!(u64).range(256..=1 << 24))]
     disk_mib: u64,
@@ -141,9 +134,9 @@ fn main() -> ExitCode {
 
 fn measure(options: &Options) -> Result<()> {
     let Options { disk_mib, live_percent, volumes, write_kib, depth, overwrite_percent, seconds, .. } = *options;
-    let dir = Scratch::create(&options.dir, "aged")?;
-    let disks = Device::create_blank(options.devices, &dir, DISKS, disk_mib * MIB)?;
-    let mut cluster = Cluster::start(&options.program, dir.path(), &devices::paths(&disks), "--ec 4+2")?;
+    let dir = Scratch::create(&options.testbed.dir, "aged")?;
+    let disks = Device::create_blank(options.testbed.devices, &dir, DISKS, disk_mib * MIB)?;
+    let mut cluster = Cluster::start(&options.testbed.program, dir.path(), &devices::paths(&disks), "--ec 4+2")?;
 
     let usable_mib = number(&cluster.xsan(0, "status")?["pools"][0], "usable_bytes")? as u64 / MIB;
     let volume_mib = usable_mib * live_percent / 100 / volumes;

@@ -6,10 +6,9 @@
 )]
 
 use clap::{Parser, value_parser};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use xsan_benches::cluster::{Cluster, Program, items, number};
+use xsan_benches::cluster::{Cluster, Program, Testbed, items, number};
 use xsan_benches::devices::{self, Device};
 use xsan_benches::fio::fio;
 use xsan_benches::median;
@@ -29,13 +28,7 @@ static LARGE: [u8; 256 << 10] = [2; _];
 #[derive(Parser)]
 struct Options {
     #[command(flatten)]
-    program: Program,
-    /// Directory for the devices and daemons. What is created there is removed afterwards.
-    #[arg(long, default_value = "/var/tmp")]
-    dir: PathBuf,
-    /// Kind of devices.
-    #[arg(long, value_enum, default_value_t = devices::Kind::Prewritten)]
-    devices: devices::Kind,
+    testbed: Testbed,
     /// The delay of a round trip between two daemons.
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(10..=200))]
     round_trip_ms: u64,
@@ -97,15 +90,16 @@ async fn commit(client: &mut Client<Stream>, data: &[u8]) -> Result<()> {
 fn main() -> ExitCode {
     let options = Options::parse();
     process::main(|| {
-        let dir = Scratch::create(&options.dir, "commits")?;
-        let delayed = Program { round_trip: Duration::from_millis(options.round_trip_ms), ..options.program.clone() };
-        let disks = Device::create_blank(options.devices, &dir, 6, DISK_BYTES)?;
+        let dir = Scratch::create(&options.testbed.dir, "commits")?;
+        let delayed =
+            Program { round_trip: Duration::from_millis(options.round_trip_ms), ..options.testbed.program.clone() };
+        let disks = Device::create_blank(options.testbed.devices, &dir, 6, DISK_BYTES)?;
         let cluster = start(&delayed, &dir, &disks, "--ec 4+2")?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(count_round_trips(&cluster, delayed.round_trip))?;
         drop(cluster);
         disks.iter().try_for_each(Device::reset)?;
-        count_local_reads(&start(&options.program, &dir, &disks[..3], "--replicas 3")?)
+        count_local_reads(&start(&options.testbed.program, &dir, &disks[..3], "--replicas 3")?)
     })
 }
 

@@ -11,7 +11,7 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
-use xsan_benches::cluster::{Cluster, Program};
+use xsan_benches::cluster::{Cluster, Program, Testbed};
 use xsan_benches::devices::{self, Device};
 use xsan_benches::process::{self, Background, Result, Scratch, retry, run};
 use xsan_benches::relay;
@@ -28,13 +28,7 @@ const NOBODY: u32 = 65_534;
 #[derive(Parser)]
 struct Options {
     #[command(flatten)]
-    program: Program,
-    /// Directory for the devices and daemons. What is created there is removed afterwards.
-    #[arg(long, default_value = "/var/tmp")]
-    dir: PathBuf,
-    /// Kind of devices.
-    #[arg(long, value_enum, default_value_t = devices::Kind::Prewritten)]
-    devices: devices::Kind,
+    testbed: Testbed,
     /// The delay of a round trip between two daemons, and to qemu-nbd.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(..=200))]
     round_trip_ms: u64,
@@ -139,12 +133,12 @@ fn main() -> ExitCode {
     let options = Options::parse();
     process::main(|| {
         let (dir, round_trip) =
-            (Scratch::create(&options.dir, "database")?, Duration::from_millis(options.round_trip_ms));
-        let disks = Device::create_blank(options.devices, &dir, DAEMONS + 1, BYTES)?;
+            (Scratch::create(&options.testbed.dir, "database")?, Duration::from_millis(options.round_trip_ms));
+        let disks = Device::create_blank(options.testbed.devices, &dir, DAEMONS + 1, BYTES)?;
         eprintln!("measuring qemu-nbd");
         let raw = raw_rates(&dir, &disks[DAEMONS], round_trip, options.seconds)?;
         eprintln!("measuring XSAN");
-        let program = Program { round_trip, ..options.program.clone() };
+        let program = Program { round_trip, ..options.testbed.program.clone() };
         let mut cluster = Cluster::start(&program, dir.path(), &devices::paths(&disks[..DAEMONS]), "--ec 4+2")?;
         cluster.xsan(0, &format!("volume create v --size {BYTES}"))?;
         let database = Database::start(&dir, &cluster.uri(0, "v"), true)?;

@@ -6,10 +6,9 @@
 )]
 
 use clap::{Parser, value_parser};
-use std::path::PathBuf;
 use std::process::{Command, ExitCode};
-use xsan_benches::cluster::{Cluster, Program};
-use xsan_benches::devices::{Device, Kind};
+use xsan_benches::cluster::{Cluster, Testbed};
+use xsan_benches::devices::{Device, paths};
 use xsan_benches::fio::fio;
 use xsan_benches::median;
 use xsan_benches::process::{self, Result, Scratch, check_interrupted, run};
@@ -32,19 +31,13 @@ const SIDES: [(&str, &str); 2] = [("off", ""), ("encrypted", "--policy encrypted
 #[derive(Parser)]
 struct Options {
     #[command(flatten)]
-    program: Program,
-    /// Directory for the devices and daemons. What is created there is removed afterwards.
-    #[arg(long, default_value = "/var/tmp")]
-    dir: PathBuf,
+    testbed: Testbed,
     /// Number of rounds.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
     rounds: u64,
     /// Duration of each measurement.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u64).range(1..=16))]
     seconds: u64,
-    /// Kind of devices.
-    #[arg(long, value_enum, default_value_t = Kind::Prewritten)]
-    devices: Kind,
 }
 
 fn main() -> ExitCode {
@@ -53,16 +46,11 @@ fn main() -> ExitCode {
 }
 
 fn measure(options: &Options) -> Result<()> {
-    let dir = Scratch::create(&options.dir, "xsan-encryption")?;
+    let dir = Scratch::create(&options.testbed.dir, "xsan-encryption")?;
     let bytes = (512 << 20) + options.seconds * (256 << 20);
-    let devices = (0..DAEMONS).map(|node| Device::create(options.devices, &dir, &format!("{node}.img"), bytes));
-    let devices: Vec<Device> = devices.collect::<Result<_>>()?;
-    devices.iter().try_for_each(Device::reset)?;
-    let (key, mut program) = (std::path::absolute(dir.path().join("cluster.key"))?, options.program.clone());
-    run(Command::new(&program.path).args(["key", "generate"]).arg(&key))?;
-    program.settings.push(format!("key_file = {key:?}"));
-    let paths: Vec<PathBuf> = devices.iter().map(|device| device.path.clone()).collect();
-    let cluster = Cluster::start(&program, dir.path(), &paths, "--ec 4+2")?;
+    let disks = Device::create_blank(options.testbed.devices, &dir, DAEMONS, bytes)?;
+    let program = options.testbed.program.with_key(dir.path())?;
+    let cluster = Cluster::start(&program, dir.path(), &paths(&disks), "--ec 4+2")?;
     cluster.xsan(0, "policy create encrypted --encrypt")?;
     for side in SIDES {
         create(&cluster, side.0, side, &format!("--bs=1m --iodepth=8 --size={VOLUME_BYTES}"))?;

@@ -27,6 +27,8 @@ pub struct Load(pub &'static str);
 pub enum Job {
     /// A load on one volume.
     Xsan(Load),
+    /// The same on an encrypted volume.
+    Encrypted(Load),
     /// The same on qemu-nbd.
     Raw(Load),
     /// Writes to 64 volumes, which are then left idle.
@@ -64,7 +66,8 @@ impl<'a> Bench<'a> {
 
     pub fn run(&self, job: Job) -> Result<Sample> {
         match job {
-            Job::Xsan(load) => self.xsan(load),
+            Job::Xsan(load) => self.xsan(self.cluster(1)?, load),
+            Job::Encrypted(load) => self.xsan(self.encrypted_cluster()?, load),
             Job::Raw(load) => self.raw(load),
             Job::Many => self.many(),
             Job::Spread(workers) => self.spread(workers),
@@ -76,15 +79,22 @@ impl<'a> Bench<'a> {
 
     /// A new cluster with these volumes, and their URIs.
     fn cluster(&self, volumes: usize) -> Result<(Cluster, Vec<String>)> {
-        self.cluster_of(&self.options.program, volumes)
+        self.cluster_of(&self.options.program, volumes, false)
     }
 
-    fn cluster_of(&self, program: &Program, volumes: usize) -> Result<(Cluster, Vec<String>)> {
+    fn encrypted_cluster(&self) -> Result<(Cluster, Vec<String>)> {
+        self.cluster_of(&self.options.program.with_key(self.dir.path())?, 1, true)
+    }
+
+    fn cluster_of(&self, program: &Program, volumes: usize, encrypts: bool) -> Result<(Cluster, Vec<String>)> {
         self.devices.iter().try_for_each(Device::reset)?;
         let cluster = Cluster::start(program, self.dir.path(), &paths(&self.devices), "--ec 4+2")?;
-        let mut uris = Vec::new();
+        if encrypts {
+            cluster.xsan(0, "policy create encrypted --encrypt")?;
+        }
+        let (mut uris, policy) = (Vec::new(), if encrypts { "--policy encrypted" } else { "" });
         for number in 0..volumes {
-            cluster.xsan(0, &format!("volume create v{number} --size {VOLUME_BYTES}"))?;
+            cluster.xsan(0, &format!("volume create v{number} --size {VOLUME_BYTES} {policy}"))?;
             uris.push(cluster.uri(0, &format!("v{number}")));
         }
         // Opening a volume is not part of a measurement.
@@ -101,8 +111,7 @@ impl<'a> Bench<'a> {
         )
     }
 
-    fn xsan(&self, Load(load): Load) -> Result<Sample> {
-        let (cluster, uris) = self.cluster(1)?;
+    fn xsan(&self, (cluster, uris): (Cluster, Vec<String>), Load(load): Load) -> Result<Sample> {
         let (pids, is_read) = (cluster.pids(), load.contains("read"));
         let worker = volume_worker(pids[0], &uris)?;
         if is_read {
@@ -162,7 +171,7 @@ impl<'a> Bench<'a> {
         let mut program = self.options.program.clone();
         program.settings.retain(|setting| !setting.starts_with("workers"));
         program.settings.push(format!("workers={workers}"));
-        let (cluster, uris) = self.cluster_of(&program, 32)?;
+        let (cluster, uris) = self.cluster_of(&program, 32, false)?;
         let cpu = settled_cpu(&cluster.pids())?;
         let done = self.timed(&uris, "--rw=randwrite --bs=4k --iodepth=2")?;
         Ok(sample(done, total_cpu(&cluster.pids()) - cpu))
@@ -247,13 +256,14 @@ fn settled_cpu(pids: &[u32]) -> Result<f64> {
     Ok(cpu)
 }
 
-/// The thread that serves an empty volume, in /proc: it alone works for reads of holes.
+/// The thread that serves an empty volume, in /proc: it alone works for reads of holes. They are so light that the volume
+/// moves to the first worker, where a lone volume then stays.
 fn volume_worker(pid: u32, uris: &[String]) -> Result<PathBuf> {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?.flatten().map(|thread| thread.path());
     let is_worker =
         |thread: &PathBuf| std::fs::read(thread.join("comm")).is_ok_and(|it| it.starts_with(b"xsan-worker"));
     let before: Vec<_> = threads.filter(is_worker).map(|thread| (thread_micros(&thread), thread)).collect();
-    fio(uris, "--rw=randread --bs=4k --size=8m")?;
+    fio(uris, "--rw=randread --bs=4k --size=4m --rate_iops=1000")?;
     let busiest = before.into_iter().max_by_key(|(before, thread)| thread_micros(thread).saturating_sub(*before));
     Ok(busiest.ok_or("the daemon has no workers")?.1)
 }

@@ -44,7 +44,7 @@ const fn worker_against_raw(name: &'static str, text: &'static str, load: Load, 
 }
 
 /// The rows `worker-*`, `spread` and `fragmented` are goals. The others guard against regression on two shared cores.
-pub const ROWS: [Row; 16] = {
+pub const ROWS: [Row; 18] = {
     use Target::{AtLeast, AtMost};
     [
         Row {
@@ -74,6 +74,14 @@ pub const ROWS: [Row; 16] = {
             AtMost(1.3),
         ),
         worker_against_raw("worker-read-1m", "1M reads: CPU of the volume's worker against raw", READ_1M, AtMost(1.0)),
+        Row {
+            figure: (Job::Encrypted(WRITE_1M), "worker_cpu_us"),
+            ..worker_against_raw("worker-encrypt-1m", "1M writes, encrypted: the same", WRITE_1M, AtMost(1.3))
+        },
+        Row {
+            figure: (Job::Encrypted(READ_1M), "worker_cpu_us"),
+            ..worker_against_raw("worker-decrypt-1m", "1M reads, encrypted: the same", READ_1M, AtMost(1.0))
+        },
         worker_against_raw(
             "worker-write-qd32",
             "4k writes at depth 32: CPU of the volume's worker against raw",
