@@ -211,6 +211,8 @@ pub(crate) fn late_after(loads: impl Iterator<Item = u64>, floor: Duration) -> D
 
 /// Reads that pay for one hedge.
 const HEDGE_PRICE: i64 = 4;
+/// The further price of one that loses against a device with a queue. A scan would otherwise read a third of its data k times.
+const WASTED_HEDGE_PRICE: i64 = 60;
 /// Most that is saved up: a burst of 64 hedges.
 const HEDGE_SAVED_MAX: i64 = 64 * HEDGE_PRICE;
 
@@ -228,6 +230,12 @@ impl HedgeBudget {
         if self.0.load(Ordering::Relaxed) < HEDGE_SAVED_MAX {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Charges for a hedge that has only added load to busy devices.
+    pub(crate) fn note_waste(&self) {
+        let pay = |saved: i64| Some((saved - WASTED_HEDGE_PRICE).max(-WASTED_HEDGE_PRICE));
+        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay);
     }
 
     /// Takes the price of a hedge, if it is there.
@@ -314,6 +322,16 @@ mod tests {
             budget.spend()
         });
         assert_eq!(spent.count(), 1000);
+    }
+
+    #[test]
+    fn few_reads_are_hedged_while_the_hedges_are_wasted() {
+        let budget = HedgeBudget::new();
+        let spent = (0..6400).filter(|_| {
+            budget.earn();
+            budget.spend().then(|| budget.note_waste()).is_some()
+        });
+        assert!((100..110).contains(&spent.count()));
     }
 
     #[test]

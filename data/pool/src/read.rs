@@ -265,6 +265,9 @@ async fn hedge(reading: &Reading, unit: &Unit, mut first: ShardRead, have: &[Col
     let (own, rebuilt) = match select(waiting, rebuilt).await {
         Either::Left((answer, rebuilt)) => {
             drop(late);
+            if load.inflight() > 1 {
+                shared.hedges.note_waste();
+            }
             match judge(unit, answer) {
                 Attempt::Good(buf) => return Ok(buf),
                 own => (own, rebuilt.await),
