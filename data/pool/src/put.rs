@@ -81,6 +81,9 @@ pub(crate) async fn put(
         failure = if error == NodeError::NoSpace { PutFailure::NoSpace } else { PutFailure::Away };
         if let NodeError::StaleEpoch { current } = error {
             wait_for_epoch(&shared, current).await;
+        } else if matches!(error, NodeError::Unavailable | NodeError::NoSpace) {
+            // One line per shard would flood the log. Offline and full devices are reported once.
+            tracing::debug!(%segment, index, device = %link.device, %error, "a shard was not written");
         } else {
             tracing::warn!(%segment, index, device = %link.device, %error, "a shard was not written");
         }
