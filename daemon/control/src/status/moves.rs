@@ -302,7 +302,8 @@ fn rebuilt_bytes(facts: &Facts, pool: &Pool, device: DeviceId) -> (u64, u64) {
     let of_volume = |volume: &Volume| {
         let total = on_it(known.space(volume).map_or(0, |space| space.stored_bytes)) / pool.scheme.k() as u64;
         // While devices are asked anew, what was found missing before still counts.
-        let is_counted = |engine: &&EngineStatus| !engine.unchecked || engine.repair_rate > 0;
+        let is_checked = |engine: &EngineStatus| engine.checked_epoch >= pool.map_epoch.0;
+        let is_counted = |engine: &&EngineStatus| !engine.unchecked || engine.repair_rate > 0 || is_checked(engine);
         let left = match facts.volume(volume.id).map(|told| &told.engine).filter(is_counted) {
             _ if lacks_nothing_at(&new_places, &known.condition(volume)) => 0,
             Some(engine) if engine.segments_with_holes > 0 => {
@@ -310,6 +311,7 @@ fn rebuilt_bytes(facts: &Facts, pool: &Pool, device: DeviceId) -> (u64, u64) {
                 let each = total.div_ceil(degraded.max(1) as u64);
                 each.saturating_mul(engine.segments_with_holes as u64).min(total)
             }
+            Some(engine) if is_checked(engine) => 0,
             _ => total,
         };
         (total - left, total)

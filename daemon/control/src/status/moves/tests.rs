@@ -135,3 +135,20 @@ fn the_progress_of_a_rebuild_is_shared_by_all_offline_devices() {
     let progress = status(&facts).moves.remove(0);
     assert!((24..=25).contains(&(progress.done_bytes * 100 / progress.total_bytes)), "{progress:?}");
 }
+
+#[test]
+fn a_rebuild_keeps_its_progress_while_the_devices_are_checked_again() {
+    let (mut facts, volume) = rebuilding();
+    let map_epoch = facts.view.pool_named("p").expect("the pool").map_epoch.0;
+    let mut done = |segments_with_holes, unchecked, checked_epoch| {
+        let engine = &mut report(&mut facts, 1).volumes.get_mut(&volume).expect("it is served").engine;
+        *engine = EngineStatus { segments: 100, segments_with_holes, unchecked, checked_epoch, ..Default::default() };
+        status(&facts).moves[0].done_bytes
+    };
+    for holes in [30, 0] {
+        let before = done(holes, false, map_epoch);
+        assert!(before > 0);
+        assert_eq!(done(holes, true, map_epoch), before);
+        assert_eq!(done(holes, true, map_epoch - 1), 0, "a count from before the plan says nothing");
+    }
+}
