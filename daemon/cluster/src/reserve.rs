@@ -200,6 +200,14 @@ impl Limit {
         is_enabled(view, pool).then(|| view.record(None, &pool.0.to_string()).ok().flatten()).flatten()
     }
 
+    /// How much new data one of `hosts` may admit until the record changes. Together they exceed the free space by at most half of
+    /// the margin. The other half is for writes that the record does not count yet.
+    #[must_use]
+    pub fn allowance(&self, hosts: usize) -> u64 {
+        let margin = self.limit_bytes / USABLE_PERCENT * (100 - USABLE_PERCENT);
+        (self.free_bytes.saturating_add(margin / 2) / hosts.max(1) as u64).min(self.free_bytes)
+    }
+
     /// `bytes` as a percentage of the limit.
     #[must_use]
     pub fn percent(&self, bytes: u64) -> u64 {

@@ -162,3 +162,13 @@ fn the_record_has_a_fixed_encoding() {
     let limit = Limit { limit_bytes: 300, free_bytes: 5, fill_percent: 72 };
     assert_eq!(postcard::to_allocvec(&limit).expect("encoded"), [0xac, 0x02, 5, 72]);
 }
+
+#[test]
+fn all_hosts_together_admit_no_more_than_can_be_rebuilt() {
+    let limit = |free_bytes| Limit { limit_bytes: 980 * GIB, free_bytes, fill_percent: 75 };
+    for (hosts, free) in [1, 3, 100].into_iter().flat_map(|hosts| [1, GIB, 900 * GIB].map(|free| (hosts, free))) {
+        let allowance = limit(free).allowance(hosts);
+        assert!(allowance > 0 && allowance * hosts as u64 <= free + 10 * GIB, "{hosts} hosts, {free} bytes");
+    }
+    assert_eq!([limit(GIB).allowance(0), limit(0).allowance(3)], [GIB, 0]);
+}

@@ -63,7 +63,7 @@ pub async fn run(process: Arc<dyn Leader>) {
     while let Some(leader) = wait_until_responsible(&*process).await {
         applied.borrow_and_update();
         cursor.advance(&process.group().view());
-        let Checked { repeats, versions } = check(&*process, &queue, &mut watch, &mut silence).await;
+        let Checked { repeats, has_new_limits, versions } = check(&*process, &queue, &mut watch, &mut silence).await;
         let now = process.env().now();
         while let Some(entry) = next(&queue, now) {
             let work = work(Arc::clone(&process), Arc::clone(&queue), entry, leader);
@@ -72,6 +72,8 @@ pub async fn run(process: Arc<dyn Leader>) {
         let due = lock(&queue).next_look(now);
         // The check may have used outdated copies of the reports, and no change of the metadata need follow.
         let pause = due.unwrap_or(if repeats || versions.is_some() { BUSY_INTERVAL } else { QUIET_INTERVAL });
+        // Guests may be waiting for their next allowance.
+        let pause = if has_new_limits { pause.min(INTERVAL_MIN) } else { pause };
         let versions = versions.filter(|_| due.is_none());
         let changed = async {
             while applied.changed().await.is_ok() {
@@ -112,6 +114,8 @@ async fn wait_for_reports(process: &dyn Leader, pause: Duration, versions: Optio
 struct Checked {
     /// Soon: a volume is served, or something else can change while the metadata does not.
     repeats: bool,
+    /// The free space of a pool with a rebuild reserve has changed.
+    has_new_limits: bool,
     /// While the reports have these versions and the metadata does not change, another check would find the same.
     versions: Option<Versions>,
 }
@@ -173,7 +177,7 @@ async fn check(
     let is_serving = view.live_volumes().any(|volume| volume.register().set.is_some() || known.is_served(volume));
     // Idle data becomes cold by time alone.
     let needs_time = is_unsettled || is_serving && !view.tiers.is_empty();
-    Checked { repeats: is_unsettled || is_serving, versions: versions.filter(|_| !needs_time) }
+    Checked { repeats: is_unsettled || is_serving, has_new_limits, versions: versions.filter(|_| !needs_time) }
 }
 
 /// Repairs one volume after another, while the queue has due entries and the leader stays the same.

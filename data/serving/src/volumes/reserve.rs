@@ -82,14 +82,18 @@ pub(super) async fn admit(
     let mut held_since = None;
     loop {
         let pool = attached.pool();
-        let Some(Limit { free_bytes, .. }) = Limit::of(&attached.meta.view(), pool) else { return Ok(()) };
+        let (free_bytes, allowed) = {
+            let view = attached.meta.view();
+            let Some(limit) = Limit::of(&view, pool) else { return Ok(()) };
+            (limit.free_bytes, limit.allowance(view.hosts.nodes.len()))
+        };
         // Far from the limit, the index is not consulted. Overwrites therefore use up to half of the allowance.
-        if allowances.take(pool, free_bytes, env.now(), length, |used| used + length <= free_bytes / 2) {
+        if allowances.take(pool, free_bytes, env.now(), length, |used| used + length <= allowed / 2) {
             break;
         }
         verify_usage(attached);
         let new = added_bytes(attached, offset, length).await;
-        if new == 0 || allowances.take(pool, free_bytes, env.now(), new, |used| used < free_bytes) {
+        if new == 0 || allowances.take(pool, free_bytes, env.now(), new, |used| used < allowed) {
             break;
         }
         if free_bytes == 0 {

@@ -103,10 +103,8 @@ impl Fleet {
         let shape = Shape::draw(dice);
         let mut fleet = Self::new(executor, dice, shape, Options::default());
         (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
-        // The other policy lets runs hide as much garbage as there is data, whereas a daemon's hide 1/64.
-        fleet.shape.tuning.index = Tuning::default().index;
-        // A shard takes up to 64 KiB more than its size. The reserve's margin covers that only for large shards.
-        fleet.shape.tuning.segment_bytes = 2 << 20;
+        // The drawn divisor of 1 lets runs hide as much garbage as there is data. No full pool has space for that.
+        fleet.shape.tuning.index.runs_divisor_short = Tuning::default().index.runs_divisor_short;
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(HOSTS).await;
         Arc::new(fleet)

@@ -6,6 +6,7 @@ use super::machine::Machine;
 use super::story::Story;
 use crate::executor::{Dice, Executor};
 use crate::model::content;
+use futures::future::{join, join_all};
 use raft_meta::Command;
 use serde_json::json;
 use std::sync::Arc;
@@ -20,6 +21,9 @@ const ENOSPC: u32 = 28;
 const REBUILT_WITHIN: Duration = Duration::from_secs(300);
 /// One round of overwrites counts as so many faults.
 const FAULTS_PER_ROUND: u64 = 6;
+
+/// With one of its seeds in so many, guests on all hosts fill the pool together.
+const ALL_HOSTS_EVERY: u64 = 4;
 
 /// A guest that knows the stamp of each piece that it has written.
 struct Writer {
@@ -61,9 +65,9 @@ impl Writer {
     }
 }
 
-async fn connect(fleet: &Fleet, machine: &Machine) -> Client<Stream> {
+async fn connect(fleet: &Fleet, machine: &Machine, name: &str) -> Client<Stream> {
     loop {
-        match machine.daemon().expect("it runs").open(NAME).await {
+        match machine.daemon().expect("it runs").open(name).await {
             Ok(client) => return client,
             Err(_) => fleet.env.sleep(Duration::from_secs(1)).await,
         }
@@ -81,8 +85,15 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
     story.wait_for(REBUILT_WITHIN, "the limit is set", || async { limit().is_some() }).await;
     let limit = limit().expect("it is set");
 
-    let mut writer = Writer { client: connect(&fleet, &home).await, stamps: Vec::new() };
-    let written = writer.fill().await;
+    let mut writer = Writer { client: connect(&fleet, &home, NAME).await, stamps: Vec::new() };
+    let (mut others, has_others) = (Vec::new(), (seed / super::FULL_POOL_EVERY).is_multiple_of(ALL_HOSTS_EVERY));
+    for machine in fleet.machines().iter().filter(|machine| has_others && machine.number != home.number) {
+        fleet.make_volume(&machine.name(), 1 << 30).await;
+        others.push(Writer { client: connect(&fleet, machine, &machine.name()).await, stamps: Vec::new() });
+    }
+    let (own, of_others) = join(writer.fill(), join_all(others.iter_mut().map(Writer::fill))).await;
+    let written = own + of_others.iter().sum::<u64>();
+    drop(others);
     story.note(|| format!("{written} bytes fit, with a limit of {limit}"));
     assert!((limit / 10 * 9..=limit / 98 * 100).contains(&written), "{written} bytes, with a limit of {limit}");
     writer.overwrite(&mut story.dice, 30, "at the limit").await;
@@ -94,7 +105,7 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
         fleet.env.sleep(offline_for).await;
         fleet.start(&machine).await;
         if machine.number == home.number {
-            writer.client = connect(&fleet, &home).await;
+            writer.client = connect(&fleet, &home, NAME).await;
         }
         writer.overwrite(&mut story.dice, 20, "after a daemon was killed").await;
     }
