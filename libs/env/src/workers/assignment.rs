@@ -17,6 +17,8 @@ use tokio::sync::oneshot;
 
 /// The loads of the workers are compared this often, while any assigned task runs.
 const INTERVAL: Duration = Duration::from_millis(50);
+/// The mean busy time covers about so many intervals.
+const MEAN_INTERVALS: f64 = 5.0;
 /// Work that has run less often since its last move gains nothing from sharing a worker.
 const POLLS_BEFORE_PACKING: u64 = 32;
 /// Work that takes less of its worker's time is only running its timers.
@@ -138,21 +140,25 @@ struct Reading {
     busy: Duration,
     /// Even while it is awake.
     sleeps_and_wakeups: u64,
+    /// See [`Sample::mean_busy`].
+    mean_busy: f64,
 }
 
 impl Reading {
     fn of(worker: &Worker) -> Self {
         let metrics = worker.handle.metrics();
         let (busy, sleeps_and_wakeups) = (metrics.worker_total_busy_duration(0), metrics.worker_park_unpark_count(0));
-        Self { cpu: worker.cpu_clock.read(), busy, sleeps_and_wakeups }
+        Self { cpu: worker.cpu_clock.read(), busy, sleeps_and_wakeups, mean_busy: 0.0 }
     }
 
-    fn since(&self, before: &Self, interval: Duration, numa_node: Option<usize>) -> Sample {
+    fn since(&mut self, before: &Self, interval: Duration, numa_node: Option<usize>) -> Sample {
         // A blocked worker does not update its busy time.
         let never_slept = self.sleeps_and_wakeups == before.sleeps_and_wakeups && self.sleeps_and_wakeups & 1 == 0;
         let busy = if never_slept { interval } else { self.busy.saturating_sub(before.busy) };
         let cpu = self.cpu.saturating_sub(before.cpu);
-        Sample { cpu: cpu.div_duration_f64(interval), busy: busy.div_duration_f64(interval), numa_node }
+        let [cpu, busy] = [cpu, busy].map(|time| time.div_duration_f64(interval).min(1.0));
+        self.mean_busy = before.mean_busy + (busy - before.mean_busy) / MEAN_INTERVALS;
+        Sample { cpu, busy, mean_busy: self.mean_busy, numa_node }
     }
 }
 
@@ -196,8 +202,9 @@ impl Balancer {
         if interval > 2 * INTERVAL {
             return;
         }
-        let sample = |(worker, (now, before)): (&Worker, (&Reading, _))| now.since(before, interval, worker.numa_node);
-        let samples: Vec<Sample> = workers.iter().zip(last.1.iter().zip(&before)).map(sample).collect();
+        let sample =
+            |(worker, (now, before)): (&Worker, (&mut Reading, _))| now.since(before, interval, worker.numa_node);
+        let samples: Vec<Sample> = workers.iter().zip(last.1.iter_mut().zip(&before)).map(sample).collect();
         let mut occupied: Vec<bool> = samples.iter().map(Sample::is_overloaded).collect();
         items.iter().filter(|item| item.time >= SERVING_TIME).for_each(|item| occupied[item.worker] = true);
         workers.iter().zip(occupied).for_each(|(worker, is_occupied)| worker.is_occupied.store(is_occupied, Relaxed));

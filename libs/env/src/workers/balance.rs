@@ -18,16 +18,18 @@ pub(super) struct Sample {
     pub cpu: f64,
     /// Unlike `cpu`, this includes the time in which it was preempted or blocked.
     pub busy: f64,
+    /// The same over several intervals. On a host without free CPUs, single ones vary too much to act on.
+    pub mean_busy: f64,
     pub numa_node: Option<usize>,
 }
 
 impl Sample {
-    fn is_saturated(&self) -> bool {
-        self.busy > 1.0 - IDLE_MIN
+    fn takes_work(&self) -> bool {
+        self.busy <= 1.0 - IDLE_MIN && self.mean_busy <= OVERLOAD
     }
 
     pub(super) fn is_overloaded(&self) -> bool {
-        self.cpu > OVERLOAD || self.is_saturated()
+        self.cpu > OVERLOAD || self.mean_busy > 1.0 - IDLE_MIN
     }
 }
 
@@ -72,12 +74,12 @@ pub(super) fn plan(samples: &[Sample], items: &[Item]) -> Vec<(usize, usize)> {
 }
 
 fn fits(samples: &[Sample], loads: &[f64], worker: usize, load: f64) -> bool {
-    !samples[worker].is_overloaded() && loads[worker] + load <= PACKED_LOAD
+    samples[worker].takes_work() && loads[worker] + load <= PACKED_LOAD
 }
 
 /// The first worker on which `load` fits, preferably a near one. Otherwise the least loaded one, if it stays below `from`.
 fn relief(samples: &[Sample], loads: &[f64], from: usize, load: f64) -> Option<usize> {
-    let others = || (0..samples.len()).filter(|other| *other != from && !samples[*other].is_saturated());
+    let others = || (0..samples.len()).filter(|other| *other != from && samples[*other].takes_work());
     let is_far = |other: &usize| samples[*other].numa_node != samples[from].numa_node;
     let fitting = others().filter(|other| fits(samples, loads, *other, load)).min_by_key(is_far);
     let least = || others().min_by(|a, b| loads[*a].total_cmp(&loads[*b]));
@@ -92,7 +94,7 @@ mod tests {
     fn samples(workers: usize, items: &[Item]) -> Vec<Sample> {
         let sample = |worker| {
             let cpu = items.iter().filter(|item| item.worker == worker).map(|item| item.time).sum::<f64>().min(1.0);
-            Sample { cpu, busy: cpu, numa_node: None }
+            Sample { cpu, busy: cpu, mean_busy: cpu, numa_node: None }
         };
         (0..workers).map(sample).collect()
     }
@@ -147,11 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_that_waits_for_a_cpu_passes_work_on() {
+    fn a_worker_that_keeps_waiting_for_a_cpu_passes_work_on() {
         let items = items([(0, 0.1), (0, 0.1)]);
         let mut samples = samples(2, &items);
-        assert_eq!(plan(&samples, &items), []);
         samples[0].busy = 1.0;
+        assert_eq!(plan(&samples, &items), []);
+        samples[0].mean_busy = 1.0;
         assert_eq!(plan(&samples, &items), [(0, 1)]);
+        samples[1].mean_busy = 0.8;
+        assert_eq!(plan(&samples, &items), [], "it would only come back");
     }
 }
