@@ -11,7 +11,7 @@ use crate::encode::{Body, encode_row};
 use crate::hasher::ShardHasher;
 use crate::pool::Shared;
 use crate::room::insist;
-use crate::task::{LARGE_BAND_BYTES, Pacer, helper_worker};
+use crate::task::{Pacer, helper_worker, is_worth_moving};
 use crate::view::Link;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -249,9 +249,10 @@ impl Inner {
         drop(state);
         match work {
             Some(work) => {
+                let env = &self.shared.env;
                 // No append is in flight, so a change of the worker, and with it of the connections, reorders none.
-                let other = helper_worker(&self.shared.env, self.segment.number).filter(|_| bytes >= LARGE_BAND_BYTES);
-                other.as_ref().unwrap_or(&self.shared.env).spawn("rows", run(Arc::clone(self), work));
+                let other = helper_worker(env, self.segment.number).filter(|_| is_worth_moving(env, bytes));
+                other.as_ref().unwrap_or(env).spawn("rows", run(Arc::clone(self), work));
             }
             None => self.wake.notify_one(),
         }

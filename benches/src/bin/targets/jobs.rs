@@ -27,6 +27,8 @@ pub struct Load(pub &'static str);
 pub enum Job {
     /// A load on one volume.
     Xsan(Load),
+    /// The same with four workers in each daemon, from which on bands leave the volume's worker.
+    FourWorkers(Load),
     /// The same on an encrypted volume.
     Encrypted(Load),
     /// The same on qemu-nbd.
@@ -67,6 +69,7 @@ impl<'a> Bench<'a> {
     pub fn run(&self, job: Job) -> Result<Sample> {
         match job {
             Job::Xsan(load) => self.xsan(self.cluster(1)?, load),
+            Job::FourWorkers(load) => self.xsan(self.cluster_of(&self.with_workers(4), 1, false)?, load),
             Job::Encrypted(load) => self.xsan(self.encrypted_cluster()?, load),
             Job::Raw(load) => self.raw(load),
             Job::Many => self.many(),
@@ -167,11 +170,15 @@ impl<'a> Bench<'a> {
         Ok(sample)
     }
 
-    fn spread(&self, workers: usize) -> Result<Sample> {
+    fn with_workers(&self, workers: usize) -> Program {
         let mut program = self.options.program.clone();
         program.settings.retain(|setting| !setting.starts_with("workers"));
         program.settings.push(format!("workers={workers}"));
-        let (cluster, uris) = self.cluster_of(&program, 32, false)?;
+        program
+    }
+
+    fn spread(&self, workers: usize) -> Result<Sample> {
+        let (cluster, uris) = self.cluster_of(&self.with_workers(workers), 32, false)?;
         let cpu = settled_cpu(&cluster.pids())?;
         let done = self.timed(&uris, "--rw=randwrite --bs=4k --iodepth=2")?;
         Ok(sample(done, total_cpu(&cluster.pids()) - cpu))

@@ -82,12 +82,15 @@ pub const ROWS: [Row; 18] = {
             figure: (Job::Encrypted(READ_1M), "worker_cpu_us"),
             ..worker_against_raw("worker-decrypt-1m", "1M reads, encrypted: the same", READ_1M, AtMost(1.0))
         },
-        worker_against_raw(
-            "worker-write-qd32",
-            "4k writes at depth 32: CPU of the volume's worker against raw",
-            WRITE_QD32,
-            AtMost(0.9),
-        ),
+        Row {
+            figure: (Job::FourWorkers(WRITE_QD32), "worker_cpu_us"),
+            ..worker_against_raw(
+                "worker-write-qd32",
+                "4k writes at depth 32, four workers: the same",
+                WRITE_QD32,
+                AtMost(0.9),
+            )
+        },
         Row {
             name: "spread",
             text: "32 volumes at depth 2, 4k writes: CPU with 32 workers against one",

@@ -317,11 +317,11 @@ async fn a_band_counts_as_flushed_only_if_every_position_says_so() {
 
 #[tokio::test]
 async fn only_large_writes_and_reads_leave_the_worker_of_their_volume() {
-    let env = xsan_env::workers::start(2).unwrap();
+    let env = xsan_env::workers::start(4).unwrap();
     let (cluster, body) = (Cluster::on(env.clone(), rs42(), 0, |_| {}), vec![1; 4 * UNIT]);
     let requests = async move {
         let has_left = || cluster.nodes[0].state().caller != Some(std::thread::current().id());
-        for (number, blocks, leaves) in [(1, 1, false), (2, 16, true)] {
+        for (number, blocks, leaves) in [(1, 1, false), (2, 16, true), (3, 2, true)] {
             let (writer, bytes) = (open(&cluster, number).await, blocks as usize * 4 * 4096);
             writer.append(Band::new(4, 0..blocks), vec![aligned(&body[..bytes])]).await.unwrap();
             assert_eq!(has_left(), leaves, "a write of {bytes} bytes");
