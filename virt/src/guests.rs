@@ -83,6 +83,8 @@ pub struct Attached {
     /// The running guest has the disk; otherwise it has it from its next start.
     #[serde(skip)]
     pub live: bool,
+    /// The I/O thread of an NBD disk; `None` is QEMU's main loop.
+    pub iothread: Option<u32>,
 }
 
 /// The volumes of all guests, including disks whose volume no longer exists.
@@ -277,12 +279,13 @@ pub async fn attach_with(
     // libvirt 9.0 drops `<reconnect>` from a vhost-user disk that it hot-plugs, so that happens only on request.
     let scope = or_both(scope, !virtio && libvirt.state(domain).await?.is_active());
     let access = disk::access(client, name).await?;
+    let iothread = if virtio { None } else { io_thread(libvirt, domain, scope).await? };
     let xml = if virtio {
         require_shared_memory(libvirt, domain, scope).await?;
         disk::virtio(&status, volume, &access, &target).await?
     } else {
         let element = sector_size.apply(&disk::nbd(&status, volume, &access, &target)?);
-        disk::on_io_thread(element, io_thread(libvirt, domain, scope).await?)
+        disk::on_io_thread(element, iothread)
     };
     match libvirt.attach_device(domain, &xml, scope).await {
         // QEMU does not pass the daemon's reason on.
@@ -297,7 +300,7 @@ pub async fn attach_with(
                 "`xsan volume list` shows which node serves it and how many clients it has; see also `xsan grant list`",
             ))
         }
-        attached => attached.map(|()| Attached { xml, target, live: scope.live }),
+        attached => attached.map(|()| Attached { xml, target, live: scope.live, iothread }),
     }
 }
 

@@ -7,6 +7,7 @@ use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{ClusterStatus, DeviceInfo, MoveStatus, NodeStatus};
 use xsan_env::os;
+use xsan_types::format_bytes;
 
 /// The interval between status requests.
 pub(super) const POLL_EVERY: Duration = Duration::from_millis(500);
@@ -50,11 +51,13 @@ pub(super) async fn wait_for_evacuation(
     }
 }
 
-/// A host has many disks, so the line shows the one that waits or takes longest.
+/// A host has many disks and pools. The line shows the move that waits or takes longest, and then the sum of all.
 fn progress_line(moves: &[&MoveStatus]) -> String {
-    let last = moves.iter().max_by_key(|it| (it.waits_for.is_some(), it.eta_seconds));
+    let last = moves.iter().max_by_key(|it| (it.waits_for.is_some(), it.eta_seconds, it.total_bytes));
     let line = last.map(|it| output::moving(it)).unwrap_or_default();
-    if moves.len() > 1 { format!("{line} ({} more in `xsan job list`)", moves.len() - 1) } else { line }
+    let (done, total) = moves.iter().fold((0, 0), |(done, total), it| (done + it.done_bytes, total + it.total_bytes));
+    let sum = format!("{} of {}", format_bytes(done), format_bytes(total));
+    if moves.len() > 1 { format!("{line} (all {} moves in `xsan job list`: {sum})", moves.len()) } else { line }
 }
 
 /// The shards of a missing or failed disk are rebuilt after it has left the placement, and only if enough other disks are online.

@@ -159,10 +159,11 @@ pub(super) fn devices(status: &ClusterStatus) {
             node.name.clone(),
             with_condition(state.to_owned(), device.condition.as_ref().filter(|_| state == device.state)),
             format!("{used} of {}", format_bytes(device.capacity)),
+            device.cache_mode().unwrap_or("-").to_owned(),
             device.path.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     };
-    table(&["device", "node", "state", "used", "path"], &[3], status.devices().map(row).collect());
+    table(&["device", "node", "state", "used", "cache", "path"], &[3], status.devices().map(row).collect());
 }
 
 pub(super) fn node(node: &NodeStatus) {

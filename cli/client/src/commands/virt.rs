@@ -135,6 +135,11 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
             let since = if disk.live { "" } else { " from its next start" };
             let text = format!("volume {volume} is attached as disk {} of guest {domain}{since}", disk.target);
             output::done(output, &disk, &text);
+            match disk.iothread {
+                Some(thread) => output::remark(&format!("I/O thread {thread} of QEMU serves it")),
+                None if virtio => {}
+                None => output::remark("QEMU's main loop serves it; a guest defined with <iothreads> is faster"),
+            }
             if virtio && disk.live {
                 output::remark(
                     "libvirt may not reconnect a hot-plugged virtio disk (9.0 does not), which then hangs after a restart of \

@@ -659,7 +659,7 @@ impl Found {
                 _ => "they".to_owned(),
             };
             let text = format!(
-                "pool {name} cannot reach {away} and {limit}: guest I/O is blocked until {which} can be reached again"
+                "pool {name} cannot reach {away} and {limit}: requests that need the offline data wait until {which} can be reached again"
             );
             let volumes = seen.volumes.iter().filter(|volume| volume.has_data_in(name));
             self.add(

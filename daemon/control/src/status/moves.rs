@@ -93,7 +93,7 @@ impl Moves<'_> {
                 Some(Wait { reason, remedy: self.bring_back(&[device].into()) })
             }
             (true, true) => {
-                let wait = self.only_losses(pool).or_else(|| self.offline_destination(pool, device));
+                let wait = self.only_losses(pool).or_else(|| self.offline_destination(pool, device, left_bytes));
                 wait.or(full).or(blocker.filter(|_| rate == 0))
             }
         };
@@ -167,11 +167,12 @@ impl Moves<'_> {
             .then(|| format!("bring {names} back online; if that is not possible, follow the advice for {codes}"))
     }
 
-    fn offline_destination(&self, pool: &Pool, device: DeviceId) -> Option<Wait> {
+    fn offline_destination(&self, pool: &Pool, device: DeviceId, left_bytes: u64) -> Option<Wait> {
         let places = &self.facts.view.new_places_of(pool, device) & &offline_devices(self.facts, pool);
         // A destination that was given up is replaced by the next plan, or else stays empty.
         let remedy = self.bring_back(&places)?;
-        let reason = format!("the destination is offline: {}", names_of_away(self.facts, &places).join(", "));
+        let (names, unconfirmed) = (names_of_away(self.facts, &places).join(", "), " (it must confirm its shards)");
+        let reason = format!("the destination is offline: {names}{}", if left_bytes == 0 { unconfirmed } else { "" });
         Some(Wait { reason, remedy: Some(remedy) })
     }
 
