@@ -20,6 +20,8 @@ use xsan_wire::node::room_bytes;
 const FILL_PERCENT: u64 = 95;
 /// Guests may use this share of what can be rebuilt. The rest takes what they write before they learn of the limit.
 const USABLE_PERCENT: u64 = 98;
+/// The most that a shard takes beyond its size: its header, and the rest of an allocation unit. Small segments have much of that.
+const SHARD_OVERHEAD_BYTES: u64 = 16 << 10;
 /// The recorded free space is replaced when it is wrong by more than its value divided by this.
 const DRIFT_DIVISOR: u64 = 16;
 
@@ -152,7 +154,12 @@ impl Usage {
     }
 
     fn add(&mut self, pool: &Pool, space: &Space) {
-        let raw = |bytes: u64| bytes.saturating_mul(pool.scheme.width() as u64) / pool.scheme.k() as u64;
+        let (width, k) = (pool.scheme.width() as u64, pool.scheme.k() as u64);
+        let overhead = u128::from(space.stored_segments) * u128::from(width * SHARD_OVERHEAD_BYTES);
+        let raw = |bytes: u64| {
+            let share = overhead.saturating_mul(bytes.into()) / u128::from(space.stored_bytes.max(1));
+            (bytes.saturating_mul(width) / k).saturating_add(u64::try_from(share).unwrap_or(u64::MAX))
+        };
         let needed =
             space.stored_bytes.saturating_sub(space.cleanable_bytes()).saturating_sub(space.unclassified_bytes);
         self.raw_stored_bytes = self.raw_stored_bytes.saturating_add(raw(space.stored_bytes));

@@ -20,6 +20,9 @@ pub struct Space {
     pub live_bytes: u64,
     /// What is stored of it, dead blocks and the index included.
     pub stored_bytes: u64,
+    /// About how many segments hold `stored_bytes`. Older releases do not report it.
+    #[serde(default)]
+    pub stored_segments: u64,
     /// Writes since the last checkpoint that `live_bytes` omits, because it is limited to the volume's size. They have replaced other
     /// blocks, but only a checkpoint finds out whether those are garbage, or belong to a snapshot, an origin or a bucket.
     #[serde(default)]
@@ -152,6 +155,7 @@ impl std::iter::Sum for Space {
         spaces.fold(Self { is_settled: true, ..Self::default() }, |sum, one| Self {
             live_bytes: sum.live_bytes + one.live_bytes,
             stored_bytes: sum.stored_bytes + one.stored_bytes,
+            stored_segments: sum.stored_segments + one.stored_segments,
             unclassified_bytes: sum.unclassified_bytes + one.unclassified_bytes,
             saved_bytes: sum.saved_bytes + one.saved_bytes,
             held_bytes: sum.held_bytes + one.held_bytes,
@@ -205,9 +209,12 @@ pub struct VolumeReport {
 #[must_use]
 pub fn space(status: &VolumeStatus) -> Space {
     let &VolumeStatus { live_bytes, stored_bytes, held_bytes, borrowed_bytes, cold, elsewhere, .. } = status;
+    // The live list also has cold segments, and those of a clone's parents.
+    let listed_bytes = u128::from(stored_bytes) + u128::from(cold.bytes) + u128::from(borrowed_bytes);
     let space = Space {
         live_bytes,
         stored_bytes,
+        stored_segments: (status.segments as u128 * u128::from(stored_bytes) / listed_bytes.max(1)) as u64,
         unclassified_bytes: 0,
         saved_bytes: status.saved_bytes,
         held_bytes,

@@ -172,3 +172,11 @@ fn all_hosts_together_admit_no_more_than_can_be_rebuilt() {
     }
     assert_eq!([limit(GIB).allowance(0), limit(0).allowance(3)], [GIB, 0]);
 }
+
+#[test]
+fn small_segments_count_with_the_overhead_of_their_shards() {
+    let (state, mut usage) = (reserving(), Usage::default());
+    let space = Space { live_bytes: GIB, stored_bytes: GIB, stored_segments: 1024, ..Space::default() };
+    usage.add(&state.pools[&POOL], &space);
+    assert_eq!(usage.needed_bytes(&state.pools[&POOL]), GIB + GIB / 32);
+}
