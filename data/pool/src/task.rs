@@ -65,11 +65,11 @@ const BAND_WORKERS_MIN: usize = 4;
 const NEIGHBORS: u64 = 4;
 
 /// Another worker for the parity, checksums and TLS of a large request.
-pub(crate) fn helper_worker(env: &Env, spread: u64) -> Option<Env> {
+pub(crate) fn other_worker(env: &Env, spread: u64) -> Option<Env> {
     env.on_other_worker(spread % NEIGHBORS)
 }
 
-/// Whether a band of this size is written by a [`helper_worker`].
+/// Whether a band of this size is written by [`other_worker`].
 pub(crate) fn is_worth_moving(env: &Env, band_bytes: u64) -> bool {
     band_bytes >= if env.workers() >= BAND_WORKERS_MIN { BAND_BYTES_MIN } else { LARGE_BYTES }
 }

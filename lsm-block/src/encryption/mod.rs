@@ -13,7 +13,7 @@ use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{ChangeToken, CheckpointRef, Generation, Register, RegisterChange, RegisterError, VolumeId};
 
-/// A request of this size is encrypted or decrypted on another worker. That costs much more than the two wake-ups.
+/// From this size on, encrypting or decrypting a request costs much more than the two wake-ups of a move to another worker.
 pub(crate) const ELSEWHERE_BYTES_MIN: usize = 256 << 10;
 
 /// The key of one volume. It never changes.

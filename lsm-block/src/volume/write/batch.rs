@@ -1,6 +1,6 @@
 //! Builds batches: splits waiting requests into block-aligned extents, and merges writes of partial blocks with the old content.
 
-use super::ciphertext::{Ciphertext, Encryption};
+use super::ciphertext::{Ciphertext, EncryptionStage};
 use super::extents::{Content, Extent, Extents, INLINE_BLOCKS_MAX, ROWS_BLOCKS_MAX};
 use super::{WriteEvent, Writer};
 use crate::error::VolumeError;
@@ -27,18 +27,18 @@ pub(super) struct Queued {
     pub base: Option<Base>,
     /// The tail that a shrink discards: not held against the new size.
     pub beyond_end: bool,
-    pub encryption: Encryption,
+    pub encryption: EncryptionStage,
 }
 
 impl Queued {
     pub(super) fn is_being_encrypted(&self) -> bool {
-        matches!(self.encryption, Encryption::Running(_))
+        matches!(self.encryption, EncryptionStage::Running(_))
     }
 }
 
 impl From<Request> for Queued {
     fn from(request: Request) -> Self {
-        Self { request, base: None, beyond_end: false, encryption: Encryption::Undecided }
+        Self { request, base: None, beyond_end: false, encryption: EncryptionStage::Undecided }
     }
 }
 
@@ -143,7 +143,7 @@ impl Writer {
         mut data: Buf,
         (done, fua): (Done, bool),
         mut base: Option<Base>,
-        encryption: Encryption,
+        encryption: EncryptionStage,
         extents: &mut Extents,
     ) {
         while !data.is_empty() {

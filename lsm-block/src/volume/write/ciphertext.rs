@@ -58,7 +58,7 @@ impl Ciphertext {
 }
 
 /// How far a request in the backlog is encrypted.
-pub(super) enum Encryption {
+pub(super) enum EncryptionStage {
     Undecided,
     /// The writer encrypts it when it builds the batch.
     WithBatch,
@@ -66,7 +66,7 @@ pub(super) enum Encryption {
     Done(Arc<Ciphertext>),
 }
 
-impl Encryption {
+impl EncryptionStage {
     pub(super) fn result(&self) -> Option<Arc<Ciphertext>> {
         match self {
             Self::Done(ciphertext) => Some(Arc::clone(ciphertext)),
@@ -87,17 +87,17 @@ impl Writer {
                 return;
             }
             ahead += data.len();
-            if matches!(encryption, Encryption::Undecided) && data.len() >= bytes_min {
+            if matches!(encryption, EncryptionStage::Undecided) && data.len() >= bytes_min {
                 self.backlog[at].encryption = self.start_encryption(*offset, data.clone());
             }
         }
     }
 
-    fn start_encryption(&mut self, offset: u64, data: Buf) -> Encryption {
+    fn start_encryption(&mut self, offset: u64, data: Buf) -> EncryptionStage {
         let is_suitable = (offset | data.len() as u64).is_multiple_of(BLOCK_BYTES) && self.suits_rows(&data);
         let blocks = u16::try_from(data.len() / BLOCK).ok().filter(|_| is_suitable);
         let Some(mut encryptor) = blocks.and_then(|blocks| self.shared.cipher.encryptor(blocks)) else {
-            return Encryption::WithBatch;
+            return EncryptionStage::WithBatch;
         };
         let (request, buffers) = (self.next_encrypted, self.shared.buffers.clone());
         self.next_encrypted += 1;
@@ -110,14 +110,14 @@ impl Writer {
             }
             ended(Some(Arc::new(ciphertext)))
         });
-        Encryption::Running(request)
+        EncryptionStage::Running(request)
     }
 
     pub(super) fn encrypted(&mut self, request: u64, ciphertext: Option<Arc<Ciphertext>>) {
         let mut waiting = self.backlog.iter_mut().map(|queued| &mut queued.encryption);
         // It is gone if it has timed out.
-        if let Some(encryption) = waiting.find(|it| matches!(it, Encryption::Running(id) if *id == request)) {
-            *encryption = ciphertext.map_or(Encryption::WithBatch, Encryption::Done);
+        if let Some(encryption) = waiting.find(|it| matches!(it, EncryptionStage::Running(id) if *id == request)) {
+            *encryption = ciphertext.map_or(EncryptionStage::WithBatch, EncryptionStage::Done);
         }
     }
 }
