@@ -22,6 +22,8 @@ const FILL_PERCENT: u64 = 95;
 const USABLE_PERCENT: u64 = 98;
 /// The most that a shard takes beyond its size: its header, and the rest of an allocation unit. Small segments have much of that.
 const SHARD_OVERHEAD_BYTES: u64 = 16 << 10;
+/// New data is assumed to take up to its size divided by this in addition, for footers, the index and [`SHARD_OVERHEAD_BYTES`].
+const OVERHEAD_DIVISOR: u64 = 8;
 /// The recorded free space is replaced when it is wrong by more than its value divided by this.
 const DRIFT_DIVISOR: u64 = 16;
 
@@ -212,7 +214,8 @@ impl Limit {
     #[must_use]
     pub fn allowance(&self, hosts: usize) -> u64 {
         let margin = self.limit_bytes / USABLE_PERCENT * (100 - USABLE_PERCENT);
-        (self.free_bytes.saturating_add(margin / 2) / hosts.max(1) as u64).min(self.free_bytes)
+        let share = (self.free_bytes.saturating_add(margin / 2) / hosts.max(1) as u64).min(self.free_bytes);
+        share - share / (OVERHEAD_DIVISOR + 1)
     }
 
     /// `bytes` as a percentage of the limit.

@@ -168,9 +168,10 @@ fn all_hosts_together_admit_no_more_than_can_be_rebuilt() {
     let limit = |free_bytes| Limit { limit_bytes: 980 * GIB, free_bytes, fill_percent: 75 };
     for (hosts, free) in [1, 3, 100].into_iter().flat_map(|hosts| [1, GIB, 900 * GIB].map(|free| (hosts, free))) {
         let allowance = limit(free).allowance(hosts);
-        assert!(allowance > 0 && allowance * hosts as u64 <= free + 10 * GIB, "{hosts} hosts, {free} bytes");
+        let with_overhead = (allowance + allowance / 16) * hosts as u64;
+        assert!(allowance > 0 && with_overhead <= free + 10 * GIB, "{hosts} hosts, {free} bytes");
     }
-    assert_eq!([limit(GIB).allowance(0), limit(0).allowance(3)], [GIB, 0]);
+    assert_eq!([limit(9 * GIB).allowance(0), limit(0).allowance(3)], [8 * GIB, 0]);
 }
 
 #[test]
