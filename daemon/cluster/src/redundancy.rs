@@ -121,6 +121,17 @@ impl<'a> Known<'a> {
         self.served.contains_key(&volume.id)
     }
 
+    /// Whether it is served, and nothing was ever written to it. It then has a journal, but no shards.
+    #[must_use]
+    pub fn is_unwritten(&self, volume: &Volume) -> bool {
+        let has_no_data = |served: &&VolumeReport| {
+            served.state == "serving"
+                && (served.engine.segments, served.engine.open_segments, served.engine.writes) == (0, 0, 0)
+                && served.space.is_some_and(|space| space.live_bytes == 0)
+        };
+        volume.register().checkpoint.is_none() && self.served.get(&volume.id).is_some_and(has_no_data)
+    }
+
     /// Whether its last owner ended without handing it over.
     #[must_use]
     pub fn lost_its_server(&self, volume: &Volume) -> bool {

@@ -21,6 +21,11 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
     let present = std::cell::LazyCell::new(|| assess_with(facts, &known, &Scenario::default()));
     let at_risk = affected.filter_map(|(&id, verdict)| {
         let volume = view.volume(id)?;
+        // Devices that are offline cannot receive its first data meanwhile.
+        let has_nothing_there = known.is_unwritten(volume) && !destroyed.iter().any(|device| known.is_present(*device));
+        if has_nothing_there && !verdict.lacks_journal {
+            return None;
+        }
         let others = names_of_away(facts, &verdict.waits_for).join(", ");
         let damaged = names_of_nodes(facts, &(&verdict.damaged - &destroyed)).join(", ");
         let is_short = verdict.lacks_journal

@@ -3,7 +3,7 @@ use crate::what_if::outlook;
 use raft_meta::{AckPolicy, Command, NodeState, Outcome};
 use serde_json::json;
 use xsan_api::{EngineStatus, MetadataRole};
-use xsan_cluster::report::{NodeReport, layout};
+use xsan_cluster::report::{NodeReport, Space, layout};
 use xsan_placement::{DeviceState, FailureDomain};
 use xsan_types::{
     ChangeToken, ClusterId, Generation, Incarnation, JournalSet, RegisterChange, Scheme, SetId, SetMember,
@@ -113,6 +113,20 @@ impl Cluster {
     fn loss(&self, destroyed: &[u32]) -> Vec<(bool, bool)> {
         data_loss(&self.facts(), &devices(destroyed)).iter().map(|it| (it.is_certain, it.is_pending)).collect()
     }
+}
+
+#[test]
+fn an_attached_volume_that_was_never_written_is_not_at_risk_from_offline_disks() {
+    let is_at_risk = |down: &[u32], destroyed: &[u32], live_bytes| {
+        let cluster = Cluster { down: down.to_vec(), ..Cluster::new(5, "2+1") };
+        let mut facts = cluster.facts();
+        let served = facts.nodes[0].report.as_mut().and_then(|report| report.volumes.get_mut(&cluster.volume));
+        served.expect("node 1 serves it").space = Some(Space { live_bytes, ..Space::default() });
+        !data_loss(&facts, &devices(destroyed)).is_empty()
+    };
+    assert!(!is_at_risk(&[4, 5], &[4], 0));
+    assert!(is_at_risk(&[4, 5], &[4], 4096));
+    assert!(is_at_risk(&[4], &[5], 0), "its guest can still write to that disk");
 }
 
 #[test]
