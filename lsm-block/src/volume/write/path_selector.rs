@@ -8,9 +8,9 @@ use xsan_env::Moment;
 
 /// The journal must be so many times as fast: it wears devices more.
 const JOURNAL_LEAD: f64 = 1.15;
-/// Intervals of the chosen path between two of the other: in doubt, and else.
-const INTERVALS_IN_DOUBT: u32 = 2;
-const INTERVALS: u32 = 16;
+/// Intervals of the chosen path between two of the other. They double with each win of the chosen path, so many times at most.
+const INTERVALS_MIN: u32 = 2;
+const DOUBLINGS_MAX: u32 = 3;
 /// A rate is the mean of about so many intervals.
 const INTERVALS_COUNTED: u32 = 4;
 
@@ -49,6 +49,8 @@ pub(super) struct PathSelector {
     rate: f64,
     /// Its intervals since the other path had one.
     intervals: u32,
+    /// Comparisons in a row that it has won, up to [`DOUBLINGS_MAX`].
+    wins: u32,
     /// Bands were chosen the last time, and lost. Once may be a pause of the disk.
     is_in_doubt: bool,
     interval: Interval,
@@ -58,7 +60,7 @@ pub(super) struct PathSelector {
 
 impl PathSelector {
     fn is_trying(&self) -> bool {
-        self.intervals >= if self.is_in_doubt { INTERVALS_IN_DOUBT } else { INTERVALS }
+        self.intervals >= INTERVALS_MIN << self.wins
     }
 
     /// How writes go now.
@@ -78,7 +80,7 @@ impl PathSelector {
         self.interval.bytes += if self.since.is_some() { bytes } else { 0 };
     }
 
-    /// Must be called whenever the activity may have changed. A interval ends when guests have waited for `interval`.
+    /// Must be called whenever the activity may have changed. An interval ends when guests have waited for `interval`.
     pub(super) fn note(&mut self, now: Moment, activity: Activity, interval: Duration) {
         self.interval.time += self.since.map_or(Duration::ZERO, |since| now.since(since));
         if self.interval.time >= interval {
@@ -102,6 +104,7 @@ impl PathSelector {
         // Bands are believed at once: they spare devices.
         let is_believed = winner == WritePath::Bands || self.is_in_doubt;
         self.is_in_doubt = (self.chosen, winner) == (WritePath::Bands, WritePath::Journal);
+        self.wins = if winner == self.chosen { (self.wins + 1).min(DOUBLINGS_MAX) } else { 0 };
         self.intervals = 0;
         if is_believed {
             self.chosen = winner;
@@ -152,9 +155,16 @@ mod tests {
     #[test]
     fn one_lucky_turn_of_the_journal_changes_nothing() {
         let mut selector = PathSelector::default();
-        run(&mut selector, 0..1750, rates(100, 200));
+        run(&mut selector, 0..350, rates(100, 200));
         assert!(selector.is_in_doubt);
-        assert!(run(&mut selector, 1750..3000, rates(100, 100)) >= 1100);
+        assert!(run(&mut selector, 350..3000, rates(100, 100)) >= 2300);
+    }
+
+    #[test]
+    fn a_faster_journal_is_chosen_within_six_intervals() {
+        let mut selector = PathSelector::default();
+        run(&mut selector, 0..650, rates(100, 200));
+        assert_eq!(selector.chosen, WritePath::Journal);
     }
 
     #[test]
