@@ -14,7 +14,6 @@ use crate::salvage::Salvages;
 use crate::stand_ins::{self, Ledger, StandIns};
 use crate::stats::{PoolStats, Stats};
 use crate::suspects::Suspects;
-use crate::task::{LARGE_BYTES, other_worker};
 use crate::view::{PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
@@ -472,8 +471,9 @@ impl SegmentStore for Pool {
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
         // Background work has left the volume's worker already.
-        let is_large = read.wanted_by != WantedBy::Background && u64::from(read.length) >= LARGE_BYTES;
-        let worker = || other_worker(&self.shared.env, plan::hash(read.segment.number, read.offset));
+        let is_large =
+            read.wanted_by != WantedBy::Background && read.length as usize >= xsan_env::workers::LARGE_REQUEST_BYTES;
+        let worker = || self.shared.env.on_neighbor(plan::hash(read.segment.number, read.offset));
         let Some(worker) = is_large.then(worker).flatten() else {
             return read_anywhere(&self.shared, read);
         };

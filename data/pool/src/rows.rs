@@ -11,7 +11,7 @@ use crate::encode::{Body, encode_row};
 use crate::hasher::ShardHasher;
 use crate::pool::Shared;
 use crate::room::insist;
-use crate::task::{Pacer, is_worth_moving, other_worker};
+use crate::task::{Pacer, is_worth_moving};
 use crate::view::Link;
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -251,7 +251,7 @@ impl Inner {
             Some(work) => {
                 let env = &self.shared.env;
                 // No append is in flight, so a change of the worker, and with it of the connections, reorders none.
-                let other = other_worker(env, self.segment.number).filter(|_| is_worth_moving(env, bytes));
+                let other = env.on_neighbor(self.segment.number).filter(|_| is_worth_moving(env, bytes));
                 other.as_ref().unwrap_or(env).spawn("rows", run(Arc::clone(self), work));
             }
             None => self.wake.notify_one(),

@@ -4,6 +4,7 @@ use futures::FutureExt;
 use lsm_block::store::{StoreError, StoreResult};
 use std::future::Future;
 use tokio::sync::oneshot;
+use xsan_env::workers::LARGE_REQUEST_BYTES;
 use xsan_env::{Env, TaskHandle, yield_now};
 
 /// Bytes copied, encoded or hashed between two yields: well below 100 us on any machine worth the name.
@@ -55,21 +56,12 @@ pub(crate) fn run_beside<T: Send + 'static>(
     })
 }
 
-/// From this size on, a request costs much more than the two wake-ups of a move to another worker.
-pub(crate) const LARGE_BYTES: u64 = 256 << 10;
-/// A smaller band needs parity, hashes and a call to every position too. Moving it relieves the volume's worker, but costs
+/// A small band needs parity, hashes and a call to every position too. Moving it relieves the volume's worker, but costs
 /// a sixth more CPU time, which a host with fewer workers cannot spare.
 const BAND_BYTES_MIN: u64 = 32 << 10;
 const BAND_WORKERS_MIN: usize = 4;
-/// Large requests use so many workers after the volume's own. They are usually on its NUMA node.
-const NEIGHBORS: u64 = 4;
 
-/// Another worker for the parity, checksums and TLS of a large request.
-pub(crate) fn other_worker(env: &Env, spread: u64) -> Option<Env> {
-    env.on_other_worker(spread % NEIGHBORS)
-}
-
-/// Whether a band of this size is written by [`other_worker`].
+/// Whether a band of this size is written by another worker.
 pub(crate) fn is_worth_moving(env: &Env, band_bytes: u64) -> bool {
-    band_bytes >= if env.workers() >= BAND_WORKERS_MIN { BAND_BYTES_MIN } else { LARGE_BYTES }
+    band_bytes >= if env.workers() >= BAND_WORKERS_MIN { BAND_BYTES_MIN } else { LARGE_REQUEST_BYTES as u64 }
 }

@@ -1,7 +1,7 @@
 //! Time, randomness and tasks.
 
 use crate::blocking::Queue;
-use crate::workers::Placement;
+use crate::workers::{Placement, Work};
 use std::any::Any;
 use std::fmt;
 use std::future::Future;
@@ -78,6 +78,16 @@ pub trait Runtime: Send + Sync + 'static {
     fn placement(&self) -> Option<&Placement> {
         None
     }
+    /// See [`Env::assign`]. `None` if all tasks share one thread.
+    fn assign(&self, _work: Work) -> Option<Env> {
+        None
+    }
+    /// See [`Env::pin_to_worker`].
+    fn pin_to_worker(&self, _is_pinned: bool) {}
+    /// See [`Env::is_moving`].
+    fn is_moving(&self) -> bool {
+        false
+    }
 }
 
 /// Handle on the world; cheap to clone.
@@ -99,6 +109,26 @@ impl Env {
 
     pub(crate) fn placement(&self) -> Option<&Placement> {
         self.0.placement()
+    }
+
+    /// Starts its tasks on the worker that has the least of this work. It counts as assigned until the last clone is dropped.
+    /// A worker that calls this keeps the work itself, because it is going to use it.
+    ///
+    /// The tasks of a volume or a guest connection may move to another worker together, at any await.
+    #[must_use]
+    pub fn assign(&self, work: Work) -> Self {
+        self.0.assign(work).unwrap_or_else(|| self.clone())
+    }
+
+    /// Keeps its tasks on their worker, or lets them move again. Only one of these tasks may call it.
+    pub fn pin_to_worker(&self, is_pinned: bool) {
+        self.0.pin_to_worker(is_pinned);
+    }
+
+    /// Whether its tasks move as soon as they are not pinned. The task that unpins them is polled again after the move.
+    #[must_use]
+    pub fn is_moving(&self) -> bool {
+        self.0.is_moving()
     }
 
     /// See [`Runtime::now`].

@@ -29,6 +29,10 @@ use tokio::time::{Instant, Sleep};
 /// Most workers of a process.
 pub const WORKERS_MAX: usize = 256;
 
+/// From this size on, a request costs much more than the two wake-ups of a move to another worker.
+pub const LARGE_REQUEST_BYTES: usize = 256 << 10;
+
+const NEIGHBORS: u64 = 4;
 /// By default there is at most one worker for this many open files. A worker uses five, and more for its connections.
 const FILES_PER_WORKER: usize = 64;
 
@@ -172,6 +176,16 @@ enum Target {
     Assigned(Arc<Assignment>),
 }
 
+impl Target {
+    fn assigned(group: &Arc<Group>, work: Work, numa_node: Option<usize>) -> Self {
+        let mut assigned = group.assigned();
+        let is_near = |number: usize| group.workers[number].numa_node == numa_node;
+        let number = group.current().unwrap_or_else(|| least_loaded(&assigned, work, is_near));
+        assigned[number][work as usize] += 1;
+        Self::Assigned(Assignment::new(group, work, number))
+    }
+}
+
 /// The workers of a process, and the thread on which one [`Env`] starts its tasks.
 pub struct Placement {
     group: Arc<Group>,
@@ -279,6 +293,18 @@ impl Runtime for Placement {
     fn placement(&self) -> Option<&Placement> {
         Some(self)
     }
+
+    fn assign(&self, work: Work) -> Option<Env> {
+        Some(Self::env(&self.group, Target::assigned(&self.group, work, None)))
+    }
+
+    fn pin_to_worker(&self, is_pinned: bool) {
+        self.movable().inspect(|assignment| assignment.pin(is_pinned));
+    }
+
+    fn is_moving(&self) -> bool {
+        self.movable().is_some_and(|assignment| assignment.is_moving())
+    }
 }
 
 /// tokio signals its own thread through an eventfd whenever a new timer is earlier than all that it had when it last slept. With a
@@ -331,51 +357,27 @@ impl Env {
         Some(self.on_worker(chosen.or_else(|| others().nth(nth.checked_rem(workers.len() as u64 - 1)? as usize))?))
     }
 
+    /// As [`Env::on_other_worker`], among the few workers after the caller's. They are usually on its NUMA node.
+    #[must_use]
+    pub fn on_neighbor(&self, spread: u64) -> Option<Self> {
+        self.on_other_worker(spread % NEIGHBORS)
+    }
+
     /// Starts its tasks on the control runtime, which serves no guests.
     #[must_use]
     pub fn on_control(&self) -> Self {
         self.bound(|_| Target::Control)
     }
 
-    /// Starts its tasks on the worker that has the least of this work. It counts as assigned until the last clone is dropped.
-    /// A worker that calls this keeps the work itself, because it is going to use it.
-    ///
-    /// The tasks of a volume or a guest connection may move to another worker together, at any await.
-    #[must_use]
-    pub fn assign(&self, work: Work) -> Self {
-        self.assign_near(work, None)
-    }
-
     /// As [`Env::assign`], among the workers of a NUMA node if it has any.
     pub(crate) fn assign_near(&self, work: Work, numa_node: Option<usize>) -> Self {
-        self.bound(|group| {
-            let mut assigned = group.assigned();
-            let is_near = |number: usize| group.workers[number].numa_node == numa_node;
-            let number = group.current().unwrap_or_else(|| least_loaded(&assigned, work, is_near));
-            assigned[number][work as usize] += 1;
-            Target::Assigned(Assignment::new(group, work, number))
-        })
-    }
-
-    fn movable(&self) -> Option<&Arc<Assignment>> {
-        self.placement()?.movable()
-    }
-
-    /// Keeps its tasks on their worker, or lets them move again. Only one of these tasks may call it.
-    pub fn pin_to_worker(&self, is_pinned: bool) {
-        self.movable().inspect(|assignment| assignment.pin(is_pinned));
-    }
-
-    /// Whether its tasks move as soon as they are not pinned. The task that unpins them is polled again after the move.
-    #[must_use]
-    pub fn is_moving(&self) -> bool {
-        self.movable().is_some_and(|assignment| assignment.is_moving())
+        self.bound(|group| Target::assigned(group, work, numa_node))
     }
 
     /// Moves its tasks to this worker, modulo the number of workers, after one of them has next run. Does nothing unless it is from
     /// [`Env::assign`], or while another move is pending.
     pub fn move_to_worker(&self, number: usize) {
-        self.movable().inspect(|assignment| assignment.request_move(number % self.workers()));
+        self.placement().and_then(Placement::movable).inspect(|it| it.request_move(number % self.workers()));
     }
 
     fn bound(&self, target: impl FnOnce(&Arc<Group>) -> Target) -> Self {

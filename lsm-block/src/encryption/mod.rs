@@ -13,9 +13,6 @@ use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{ChangeToken, CheckpointRef, Generation, Register, RegisterChange, RegisterError, VolumeId};
 
-/// From this size on, encrypting or decrypting a request costs much more than the two wake-ups of a move to another worker.
-pub(crate) const ELSEWHERE_BYTES_MIN: usize = 256 << 10;
-
 /// The key of one volume. It never changes.
 #[derive(Clone)]
 pub struct VolumeKey(Prk);

@@ -8,6 +8,8 @@
 //! The ready set is ordered by task, so that the order in which one task wakes others does not matter.
 //! Bounds: as many tasks and timers as the code under test makes; [`Limits`] ends runs that do not end.
 
+mod moves;
+
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -18,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use xsan_env::memory::mix;
 use xsan_env::runtime::BoxFuture;
+use xsan_env::workers::Work;
 use xsan_env::{Env, Moment, Runtime, TaskHandle};
 use xsan_types::Random;
 
@@ -138,6 +141,7 @@ struct State {
     story: Option<Vec<String>>,
     print: bool,
     ignores_cpu_time: bool,
+    moves_volumes: bool,
     failed: Option<String>,
     /// The processes whose wall clocks were set, and how far they are ahead of the true time.
     wall_clocks: BTreeMap<Owner, i64>,
@@ -166,6 +170,7 @@ impl Executor {
             story: Some(Vec::new()),
             print,
             ignores_cpu_time: false,
+            moves_volumes: false,
             failed: None,
             wall_clocks: BTreeMap::new(),
         };
@@ -181,7 +186,7 @@ impl Executor {
     pub fn env(&self, owner: Owner, boot_id: u128) -> Env {
         let mut dice = Dice::new(self.state().dice.word() ^ owner.0);
         let clock = if owner == WORLD { Clock::default() } else { Clock::draw(&mut dice) };
-        Env::new(Arc::new(Process { executor: self.clone(), owner, boot_id, clock, dice: Mutex::new(dice) }))
+        Env::new(Arc::new(Process { executor: self.clone(), owner, boot_id, clock, dice: Arc::new(Mutex::new(dice)) }))
     }
 
     /// The same with a clock that is a day ahead of all others.
@@ -192,7 +197,7 @@ impl Executor {
             owner,
             boot_id,
             clock,
-            dice: Mutex::new(Dice::new(owner.0)),
+            dice: Arc::new(Mutex::new(Dice::new(owner.0))),
         }))
     }
 
@@ -204,6 +209,11 @@ impl Executor {
     /// A poll takes only a nanosecond from now on. Otherwise all hosts would appear to share one CPU.
     pub(crate) fn ignore_cpu_time(&self) {
         self.state().ignores_cpu_time = true;
+    }
+
+    /// Volumes that are opened from now on keep changing their worker.
+    pub(crate) fn move_volumes(&self) {
+        self.state().moves_volumes = true;
     }
 
     /// Simulated time since the start of the run.
@@ -454,12 +464,13 @@ fn scale(at: u64, by: i128, over: i128) -> u64 {
 }
 
 /// What one process sees of the world.
+#[derive(Clone)]
 struct Process {
     executor: Executor,
     owner: Owner,
     boot_id: u128,
     clock: Clock,
-    dice: Mutex<Dice>,
+    dice: Arc<Mutex<Dice>>,
 }
 
 impl Runtime for Process {
@@ -512,6 +523,11 @@ impl Runtime for Process {
                 Err(_) => std::future::pending().await,
             }
         })
+    }
+
+    fn assign(&self, work: Work) -> Option<Env> {
+        let moves = matches!(work, Work::Volume) && self.executor.state().moves_volumes;
+        moves.then(|| moves::Moving::env(Arc::new(self.clone())))
     }
 }
 

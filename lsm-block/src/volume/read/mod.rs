@@ -7,7 +7,6 @@ mod spans;
 mod streams;
 pub mod tags;
 
-use crate::encryption::ELSEWHERE_BYTES_MIN;
 use crate::error::VolumeError;
 use crate::index::{Found, Index, Place, SegmentLocation};
 use crate::segment::tags::Protection;
@@ -25,14 +24,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tags::{Fetched, TagPlan};
 use xsan_env::Buf;
+use xsan_env::workers::LARGE_REQUEST_BYTES;
 use xsan_types::{BLOCK_BYTES, BlockRange, Crc32c, Lba, SealedSegment, SegmentName, Version};
 
 /// Blocks of one store read at most.
 const READ_BLOCKS_MAX: usize = 1024;
 /// Longer reads pass the cache by: they are seldom repeated, and to copy them would slow them down.
 const CACHED_BLOCKS_MAX: u64 = 16;
-/// Large reads are decrypted on so many workers after the volume's own.
-const DECRYPTING_WORKERS: u64 = 4;
 /// How long to wait for nodes to come back before a read is tried again, if no change is reported.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -166,9 +164,8 @@ async fn decrypt(
     found: Vec<Found>,
     fetched: Fetched,
 ) -> Result<(Vec<Found>, Vec<Piece>), VolumeError> {
-    let is_large = fetched.tags.len() * BLOCK_BYTES as usize >= ELSEWHERE_BYTES_MIN;
-    let other =
-        is_large.then(|| shared.env.on_other_worker(xsan_types::random::mix(first.0) % DECRYPTING_WORKERS)).flatten();
+    let is_large = fetched.tags.len() * BLOCK_BYTES as usize >= LARGE_REQUEST_BYTES;
+    let other = is_large.then(|| shared.env.on_neighbor(xsan_types::random::mix(first.0))).flatten();
     let work = move |shared: &Shared| {
         let pieces = fetched.decrypt(&shared.cipher, &shared.index, first, &found)?;
         Ok((found, pieces))

@@ -4,11 +4,12 @@
 
 use super::batch::Queued;
 use super::{WriteEvent, Writer};
-use crate::encryption::{ELSEWHERE_BYTES_MIN, Encryptor};
+use crate::encryption::Encryptor;
 use crate::segment::tags::BlockTag;
 use crate::volume::context::Event;
 use crate::volume::request::Operation;
 use std::sync::Arc;
+use xsan_env::workers::LARGE_REQUEST_BYTES;
 use xsan_env::{Buf, BufPool};
 use xsan_types::{BLOCK_BYTES, BlockRange, Lba, UNIT_BYTES};
 
@@ -79,7 +80,7 @@ impl Writer {
     /// Begins to encrypt the next writes of the backlog that will go as rows.
     pub(super) fn encrypt_ahead(&mut self) {
         let Some(band) = self.last_band().filter(|_| self.shared.cipher.is_enabled()) else { return };
-        let (bytes_min, mut ahead) = (ELSEWHERE_BYTES_MIN.max(band.k() as usize * UNIT_BYTES as usize), 0);
+        let (bytes_min, mut ahead) = (LARGE_REQUEST_BYTES.max(band.k() as usize * UNIT_BYTES as usize), 0);
         for at in 0..self.backlog.len() {
             let Queued { request, encryption, .. } = &self.backlog[at];
             let Operation::Write { offset, data, .. } = &request.operation else { continue };

@@ -49,6 +49,8 @@ const FAULTS_PER_DISASTER: u64 = 4;
 const TWO_DISKS_EVERY: u64 = 8;
 /// With one seed in so many, the pool is filled up to its rebuild reserve.
 const FULL_POOL_EVERY: u64 = 16;
+/// With one seed in so many, volumes keep changing their worker.
+const MOVES_EVERY: u64 = 3;
 
 /// Runs one seed; of `options` only the number of faults, `beyond`, `snapshots` (schedules run while a clock jumps), the canary and whether the story is told.
 ///
@@ -90,6 +92,9 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         return upgrade::run(executor, seed, options).await;
     }
     let options = Options { beyond: options.beyond || options.canary.is_beyond(), ..options };
+    if options.canary == Canary::Off && seed.is_multiple_of(MOVES_EVERY) {
+        executor.move_volumes();
+    }
     let is_plain = options.canary == Canary::Off && !options.beyond && !options.snapshots;
     if is_plain && seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 2 {
         return reserve::run(&executor, seed, options.faults).await.report();
