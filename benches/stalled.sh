@@ -1,6 +1,6 @@
 #!/bin/bash
 # Stalls one of the two disks of a host for 30 s under guests, on six real processes, and prints their longest wait.
-# Needs nbdkit, nbdfuse, fio, jq and /dev/fuse. See README.md here.
+# Needs nbdkit, nbdfuse, fio, jq and /dev/fuse. DEPTH=N makes them keep N requests outstanding, without pauses. See README.md here.
 set -euo pipefail
 
 dir=${1:?usage: benches/stalled.sh NEW-DIRECTORY [XSAN]}
@@ -15,8 +15,9 @@ stop() {
   kill -CONT "${disks[@]}" || true
   kill "$cluster" || true
   wait "$cluster" || true
-  for mount in "$dir"/*.mount; do fusermount3 -uz "$mount" || true; done
-  kill "${disks[@]}" || true
+  for mount in "$dir"/*.mount; do fusermount3 -uz "$mount" || umount -l "$mount" || true; done
+  # nbdkit would wait for its client, and nbdfuse does not always exit after a lazy unmount.
+  for job in $(jobs -p); do kill -KILL "$job" || true; done
   wait
   rm -rf "$dir"
 }
@@ -47,9 +48,11 @@ done
 sleep 5
 "${guests[@]}" --rw=write --bs=1M --end_fsync=1 "${volumes[@]}"
 
+load=(--thinktime=30ms)
+[[ -z ${DEPTH:-} ]] || load=("--iodepth=$DEPTH")
 for host in n2 n1; do
   retry is_settled
-  "${guests[@]}" --rw=randrw --bssplit=4k/95:256k/5 --thinktime=30ms --fsync=8 --time_based --runtime=38 "${volumes[@]}" &
+  "${guests[@]}" --rw=randrw --bssplit=4k/95:256k/5 "${load[@]}" --fsync=8 --time_based --runtime=38 "${volumes[@]}" &
   sleep 3
   kill -STOP "${disks[$host]}"
   sleep 30

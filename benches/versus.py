@@ -53,6 +53,7 @@ def main():
     parser.add_argument("new", type=Path)
     parser.add_argument("--dir", type=Path, required=True, help="where the clusters lie; their folders there are removed afterwards")
     parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--only", choices=sorted({job[0] for job in JOBS}), help="run only the jobs of this kind")
     options = parser.parse_args()
     if options.rounds < 2:
         parser.error("--rounds must be at least 2")
@@ -68,7 +69,7 @@ def main():
             turn(cluster, "write", "1m", 8, SIZE)
             clusters.append(cluster)
         print("| old / new | requests a second | CPU µs each | p99 µs | ratio of the rates (quartiles) |\n|---|--:|--:|--:|--:|")
-        for job in JOBS:
+        for job in (job for job in JOBS if options.only in (None, job[0])):
             print(row(clusters, job, options.rounds), flush=True)
 
 

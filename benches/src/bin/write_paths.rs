@@ -27,7 +27,7 @@ struct Options {
     /// Number of rounds.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..))]
     rounds: u64,
-    /// Duration of each measurement. A volume needs about 4 s to choose its path.
+    /// Duration of each measurement. A volume needs more than a second to choose its path.
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u64).range(1..=16))]
     seconds: u64,
 }
