@@ -182,12 +182,38 @@ ensure_browser() {
   note "no Chromium on this machine: the web console is not tested. Install it, or set XSAN_BROWSER to its path."
 }
 
+# ensure_qemu: QEMU's system emulator. If qemu-utils is from Debian's backports, only the emulator from there can be installed.
+ensure_qemu() {
+  local dir=$BUILT/backports suite mirror options as_root=()
+  command -v qemu-system-x86_64 >/dev/null && return 0
+  [[ $(dpkg-query --show --showformat '${Version}' qemu-utils 2>/dev/null) == *~bpo* ]] || { ensure_packages qemu-system-x86_64:qemu-system-x86 && return; }
+  suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
+  # shellcheck disable=SC2016 # apt expands it.
+  mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' "Release: $suite" | sed -n 1p)
+  mkdir -p "$dir/lists/partial"
+  printf 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] %s %s main\n' "$mirror" "$suite" "$mirror" "$suite-backports" >"$dir/sources.list"
+  options=(-qq -o "Dir::Etc::sourcelist=$dir/sources.list" -o Dir::Etc::sourceparts=- -o "Dir::State::lists=$dir/lists" -o DPkg::Lock::Timeout=300)
+  ((EUID == 0)) || as_root=(sudo)
+  say "installing qemu-system-x86 (apt-get, from $suite-backports)"
+  { "${as_root[@]}" apt-get "${options[@]}" update &&
+    "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get "${options[@]}" install -y --no-install-recommends -t "$suite-backports" qemu-system-x86; } \
+    </dev/null >/dev/null || die "apt-get could not install qemu-system-x86"
+}
+
+# ensure_device_test_tools: what the guests of scripts/test-devices are made of.
+ensure_device_test_tools() {
+  ensure_packages busybox:busybox-static kmod:kmod strip:binutils xz:xz-utils zstd:zstd \
+    /sbin/mke2fs:e2fsprogs /sbin/mkfs.xfs:xfsprogs
+  ensure_qemu
+}
+
 # ensure_what_tests_need: for all tests and lints.
 ensure_what_tests_need() {
   ensure_packages cc:build-essential git:git fio:fio nbdcopy:libnbd-bin nbdfuse:nbdfuse nbdkit:nbdkit qemu-io:qemu-utils \
     mke2fs:e2fsprogs debugfs:e2fsprogs mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs losetup:mount python3:nbd:python3-libnbd \
     setsid:util-linux ip:iproute2 xz:xz-utils zstd:zstd bzip2:bzip2 lz4:lz4 \
-    pkg-config:pkg-config /usr/include/libvirt/libvirt.h:libvirt-dev
+    pkg-config:pkg-config /usr/include/libvirt/libvirt.h:libvirt-dev perlcritic:libperl-critic-perl
+  ensure_device_test_tools
   ensure_garage
   ensure_web_tools
   ensure_browser

@@ -10,8 +10,13 @@ use xsan_env::{Buf, Env, Stream};
 /// A client that appends this to the name of an export gives up its permission to write.
 pub const READ_ONLY_SUFFIX: &str = "#read-only";
 
+/// A client that appends this to the name of an export, after [`READ_ONLY_SUFFIX`], is disconnected when the size changes. NBD has
+/// no other way to tell it.
+pub const RECONNECTS_SUFFIX: &str = "#reconnects";
+
 /// The export that a client names, and the most that it asks to do with it.
 pub(crate) fn requested(name: &str) -> (&str, Permission) {
+    let name = name.strip_suffix(RECONNECTS_SUFFIX).unwrap_or(name);
     name.strip_suffix(READ_ONLY_SUFFIX).map_or((name, Permission::ReadWrite), |name| (name, Permission::ReadOnly))
 }
 

@@ -109,6 +109,8 @@ pub(crate) struct Session {
     went_on_at: AtomicU64,
     /// The export has another size since this was looked at last.
     is_resized: AtomicBool,
+    /// Its client has asked to be disconnected then.
+    reconnects: AtomicBool,
     /// Its client sends nothing more.
     ended: AtomicBool,
     /// Its client has closed or reset the connection, or has announced that.
@@ -133,6 +135,7 @@ impl Session {
             waits: AtomicBool::new(false),
             went_on_at: AtomicU64::new(NEVER),
             is_resized: AtomicBool::new(false),
+            reconnects: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             is_closed_by_client: AtomicBool::new(false),
             watch: Mutex::new(watch),
@@ -445,8 +448,12 @@ impl Sessions {
 
     /// The export with that key has another size.
     pub(crate) fn resized(&self, key: &str) {
-        for (session, _) in self.lock().on(key) {
+        for (session, place) in self.lock().on(key) {
             session.is_resized.store(true, Ordering::Release);
+            // On a new connection, a refused client might be the first to write.
+            if session.reconnects.load(Ordering::Relaxed) && !matches!(place.standing, Standing::Refused { .. }) {
+                session.give(Order::Drain);
+            }
             session.task.wake();
         }
     }

@@ -48,6 +48,8 @@ pub enum Table {
     LockTimers,
     /// The limits of pools that reserve space for a rebuild.
     PoolLimits,
+    /// Processes that may never write to a volume again.
+    FencedClients,
 }
 
 impl Table {

@@ -21,8 +21,8 @@ use std::process::ExitCode;
 use xsan_cluster::schedule::kept_in_order;
 use xsan_env::os;
 use xsan_terminal::commands::{
-    audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, node, option, output, policy,
-    pool, snapshot, status, tier, token, top, virt, volume, warnings,
+    audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, mapping, node, option, output,
+    policy, pool, proxmox, snapshot, status, tier, token, top, virt, volume, warnings,
 };
 use xsan_terminal::endpoint::{Endpoint, GLOBAL};
 use xsan_terminal::{arguments, consent, failure, node_dir, stale};
@@ -143,9 +143,9 @@ enum Command {
     /// Create, check and rotate the cluster key for encryption at rest.
     #[command(subcommand)]
     Key(key::KeyCommand),
-    /// Create, list, change and delete volumes.
+    /// Create, list, change, map and delete volumes.
     #[command(subcommand)]
-    Volume(volume::VolumeCommand),
+    Volume(VolumeCommand),
     /// List, set and reset the options of a volume, pool or policy.
     #[command(subcommand)]
     Option(option::OptionCommand),
@@ -188,11 +188,28 @@ enum Command {
     /// Generate documentation, for packaging.
     #[command(subcommand, hide = true)]
     Generate(generate::GenerateCommand),
+    /// Serve a mapped device. `xsan volume map` starts this.
+    #[command(hide = true)]
+    Mapper {
+        /// Mapped volume or snapshot.
+        name: String,
+    },
+    /// Execute an operation of the storage plugin for Proxmox VE.
+    #[command(hide = true)]
+    Proxmox(proxmox::ProxmoxArgs),
     /// Print a shell completion script.
     Completions {
         /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
+}
+
+#[derive(Debug, Subcommand)]
+enum VolumeCommand {
+    #[command(flatten)]
+    Cluster(volume::VolumeCommand),
+    #[command(flatten)]
+    Mapping(mapping::MappingCommand),
 }
 
 #[derive(Debug, Subcommand)]
@@ -215,7 +232,15 @@ pub fn run() -> ExitCode {
         Err(error) => error.exit(),
     };
     let output = cli.output;
-    init_logs(cli.log.as_deref(), matches!(cli.command, Command::Dev(_) | Command::Node(NodeCommand::Run(_))));
+    let is_server =
+        matches!(cli.command, Command::Dev(_) | Command::Node(NodeCommand::Run(_)) | Command::Mapper { .. });
+    init_logs(cli.log.as_deref(), is_server);
+    // Before any thread is started. Only root can map devices, so other users are not warned.
+    if let Some(Err(error)) =
+        is_server.then(xsan_env::process::become_io_flusher).filter(|_| rustix::process::geteuid().is_root())
+    {
+        tracing::info!(%error, "without CAP_SYS_RESOURCE, mapped devices of this host can hang when memory is short");
+    }
     let runtime = match os::build_runtime(1) {
         Ok(runtime) => runtime,
         Err(error) => return Failure::io("cannot start the I/O runtime")(error).report(output),
@@ -263,9 +288,13 @@ fn init_logs(filter: Option<&str>, server: bool) {
 fn local_resource(command: &Command) -> Option<&'static str> {
     match command {
         Command::Bench(_)
-        | Command::Volume(volume::VolumeCommand::Import(_) | volume::VolumeCommand::Export(_))
+        | Command::Proxmox(_)
+        | Command::Volume(VolumeCommand::Cluster(
+            volume::VolumeCommand::Import(_) | volume::VolumeCommand::Export(_),
+        ))
         | Command::Backup(backup::BackupCommand::Create(_) | backup::BackupCommand::Restore(_)) => Some("NBD socket"),
         Command::Policy(policy::PolicyCommand::Reservable(args)) if args.measure => Some("NBD socket"),
+        Command::Volume(VolumeCommand::Mapping(command)) if command.is_local() => Some("NBD socket"),
         Command::Virt(_) => Some("sockets and libvirt"),
         Command::SupportBundle(_)
         | Command::Device(DeviceCommand::Scan(_))
@@ -310,7 +339,10 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Key(command) => key::run(client(), command, cli.output).await,
         Command::Option(command) => option::run(&client()?, command, cli.output).await,
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
-        Command::Volume(command) => volume::run(&client()?, command, cli.output).await,
+        Command::Volume(VolumeCommand::Cluster(command)) => volume::run(&client()?, command, cli.output).await,
+        Command::Volume(VolumeCommand::Mapping(command)) => mapping::run(client(), command, cli.output).await,
+        Command::Mapper { name } => mapping::serve(name.parse()?).await,
+        Command::Proxmox(args) => proxmox::run(cli.endpoint.client()?, args).await,
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,
         Command::Backup(command) => backup::run(client(), command, kept_in_order, cli.output).await,
         Command::Client(command) => client::run(&client()?, command, cli.output).await,

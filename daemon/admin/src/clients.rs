@@ -1,12 +1,12 @@
 //! Commands that need a volume to be unused, and the release of clients that will not reconnect (RFC 0047).
 
-use super::handler::{Admin, Answer, find_volume};
+use super::handler::{Admin, Answer, detached, find_volume, invalid};
 use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::Volume;
 use xsan_api::text::counted;
-use xsan_api::{ClientState, ReleaseClients, ReleasedClients};
+use xsan_api::{ClientState, FencedClients, ReleaseClients, ReleasedClients};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::disconnected_client;
 
@@ -57,4 +57,23 @@ pub(super) async fn release(
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
     Ok(Json(ReleasedClients { released: serving.release_clients(volume, request.client).await? }))
+}
+
+pub(super) async fn fence(admin: Admin, Path(name): Path<String>) -> Answer<ReleasedClients> {
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?.id;
+    if view.is_shared(volume) {
+        return invalid(format!("volume {name} is shared, so its clients must fence each other"));
+    }
+    detached(admin.clone(), async move {
+        let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
+        Ok(Json(ReleasedClients { released: Box::pin(serving.fence_clients(volume)).await? }))
+    })
+    .await
+}
+
+pub(super) async fn fenced(admin: Admin, Path(name): Path<String>) -> Answer<FencedClients> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
+    Ok(Json(serving.fenced_clients(volume)?))
 }

@@ -36,6 +36,8 @@ pub(super) fn routes() -> Routes {
             reconnect_clients,
         )
         .post("/v1/volumes/{name}/release", Role::Operator, "Release disconnected clients", clients::release)
+        .post("/v1/volumes/{name}/fence", Role::Operator, "Fence the clients of offline nodes", clients::fence)
+        .get("/v1/volumes/{name}/fence", Role::Viewer, "List the fenced clients of a volume", clients::fenced)
         .post("/v1/volumes/{name}/address", Role::Admin, "Set or remove a service address", set_address)
         .post("/v1/volumes/{name}/shared", Role::Operator, "Allow or forbid multiple writers", set_shared)
         .post("/v1/volumes/{name}/quota", Role::Operator, "Set the quota of a volume", set_quota)

@@ -337,3 +337,16 @@ impl VolumeInfo {
         Err(ApiError::new(kind, mark.describe(&self.name), &mark.advice(&self.name)))
     }
 }
+
+/// The processes that may never write to a volume again (RFC 0082).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct FencedClients {
+    /// Each is `BOOT_ID:PID_NAMESPACE:PID:START_TIME`. The newest come last.
+    pub processes: Vec<String>,
+}
+
+impl FencedClients {
+    /// Why the gateway refuses them. Mapped devices recognize this text.
+    pub const REFUSAL: &str =
+        "this client was fenced while its host did not respond, and may never write to the volume again";
+}

@@ -4,6 +4,7 @@
 //! RFC 826 and 5227; neighbour advertisement, RFC 4861; TCP). Changing anything needs CAP_NET_ADMIN, frames CAP_NET_RAW. All calls
 //! are short; only [`who_has`] waits, and belongs on a thread that may.
 
+use crate::netlink::{Message, attributes};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, ipproto};
 use std::fs::File;
@@ -39,11 +40,6 @@ pub struct Assigned {
     pub valid_for: Option<Duration>,
 }
 
-const HEADER_BYTES: usize = 16;
-/// The kernel's dumps come in pieces of at most 32 KiB.
-const ANSWER_BYTES: usize = 64 << 10;
-/// The kernel answers at once; this bounds what a bug would cost.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const FOR_EVER: u32 = u32::MAX;
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
@@ -51,87 +47,6 @@ const TO_ALL: [u8; 6] = [0xff; 6];
 
 fn raw_socket(family: AddressFamily, protocol: Option<Protocol>) -> io::Result<File> {
     Ok(rustix::net::socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?.into())
-}
-
-/// A request to the kernel.
-struct Message(Vec<u8>);
-
-impl Message {
-    fn new(kind: u16, flags: libc::c_int, fixed: &[u8]) -> Self {
-        let flags = u16::try_from(flags | libc::NLM_F_REQUEST).expect("sixteen bits of flags");
-        let mut bytes = vec![0; 4];
-        bytes.extend_from_slice(&kind.to_ne_bytes());
-        bytes.extend_from_slice(&flags.to_ne_bytes());
-        bytes.extend_from_slice(&[0; 8]);
-        bytes.extend_from_slice(fixed);
-        Self(bytes)
-    }
-
-    fn with(mut self, attribute: u16, value: &[u8]) -> Self {
-        let length = u16::try_from(4 + value.len()).expect("a short attribute");
-        self.0.extend_from_slice(&length.to_ne_bytes());
-        self.0.extend_from_slice(&attribute.to_ne_bytes());
-        self.0.extend_from_slice(value);
-        self.0.resize(self.0.len().next_multiple_of(4), 0);
-        self
-    }
-
-    /// Sends it; every answer of one of `kinds` goes to `each` with what follows its header. Ends with the kernel's verdict.
-    fn ask(mut self, kind: u16, mut each: impl FnMut(&[u8])) -> io::Result<()> {
-        let length = u32::try_from(self.0.len()).expect("a short message");
-        self.0[..4].copy_from_slice(&length.to_ne_bytes());
-        // The default protocol is NETLINK_ROUTE.
-        let mut socket = raw_socket(AddressFamily::NETLINK, None)?;
-        set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_WITHIN))?;
-        // Sent to the kernel, which is where an unconnected netlink socket sends to.
-        socket.write_all(&self.0)?;
-        let mut answer = vec![0; ANSWER_BYTES];
-        loop {
-            let count = socket.read(&mut answer)?;
-            let mut rest = &answer[..count];
-            while let Some((found, body, next)) = split_message(rest) {
-                match libc::c_int::from(found) {
-                    libc::NLMSG_ERROR => return verdict(body),
-                    libc::NLMSG_DONE => return Ok(()),
-                    _ if found == kind => each(body),
-                    _ => {}
-                }
-                rest = next;
-            }
-            if count == 0 {
-                return Err(io::ErrorKind::UnexpectedEof.into());
-            }
-        }
-    }
-}
-
-fn verdict(body: &[u8]) -> io::Result<()> {
-    match body.first_chunk().map(|code| i32::from_ne_bytes(*code)) {
-        Some(0) => Ok(()),
-        Some(code) => Err(io::Error::from_raw_os_error(code.saturating_neg())),
-        None => Err(io::ErrorKind::InvalidData.into()),
-    }
-}
-
-/// Kind and body of the first message, and what follows it.
-fn split_message(bytes: &[u8]) -> Option<(u16, &[u8], &[u8])> {
-    let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
-    let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
-    let body = bytes.get(HEADER_BYTES..length)?;
-    Some((kind, body, bytes.get(length.next_multiple_of(4)..).unwrap_or_default()))
-}
-
-/// The attributes behind the `fixed` first bytes of a body.
-fn attributes(body: &[u8], fixed: usize) -> impl Iterator<Item = (u16, &[u8])> {
-    let mut rest = body.get(fixed..).unwrap_or_default();
-    std::iter::from_fn(move || {
-        let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
-        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?);
-        let value = rest.get(4..length)?;
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        // The upper bits are flags.
-        Some((kind & 0x3fff, value))
-    })
 }
 
 /// The interfaces of this host.
@@ -433,7 +348,7 @@ mod tests {
                     seed.to_be_bytes()[0] >> (seed % 5)
                 })
                 .collect();
-            let _ = (split_message(&bytes), interface(&bytes), assigned_one(&bytes));
+            let _ = (crate::netlink::split_message(&bytes), interface(&bytes), assigned_one(&bytes));
             let _ = arp_sender(&bytes, Ipv4Addr::LOCALHOST);
         }
     }

@@ -26,6 +26,7 @@ pub mod input;
 pub mod memory;
 pub mod metrics;
 pub mod net;
+pub mod netlink;
 pub mod os;
 pub mod os_disk;
 pub mod process;

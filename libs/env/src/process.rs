@@ -79,6 +79,15 @@ impl fmt::Display for Process {
     }
 }
 
+/// Tells the kernel that the writeback of block devices depends on this thread, and on those that it starts later. Their
+/// allocations then never wait for that writeback.
+///
+/// # Errors
+/// The process lacks CAP_SYS_RESOURCE.
+pub fn become_io_flusher() -> std::io::Result<()> {
+    Ok(rustix::process::configure_io_flusher_behavior(true)?)
+}
+
 /// The boot ID and this process's PID namespace.
 fn scope() -> Option<(String, u64)> {
     let is_own = fs::read_link("/proc/self").ok()?.as_os_str() == std::process::id().to_string().as_str();

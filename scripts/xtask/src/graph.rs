@@ -24,6 +24,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-tier", &["xsan-types", "xsan-env", "xsan-objects", "xsan-pool"]),
     ("xsan-api", &["xsan-types", "xsan-env", "xsan-placement", "raft-meta", "xsan-tier"]),
     ("xsan-virt", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
+    ("xsan-mapper", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
+    ("xsan-proxmox", &["xsan-types", "xsan-env", "xsan-api", "xsan-mapper"]),
     ("xsan-backup-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt"]),
     ("xsan-bench-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     // The client commands. They come before every crate of the daemon, so they cannot reach one.
@@ -72,7 +74,7 @@ const COMPOSED: &[&str] = &[
     "xsan-tier",
 ];
 const WITH_API: [&str; 14] = with(COMPOSED, &["xsan-api"]);
-const CLIENTS: [&str; 9] = [
+const CLIENTS: [&str; 11] = [
     "xsan-types",
     "xsan-env",
     "raft-meta",
@@ -80,6 +82,8 @@ const CLIENTS: [&str; 9] = [
     "xsan-backup",
     "xsan-api",
     "xsan-virt",
+    "xsan-mapper",
+    "xsan-proxmox",
     "xsan-backup-client",
     "xsan-bench-client",
 ];
@@ -103,7 +107,8 @@ const SERVICES: [&str; 27] = with(
 const DAEMON: [&str; 28] = with(&SERVICES, &["xsan-admin"]);
 const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
 const WITH_COMMANDS: [&str; 31] = with(&WITH_HOST, &["xsan-terminal"]);
-const WITH_SIM: [&str; 35] = with(&WITH_COMMANDS, &["xsan-cli", "xsan-cli-security", "xsan-sim", "xsan-launcher"]);
+const WITH_SIM: [&str; 36] =
+    with(&WITH_COMMANDS, &["xsan-mapper", "xsan-cli", "xsan-cli-security", "xsan-sim", "xsan-launcher"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];

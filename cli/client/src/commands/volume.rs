@@ -113,7 +113,7 @@ The volume is not served to guests until the import has finished.")]
     Salvage(super::salvage::SalvageArgs),
     /// Resize a volume.
     ///
-    /// NBD clients see the new size when they reconnect. For a running libvirt guest, use `xsan virt resize`.
+    /// Mapped devices follow at once. Other NBD clients see the new size when they reconnect. For a running libvirt guest, use `xsan virt resize`.
     #[command(after_help = "Examples:
   xsan volume resize vm1 --size 200GiB
   xsan volume resize vm1 --size +10G")]
@@ -242,6 +242,18 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Release only this client. `xsan volume stat` shows the IDs.
         #[arg(long, value_name = "ID")]
         client: Option<String>,
+    },
+    /// Release the clients of hosts that do not respond, and keep them from ever writing to a volume again.
+    ///
+    /// Use this before you start a guest or mount a file system elsewhere after its host has failed. If that host returns
+    /// without a reboot, its guest or device gets no further access. Asks for confirmation.
+    Fence {
+        /// Volume name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Move a volume to the trash.
     ///
@@ -389,10 +401,11 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 let _: Done = client.post(&route!("/v1/volumes/{}/reconnect", name), &Done {}).await?;
             }
             let size = warnings::find_and_warn(client, &name).await?.size;
+            super::mapping::follow_resize(&name, size).await;
             let seen = if reconnect {
                 "its clients are reconnecting to see the new size (idle clients on their next request)"
             } else {
-                "NBD clients see the new size when they reconnect"
+                "mapped devices follow, and other NBD clients see the new size when they reconnect"
             };
             let told = format!(
                 "volume {name} resized to {}; {seen}\nto update a running libvirt guest: xsan virt resize GUEST {name} --size {size}",
@@ -451,6 +464,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             output::done(output, &done, &format!("volume {name} is now served by this node"));
         }
         VolumeCommand::Release { name, client: id } => release(client, &name, id, output).await?,
+        VolumeCommand::Fence { name, yes } => fence(client, &name, yes, output).await?,
         VolumeCommand::Clone { which, name } => super::snapshot::make_clone(client, &which, name, output).await?,
         VolumeCommand::Flatten { name } => super::snapshot::flatten(client, &name, output).await?,
         VolumeCommand::Delete { name, yes, force, with_snapshots, now } => {
@@ -473,6 +487,19 @@ async fn release(client: &Client, name: &str, id: Option<String>, output: Output
             let text = format!("volume {name} has no disconnected client with the ID {id:?}");
             return Err(refused("not_found", text, &format!("see `xsan volume stat {name}`")));
         }
+    };
+    output::done(output, &done, &text);
+    Ok(())
+}
+
+async fn fence(client: &Client, name: &str, yes: bool, output: Output) -> Result<(), Failure> {
+    let question = format!("Guests and devices on hosts that do not respond will lose volume {name} permanently.");
+    crate::consent::confirm(yes, &question)?;
+    let done: ReleasedClients = client.post(&route!("/v1/volumes/{}/fence", name), &Done {}).await?;
+    let fenced: Vec<&str> = done.released.iter().map(|client| client.description.as_str()).collect();
+    let text = match fenced.is_empty() {
+        true => format!("volume {name} has no clients on hosts that do not respond"),
+        false => format!("volume {name}: released {}; the local writers among them are fenced", fenced.join("; ")),
     };
     output::done(output, &done, &text);
     Ok(())

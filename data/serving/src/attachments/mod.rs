@@ -2,11 +2,13 @@
 //! needs a volume to be unused (RFC 0047).
 
 mod discovery;
+mod fence;
 mod refusals;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::fence::Fenced;
 use self::refusals::Refusals;
 pub(crate) use self::table::is_reader;
 use self::table::{Identity, Key, READER_PREFIX, Table};
@@ -268,7 +270,7 @@ impl Attachments {
         })
     }
 
-    /// Returns `None` after it has waited for the end of an exclusion.
+    /// Returns `None` after it has waited for the end of an exclusion, and for a fenced writer, whom the next attempt refuses.
     pub async fn admit(
         self: Arc<Self>,
         volume: Option<VolumeId>,
@@ -280,6 +282,11 @@ impl Attachments {
         let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
         let Some((identity, description)) = self.identify(&peer).await else { return Some(Arc::new(Untracked)) };
         let identity = if may_write { identity } else { identity.read_only() };
+        // A takeover has just fetched the newest metadata, which the check before it may have lacked.
+        if matches!(&identity, Identity::Process(key) if may_write && Fenced::includes(&self.member.view(), volume, key))
+        {
+            return None;
+        }
         let env = &self.member.env;
         // Under one lock, so that a command either sees this client or keeps it out.
         let admitted = {
@@ -309,7 +316,7 @@ impl Attachments {
     }
 }
 
-/// The name of the guest that a QEMU command line starts, or else that of the program.
+/// The name of the guest that a QEMU command line starts, that of a mapped device, or else that of the program.
 fn program(arguments: &[String]) -> String {
     let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or("process");
     let name = arguments.windows(2).find(|pair| program.starts_with("qemu") && pair[0] == "-name").map(|pair| {
@@ -317,6 +324,11 @@ fn program(arguments: &[String]) -> String {
         let name = pair[1].strip_prefix("guest=").unwrap_or(&pair[1]).replace(",,", "\0");
         format!("guest {}", name.split(',').next().unwrap_or_default().replace('\0', ","))
     });
+    let device = || match arguments {
+        [_, command, name] if command == "mapper" => Some(format!("mapped device /dev/xsan/{name}")),
+        _ => None,
+    };
+    let name = name.or_else(device);
     let printable = name.as_deref().unwrap_or(program).replace(char::is_control, "?");
     printable.char_indices().take_while(|(at, _)| *at < NAME_BYTES_MAX).map(|(_, letter)| letter).collect()
 }

@@ -86,13 +86,15 @@ pub(crate) fn volume_of_key(key: &str) -> Option<VolumeId> {
 /// What a client may know of a volume before it opens it.
 #[must_use]
 pub fn volume_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
-    view.volume_named(name).map(|volume| info(name, volume.register().size, transport))
+    view.volume_named(name).map(|volume| info(view, &export_key(volume.id), name, volume.register().size, transport))
 }
 
-fn info(name: &str, size: u64, transport: Transport) -> ExportInfo {
+/// `key` is that of [`Export::key`].
+fn info(view: &MetaState, key: &str, name: &str, size: u64, transport: Transport) -> ExportInfo {
     ExportInfo {
         name: name.to_owned(),
-        description: String::new(),
+        // Mapped devices compare it when they reconnect, because names are reused (docs/protocol/nbd.md).
+        description: format!("XSAN {}/{key}", view.cluster),
         size,
         // The protocol's default, so that clients need not ask for it: the engine merges parts of blocks.
         block_min: 1,
@@ -171,7 +173,8 @@ impl Export for VolumeExport {
     }
 
     fn info(&self) -> ExportInfo {
-        info(&self.attached.name(), self.attached.volume.size(), self.transport)
+        let attached = &self.attached;
+        info(&attached.meta.view(), &self.key(), &attached.name(), attached.volume.size(), self.transport)
     }
 
     fn read(&self, offset: u64, length: u32) -> Outcome<Vec<ReadPiece>> {

@@ -18,15 +18,23 @@ pub fn parts_of(name: &str) -> Option<(&str, &str)> {
     name.split_once('@')
 }
 
+fn key(volume: VolumeId, pin: u64) -> String {
+    format!("{volume}@{pin}")
+}
+
 /// What a client may know of a snapshot before it opens it.
 #[must_use]
 pub fn snapshot_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {
     let (volume, snapshot) = parts_of(name)?;
     let volume = view.volume_named(volume)?.id;
-    let (_, record) = view.snapshot_named(volume, snapshot)?;
+    let (pin, record) = view.snapshot_named(volume, snapshot)?;
     let names = view.snapshots_of(volume).map(|(_, _, known)| known.name.to_string());
     let others = names.filter(|name| name != snapshot).collect();
-    Some(ExportInfo { read_only: true, others, ..super::info(name, record.size, transport) })
+    Some(ExportInfo {
+        read_only: true,
+        others,
+        ..super::info(view, &key(volume, pin.segment.number), name, record.size, transport)
+    })
 }
 
 impl VolumeManager {
@@ -40,7 +48,7 @@ impl VolumeManager {
         let (volume, snapshot) = parts_of(name).ok_or(OpenError::NotFound)?;
         let volume = view.volume_named(volume).ok_or(OpenError::NotFound)?.id;
         let (pin, _) = view.snapshot_named(volume, snapshot).ok_or(OpenError::NotFound)?;
-        let key = format!("{volume}@{}", pin.segment.number);
+        let key = key(volume, pin.segment.number);
         let snapshot = self.read_snapshot(volume, snapshot).await.map_err(|error| {
             tracing::warn!(snapshot = name, %error, "cannot open a snapshot");
             OpenError::Unavailable(error.to_string())

@@ -1,6 +1,6 @@
 //! Keeps a volume at the node of its disconnected guest, as a connected guest does (RFC 0047).
 
-use crate::attachments::{Attachments, is_reader, process_of};
+use crate::attachments::{Attachments, Fenced, is_reader, process_of};
 use crate::export::volume_of_key;
 use crate::ownership::Ownership;
 use crate::protocol::{Clients, ClientsAction};
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use xsan_api::{ClientState, DisconnectedClient};
+use xsan_api::{ClientState, DisconnectedClient, FencedClients};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::disconnected_client;
 use xsan_env::process::Process;
@@ -61,6 +61,12 @@ impl Admission {
         )
     }
 
+    fn is_fenced(&self, name: &str, peer: &str) -> Option<bool> {
+        let view = self.ownership.upgrade()?.member.view();
+        let volume = view.volume_named(crate::incomplete::without_token(name))?.id;
+        Some(Fenced::includes(&view, volume, &process_of(peer)?.to_string()))
+    }
+
     fn admit(&self, key: &str, peer: &Peer, may_write: bool) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
         let (volume, peer) = (volume_of_key(key), peer.address.clone());
         let is_migrating = volume.zip(self.standby.upgrade()).is_some_and(|(id, standby)| standby.is_granted(id));
@@ -72,6 +78,10 @@ impl Observer for Admission {
     fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>> {
         let (name, peer) = (name.to_owned(), peer.address.clone());
         Box::pin(async move {
+            if self.is_fenced(&name, &peer) == Some(true) {
+                tracing::warn!(volume = name, peer, "refused a fenced client");
+                return Some(FencedClients::REFUSAL.to_owned());
+            }
             let running = self.running_elsewhere(&name, &peer).await.filter(|running| !running.is_empty())?;
             let (message, advice) = (DisconnectedClient::refusal(&name, &running), DisconnectedClient::advice(&name));
             tracing::warn!(volume = name, peer, message, "refused a client");

@@ -1,15 +1,16 @@
 //! Operations that concern the clients of a volume on all hosts (RFC 0047).
 
 use super::Serving;
-use crate::attachments::{EXCLUDE_FOR, RECORD_FOR};
+use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
 use crate::protocol::{Clients, ClientsAction, KnownClients};
 use raft_meta::{ClientId, MetaError, Node, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::DisconnectedClient;
+use xsan_api::{DisconnectedClient, FencedClients};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::unreported_clients;
+use xsan_env::process::Process;
 use xsan_types::VolumeId;
 
 /// How long a host may take to respond.
@@ -154,9 +155,57 @@ impl Serving {
         id: Option<String>,
     ) -> Result<Vec<DisconnectedClient>, ClusterError> {
         let Responses { known, unreported } = self.ask_all(volume, ClientsAction::Release { id: id.clone() }).await?;
-        let mut released = known.disconnected;
-        for (client, shown) in unreported.into_iter().filter(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id))
-        {
+        let selected = unreported.into_iter().filter(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
+        Ok([known.disconnected, self.release_unreported(volume, selected.collect()).await?].concat())
+    }
+
+    /// Releases the clients of the nodes that do not respond, and returns them. The processes among them can never write to the
+    /// volume again (RFC 0082).
+    ///
+    /// # Errors
+    /// There is no quorum; an older host does not support it; the volume cannot be taken from such a node.
+    pub async fn fence_clients(&self, volume: VolumeId) -> Result<Vec<DisconnectedClient>, ClusterError> {
+        let member = self.member();
+        let view = member.newest_view().await?;
+        let recorded = view.attachments.get(&volume);
+        if recorded.is_none_or(|clients| clients.keys().all(|client| client.node == member.own())) {
+            return Ok(Vec::new());
+        }
+        let unreported = self.ask_all(volume, ClientsAction::List).await?.unreported;
+        let writers = || unreported.iter().map(|(client, _)| client).filter(|client| !is_reader(client));
+        let processes: Vec<String> =
+            writers().map(|it| it.key.clone()).filter(|key| Process::parse(key).is_some()).collect();
+        if !processes.is_empty() {
+            let record = member.transact(|view, transaction| {
+                transaction.put(view, Some(volume), "", &Fenced::of(view, volume).unwrap_or_default().with(&processes));
+                Ok(())
+            });
+            record.await?;
+        }
+        // That node may still run, and serve them on their present connections.
+        let owner = member.view().hosts.served.get(&volume).map(|served| served.node);
+        if writers().any(|client| client.node == owner) {
+            self.ownership.move_here(volume, || true).await?;
+        }
+        // Last, so that a repeated request completes an interrupted one.
+        self.release_unreported(volume, unreported).await
+    }
+
+    /// The processes that were fenced.
+    ///
+    /// # Errors
+    /// The record cannot be decoded.
+    pub fn fenced_clients(&self, volume: VolumeId) -> Result<FencedClients, ClusterError> {
+        Ok(FencedClients { processes: Fenced::of(&self.member().view(), volume)?.0 })
+    }
+
+    async fn release_unreported(
+        &self,
+        volume: VolumeId,
+        clients: Vec<(ClientId, DisconnectedClient)>,
+    ) -> Result<Vec<DisconnectedClient>, ClusterError> {
+        let mut released = Vec::new();
+        for (client, shown) in clients {
             self.attachments.release(volume, client);
             released.push(shown);
         }

@@ -45,7 +45,7 @@ pub struct Attached {
     pub(crate) snapshot_tasks: SnapshotTasks,
     /// Starts tasks on the volume's worker.
     pub(crate) env: Env,
-    pub(super) meta: Arc<dyn Consensus>,
+    pub(crate) meta: Arc<dyn Consensus>,
     pub(super) store: Arc<HomeStore>,
     pub(super) migration: Migration,
     pub(super) keys: Arc<VolumeKeys>,

@@ -1,0 +1,165 @@
+//! `xsan volume map`, `unmap` and `mappings`, and the process behind each device. The work is done by `xsan_mapper`.
+
+use super::{Failure, Output, output};
+use crate::signals::Signals;
+use clap::{Args, Subcommand};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use xsan_api::client::Client;
+use xsan_api::{Done, NBD_PORT};
+use xsan_env::os::OsRuntime;
+use xsan_mapper::control::{self, Info, Request};
+use xsan_mapper::mapping::{ExportName, Source, State};
+use xsan_types::format_bytes;
+
+#[derive(Debug, Subcommand)]
+pub enum MappingCommand {
+    /// Make a volume or snapshot a block device of this host.
+    ///
+    /// The device is /dev/xsan/NAME. Its I/O waits while the daemon restarts or the cluster has no quorum. Needs root,
+    /// and the kernel module nbd.
+    #[command(after_help = "Examples:
+  xsan volume map data --persist && mkfs.ext4 /dev/xsan/data
+  xsan volume map data@monday                       # read-only
+  xsan volume map data --server 10.0.0.50 --tls-dir /etc/xsan/app1      # on a host outside the cluster")]
+    Map(MapArgs),
+    /// Remove the block device of a volume or snapshot from this host.
+    ///
+    /// A persistent mapping is removed too. The volume keeps its data.
+    Unmap {
+        /// Mapped volume or snapshot.
+        #[arg(value_parser = export_name, value_name = "VOLUME[@SNAPSHOT]")]
+        name: ExportName,
+        /// Remove the device even if it is mounted or open. Its I/O fails, and unflushed data is lost.
+        #[arg(long)]
+        force: bool,
+    },
+    /// List the mapped devices of this host.
+    Mappings,
+}
+
+#[derive(Debug, Args)]
+pub struct MapArgs {
+    /// Volume or snapshot.
+    #[arg(value_parser = export_name, value_name = "VOLUME[@SNAPSHOT]")]
+    name: ExportName,
+    /// Refuse writes. Such a device does not keep other clients from writing.
+    #[arg(long)]
+    read_only: bool,
+    /// Map it at every boot, for use in /etc/fstab. Needs systemd.
+    #[arg(long)]
+    persist: bool,
+    /// Connect over the network, usually to the volume's service address. Default: the daemon of this host.
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = server_address)]
+    server: Option<String>,
+    /// Use TLS, with the files that `xsan client create` has written to this directory.
+    #[arg(long, value_name = "DIR", requires = "server")]
+    tls_dir: Option<PathBuf>,
+}
+
+fn export_name(text: &str) -> Result<ExportName, String> {
+    text.parse().map_err(|error: xsan_api::ApiError| error.message)
+}
+
+/// Adds the default port.
+fn server_address(text: &str) -> Result<String, String> {
+    match (text.trim_matches(['[', ']']).parse::<IpAddr>(), text.rsplit_once(':')) {
+        (Ok(address), _) => Ok(SocketAddr::new(address, NBD_PORT).to_string()),
+        _ if text.is_empty() || text.contains('/') => {
+            Err("expected a host name or an address, without a prefix".into())
+        }
+        (_, Some((_, port))) => {
+            port.parse::<u16>().map(|_| text.to_owned()).map_err(|_| format!("{port:?} is not a port"))
+        }
+        (_, None) => Ok(format!("{text}:{NBD_PORT}")),
+    }
+}
+
+fn absolute(path: &std::path::Path) -> Result<PathBuf, Failure> {
+    std::path::absolute(path).map_err(Failure::io(format!("cannot resolve {}", path.display())))
+}
+
+/// The directory of the daemon's sockets.
+pub(super) fn node_directory(client: &Client) -> Result<PathBuf, Failure> {
+    Ok(absolute(client.socket())?.parent().map(Into::into).unwrap_or_default())
+}
+
+impl MappingCommand {
+    /// Whether it uses the daemon of this host.
+    pub fn is_local(&self) -> bool {
+        matches!(self, Self::Map(MapArgs { server: None, .. }))
+    }
+}
+
+pub async fn run(client: Result<Client, Failure>, command: MappingCommand, output: Output) -> Result<(), Failure> {
+    let env = &OsRuntime::current();
+    match command {
+        MappingCommand::Map(MapArgs { name, read_only, persist, server, tls_dir }) => {
+            let source = match server {
+                Some(address) => Source::Network { address, tls_dir: tls_dir.as_deref().map(absolute).transpose()? },
+                None => Source::Node { dir: node_directory(&client?)? },
+            };
+            let info = control::map(env, &name, Request { source, read_only, persist, automatic: false }).await?;
+            if let Some(reason) = &info.reason {
+                output::remark(&format!("warning: its I/O waits: {reason}"));
+            }
+            if xsan_mapper::lvm_scans_devices().await {
+                output::remark(
+                    "warning: LVM commands on this host will find the volume groups of guests on mapped devices; add \
+                     \"r|^/dev/nbd|\" to global_filter in /etc/lvm/lvm.conf",
+                );
+            }
+            let access = if info.read_only { ", read-only" } else { "" };
+            let boot = if info.persistent { ", also after a reboot" } else { "" };
+            output::done(output, &info, &format!("{name} is mapped{access}{boot}: {}", info.path.display()));
+        }
+        MappingCommand::Unmap { name, force } => {
+            control::unmap(env, &name, force).await?;
+            output::done(output, &Done {}, &format!("{name} is unmapped"));
+        }
+        MappingCommand::Mappings => {
+            let found = ExportName::mapped().into_iter().filter_map(|name| {
+                control::info(&name).inspect_err(|error| output::remark(&format!("warning: {}", error.message))).ok()?
+            });
+            let all: Vec<Info> = found.collect();
+            let header = ["path", "device", "size", "access", "persistent", "state"];
+            output::list(output, &all, "no volume is mapped on this host", &header, &[2], row);
+            for Info { name, reason, .. } in all.iter().filter(|_| output == Output::Text) {
+                reason.iter().for_each(|reason| output::put(&format!("{name}: {reason}")));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn row(info: &Info) -> Vec<String> {
+    let state = match info.state {
+        State::Connected => "connected",
+        State::Waiting => "waiting",
+        State::Refused => "refused",
+        State::Fenced => "fenced",
+        State::Stopped => "stopped",
+    };
+    vec![
+        info.path.display().to_string(),
+        info.device.as_ref().map_or_else(|| "-".into(), |device| device.display().to_string()),
+        info.size.map_or_else(|| "-".into(), format_bytes),
+        if info.read_only { "read-only" } else { "read-write" }.into(),
+        if info.persistent { "yes" } else { "no" }.into(),
+        state.into(),
+    ]
+}
+
+/// Waits for the device of a volume that was resized, and warns if it does not follow.
+pub(super) async fn follow_resize(volume: &str, size: u64) {
+    let Ok(name) = volume.parse() else { return };
+    if control::wait_for_size(&OsRuntime::current(), &name, size).await == Some(false) {
+        output::remark("warning: its device on this host does not have the new size yet; see `xsan volume mappings`");
+    }
+}
+
+/// `xsan mapper`.
+pub async fn serve(name: ExportName) -> Result<(), Failure> {
+    let mut signals = Signals::new()?;
+    Ok(xsan_mapper::process::run(&OsRuntime::current(), name, signals.wait()).await?)
+}

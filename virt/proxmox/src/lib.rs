@@ -1,0 +1,12 @@
+//! What the storage plugin for Proxmox VE does (RFC 0082, docs/install/proxmox.md). The plugin itself, in `plugin`, only translates
+//! Proxmox's calls into `xsan proxmox` commands.
+//!
+//! This crate is a client of the daemon, and prints nothing.
+#![forbid(unsafe_code)]
+
+mod monitor;
+mod names;
+mod storage;
+
+pub use names::Disk;
+pub use storage::{Image, Storage, Usage};

@@ -1,0 +1,42 @@
+package TestPlugin;
+
+# The plugin without the kernel's NBD driver, which `scripts/test-devices` covers. Activation maps nothing, and only copies get a
+# file from nbdfuse.
+
+use strict;
+use warnings;
+
+use Time::HiRes qw(sleep);
+use parent qw(PVE::Storage::Custom::XsanPlugin);
+
+my ($program, $dir, $file);
+
+sub configure {
+    (undef, $program, $dir) = @_;
+    return;
+}
+
+sub program { return $program }
+
+sub monitor_socket {
+    my ($class, $vmid) = @_;
+    return "$dir/" . PVE::INotify::nodename() . "-$vmid.qmp";
+}
+
+sub map_volume { return $file }
+
+sub with_device {
+    my ($class, $storeid, $scfg, $volname, $snapname, $work) = @_;
+    my $disk = $class->qemu_blockdev_options($scfg, $storeid, $volname, undef, { 'snapshot-name' => $snapname });
+    mkdir "$dir/fuse";
+    $file = "$dir/fuse/disk";
+    my $pid = fork || exec 'nbdfuse', $file, "nbd+unix:///$disk->{export}?socket=$disk->{server}{path}";
+    sleep 0.02 while !-e $file;
+    my $has_succeeded = eval { $class->SUPER::with_device($storeid, $scfg, $volname, $snapname, $work); 1 };
+    my $error = $@;
+    system('umount', "$dir/fuse") == 0 or system 'fusermount3', '-u', "$dir/fuse";
+    waitpid $pid, 0;
+    return $has_succeeded ? () : die $error;
+}
+
+1;
