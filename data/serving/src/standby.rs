@@ -1,12 +1,14 @@
 //! Standby for live migration (RFC 0008): QEMU opens a volume on the destination host while the source host still serves it.
 //! Reads are forwarded to the owner, and the first write moves the volume here.
 
+use crate::attachments::Fenced;
 use crate::export::{Outcome, VolumeExport, export_key, volume_info};
 use crate::lock;
 use crate::ownership::{Demand, Ownership};
 pub use crate::remote::read;
 use crate::remote::read_at_owner;
 use crate::volumes::{Attached, may_read_cold_data};
+use raft_meta::MetaState;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -36,6 +38,14 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 pub struct Grant {
     since: Moment,
     is_used: AtomicBool,
+    /// The volume's fenced clients when it was given. A later fence may concern its sessions, and ends it (RFC 0082).
+    fenced: Option<Fenced>,
+}
+
+impl Grant {
+    fn is_fenced(&self, view: &MetaState, volume: VolumeId) -> bool {
+        Fenced::of(view, volume).ok() != self.fenced
+    }
 }
 
 /// The volumes for which this host is on standby.
@@ -55,7 +65,9 @@ impl Standby {
         let (volume, _) = self.ownership.locate(name).await?;
         self.ownership.volumes.check_key(volume).await?;
         tracing::info!(volume = name, "on standby for a live migration to this node");
-        lock(&self.grants).insert(volume, Arc::new(Grant { since: member.env.now(), is_used: AtomicBool::new(false) }));
+        let fenced = Fenced::of(&member.view(), volume).ok();
+        let grant = Grant { since: member.env.now(), is_used: AtomicBool::new(false), fenced };
+        lock(&self.grants).insert(volume, Arc::new(grant));
         Ok(())
     }
 
@@ -64,7 +76,7 @@ impl Standby {
         let (view, now) = (self.ownership.member.view(), self.ownership.member.env.now());
         let volume = view.volume_named(name)?.id;
         let mut grants = lock(&self.grants);
-        grants.retain(|_, grant| now.since(grant.since) < OPEN_WITHIN);
+        grants.retain(|id, grant| now.since(grant.since) < OPEN_WITHIN && !grant.is_fenced(&view, *id));
         let grant = Arc::clone(grants.get(&volume)?);
         // Until the volume is here, a flush does not cover the writes of other connections.
         let info = ExportInfo { multi_conn: false, ..volume_info(&view, name, transport)? };
@@ -125,7 +137,7 @@ impl Session {
     async fn opened(&self) -> Result<&VolumeExport, ClusterError> {
         let open = || async {
             let name = self.name()?;
-            self.standby.ownership.open(self.volume, &name, Demand::Writer).await.map(|attached| self.serve(attached))
+            self.serve(self.standby.ownership.open(self.volume, &name, Demand::Writer).await?)
         };
         self.here.get_or_try_init(open).await
     }
@@ -137,19 +149,30 @@ impl Session {
         }
         let is_wanted = || !self.has_ended();
         let move_here = || async {
-            self.standby.ownership.move_here(self.volume, is_wanted).await.map(|attached| self.serve(attached))
+            self.end_if_fenced(&*self.member().newest_view().await?)?;
+            self.serve(self.standby.ownership.move_here(self.volume, is_wanted).await?)
         };
         self.here.get_or_try_init(move_here).await
     }
 
+    /// After a fence the client must reconnect, so that it is checked.
+    fn end_if_fenced(&self, view: &MetaState) -> Result<(), ClusterError> {
+        if self.grant.is_fenced(view, self.volume) {
+            self.ended.store(true, Ordering::Relaxed);
+            return Err(ClusterError::Left);
+        }
+        Ok(())
+    }
+
     /// Uses up the grant, now that the volume is served here.
-    fn serve(&self, attached: Arc<Attached>) -> VolumeExport {
+    fn serve(&self, attached: Arc<Attached>) -> Result<VolumeExport, ClusterError> {
+        self.end_if_fenced(&self.member().view())?;
         self.grant.is_used.store(true, Ordering::Relaxed);
         let mut grants = lock(&self.standby.grants);
         if grants.get(&self.volume).is_some_and(|grant| Arc::ptr_eq(grant, &self.grant)) {
             grants.remove(&self.volume);
         }
-        VolumeExport::new(attached, self.transport)
+        Ok(VolumeExport::new(attached, self.transport))
     }
 
     /// The export for a write that arrived at `since`. On an error the client reconnects and resends the write.

@@ -31,6 +31,8 @@ pub struct Request {
     pub persist: bool,
     /// See [`Mapping::automatic`].
     pub automatic: bool,
+    /// How long to wait for another host to give the volume up. Less than a minute.
+    pub patience: Duration,
 }
 
 /// A mapping, as `xsan volume mappings` shows it.
@@ -105,7 +107,7 @@ async fn lock(env: &Env, name: &ExportName) -> Result<File, ApiError> {
 /// Maps a volume or snapshot. A mapping that exists is kept, and its mapper is started if necessary. It is replaced if it is fenced
 /// or its name now belongs to another volume.
 pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info, ApiError> {
-    let Request { source, read_only, persist, automatic } = request;
+    let Request { source, read_only, persist, automatic, patience } = request;
     let identity = server::identify(env, &source, name).await.map_err(|(_, error)| error)?;
     kernel::check_driver()?;
     if persist && !host::has_systemd() {
@@ -126,7 +128,7 @@ pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info,
     }
     let was_persistent = name.is_persistent();
     name.save_mapping(&mapping, was_persistent)?;
-    if let Err(error) = start(env, name).await {
+    if let Err(error) = start(env, name, patience).await {
         // Nothing can use a device that was never ready.
         if !was_persistent && !name.status()?.is_some_and(|status| status.is_ready) {
             remove(env, name, None).await?;
@@ -141,16 +143,21 @@ pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info,
 }
 
 /// Starts the mapper unless it runs, and waits for its device.
-async fn start(env: &Env, name: &ExportName) -> Result<(), ApiError> {
+async fn start(env: &Env, name: &ExportName, patience: Duration) -> Result<(), ApiError> {
     let dead = name.status()?.filter(|status| !status.is_running());
     if dead.is_some() || name.status()?.is_none() {
         host::start_mapper(name).await?;
     }
     let current = || name.status().ok().flatten().filter(|status| Some(status) != dead.as_ref());
-    let is_decided = |status: &Status| status.is_ready || !matches!(status.state, State::Waiting | State::Connected);
+    let began = env.now();
+    let is_decided = |status: &Status| match status.state {
+        State::Waiting | State::Connected => status.is_ready,
+        State::Refused => status.is_ready || env.now().since(began) >= patience,
+        State::Fenced | State::Stopped => true,
+    };
     let status = poll(env, MAP_TIMEOUT, || current().filter(is_decided)).await.or_else(current);
     let (reason, advice) = match status {
-        Some(Status { is_ready: true, state, .. }) if state != State::Stopped => return Ok(()),
+        Some(Status { is_ready: true, state: State::Connected | State::Waiting | State::Refused, .. }) => return Ok(()),
         Some(Status { reason: Some(reason), .. }) => (reason, String::new()),
         Some(_) => ("the cluster did not open it within a minute".to_owned(), "see `xsan health`".to_owned()),
         None => ("its process has not started".to_owned(), format!("see `journalctl -u '{}'`", host::unit(name))),

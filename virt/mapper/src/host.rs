@@ -31,7 +31,9 @@ pub(crate) fn unit(name: &ExportName) -> String {
 
 pub(crate) async fn systemctl(verb: &str, name: &ExportName) -> Result<(), ApiError> {
     let unit = unit(name);
-    let output = run("systemctl", ["--quiet", verb, &unit]).await.map_err(io_error("cannot run systemctl"))?;
+    // At shutdown the unit stops after the service of the guests, which may be the caller.
+    let mode = if verb == "stop" { "--job-mode=ignore-dependencies" } else { "--job-mode=replace" };
+    let output = run("systemctl", ["--quiet", mode, verb, &unit]).await.map_err(io_error("cannot run systemctl"))?;
     let message = format!("cannot {verb} {unit}: {}", String::from_utf8_lossy(&output.stderr).trim());
     output.status.success().then_some(()).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, message, ""))
 }

@@ -9,4 +9,4 @@ mod names;
 mod storage;
 
 pub use names::Disk;
-pub use storage::{Image, Storage, Usage};
+pub use storage::{Activation, Image, Storage, Usage};

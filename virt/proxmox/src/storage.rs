@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{
-    ApiError, ChangeVolume, CloneSnapshot, ClusterStatus, CreateSnapshot, CreateVolume, CreatedSnapshot, DeleteVolume,
-    DisconnectedClient, Done, Overview, PoolStatus, ReleasedClients, RolledBack, SnapshotInfo, VolumeInfo, kind_name,
-    route,
+    ApiError, ChangeVolume, ClientState, CloneSnapshot, ClusterStatus, CreateSnapshot, CreateVolume, CreatedSnapshot,
+    DeleteVolume, DisconnectedClient, Done, Overview, PoolStatus, ReleasedClients, RolledBack, SnapshotInfo,
+    VolumeInfo, kind_name, route,
 };
 use xsan_env::Env;
 use xsan_mapper::control::{self, Request};
@@ -20,8 +20,10 @@ use xsan_types::ErrorKind;
 
 /// Proxmox asks all its storages in turn, every ten seconds.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the destination of a migration may take to open a device that it has mapped.
-const UNOPENED_FOR: Duration = Duration::from_secs(120);
+/// How long the destination of a migration may take to start the guest whose devices it has mapped.
+const UNOPENED_FOR: Duration = Duration::from_secs(30);
+/// By then, the status of another host has removed a device that was left there.
+const ABANDONED_GONE_AFTER: Duration = Duration::from_secs(45);
 /// How long QEMU waits for the daemon before its guest gets an error: a year.
 const RECONNECT_SECONDS: u32 = 365 * 86_400;
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,6 +53,15 @@ pub struct Usage {
     pub total: u64,
     /// An estimate while a host is offline.
     pub free: u64,
+}
+
+/// The clients of hosts that do not respond, at an activation.
+#[derive(Debug, Default, Serialize)]
+pub struct Activation {
+    /// Those that can never write again.
+    pub fenced: Vec<DisconnectedClient>,
+    /// The others: the disk is shared, or its name is that of a guest on another host.
+    pub unfenced: Vec<DisconnectedClient>,
 }
 
 /// A disk, with the fields of Proxmox's lists.
@@ -241,8 +252,13 @@ impl Storage {
         let _: Done = self.client.patch(&route!("/v1/volumes/{}", export), &request).await?;
         let unseen = |cause: &dyn std::fmt::Display| {
             let message = format!("{disk} has grown, but its guest does not see that: {cause}");
-            ApiError::new(ErrorKind::Unavailable, message, "check `xsan health`, and repeat the resize")
+            let advice =
+                "do not repeat the resize; run `qm disk rescan` or `pct rescan`, then stop and start the guest";
+            ApiError::new(ErrorKind::Unavailable, message, advice)
         };
+        // Also for devices: one that has not written since a migration is not connected to the volume's owner.
+        let reconnected = self.client.post::<Done>(&route!("/v1/volumes/{}/reconnect", export), &Done {}).await;
+        reconnected.map_err(|error| unseen(&error))?;
         // Volumes are rounded up to blocks.
         if control::wait_for_size(&self.env, &export, self.image(disk).await?.size).await == Some(false) {
             return Err(unseen(&"its device has not reconnected"));
@@ -251,7 +267,6 @@ impl Storage {
         let reconnect = async {
             let mut monitor = Monitor::connect(socket).await.map_err(|error| unseen(&error))?;
             for node in monitor.nodes_of(export.volume()).await.map_err(|error| unseen(&error))? {
-                let _: Done = self.client.post(&route!("/v1/volumes/{}/reconnect", export), &Done {}).await?;
                 monitor.read(&node).await.map_err(|error| unseen(&error))?;
             }
             Ok(())
@@ -287,21 +302,22 @@ impl Storage {
         if done.before.is_empty() { Ok(()) } else { self.remove_snapshot(&volume, &done.before).await }
     }
 
-    /// Lets clients of this host open a disk, and returns the clients that were fenced for that.
-    ///
-    /// The volume moves only with their first write: the source of a live migration still runs.
-    pub async fn activate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<Vec<DisconnectedClient>, ApiError> {
+    /// Lets clients of this host open a disk.
+    pub async fn activate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<Activation, ApiError> {
         let export = disk.export(&self.prefix, snapshot)?;
         if export.is_snapshot() {
-            return Ok(Vec::new());
+            return Ok(Activation::default());
         }
         let volume = self.client.volume(export.volume()).await?;
         let fenced = self.fence(&volume).await?;
-        // For a local guest, another client is a device that a migration has left behind.
-        if !self.is_guest_local || volume.clients > 0 || volume.disconnected_clients.len() > fenced.len() {
+        // This may be the destination of a live migration. A local guest never displaces a client of a host that responds.
+        if !self.is_guest_local {
             let _: Done = self.client.post(&route!("/v1/volumes/{}/standby", volume.name), &Done {}).await?;
         }
-        Ok(fenced)
+        let mut unfenced = volume.disconnected_clients;
+        unfenced
+            .retain(|client| client.state == ClientState::NodeOffline && fenced.iter().all(|it| it.id != client.id));
+        Ok(Activation { fenced, unfenced })
     }
 
     /// The path that the device of a disk has while it is mapped. Needs no daemon.
@@ -311,12 +327,8 @@ impl Storage {
 
     /// Maps a disk, and returns its path.
     pub async fn map(&self, disk: &Disk, snapshot: Option<&str>) -> Result<PathBuf, ApiError> {
-        let request = Request {
-            source: Source::Node { dir: self.dir.clone() },
-            read_only: false,
-            persist: false,
-            automatic: true,
-        };
+        let (source, patience) = (Source::Node { dir: self.dir.clone() }, ABANDONED_GONE_AFTER);
+        let request = Request { source, read_only: false, persist: false, automatic: true, patience };
         Ok(control::map(&self.env, &disk.export(&self.prefix, snapshot)?, request).await?.path)
     }
 

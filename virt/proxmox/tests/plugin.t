@@ -19,9 +19,9 @@ my ($program, $scratch, @daemons) = map { /\A(.*)\z/sx } @ARGV;
 my (%dirs, %pids);
 ($dirs{$_}, $pids{$_}) = splice @daemons, 0, 2 for qw(n1 n2 n3);
 local %ENV = (PATH => '/usr/sbin:/usr/bin:/sbin:/bin');
-local $SIG{ALRM} = sub { die "the test hangs\n" };
+local $SIG{ALRM} = sub { BAIL_OUT('the test hangs') };
 local $SIG{PIPE} = 'IGNORE';
-alarm 600;
+alarm 400;
 TestPlugin->configure($program, $scratch);
 
 my $plugin = 'TestPlugin';
@@ -160,6 +160,10 @@ sub guests_migrate_live {
     PVE::Cluster::assign(300, 'n1');
     my $disk = allocate(300);
     my $source = start($disk);
+    on('n3');
+    PVE::Cluster::assign(300, 'n3');
+    like error_of(sub { start($disk) }), qr/n1/x, 'a guest whose host responds is not displaced';
+    PVE::Cluster::assign(300, 'n1');
     on('n2');
     my $target = start($disk, undef, '-incoming', "unix:$scratch/migration");
     is $source->io('write -q -P 4 0 1M'), q{}, 'the source writes after the target has started';
@@ -185,6 +189,16 @@ sub guests_restart_after_a_failure {
     my $blockdev = $plugin->qemu_blockdev_options($scfg, $id, $disk, '10.0', {});
     my $old = Qemu->start("$scratch/old.qmp", { %{$blockdev}, 'reconnect-delay' => 3 });
     is $old->io('write -q -P 7 0 1M'), q{}, 'the guest writes';
+
+    # This guest was migrated there, and has not written since.
+    my $unwritten = allocate(401);
+    on('n2');
+    my $source = start($unwritten);
+    on('n3');
+    $plugin->activate_volume($id, $scfg, $unwritten);
+    my $migrated = Qemu->start("$scratch/migrated.qmp", { %{$blockdev}, export => 'store.vm-401-disk-0', 'reconnect-delay' => 3 });
+    $source->stop;
+    PVE::Cluster::assign(401, 'n1');
     kill 'STOP', $pids{n3};
 
     PVE::Cluster::assign(400, 'n1');
@@ -197,7 +211,11 @@ sub guests_restart_after_a_failure {
     ok $active && $total > 100 * $MIB && $free > 100 * $MIB, 'the storage is usable';
     is error_of(sub { $plugin->volume_snapshot_rollback($scfg, $id, $disk, 'empty') }), 'no error', 'nothing needs a release';
 
+    my $restarted = start($unwritten);
+
     kill 'CONT', $pids{n3};
+    like $migrated->io('write -q -P 8 0 1M'), qr/failed/x, 'standby does not let an old guest take the disk';
+    is $restarted->io('read -q -P 0 0 1M'), q{}, 'the new guest keeps it';
     like $old->io('write -q -P 8 0 1M'), qr/failed/x, 'the old guest cannot write, although nobody uses the disk';
     PVE::Cluster::assign(400, 'n3');
     on('n3');
@@ -208,13 +226,8 @@ sub guests_restart_after_a_failure {
 sub the_status_needs_no_quorum {
     kill 'STOP', @pids{qw(n2 n3)};
     until_true(sub { !($plugin->status($id, $scfg))[3] });
-    my $has_answered = eval {
-        alarm 30;
-        $plugin->status($id, $scfg);
-        1;
-    };
+    is_deeply [$plugin->status($id, $scfg)], [0, 0, 0, 0], 'the storage is inactive';
     kill 'CONT', @pids{qw(n2 n3)};
-    ok $has_answered, 'the storage is reported as inactive';
     return;
 }
 

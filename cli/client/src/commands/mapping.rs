@@ -5,6 +5,7 @@ use crate::signals::Signals;
 use clap::{Args, Subcommand};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{Done, NBD_PORT};
 use xsan_env::os::OsRuntime;
@@ -99,7 +100,12 @@ pub async fn run(client: Result<Client, Failure>, command: MappingCommand, outpu
                 Some(address) => Source::Network { address, tls_dir: tls_dir.as_deref().map(absolute).transpose()? },
                 None => Source::Node { dir: node_directory(&client?)? },
             };
-            let info = control::map(env, &name, Request { source, read_only, persist, automatic: false }).await?;
+            let info = control::map(
+                env,
+                &name,
+                Request { source, read_only, persist, automatic: false, patience: Duration::ZERO },
+            )
+            .await?;
             if let Some(reason) = &info.reason {
                 output::remark(&format!("warning: its I/O waits: {reason}"));
             }

@@ -153,7 +153,7 @@ pub async fn run(client: Client, args: ProxmoxArgs) -> Result<(), Failure> {
         Operation::Snapshot(it) => done(storage.snapshot(&it.disk, &it.snapshot).await?),
         Operation::Rollback(it) => done(storage.roll_back(&it.disk, &it.snapshot).await?),
         Operation::DeleteSnapshot(it) => done(storage.delete_snapshot(&it.disk, &it.snapshot).await?),
-        Operation::Activate(it) => json!({ "fenced": storage.activate(&it.disk, it.snapshot.as_deref()).await? }),
+        Operation::Activate(it) => json!(storage.activate(&it.disk, it.snapshot.as_deref()).await?),
         Operation::Path(it) => json!({ "path": storage.path(&it.disk, it.snapshot.as_deref())? }),
         Operation::Map(it) => json!({ "path": storage.map(&it.disk, it.snapshot.as_deref()).await? }),
         Operation::Unmap(it) => done(storage.unmap(&it.disk, it.snapshot.as_deref()).await?),

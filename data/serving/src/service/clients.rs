@@ -184,7 +184,7 @@ impl Serving {
         }
         // That node may still run, and serve them on their present connections.
         let owner = member.view().hosts.served.get(&volume).map(|served| served.node);
-        if writers().any(|client| client.node == owner) {
+        if writers().any(|client| owner.is_none() || client.node == owner) {
             self.ownership.move_here(volume, || true).await?;
         }
         // Last, so that a repeated request completes an interrupted one.

@@ -47,7 +47,7 @@ sub execute {
     my $response;
     for my $request ({ execute => 'qmp_capabilities' }, { execute => $command, arguments => \%arguments }) {
         $socket->print(encode_json($request), "\n");
-        do { $response = decode_json(readline $socket) } while !exists $response->{return} && !$response->{error};
+        do { $response = decode_json(scalar readline $socket) } while !exists $response->{return} && !$response->{error};
         die "$command: $response->{error}{desc}\n" if $response->{error};
     }
     return $response->{return};

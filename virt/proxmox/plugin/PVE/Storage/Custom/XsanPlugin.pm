@@ -90,7 +90,8 @@ sub execute {
     delete local @ENV{qw(BASH_ENV CDPATH ENV IFS)};
     my $errors = gensym;
     my $is_captured = !defined $output;
-    my $pid = open3($input, $output, $errors, map { untainted($_) } @command);
+    @command = map { untainted($_) } @command;
+    my $pid = eval { open3($input, $output, $errors, @command) } // die "xsan: cannot run $command[0]: $!\n";
     my @texts = ($is_captured ? read_all($output) : q{}, read_all($errors));
     waitpid $pid, 0;
     return ($? == 0, @texts);
@@ -138,9 +139,11 @@ sub on_add_hook {
 
 # Proxmox VE 8 has no hook that sees the entire configuration. There, a wrong pool is reported by the status.
 sub on_update_hook_full {
-    my ($class, $storeid, $scfg, $update) = @_;
-    $class->xsan($storeid, { %{$scfg}, %{$update} }, 'check') if any { exists $update->{$_} } qw(pool xsan-socket);
-    return;
+    my ($class, $storeid, $scfg, $update, $delete) = @_;
+    my %changed = (%{$scfg}, %{$update});
+    delete @changed{ @{ $delete // [] } };
+    my $needs_check = any { ($changed{$_} // q{}) ne ($scfg->{$_} // q{}) } qw(pool xsan-socket);
+    return $needs_check ? $class->on_add_hook($storeid, \%changed) : ();
 }
 
 sub activate_storage { return 1 }
@@ -150,7 +153,9 @@ sub deactivate_storage { return 1 }
 sub status {
     my ($class, $storeid, $scfg) = @_;
     my ($nodes, $own) = (guest_nodes(), PVE::INotify::nodename());
-    my $remote = join q{,}, grep { $nodes->{$_} ne $own } keys %{$nodes};
+    # A guest that is migrating here runs already, but opens its TPM state only at the end.
+    my $has_process = sub { -e $class->monitor_socket($_) || -e "/run/qemu-server/$_.swtpm" };
+    my $remote = join q{,}, grep { $nodes->{$_} ne $own && !$has_process->() } keys %{$nodes};
     my $usage = $class->xsan($storeid, $scfg, 'status', 'remote-guests' => $remote || undef);
     return ($usage->{total}, $usage->{free}, $usage->{total} - $usage->{free}, $usage->{active} ? 1 : 0);
 }
@@ -263,6 +268,8 @@ sub activate_volume {
     my ($class, $storeid, $scfg, $volname, $snapname) = @_;
     my $result = $class->xsan($storeid, $scfg, 'activate', disk => $volname, snapshot => $snapname || undef);
     warn "xsan: fenced $_->{description} on $_->{node}, which does not respond\n" for @{ $result->{fenced} };
+    warn "xsan: $_->{description} on $_->{node} may still use $volname; see `xsan volume fence --help`\n"
+        for @{ $result->{unfenced} };
     $class->map_volume($storeid, $scfg, $volname, $snapname);
     return 1;
 }
