@@ -1,6 +1,6 @@
 //! Maps, unmaps and lists. Commands for one mapping run one at a time.
 
-use crate::kernel::{self, Device};
+use crate::kernel::Device;
 use crate::mapping::{ExportName, Mapping, Source, State, Status};
 use crate::{host, io_error, server};
 use rustix::process::{Pid, Signal, kill_process};
@@ -109,7 +109,7 @@ async fn lock(env: &Env, name: &ExportName) -> Result<File, ApiError> {
 pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info, ApiError> {
     let Request { source, read_only, persist, automatic, patience } = request;
     let identity = server::identify(env, &source, name).await.map_err(|(_, error)| error)?;
-    kernel::check_driver()?;
+    host::load_driver().await?;
     if persist && !host::has_systemd() {
         let message = "a persistent mapping needs systemd and the unit xsan-map@.service";
         return Err(ApiError::new(ErrorKind::Invalid, message, "install XSAN's package, or omit --persist"));

@@ -1,7 +1,7 @@
 //! The services of the host that concern a mapped device: systemd, udev, mounts and LVM.
 
 use crate::io_error;
-use crate::kernel::Device;
+use crate::kernel::{Device, check_driver};
 use crate::mapping::ExportName;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
@@ -17,6 +17,14 @@ const UNIT_DIRS: [&str; 3] = ["/usr/lib/systemd/system", "/usr/local/lib/systemd
 
 async fn run(program: &str, arguments: impl IntoIterator<Item: AsRef<OsStr>>) -> std::io::Result<Output> {
     Command::new(program).args(arguments).stdin(Stdio::null()).output().await
+}
+
+/// Loads the NBD driver if necessary. The kernel does not do that by itself.
+pub(crate) async fn load_driver() -> Result<(), ApiError> {
+    if check_driver().is_err() {
+        let _ = run("modprobe", ["nbd"]).await;
+    }
+    check_driver()
 }
 
 /// Whether systemd runs the mappers.

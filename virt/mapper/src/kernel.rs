@@ -39,13 +39,13 @@ const WITHOUT_MAPPER_SECONDS: u64 = 10 * 365 * 86_400;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SYSFS: &str = "/sys/block";
 
-/// Checks that the driver is loaded, or can be.
+/// Checks that the driver is loaded.
 pub(crate) fn check_driver() -> Result<(), ApiError> {
     Family::named("nbd").map(drop).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => ApiError::new(
             ErrorKind::Unavailable,
             "the kernel has no NBD driver",
-            "run `modprobe nbd` on the host; after a kernel upgrade, it may need a reboot first",
+            "`modprobe nbd` has failed; run it as root to see why. After a kernel upgrade, the host may need a reboot first",
         ),
         _ => io_error("cannot reach the kernel's NBD driver")(error),
     })
@@ -166,7 +166,9 @@ impl Device {
         while opened.is_ok() && self.exists() && began.elapsed() < patience {
             std::thread::sleep(POLL_INTERVAL);
         }
-        set_flags(0)?;
+        if self.exists() {
+            set_flags(0)?;
+        }
         if self.exists() { opened.map(|()| false) } else { Ok(true) }
     }
 }

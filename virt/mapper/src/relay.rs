@@ -51,6 +51,8 @@ struct Queue {
     /// The number of answered changes, and of those that a flush has covered.
     changes: u64,
     flushed: u64,
+    /// The kernel expects no more replies.
+    is_disconnected: bool,
 }
 
 struct Relay {
@@ -158,6 +160,7 @@ impl Relay {
     async fn flush_last(&self) -> bool {
         // It has failed these, so they must not be sent again.
         self.queue().pending.clear();
+        self.queue().is_disconnected = true;
         if !self.is_flushed() {
             self.enqueue(
                 UnverifiedRequest { flags: 0, command: command::FLUSH, cookie: 0, offset: 0, length: 0 },
@@ -190,7 +193,9 @@ impl Relay {
             command::FLUSH | command::READ => {}
             _ => queue.changes += 1,
         }
-        slot.send(reply);
+        if !queue.is_disconnected {
+            slot.send(reply);
+        }
         self.answered.notify_one();
     }
 

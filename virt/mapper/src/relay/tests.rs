@@ -106,6 +106,7 @@ async fn a_flush_is_skipped_only_if_an_earlier_one_has_covered_every_answered_wr
     rig.send(command::DISC, 6).await;
     serve(&mut daemon, command::FLUSH, &[]).await;
     assert!(rig.relay.await.expect("it ends"));
+    assert_eq!(rig.kernel.read(&mut [0]).await.expect("the end"), 0, "the kernel has not asked for that flush");
 }
 
 #[tokio::test]
