@@ -469,7 +469,8 @@ impl ClusterError {
                 (name, advice, DeleteVolume { with_snapshots: true, now: false, ..given })
             }
             Self::InUse { name, .. } => {
-                let advice = "disconnect the clients (for a guest, use `xsan virt detach`), or force the deletion with";
+                let advice = "disconnect the clients (`xsan virt detach` for a guest, `xsan volume unmap` on the host of a mapped \
+                              device), or force the deletion with";
                 (name, advice.to_owned(), DeleteVolume { force: true, ..given })
             }
             _ => return None,
@@ -503,7 +504,7 @@ impl ClusterError {
             Self::VolumeExists(_) | Self::SnapshotExists { .. } => "choose another name".into(),
             Self::NoSnapshot { volume, .. } => format!("see `xsan snapshot list {volume}`"),
             Self::SnapshotLocked { .. } => "wait until the lock expires; it cannot be removed earlier".into(),
-            Self::RollbackInUse { .. } => "shut down the guest first; nothing was changed".into(),
+            Self::RollbackInUse { .. } => "shut down the guest first, or run `xsan volume unmap` on the host of a mapped device; nothing was changed".into(),
             Self::OlderHosts(_) => "upgrade those hosts one at a time, then try again".into(),
             Self::Held { .. } => {
                 "upgrade all hosts and run `xsan cluster upgrade finalize`, which rules out a downgrade; then try again".into()

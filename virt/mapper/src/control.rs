@@ -201,7 +201,8 @@ async fn remove(env: &Env, name: &ExportName, patience: Option<Duration>) -> Res
         if !env.blocking(disconnect).await.map_err(io_error(format!("cannot unmap {name}")))? {
             let link = name.link().display().to_string();
             let advice = format!(
-                "unmount it and stop its users (`lsblk {link}`, `fuser -vm {link}`); with --force their I/O fails"
+                "unmount it and stop its users (see `lsblk {link}` and `fuser -vm {link}`); `xsan volume unmap {name} --force` \
+                 makes their I/O fail instead"
             );
             return Err(ApiError::new(ErrorKind::Invalid, format!("{link} is in use"), &advice));
         }

@@ -55,7 +55,7 @@ fn failure(name: &ExportName, error: ClientError) -> Failure {
         ClientError::Refused { kind: option_reply::ERR_UNKNOWN, .. } => refused(
             ErrorKind::NotFound,
             format!("{name} does not exist, or this client has no grant for it"),
-            "see `xsan volume list`, `xsan snapshot list` and `xsan grant list`",
+            "see `xsan volume list`, `xsan volume trash`, `xsan snapshot list` and `xsan grant list`",
         ),
         ClientError::Refused { message, .. } => refused(ErrorKind::Unavailable, message, ""),
         error => unreachable(std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string)),
@@ -65,7 +65,7 @@ fn failure(name: &ExportName, error: ClientError) -> Failure {
 /// Reads the files for each connection, so that a rotated certificate is used.
 fn tls_connector(dir: &Path) -> Result<TlsConnector, ApiError> {
     let read = |file: &str| {
-        input::read_pem(&dir.join(file)).map_err(io_error(format!("cannot read {file} in {}", dir.display())))
+        input::read_pem(dir.join(file)).map_err(io_error(format!("cannot read {file} in {}", dir.display())))
     };
     let (authority, certificate, key) = (read("ca-cert.pem")?, read("client-cert.pem")?, read("client-key.pem")?);
     let certificates =
@@ -139,7 +139,9 @@ pub async fn connect(
 ) -> Result<(Box<dyn Channel>, Description), Failure> {
     let check = |export: &Description| {
         let message = format!("the name {name} now belongs to another volume or snapshot");
-        let advice = format!("restore the mapped one under that name, or run `xsan volume unmap {name} --force`");
+        let advice = format!(
+            "if the mapped one is in the trash, restore it under that name; otherwise run `xsan volume unmap {name} --force`"
+        );
         (identity_of(export)? == mapping.identity)
             .then_some(())
             .ok_or_else(|| refused(ErrorKind::NotFound, message, &advice))

@@ -59,7 +59,9 @@ pub struct MapArgs {
 }
 
 fn export_name(text: &str) -> Result<ExportName, String> {
-    text.parse().map_err(|error: xsan_api::ApiError| error.message)
+    let name = text.strip_prefix("/dev/xsan/").unwrap_or(text);
+    name.parse()
+        .map_err(|error: xsan_api::ApiError| format!("{}; expected the name of a volume or snapshot", error.message))
 }
 
 /// Adds the default port.
@@ -154,6 +156,15 @@ fn row(info: &Info) -> Vec<String> {
         if info.persistent { "yes" } else { "no" }.into(),
         state.into(),
     ]
+}
+
+/// Refuses to delete a snapshot that is mapped on this host. The daemon does not track the readers of snapshots.
+pub(super) fn refuse_mapped(name: &str) -> Result<(), Failure> {
+    if ExportName::mapped().iter().any(|mapped| mapped.to_string() == name) {
+        let advice = format!("run `xsan volume unmap {name}` first");
+        return Err(Failure::Usage(format!("{name} is mapped on this host"), Some(advice)));
+    }
+    Ok(())
 }
 
 /// Waits for the device of a volume that was resized, and warns if it does not follow.

@@ -26,7 +26,8 @@ pub(super) async fn delete(
     if !deleted.clients.is_empty() {
         output::remark(&format!(
             "warning: volume {name} was in use by {}. A client that is still running can reconnect to any volume named \
-             {name} and overwrite its data: stop it or detach its disk before you reuse the name",
+             {name} and overwrite its data: stop it or detach its disk before you reuse the name. A mapped device waits \
+             instead, until you restore the volume or unmap it",
             deleted.clients.join(", ")
         ));
     }
