@@ -89,7 +89,7 @@ fn or_missing(outcome: Result<(), ApiError>) -> Result<(), ApiError> {
 impl Storage {
     fn pool<'a>(&self, status: &'a ClusterStatus) -> Result<&'a PoolStatus, ApiError> {
         if let Some(name) = &self.pool {
-            return Ok(status.pool(name)?);
+            return status.pool(name);
         }
         let redundant = || status.pools.iter().find(|pool| pool.tolerates > 0);
         let default = status.pool("default").ok().or_else(redundant).or(status.pools.first());
