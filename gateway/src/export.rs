@@ -23,7 +23,7 @@ pub enum ExportError {
     /// EPERM: a write to a read-only export.
     #[error("read-only export")]
     ReadOnly,
-    /// EIO: data could not be read or written within the time allowed, or no good copy of it is left.
+    /// EIO: no good copy of the data is left, or something else has failed for good.
     #[error("input/output error")]
     Io,
     /// EPERM: another client changes the volume.
@@ -34,6 +34,10 @@ pub enum ExportError {
     /// guests.)
     #[error("the volume has moved")]
     Moved,
+    /// EIO: hosts or disks were offline for too long. For a client that [reconnects](crate::gate::RECONNECTS_SUFFIX), it is
+    /// treated like [`Self::Moved`].
+    #[error("the data is offline")]
+    Unavailable,
 }
 
 /// Size, limits and capabilities of an export.

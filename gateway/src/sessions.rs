@@ -109,7 +109,7 @@ pub(crate) struct Session {
     went_on_at: AtomicU64,
     /// The export has another size since this was looked at last.
     is_resized: AtomicBool,
-    /// Its client has asked to be disconnected then.
+    /// See [`crate::gate::RECONNECTS_SUFFIX`].
     reconnects: AtomicBool,
     /// Its client sends nothing more.
     ended: AtomicBool,
@@ -171,6 +171,10 @@ impl Session {
     /// Whether the export has another size, once for each time.
     pub(crate) fn is_resized(&self) -> bool {
         self.is_resized.load(Ordering::Relaxed) && self.is_resized.swap(false, Ordering::AcqRel)
+    }
+
+    pub(crate) fn reconnects(&self) -> bool {
+        self.reconnects.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_encrypted(&self) {
@@ -451,7 +455,7 @@ impl Sessions {
         for (session, place) in self.lock().on(key) {
             session.is_resized.store(true, Ordering::Release);
             // On a new connection, a refused client might be the first to write.
-            if session.reconnects.load(Ordering::Relaxed) && !matches!(place.standing, Standing::Refused { .. }) {
+            if session.reconnects() && !matches!(place.standing, Standing::Refused { .. }) {
                 session.give(Order::Drain);
             }
             session.task.wake();

@@ -78,13 +78,13 @@ impl Session {
                 };
                 if matches!(env.timeout(RETRY_FOR, open).await, Some(Err(error)) if error.kind() == ErrorKind::Corrupt)
                 {
-                    break;
+                    return Err(ExportError::Io);
                 }
             }
             env.sleep(POLL_EVERY).await;
         }
         tracing::warn!(%volume, "no node serves the volume of a read-only client");
-        Err(ExportError::Io)
+        Err(ExportError::Unavailable)
     }
 }
 

@@ -211,7 +211,11 @@ impl Session {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Err(ExportError::Moved),
                 Err(error) if failing_for > READ_FOR => {
                     tracing::warn!(volume = %self.volume, %error, "a standby read failed");
-                    return Err(ExportError::Io);
+                    return Err(if error.kind() == ErrorKind::Corrupt {
+                        ExportError::Io
+                    } else {
+                        ExportError::Unavailable
+                    });
                 }
                 Err(_) => env.sleep(RETRY_AFTER).await,
             }

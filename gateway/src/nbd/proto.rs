@@ -231,7 +231,7 @@ impl Errno {
             E::NoSpace => Some(Errno::NoSpc),
             E::NotSupported => Some(Errno::NotSup),
             E::ReadOnly | E::Taken => Some(Errno::Perm),
-            E::Io => Some(Errno::Io),
+            E::Io | E::Unavailable => Some(Errno::Io),
             E::Moved => None,
         }
     }

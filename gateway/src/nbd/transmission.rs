@@ -496,6 +496,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             }
             // Who connects again sends it again.
             Err(_) if self.draining => {}
+            Err(ExportError::Unavailable) if self.guard.session().reconnects() => self.moved_away = true,
             Err(error) => match Errno::of(error) {
                 Some(errno) => self.refuse(echo, Refusal { errno, reason: reason(error) }),
                 None => self.moved_away = true,
@@ -553,7 +554,7 @@ fn reason(error: ExportError) -> &'static str {
         ExportError::NoSpace => "no space left",
         ExportError::NotSupported => "not supported",
         ExportError::ReadOnly => "the export is read-only",
-        ExportError::Io => "input/output error",
+        ExportError::Io | ExportError::Unavailable => "input/output error",
         ExportError::Taken => "another client is writing to the volume",
         ExportError::Moved => "the volume has moved",
     }

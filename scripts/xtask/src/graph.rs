@@ -25,7 +25,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-api", &["xsan-types", "xsan-env", "xsan-placement", "raft-meta", "xsan-tier"]),
     ("xsan-virt", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     ("xsan-mapper", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
-    ("xsan-proxmox", &["xsan-types", "xsan-env", "xsan-api", "xsan-mapper"]),
+    ("xsan-proxmox", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api", "xsan-mapper"]),
     ("xsan-backup-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt"]),
     ("xsan-bench-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     // The client commands. They come before every crate of the daemon, so they cannot reach one.

@@ -30,10 +30,10 @@ impl Monitor {
         }
     }
 
-    /// The block nodes that are connected to a volume by NBD.
-    pub(crate) async fn nodes_of(&mut self, volume: &str) -> io::Result<Vec<String>> {
+    /// The block nodes that are connected to this NBD export.
+    pub(crate) async fn nodes_of(&mut self, export: &str) -> io::Result<Vec<String>> {
         let nodes = self.execute("query-named-block-nodes", json!({ "flat": true })).await?;
-        let uri = format!("nbd+unix:///{volume}?");
+        let uri = format!("nbd+unix:///{export}?");
         let is_volume =
             |node: &&Value| node["drv"] == "nbd" && node["file"].as_str().is_some_and(|it| it.starts_with(&uri));
         let nodes = nodes.as_array().into_iter().flatten().filter(is_volume);

@@ -14,6 +14,7 @@ use xsan_api::{
     VolumeInfo, kind_name, route,
 };
 use xsan_env::Env;
+use xsan_gateway::gate::RECONNECTS_SUFFIX;
 use xsan_mapper::control::{self, Request};
 use xsan_mapper::mapping::{ExportName, Source};
 use xsan_types::ErrorKind;
@@ -266,7 +267,9 @@ impl Storage {
         let Some(socket) = monitor else { return Ok(()) };
         let reconnect = async {
             let mut monitor = Monitor::connect(socket).await.map_err(|error| unseen(&error))?;
-            for node in monitor.nodes_of(export.volume()).await.map_err(|error| unseen(&error))? {
+            for node in
+                monitor.nodes_of(&format!("{export}{RECONNECTS_SUFFIX}")).await.map_err(|error| unseen(&error))?
+            {
                 monitor.read(&node).await.map_err(|error| unseen(&error))?;
             }
             Ok(())
@@ -344,7 +347,7 @@ impl Storage {
             Ok(()) => Ok(json!({
                 "driver": "nbd",
                 "server": { "type": "unix", "path": self.dir.join("nbd.sock").to_string_lossy() },
-                "export": disk.export(&self.prefix, snapshot)?,
+                "export": format!("{}{RECONNECTS_SUFFIX}", disk.export(&self.prefix, snapshot)?),
                 "reconnect-delay": RECONNECT_SECONDS,
             })),
             Err(error) if is_kind(&error, ErrorKind::Invalid) => {

@@ -120,6 +120,7 @@ pub(crate) fn error_of(error: &VolumeError) -> ExportError {
         (_, ErrorKind::Fenced | ErrorKind::Closed) | (VolumeError::Register(_), ErrorKind::NotFound) => {
             ExportError::Moved
         }
+        (_, ErrorKind::Unavailable) => ExportError::Unavailable,
         // This includes lost data, for which a client would reconnect forever.
         _ => ExportError::Io,
     }
@@ -302,6 +303,7 @@ mod tests {
     #[test]
     fn a_guest_that_reads_lost_data_gets_an_error_and_keeps_its_disk() {
         assert_eq!(error_of(&VolumeError::Store(StoreError::NotFound)), ExportError::Io);
+        assert_eq!(error_of(&VolumeError::TimedOut), ExportError::Unavailable, "it may return");
         assert_eq!(error_of(&VolumeError::Register(RegisterError::NotFound)), ExportError::Moved, "it was deleted");
     }
 }

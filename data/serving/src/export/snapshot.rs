@@ -76,7 +76,11 @@ fn read_only<T: Send + 'static>() -> Outcome<T> {
 
 fn error_of(error: &VolumeError) -> ExportError {
     tracing::warn!(%error, "cannot read a snapshot");
-    if error.kind() == ErrorKind::Invalid { ExportError::Invalid } else { ExportError::Io }
+    match error.kind() {
+        ErrorKind::Invalid => ExportError::Invalid,
+        ErrorKind::Unavailable => ExportError::Unavailable,
+        _ => ExportError::Io,
+    }
 }
 
 impl Export for SnapshotExport {

@@ -30,7 +30,8 @@ sub with_device {
     my $disk = $class->qemu_blockdev_options($scfg, $storeid, $volname, undef, { 'snapshot-name' => $snapname });
     mkdir "$dir/fuse";
     $file = "$dir/fuse/disk";
-    my $pid = fork || exec 'nbdfuse', $file, "nbd+unix:///$disk->{export}?socket=$disk->{server}{path}";
+    my $export = $disk->{export} =~ s/[#]/%23/rx;
+    my $pid = fork || exec 'nbdfuse', $file, "nbd+unix:///$export?socket=$disk->{server}{path}";
     sleep 0.02 while !-e $file;
     my $has_succeeded = eval { $class->SUPER::with_device($storeid, $scfg, $volname, $snapname, $work); 1 };
     my $error = $@;
