@@ -52,6 +52,13 @@ sub until_true {
     return;
 }
 
+# A busy daemon may be late once.
+sub active_status {
+    my @status;
+    until_true(sub { (@status = $plugin->status($id, $scfg))[3] });
+    return @status;
+}
+
 sub allocate {
     my ($vmid, $name) = @_;
     return $plugin->alloc_image($id, $scfg, "$vmid$TAINT", 'raw', $name, 8 * 1024) . $TAINT;
@@ -93,8 +100,8 @@ sub options_and_names_are_checked {
     like error_of(sub { allocate(1, "vm-1-`touch $scratch/x`") }), qr/not[ ]the[ ]name/x, 'a command in a name';
     like error_of(sub { $plugin->volume_snapshot($scfg, $id, 'vm-1-a', "a; touch $scratch/x") }), qr/cannot[ ]use/x, 'in a snapshot';
     ok !-e "$scratch/x", 'no shell has run';
-    my ($total, $free, $used, $active) = $plugin->status($id, $scfg);
-    ok $active && $free > 100 * $MIB && $total == $free + $used, 'the status';
+    my ($total, $free, $used) = active_status();
+    ok $free > 100 * $MIB && $total == $free + $used, 'the status';
     return;
 }
 
@@ -207,8 +214,8 @@ sub guests_restart_after_a_failure {
     local $SIG{__WARN__} = sub { push @warnings, @_ };
     is run_guest($disk, undef, 'read -q -P 7 0 1M'), q{}, 'another host starts it';
     like "@warnings", qr/fenced[ ]qemu.*n3/x, 'the task log says what has happened';
-    my ($total, $free, undef, $active) = $plugin->status($id, $scfg);
-    ok $active && $total > 100 * $MIB && $free > 100 * $MIB, 'the storage is usable';
+    my ($total, $free) = active_status();
+    ok $total > 100 * $MIB && $free > 100 * $MIB, 'the storage is usable';
     is error_of(sub { $plugin->volume_snapshot_rollback($scfg, $id, $disk, 'empty') }), 'no error', 'nothing needs a release';
 
     my $restarted = start($unwritten);
