@@ -186,7 +186,7 @@ impl Owner {
             Event::SpaceChecked { found } => {
                 self.writer.space_checked(found, !self.checkpoints.is_idle() || self.cleaner.is_running());
             }
-            Event::StallCheck(due) => self.writer.check_stall(due, self.backpressure()),
+            Event::StallCheck(due) => self.writer.check_stall(due, self.lasting_backpressure()),
             Event::Idle(next_batch) => self.idle(next_batch),
             Event::NodesChanged => self.nodes_changed(),
             Event::Nothing => {}
@@ -224,10 +224,15 @@ impl Owner {
         }
         self.advance_close();
         self.start_idle_timer();
-        self.writer.start_stall_timer(self.backpressure());
+        self.writer.start_stall_timer(self.lasting_backpressure());
         self.writer.sample_activity();
         // Appends keep their order only on the connections of one worker.
         self.shared.env.pin_to_worker(self.writer.is_appending());
+    }
+
+    /// What can stall the volume. A move cannot: it waits only for appends, which are watched themselves.
+    fn lasting_backpressure(&self) -> Backpressure {
+        Backpressure { is_held: self.barrier.holds_writes(), ..self.backpressure() }
     }
 
     fn backpressure(&self) -> Backpressure {
