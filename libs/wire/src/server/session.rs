@@ -50,6 +50,8 @@ struct Session<'a> {
     sends: u64,
     /// `sends` at the last look, and when to look again: a client that takes nothing is given up.
     stalled: Option<(u64, Moment)>,
+    /// Since when requests have been arriving while nothing was sent.
+    receiving_since: Option<Moment>,
     timer: Timer,
     worker: LastWorker,
 }
@@ -78,6 +80,7 @@ pub(super) async fn run(
         said_goodbye: false,
         sends: 0,
         stalled: None,
+        receiving_since: None,
         timer: Timer::new(&shared.endpoint.env),
         worker: LastWorker::default(),
     };
@@ -115,8 +118,9 @@ impl Session<'_> {
             if order == Order::Drain && !std::mem::replace(&mut self.said_goodbye, true) {
                 self.output.push(&Header::of(Kind::Goodbye), Payload::None, |_| {});
             }
-            let mut progress = !self.ended && self.has_room() && self.receive(context)?;
-            progress |= self.collect(context);
+            let received = !self.ended && self.has_room() && self.receive(context)?;
+            let progress = received | self.collect(context);
+            self.pong_if_due(received);
             let expects_more = self.peer.class == Class::Guest && !self.jobs.is_empty();
             let sent = self.transport.send(context, &mut self.output, expects_more).map_err(ConnectError::Io)?;
             self.sends += u64::from(sent);
@@ -130,6 +134,21 @@ impl Session<'_> {
                 return Poll::Ready(Ok(()));
             }
             return if self.is_stalled(context) { Poll::Ready(Err(ConnectError::Silent)) } else { Poll::Pending };
+        }
+    }
+
+    /// The client's ping waits behind its data. On a congested link it would give up a working connection, and its owners would
+    /// send that data again.
+    fn pong_if_due(&mut self, has_received: bool) {
+        if !self.output.is_empty() || self.jobs.is_empty() && self.input.is_between_frames() {
+            self.receiving_since = None;
+        } else if has_received {
+            let endpoint = &self.shared.endpoint;
+            let now = endpoint.env.now();
+            if now.since(*self.receiving_since.get_or_insert(now)) >= endpoint.limits.silence_for(self.peer.class) / 4 {
+                self.output.push(&Header::of(Kind::Pong), Payload::None, |_| {});
+                self.receiving_since = Some(now);
+            }
         }
     }
 

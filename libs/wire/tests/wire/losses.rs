@@ -15,7 +15,10 @@ const SHORT: Duration = Duration::from_millis(60);
 fn piped(env: &Env, client: &Endpoint) -> (Arc<Recorder>, Arc<Pipes>, RemoteNode) {
     let node = Arc::new(Recorder::default());
     let api: Arc<dyn NodeApi> = Arc::<Recorder>::clone(&node);
-    let server = Server::new(&endpoint(env, SERVER), Services::new().with_node(api));
+    let server = Server::new(
+        &endpoint(env, SERVER).with_limits(Limits { silence_for: 4 * SHORT, ..patient() }),
+        Services::new().with_node(api),
+    );
     let pipes = Arc::new(Pipes::default());
     let peer = Peer::new(client, SERVER, &pipes.connector(env, &server));
     (node, pipes, RemoteNode::new(peer))
@@ -123,6 +126,17 @@ fn a_silent_connection_is_given_up_and_a_slow_node_is_not() {
         assert!(env.now().since(asked_at) < PATIENCE, "long before the deadline");
         assert_eq!(remote.append(member(), segment(1), 4096, pattern(4096), Room::Free).await, Ok(8192));
         assert_eq!(pipes.made(), 2);
+    });
+}
+
+#[test]
+fn a_connection_is_kept_while_a_request_crosses_a_slow_link() {
+    run(|env| async move {
+        let alert = endpoint(&env, CLIENT).with_limits(Limits { silence_for: 16 * SHORT, ..patient() });
+        let (_node, pipes, remote) = piped(&env, &alert);
+        assert_eq!(remote.confirm(member()).await, Ok(()));
+        pipes.set(0, Flow::Slow);
+        assert_eq!(remote.append(member(), segment(1), 0, pattern(1 << 20), Room::Free).await, Ok(1 << 20));
     });
 }
 

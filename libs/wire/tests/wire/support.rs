@@ -108,6 +108,8 @@ pub fn pair_of(client: &Endpoint, server: &Endpoint) -> Pair {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Flow {
     Open,
+    /// 4 KiB every 10 ms.
+    Slow,
     Stalled,
     Cut,
 }
@@ -153,8 +155,11 @@ async fn pump(from: &Stream, to: &Stream, mut flow: watch::Receiver<Flow>) {
             read = from.read(&mut bytes) => read,
         };
         let Ok(count @ 1..) = read else { break };
+        if *flow.borrow() == Flow::Slow {
+            OsRuntime::current().sleep(Duration::from_millis(10)).await;
+        }
         let may_pass = |flow: &Flow| match flow {
-            Flow::Open | Flow::Cut => true,
+            Flow::Open | Flow::Slow | Flow::Cut => true,
             Flow::Stalled => false,
         };
         let is_cut = flow.wait_for(may_pass).await.is_ok_and(|flow| *flow == Flow::Cut);
