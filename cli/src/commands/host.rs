@@ -343,7 +343,8 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     };
     tracing::info!(is_faulty, "shutting down");
     readiness.abort();
-    manager.notify("STOPPING=1\nSTATUS=handing over volumes");
+    // Clients have 10 s to finish, and volumes 10 s to be handed over to the other hosts.
+    manager.notify("STOPPING=1\nSTATUS=handing over volumes\nEXTEND_TIMEOUT_USEC=60000000");
     // Clients at service addresses go on elsewhere: they are not told that this is the end.
     host.serving().addresses().release_all().await;
     host.volumes().stop_waiting_for_space();

@@ -241,6 +241,9 @@ pub fn run() -> ExitCode {
     {
         tracing::info!(%error, "without CAP_SYS_RESOURCE, mapped devices of this host can hang when memory is short");
     }
+    if matches!(cli.command, Command::Node(NodeCommand::Run(_))) {
+        service::start_exit_monitor();
+    }
     let runtime = match os::build_runtime(1) {
         Ok(runtime) => runtime,
         Err(error) => return Failure::io("cannot start the I/O runtime")(error).report(output),

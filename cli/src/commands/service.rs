@@ -61,6 +61,20 @@ impl Manager {
     }
 }
 
+/// See [`xsan_env::exit_monitor`].
+pub(super) fn start_exit_monitor() {
+    let on_stuck = || {
+        // systemd learns of a process's end only when all its threads are gone.
+        Manager::of_environment().notify("WATCHDOG=trigger\nSTATUS=ended, but waits for a stalled disk");
+        tracing::warn!(
+            "the daemon has ended, but the kernel still waits for a disk; its files are closed, so it can be restarted"
+        );
+    };
+    if let Err(error) = xsan_env::exit_monitor::start(on_stuck) {
+        tracing::warn!(%error, "cannot start the exit monitor; after a crash, a stalled disk would delay the restart");
+    }
+}
+
 /// Makes a socket that of the user that libvirt runs QEMU as, if there is one. (Its group may have other members.)
 pub(super) fn give_to_qemu(socket: &Path) {
     if let Some((_, user, _)) = xsan_virt::check::qemu_user()

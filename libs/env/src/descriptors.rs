@@ -29,9 +29,7 @@ pub fn limit() -> usize {
 
 /// Raises the soft limit to the hard limit and opens the spare descriptor. A daemon calls this before it opens its disks.
 pub fn raise_limit() {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let current = current.map(|current| maximum.unwrap_or(WANTED).min(WANTED).max(current));
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current, maximum }) {
+    if let Err(error) = raise_soft_limit() {
         tracing::warn!(%error, "cannot raise the limit on open files");
     }
     if limit() < RECOMMENDED {
@@ -42,6 +40,12 @@ pub fn raise_limit() {
         );
     }
     *SPARE.lock().unwrap_or_else(PoisonError::into_inner) = open_spare();
+}
+
+pub(crate) fn raise_soft_limit() -> rustix::io::Result<()> {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let current = current.map(|current| maximum.unwrap_or(WANTED).min(WANTED).max(current));
+    setrlimit(Resource::Nofile, Rlimit { current, maximum })
 }
 
 fn open_spare() -> Option<File> {

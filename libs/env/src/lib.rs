@@ -18,6 +18,7 @@ pub mod coalesce;
 pub mod descriptors;
 pub mod disk;
 pub mod error;
+pub mod exit_monitor;
 #[cfg(any(test, feature = "faults"))]
 pub mod faults;
 pub mod file;

@@ -11,14 +11,15 @@ mod request;
 mod witness;
 mod write_cache;
 
+pub(crate) use file::DiskFile;
 pub use file::DiskOptions;
-pub(crate) use file::{DiskFile, NO_SLOT};
 pub(crate) use request::{Next, Request, Step};
 #[cfg(any(test, feature = "faults"))]
 pub use witness::{Call, Witness};
 
 use crate::buf::{Buf, BufMut, BufPool};
 use crate::disk::{Disk, Geometry, IoFuture, ready};
+use crate::exit_monitor::as_disk_thread;
 use crate::runtime::Env;
 use crate::threads::Threads;
 use crate::uring::Uring;
@@ -268,7 +269,7 @@ impl Disk for OsDisk {
         // The ring has no call for devices, and it may take long.
         drop(self.env.spawn("discard", async move {
             // SAFETY: no engine has the request.
-            env.blocking(move || unsafe { work.run_blocking() }).await;
+            env.blocking(move || as_disk_thread(|| unsafe { work.run_blocking() })).await;
         }));
         Box::pin(DoneFuture(request))
     }

@@ -18,10 +18,15 @@ pub struct Process {
 }
 
 /// Fields of `/proc/PID/stat`.
-struct Stat {
+pub(crate) struct Stat {
+    pub name: String,
+    /// The thread has left its last system call.
+    pub is_exiting: bool,
     /// A zombie without running threads.
-    has_exited: bool,
-    started: u64,
+    pub has_exited: bool,
+    pub started: u64,
+    /// The addresses of its command line.
+    pub arguments: std::ops::Range<u64>,
 }
 
 impl Process {
@@ -29,7 +34,7 @@ impl Process {
     #[must_use]
     pub fn with_id(pid: i32) -> Option<Self> {
         let (pid, (boot, namespace)) = (Pid::from_raw(pid.max(0))?, scope()?);
-        Some(Self { boot, namespace, pid, started: stat(pid).map_or(0, |stat| stat.started) })
+        Some(Self { boot, namespace, pid, started: Stat::of(pid).map_or(0, |stat| stat.started) })
     }
 
     /// The IDs of all processes that `/proc` shows.
@@ -61,7 +66,7 @@ impl Process {
         if test_kill_process(self.pid) == Err(Errno::SRCH) {
             return Some(false);
         }
-        let now = stat(self.pid).filter(|_| self.started != 0)?;
+        let now = Stat::of(self.pid).filter(|_| self.started != 0)?;
         Some(now.started == self.started && !now.has_exited)
     }
 
@@ -95,13 +100,28 @@ fn scope() -> Option<(String, u64)> {
     Some((boot.trim().to_owned(), fs::metadata("/proc/self/ns/pid").ok()?.ino()))
 }
 
-fn stat(pid: Pid) -> Option<Stat> {
-    let bytes = fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
-    // The name before these fields may contain spaces and parentheses.
-    let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
-    let (state, threads, started) = (*fields.first()?, *fields.get(17)?, fields.get(19)?.parse().ok()?);
-    Some(Stat { has_exited: matches!(state, "Z" | "X") && matches!(threads, "0" | "1"), started })
+impl Stat {
+    pub fn of(pid: Pid) -> Option<Self> {
+        Self::read(format!("/proc/{}/stat", pid.as_raw_nonzero()))
+    }
+
+    pub fn read(path: impl AsRef<std::path::Path>) -> Option<Self> {
+        // A killed thread waits for its io_uring workers before it gets `PF_EXITING`.
+        const EXIT_FLAGS: u64 = (libc::PF_EXITING | libc::PF_SIGNALED) as u64;
+        let bytes = fs::read(path).ok()?;
+        let text = String::from_utf8_lossy(&bytes);
+        // The name may contain spaces and parentheses.
+        let (name, fields) = text.split_once('(')?.1.rsplit_once(')')?;
+        let fields: Vec<&str> = fields.split_whitespace().collect();
+        let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
+        Some(Self {
+            name: name.to_owned(),
+            is_exiting: number(6)? & EXIT_FLAGS != 0,
+            has_exited: matches!(*fields.first()?, "Z" | "X") && number(17)? <= 1,
+            started: number(19)?,
+            arguments: number(45).unwrap_or(0)..number(46).unwrap_or(0),
+        })
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //! request and one thread switch each way; the meaning is that of the ring.
 #![allow(unsafe_code)]
 
+use crate::exit_monitor::as_disk_thread;
 use crate::os_disk::Request;
 use std::collections::VecDeque;
 use std::io;
@@ -40,7 +41,7 @@ impl Threads {
         let owner = Self(Arc::new(Owner(Arc::clone(&shared))));
         for _ in 0..THREADS {
             let shared = Arc::clone(&shared);
-            std::thread::Builder::new().name("xsan-disk".into()).spawn(move || serve(&shared))?;
+            std::thread::Builder::new().spawn(move || as_disk_thread(|| serve(&shared)))?;
         }
         Ok(owner)
     }

@@ -24,17 +24,16 @@
 #![allow(unsafe_code)]
 
 use crate::buf::BufPool;
-use crate::os_disk::{DiskFile, NO_SLOT, Next, Request, Step};
+use crate::os_disk::{Next, Request, Step};
 use crate::runtime::Env;
 use futures::task::AtomicWaker;
-use io_uring::types::{Fd, Fixed, FsyncFlags};
+use io_uring::types::{Fd, FsyncFlags};
 use io_uring::{IoUring, Probe, opcode, squeue};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use tokio::io::Interest;
@@ -45,9 +44,6 @@ const IN_FLIGHT_MAX: u32 = 1024;
 
 /// Rounds of submit and reap before the driver lets other tasks run.
 const ROUNDS_MAX: usize = 16;
-
-/// Registered descriptors; disks beyond use plain ones.
-const SLOTS: u32 = 256;
 
 /// Largest piece of memory the kernel registers as one buffer.
 const REGISTERED_BYTES_MAX: usize = 1 << 30;
@@ -68,8 +64,6 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     requests: Vec<Arc<Request>>,
-    /// Slots of closed disks.
-    released: Vec<u32>,
     /// The driver has been woken for something in here and has not taken it yet.
     scheduled: bool,
     /// No handle is left.
@@ -105,9 +99,8 @@ impl Uring {
     /// Makes the ring and starts its task on the tokio runtime of the caller.
     pub(crate) fn start(env: &Env, pool: &BufPool) -> io::Result<Self> {
         let uring = make_ring()?;
-        let number = env.current_worker().map_or(0, |worker| worker + 1);
         let shared = Arc::new(Shared::default());
-        let ring = Ring::new(uring, number, Arc::clone(&shared), pool)?;
+        let ring = Ring::new(uring, Arc::clone(&shared), pool)?;
         let descriptor = RingDescriptor(ring.uring.as_raw_fd());
         // SAFETY: `Driver` drops the registration before the ring that owns the descriptor, which never changes.
         let ready = unsafe { AsyncFd::register_with_interest(descriptor, Interest::READABLE) }?;
@@ -204,12 +197,9 @@ impl Future for Driver {
 
 struct Ring {
     uring: IoUring,
-    /// 0 for the control runtime's ring; those of the workers follow.
-    number: usize,
     shared: Arc<Shared>,
-    /// Swapped with the queue's lists, so that neither side allocates.
+    /// Swapped with the queue's list, so that neither side allocates.
     taken: Vec<Arc<Request>>,
-    released: Vec<u32>,
     backlog: VecDeque<Arc<Request>>,
     /// Requests in the ring's queues or in the kernel; each is an `Arc` turned into its entry's user data.
     in_flight: usize,
@@ -217,13 +207,12 @@ struct Ring {
     /// Address and length of the registered memory.
     arena: Option<(usize, usize)>,
     gathers_registered: bool,
-    slots: Vec<u32>,
     /// The registered memory must outlive the ring.
     _pool: BufPool,
 }
 
 impl Ring {
-    fn new(uring: IoUring, number: usize, shared: Arc<Shared>, pool: &BufPool) -> io::Result<Self> {
+    fn new(uring: IoUring, shared: Arc<Shared>, pool: &BufPool) -> io::Result<Self> {
         let mut probe = Probe::new();
         uring.submitter().register_probe(&mut probe)?;
         let needed = [
@@ -239,23 +228,15 @@ impl Ring {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let arena = register_arena(&uring, pool);
-        let slots = match uring.submitter().register_files_sparse(SLOTS) {
-            Ok(()) => (0..SLOTS).rev().collect(),
-            // Linux before 5.19; plain descriptors cost a little more per request.
-            Err(_) => Vec::new(),
-        };
         Ok(Self {
             uring,
-            number,
             shared,
             taken: Vec::new(),
-            released: Vec::new(),
             backlog: VecDeque::new(),
             in_flight: 0,
             closed: false,
             arena,
             gathers_registered: probe.is_supported(opcode::WritevFixed::CODE),
-            slots,
             _pool: pool.clone(),
         })
     }
@@ -271,13 +252,6 @@ impl Ring {
             queue.scheduled = false;
             self.closed = queue.closed;
             std::mem::swap(&mut queue.requests, &mut self.taken);
-            std::mem::swap(&mut queue.released, &mut self.released);
-        }
-        for slot in self.released.drain(..) {
-            // A slot that cannot be emptied is not used again.
-            if self.uring.submitter().register_files_update(slot, &[-1]).is_ok() {
-                self.slots.push(slot);
-            }
         }
         self.backlog.extend(self.taken.drain(..));
     }
@@ -286,7 +260,6 @@ impl Ring {
     fn submit(&mut self) -> bool {
         while self.in_flight < IN_FLIGHT_MAX as usize {
             let Some(request) = self.backlog.pop_front() else { break };
-            self.register(&request.file);
             let entry = self.entry(&request).user_data(Arc::into_raw(request).expose_provenance() as u64);
             // SAFETY: the buffers belong to the request, and the request to the kernel until its completion is reaped.
             unsafe { self.uring.submission().push(&entry) }.expect("the ring has room for all that may be in flight");
@@ -337,23 +310,6 @@ impl Ring {
         reaped
     }
 
-    /// Puts the file among the registered ones, at its first request.
-    fn register(&mut self, file: &Arc<DiskFile>) {
-        if file.slots[self.number].load(Ordering::Relaxed) != NO_SLOT || self.slots.is_empty() {
-            return;
-        }
-        let Some(slot) = self.slots.pop() else { return };
-        if self.uring.submitter().register_files_update(slot, &[file.descriptor()]).is_err() {
-            // Do not try again for every request.
-            self.slots.clear();
-            return;
-        }
-        let shared = Arc::clone(&self.shared);
-        let on_close = move || shared.change(|queue| queue.released.push(slot));
-        file.on_close.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(on_close));
-        file.slots[self.number].store(slot, Ordering::Relaxed);
-    }
-
     /// Index of the registered buffer that holds all of this memory.
     fn registered(&self, start: *const u8, bytes: usize) -> Option<u16> {
         let (arena, arena_bytes) = self.arena?;
@@ -376,32 +332,23 @@ impl Ring {
     }
 
     fn entry(&self, request: &Request) -> squeue::Entry {
-        let slot = request.file.slots[self.number].load(Ordering::Relaxed);
-        let descriptor = request.file.descriptor();
-        macro_rules! build {
-            ($op:ident($($arg:expr),*) $(.$set:ident($value:expr))*) => {
-                if slot == NO_SLOT {
-                    opcode::$op::new(Fd(descriptor), $($arg),*)$(.$set($value))*.build()
-                } else {
-                    opcode::$op::new(Fixed(slot), $($arg),*)$(.$set($value))*.build()
-                }
-            };
-        }
+        // Not registered: a ring that waits for one stalled disk would keep all of them locked after the daemon has exited.
+        let file = Fd(request.file.descriptor());
         // SAFETY: the request is ours until it is pushed; nothing moves its buffers afterwards.
         match unsafe { request.step() } {
             Step::Read { start, bytes, offset } => match self.registered(start, bytes as usize) {
-                Some(index) => build!(ReadFixed(start, bytes, index).offset(offset)),
-                None => build!(Read(start, bytes).offset(offset)),
+                Some(index) => opcode::ReadFixed::new(file, start, bytes, index).offset(offset).build(),
+                None => opcode::Read::new(file, start, bytes).offset(offset).build(),
             },
             Step::Write { start, bytes, offset } => match self.registered(start, bytes as usize) {
-                Some(index) => build!(WriteFixed(start, bytes, index).offset(offset)),
-                None => build!(Write(start, bytes).offset(offset)),
+                Some(index) => opcode::WriteFixed::new(file, start, bytes, index).offset(offset).build(),
+                None => opcode::Write::new(file, start, bytes).offset(offset).build(),
             },
             Step::Gather { iovecs, count, offset } => match self.registered_gather(iovecs, count) {
-                Some(index) => build!(WritevFixed(iovecs, count, index).offset(offset)),
-                None => build!(Writev(iovecs, count).offset(offset)),
+                Some(index) => opcode::WritevFixed::new(file, iovecs, count, index).offset(offset).build(),
+                None => opcode::Writev::new(file, iovecs, count).offset(offset).build(),
             },
-            Step::Flush => build!(Fsync().flags(FsyncFlags::DATASYNC)),
+            Step::Flush => opcode::Fsync::new(file).flags(FsyncFlags::DATASYNC).build(),
             Step::Discard { .. } => unreachable!("discards do not come here"),
         }
     }

@@ -1,8 +1,12 @@
 //! A host starts without a disk that takes long to open, and serves it when it is ready (RFC 0074).
 
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::{Arc, Mutex};
+use xsan_launcher::process::{Background, retry};
 use xsan_tests::load::{Shared, read_all_back, write_some};
+use xsan_tests::tools::installed;
 use xsan_tests::{Hosts, Ledger, Random, eventually};
 
 /// Three nodes at 2+1 with a volume, of which n3 is killed. Also returns the directory of its shard index.
@@ -68,8 +72,6 @@ async fn a_host_runs_and_stops_while_a_disk_is_scanned_and_shows_the_progress() 
 mod soak {
     use super::*;
     use std::io::Write;
-    use std::process::Command;
-    use xsan_launcher::process::{Background, retry};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_disk_whose_opening_hangs_is_served_when_it_continues() {
@@ -88,46 +90,61 @@ mod soak {
         read_from_n3(&mut hosts, &ledger).await;
     }
 
-    struct Unmount(PathBuf);
-
-    impl Drop for Unmount {
-        fn drop(&mut self) {
-            let _ = Command::new("fusermount3").arg("-uz").arg(&self.0).output();
-        }
-    }
-
     #[test]
     fn a_daemon_restarts_while_the_kernel_keeps_its_old_threads_waiting_for_a_disk() {
-        let mut hosts = Hosts::with_devices_of(3, "256MiB");
-        let [socket, mount, log] = ["disk.sock", "mount", "disk.log"].map(|name| hosts.dir(3).join(name));
-        let (disk, _unmount) = (mount.join("disk"), Unmount(mount.clone()));
-        std::fs::create_dir(mount).expect("a directory");
-        let start = |command: &mut Command, creates: &Path| {
-            let started = Background::start(command, &log).expect("it is installed");
-            retry(10, || Ok(creates.metadata()?)).expect("it starts");
-            started
-        };
-        let server = start(Command::new("nbdkit").arg("-fU").arg(&socket).args(["memory", "256M"]), &socket);
-        let _fuse = start(Command::new("nbdfuse").arg(&disk).arg("--unix").arg(&socket), &disk);
-        // Dropped first, which ends the requests that the others wait for.
-        let server = Box::new(server);
-        let signal = |name: &str| Command::new("kill").args([name, &server.pid().to_string()]).status().expect("sent");
-        hosts.ok(3, &["device", "add", &disk.to_string_lossy()]);
-        let online = |hosts: &Hosts, expected: usize| {
-            eventually(120, "n3 serves the disks that respond", || {
-                let node = hosts.status(1)["nodes"][2].take();
-                let disks = node["devices"].as_array().into_iter().flatten().filter(|disk| disk["missing"] == false);
-                if node["answers"] == true && disks.count() == expected { Ok(()) } else { Err(node.to_string()) }
-            });
-        };
-        online(&hosts, 2);
-        signal("-STOP");
-        online(&hosts, 1);
-        hosts.signal(3, "TERM");
-        retry(60, || if hosts.dir(3).join("pid").exists() { Err("it runs".into()) } else { Ok(()) }).expect("it stops");
-        hosts.restart(3);
-        online(&hosts, 1);
-        signal("-CONT");
-        online(&hosts, 2);
+        restart_during_a_stall("TERM");
     }
+}
+
+#[test]
+fn a_killed_daemon_frees_its_clients_and_locks_while_the_kernel_waits_for_a_disk() {
+    restart_during_a_stall("KILL");
+}
+
+struct Unmount(PathBuf);
+
+impl Drop for Unmount {
+    fn drop(&mut self) {
+        let _ = Command::new("fusermount3").arg("-uz").arg(&self.0).output();
+    }
+}
+
+fn restart_during_a_stall(ending: &str) {
+    if !installed(&["nbdkit", "nbdfuse", "/dev/fuse"]) {
+        return;
+    }
+    let mut hosts = Hosts::with_devices_of(3, "256MiB");
+    let [socket, mount, log] = ["disk.sock", "mount", "disk.log"].map(|name| hosts.dir(3).join(name));
+    let (disk, _unmount) = (mount.join("disk"), Unmount(mount.clone()));
+    std::fs::create_dir(mount).expect("a directory");
+    let start = |command: &mut Command, creates: &Path| {
+        let started = Background::start(command, &log).expect("it is installed");
+        retry(10, || Ok(creates.metadata()?)).expect("it starts");
+        started
+    };
+    let server = start(Command::new("nbdkit").arg("-fU").arg(&socket).args(["memory", "256M"]), &socket);
+    let _fuse = start(Command::new("nbdfuse").arg(&disk).arg("--unix").arg(&socket), &disk);
+    // Dropped first, which ends the requests that the others wait for.
+    let server = Box::new(server);
+    let signal = |name: &str| Command::new("kill").args([name, &server.pid().to_string()]).status().expect("sent");
+    hosts.ok(3, &["device", "add", &disk.to_string_lossy()]);
+    let online = |hosts: &Hosts, expected: usize| {
+        eventually(120, "n3 serves the disks that respond", || {
+            let node = hosts.status(1)["nodes"][2].take();
+            let disks = node["devices"].as_array().into_iter().flatten().filter(|disk| disk["missing"] == false);
+            if node["answers"] == true && disks.count() == expected { Ok(()) } else { Err(node.to_string()) }
+        });
+    };
+    online(&hosts, 2);
+    signal("-STOP");
+    online(&hosts, 1);
+    hosts.signal(3, ending);
+    let is_listening = || UnixStream::connect(hosts.dir(3).join("nbd.sock")).is_ok();
+    let is_locked = || std::fs::File::open(hosts.dir(3).join("lock")).expect("the lock").try_lock().is_err();
+    retry(60, || if is_locked() || is_listening() { Err("they are open".into()) } else { Ok(()) })
+        .expect("its files are closed");
+    hosts.restart(3);
+    online(&hosts, 1);
+    signal("-CONT");
+    online(&hosts, 2);
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_env::Env;
 use xsan_env::blocking::Queue;
+use xsan_env::exit_monitor::as_disk_thread;
 use xsan_node::format::DEVICE_BYTES_MIN;
 use xsan_types::{ClusterId, format_bytes};
 
@@ -86,7 +87,8 @@ async fn examine(env: &Env, block: &Block, mounts: &str, own: Option<ClusterId>)
         Some(obstacle) => Some(obstacle),
         None => {
             let (disk, queue) = (path.clone(), Queue::named(&path.to_string_lossy()));
-            let read = env.timeout(READ_WITHIN, env.blocking_in(&queue, move || read_content(&disk))).await;
+            let read =
+                env.timeout(READ_WITHIN, env.blocking_in(&queue, move || as_disk_thread(|| read_content(&disk)))).await;
             let read = read.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()));
             if let Ok(Content::Device { cluster, device }) = read {
                 identity = Some((cluster.to_string(), device.to_string()));

@@ -5,6 +5,7 @@ use super::witness::Witness;
 use super::write_cache::WriteCache;
 use crate::disk::Geometry;
 use crate::error::{EnvError, file_error};
+use crate::exit_monitor::as_disk_thread;
 use crate::runtime::Env;
 use rustix::fs::{AtFlags, FsWord, StatxFlags};
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
@@ -12,8 +13,8 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// How long an open waits for a lock that a handle just dropped, or a process just killed, still holds: its last requests run out first.
@@ -21,9 +22,6 @@ const LOCK_WAIT: Duration = Duration::from_secs(5);
 
 /// The type of a FUSE file system in `statfs`.
 const FUSE_MAGIC: FsWord = 0x6573_5546;
-
-/// An entry of [`DiskFile::slots`] without a registered descriptor.
-pub(crate) const NO_SLOT: u32 = u32::MAX;
 
 /// What to open.
 #[derive(Clone, Debug)]
@@ -62,10 +60,6 @@ pub(crate) struct DiskFile {
     pub(super) blocks_rings: bool,
     /// `None` for a file: a flush also commits the metadata of its file system.
     pub(super) write_cache: Option<Arc<WriteCache>>,
-    /// Its index among the registered descriptors of each ring, by the ring's number.
-    pub(crate) slots: Box<[AtomicU32]>,
-    /// Frees each of these slots.
-    pub(crate) on_close: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
     /// Told of every call that changes it.
     #[cfg(any(test, feature = "faults"))]
     pub(super) witness: Option<Arc<dyn Witness>>,
@@ -75,8 +69,8 @@ impl DiskFile {
     pub(crate) async fn open(env: &Env, options: DiskOptions) -> io::Result<Self> {
         let deadline = env.now().after(LOCK_WAIT);
         loop {
-            let (attempt, rings) = (options.clone(), env.workers() + 1);
-            match env.blocking(move || open_locked(attempt, rings)).await {
+            let attempt = options.clone();
+            match env.blocking(move || as_disk_thread(|| open_locked(attempt))).await {
                 Err(error) if error.kind() == io::ErrorKind::ResourceBusy && env.now() < deadline => {
                     env.sleep(Duration::from_millis(10)).await;
                 }
@@ -126,14 +120,12 @@ impl DiskFile {
 
 impl Drop for DiskFile {
     fn drop(&mut self) {
-        // The ring's table may hold the open file a little longer than we do; the lock must not last that long. No request
-        // is in flight any more: each holds the file.
+        // A child process may hold the open file until its `exec`. No request is in flight: each holds the file.
         let _ = self.file.unlock();
-        self.on_close.get_mut().unwrap_or_else(PoisonError::into_inner).drain(..).for_each(|free| free());
     }
 }
 
-fn open_locked(options: DiskOptions, rings: usize) -> io::Result<DiskFile> {
+fn open_locked(options: DiskOptions) -> io::Result<DiskFile> {
     let DiskOptions { path, create_bytes } = options;
     let fail = |operation| {
         let path = path.clone();
@@ -178,8 +170,6 @@ fn open_locked(options: DiskOptions, rings: usize) -> io::Result<DiskFile> {
         attachment,
         poisoned: AtomicBool::new(false),
         numa_node: crate::topology::node_of_device(&sysfs_directory(&found)),
-        slots: (0..rings).map(|_| AtomicU32::new(NO_SLOT)).collect(),
-        on_close: Mutex::default(),
         #[cfg(any(test, feature = "faults"))]
         witness: None,
     })

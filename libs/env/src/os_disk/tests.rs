@@ -227,7 +227,7 @@ async fn a_disk_keeps_its_bytes_and_belongs_to_one_handle_at_a_time() {
 }
 
 #[tokio::test]
-async fn more_disks_than_registered_slots_work_and_slots_are_used_again() {
+async fn hundreds_of_disks_share_a_ring_and_can_be_opened_again() {
     let env = OsRuntime::current();
     let pool = BufPool::new(16 << 20, 1 << 20);
     let driver = IoDriver::start(&env, &pool, Backend::Uring).expect("the machine has it");

@@ -38,7 +38,7 @@ impl WriteCache {
         drop(env.clone().spawn("write cache", async move {
             while let Some(cache) = cache.upgrade() {
                 // sysfs may wait for a lock of the disk's queue.
-                env.blocking(move || cache.read()).await;
+                env.blocking(move || crate::exit_monitor::as_disk_thread(|| cache.read())).await;
                 env.sleep(READ_EVERY).await;
             }
         }));
