@@ -14,9 +14,12 @@ pub const READ_ONLY_SUFFIX: &str = "#read-only";
 /// instead of an error for data that is offline. NBD has no other way to tell it a new size, or to make it repeat a request.
 pub const RECONNECTS_SUFFIX: &str = "#reconnects";
 
+/// A mapped device appends this instead of [`RECONNECTS_SUFFIX`], which it implies.
+pub const DEVICE_SUFFIX: &str = "#device";
+
 /// The export that a client names, and the most that it asks to do with it.
 pub(crate) fn requested(name: &str) -> (&str, Permission) {
-    let name = name.strip_suffix(RECONNECTS_SUFFIX).unwrap_or(name);
+    let name = name.strip_suffix(RECONNECTS_SUFFIX).or(name.strip_suffix(DEVICE_SUFFIX)).unwrap_or(name);
     name.strip_suffix(READ_ONLY_SUFFIX).map_or((name, Permission::ReadWrite), |name| (name, Permission::ReadOnly))
 }
 

@@ -15,6 +15,15 @@ pub trait Observer: Send + Sync + 'static {
     fn connect_read_only(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
         self.connect(key, peer)
     }
+    /// As [`Observer::connect`], for a client that calls itself a mapped device.
+    fn connect_device(
+        self: Arc<Self>,
+        key: &str,
+        peer: &Peer,
+        may_write: bool,
+    ) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        if may_write { self.connect(key, peer) } else { self.connect_read_only(key, peer) }
+    }
     /// The export with this name exists, but could not be opened for a client that may write.
     fn refused(self: Arc<Self>, _name: &str, _peer: &Peer) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))

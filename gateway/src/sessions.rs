@@ -111,6 +111,8 @@ pub(crate) struct Session {
     is_resized: AtomicBool,
     /// See [`crate::gate::RECONNECTS_SUFFIX`].
     reconnects: AtomicBool,
+    /// See [`DEVICE_SUFFIX`](crate::gate::DEVICE_SUFFIX).
+    is_device: AtomicBool,
     /// Its client sends nothing more.
     ended: AtomicBool,
     /// Its client has closed or reset the connection, or has announced that.
@@ -136,6 +138,7 @@ impl Session {
             went_on_at: AtomicU64::new(NEVER),
             is_resized: AtomicBool::new(false),
             reconnects: AtomicBool::new(false),
+            is_device: AtomicBool::new(false),
             ended: AtomicBool::new(false),
             is_closed_by_client: AtomicBool::new(false),
             watch: Mutex::new(watch),
@@ -174,7 +177,7 @@ impl Session {
     }
 
     pub(crate) fn reconnects(&self) -> bool {
-        self.reconnects.load(Ordering::Relaxed)
+        self.reconnects.load(Ordering::Relaxed) || self.is_device.load(Ordering::Relaxed)
     }
 
     pub(crate) fn set_encrypted(&self) {
@@ -596,6 +599,9 @@ impl Guard {
     pub(crate) async fn announce(&self, key: &str) -> Result<bool, Turned> {
         let Some(observer) = self.sessions.observer.get().cloned() else { return Ok(true) };
         let connection = match self.session.access.is_read_only() {
+            is_read_only if self.session.is_device.load(Ordering::Relaxed) => {
+                observer.connect_device(key, self.peer(), !is_read_only)
+            }
             true => observer.connect_read_only(key, self.peer()),
             false => observer.connect(key, self.peer()),
         };

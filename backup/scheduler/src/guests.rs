@@ -131,7 +131,12 @@ impl Found {
             return Ok(Some(consistency));
         }
         let view = member.newest_view().await.map_err(of_cluster)?;
-        let in_use: Vec<_> = self.guest.volumes.iter().filter(|it| view.attachments.contains_key(&it.id)).collect();
+        let has_client = |id| {
+            view.attachments
+                .get(&id)
+                .is_some_and(|all| all.keys().any(|it| xsan_cluster::mapped::snapshot_of(it).is_none()))
+        };
+        let in_use: Vec<_> = self.guest.volumes.iter().filter(|it| has_client(it.id)).collect();
         // A shared volume may be in use by another guest.
         let is_shared = in_use.iter().all(|volume| view.is_shared(volume.id)) && guest.freeze != FreezeMode::Required;
         Ok(if in_use.is_empty() { Some(consistency) } else { is_shared.then_some(Consistency::Crash) })

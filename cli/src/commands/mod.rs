@@ -193,6 +193,9 @@ enum Command {
     Mapper {
         /// Mapped volume or snapshot.
         name: String,
+        /// Only give its device this size.
+        #[arg(long, value_name = "BYTES")]
+        resize: Option<u64>,
     },
     /// Execute an operation of the storage plugin for Proxmox VE.
     #[command(hide = true)]
@@ -344,7 +347,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Cluster(command)) => volume::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Mapping(command)) => mapping::run(client(), command, cli.output).await,
-        Command::Mapper { name } => mapping::serve(name.parse()?).await,
+        Command::Mapper { name, resize } => mapping::serve(name.parse()?, resize).await,
         Command::Proxmox(args) => proxmox::run(cli.endpoint.client()?, args).await,
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,
         Command::Backup(command) => backup::run(client(), command, kept_in_order, cli.output).await,

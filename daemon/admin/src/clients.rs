@@ -27,6 +27,16 @@ pub(super) async fn refuse_disconnected(cluster: &dyn Cluster, volume: &Volume) 
     serving.refuse_disconnected(volume).await
 }
 
+/// See [`Serving::refuse_mapped_snapshots`](xsan_serving::Serving::refuse_mapped_snapshots).
+pub(super) async fn refuse_mapped_snapshots(
+    cluster: &dyn Cluster,
+    volume: &Volume,
+    name: Option<&str>,
+) -> Result<(), ClusterError> {
+    let Some(serving) = cluster.serving() else { return Ok(()) };
+    Box::pin(serving.refuse_mapped_snapshots(volume, name)).await
+}
+
 /// Describes the connected and disconnected clients of a volume.
 pub(super) async fn describe(cluster: &dyn Cluster, name: &str) -> Vec<String> {
     let facts = cluster.facts_of(&|view| Some(view.volume_named(name)?.id)).await;
@@ -38,8 +48,9 @@ pub(super) fn of_volume(facts: &xsan_cluster::Facts, volume: xsan_types::VolumeI
     let (disconnected, connections) = (facts.disconnected_clients(volume), facts.connections(volume));
     let recorded = facts.view.attachments.get(&volume).into_iter().flatten();
     let mut clients: Vec<String> = recorded
+        .filter(|(client, _)| connections > 0 || xsan_cluster::mapped::snapshot_of(client).is_some())
         .map(|(client, attachment)| disconnected_client(&facts.view, client, attachment, ClientState::Unknown))
-        .filter(|client| connections > 0 && disconnected.iter().all(|other| other.id != client.id))
+        .filter(|client| disconnected.iter().all(|other| other.id != client.id))
         .map(|client| client.description)
         .collect();
     if connections > 0 && clients.is_empty() {

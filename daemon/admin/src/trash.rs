@@ -1,6 +1,6 @@
 //! Deleting volumes, and restoring them from the trash.
 
-use super::clients::{describe, while_unused};
+use super::clients::{describe, refuse_mapped_snapshots, while_unused};
 use super::handler::{Admin, Answer, Routes, detached, done, require};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
@@ -186,6 +186,7 @@ pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<
     if how.force {
         return deletion.await;
     }
+    refuse_mapped_snapshots(cluster, volume, None).await?;
     while_unused(cluster, volume, |clients| ClusterError::InUse { name: name.to_owned(), clients }, deletion).await
 }
 

@@ -250,6 +250,7 @@ async fn change_volume(
         admin.cluster.renamed(id, new);
         Ok(())
     };
+    clients::refuse_mapped_snapshots(&*admin.cluster, volume, None).await?;
     done(clients::while_unused(&*admin.cluster, volume, in_use, rename).await)
 }
 

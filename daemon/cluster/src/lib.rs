@@ -12,6 +12,7 @@ pub mod connectivity;
 pub mod error;
 pub mod events;
 pub mod growth;
+pub mod mapped;
 pub mod maps;
 pub mod member;
 pub mod peers;

@@ -116,6 +116,8 @@ pub enum ClientsAction {
         /// The ID of one; `None` selects all.
         id: Option<String>,
     },
+    /// Removes the clients that have left from the metadata, without the usual delay.
+    Record,
 }
 
 /// The response to [`Clients`].

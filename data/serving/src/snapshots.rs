@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_api::text::name_of_time;
 use xsan_cluster::clock::ClusterTime;
+use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::schedule::{due_in, outdated_in};
 use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member};
@@ -208,11 +209,12 @@ async fn snapshot_on_schedule(
     // The retention may have been extended meanwhile.
     let Some(schedule) = view.schedules.get(&volume).copied() else { return Ok(()) };
     let known = snapshots_of(&view, volume);
-    let unneeded = match repeated(volumes, volume, &known).await? {
+    let is_unmapped = |name: &Name| snapshot_device(&meta.view(), volume, Some(name.as_str())).is_none();
+    let unneeded = match repeated(volumes, volume, &known).await?.filter(is_unmapped) {
         Some(name) => vec![name],
         None => outdated_in(&Zone::of_snapshots(&view, volume), &schedule, &known, &time),
     };
-    for name in unneeded {
+    for name in unneeded.into_iter().filter(is_unmapped) {
         meta.propose(Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis })).await?;
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use super::{Guard, Order, Peer, Session, Sessions, Table};
 use crate::export::{Export, ExportInfo, Exports, OpenError};
-use crate::gate::{Pass, Permission, RECONNECTS_SUFFIX, requested};
+use crate::gate::{DEVICE_SUFFIX, Pass, Permission, RECONNECTS_SUFFIX, requested};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -129,6 +129,7 @@ impl Guard {
     /// Opens an export, unless the rules or the observer refuse this client.
     pub(crate) async fn open(&self, exports: &dyn Exports, name: &str) -> Result<Arc<dyn Export>, OpenError> {
         self.session.reconnects.store(name.ends_with(RECONNECTS_SUFFIX), Ordering::Relaxed);
+        self.session.is_device.store(name.ends_with(DEVICE_SUFFIX), Ordering::Relaxed);
         let (name, mut permission) = requested(name);
         let pass = self.pass().await;
         if let Some(pass) = pass {

@@ -106,6 +106,9 @@ pub struct VolumeInfo {
     /// The clients that use it without a known connection, for example since a restart of their daemon.
     #[serde(default)]
     pub disconnected_clients: Vec<DisconnectedClient>,
+    /// The block devices of the volume and of its snapshots, on all hosts.
+    #[serde(default)]
+    pub mapped_devices: Vec<MappedDevice>,
     /// Multiple clients may write to it at the same time.
     #[serde(default)]
     pub shared: bool,
@@ -138,10 +141,12 @@ impl VolumeInfo {
     /// # Errors
     /// Names the clients, and how to release them.
     pub fn refuse_disconnected(&self) -> Result<(), ApiError> {
-        if self.disconnected_clients.is_empty() {
+        let mut clients = self.disconnected_clients.clone();
+        clients.retain(|client| !client.has_snapshot_among(&self.mapped_devices));
+        if clients.is_empty() {
             return Ok(());
         }
-        let message = DisconnectedClient::refusal(&self.name, &self.disconnected_clients);
+        let message = DisconnectedClient::refusal(&self.name, &clients);
         Err(ApiError::new(ErrorKind::Invalid, message, &DisconnectedClient::advice(&self.name)))
     }
 
@@ -155,6 +160,26 @@ impl VolumeInfo {
     #[must_use]
     pub fn has_data_in(&self, pool: &str) -> bool {
         self.pool == pool || self.pool_move.iter().flat_map(|pool_move| &pool_move.from).any(|from| from == pool)
+    }
+}
+
+/// A block device that `xsan volume map` has created. It stays listed for about a second after it is unmapped.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct MappedDevice {
+    /// `VOLUME` or `VOLUME@SNAPSHOT`.
+    pub name: String,
+    /// Its ID as a client of the volume.
+    pub client: String,
+    /// The node on whose host it is, or the address of its host if it connects over the network. Absent in `xsan dev`.
+    pub host: Option<String>,
+    /// It refuses writes.
+    pub read_only: bool,
+}
+
+impl fmt::Display for MappedDevice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let host = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
+        write!(f, "/dev/xsan/{}{host}{}", self.name, if self.read_only { " (read-only)" } else { "" })
     }
 }
 
@@ -187,6 +212,12 @@ pub enum ClientState {
 }
 
 impl DisconnectedClient {
+    /// Whether it is the device of a snapshot, which no change to the volume's content concerns.
+    #[must_use]
+    pub fn has_snapshot_among(&self, devices: &[MappedDevice]) -> bool {
+        devices.iter().any(|device| device.client == self.id && device.name.contains('@'))
+    }
+
     /// The message of a command that these clients prevent.
     #[must_use]
     pub fn refusal(volume: &str, clients: &[Self]) -> String {

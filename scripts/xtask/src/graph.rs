@@ -47,7 +47,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-host", &DAEMON),
     ("xsan-cli", &WITH_COMMANDS),
     ("xsan-cli-security", &["xsan-terminal", "xsan-cli"]),
-    ("xsan-sim", &WITH_HOST),
+    ("xsan-sim", &WITH_MAPPER),
     ("xsan-fuzz", &WITH_HOST),
     // Models of the protocol, not of the code: they must not be able to copy its mistakes.
     ("xsan-model", &[]),
@@ -106,6 +106,7 @@ const SERVICES: [&str; 27] = with(
 );
 const DAEMON: [&str; 28] = with(&SERVICES, &["xsan-admin"]);
 const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
+const WITH_MAPPER: [&str; 31] = with(&WITH_HOST, &["xsan-mapper"]);
 const WITH_COMMANDS: [&str; 31] = with(&WITH_HOST, &["xsan-terminal"]);
 const WITH_SIM: [&str; 36] =
     with(&WITH_COMMANDS, &["xsan-mapper", "xsan-cli", "xsan-cli-security", "xsan-sim", "xsan-launcher"]);

@@ -113,6 +113,13 @@ fn idling_and_failures_cost_no_more_than_in_proportion_to_the_cluster() {
 }
 
 #[test]
+fn a_mapped_device_outlasts_outages_and_never_writes_after_its_fence() {
+    if let Err(failure) = simulate_daemons(0xd, SMALL) {
+        panic!("{failure}\nagain: cargo xtask sim --daemons --seed 0xd --faults 4 --trace");
+    }
+}
+
+#[test]
 fn a_backup_schedule_survives_the_faults_of_daemons() {
     if let Err(failure) = simulate_daemons(3, Options { snapshots: true, ..SMALL }) {
         panic!("{failure}\nagain: cargo xtask sim --daemons --snapshots --seed 3 --faults 4 --trace");
@@ -219,6 +226,7 @@ mod soak {
             let faults = faults.parse().expect("a number of faults");
             let result = match mode {
                 [] => simulate(seed, Options { faults, ..SMALL }),
+                ["--daemons"] => simulate_daemons(seed, Options { faults, ..SMALL }),
                 ["--beyond", "--daemons"] => simulate_daemons(seed, Options { faults, beyond: true, ..SMALL }),
                 _ => panic!("unknown options in `{line}`"),
             };

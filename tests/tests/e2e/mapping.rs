@@ -1,14 +1,14 @@
 //! Mapped devices without a kernel: the test sends the requests to the relay. `scripts/test-devices` has a real kernel.
 
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use xsan_env::os::OsRuntime;
-use xsan_gateway::client::{Client, Negotiation};
+use xsan_gateway::client::Client;
 use xsan_mapper::mapping::{ExportName, Mapping, Source};
 use xsan_mapper::relay::{self, Obstacle};
 use xsan_mapper::server;
-use xsan_tests::{Cluster, Hosts};
+use xsan_tests::{Cluster, Hosts, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -26,11 +26,7 @@ async fn mapping_of(source: Source, name: &str) -> (ExportName, Mapping) {
 
 async fn map(source: Source, name: &str) -> Device {
     let ((name, mapping), (report, connection)) = (mapping_of(source, name).await, watch::channel(Ok(0)));
-    let (kernel, mut own) = duplex(1 << 20);
-    // The client expects the end of a handshake: the size and the flags.
-    own.write_all(&[0, 0, 1, 0, 0, 0, 0, 0, 0, 1]).await.expect("sent");
-    let kernel = Negotiation::resume(kernel).export_name("", false).await.expect("a client");
-    own.read_exact(&mut [0; 16]).await.expect("its option");
+    let (kernel, own) = relay::kernel_substitute().await.expect("a pipe");
     tokio::spawn(async move {
         let env = OsRuntime::current();
         let connect = || async {
@@ -127,9 +123,58 @@ async fn a_device_outside_the_cluster_needs_a_grant() {
     assert!(plain.is_err_and(|(_, error)| error.message.contains("no grant")));
     let mut device = map(source(Some(dir)), "data").await;
     assert_eq!(device.write(0, 1).await, None);
+    assert_eq!(cluster.ok(&["volume", "stat", "data"])["mapped_devices"][0]["host"], "127.0.0.1");
     cluster.kill();
     cluster.start();
     assert!(device.holds(0, 1).await);
     cluster.ok(&["grant", "add", "data", "--client", "app", "--read-only"]);
     assert_eq!(device.write(0, 2).await, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_host_takes_a_snapshot_from_its_device() {
+    let mut hosts = Hosts::started(3);
+    hosts.ok(1, &["volume", "create", "data", "--size", "16MiB"]);
+    for name in ["mapped", "other"] {
+        hosts.ok(1, &["snapshot", "create", "data", "--name", name]);
+    }
+    let mut device = map(Source::Node { dir: hosts.dir(3) }, "data@mapped").await;
+    assert!(device.holds(0, 0).await);
+    let wait_until_listed = |hosts: &Hosts| {
+        eventually(30, "the device is listed", || {
+            match hosts.ok(1, &["volume", "stat", "data"])["mapped_devices"][0].take() {
+                device if device["name"] == "data@mapped" && device["host"] == "n3" => Ok(()),
+                device => Err(device.to_string()),
+            }
+        });
+    };
+    let is_refused =
+        |hosts: &Hosts, command: &[&str]| hosts.run(1, command).stderr.contains("xsan volume unmap data@mapped");
+    let delete = ["snapshot", "delete", "data@mapped", "--yes"];
+    wait_until_listed(&hosts);
+    assert!(is_refused(&hosts, &delete));
+    assert!(is_refused(&hosts, &["volume", "delete", "data", "--with-snapshots", "--yes"]));
+    assert!(is_refused(&hosts, &["volume", "rename", "data", "new"]));
+    hosts.ok(1, &["snapshot", "rollback", "data@other", "--yes"]);
+    hosts.ok(1, &["snapshot", "delete", "data@other", "--yes"]);
+
+    hosts.signal(3, "STOP");
+    eventually(60, "the device of a silent host counts", || {
+        is_refused(&hosts, &delete).then_some(()).ok_or(String::new())
+    });
+    hosts.ok(1, &["volume", "release", "data"]);
+    hosts.signal(3, "CONT");
+    wait_until_listed(&hosts);
+
+    hosts.kill(3);
+    hosts.restart(3);
+    assert!(device.holds(0, 0).await && is_refused(&hosts, &delete));
+    let Device { kernel, mut connection } = device;
+    drop(kernel);
+    while connection.changed().await.is_ok() {}
+    hosts.ok(3, &delete);
+
+    let mut device = map(Source::Node { dir: hosts.dir(3) }, "data@before-rollback-1").await;
+    assert!(device.holds(0, 0).await);
+    hosts.ok(3, &["volume", "delete", "data", "--with-snapshots", "--yes", "--now", "--force"]);
 }

@@ -135,6 +135,10 @@ pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info,
         }
         return Err(error);
     }
+    // The link of a running mapper may have been deleted.
+    if let Some(device) = device_of(name, name.status()?.as_ref()).filter(|_| !name.link().exists()) {
+        name.create_link(&device.path())?;
+    }
     if persist {
         name.save_mapping(&mapping, true)?;
         host::systemctl("enable", name).await?;

@@ -66,11 +66,14 @@ pub(crate) async fn wait_for_udev() {
     }
 }
 
-/// Opens the device once. The first open after a change of size reads the partition table, and would block `unmap` during an outage.
-///
-/// Another process does that: a mapper that is killed while it waits for its own relay could never exit.
-pub(crate) async fn scan_partitions(device: &Device) {
-    let _ = run("/bin/sh", [OsStr::new("-c"), OsStr::new(r#": <"$0""#), device.path().as_os_str()]).await;
+/// Runs [`resize`](crate::process::resize) in another process: a mapper that is killed while it waits for its own relay could never exit.
+pub(crate) async fn resize(name: &ExportName, bytes: u64) -> Result<(), ApiError> {
+    // The program's own path may have been replaced by an upgrade.
+    let arguments = ["--log=error", "mapper", &name.to_string(), &format!("--resize={bytes}")];
+    let output = run("/proc/self/exe", arguments).await.map_err(io_error("cannot resize the device"))?;
+    let message =
+        format!("cannot resize the device ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    output.status.success().then_some(()).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, message, ""))
 }
 
 /// The mount points of the devices with these numbers, the newest first.

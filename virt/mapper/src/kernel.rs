@@ -36,6 +36,8 @@ const DISCONNECT_ON_CLOSE: u64 = 1 << 1;
 const SECTOR_BYTES: u64 = 512;
 /// How long requests wait for the next mapper: ten years.
 const WITHOUT_MAPPER_SECONDS: u64 = 10 * 365 * 86_400;
+/// The same during a resize.
+const RESIZING_SECONDS: u64 = 1;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SYSFS: &str = "/sys/block";
 
@@ -140,12 +142,19 @@ impl Device {
 
     /// Replaces the socket of a mapper that has died. The kernel silently ignores the new one until it has noticed that.
     pub(crate) fn reconnect(&self, socket: &UnixStream) -> io::Result<()> {
-        self.request(RECONFIGURE, vec![sockets(socket)])
+        self.request(RECONFIGURE, vec![number(DEAD_CONN_TIMEOUT, WITHOUT_MAPPER_SECONDS), sockets(socket)])
     }
 
     /// Waits for the requests in flight, so the relay must run meanwhile.
     pub(crate) fn resize(&self, bytes: u64) -> io::Result<()> {
-        self.request(RECONFIGURE, vec![number(SIZE_BYTES, bytes)])
+        self.request(RECONFIGURE, vec![number(SIZE_BYTES, bytes), number(DEAD_CONN_TIMEOUT, WITHOUT_MAPPER_SECONDS)])
+    }
+
+    /// The kernel accepts no new socket while a resize waits. If the mapper dies then, its requests must fail, or only a reboot
+    /// would end them. [`Self::resize`] ends this state.
+    pub(crate) fn set_resizing(&self, is_resizing: bool) -> io::Result<()> {
+        let seconds = if is_resizing { RESIZING_SECONDS } else { WITHOUT_MAPPER_SECONDS };
+        self.request(RECONFIGURE, vec![number(DEAD_CONN_TIMEOUT, seconds)])
     }
 
     /// Fails all present and future requests.

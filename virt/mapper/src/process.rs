@@ -16,6 +16,7 @@ use xsan_env::process::Process;
 use xsan_types::ErrorKind;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+const RESIZE_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// How often a mapper that is stopped tries to unmount, once a second. At shutdown, the users of the file system stop meanwhile.
 const UNMOUNT_ATTEMPTS: u32 = 60;
 /// How often a new socket is offered to the kernel, every 100 ms.
@@ -58,6 +59,19 @@ pub async fn run(env: &Env, name: ExportName, stop: impl Future<Output = ()>) ->
             Err(error)
         }
     }
+}
+
+/// Gives the device of a mapping a new size. Blocks until its mapper has answered the requests in flight.
+pub fn resize(name: &ExportName, bytes: u64) -> Result<(), ApiError> {
+    let Some(device) = name.status()?.and_then(|status| Device::find(name, status.token)) else { return Ok(()) };
+    // Again, in case a successor of the mapper has started meanwhile.
+    device
+        .set_resizing(true)
+        .and_then(|()| device.resize(bytes))
+        .map_err(io_error("the kernel has refused the size"))?;
+    // The first open after a change of size reads the partition table, and would block `unmap` during an outage.
+    drop(std::fs::File::open(device.path()));
+    Ok(())
 }
 
 impl Mapper {
@@ -181,9 +195,15 @@ impl Mapper {
         loop {
             let size = *sizes.borrow_and_update();
             if let Some(size) = size.filter(|size| device.size() != Some(*size)) {
-                let own = device.clone();
-                self.env.blocking(move || own.resize(size)).await.map_err(io_error("cannot resize the device"))?;
-                host::scan_partitions(device).await;
+                match self.resize(device, size).await {
+                    // The device is in use, so the relay must continue.
+                    Err(error) if self.status().is_ready => {
+                        tracing::warn!(volume = %self.name, error = error.message, "cannot resize the device; will retry");
+                        self.env.sleep(RESIZE_AGAIN_AFTER).await;
+                        continue;
+                    }
+                    outcome => outcome?,
+                }
             }
             if size.is_some() && !self.status().is_ready {
                 host::wait_for_udev().await;
@@ -192,6 +212,12 @@ impl Mapper {
             }
             let _ = sizes.changed().await;
         }
+    }
+
+    async fn resize(&self, device: &Device, bytes: u64) -> Result<(), ApiError> {
+        // Before the child exists: a request reads the timeout only when it begins to wait.
+        device.set_resizing(true).map_err(io_error("cannot resize the device"))?;
+        host::resize(&self.name, bytes).await.inspect_err(|_| drop(device.set_resizing(false)))
     }
 
     /// Returns only with an error: the relay ends when the device is disconnected.

@@ -7,9 +7,12 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, split};
+use tokio::io::{
+    AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, DuplexStream, duplex, split,
+};
 use tokio::sync::{Notify, mpsc};
 use xsan_env::Env;
+use xsan_gateway::client::{Client, ClientError, Negotiation};
 use xsan_gateway::nbd::proto::{Errno, PAYLOAD_ALWAYS, SIMPLE_REPLY_MAGIC, Style, UnverifiedRequest, command};
 
 /// Twice the kernel's queue depth. Further requests are not read.
@@ -92,6 +95,16 @@ where
         never = relay.forward(first, connect) => match never {},
         () = send_replies(to_kernel, answered) => false,
     }
+}
+
+/// A client that takes the place of the kernel in tests and simulations, and the end that [`run`] serves.
+pub async fn kernel_substitute() -> Result<(Client<DuplexStream>, DuplexStream), ClientError> {
+    let (kernel, mut own) = duplex(1 << 20);
+    // The client expects the end of a handshake: the size and the flags.
+    own.write_all(&[0, 0, 1, 0, 0, 0, 0, 0, 0, 1]).await?;
+    let kernel = Negotiation::resume(kernel).export_name("", false).await?;
+    own.read_exact(&mut [0; 16]).await?;
+    Ok((kernel, own))
 }
 
 /// Outlasts errors, so that the last flush is not held up by the replies before it.

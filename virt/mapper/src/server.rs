@@ -16,7 +16,7 @@ use xsan_api::client::Client;
 use xsan_api::{ApiError, FencedClients, route};
 use xsan_env::{Env, Stream, input};
 use xsan_gateway::client::{ClientError, Description, Negotiation};
-use xsan_gateway::gate::{READ_ONLY_SUFFIX, RECONNECTS_SUFFIX};
+use xsan_gateway::gate::{DEVICE_SUFFIX, READ_ONLY_SUFFIX};
 use xsan_gateway::nbd::proto::{handshake_flag, option, option_reply};
 use xsan_types::ErrorKind;
 
@@ -150,7 +150,7 @@ pub async fn connect(
     let (mut negotiation, export) = inquire(env, &mapping.source, name).await?;
     check(&export)?;
     let access = if mapping.read_only { READ_ONLY_SUFFIX } else { "" };
-    let opened = negotiation.info(option::GO, &format!("{name}{access}{RECONNECTS_SUFFIX}")).await;
+    let opened = negotiation.info(option::GO, &format!("{name}{access}{DEVICE_SUFFIX}")).await;
     let export = opened.map_err(|error| failure(name, error))?;
     check(&export)?;
     // The daemon knows only this process. A fence after this check includes it, because it is attached now.

@@ -11,6 +11,7 @@ mod command;
 mod guest;
 mod hold;
 mod image;
+mod mapped;
 mod operator;
 mod resources;
 mod steps;

@@ -1,6 +1,7 @@
 //! Changes to the whole cluster, and failures of one host at a time. To add one, give it a row in [`CHANGES`] or [`FAILURES`].
 
 use crate::hold::Hold;
+use crate::mapped::Mapped;
 use crate::world::{HOSTS, LASTING_HOSTS, POOLS, World, key_file};
 use crate::{DISK_BYTES, alarms, word};
 use std::collections::BTreeSet;
@@ -129,6 +130,7 @@ fn rotate_key(operator: &mut Operator<'_>) -> Result<()> {
 /// Takes a host offline as soon as the cluster says that it can do without it, and waits for the recovery afterwards.
 fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_max: usize) -> Result<()> {
     let world = operator.world;
+    let mut mapped = Mapped::on(world, host, &mut operator.random)?;
     // While clients keep creating and moving volumes, some are always unchecked, and `what-if` has no answer.
     world.hold_clients(true);
     let is_ready = world.wait_for("full redundancy", || {
@@ -149,6 +151,9 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
         }
     }
     let waited = operator.wait(0, seconds_max);
+    if waited.is_ok() && operator.random.one_in(2) {
+        world.act(NAME, || mapped.fence());
+    }
     world.note(NAME, format_args!("n{host} returns"));
     // Also in a run that is stopping, in which commands may wait for this host.
     world.with_cluster(|cluster| match begin {
@@ -160,7 +165,7 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
     let recovered = wait_until_healthy(world);
     world.set_recovered();
     world.note(NAME, "the cluster has recovered");
-    recovered
+    recovered.and_then(|()| mapped.verify_and_delete(&mut operator.random))
 }
 
 fn restart(operator: &mut Operator<'_>, signal: libc::c_int) -> Result<()> {

@@ -36,6 +36,8 @@ pub enum MappingCommand {
         force: bool,
     },
     /// List the mapped devices of this host.
+    ///
+    /// `xsan volume stat` shows those of a volume on all hosts.
     Mappings,
 }
 
@@ -158,15 +160,6 @@ fn row(info: &Info) -> Vec<String> {
     ]
 }
 
-/// Refuses to delete a snapshot that is mapped on this host. The daemon does not track the readers of snapshots.
-pub(super) fn refuse_mapped(name: &str) -> Result<(), Failure> {
-    if ExportName::mapped().iter().any(|mapped| mapped.to_string() == name) {
-        let advice = format!("run `xsan volume unmap {name}` first");
-        return Err(Failure::Usage(format!("{name} is mapped on this host"), Some(advice)));
-    }
-    Ok(())
-}
-
 /// Waits for the device of a volume that was resized, and warns if it does not follow.
 pub(super) async fn follow_resize(volume: &str, size: u64) {
     let Ok(name) = volume.parse() else { return };
@@ -176,7 +169,10 @@ pub(super) async fn follow_resize(volume: &str, size: u64) {
 }
 
 /// `xsan mapper`.
-pub async fn serve(name: ExportName) -> Result<(), Failure> {
+pub async fn serve(name: ExportName, resize: Option<u64>) -> Result<(), Failure> {
+    if let Some(bytes) = resize {
+        return Ok(xsan_mapper::process::resize(&name, bytes)?);
+    }
     let mut signals = Signals::new()?;
     Ok(xsan_mapper::process::run(&OsRuntime::current(), name, signals.wait()).await?)
 }

@@ -517,6 +517,9 @@ pub(super) fn volume(volume: &VolumeInfo) {
     for client in &volume.disconnected_clients {
         line!("            disconnected: {client} (id {}, attached {})", client.id, time_of(client.since_millis));
     }
+    for device in &volume.mapped_devices {
+        line!("mapped      {device}");
+    }
     line!("generation  {}", volume.generation);
     let place = volume.node.as_ref().map_or_else(String::new, |node| format!(" (on the host of {node})"));
     line!("uri         {}{place}", volume.uri);

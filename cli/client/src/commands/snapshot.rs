@@ -157,7 +157,6 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
             output::show(output, &snapshots, || output::snapshots(&snapshots));
         }
         SnapshotCommand::Delete { which, yes } => {
-            super::mapping::refuse_mapped(&which.to_string())?;
             confirm(yes, &format!("Delete snapshot {which} permanently?"))?;
             let done: Done = client.delete(&path(&which, ""), &Done {}).await?;
             output::done(output, &done, &format!("snapshot {which} deleted"));

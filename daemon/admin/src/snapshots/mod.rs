@@ -4,7 +4,7 @@ pub(crate) mod locks;
 mod replace;
 pub(super) mod routes;
 
-use super::clients::while_unused;
+use super::clients::{refuse_mapped_snapshots, while_unused};
 use super::handler::{find_volume, invalid};
 use crate::cluster::Cluster;
 use locks::locked;
@@ -115,8 +115,13 @@ async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outc
 /// Deletes a snapshot. What it alone held is freed when no clone needs it.
 ///
 /// # Errors
-/// It is not there; it is locked.
+/// It is not there; it is locked or mapped.
 pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
+    refuse_mapped_snapshots(cluster, find_volume(&cluster.view(), &which.volume)?, Some(&which.snapshot)).await?;
+    delete_even_if_mapped(cluster, which).await
+}
+
+async fn delete_even_if_mapped(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
     let (volume, name) = which.find(&cluster.view())?;
     let now_millis = cluster.time().confirmed_millis;
     propose_unless_locked(cluster, which, SnapshotCommand::Delete { volume, name, now_millis }).await
@@ -321,7 +326,7 @@ pub(crate) async fn delete_all(
         return Err(locked_snapshot(cluster, &view, record));
     }
     for snapshot in snapshots {
-        delete(cluster, &Which { volume: name.to_owned(), snapshot }).await?;
+        delete_even_if_mapped(cluster, &Which { volume: name.to_owned(), snapshot }).await?;
     }
     Ok(())
 }

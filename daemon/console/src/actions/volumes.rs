@@ -147,7 +147,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
     Ok(Plan {
         title: format!("Delete volume {name}"),
         form: html! {
-            @if volume.clients > 0 || !volume.disconnected_clients.is_empty() {
+            @if volume.clients > 0 || !volume.disconnected_clients.is_empty() || !volume.mapped_devices.is_empty() {
                 (checkbox(&cx.fields, "force", "The volume is in use. Disconnect its clients; their guests lose this disk."))
             }
         },

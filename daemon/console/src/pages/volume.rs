@@ -71,6 +71,9 @@ fn details(cx: &Context, volume: &VolumeInfo, activity: &VolumeActivity) -> Mark
         ("Encryption", html! { (words::prose(&volume.encryption.to_string())) }),
         ("Clients", clients),
     ];
+    if !volume.mapped_devices.is_empty() {
+        all.push(("Mapped devices", html! { @for device in &volume.mapped_devices { p { (device) } } }));
+    }
     let node = volume.node.as_deref().and_then(|name| cx.status.node(name).ok());
     all.extend(node.map(|node| {
         (

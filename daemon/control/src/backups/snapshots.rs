@@ -26,9 +26,10 @@ fn of_volume(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = (u32, u
         .filter_map(|(.., snapshot)| parse(&snapshot.name).map(|(id, number)| (id, number, snapshot)))
 }
 
-fn delete(volume: VolumeId, snapshot: &Snapshot, now_millis: u64) -> Option<Command> {
+fn delete(view: &MetaState, volume: VolumeId, snapshot: &Snapshot, now_millis: u64) -> Option<Command> {
     let command = || Command::Snapshot(SnapshotCommand::Delete { volume, name: snapshot.name.clone(), now_millis });
-    (snapshot.locked_until_millis <= now_millis).then(command)
+    let is_mapped = xsan_cluster::mapped::snapshot_device(view, volume, Some(snapshot.name.as_str())).is_some();
+    (snapshot.locked_until_millis <= now_millis && !is_mapped).then(command)
 }
 
 /// The newest attempt before `current` that left snapshots and did not succeed. Completing it reuses the data that it sent.
@@ -73,7 +74,7 @@ fn delete_where(
     let mut commands = Vec::new();
     for volume in volumes_with(view, schedule, number) {
         let own = of_volume(view, volume.id).filter(|(id, number, _)| *id == schedule.id && test(*number));
-        commands.extend(own.filter_map(|(.., snapshot)| delete(volume.id, snapshot, now_millis)));
+        commands.extend(own.filter_map(|(.., snapshot)| delete(view, volume.id, snapshot, now_millis)));
     }
     commands
 }
@@ -91,7 +92,9 @@ impl Orphans {
         let changed = self.cursor.advance(view);
         self.volumes.extend(changed.unwrap_or_else(|| view.live_volumes().map(|volume| volume.id).collect()));
         self.volumes.retain(|volume| view.volume(*volume).is_some() && unused(view, *volume).next().is_some());
-        self.volumes.iter().find_map(|id| unused(view, *id).find_map(|snapshot| delete(*id, snapshot, now_millis)))
+        self.volumes
+            .iter()
+            .find_map(|id| unused(view, *id).find_map(|snapshot| delete(view, *id, snapshot, now_millis)))
     }
 }
 

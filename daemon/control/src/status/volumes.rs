@@ -240,6 +240,7 @@ pub(super) fn volume_infos(
                 .and_then(|node| view.node(node.id))
                 .map(|node| node.name.to_string()),
             clients: facts.connections(volume.id),
+            mapped_devices: xsan_cluster::mapped::devices(&facts.view, volume.id),
             disconnected_clients: facts.disconnected_clients(volume.id),
             shared: view.is_shared(volume.id),
             generation: volume.register().generation.0,

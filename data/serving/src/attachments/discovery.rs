@@ -23,8 +23,9 @@ impl Attachments {
         };
         for (pid, names) in env.timeout(READ_FOR, env.blocking(search)).await.unwrap_or_default() {
             for volume in names.iter().filter_map(|name| view.volume_named(name)) {
-                if let Some(client) =
-                    Arc::clone(self).admit(Some(volume.id), format!("unix:pid={pid}"), false, true).await
+                if let Some(client) = Arc::clone(self)
+                    .admit(Some(volume.id), format!("unix:pid={pid}"), false, super::Usage::Volume { may_write: true })
+                    .await
                 {
                     client.ended(Departure::Interrupted);
                 }

@@ -11,7 +11,7 @@ mod tests;
 pub(crate) use self::fence::Fenced;
 use self::refusals::Refusals;
 pub(crate) use self::table::is_reader;
-use self::table::{Identity, Key, READER_PREFIX, Table};
+use self::table::{Identity, Key, Table};
 use crate::lock;
 use raft_meta::{Attachment, ClientId, Command, Consensus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +23,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_api::{ClientState, DisconnectedClient};
 use xsan_cluster::changes::Cursor;
+use xsan_cluster::mapped::{self, READER_PREFIX, SNAPSHOT_SEPARATOR};
 use xsan_cluster::report::{LockedOut, WriteConflict, disconnected_client};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
@@ -45,6 +46,14 @@ const SOURCE_EXITS_WITHIN: Duration = Duration::from_secs(60);
 /// The longest name of a guest or program in a description, in bytes.
 const NAME_BYTES_MAX: usize = 120;
 
+/// What a client opens, and how.
+#[derive(Clone, Copy)]
+pub(crate) enum Usage {
+    Volume { may_write: bool },
+    MappedVolume { may_write: bool },
+    MappedSnapshot { root: u64 },
+}
+
 struct State {
     table: Table,
     /// Until when each command, identified by its ticket, keeps new clients out of a volume.
@@ -64,7 +73,7 @@ impl State {
 
 /// Whether the process with this key still runs; `None` if that is not certain, or the client is not a process.
 fn is_running(key: &str) -> Option<bool> {
-    Process::parse(key.trim_start_matches(READER_PREFIX))?.is_running()
+    Process::parse(key.trim_start_matches(READER_PREFIX).split(SNAPSHOT_SEPARATOR).next()?)?.is_running()
 }
 
 /// The attachments of this process's clients.
@@ -147,7 +156,7 @@ impl Attachments {
     /// Remembers a client that was refused because the volume with this name is in use on another node.
     pub async fn refuse(&self, name: &str, peer: &str) {
         let volume = self.member.view().volume_named(name).map(|volume| volume.id);
-        if let Some((volume, (identity, description))) = volume.zip(self.identify(peer).await) {
+        if let Some((volume, (identity, description))) = volume.zip(self.identify(peer, None).await) {
             lock(&self.state).refusals.refuse(volume, identity.peer(), description, self.member.env.now());
         }
     }
@@ -248,12 +257,18 @@ impl Attachments {
         }
     }
 
-    /// `None` for a client in this process, which does not outlive it.
-    async fn identify(&self, peer: &str) -> Option<(Identity, String)> {
+    /// `None` for a client in this process, which does not outlive it. `device` describes a mapped device.
+    async fn identify(&self, peer: &str, device: Option<&str>) -> Option<(Identity, String)> {
         if let Some(address) = peer.strip_prefix("tcp:") {
             let host = address.parse::<SocketAddr>().map(|address| address.ip().to_canonical().to_string());
             let host = host.unwrap_or_else(|_| "an unknown address".to_owned());
-            return Some((Identity::Anonymous(format!("tcp/{host}")), format!("NBD client at {host}")));
+            return Some((
+                Identity::Anonymous(format!("tcp/{host}")),
+                format!("{} at {host}", device.unwrap_or("NBD client")),
+            ));
+        }
+        if let Some((device, process)) = device.and_then(|device| Some((device, process_of(peer)?))) {
+            return Some((Identity::Process(process.to_string()), device.to_owned()));
         }
         peer.strip_prefix("unix:")?;
         Some(match process_of(peer).zip(pid_of(peer)) {
@@ -265,7 +280,7 @@ impl Attachments {
             }
             None => {
                 let origin = format!("unix/{}", self.member.own().unwrap_or_default());
-                (Identity::Anonymous(origin), "client in another container".to_owned())
+                (Identity::Anonymous(origin), format!("{} in another container", device.unwrap_or("client")))
             }
         })
     }
@@ -276,12 +291,24 @@ impl Attachments {
         volume: Option<VolumeId>,
         peer: String,
         is_migrating: bool,
-        may_write: bool,
+        usage: Usage,
     ) -> Option<Arc<dyn Connection>> {
-        // Snapshots do not change.
+        // Of the clients of snapshots, only mapped devices are recorded.
         let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
-        let Some((identity, description)) = self.identify(&peer).await else { return Some(Arc::new(Untracked)) };
-        let identity = if may_write { identity } else { identity.read_only() };
+        let describe = |root| Some(mapped::description(&self.member.view(), volume, root));
+        let (may_write, device) = match usage {
+            Usage::Volume { may_write } => (may_write, None),
+            Usage::MappedVolume { may_write } => (may_write, describe(None)),
+            Usage::MappedSnapshot { root } => (false, describe(Some(root))),
+        };
+        let Some((identity, description)) = self.identify(&peer, device.as_deref()).await else {
+            return Some(Arc::new(Untracked));
+        };
+        let identity = match usage {
+            Usage::MappedSnapshot { root } => identity.of_snapshot(root),
+            _ if may_write => identity,
+            _ => identity.read_only(),
+        };
         // A takeover has just fetched the newest metadata, which the check before it may have lacked.
         if matches!(&identity, Identity::Process(key) if may_write && Fenced::includes(&self.member.view(), volume, key))
         {
@@ -316,26 +343,24 @@ impl Attachments {
     }
 }
 
-/// The name of the guest that a QEMU command line starts, that of a mapped device, or else that of the program.
+/// The name of the guest that a QEMU command line starts, or else that of the program.
 fn program(arguments: &[String]) -> String {
     let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or("process");
-    let name = arguments.windows(2).find(|pair| program.starts_with("qemu") && pair[0] == "-name").map(|pair| {
-        // QEMU doubles a comma in a value.
-        let name = pair[1].strip_prefix("guest=").unwrap_or(&pair[1]).replace(",,", "\0");
-        format!("guest {}", name.split(',').next().unwrap_or_default().replace('\0', ","))
-    });
-    let device = || match arguments {
-        [_, command, name] if command == "mapper" => Some(format!("mapped device /dev/xsan/{name}")),
-        _ => None,
-    };
-    let name = name.or_else(device);
+    let name = arguments
+        .windows(2)
+        .find(|pair| (program.starts_with("qemu") || program == "kvm") && pair[0] == "-name")
+        .map(|pair| {
+            // QEMU doubles a comma in a value.
+            let name = pair[1].strip_prefix("guest=").unwrap_or(&pair[1]).replace(",,", "\0");
+            format!("guest {}", name.split(',').next().unwrap_or_default().replace('\0', ","))
+        });
     let printable = name.as_deref().unwrap_or(program).replace(char::is_control, "?");
     printable.char_indices().take_while(|(at, _)| *at < NAME_BYTES_MAX).map(|(_, letter)| letter).collect()
 }
 
-/// The process at a unix socket, if it is in this PID namespace.
+/// The process at a unix socket, if it is in this PID namespace. The simulator names its processes itself.
 pub(crate) fn process_of(peer: &str) -> Option<Process> {
-    Process::with_id(pid_of(peer)?)
+    peer.strip_prefix("process:").map_or_else(|| Process::with_id(pid_of(peer)?), Process::parse)
 }
 
 fn pid_of(peer: &str) -> Option<i32> {

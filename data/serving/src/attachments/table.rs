@@ -5,6 +5,7 @@
 use raft_meta::format::ATTACHMENTS_SINCE;
 use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
+use xsan_cluster::mapped::{READER_PREFIX, SNAPSHOT_SEPARATOR, snapshot_of};
 use xsan_gateway::observer::Departure;
 use xsan_types::{NodeId, VolumeId};
 
@@ -12,8 +13,6 @@ use xsan_types::{NodeId, VolumeId};
 const BATCH_MAX: usize = 128;
 /// Separates the origin of an anonymous client from its number, in a key.
 const NUMBER_SEPARATOR: char = '#';
-/// Begins the key of a client that may not write, so that it is never mistaken for a writer of the same process or origin.
-pub(super) const READER_PREFIX: &str = "ro/";
 
 pub(super) type Key = (VolumeId, ClientId);
 
@@ -32,6 +31,13 @@ impl Identity {
             Self::Process(key) => Self::Process(format!("{READER_PREFIX}{key}")),
             Self::Anonymous(origin) => Self::Anonymous(format!("{READER_PREFIX}{origin}")),
         }
+    }
+
+    /// That of the same peer, as the device of the snapshot with this root.
+    pub fn of_snapshot(mut self, root: u64) -> Self {
+        let (Self::Process(peer) | Self::Anonymous(peer)) = &mut self;
+        *peer = format!("{peer}{SNAPSHOT_SEPARATOR}{root}");
+        self.read_only()
     }
 
     /// What the keys of its attachments have in common; see [`peer_of`].
@@ -121,9 +127,9 @@ impl Table {
         attachment.map(|attachment| attachment.description.clone()).unwrap_or_default()
     }
 
-    /// The number of connections to a volume.
+    /// The number of connections to a volume, without those to its snapshots.
     pub fn connections(&self, volume: VolumeId) -> usize {
-        self.of(volume).map(|(_, entry)| entry.connections).sum()
+        self.of(volume).filter(|(client, _)| snapshot_of(client).is_none()).map(|(_, entry)| entry.connections).sum()
     }
 
     /// Whether a volume is only kept here by processes that came after a guest of another node, and have written to none of their
@@ -138,8 +144,10 @@ impl Table {
     /// The number of read-only connections to each volume that has some.
     pub fn readers(&self) -> BTreeMap<VolumeId, usize> {
         let mut readers = BTreeMap::new();
-        for ((volume, _), entry) in
-            self.entries.iter().filter(|(key, entry)| is_reader(&key.1) && entry.connections > 0)
+        for ((volume, _), entry) in self
+            .entries
+            .iter()
+            .filter(|(key, entry)| is_reader(&key.1) && snapshot_of(&key.1).is_none() && entry.connections > 0)
         {
             *readers.entry(*volume).or_default() += entry.connections;
         }
@@ -198,11 +206,15 @@ impl Table {
             Identity::Anonymous(from) => {
                 // It continues an attachment of its origin, so that a client that only reads does not leave one record per restart.
                 let is_owner = view.hosts.served.get(&volume).is_none_or(|served| Some(served.node) == node);
+                // Only its device opens a snapshot under this origin, at any node.
+                let is_snapshot = from.contains(SNAPSHOT_SEPARATOR);
                 let earlier = self.unconnected(view, volume).into_iter();
                 let earlier = earlier
-                    .filter(|(client, _)| origin(client) == Some(&from) && (client.node == node || is_owner))
+                    .filter(|(client, _)| {
+                        origin(client) == Some(&from) && (client.node == node || is_owner || is_snapshot)
+                    })
                     .min_by_key(|(client, _)| client.node != node);
-                is_unconfirmed = earlier.is_some();
+                is_unconfirmed = earlier.is_some() && !is_snapshot;
                 match earlier {
                     Some((client, earlier)) if client.node == node => {
                         attachment = earlier;
@@ -262,7 +274,7 @@ impl Table {
             }
         }
         let mut earlier = self.unconnected(view, *volume);
-        earlier.retain(|(client, _)| origin(client).is_some() && !is_shared);
+        earlier.retain(|(client, _)| origin(client).is_some() && snapshot_of(client).is_none() && !is_shared);
         let has_replaced = !earlier.is_empty();
         earlier.into_iter().for_each(|(client, _)| self.release((*volume, client)));
         has_replaced
@@ -303,7 +315,7 @@ impl Table {
             // Another node cannot know that the client is connected. After a failover, however, this connection is the stale one.
             let is_owner = view.hosts.served.get(volume).is_none_or(|served| Some(served.node) == self.own);
             if entry.connections > 0
-                && is_owner
+                && (is_owner || snapshot_of(client).is_some())
                 && !is_recorded(view, key)
                 && recorded(view, *volume).count() < ATTACHMENTS_MAX
             {

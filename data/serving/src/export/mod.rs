@@ -83,6 +83,12 @@ pub(crate) fn volume_of_key(key: &str) -> Option<VolumeId> {
     key.strip_prefix('v')?.parse().ok().map(VolumeId)
 }
 
+/// The volume and the root of a snapshot's key.
+pub(crate) fn snapshot_of_key(key: &str) -> Option<(VolumeId, u64)> {
+    let (volume, root) = key.split_once('@')?;
+    volume_of_key(volume).zip(root.parse().ok())
+}
+
 /// What a client may know of a volume before it opens it.
 #[must_use]
 pub fn volume_info(view: &MetaState, name: &str, transport: Transport) -> Option<ExportInfo> {

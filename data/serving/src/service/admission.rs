@@ -1,7 +1,7 @@
 //! Keeps a volume at the node of its disconnected guest, as a connected guest does (RFC 0047).
 
-use crate::attachments::{Attachments, Fenced, is_reader, process_of};
-use crate::export::volume_of_key;
+use crate::attachments::{Attachments, Fenced, Usage, is_reader, process_of};
+use crate::export::{snapshot_of_key, volume_of_key};
 use crate::ownership::Ownership;
 use crate::protocol::{Clients, ClientsAction};
 use crate::standby::Standby;
@@ -16,6 +16,7 @@ use xsan_env::process::Process;
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::Peer;
 use xsan_gateway::observer::{Connection, Observer};
+use xsan_types::VolumeId;
 
 /// How long a client waits for another node to confirm its guest. This delays a failover.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
@@ -67,10 +68,14 @@ impl Admission {
         Some(Fenced::includes(&view, volume, &process_of(peer)?.to_string()))
     }
 
-    fn admit(&self, key: &str, peer: &Peer, may_write: bool) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        let (volume, peer) = (volume_of_key(key), peer.address.clone());
+    fn admit(
+        &self,
+        volume: Option<VolumeId>,
+        peer: &Peer,
+        usage: Usage,
+    ) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
         let is_migrating = volume.zip(self.standby.upgrade()).is_some_and(|(id, standby)| standby.is_granted(id));
-        Box::pin(Arc::clone(&self.attachments).admit(volume, peer, is_migrating, may_write))
+        Box::pin(Arc::clone(&self.attachments).admit(volume, peer.address.clone(), is_migrating, usage))
     }
 }
 
@@ -91,11 +96,23 @@ impl Observer for Admission {
     }
 
     fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        self.admit(key, peer, true)
+        self.admit(volume_of_key(key), peer, Usage::Volume { may_write: true })
     }
 
     fn connect_read_only(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        self.admit(key, peer, false)
+        self.admit(volume_of_key(key), peer, Usage::Volume { may_write: false })
+    }
+
+    fn connect_device(
+        self: Arc<Self>,
+        key: &str,
+        peer: &Peer,
+        may_write: bool,
+    ) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        match snapshot_of_key(key) {
+            Some((volume, root)) => self.admit(Some(volume), peer, Usage::MappedSnapshot { root }),
+            None => self.admit(volume_of_key(key), peer, Usage::MappedVolume { may_write }),
+        }
     }
 
     fn refused(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, ()> {

@@ -3,15 +3,16 @@
 use super::Serving;
 use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
 use crate::protocol::{Clients, ClientsAction, KnownClients};
-use raft_meta::{ClientId, MetaError, Node, NodeState};
+use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{DisconnectedClient, FencedClients};
 use xsan_cluster::ClusterError;
+use xsan_cluster::mapped::{devices, snapshot_device};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::unreported_clients;
 use xsan_env::process::Process;
-use xsan_types::VolumeId;
+use xsan_types::{ErrorKind, VolumeId};
 
 /// How long a host may take to respond.
 const RESPOND_WITHIN: Duration = Duration::from_secs(3);
@@ -32,10 +33,16 @@ struct Responses {
 }
 
 impl Responses {
-    fn refuse_disconnected(self, name: &str) -> Result<(), ClusterError> {
+    fn refuse_disconnected(self, view: &MetaState, volume: &raft_meta::Volume) -> Result<(), ClusterError> {
         let mut clients = self.known.disconnected;
         clients.extend(self.unreported.into_iter().map(|(_, client)| client));
-        if clients.is_empty() { Ok(()) } else { Err(ClusterError::Disconnected { name: name.to_owned(), clients }) }
+        let devices = devices(view, volume.id);
+        clients.retain(|client| !client.has_snapshot_among(&devices));
+        if clients.is_empty() {
+            Ok(())
+        } else {
+            Err(ClusterError::Disconnected { name: volume.name.to_string(), clients })
+        }
     }
 }
 
@@ -57,9 +64,11 @@ impl Serving {
         // In this order, a connection that is interrupted meanwhile is counted twice instead of never.
         let connected = self.clients(volume).max(attachments.connections(volume));
         let mut disconnected = attachments.disconnected(volume);
-        if let ClientsAction::Release { id } = action {
+        if let ClientsAction::Release { id } = &action {
             disconnected.retain(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
             disconnected.iter().for_each(|(client, _)| attachments.release(volume, client.clone()));
+        }
+        if matches!(action, ClientsAction::Release { .. } | ClientsAction::Record) {
             member.env.timeout(RECORD_FOR, attachments.record(true)).await;
         }
         Some(KnownClients { connected, disconnected: disconnected.into_iter().map(|(_, shown)| shown).collect() })
@@ -118,7 +127,7 @@ impl Serving {
             if responses.known.connected > 0 {
                 return Err(in_use(responses.known.connected));
             }
-            responses.refuse_disconnected(volume.name.as_str())?;
+            responses.refuse_disconnected(&self.member().view(), volume)?;
             operation.await
         };
         let renew = async {
@@ -142,7 +151,34 @@ impl Serving {
     /// # Errors
     /// `Disconnected`; there is no quorum.
     pub async fn refuse_disconnected(&self, volume: &raft_meta::Volume) -> Result<(), ClusterError> {
-        self.ask_all(volume.id, ClientsAction::List).await?.refuse_disconnected(volume.name.as_str())
+        self.ask_all(volume.id, ClientsAction::List).await?.refuse_disconnected(&self.member().view(), volume)
+    }
+
+    /// Checks that no host has mapped the snapshot with this name, or any snapshot of the volume.
+    ///
+    /// # Errors
+    /// One has; there is no quorum.
+    pub async fn refuse_mapped_snapshots(
+        &self,
+        volume: &raft_meta::Volume,
+        name: Option<&str>,
+    ) -> Result<(), ClusterError> {
+        let member = self.member();
+        if snapshot_device(&member.view(), volume.id, name).is_none() {
+            return Ok(());
+        }
+        let Responses { known, unreported } = self.ask_all(volume.id, ClientsAction::Record).await?;
+        let Some(device) = snapshot_device(&*member.newest_view().await?, volume.id, name) else { return Ok(()) };
+        let message =
+            format!("snapshot {} is mapped on {}", device.name, device.host.as_deref().unwrap_or("this host"));
+        let mut next_step = format!("run `xsan volume unmap {}` there", device.name);
+        if known.disconnected.iter().chain(unreported.iter().map(|it| &it.1)).any(|client| client.id == device.client) {
+            next_step += &format!(
+                "; if the device or its host is gone, run `xsan volume release {} --client {}`",
+                volume.name, device.client
+            );
+        }
+        Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step })
     }
 
     /// Releases the disconnected client with this ID, or all of them, and returns those that were released.

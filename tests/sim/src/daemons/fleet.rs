@@ -89,12 +89,18 @@ impl Fleet {
 
     /// As [`Fleet::found`], with several disks in each host.
     pub(super) async fn with_disks(executor: &Executor, dice: &mut Dice, disks_per_host: u64) -> Arc<Self> {
+        let fleet = Self::without_volumes(executor, dice, disks_per_host).await;
+        fleet.seat_guests().await;
+        fleet
+    }
+
+    /// A new cluster with a pool.
+    pub(super) async fn without_volumes(executor: &Executor, dice: &mut Dice, disks_per_host: u64) -> Arc<Self> {
         let shape = Shape::draw(dice);
         let fleet = Self::new(executor, dice, shape, Options::default());
         let fleet = Arc::new(Self { disks_per_host, is_upgraded: false, ..fleet });
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(HOSTS).await;
-        fleet.seat_guests().await;
         fleet
     }
 

@@ -8,6 +8,7 @@ mod admin;
 mod backups;
 mod beyond;
 mod clocks;
+mod devices;
 mod fleet;
 mod guest;
 pub mod hardware;
@@ -49,6 +50,8 @@ const FAULTS_PER_DISASTER: u64 = 4;
 const TWO_DISKS_EVERY: u64 = 8;
 /// With one seed in so many, the pool is filled up to its rebuild reserve.
 const FULL_POOL_EVERY: u64 = 16;
+/// With one seed in so many, the client is a mapped device.
+const DEVICES_EVERY: u64 = 16;
 /// With one seed in so many, volumes keep changing their worker.
 const MOVES_EVERY: u64 = 3;
 
@@ -98,6 +101,9 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     let is_plain = options.canary == Canary::Off && !options.beyond && !options.snapshots;
     if is_plain && seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 2 {
         return reserve::run(&executor, seed, options.faults).await.report();
+    }
+    if is_plain && seed % DEVICES_EVERY == DEVICES_EVERY - 3 {
+        return devices::run(&executor, seed, options.faults).await.report();
     }
     if is_plain && seed % TWO_DISKS_EVERY == TWO_DISKS_EVERY - 1 {
         return stalls::run(&executor, seed, options.faults).await.report();

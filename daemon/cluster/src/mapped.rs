@@ -1,0 +1,58 @@
+//! The mapped devices among the attachments of a volume (RFC 0082). Their keys and descriptions are specified in docs/format/mappings.md.
+
+use crate::report::disconnected_client;
+use raft_meta::{Attachment, ClientId, MetaState};
+use xsan_api::{ClientState, MappedDevice};
+use xsan_types::VolumeId;
+
+/// Begins the key of a client that may not write, so that it is never mistaken for a writer of the same process or origin.
+pub const READER_PREFIX: &str = "ro/";
+/// Precedes the root of the snapshot in the key of its device.
+pub const SNAPSHOT_SEPARATOR: char = '@';
+const DESCRIPTION_PREFIX: &str = "mapped device /dev/xsan/";
+/// Leaves space for an IPv6 address in a description. Names are ASCII.
+const NAME_BYTES_MAX: usize = 72;
+
+/// The root of the snapshot that a client has mapped; `None` for a client of the volume itself.
+#[must_use]
+pub fn snapshot_of(client: &ClientId) -> Option<u64> {
+    client.key.split_once(SNAPSHOT_SEPARATOR)?.1.split('#').next()?.parse().ok()
+}
+
+fn export_name(view: &MetaState, volume: VolumeId, root: Option<u64>) -> Option<String> {
+    let name = &view.volume(volume)?.name;
+    let Some(root) = root else { return Some(name.to_string()) };
+    view.snapshots_of(volume).find(|it| it.0 == root).map(|(.., snapshot)| format!("{name}@{}", snapshot.name))
+}
+
+/// Describes the device of a volume, or of its snapshot with this root.
+#[must_use]
+pub fn description(view: &MetaState, volume: VolumeId, root: Option<u64>) -> String {
+    format!("{DESCRIPTION_PREFIX}{:.NAME_BYTES_MAX$}", export_name(view, volume, root).unwrap_or_default())
+}
+
+fn device(view: &MetaState, volume: VolumeId, client: &ClientId, attachment: &Attachment) -> Option<MappedDevice> {
+    attachment.description.strip_prefix(DESCRIPTION_PREFIX)?;
+    let shown = disconnected_client(view, client, attachment, ClientState::Unknown);
+    let remote = client.key.trim_start_matches(READER_PREFIX).strip_prefix("tcp/");
+    Some(MappedDevice {
+        name: export_name(view, volume, snapshot_of(client))?,
+        client: shown.id,
+        host: remote.and_then(|key| key.split([SNAPSHOT_SEPARATOR, '#']).next()).map(str::to_owned).or(shown.node),
+        read_only: client.key.starts_with(READER_PREFIX),
+    })
+}
+
+/// The recorded devices of a volume and of its snapshots.
+#[must_use]
+pub fn devices(view: &MetaState, volume: VolumeId) -> Vec<MappedDevice> {
+    let recorded = view.attachments.get(&volume).into_iter().flatten();
+    recorded.filter_map(|(client, attachment)| device(view, volume, client, attachment)).collect()
+}
+
+/// A recorded device of the snapshot with this name, or of any snapshot of the volume.
+#[must_use]
+pub fn snapshot_device(view: &MetaState, volume: VolumeId, name: Option<&str>) -> Option<MappedDevice> {
+    let is_wanted = |(_, snapshot): (&str, &str)| name.is_none_or(|name| name == snapshot);
+    devices(view, volume).into_iter().find(|device| device.name.split_once('@').is_some_and(is_wanted))
+}
