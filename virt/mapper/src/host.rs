@@ -76,6 +76,12 @@ pub(crate) async fn resize(name: &ExportName, bytes: u64) -> Result<(), ApiError
     output.status.success().then_some(()).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, message, ""))
 }
 
+/// Opens the device once, also in another process. The first open after a change of size reads the partition table, and would block
+/// `unmap` during an outage.
+pub(crate) async fn scan_partitions(device: &Device) {
+    let _ = run("/bin/sh", [OsStr::new("-c"), OsStr::new(r#": <"$0""#), device.path().as_os_str()]).await;
+}
+
 /// The mount points of the devices with these numbers, the newest first.
 fn mount_points(mountinfo: &[u8], numbers: &[String]) -> Vec<OsString> {
     let of_line = |line: &[u8]| {

@@ -36,8 +36,8 @@ const DISCONNECT_ON_CLOSE: u64 = 1 << 1;
 const SECTOR_BYTES: u64 = 512;
 /// How long requests wait for the next mapper: ten years.
 const WITHOUT_MAPPER_SECONDS: u64 = 10 * 365 * 86_400;
-/// The same during a resize.
-const RESIZING_SECONDS: u64 = 1;
+/// How long a request may take during a resize. The kernel checks those that are already in flight after this time in any case.
+const RESIZING_SECONDS: u64 = 30;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SYSFS: &str = "/sys/block";
 
@@ -55,6 +55,12 @@ pub(crate) fn check_driver() -> Result<(), ApiError> {
 
 fn number(kind: u16, value: u64) -> (u16, Vec<u8>) {
     (kind, value.to_ne_bytes().into())
+}
+
+fn timeouts(is_resizing: bool) -> [(u16, Vec<u8>); 2] {
+    // With a timeout, the kernel drops the connection under a request that waits for the cluster.
+    let (request, without_mapper) = if is_resizing { (RESIZING_SECONDS, 1) } else { (0, WITHOUT_MAPPER_SECONDS) };
+    [number(TIMEOUT, request), number(DEAD_CONN_TIMEOUT, without_mapper)]
 }
 
 fn sockets(socket: &UnixStream) -> (u16, Vec<u8>) {
@@ -86,13 +92,10 @@ impl Device {
             number(SIZE_BYTES, 0),
             number(BLOCK_SIZE_BYTES, SECTOR_BYTES),
             number(SERVER_FLAGS, flags.into()),
-            // With a timeout, the kernel would drop the connection under a request that waits for the cluster.
-            number(TIMEOUT, 0),
-            number(DEAD_CONN_TIMEOUT, WITHOUT_MAPPER_SECONDS),
             identifier(&backend),
             sockets(socket),
         ];
-        let index = Family::named("nbd")?.request(CONNECT, &arguments, INDEX)?;
+        let index = Family::named("nbd")?.request(CONNECT, &[&arguments[..], &timeouts(false)].concat(), INDEX)?;
         let device =
             Self { index: u32::from_ne_bytes(*index.first_chunk().ok_or(io::ErrorKind::InvalidData)?), backend };
         if !device.exists() {
@@ -142,19 +145,18 @@ impl Device {
 
     /// Replaces the socket of a mapper that has died. The kernel silently ignores the new one until it has noticed that.
     pub(crate) fn reconnect(&self, socket: &UnixStream) -> io::Result<()> {
-        self.request(RECONFIGURE, vec![number(DEAD_CONN_TIMEOUT, WITHOUT_MAPPER_SECONDS), sockets(socket)])
+        self.request(RECONFIGURE, [&[sockets(socket)][..], &timeouts(false)].concat())
     }
 
     /// Waits for the requests in flight, so the relay must run meanwhile.
     pub(crate) fn resize(&self, bytes: u64) -> io::Result<()> {
-        self.request(RECONFIGURE, vec![number(SIZE_BYTES, bytes), number(DEAD_CONN_TIMEOUT, WITHOUT_MAPPER_SECONDS)])
+        self.request(RECONFIGURE, [&[number(SIZE_BYTES, bytes)][..], &timeouts(false)].concat())
     }
 
     /// The kernel accepts no new socket while a resize waits. If the mapper dies then, its requests must fail, or only a reboot
     /// would end them. [`Self::resize`] ends this state.
     pub(crate) fn set_resizing(&self, is_resizing: bool) -> io::Result<()> {
-        let seconds = if is_resizing { RESIZING_SECONDS } else { WITHOUT_MAPPER_SECONDS };
-        self.request(RECONFIGURE, vec![number(DEAD_CONN_TIMEOUT, seconds)])
+        self.request(RECONFIGURE, timeouts(is_resizing).into())
     }
 
     /// Fails all present and future requests.

@@ -2,11 +2,12 @@
 
 use crate::kernel::Device;
 use crate::mapping::{ExportName, Mapping, State, Status};
-use crate::relay::{self, Obstacle};
+use crate::relay::{self, Backlog, Obstacle};
 use crate::server::{self, Channel};
 use crate::{host, io_error};
 use std::os::unix::net::UnixStream;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -16,6 +17,8 @@ use xsan_env::process::Process;
 use xsan_types::ErrorKind;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// Requests can time out during a resize, so it waits until they are answered within this time.
+const RESPONSIVE_WITHIN: Duration = Duration::from_secs(5);
 const RESIZE_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// How often a mapper that is stopped tries to unmount, once a second. At shutdown, the users of the file system stop meanwhile.
 const UNMOUNT_ATTEMPTS: u32 = 60;
@@ -29,6 +32,8 @@ struct Mapper {
     status: Mutex<Status>,
     /// The size of the volume, as of the last connection.
     size: watch::Sender<Option<u64>>,
+    backlog: Backlog,
+    is_resizing: AtomicBool,
 }
 
 /// Serves the device of a mapping, or continues that of a mapper that has died. When `stop` completes, it unmounts the device and
@@ -50,8 +55,15 @@ pub async fn run(env: &Env, name: ExportName, stop: impl Future<Output = ()>) ->
         (status.state, status.reason) = (State::Waiting, None);
     }
     name.save_status(&status)?;
-    let mapper =
-        Arc::new(Mapper { env: env.clone(), name, mapping, status: status.into(), size: watch::Sender::new(None) });
+    let mapper = Arc::new(Mapper {
+        env: env.clone(),
+        name,
+        mapping,
+        status: status.into(),
+        size: watch::Sender::new(None),
+        backlog: Backlog::default(),
+        is_resizing: false.into(),
+    });
     match mapper.serve(device, stop).await {
         Ok(()) => mapper.name.remove_status_and_link(),
         Err(error) => {
@@ -65,13 +77,7 @@ pub async fn run(env: &Env, name: ExportName, stop: impl Future<Output = ()>) ->
 pub fn resize(name: &ExportName, bytes: u64) -> Result<(), ApiError> {
     let Some(device) = name.status()?.and_then(|status| Device::find(name, status.token)) else { return Ok(()) };
     // Again, in case a successor of the mapper has started meanwhile.
-    device
-        .set_resizing(true)
-        .and_then(|()| device.resize(bytes))
-        .map_err(io_error("the kernel has refused the size"))?;
-    // The first open after a change of size reads the partition table, and would block `unmap` during an outage.
-    drop(std::fs::File::open(device.path()));
-    Ok(())
+    device.set_resizing(true).and_then(|()| device.resize(bytes)).map_err(io_error("the kernel has refused the size"))
 }
 
 impl Mapper {
@@ -150,11 +156,15 @@ impl Mapper {
                 let connected = Arc::clone(&this).connect();
                 async move { connected.await.map(|(channel, _)| channel) }
             };
-            let _ = ended.send(relay::run(&env, kernel, first, connect).await);
+            let _ = ended.send(relay::run_with(&env, &this.backlog, kernel, first, connect).await);
         }));
         tokio::select! {
             biased;
             ended = relay => match ended {
+                // The device still exists, and needs the next mapper.
+                Ok(_) if self.is_resizing.load(Ordering::Relaxed) => {
+                    return Err(ApiError::new(ErrorKind::Unavailable, "a request timed out while the device was resized", ""));
+                }
                 Ok(true) => {}
                 Ok(false) => tracing::warn!(volume = %self.name, "the last writes could not be flushed"),
                 Err(_) => return Err(ApiError::new(ErrorKind::Internal, "the relay has failed", "")),
@@ -215,9 +225,15 @@ impl Mapper {
     }
 
     async fn resize(&self, device: &Device, bytes: u64) -> Result<(), ApiError> {
+        while self.env.timeout(RESPONSIVE_WITHIN, self.backlog.answered(&self.env)).await.is_none() {}
         // Before the child exists: a request reads the timeout only when it begins to wait.
         device.set_resizing(true).map_err(io_error("cannot resize the device"))?;
-        host::resize(&self.name, bytes).await.inspect_err(|_| drop(device.set_resizing(false)))
+        self.is_resizing.store(true, Ordering::Relaxed);
+        let resized = host::resize(&self.name, bytes).await.inspect_err(|_| drop(device.set_resizing(false)));
+        self.is_resizing.store(false, Ordering::Relaxed);
+        resized?;
+        host::scan_partitions(device).await;
+        Ok(())
     }
 
     /// Returns only with an error: the relay ends when the device is disconnected.

@@ -58,9 +58,27 @@ struct Queue {
     is_disconnected: bool,
 }
 
-struct Relay {
+/// The unanswered requests of a relay.
+#[derive(Default)]
+pub(crate) struct Backlog(Mutex<Queue>);
+
+impl Backlog {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Completes when the requests that are pending now are answered.
+    pub(crate) async fn answered(&self, env: &Env) {
+        let next = self.queue().next;
+        while self.queue().pending.range(..next).next().is_some() {
+            env.sleep(RETRY_AFTER.0).await;
+        }
+    }
+}
+
+struct Relay<'a> {
     env: Env,
-    queue: Mutex<Queue>,
+    backlog: &'a Backlog,
     arrived: Notify,
     answered: Notify,
     replies: mpsc::Sender<Vec<u8>>,
@@ -80,9 +98,24 @@ where
     S: AsyncRead + AsyncWrite,
     F: Future<Output = Result<S, Obstacle>>,
 {
+    run_with(env, &Backlog::default(), kernel, first, connect).await
+}
+
+/// As [`run`], with an empty `backlog` that the caller can watch.
+pub(crate) async fn run_with<S, F>(
+    env: &Env,
+    backlog: &Backlog,
+    kernel: impl AsyncRead + AsyncWrite,
+    first: Option<S>,
+    connect: impl FnMut() -> F,
+) -> bool
+where
+    S: AsyncRead + AsyncWrite,
+    F: Future<Output = Result<S, Obstacle>>,
+{
     let ((requests, to_kernel), (replies, answered)) = (split(kernel), mpsc::channel(REPLIES_MAX));
-    let queue = Mutex::new(Queue { changes: first.is_none().into(), ..Queue::default() });
-    let relay = Relay { env: env.clone(), queue, arrived: Notify::new(), answered: Notify::new(), replies };
+    backlog.queue().changes = first.is_none().into();
+    let relay = Relay { env: env.clone(), backlog, arrived: Notify::new(), answered: Notify::new(), replies };
     let serve = async {
         if let Err(error) = relay.receive_requests(requests).await {
             tracing::info!(%error, "the kernel's connection has ended");
@@ -131,9 +164,9 @@ async fn read_payload(from: &mut (impl AsyncRead + Unpin), length: u64, buffer: 
     from.read_exact(&mut buffer[start..]).await.map(drop)
 }
 
-impl Relay {
+impl Relay<'_> {
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backlog.queue()
     }
 
     fn is_flushed(&self) -> bool {
