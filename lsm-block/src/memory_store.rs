@@ -130,7 +130,7 @@ impl MemoryStore {
             leaving: BTreeSet::new(),
             write_through: BTreeSet::new(),
             group_loss: GroupLoss::Tolerated,
-            home: Home { pool: PoolId(1), change: 0 },
+            home: Home { pool: PoolId(1), ..Home::default() },
             unreadable: BTreeMap::new(),
             before: BTreeMap::new(),
             stale_rows: BTreeSet::new(),
@@ -410,7 +410,7 @@ impl MemoryStore {
 
     /// New segments go to another pool from now on. Pools with a larger number say that data takes less room there.
     pub fn set_home(&self, pool: PoolId) {
-        self.change(|state| state.home = Home { pool, change: state.home.change + 1 });
+        self.change(|state| state.home = Home { pool, change: state.home.change + 1, index_pool: None });
     }
 
     /// Forgets the faults that have not happened.

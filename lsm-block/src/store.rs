@@ -257,6 +257,8 @@ pub struct Home {
     pub pool: PoolId,
     /// Since when, in an order: the version of the map.
     pub change: u64,
+    /// A second pool that belongs to it, for the index (RFC 0083).
+    pub index_pool: Option<PoolId>,
 }
 
 /// When devices and placement groups last changed, so that a volume checks only those (RFC 0055).
@@ -348,6 +350,11 @@ pub trait SegmentStore: Send + Sync + 'static {
 
     /// A placement group of the home pool for a new segment.
     fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId;
+
+    /// The same for a segment of the index. It is in [`Home::pool`] or [`Home::index_pool`].
+    fn choose_index_pg(&self, volume: VolumeId, number: u64) -> PgId {
+        self.choose_pg(volume, number)
+    }
 
     /// Makes a member, durably (P3).
     fn create_member(

@@ -121,16 +121,20 @@ impl MetaState {
         }
     }
 
-    /// Forgets devices that were drained or removed, and those whose share is back.
+    /// Forgets devices that were drained or removed or are of another class, and those whose share is back.
     pub(crate) fn prune_former_positions(&mut self) {
         let is_in = |device: &DeviceId| self.devices.get(device).is_some_and(|record| record.state == DeviceState::In);
-        self.former_positions.retain(|pool, former| {
+        let mut all = std::mem::take(&mut self.former_positions);
+        all.retain(|pool, former| {
             let moves = self.pools.get(pool).is_some_and(|pool| pool.next.is_some());
             former.retain(|device, held| {
-                (is_in(device) || self.set_aside.contains(device)) && (moves || !held.is_empty())
+                (is_in(device) || self.set_aside.contains(device))
+                    && self.is_eligible(*pool, *device)
+                    && (moves || !held.is_empty())
             });
             !former.is_empty()
         });
+        self.former_positions = all;
     }
 
     /// Another host has the devices of a node that is gone: they take data again.

@@ -42,7 +42,7 @@ impl MetaState {
             Command::SetNodeState { node, state } => self.set_node_state(*node, *state),
             Command::SetDeviceState { device, state } => self.set_device_state(*device, *state),
             Command::CreatePool { name, scheme, failure_domain, pg_count, ack } => {
-                self.create_pool(name, *scheme, *failure_domain, *pg_count, *ack)
+                self.create_pool(name, *scheme, *failure_domain, *pg_count, *ack, None).map(Outcome::Pool)
             }
             Command::DeletePool { pool } => self.delete_pool(*pool),
             Command::PlanMove { pool, holes_allowed } => self.plan_move(*pool, *holes_allowed),
@@ -55,6 +55,7 @@ impl MetaState {
             Command::CreateVolume { name, pool, size, ack } => {
                 self.create_volume(name, *pool, *size, *ack).map(Outcome::Volume)
             }
+            Command::Class(command) => self.apply_class(command),
             Command::Create(creation) => self.apply_creation(creation),
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             Command::SetVolumePolicy { volume, ack } => {
@@ -183,6 +184,7 @@ impl MetaState {
             self.prune_former_positions();
             self.maintenance.remove(&id);
             self.hosts.nodes.remove(&id);
+            self.prune_classes();
         }
         if let Some(node) = self.nodes.get_mut(&id) {
             node.state = to;
@@ -232,6 +234,7 @@ impl MetaState {
         self.lost_devices.remove(&id);
         self.set_aside.remove(&id);
         self.prune_former_positions();
+        self.prune_classes();
         self.removed_devices.insert(id);
         self.settle_draining(node);
         self.bump_epoch();
@@ -268,14 +271,15 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
-    fn create_pool(
+    pub(crate) fn create_pool(
         &mut self,
         name: &Name,
         scheme: Scheme,
         failure_domain: Option<FailureDomain>,
         pg_count: Option<u32>,
         ack: AckPolicy,
-    ) -> Result<Outcome, MetaError> {
+        class: Option<&Name>,
+    ) -> Result<PoolId, MetaError> {
         if self.pool_named(name.as_str()).is_some() {
             return Err(MetaError::NameTaken);
         }
@@ -285,7 +289,8 @@ impl MetaState {
             None if self.single_host => FailureDomain::Node,
             None => FailureDomain::Host,
         };
-        let topology = self.topology()?;
+        self.check_domains(name, class, failure_domain, scheme.width())?;
+        let topology = self.topology_in(class)?;
         let device_count = topology.devices().iter().filter(|device| device.takes_data()).count();
         let pg_count = pg_count.unwrap_or_else(|| suggested_pg_count(device_count, scheme.width()));
         let id = self.next_pool;
@@ -296,27 +301,31 @@ impl MetaState {
         let (name, map_epoch) = (name.clone(), self.epoch);
         self.pools.insert(id, Pool { id, name, scheme, failure_domain, ack, map_epoch, table, next: None });
         self.init_pool_options(id);
-        Ok(Outcome::Pool(id))
+        Ok(id)
     }
 
     fn delete_pool(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
         if !self.pools.contains_key(&id) {
             return Err(MetaError::NoPool(id));
         }
+        self.refuse_index_pool(id)?;
         if let Some(volume) = self.volumes_in(id).next() {
             return Err(MetaError::PoolInUse(volume.id));
         }
         if self.is_pool_of_policy(id) {
             return Err(MetaError::PoolOfPolicy);
         }
-        self.pools.remove(&id);
-        self.emptied.remove(&id);
-        self.redirected.remove(&id);
-        self.former_positions.remove(&id);
-        self.first_groups.remove(&id);
-        self.tiers.remove(&id);
-        self.policies.of_pools.remove(&id);
-        self.remove_options(&Target::Pool(id));
+        for id in [id].into_iter().chain(self.index_pool(id)) {
+            self.pools.remove(&id);
+            self.emptied.remove(&id);
+            self.redirected.remove(&id);
+            self.former_positions.remove(&id);
+            self.first_groups.remove(&id);
+            self.tiers.remove(&id);
+            self.policies.of_pools.remove(&id);
+            self.remove_options(&Target::Pool(id));
+        }
+        self.prune_classes();
         self.bump_epoch();
         Ok(Outcome::Done)
     }
@@ -331,6 +340,7 @@ impl MetaState {
         if self.volume_names.contains_key(name) {
             return Err(MetaError::NameTaken);
         }
+        self.refuse_index_pool(pool)?;
         let default = self.pools.get(&pool).ok_or(MetaError::NoPool(pool))?.ack;
         if !size_is_allowed(size) {
             return Err(MetaError::VolumeBytes(size));

@@ -369,6 +369,8 @@ pub enum Command {
         /// Its time zone and its guest.
         records: crate::records::Transaction,
     },
+    /// Device classes (RFC 0083).
+    Class(Box<crate::ClassCommand>),
 }
 
 impl Command {
@@ -401,6 +403,7 @@ impl Command {
             Self::Incomplete(_) => INCOMPLETE_SINCE,
             Self::Records(transaction) => transaction.version(),
             Self::RemoveLostDevice { .. } => GIVE_UP_SINCE,
+            Self::Class(_) => crate::format::CLASSES_SINCE,
             Self::Create(creation) => creation.version(),
             Self::SetSchedule { records, .. } => records.version().max(crate::format::CLOCKS_SINCE),
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),

@@ -1,6 +1,7 @@
 //! Creates a volume, pool or policy together with its settings (RFC 0044), so that it never exists without them.
 
 use crate::addresses::{AddressCommand, ServiceAddress};
+use crate::classes::{ClassCommand, Classes};
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::CREATION_SINCE;
@@ -53,6 +54,15 @@ pub enum NewObject {
     },
     /// A policy.
     Policy(Terms),
+    /// A pool with device classes.
+    PoolWithClasses {
+        /// Its redundancy.
+        scheme: Scheme,
+        /// As in [`Command::CreatePool`].
+        failure_domain: Option<FailureDomain>,
+        /// Its classes.
+        classes: Classes,
+    },
 }
 
 impl From<Creation> for Command {
@@ -86,6 +96,9 @@ impl Creation {
             NewObject::Volume { pool, size, ack, .. } => Command::CreateVolume { name, pool, size, ack },
             NewObject::Pool { scheme, failure_domain, ack } => {
                 Command::CreatePool { name, scheme, failure_domain, pg_count: None, ack }
+            }
+            NewObject::PoolWithClasses { scheme, failure_domain, classes } => {
+                ClassCommand::CreatePool { name, scheme, failure_domain, classes }.into()
             }
             NewObject::Policy(terms) => PolicyCommand::Create { name, terms }.into(),
         }

@@ -53,6 +53,9 @@ pub enum MetaError {
     /// A policy has its volumes in the pool.
     #[error("a policy places its volumes in the pool")]
     PoolOfPolicy,
+    /// The classes of devices or pools do not allow it.
+    #[error("{0}")]
+    Class(Box<crate::ClassError>),
     /// No such policy.
     #[error("no such policy")]
     NoPolicy,
@@ -195,6 +198,7 @@ impl MetaError {
             | Self::PolicyInUse
             | Self::Overbooked { .. }
             | Self::PoolOfPolicy
+            | Self::Class(_)
             | Self::Moving
             | Self::NotMoving
             | Self::VolumeBytes(_)

@@ -42,22 +42,29 @@ impl From<HomeCommand> for Command {
 }
 
 impl MetaState {
-    /// The pools in which a volume may have data, its own first.
+    /// The pools in which a volume may have data, its own first. Their index pools are included.
     pub fn pools_of(&self, volume: &Volume) -> impl Iterator<Item = PoolId> {
         let left = self.leaving.get(&volume.id).into_iter().flat_map(|leaving| &leaving.pools);
-        std::iter::once(volume.pool).chain(left.copied())
+        std::iter::once(volume.pool)
+            .chain(left.copied())
+            .flat_map(|pool| std::iter::once(pool).chain(self.index_pool(pool)))
     }
 
     /// Pools in which a clone reads data of others, other than its own.
     #[must_use]
     pub fn pools_read_by(&self, clone: &Volume) -> BTreeSet<PoolId> {
         let parents = self.origins.get(&clone.id).into_iter().flatten().filter_map(|pin| self.volume(pin.volume));
-        parents.flat_map(|parent| self.pools_of(parent)).filter(|pool| *pool != clone.pool).collect()
+        parents
+            .flat_map(|parent| self.pools_of(parent))
+            .filter(|pool| *pool != clone.pool && Some(*pool) != self.index_pool(clone.pool))
+            .collect()
     }
 
     /// Volumes that may have data in a pool, also those in the trash.
     pub fn volumes_in(&self, pool: PoolId) -> impl Iterator<Item = &Volume> {
-        self.live_volumes().filter(move |volume| self.pools_of(volume).any(|of| of == pool))
+        let pool = self.data_pool(pool).unwrap_or(pool);
+        let is_leaving = move |id| self.leaving.get(&id).is_some_and(|leaving| leaving.pools.contains(&pool));
+        self.live_volumes().filter(move |volume| volume.pool == pool || is_leaving(volume.id))
     }
 
     pub(crate) fn change_home(&mut self, command: &HomeCommand) -> Result<Outcome, MetaError> {
@@ -66,6 +73,7 @@ impl MetaState {
                 if !self.pools.contains_key(&pool) {
                     return Err(MetaError::NoPool(pool));
                 }
+                self.refuse_index_pool(pool)?;
                 let volume = self.open_volume(volume)?;
                 let before = std::mem::replace(&mut volume.pool, pool);
                 let id = volume.id;

@@ -102,7 +102,7 @@ impl MetaState {
             return self.legacy_plan(pool, wanted);
         }
         let has_effect =
-            pool.next.is_none() || self.plan(&self.topology().ok()?, pool, &wanted).ok()? != *pool.places();
+            pool.next.is_none() || self.plan(&self.topology_of(pool.id).ok()?, pool, &wanted).ok()? != *pool.places();
         has_effect.then_some(Command::Rebalance(wanted))
     }
 
@@ -142,7 +142,7 @@ impl MetaState {
         if pool.map_epoch != command.map_epoch {
             return Err(MetaError::Outdated);
         }
-        let (topology, split) = (self.topology()?, self.split_count(&pool));
+        let (topology, split) = (self.topology_of(pool.id)?, self.split_count(&pool));
         if let Some(count) = split {
             pool.table = Arc::new(pool.table.split(count));
         }

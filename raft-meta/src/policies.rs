@@ -202,6 +202,7 @@ impl MetaState {
         {
             let pool = PoolId(u32::try_from(pool).unwrap_or(0));
             self.pools.get(&pool).ok_or(MetaError::NoPool(pool))?;
+            self.refuse_index_pool(pool)?;
         }
         match command {
             PolicyCommand::Create { name, .. } if self.policies.named.contains_key(name) => {

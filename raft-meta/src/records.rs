@@ -50,6 +50,10 @@ pub enum Table {
     PoolLimits,
     /// Processes that may never write to a volume again.
     FencedClients,
+    /// The class of each device.
+    DeviceClasses,
+    /// The classes of pools, and their index pools.
+    PoolClasses,
 }
 
 impl Table {

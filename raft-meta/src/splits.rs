@@ -4,7 +4,7 @@ use crate::format::SCALE_SINCE;
 use crate::state::{MetaState, NodeState, Pool};
 use std::collections::BTreeSet;
 use xsan_placement::assign::SUGGESTED_MIN;
-use xsan_placement::{DeviceState, suggested_pg_count};
+use xsan_placement::suggested_pg_count;
 use xsan_types::DeviceId;
 
 impl MetaState {
@@ -13,7 +13,7 @@ impl MetaState {
     pub fn split_count(&self, pool: &Pool) -> Option<u32> {
         let count = pool.table.shape().pg_count;
         let up = self.devices.values().filter(|device| {
-            device.state == DeviceState::In && self.node(device.node).is_some_and(|node| node.state == NodeState::Up)
+            self.is_in_for(pool.id, device.id) && self.node(device.node).is_some_and(|node| node.state == NodeState::Up)
         });
         let up: BTreeSet<DeviceId> = up.map(|device| device.id).collect();
         let wanted = suggested_pg_count(up.len(), pool.scheme.width());

@@ -425,6 +425,11 @@ impl MetaState {
     /// # Errors
     /// None that [`MetaState::apply`] lets happen; the checks of [`Topology::new`] are repeated.
     pub fn topology(&self) -> Result<Topology, PlacementError> {
+        self.topology_in(None)
+    }
+
+    /// The same with the devices of other classes out. They stay listed, because they may be holders (P11).
+    pub(crate) fn topology_in(&self, class: Option<&Name>) -> Result<Topology, PlacementError> {
         let text = |name: &Option<Name>| name.as_ref().map_or_else(String::new, |name| name.as_str().to_owned());
         let device = |device: &DeviceRecord| {
             let node = self.nodes.get(&device.node)?;
@@ -435,7 +440,11 @@ impl MetaState {
                 rack: text(&node.rack),
                 zone: text(&node.zone),
                 weight: device.capacity,
-                state: if node.state.takes_data() { device.state } else { DeviceState::Out },
+                state: if node.state.takes_data() && self.is_in_class(device.id, class) {
+                    device.state
+                } else {
+                    DeviceState::Out
+                },
             })
         };
         Topology::new(self.devices.values().filter_map(device).collect())

@@ -43,7 +43,7 @@ async fn is_atomic(cluster: &dyn Cluster, creation: &Creation) -> Result<bool, C
 pub(super) fn unfinished(creation: &Creation, error: &ClusterError) -> ClusterError {
     let kind = match creation.object {
         NewObject::Volume { .. } => "volume",
-        NewObject::Pool { .. } => "pool",
+        NewObject::Pool { .. } | NewObject::PoolWithClasses { .. } => "pool",
         NewObject::Policy(_) => "policy",
     };
     let name = &creation.name;

@@ -1,10 +1,11 @@
 //! Adding, replacing and removing devices.
 
+use super::classes;
 use super::give_up::{self, LossQuery, check_fit, check_version, give_up, is_unusable, remove_lost};
-use super::handler::{Admin, Answer, Routes, detached, invalid};
+use super::handler::{Admin, Answer, Routes, detached, find_device, invalid};
 use axum::Json;
 use axum::extract::{Path, Query};
-use raft_meta::{Command, MetaError};
+use raft_meta::{ClassCommand, Command, MetaError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use xsan_api::{AddDevice, AddedDevice, RemoveDevice, RemovedDevice, Role};
@@ -12,26 +13,12 @@ use xsan_cluster::error::ClusterError;
 use xsan_control::headroom;
 use xsan_control::survival::{AtRisk, failed_device};
 use xsan_placement::DeviceState;
-use xsan_types::DeviceId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
         .post("/v1/devices", Role::Admin, "Add or replace a disk of this host", add_device)
         .delete("/v1/devices/{id}", Role::Admin, "Remove a device", remove_device)
         .get("/v1/devices/{id}/data-loss", Role::Viewer, "List the volumes that depend on a device", data_loss)
-}
-
-fn find_device(admin: &Admin, id: &str) -> Result<DeviceId, ClusterError> {
-    let view = admin.cluster.view();
-    // A unique prefix of the ID is enough.
-    let mut named = view.devices.keys().filter(|device| device.to_string().starts_with(id));
-    match (named.next(), named.next()) {
-        (Some(device), None) if !id.is_empty() => Ok(*device),
-        (Some(_), Some(_)) => {
-            Err(ClusterError::Invalid(format!("several device IDs begin with {id:?}; specify more characters")))
-        }
-        _ => Err(ClusterError::NoDevice(id.to_owned())),
-    }
 }
 
 async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<AddedDevice> {
@@ -43,12 +30,31 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
         // Before the new device changes the map, which has all volumes checked again.
         failed_device::check_removal(&admin.cluster.facts().await, replaced, request.accept_data_loss)?;
     }
-    let cluster = Arc::clone(&admin.cluster);
+    let (cluster, before) = (Arc::clone(&admin.cluster), admin.cluster.view());
+    let class = request.class.as_deref().map(classes::of_device).transpose()?;
+    if class.is_some() {
+        classes::enable(&*cluster).await?;
+    }
+    // Pools may depend on the class of the old disk.
+    let class = class.or_else(|| before.class_of(replaced.filter(|_| before.uses_classes())?));
     let add = async move {
-        Ok(Json(match request.accept_data_loss {
+        let device = match request.accept_data_loss {
             true => cluster.add_device_or_copy(request.path).await?,
             false => cluster.add_device(request.path).await?,
-        }))
+        };
+        if let Some(class) = class.filter(|class| !before.is_in_class(device, Some(class))) {
+            // A known device has data, so a change of its class needs a plan.
+            let command = ClassCommand::SetDevices([device].into(), class.clone());
+            if before.devices.contains_key(&device) || cluster.propose(command.into()).await.is_err() {
+                return Err(ClusterError::Refused {
+                    kind: xsan_types::ErrorKind::Invalid,
+                    message: format!("the disk is in use as device {device}, but its class was not set"),
+                    next_step: format!("run `xsan device set-class {class} {device}`"),
+                }
+                .into());
+            }
+        }
+        Ok(Json(device))
     };
     let Json(device) = detached(admin.clone(), add).await?;
     if replaced == Some(device) {

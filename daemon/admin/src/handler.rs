@@ -109,7 +109,22 @@ pub(super) fn find_volume<'a>(view: &'a MetaState, name: &str) -> Result<&'a Vol
 }
 
 pub(super) fn find_pool<'a>(view: &'a MetaState, name: &str) -> Result<&'a Pool, ClusterError> {
-    view.pool_named(name).ok_or_else(|| ClusterError::NoPool(name.to_owned()))
+    let pool = view.pool_named(name).ok_or_else(|| ClusterError::NoPool(name.to_owned()))?;
+    view.refuse_index_pool(pool.id)?;
+    Ok(pool)
+}
+
+pub(super) fn find_device(admin: &Admin, id: &str) -> Result<xsan_types::DeviceId, ClusterError> {
+    let view = admin.cluster.view();
+    // A unique prefix of the ID is enough.
+    let mut named = view.devices.keys().filter(|device| device.to_string().starts_with(id));
+    match (named.next(), named.next()) {
+        (Some(device), None) if !id.is_empty() => Ok(*device),
+        (Some(_), Some(_)) => {
+            Err(ClusterError::Invalid(format!("several device IDs begin with {id:?}; specify more characters")))
+        }
+        _ => Err(ClusterError::NoDevice(id.to_owned())),
+    }
 }
 
 pub(super) fn find_policy(view: &MetaState, name: &str) -> Result<Name, ClusterError> {

@@ -7,6 +7,7 @@ mod api_tokens;
 pub mod audit;
 mod backup_schedules;
 pub mod certificates;
+mod classes;
 mod clients;
 pub mod cluster;
 mod creation;

@@ -1,13 +1,13 @@
 //! Creating, changing and deleting pools.
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_pool, invalid, unavailable};
-use super::{creation, options, reserve};
+use super::{classes, creation, options, reserve};
 use crate::cluster::Cluster;
 use axum::Json;
 use axum::extract::Path;
 use raft_meta::format::ABSENCE_SINCE;
 use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, REBUILD_RESERVE, Target, UNPROTECTED_WRITES};
-use raft_meta::{AckPolicy, Command, Creation, MetaError, MetaState, Name, NewObject, NodeState};
+use raft_meta::{AckPolicy, Classes, Command, Creation, MetaError, MetaState, Name, NewObject, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, Role};
@@ -44,14 +44,18 @@ async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<Created
         // A lost host would take several shards of a segment with it.
         return invalid("the failure domain of a pool must be node, host, rack or zone");
     }
-    let name = name.unwrap_or_else(|| default_name(&admin.cluster.view(), scheme, failure_domain));
+    let classes = Classes {
+        data: classes::of_pool(request.class.as_deref())?,
+        journal: classes::of_pool(request.journal_class.as_deref())?,
+    };
+    let name = name.unwrap_or_else(|| default_name(&admin.cluster.view(), scheme, failure_domain, &classes));
     let (on_full, encrypt, rebuild_reserve) = (Some(on_full), Some(request.encrypt), Some(request.rebuild_reserve));
     let mut changes =
         changes_of(ChangePool { on_full, unprotected_writes, rebuild_after_seconds, encrypt, rebuild_reserve })?;
     // Older hosts need not support an option that keeps its default. They never rebuild by default, though.
     changes.retain(|tag, value| value.is_some() || *tag == REBUILD_AFTER);
     detached(admin.clone(), async move {
-        create_with_options(&*admin.cluster, &name, scheme, failure_domain, changes).await?;
+        create_with_options(&*admin.cluster, &name, scheme, failure_domain, classes, changes).await?;
         Ok(Json(CreatedPool { name }))
     })
     .await
@@ -79,7 +83,7 @@ pub async fn create_pool(
     rebuild_after: Option<u32>,
 ) -> Result<(), ClusterError> {
     let changes = changes_of(ChangePool { rebuild_after_seconds: rebuild_after, ..ChangePool::default() })?;
-    create_with_options(cluster, name, scheme, failure_domain, changes).await
+    create_with_options(cluster, name, scheme, failure_domain, Classes::default(), changes).await
 }
 
 async fn create_with_options(
@@ -87,6 +91,7 @@ async fn create_with_options(
     name: &str,
     scheme: Scheme,
     failure_domain: Option<FailureDomain>,
+    classes: Classes,
     mut changes: Changes,
 ) -> Result<(), ClusterError> {
     let name: Name = name.parse()?;
@@ -94,14 +99,20 @@ async fn create_with_options(
         return Err(ClusterError::PoolExists(name.to_string()));
     }
     options::check_supported(cluster, &changes).await?;
-    reserve::check_new_pool(cluster, &name, scheme, failure_domain, &changes).await?;
     // Below version 19, a pool does not start with this default.
     if cluster.check_all_know(ABSENCE_SINCE).await.is_ok() {
         changes.entry(REBUILD_AFTER).or_insert(None);
     }
     let lacks_default = !changes.contains_key(&REBUILD_AFTER);
-    let object = NewObject::Pool { scheme, failure_domain, ack: AckPolicy::Replicated };
-    create_when_joined(cluster, &Creation { name: name.clone(), object, options: changes }).await?;
+    let object = if classes == Classes::default() {
+        NewObject::Pool { scheme, failure_domain, ack: AckPolicy::Replicated }
+    } else {
+        classes::enable(cluster).await?;
+        NewObject::PoolWithClasses { scheme, failure_domain, classes }
+    };
+    let pool = Creation { name: name.clone(), object, options: changes };
+    reserve::check_new_pool(cluster, &pool).await?;
+    create_when_joined(cluster, &pool).await?;
     // Repair needs features when a host is gone and cannot be asked, so they are enabled now (RFC 0011).
     let supported = supported_version(|version| cluster.check_all_know(version)).await;
     if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))
@@ -184,12 +195,13 @@ pub async fn delete_pool(cluster: &dyn Cluster, name: &str) -> Result<(), Cluste
     cluster.follow_pools().await
 }
 
-/// The name of a pool that was given none: `ec-4-2`, `replica-3`.
-fn default_name(view: &MetaState, scheme: Scheme, domain: Option<FailureDomain>) -> String {
+/// The name of a pool that was given none: `ec-4-2`, `replica-3-ssd`.
+fn default_name(view: &MetaState, scheme: Scheme, domain: Option<FailureDomain>, classes: &Classes) -> String {
     let name = match scheme.is_replica() {
         true => format!("replica-{}", scheme.width()),
         false => format!("ec-{}-{}", scheme.k(), scheme.tolerates()),
     };
+    let name = classes.data.iter().chain(&classes.journal).fold(name, |name, class| format!("{name}-{class}"));
     match domain {
         Some(domain) if view.pool_named(&name).is_some() => format!("{name}-{domain}"),
         _ => name,

@@ -3,13 +3,12 @@
 use super::handler::invalid;
 use crate::cluster::Cluster;
 use raft_meta::options::{Changes, REBUILD_RESERVE};
-use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
+use raft_meta::{Creation, MetaState, Outcome};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 use xsan_cluster::reserve::{RebuildSpace, Usage, is_enabled};
-use xsan_placement::FailureDomain;
-use xsan_types::{PoolId, Scheme, format_bytes};
+use xsan_types::{PoolId, format_bytes};
 
 fn enables(changes: &Changes) -> bool {
     matches!(changes.get(&REBUILD_RESERVE), Some(Some(1..)))
@@ -25,20 +24,13 @@ pub(super) async fn check_change(cluster: &dyn Cluster, pool: PoolId, changes: &
 }
 
 /// Checks the options of a new pool, whose disks hold the data of the other pools.
-pub(super) async fn check_new_pool(
-    cluster: &dyn Cluster,
-    name: &Name,
-    scheme: Scheme,
-    failure_domain: Option<FailureDomain>,
-    changes: &Changes,
-) -> Result<(), ClusterError> {
-    if !enables(changes) {
+pub(super) async fn check_new_pool(cluster: &dyn Cluster, pool: &Creation) -> Result<(), ClusterError> {
+    if !enables(&pool.options) {
         return Ok(());
     }
     let facts = cluster.facts().await;
-    let (mut after, name) = (MetaState::clone(&facts.view), name.clone());
-    match after.apply(&Command::CreatePool { name, scheme, failure_domain, pg_count: None, ack: AckPolicy::Replicated })
-    {
+    let mut after = MetaState::clone(&facts.view);
+    match after.apply(&pool.first_step()) {
         Ok(Outcome::Pool(pool)) => check(&facts, &after, pool),
         // The creation itself reports the error, or waits for joining nodes.
         _ => Ok(()),

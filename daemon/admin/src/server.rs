@@ -100,6 +100,7 @@ fn routes() -> Routes {
         .merge(nodes::routes())
         .merge(devices::routes())
         .merge(pools::routes())
+        .merge(crate::classes::routes())
         .merge(tiers::routes())
         .merge(backup_schedules::routes())
         .merge(volumes::routes())

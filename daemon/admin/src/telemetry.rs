@@ -107,14 +107,25 @@ struct SchemesQuery {
     /// `node`, `host`, `rack` or `zone`; by default that of a new pool.
     #[schemars(with = "Option<String>")]
     failure_domain: Option<FailureDomain>,
+    /// Count only the devices of this class.
+    class: Option<String>,
 }
 
-async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain }): Query<SchemesQuery>) -> Answer<Schemes> {
+async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Query<SchemesQuery>) -> Answer<Schemes> {
     if failure_domain == Some(FailureDomain::Device) {
         return invalid("the failure domain of a pool must be node, host, rack or zone");
     }
     let snapshot = snapshot(&admin).await;
-    let compare = move || xsan_control::schemes::compare(&snapshot.facts, failure_domain, pools::default_scheme);
+    let class = crate::classes::of_pool(class.as_deref())?;
+    let view = &snapshot.facts.view;
+    if let Some(class) =
+        class.as_ref().filter(|class| !view.devices.keys().any(|id| view.is_in_class(*id, Some(class))))
+    {
+        return invalid(format!("no device has the class {class}; see `xsan device list`"));
+    }
+    let compare = move || {
+        xsan_control::schemes::compare_in(&snapshot.facts, failure_domain, class.as_ref(), pools::default_scheme)
+    };
     Ok(Json(admin.cluster.env().blocking_in(&Queue::named("planning"), compare).await))
 }
 

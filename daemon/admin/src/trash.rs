@@ -63,8 +63,9 @@ async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
         let pool = admin.cluster.view().trashed_named(name).and_then(|volume| facts.view.pools.get(&volume.pool));
         // One that is gone already went for that reason.
         pool.is_none_or(|pool| {
-            let of_limits =
-                limits_in_use(&facts.view).map(|(_, limit)| 100_u64.saturating_sub(limit.percent(limit.free_bytes)));
+            let of_limits = limits_in_use(&facts.view)
+                .filter(|(other, _)| facts.view.share_devices(pool.id, other.id))
+                .map(|(_, limit)| 100_u64.saturating_sub(limit.percent(limit.free_bytes)));
             of_limits.fold(Room::of(&facts.view, &known, pool).taken_percent(), u64::max) >= SHORT_PERCENT
         })
     };

@@ -6,7 +6,8 @@ use serde_json::{Map, Value};
 pub const WITHHELD: &str = "(withheld)";
 
 /// The fields whose text is recorded, besides options. A new field is withheld until it is listed.
-const PUBLIC_FIELDS: &str = "ack address client clients default failure_domain freeze guest id interface kind name network \
+const PUBLIC_FIELDS: &str = "ack address class client clients default devices failure_domain freeze guest id \
+                             interface journal_class kind name network \
                              node nodes on_full operation path place policy pool replaces role scheme snapshot source \
                              time_zone to unprotected_writes user volume volumes without";
 /// How join tokens and API tokens begin. Users may paste them where a name belongs.

@@ -621,6 +621,12 @@ impl ClusterError {
                 "set the cluster's reservable IOPS with `xsan policy reservable --measure` (or pass a number), \
                  or lower the reservations (see `xsan policy list`)".into()
             }
+            Self::Meta(MetaError::Class(error)) if matches!(**error, raft_meta::ClassError::TooFewDomains { .. }) => {
+                "nothing was changed; `xsan device list` shows the classes, and `xsan device set-class` corrects them".into()
+            }
+            Self::Meta(MetaError::Class(error)) if **error == raft_meta::ClassError::SameClass => {
+                "pass two different classes to --class and --journal-class, or `--journal-class none`".into()
+            }
             Self::Meta(MetaError::PoolOfPolicy) => {
                 "find the policy with `xsan policy list`, then change its pool or run `xsan policy set NAME \
                  --pool none`".into()

@@ -3,8 +3,8 @@
 use crate::peers::Peers;
 use crate::revisions::{Observation, Tracker};
 use lsm_block::store::Revisions;
-use raft_meta::Pool;
 use raft_meta::format::{SAFEGUARDS_SINCE, SCALE_SINCE};
+use raft_meta::{Classes, Pool};
 use raft_meta::{MetaState, Name, Node, NodeState, UnprotectedWrites};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -99,7 +99,11 @@ impl Maps {
         }
         let table = pool.places().positions.clone();
         let revisions = Arc::clone(self.tracker.lock().unwrap_or_else(PoisonError::into_inner).revisions());
+        let (Classes { data, journal }, ids) = (view.classes_of(pool.id), || view.devices.keys().copied());
         Arc::new(PoolView {
+            other_class: ids().filter(|id| !view.is_in_class(*id, data.as_ref())).collect(),
+            journal_class: journal.map(|class| ids().filter(|id| view.is_in_class(*id, Some(&class))).collect()),
+            index_pool: view.index_pool(pool.id),
             epoch: view.epoch,
             table,
             before: places_before(view, pool),
@@ -220,8 +224,9 @@ pub fn stand_in_successor(view: &MetaState, holder: DeviceId, shard: ShardId) ->
     let spare = view.devices.keys().copied().filter(|device| !taken.contains(&domain_of(*device)));
     let hole = places.get(usize::from(shard.index.0)).copied().flatten();
     followed.chain(spare).chain(places.iter().flatten().copied()).find(|&device| {
-        let stays = view.devices.get(&device).is_some_and(|record| record.state != DeviceState::Out);
-        stays && Some(device) != hole && node_of(device).is_some_and(|node| answers(node.state))
+        view.is_in_for(pool.id, device)
+            && Some(device) != hole
+            && node_of(device).is_some_and(|node| answers(node.state))
     })
 }
 

@@ -8,11 +8,11 @@ use crate::redundancy::Known;
 use crate::report::Space;
 use raft_meta::options::{REBUILD_RESERVE, Target};
 use raft_meta::records::{Record, Table, Transaction};
-use raft_meta::{Command, MetaState, Pool};
+use raft_meta::{Command, MetaState, Name, Pool};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_placement::{DeviceState, FailureDomain};
+use xsan_placement::FailureDomain;
 use xsan_types::{DeviceId, PoolId};
 use xsan_wire::node::room_bytes;
 
@@ -47,15 +47,15 @@ struct Disk {
     fill_limit: u64,
 }
 
-/// The disks that take data, by failure domain.
-fn domains(view: &MetaState, known: &Known<'_>, level: FailureDomain) -> Vec<Vec<Disk>> {
+/// The disks that take data of a pool, by failure domain.
+fn domains(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Vec<Vec<Disk>> {
     let mut domains: BTreeMap<String, Vec<Disk>> = BTreeMap::new();
-    for record in view.devices.values().filter(|record| record.state == DeviceState::In && record.capacity > 0) {
+    for record in view.devices.values().filter(|record| view.is_in_for(pool.id, record.id) && record.capacity > 0) {
         let Some(node) = view.node(record.node).filter(|node| node.state.takes_data()) else { continue };
         // The metadata knows the first disk of a device: it may have grown, or been replaced.
         let capacity = known.device(record.id).map_or(record.capacity, |report| report.capacity);
         let disk = Disk { id: record.id, weight: record.capacity, fill_limit: fill_limit(capacity) };
-        domains.entry(domain(node, record.id, level)).or_default().push(disk);
+        domains.entry(domain(node, record.id, pool.failure_domain)).or_default().push(disk);
     }
     domains.into_values().collect()
 }
@@ -105,16 +105,22 @@ impl RebuildSpace {
             return None;
         }
         // Disks are marked out for all pools at once, so every pool must have enough failure domains without them.
-        let all: Vec<_> =
-            view.pools.values().map(|one| (one.scheme.width(), domains(view, known, one.failure_domain))).collect();
+        let all: Vec<_> = view.pools.values().map(|one| (one.scheme.width(), domains(view, known, one))).collect();
         let can_rebuild = |lost: &BTreeSet<DeviceId>| {
             let remains = |disks: &&Vec<Disk>| disks.iter().any(|disk| !lost.contains(&disk.id));
             all.iter().all(|(width, domains)| domains.iter().filter(remains).count() >= *width)
         };
-        let own = domains(view, known, pool.failure_domain);
+        let own = domains(view, known, pool);
         let mut covers = pool.failure_domain;
         let mut losses: Vec<BTreeSet<DeviceId>> =
             own.iter().map(|disks| disks.iter().map(|disk| disk.id).collect()).collect();
+        if view.uses_classes() && !view.are_classes_separate() {
+            let domain_of =
+                |id: &DeviceId| Some(domain(view.node(view.devices.get(id)?.node)?, *id, pool.failure_domain));
+            let mut by_domain: BTreeMap<_, BTreeSet<DeviceId>> = BTreeMap::new();
+            view.devices.keys().for_each(|id| _ = by_domain.entry(domain_of(id)).or_default().insert(*id));
+            losses = losses.iter().filter_map(|lost| by_domain.remove(&domain_of(lost.first()?))).collect();
+        }
         if !losses.iter().all(can_rebuild) {
             let largest = own.iter().filter_map(|disks| disks.iter().max_by_key(|disk| disk.weight));
             losses = largest.map(|disk| BTreeSet::from([disk.id])).filter(can_rebuild).collect();
@@ -131,12 +137,12 @@ impl RebuildSpace {
     }
 }
 
-/// What the volumes of all pools store, which share the disks. Unlike the usage of devices, it does not change while a host is
+/// For each pool, what the volumes of all pools store on its disks. Unlike the usage of devices, it does not change while a host is
 /// offline or data moves.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    raw_stored_bytes: u64,
-    raw_needed_bytes: u64,
+    raw_stored_bytes: BTreeMap<PoolId, u64>,
+    raw_needed_bytes: BTreeMap<PoolId, u64>,
     /// The space of every volume is known. Otherwise the figures are lower bounds.
     pub is_complete: bool,
 }
@@ -152,7 +158,11 @@ impl Usage {
                 None => usage.is_complete = false,
             }
         }
-        usage
+        Self {
+            raw_stored_bytes: with_neighbors(view, &usage.raw_stored_bytes),
+            raw_needed_bytes: with_neighbors(view, &usage.raw_needed_bytes),
+            ..usage
+        }
     }
 
     fn add(&mut self, pool: &Pool, space: &Space) {
@@ -164,25 +174,50 @@ impl Usage {
         };
         let needed =
             space.stored_bytes.saturating_sub(space.cleanable_bytes()).saturating_sub(space.unclassified_bytes);
-        self.raw_stored_bytes = self.raw_stored_bytes.saturating_add(raw(space.stored_bytes));
-        self.raw_needed_bytes = self.raw_needed_bytes.saturating_add(raw(needed));
+        for (sums, bytes) in [(&mut self.raw_stored_bytes, space.stored_bytes), (&mut self.raw_needed_bytes, needed)] {
+            let sum = sums.entry(pool.id).or_default();
+            *sum = sum.saturating_add(raw(bytes));
+        }
     }
 
     /// How much of `pool` it takes, with all garbage.
     #[must_use]
     pub fn stored_bytes(&self, pool: &Pool) -> u64 {
-        guest_bytes(pool, self.raw_stored_bytes)
+        guest_bytes(pool, &self.raw_stored_bytes)
     }
 
     /// The same without what the cleaner can free.
     #[must_use]
     pub fn needed_bytes(&self, pool: &Pool) -> u64 {
-        guest_bytes(pool, self.raw_needed_bytes)
+        guest_bytes(pool, &self.raw_needed_bytes)
     }
 }
 
-fn guest_bytes(pool: &Pool, raw_bytes: u64) -> u64 {
-    raw_bytes.saturating_mul(pool.scheme.k() as u64) / pool.scheme.width() as u64
+/// Adds to the raw bytes of each pool those of the others on its disks. A pool without a class is spread over all disks by their
+/// size, so it is as full as the fullest class.
+fn with_neighbors(view: &MetaState, own: &BTreeMap<PoolId, u64>) -> BTreeMap<PoolId, u64> {
+    let mut by_class: BTreeMap<Option<Name>, u128> = BTreeMap::new();
+    for (pool, bytes) in own {
+        *by_class.entry(view.classes_of(*pool).data).or_default() += u128::from(*bytes);
+    }
+    let capacity = |class: &Option<Name>| {
+        let devices =
+            view.devices.values().filter(|it| !view.is_given_up(it.id) && view.is_in_class(it.id, class.as_ref()));
+        devices.map(|device| u128::from(device.capacity)).sum::<u128>().max(1)
+    };
+    let unrestricted = by_class.remove(&None).unwrap_or(0);
+    let of_pool = |pool: &PoolId| {
+        let class = view.classes_of(*pool).data;
+        let scaled = |(of, bytes): (&Option<Name>, &u128)| bytes.saturating_mul(capacity(&class)) / capacity(of);
+        let restricted = by_class.iter().filter(|(other, _)| class.is_none() || class == **other).map(scaled).max();
+        let all = scaled((&None, &unrestricted)).saturating_add(restricted.unwrap_or(0));
+        (*pool, u64::try_from(all).unwrap_or(u64::MAX))
+    };
+    view.pools.keys().map(of_pool).collect()
+}
+
+fn guest_bytes(pool: &Pool, raw_bytes: &BTreeMap<PoolId, u64>) -> u64 {
+    raw_bytes.get(&pool.id).copied().unwrap_or(0).saturating_mul(pool.scheme.k() as u64) / pool.scheme.width() as u64
 }
 
 /// The limit on the data of a pool with a rebuild reserve. The leader records it; see docs/format/records.md.
@@ -228,7 +263,7 @@ impl Limit {
     fn next(view: &MetaState, known: &Known<'_>, usage: &Usage, pool: &Pool) -> Option<Self> {
         let (old, space, needed) =
             (Self::of(view, pool.id), RebuildSpace::of(view, known, pool), usage.needed_bytes(pool));
-        let mut disks = view.devices.values().filter(|record| record.state == DeviceState::In);
+        let mut disks = view.devices.values().filter(|record| view.is_in_for(pool.id, record.id));
         let is_settled = usage.is_complete
             && view.set_aside.is_empty()
             && pool.next.is_none()
@@ -253,25 +288,40 @@ impl Limit {
     }
 }
 
-/// The share of each device's capacity within which the cleaner keeps the data of all pools.
+/// A pool with a reserve that a change of classes leaves nearly full, and fuller than it is.
 #[must_use]
-pub fn fill_percent(view: &MetaState) -> u8 {
-    view.pools.keys().filter_map(|pool| Limit::of(view, *pool)).map(|limit| limit.fill_percent).min().unwrap_or(100)
+pub fn crowded_by<'a>(before: &'a MetaState, after: &MetaState, known: &Known<'_>) -> Option<&'a Pool> {
+    let percent = |view: &MetaState, pool: &Pool| {
+        let usable_bytes = RebuildSpace::of(view, known, pool)?.usable_bytes();
+        Usage::of(view, known).needed_bytes(pool).saturating_mul(100).checked_div(usable_bytes)
+    };
+    let mut pools = before.pools.values().filter(|pool| is_enabled(before, pool.id));
+    pools.find(|pool| percent(after, pool) > percent(before, pool).max(Some(NEARFULL_PERCENT - 1)))
 }
 
-/// The limits of the pools that have volumes. The data of all pools counts against each.
+/// The share of each device's capacity within which the cleaner keeps the data of a pool.
+#[must_use]
+pub fn fill_percent(view: &MetaState, pool: PoolId) -> u8 {
+    let neighbors = view.pools.keys().filter(|other| is_enabled(view, **other) && view.share_devices(pool, **other));
+    neighbors.filter_map(|pool| Limit::of(view, *pool)).map(|limit| limit.fill_percent).min().unwrap_or(100)
+}
+
+/// The limits of the pools that have volumes. The data of all pools on the same disks counts against each.
 pub fn limits_in_use(view: &MetaState) -> impl Iterator<Item = (&Pool, Limit)> {
     let limits = view.pools.values().filter_map(|pool| Some((pool, Limit::of(view, pool.id)?)));
     limits.filter(|(pool, _)| view.volumes_in(pool.id).next().is_some())
 }
 
-/// Whether a reserve was kept for this loss, and the needed data still fits on the remaining disks.
+/// The `lost` devices, without those for which a reserve was kept and whose needed data still fits on the remaining disks.
 #[must_use]
-pub fn covers(view: &MetaState, known: &Known<'_>, lost: &BTreeSet<DeviceId>) -> bool {
-    limits_in_use(view).any(|(pool, limit)| {
-        limit.fill_percent < 100
-            && limit.limit_bytes <= bytes_without(pool, &domains(view, known, pool.failure_domain), lost)
-    })
+pub fn uncovered(view: &MetaState, known: &Known<'_>, lost: &BTreeSet<DeviceId>) -> BTreeSet<DeviceId> {
+    let mut left = lost.clone();
+    for (pool, limit) in limits_in_use(view) {
+        if limit.fill_percent < 100 && limit.limit_bytes <= bytes_without(pool, &domains(view, known, pool), lost) {
+            left.retain(|device| !view.is_eligible(pool.id, *device));
+        }
+    }
+    left
 }
 
 /// The command that brings the recorded limits up to date, if they are not.

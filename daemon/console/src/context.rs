@@ -57,7 +57,7 @@ impl Context {
     }
 
     pub(crate) fn pool_names(&self) -> Vec<String> {
-        self.status.pools.iter().map(|pool| pool.name.clone()).collect()
+        self.status.pools.iter().filter(|pool| pool.index_of.is_none()).map(|pool| pool.name.clone()).collect()
     }
 
     pub(crate) fn policy_names(&self) -> Vec<String> {

@@ -99,8 +99,10 @@ fn serves(report: &NodeReport, device: DeviceId) -> bool {
 pub struct Prospect {
     /// The remaining delay of each device that will be marked out automatically.
     pub left: BTreeMap<DeviceId, Duration>,
-    /// Why no device can be marked out when its delay ends.
+    /// Why devices cannot be marked out when their delay ends.
     pub obstacle: Option<String>,
+    /// The devices to which no obstacle applies.
+    pub unhindered: BTreeSet<DeviceId>,
     /// Offline devices without data. A rebuild does not count on their space.
     pub unused: BTreeSet<DeviceId>,
 }
@@ -108,11 +110,15 @@ pub struct Prospect {
 impl Prospect {
     /// The devices to mark out now. Unused devices of their nodes are included, or the rebuild would be planned onto them.
     fn due(&self, view: &MetaState) -> BTreeSet<DeviceId> {
-        let due: BTreeSet<DeviceId> =
-            self.left.iter().filter(|(_, left)| left.is_zero()).map(|(device, _)| *device).collect();
+        let due: BTreeSet<DeviceId> = self
+            .left
+            .iter()
+            .filter(|(device, left)| left.is_zero() && self.unhindered.contains(device))
+            .map(|(device, _)| *device)
+            .collect();
         let node = |device: &DeviceId| view.devices.get(device).map(|record| record.node);
         let beside = self.unused.iter().filter(|unused| due.iter().any(|device| node(device) == node(unused)));
-        due.iter().chain(beside).copied().filter(|_| self.obstacle.is_none()).collect()
+        due.iter().chain(beside).copied().filter(|device| self.unhindered.contains(device)).collect()
     }
 }
 
@@ -123,8 +129,19 @@ pub fn prospect(view: &MetaState, reports: &[&NodeReport], away: &BTreeMap<Devic
     let missing: BTreeSet<DeviceId> = away.keys().copied().filter(is_in).collect();
     let wait = |device: &DeviceId| Some((*device, patience(view, *device)?.saturating_sub(away[device])));
     let left: BTreeMap<DeviceId, Duration> = missing.iter().filter_map(wait).collect();
-    let obstacle = if left.is_empty() { None } else { obstacle(view, reports, &missing) };
-    Prospect { left, obstacle, unused: missing.into_iter().filter(|device| !view.is_placed(*device)).collect() }
+    let mut classes: BTreeMap<_, BTreeSet<DeviceId>> = BTreeMap::new();
+    for &device in missing.iter().filter(|_| !left.is_empty()) {
+        classes.entry(view.class_of(device).filter(|_| view.are_classes_separate())).or_default().insert(device);
+    }
+    let unused = missing.iter().copied().filter(|device| !view.is_placed(*device)).collect();
+    let mut prospect = Prospect { left, unused, ..Prospect::default() };
+    for leaving in classes.into_values() {
+        match obstacle(view, reports, &missing, &leaving) {
+            None => prospect.unhindered.extend(leaving),
+            reason => prospect.obstacle = reason,
+        }
+    }
+    prospect
 }
 
 /// The state of the rebuild of these devices; `None` if none of their data is offline.
@@ -147,7 +164,8 @@ pub fn rebuild(
         return (!aside.is_empty()).then_some(if is_running { Rebuild::Runs } else { Rebuild::Done });
     };
     let left = devices.iter().filter_map(|device| prospect.left.get(device)).max();
-    Some(match (left, &prospect.obstacle) {
+    let is_hindered = |device| prospect.left.contains_key(device) && !prospect.unhindered.contains(device);
+    Some(match (left, prospect.obstacle.as_ref().filter(|_| devices.iter().any(is_hindered))) {
         (Some(_), Some(obstacle)) => Rebuild::ByHand { reason: obstacle.clone() },
         (Some(left), None) => Rebuild::Waits { seconds: left.as_secs() },
         (None, _) => {
@@ -155,7 +173,7 @@ pub fn rebuild(
             let reason = format!(
                 "automatic rebuild is disabled for pool {0} (to enable it, run `xsan pool set {0} \
                  --rebuild-after 10m` when all hosts are up)",
-                pool.name
+                view.managing_pool(pool).name
             );
             Rebuild::ByHand { reason }
         }
@@ -173,13 +191,20 @@ fn patience(view: &MetaState, device: DeviceId) -> Option<Duration> {
     pools?.into_iter().max().map(|most| most.max(maintenance.unwrap_or_default()))
 }
 
-fn obstacle(view: &MetaState, reports: &[&NodeReport], missing: &BTreeSet<DeviceId>) -> Option<String> {
+/// Why `leaving`, a subset of `missing`, cannot be marked out.
+fn obstacle(
+    view: &MetaState,
+    reports: &[&NodeReport],
+    missing: &BTreeSet<DeviceId>,
+    leaving: &BTreeSet<DeviceId>,
+) -> Option<String> {
     if view.is_paused(Job::Moves) {
         return Some("rebalancing is paused (run `xsan job resume moves`)".to_owned());
     }
     let topology = view.topology().ok()?;
     let devices: Vec<_> = topology.devices().iter().filter(|device| missing.contains(&device.id)).collect();
-    for pool in view.pools.values() {
+    let mut pools = view.pools.values().filter(|pool| leaving.iter().any(|device| view.is_on(pool, *device)));
+    for pool in pools.clone() {
         let of_it: Vec<_> = devices.iter().filter(|device| view.is_on(pool, device.id)).collect();
         let shares_domain = |one, other| topology.share_domain(one, other, pool.failure_domain);
         let domains = |is_counted: &dyn Fn(DeviceId) -> bool| {
@@ -199,15 +224,14 @@ fn obstacle(view: &MetaState, reports: &[&NodeReport], missing: &BTreeSet<Device
     for record in after.devices.values_mut().filter(|record| missing.contains(&record.id)) {
         record.state = DeviceState::Out;
     }
-    let mut pools = view.pools.values().filter(|pool| missing.iter().any(|device| view.is_on(pool, *device)));
-    pools.find_map(|pool| misfit(&after, pool)).or_else(|| check_room_for_rebuild(view, reports, missing).err())
+    pools.find_map(|pool| misfit(&after, pool)).or_else(|| check_room_for_rebuild(view, reports, leaving).err())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::headroom::check_room;
-    use raft_meta::AckPolicy;
+    use raft_meta::{AckPolicy, ClassCommand};
     use xsan_api::DeviceIo;
     use xsan_cluster::report::DeviceReport;
     use xsan_types::{ClusterId, NodeId, PoolId, Scheme};
@@ -241,6 +265,26 @@ mod tests {
         state.apply(&pool).expect("a pool");
         state.apply(&Command::SetRebuildAfter { pool: PoolId(1), seconds: 600 }).expect("set");
         state
+    }
+
+    #[test]
+    fn a_class_without_a_spare_host_does_not_hinder_the_rebuild_of_another() {
+        let (mut state, name) = (cluster(5), |text: &str| text.parse::<raft_meta::Name>().expect("a name"));
+        let detected = (1..=5).map(|number| (device(number), name(if number < 3 { "ssd" } else { "hdd" }))).collect();
+        let classes = raft_meta::Classes { data: Some(name("hdd")), journal: Some(name("ssd")) };
+        let scheme = state.pools[&PoolId(1)].scheme;
+        for command in [
+            Command::DeletePool { pool: PoolId(1) },
+            ClassCommand::Detected(detected).into(),
+            ClassCommand::CreatePool { name: name("bulk"), scheme, failure_domain: None, classes }.into(),
+        ] {
+            state.apply(&command).expect("applied");
+        }
+        [1, 5].into_iter().for_each(|node| down(&mut state, node));
+        let away = [1, 5].map(|number| (device(number), Duration::from_secs(600))).into();
+        let prospect = prospect(&state, &reports(&state, GIB).all().collect::<Vec<_>>(), &away);
+        assert_eq!(prospect.due(&state), [device(5)].into());
+        assert!(matches!(rebuild(&state, &away, &prospect, &[device(1)]), Some(Rebuild::ByHand { .. })));
     }
 
     fn down(state: &mut MetaState, node: u32) {

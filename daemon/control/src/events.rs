@@ -251,6 +251,18 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
     }
     for pool in now.pools.values().filter(|pool| before.pools.contains_key(&pool.id)) {
         let name = pool.name.to_string();
+        let classes = now.classes_of(pool.id);
+        if before.classes_of(pool.id) != classes && now.data_pool(pool.id).is_none() {
+            let (data, journal) = (
+                classes.data.as_ref().map_or("any", |it| it.as_str()),
+                classes.journal.as_ref().map_or("none", |it| it.as_str()),
+            );
+            told.push((
+                "pool_set",
+                name.clone(),
+                format!("pool {name}: class set to {data}, journal class to {journal}"),
+            ));
+        }
         if before.on_full(pool.id) != now.on_full(pool.id) {
             let text = format!("pool {name}: on-full set to {}", now.on_full(pool.id));
             told.push(("pool_set", name.clone(), text));

@@ -1,6 +1,6 @@
 //! Checks whether the data of devices fits on the others, before they are drained or marked out.
 
-use raft_meta::{DeviceRecord, MetaState, NodeState, Pool};
+use raft_meta::{ClassCommand, DeviceRecord, MetaState, Name, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use xsan_cluster::error::ClusterError;
@@ -49,12 +49,12 @@ fn without(view: &MetaState, out: &BTreeSet<DeviceId>) -> MetaState {
     for record in after.devices.values_mut().filter(|record| out.contains(&record.id)) {
         record.state = DeviceState::Out;
     }
-    if let Ok(topology) = after.topology() {
-        for pool in after.pools.values_mut() {
-            let table = pool.places();
-            let placed = assign_with_holes(&topology, table.shape(), pool.scheme.k(), Some(table));
-            pool.next = placed.ok().map(Arc::new);
-        }
+    for pool in view.pools.values() {
+        let table = pool.places();
+        let placed = after
+            .topology_of(pool.id)
+            .and_then(|it| assign_with_holes(&it, table.shape(), pool.scheme.k(), Some(table)));
+        after.pools.insert(pool.id, Pool { next: placed.ok().map(Arc::new), ..pool.clone() });
     }
     after
 }
@@ -102,7 +102,7 @@ pub fn check_replacement(view: &MetaState, device: DeviceId, node: NodeId) -> Re
 
 /// How many of a pool's failure domains have a device that is in.
 pub(crate) fn domains(view: &MetaState, pool: &Pool) -> usize {
-    let usable = view.devices.values().filter(|device| device.state == DeviceState::In);
+    let usable = view.devices.values().filter(|device| view.is_in_for(pool.id, device.id));
     let domains = usable.filter_map(|device| Some(domain(view.node(device.node)?, device.id, pool.failure_domain)));
     domains.collect::<BTreeSet<_>>().len()
 }
@@ -110,9 +110,10 @@ pub(crate) fn domains(view: &MetaState, pool: &Pool) -> usize {
 /// Why a pool does not fit on the devices that are in.
 #[must_use]
 pub fn misfit(view: &MetaState, pool: &Pool) -> Option<String> {
-    let (topology, table) = (view.topology().ok()?, pool.places());
+    let (topology, table) = (view.topology_of(pool.id).ok()?, pool.places());
     let error = assign_with_holes(&topology, table.shape(), table.width, Some(table)).err()?;
-    Some(format!("pool {} does not fit on the remaining devices: {error}", pool.name))
+    let class = view.classes_of(pool.id).data.map(|class| format!(" of class {class}")).unwrap_or_default();
+    Some(format!("pool {} does not fit on the remaining devices{class}: {error}", pool.name))
 }
 
 /// Whether a device keeps shards for its return that it frees when it is sent others. Not before its rebuild has ended.
@@ -127,8 +128,13 @@ struct Usage {
     capacities: BTreeMap<DeviceId, u64>,
     used: BTreeMap<DeviceId, u64>,
     full: BTreeSet<DeviceId>,
-    /// The average size of a position.
-    position_bytes: u64,
+    /// The average size of a position, by [`class_of`].
+    position_bytes: BTreeMap<Option<Name>, u64>,
+}
+
+/// The class of a device, if classes make a difference to any pool.
+fn class_of(view: &MetaState, device: DeviceId) -> Option<Name> {
+    view.uses_classes().then(|| view.class_of(device)).flatten()
 }
 
 fn count(counts: &BTreeMap<DeviceId, u64>, device: DeviceId) -> u64 {
@@ -142,16 +148,28 @@ impl Usage {
         let known = view.devices.values().map(|record| (record.id, record.capacity));
         let capacities = known.chain(reported().map(|device| (device.id, device.capacity))).collect();
         let counted = reported().filter(|device| !keeps_spare_shards(view, device.id));
-        let mut used: BTreeMap<DeviceId, u64> = counted.map(|device| (device.id, device.used)).collect();
+        let used: BTreeMap<DeviceId, u64> = counted.map(|device| (device.id, device.used)).collect();
         // Data is spread evenly, so the usage of a device without a report follows from its positions.
         let positions = positions(view);
-        let reported_positions: u64 = used.keys().map(|&device| count(&positions, device)).sum();
-        let position_bytes = used.values().sum::<u64>().checked_div(reported_positions).unwrap_or(0);
-        for (device, positions) in positions {
-            used.entry(device).or_insert(positions * position_bytes);
-        }
+        let mean = |is_counted: &dyn Fn(DeviceId) -> bool| {
+            let counted = || used.iter().filter(|(device, _)| is_counted(**device));
+            let reported_positions = counted().map(|(device, _)| count(&positions, *device)).sum();
+            counted().map(|(_, bytes)| bytes).sum::<u64>().checked_div(reported_positions).unwrap_or(0)
+        };
+        let classes: BTreeSet<_> = view.devices.keys().map(|device| class_of(view, *device)).collect();
+        let of_class = |class: Option<Name>| (class.clone(), mean(&|device| class_of(view, device) == class));
+        let position_bytes = classes.into_iter().map(of_class).collect();
         let full = reported().filter(|device| device.is_full()).map(|device| device.id).collect();
-        Self { capacities, used, full, position_bytes }
+        let mut usage = Self { capacities, used, full, position_bytes };
+        for (device, positions) in positions {
+            let estimate = positions * usage.position_bytes(view, device);
+            usage.used.entry(device).or_insert(estimate);
+        }
+        usage
+    }
+
+    fn position_bytes(&self, view: &MetaState, device: DeviceId) -> u64 {
+        self.position_bytes.get(&class_of(view, device)).copied().unwrap_or(0)
     }
 
     /// The free space that each node lacks for the data of the devices `out`.
@@ -163,7 +181,8 @@ impl Usage {
         let before = positions(view);
         let mut nodes = BTreeMap::new();
         for (device, positions) in positions(&after) {
-            let gets = positions.saturating_sub(count(&before, device) + count(&kept, device)) * self.position_bytes;
+            let gets = positions.saturating_sub(count(&before, device) + count(&kept, device))
+                * self.position_bytes(view, device);
             let limit = fill_limit(count(&self.capacities, device));
             let missing = (count(&self.used, device) + gets).saturating_sub(limit);
             if let Some(record) = view.devices.get(&device).filter(|_| gets > 0 && missing > 0) {
@@ -174,7 +193,13 @@ impl Usage {
     }
 
     /// The cluster after a disk of `bytes` was added to each of `nodes`, and the data was rebalanced.
-    fn with_disks(&self, view: &MetaState, nodes: &BTreeSet<NodeId>, bytes: u64) -> (MetaState, Self) {
+    fn with_disks(
+        &self,
+        view: &MetaState,
+        nodes: &BTreeSet<NodeId>,
+        bytes: u64,
+        class: Option<Name>,
+    ) -> (MetaState, Self) {
         let (mut grown, mut usage) = (view.clone(), self.clone());
         // The logs and superblocks take a part of the disk.
         let capacity = bytes - bytes / 128 - (4 << 20);
@@ -182,6 +207,10 @@ impl Usage {
         for (&node, id) in nodes.iter().zip(unused) {
             grown.devices.insert(id, DeviceRecord { id, node, capacity, state: DeviceState::In });
             usage.capacities.insert(id, capacity);
+            if let Some(class) = &class {
+                // It is never refused.
+                let _ = grown.apply(&ClassCommand::Detected([(id, class.clone())].into()).into());
+            }
         }
         let mut grown = without(&grown, &BTreeSet::new());
         for pool in grown.pools.values_mut() {
@@ -191,8 +220,10 @@ impl Usage {
         }
         let (before, after) = (positions(view), positions(&grown));
         for &device in grown.devices.keys() {
-            let used = count(&self.used, device) + count(&after, device) * self.position_bytes;
-            usage.used.insert(device, used.saturating_sub(count(&before, device) * self.position_bytes));
+            let used = count(&self.used, device) + count(&after, device) * self.position_bytes(&grown, device);
+            usage
+                .used
+                .insert(device, used.saturating_sub(count(&before, device) * self.position_bytes(&grown, device)));
         }
         (grown, usage)
     }
@@ -206,10 +237,11 @@ impl Usage {
         shortfall: &BTreeMap<NodeId, u64>,
     ) -> Option<(u64, BTreeSet<NodeId>)> {
         let mut nodes: BTreeSet<NodeId> = shortfall.keys().copied().collect();
-        let least = shortfall.values().copied().chain([self.position_bytes, DISK_BYTES_MIN]).max()?;
+        let least =
+            shortfall.values().copied().chain([self.position_bytes(view, *out.first()?), DISK_BYTES_MIN]).max()?;
         let powers = (least.checked_next_power_of_two()?.ilog2()..62).map(|exponent| 1_u64 << exponent);
         for bytes in powers.flat_map(|bytes| [bytes, bytes / 2 * 3]).take(SIZES_TRIED) {
-            let (grown, usage) = self.with_disks(view, &nodes, bytes);
+            let (grown, usage) = self.with_disks(view, &nodes, bytes, class_of(view, *out.first()?));
             let left = usage.shortfall(&grown, out);
             if left.is_empty() {
                 // The real disks get other identities, and therefore slightly different positions.
@@ -231,6 +263,12 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     if shortfall.is_empty() {
         return Ok(());
     }
+    // The advice is for one class at a time.
+    let classes: BTreeSet<_> = out.iter().map(|device| class_of(view, *device)).collect();
+    for class in classes.iter().filter(|_| classes.len() > 1) {
+        check_room(view, reports, &out.iter().copied().filter(|device| class_of(view, *device) == *class).collect())?;
+    }
+    let class = out.first().and_then(|device| class_of(view, *device)).map(|class| format!(" of class {class}"));
     let names = |nodes: &mut dyn Iterator<Item = &NodeId>| {
         let names: BTreeSet<String> = nodes.map(|node| node_name(view, *node)).collect();
         Vec::from_iter(names).join(", ")
@@ -241,7 +279,12 @@ pub fn check_room(view: &MetaState, reports: &[&NodeReport], out: &BTreeSet<Devi
     let add = match usage.sufficient_disks(view, out, &shortfall) {
         Some((bytes, nodes)) => {
             let each = if nodes.len() > 1 { "each of " } else { "" };
-            format!("add a disk of at least {} to {each}{}", format_bytes(bytes), names(&mut nodes.iter()))
+            format!(
+                "add a disk of at least {}{} to {each}{}",
+                format_bytes(bytes),
+                class.unwrap_or_default(),
+                names(&mut nodes.iter())
+            )
         }
         None => "add hosts".to_owned(),
     };
@@ -259,11 +302,11 @@ pub(crate) fn check_room_for_rebuild(
     reports: &[&NodeReport],
     out: &BTreeSet<DeviceId>,
 ) -> Result<(), String> {
-    let has_limit = reserve::limits_in_use(view).next().is_some();
-    if has_limit && reserve::covers(view, &Known::new(view, reports.iter().copied()), out) {
-        return Ok(());
+    if reserve::limits_in_use(view).next().is_none() {
+        return check_room(view, reports, out);
     }
-    check_room(view, reports, out)
+    let uncovered = reserve::uncovered(view, &Known::new(view, reports.iter().copied()), out);
+    if uncovered.is_empty() { Ok(()) } else { check_room(view, reports, &uncovered) }
 }
 
 #[cfg(test)]

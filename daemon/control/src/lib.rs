@@ -4,6 +4,7 @@
 
 pub mod absence;
 pub mod backups;
+pub mod classes;
 pub mod events;
 pub mod headroom;
 pub mod health;

@@ -19,9 +19,9 @@ const OFFLINE_MAX: Duration = Duration::from_secs(600);
 pub fn next_plan(view: &MetaState, pool: &Pool, reports: &Reports) -> Option<Command> {
     let targets = pool.places().devices();
     let state_of = |device: &DeviceId| Some(view.node(view.devices.get(device)?.node)?.state);
-    let needs_move = |(id, state): (&DeviceId, DeviceState)| match state {
-        DeviceState::Out => targets.contains(id),
-        DeviceState::In => {
+    let needs_move = |id: &DeviceId| match view.is_in_for(pool.id, *id) {
+        false => targets.contains(id),
+        true => {
             (!targets.contains(id) || view.has_former_positions(pool.id, *id)) && state_of(id) == Some(NodeState::Up)
         }
     };
@@ -29,7 +29,7 @@ pub fn next_plan(view: &MetaState, pool: &Pool, reports: &Reports) -> Option<Com
         || view.shared_positions(pool) > 0
         || !view.lost_targets(pool).is_empty()
         || view.split_count(pool).is_some()
-        || view.devices.iter().map(|(id, record)| (id, record.state)).any(needs_move);
+        || view.devices.keys().any(needs_move);
     // The devices of a replaced host accept no data until it has joined, but they keep their positions.
     let is_joining = targets.iter().any(|device| state_of(device) == Some(NodeState::Joining));
     if !is_wanted || is_joining || view.is_paused(Job::Moves) {

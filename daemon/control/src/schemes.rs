@@ -1,6 +1,6 @@
 //! Compares redundancy schemes, by creating a pool of each in a copy of the metadata.
 
-use raft_meta::{AckPolicy, Command, MetaState, Name, Outcome};
+use raft_meta::{ClassCommand, Classes, MetaState, Name, Outcome};
 use std::collections::BTreeSet;
 use xsan_api::{SchemeOutlook, Schemes};
 use xsan_cluster::ClusterError;
@@ -17,13 +17,25 @@ const ERASURE_CODES: [(u8, u8); 7] = [(2, 1), (2, 2), (3, 2), (4, 1), (4, 2), (6
 /// What new pools would offer. `recommend` returns the default scheme for a number of failure domains.
 #[must_use]
 pub fn compare(facts: &Facts, requested: Option<FailureDomain>, recommend: fn(usize) -> Scheme) -> Schemes {
+    compare_in(facts, requested, None, recommend)
+}
+
+/// The same for pools of one class.
+#[must_use]
+pub fn compare_in(
+    facts: &Facts,
+    requested: Option<FailureDomain>,
+    class: Option<&Name>,
+    recommend: fn(usize) -> Scheme,
+) -> Schemes {
     let view = &facts.view;
     let failure_domain = match requested.unwrap_or(FailureDomain::Node) {
         // Nodes of one host fail together.
         FailureDomain::Node if !view.single_host => FailureDomain::Host,
         other => other,
     };
-    let devices = view.devices.values().filter(|device| device.state == DeviceState::In);
+    let devices =
+        view.devices.values().filter(|device| device.state == DeviceState::In && view.is_in_class(device.id, class));
     let domains = devices.filter_map(|device| {
         view.node(device.node)
             .filter(|node| node.state.takes_data())
@@ -31,7 +43,7 @@ pub fn compare(facts: &Facts, requested: Option<FailureDomain>, recommend: fn(us
     });
     let (domains, known) = (domains.collect::<BTreeSet<_>>().len(), Known::new(view, facts.reports()));
     let outlook = |scheme: Scheme| {
-        let room = room(view, &known, scheme, failure_domain);
+        let room = room(view, &known, scheme, failure_domain, class);
         SchemeOutlook {
             scheme,
             option: match scheme.is_replica() {
@@ -51,11 +63,17 @@ pub fn compare(facts: &Facts, requested: Option<FailureDomain>, recommend: fn(us
     Schemes { failure_domain, domains, schemes: schemes.map(outlook).collect() }
 }
 
-fn room(view: &MetaState, known: &Known<'_>, scheme: Scheme, domain: FailureDomain) -> Result<Room, ClusterError> {
+fn room(
+    view: &MetaState,
+    known: &Known<'_>,
+    scheme: Scheme,
+    domain: FailureDomain,
+    class: Option<&Name>,
+) -> Result<Room, ClusterError> {
     let mut unused = (0..=view.pools.len()).map(|number| format!("p{number}"));
     let name: Name = unused.find(|name| view.pool_named(name).is_none()).unwrap_or_default().parse()?;
-    let create =
-        Command::CreatePool { name, scheme, failure_domain: Some(domain), pg_count: None, ack: AckPolicy::Replicated };
+    let classes = Classes { data: class.cloned(), journal: None };
+    let create = ClassCommand::CreatePool { name, scheme, failure_domain: Some(domain), classes }.into();
     let mut after = view.clone();
     match after.apply(&create)? {
         Outcome::Pool(pool) => Ok(Room::of(&after, known, &after.pools[&pool])),

@@ -60,7 +60,8 @@ pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, poo
     if served.any(|(id, told)| told.reason.as_ref() == Some(&no_room) && is_own(*id)) {
         return 100;
     }
-    let of_limit = limits_in_use(view).map(|(pool, limit)| limit.percent(Usage::of(view, known).needed_bytes(pool)));
+    let limits = limits_in_use(view).filter(|(other, _)| view.share_devices(pool.id, other.id));
+    let of_limit = limits.map(|(pool, limit)| limit.percent(Usage::of(view, known).needed_bytes(pool)));
     of_limit.fold(Room::of(view, known, pool).taken_percent(), u64::max)
 }
 

@@ -52,7 +52,8 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
             let nodes = names_of_nodes(facts, &verdict.damaged).join(", ");
             costs.push(format!("pool {}: disks of {nodes} have damaged shards and count as offline", pool.name));
         }
-        if pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
+        let has_data = view.data_pool(pool.id).is_none();
+        if has_data && pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
             // RFC 0013: no copy may take the place of what has more redundancy.
             costs.push(format!(
                 "pool {}: overwritten or trimmed data would not be reclaimed until all hosts are back online",

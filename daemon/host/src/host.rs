@@ -260,10 +260,11 @@ impl Host {
         self.add_tasks(leader::start(self));
     }
 
-    /// Starts to read the SMART data of the disks, which needs a real machine.
+    /// Starts to read the SMART data and the classes of the disks, which needs a real machine.
     pub(crate) fn start_disk_checks(self: &Arc<Self>) {
         let checks = Arc::clone(&self.telemetry).check_disks(Arc::<Self>::clone(self));
-        self.add_tasks([self.env().spawn("disk checks", checks)]);
+        let classes = Arc::clone(&self.telemetry).detect_classes(Arc::<Self>::clone(self));
+        self.add_tasks([self.env().spawn("disk checks", checks), self.env().spawn("device classes", classes)]);
     }
 
     /// Starts the tasks of an embedded node whose storage was opened.

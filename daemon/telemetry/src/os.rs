@@ -86,6 +86,26 @@ async fn finish(child: &mut Child) -> std::io::Result<Smart> {
     Ok(smart::decode(&output, child.wait().await?.code()))
 }
 
+/// The class of the device at `path`. Virtual disks and files count as SSDs, because hypervisors call most disks rotational.
+pub(crate) fn detect_class(path: PathBuf) -> Option<&'static str> {
+    let real = path.canonicalize().ok()?;
+    let is_device = real.metadata().ok()?.file_type().is_block_device();
+    Some(if is_device { class_of(&Path::new("/sys/class/block").join(real.file_name()?)) } else { "ssd" })
+}
+
+/// A device of LVM, dm-crypt or MD has the class of its slowest disk.
+fn class_of(entry: &Path) -> &'static str {
+    match physical_disk(entry) {
+        Some((DiskKind::Hdd, _)) => "hdd",
+        Some((DiskKind::Nvme, _)) => "nvme",
+        _ => {
+            let below = std::fs::read_dir(entry.join("slaves")).into_iter().flatten().flatten();
+            let below: Vec<_> = below.map(|disk| class_of(&disk.path())).collect();
+            ["hdd", "ssd", "nvme"].into_iter().find(|class| below.contains(class)).unwrap_or("ssd")
+        }
+    }
+}
+
 /// The kind of a device, and the absolute path of the physical disk or else of the device.
 fn identify(path: PathBuf) -> (DiskKind, PathBuf) {
     let Ok(real) = path.canonicalize() else { return (DiskKind::Unknown, std::path::absolute(&path).unwrap_or(path)) };
@@ -141,6 +161,12 @@ mod tests {
         let disk = |kind, path: &str| Some((kind, PathBuf::from(path)));
         let (hdd, ssd) = (disk(DiskKind::Hdd, "/dev/sda"), disk(DiskKind::Ssd, "/dev/sdb"));
         assert_eq!(found, [hdd, ssd, disk(DiskKind::Nvme, "/dev/nvme0n1"), None, None]);
+        std::fs::create_dir(at("dm-0").join("slaves")).expect("a directory");
+        std::os::unix::fs::symlink(at("sda"), at("dm-0").join("slaves/sda")).expect("a link");
+        assert_eq!(
+            ["sda", "sdb", "nvme0n1", "dm-0", "vda"].map(|disk| class_of(&at(disk))),
+            ["hdd", "ssd", "nvme", "hdd", "ssd"]
+        );
         for (disk, vendor) in [("host3/session1/sdc", "LIO-ORG \n"), ("sdd", "VMware  \n")] {
             for (directory, file, text) in [("queue", "rotational", "1\n"), ("device", "vendor", vendor)] {
                 std::fs::create_dir_all(at(disk).join(directory)).expect("a directory");

@@ -6,6 +6,7 @@ use crate::lock;
 use crate::os::Smartctl;
 use crate::shared::Shared;
 use crate::snapshot::{self, Snapshot};
+use raft_meta::format::CLASSES_SINCE;
 use raft_meta::{BackupSchedule, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -27,6 +28,8 @@ const HISTORY_MAX_AGE: Duration = Duration::from_secs(60);
 const CHECK_EVERY: Duration = Duration::from_secs(3600);
 /// ...unless the last attempt gave no verdict, or a warning that may be temporary.
 const RECHECK_AFTER: Duration = Duration::from_secs(300);
+/// While a device without a class is not open, or there is no quorum.
+const DETECT_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// How long requests share the listing of a backup repository.
 const LISTING_MAX_AGE: Duration = Duration::from_secs(60);
 
@@ -147,6 +150,33 @@ impl Telemetry {
                 lock(&self.disks).entry(id).or_default().checked(kind, smart);
             }
             self.next_tick().await;
+        }
+    }
+
+    /// Records the class of each open device that has none, until it is aborted.
+    pub async fn detect_classes(self: Arc<Self>, source: Arc<dyn Source>) {
+        let (env, mut applied) = (&self.member.env, self.member.consensus.subscribe());
+        loop {
+            applied.borrow_and_update();
+            let view = self.member.view();
+            let own = view.devices.values().filter(|device| self.member.own().is_none_or(|own| device.node == own));
+            let own = own.filter(|device| view.version() >= CLASSES_SINCE && view.class_of(device.id).is_none());
+            let pending: Vec<DeviceId> = own.map(|device| device.id).collect();
+            drop(view);
+            if pending.is_empty() {
+                let Ok(()) = applied.changed().await else { return };
+                continue;
+            }
+            let mut classes = BTreeMap::new();
+            for Device { id, path, .. } in source.open_devices().into_iter().filter(|it| pending.contains(&it.id)) {
+                let class = env.blocking(move || crate::os::detect_class(path)).await;
+                classes.extend(class.and_then(|class| Some((id, class.parse().ok()?))));
+            }
+            if classes.is_empty()
+                || self.member.propose(raft_meta::ClassCommand::Detected(classes).into()).await.is_err()
+            {
+                env.sleep(DETECT_AGAIN_AFTER).await;
+            }
         }
     }
 

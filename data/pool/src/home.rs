@@ -11,7 +11,9 @@ use lsm_block::store::{
     StoreError, StoreResult, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 use tokio::sync::watch;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
@@ -48,18 +50,28 @@ impl Pools {
     }
 }
 
+/// After a failed seal. The map does not show every cause, such as a broken link.
+const INDEX_POOL_AVOIDED_FOR: Duration = Duration::from_secs(60);
+
 /// A volume's store.
 pub struct HomeStore {
     pools: Pools,
     home: RwLock<(Home, Arc<Pool>)>,
     ledger: Arc<Ledger>,
+    /// The moment until which the index pool is avoided.
+    index_avoided_until: Arc<AtomicU64>,
 }
 
 impl HomeStore {
     /// New data goes to `home`, as the map of version `since` says.
     #[must_use]
     pub fn new(pools: Pools, home: Arc<Pool>, since: Epoch) -> Self {
-        Self { pools, home: RwLock::new((Home { pool: home.id(), change: since.0 }, home)), ledger: Arc::default() }
+        Self {
+            pools,
+            home: RwLock::new((Home { change: since.0, ..home.home() }, home)),
+            ledger: Arc::default(),
+            index_avoided_until: Arc::default(),
+        }
     }
 
     /// How safe the volume's segments with holes are. It covers all of them once the volume has asked the devices (P7).
@@ -75,7 +87,7 @@ impl HomeStore {
             if home.0.pool == pool.id() || since.0 < home.0.change {
                 return;
             }
-            *home = (Home { pool: pool.id(), change: since.0 }, Arc::clone(&pool));
+            *home = (Home { change: since.0, ..pool.home() }, Arc::clone(&pool));
         }
         pool.tell_changes();
     }
@@ -177,7 +189,19 @@ impl SegmentStore for HomeStore {
     }
 
     fn home(&self) -> Home {
-        self.home.read().unwrap_or_else(PoisonError::into_inner).0
+        let (known, pool) = &*self.home.read().unwrap_or_else(PoisonError::into_inner);
+        // A pool can get its index pool at any time.
+        Home { change: known.change, ..pool.home() }
+    }
+
+    fn choose_index_pg(&self, volume: VolumeId, number: u64) -> PgId {
+        let home = self.at_home();
+        let view = home.shared().view();
+        let is_usable =
+            || view.has_journal_class && home.shared().env.now().0 >= self.index_avoided_until.load(Ordering::Relaxed);
+        let index_pool = view.index_pool.filter(|_| is_usable()).and_then(|id| self.pools.get(id));
+        // Checkpoints free space, so they must not depend on the journal class.
+        index_pool.filter(|pool| pool.has_healthy_group()).unwrap_or(home).choose_pg(volume, number)
     }
 
     fn overhead(&self, pool: PoolId) -> f64 {
@@ -185,7 +209,17 @@ impl SegmentStore for HomeStore {
     }
 
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, Claim::Insisting)
+        let pool = self.of(segment.pg);
+        let seal = pool.seal_for(Arc::clone(&self.ledger), segment, body, Claim::Insisting);
+        if self.home().index_pool != Some(pool.id()) {
+            return seal;
+        }
+        let until = Arc::clone(&self.index_avoided_until);
+        Box::pin(async move {
+            seal.await.inspect_err(|_| {
+                until.store(pool.shared().env.now().after(INDEX_POOL_AVOIDED_FOR).0, Ordering::Relaxed)
+            })
+        })
     }
 
     fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {

@@ -1,6 +1,6 @@
 //! Which devices carry a journal set, and which placement group a segment gets. Pure functions of the map.
 
-use crate::view::{Link, View};
+use crate::view::{JournalRank, Link, View};
 use lsm_block::store::StoreError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +22,7 @@ fn score(volume: VolumeId, link: &Link, most_free: u64) -> f64 {
 }
 
 /// Devices for a journal set of `wanted` members, at least `least`: up, in different domains, none of `avoid`, best first.
+/// The class only decides the order, so it never makes a set smaller.
 pub(crate) fn plan_set(
     view: &View,
     volume: VolumeId,
@@ -31,26 +32,38 @@ pub(crate) fn plan_set(
 ) -> Result<Vec<DeviceId>, StoreError> {
     let is_usable = |link: &&Arc<Link>| link.up && !link.leaving && !avoid.contains(&link.device);
     let usable = || view.links().iter().filter(is_usable);
-    let most_free = usable().map(|link| link.free).max().unwrap_or(0);
-    let score = |link: &Link| score(volume, link, most_free);
-    // One member costs no trip over the network, unless room is short there.
-    let local = usable().filter(|link| link.is_local && link.free >= most_free / 2);
-    let local = local.min_by(|a, b| score(a).total_cmp(&score(b))).map(|link| link.device);
-    let mut domains: BTreeMap<&str, (f64, &Arc<Link>)> = BTreeMap::new();
+    // Free space is compared within a class: journal disks are much smaller than the others.
+    let mut most_free = BTreeMap::new();
     for link in usable() {
-        let score = if local == Some(link.device) { 0.0 } else { score(link) };
-        let best = domains.entry(&*link.domain).or_insert((score, link));
-        if score < best.0 {
-            *best = (score, link);
+        most_free.entry(link.journal_rank).and_modify(|most| *most = link.free.max(*most)).or_insert(link.free);
+    }
+    let key = |link: &Link| (link.journal_rank, score(volume, link, most_free[&link.journal_rank]));
+    let order = |a: &(JournalRank, f64), b: &(JournalRank, f64)| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1));
+    // One member costs no trip over the network, unless room is short there.
+    let local = usable().filter(|link| link.is_local && link.free >= most_free[&link.journal_rank] / 2);
+    let local = local.min_by(|a, b| order(&key(a), &key(b))).map(|link| link.device);
+    let mut domains = BTreeMap::new();
+    for link in usable() {
+        let key = if local == Some(link.device) { (link.journal_rank, 0.0) } else { key(link) };
+        let best = domains.entry(&*link.domain).or_insert((key, link));
+        if key < best.0 {
+            *best = (key, link);
         }
     }
     let found = domains.len();
     if found < least {
         return Err(StoreError::TooFew { found, needed: least });
     }
-    let mut ranked: Vec<(f64, &Arc<Link>)> = domains.into_values().collect();
-    ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let mut ranked: Vec<_> = domains.into_values().collect();
+    ranked.sort_by(|a, b| order(&a.0, &b.0));
     Ok(ranked.into_iter().take(wanted).map(|(_, link)| link.device).collect())
+}
+
+/// How many failure domains could take a journal member on the preferred class.
+pub(crate) fn preferred_domains(view: &View, full: &BTreeSet<DeviceId>) -> usize {
+    let preferred = view.links().iter().filter(|link| link.journal_rank == JournalRank::Preferred);
+    let usable = preferred.filter(|link| link.up && !link.leaving && !full.contains(&link.device));
+    usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len()
 }
 
 /// A group for a segment: one of those with the most positions up, spread by hash. It has no full device if there is such a

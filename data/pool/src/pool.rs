@@ -14,7 +14,7 @@ use crate::salvage::Salvages;
 use crate::stand_ins::{self, Ledger, StandIns};
 use crate::stats::{PoolStats, Stats};
 use crate::suspects::Suspects;
-use crate::view::{PoolView, View};
+use crate::view::{JournalRank, PoolView, View};
 use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::original;
@@ -163,6 +163,17 @@ impl Pool {
         self.shared.full.reserved_percent.store(100_u8.saturating_sub(percent), Ordering::Relaxed);
     }
 
+    /// Whether a device had no space for new data when it was last asked.
+    #[must_use]
+    pub fn is_device_full(&self, device: DeviceId) -> bool {
+        self.shared.full.devices().contains(&device)
+    }
+
+    /// Whether some group has all its positions online, and none on a full device.
+    pub(crate) fn has_healthy_group(&self) -> bool {
+        self.shared.view().best_up == self.scheme().width() && !self.shared.full.is_everywhere()
+    }
+
     /// What is wrong with the bucket.
     #[must_use]
     pub fn bucket_troubles(&self) -> Troubles {
@@ -289,7 +300,10 @@ impl Shared {
     /// Takes one device's new percentile into account.
     pub(crate) fn refresh_late_after(&self) {
         let view = self.view();
-        let late = load::late_after(view.links().iter().map(|link| link.load.p99_us()), self.config.hedge_floor);
+        let late = load::late_after(
+            view.links().iter().filter(|link| link.is_eligible).map(|link| link.load.p99_us()),
+            self.config.hedge_floor,
+        );
         self.late_after.store(u64::try_from(late.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
@@ -336,7 +350,7 @@ fn read_anywhere(shared: &Arc<Shared>, read: SegmentRead) -> StoreResult<Buf> {
 
 impl SegmentStore for Pool {
     fn home(&self) -> Home {
-        Home { pool: self.id(), change: 0 }
+        Home { pool: self.id(), change: 0, index_pool: self.shared.view().index_pool }
     }
 
     fn data_shards(&self, _: PgId) -> usize {
@@ -344,7 +358,9 @@ impl SegmentStore for Pool {
     }
 
     fn rows_possible(&self) -> bool {
-        self.shared.view().best_up == self.shared.scheme().width()
+        let view = self.shared.view();
+        // A flush would wait for the rows on the slow disks.
+        view.best_up == self.shared.scheme().width() && !view.has_journal_class
     }
 
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
@@ -512,7 +528,12 @@ impl SegmentStore for Pool {
     }
 
     fn is_avoided(&self, device: DeviceId) -> bool {
-        self.shared.view().link(device).is_none_or(|link| link.leaving) || self.shared.full.devices().contains(&device)
+        let view = self.shared.view();
+        let has_better = || self.set_size() <= plan::preferred_domains(&view, &self.shared.full.devices());
+        self.is_device_full(device)
+            || view
+                .link(device)
+                .is_none_or(|link| link.leaving || link.journal_rank != JournalRank::Preferred && has_better())
     }
 
     fn sector(&self, device: DeviceId) -> Option<u32> {

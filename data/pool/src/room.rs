@@ -130,8 +130,9 @@ impl Shared {
         if is_news {
             self.judge_room(&self.view());
             tracing::info!(device = %link.device, is_full, everywhere = self.full.is_everywhere(), "free space has changed");
-            if is_full && !self.full.is_everywhere() {
-                // Journals move to where there is room.
+            let has_other_class = || self.view().links().iter().any(|link| !link.is_eligible);
+            if (is_full || has_other_class()) && !self.full.is_everywhere() {
+                // Journals move to where there is room, and back to their class.
                 self.tell_changes();
             }
         }
@@ -178,8 +179,9 @@ impl Shared {
         let left = |group: &&u32| self.full.left_in(&view, **group);
         let open = view.best.iter().filter(|group| !view.lies_on(**group, &full)).map(|group| left(&group)).min();
         let left = open.or_else(|| view.best.iter().map(|group| left(&group)).max()).unwrap_or(0);
+        let eligible = statuses.values().filter(|one| view.link(one.device).is_none_or(|link| link.is_eligible));
         let (capacity, used) =
-            statuses.values().fold((0, 0), |(capacity, used), one| (capacity + one.capacity, used + one.used));
+            eligible.fold((0, 0), |(capacity, used), one| (capacity + one.capacity, used + one.used));
         let taken = used as f64 / capacity.max(1) as f64;
         Need { part, pressure, spare_bytes, taken, copy_bytes: left.saturating_mul(self.scheme().k() as u64) }
     }

@@ -61,9 +61,32 @@ pub struct PoolView {
     pub stand_ins: StandIns,
     /// When devices and groups last changed. Without it, every change makes every volume check all devices.
     pub revisions: Option<Arc<Revisions>>,
+    /// The devices that are not of the pool's class (RFC 0083).
+    pub other_class: BTreeSet<DeviceId>,
+    /// The devices of its journal class, if it has one.
+    pub journal_class: Option<BTreeSet<DeviceId>>,
+    /// The pool for the index of its volumes.
+    pub index_pool: Option<PoolId>,
+}
+
+/// How well a device suits the journals of a pool, the best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum JournalRank {
+    Preferred,
+    DataClass,
+    OtherClass,
 }
 
 impl PoolView {
+    fn journal_rank(&self, device: DeviceId) -> JournalRank {
+        match &self.journal_class {
+            Some(devices) if devices.contains(&device) => JournalRank::Preferred,
+            _ if self.other_class.contains(&device) => JournalRank::OtherClass,
+            Some(_) => JournalRank::DataClass,
+            None => JournalRank::Preferred,
+        }
+    }
+
     /// Whether an owner has to look at its sets and holes again: anything but free space differs.
     pub(crate) fn differs(&self, other: &Self) -> bool {
         let same_device = |a: &DeviceView, b: &DeviceView| {
@@ -90,6 +113,9 @@ pub(crate) struct Link {
     pub(crate) is_local: bool,
     pub(crate) helper: Option<Arc<dyn Helper>>,
     pub(crate) load: Arc<Load>,
+    /// It is of the pool's class.
+    pub(crate) is_eligible: bool,
+    pub(crate) journal_rank: JournalRank,
 }
 
 /// Where the shards of a position may be: its device, and while data moves those where it was.
@@ -174,6 +200,8 @@ pub(crate) struct View {
     /// Failure domains that are not leaving, up or not.
     pub(crate) domains: usize,
     pub(crate) stand_ins: StandIns,
+    pub(crate) has_journal_class: bool,
+    pub(crate) index_pool: Option<PoolId>,
     pub(crate) revisions: Option<Arc<Revisions>>,
 }
 
@@ -201,6 +229,8 @@ impl View {
                     is_local: view.is_local,
                     helper: view.helper.clone(),
                     load: loads.of(device),
+                    is_eligible: !map.other_class.contains(&device),
+                    journal_rank: map.journal_rank(device),
                 })
             })
             .collect();
@@ -235,6 +265,8 @@ impl View {
             nodes,
             domains,
             stand_ins: map.stand_ins,
+            has_journal_class: map.journal_class.is_some(),
+            index_pool: map.index_pool,
             revisions: map.revisions.clone(),
         })
     }

@@ -4,7 +4,6 @@ use crate::cold_tier::{BucketOpener, ColdTiers};
 use crate::lock;
 use crate::power_cut::Witness;
 use crate::volumes::{VolumeCursor, VolumeManager};
-use lsm_block::SegmentStore;
 use raft_meta::{Consensus, MetaState};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -93,7 +92,9 @@ impl Pools {
         self.volumes.findings().follow(view);
         self.volumes.findings().renew(view, &revisions);
         let served = self.volumes.pools().all();
-        for pool in view.pools.values() {
+        // Index pools first, so that no pool refers to one that is not open.
+        let (index, others): (Vec<_>, Vec<_>) = view.pools.values().partition(|pool| view.data_pool(pool.id).is_some());
+        for pool in index.into_iter().chain(others) {
             let map = self.maps.pool_view(view, pool);
             if let Some(served) = served.get(&pool.id) {
                 served.set_view(map)?;
@@ -104,7 +105,7 @@ impl Pools {
             (config.registry, config.news) = (self.registry.clone(), self.news.clone());
             config.loads = Arc::clone(&self.loads);
             let made = Pool::new(self.env.clone(), config, map, self.buffers.clone())?;
-            made.set_fill_percent(reserve::fill_percent(view));
+            made.set_fill_percent(reserve::fill_percent(view, pool.id));
             self.tiers.follow(view, pool.id, &made);
             self.volumes.pools().add(Arc::new(made));
         }
@@ -144,7 +145,7 @@ impl Pools {
     fn has_full_device(&self) -> bool {
         let (view, pools) = (self.volumes.view(), self.volumes.pools().all());
         let mut devices = view.devices.values().filter(|device| device.state == DeviceState::In);
-        devices.any(|device| pools.values().any(|pool| pool.is_avoided(device.id)))
+        devices.any(|device| pools.values().any(|pool| pool.is_device_full(device.id)))
     }
 
     /// Polls all nodes for the state of their devices, and updates the maps.
@@ -177,8 +178,12 @@ pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
             log_failure(pools.follow(&view));
             pools.poll_soon();
         }
-        let fill_percent = reserve::fill_percent(&view);
-        pools.volumes.pools().all().values().for_each(|pool| pool.set_fill_percent(fill_percent));
+        pools
+            .volumes
+            .pools()
+            .all()
+            .values()
+            .for_each(|pool| pool.set_fill_percent(reserve::fill_percent(&view, pool.id())));
         pools.volumes.follow_changes(&mut cursor, &view);
         if applied.changed().await.is_err() {
             return;

@@ -222,6 +222,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/rebuild.md",
     },
     HealthCode {
+        code: "JOURNAL_MISPLACED",
+        severities: &["info"],
+        stalls: false,
+        meaning: "A journal is not on the journal class of its pool, so writes may be slow.",
+        action: "Free space on that class, or bring its disks back.",
+        page: "use/device-classes.md",
+    },
+    HealthCode {
         code: "JOURNAL_SHORT",
         severities: &["warning"],
         stalls: false,
@@ -362,6 +370,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
              reads and trims continue.",
         action: "Add devices, delete volumes or snapshots, or run fstrim in the guests.",
         page: "recover/full-pool.md",
+    },
+    HealthCode {
+        code: "POOL_MIXED_CLASSES",
+        severities: &["info"],
+        stalls: false,
+        meaning: "A pool uses both hard disks and SSDs.",
+        action: "Restrict it to one class.",
+        page: "use/device-classes.md",
     },
     HealthCode {
         code: "POOL_STALLED",

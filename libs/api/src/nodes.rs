@@ -151,6 +151,8 @@ pub struct DeviceInfo {
     pub id: String,
     /// Its path on its host; null if the node does not serve it, does not respond, or is too old to report it.
     pub path: Option<String>,
+    /// Its class; null until all hosts support classes and its node has detected it.
+    pub class: Option<String>,
     /// Bytes for shards and replicas. The last known value if its node does not respond.
     pub capacity: u64,
     /// Its placement weight in bytes: the capacity of the first disk that held this device.

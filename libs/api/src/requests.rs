@@ -47,6 +47,10 @@ pub struct CreatePool {
     /// Reserve the space that a rebuild needs.
     #[serde(default)]
     pub rebuild_reserve: bool,
+    /// The device class of its data. By default it uses all devices.
+    pub class: Option<String>,
+    /// Another device class, for its journals and its index.
+    pub journal_class: Option<String>,
 }
 
 impl CreatePool {
@@ -64,6 +68,8 @@ impl CreatePool {
             rebuild_after_seconds,
             encrypt: false,
             rebuild_reserve: false,
+            class: None,
+            journal_class: None,
         }
     }
 }
@@ -212,6 +218,8 @@ pub struct AddDevice {
     pub path: std::path::PathBuf,
     /// A device whose data it takes over.
     pub replaces: Option<String>,
+    /// The class of a blank disk. By default it is that of the replaced device, or else it is detected.
+    pub class: Option<String>,
     /// An older copy of a missing device is accepted as that device.
     #[serde(default)]
     pub accept_data_loss: bool,

@@ -37,6 +37,8 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// Pools.
     pub pools: Vec<PoolStatus>,
+    /// The device classes; absent from older releases.
+    pub classes: Option<Vec<crate::ClassStatus>>,
     /// Volumes.
     pub volumes: Vec<VolumeInfo>,
     /// The data that is being moved off devices.
@@ -50,6 +52,19 @@ pub struct ClusterStatus {
     pub backup_schedules: Vec<crate::BackupScheduleInfo>,
     /// The I/O counters of the process.
     pub counters: ProcessCounters,
+}
+
+impl PoolStatus {
+    /// Its classes, for people.
+    #[must_use]
+    pub fn classes_in_text(&self) -> String {
+        let class = self.class.as_deref().unwrap_or("any");
+        match (&self.journal_class, &self.index_of) {
+            (Some(journal), _) => format!("{class}, journal on {journal}"),
+            (None, Some(pool)) => format!("{class}, index of {pool}"),
+            (None, None) => class.to_owned(),
+        }
+    }
 }
 
 impl ClusterStatus {
@@ -165,6 +180,12 @@ pub struct PoolStatus {
     /// Redundancy.
     #[schemars(with = "String")]
     pub scheme: Scheme,
+    /// The device class of its shards; null: it uses all devices.
+    pub class: Option<String>,
+    /// The device class of its journals and its index, if that is another one.
+    pub journal_class: Option<String>,
+    /// It has no volumes of its own, but holds the index of this pool's volumes.
+    pub index_of: Option<String>,
     /// Placement groups.
     pub placement_groups: usize,
     /// `node`, `host`, `rack` or `zone`.

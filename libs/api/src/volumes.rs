@@ -106,6 +106,9 @@ pub struct VolumeInfo {
     /// The clients that use it without a known connection, for example since a restart of their daemon.
     #[serde(default)]
     pub disconnected_clients: Vec<DisconnectedClient>,
+    /// The further pools that may hold its index.
+    #[serde(default)]
+    pub index_pools: Vec<String>,
     /// The block devices of the volume and of its snapshots, on all hosts.
     #[serde(default)]
     pub mapped_devices: Vec<MappedDevice>,
@@ -156,10 +159,16 @@ impl VolumeInfo {
         self.lacks.iter().cloned().chain(self.lacks_removed_disk.then(|| "a removed disk".to_owned())).collect()
     }
 
-    /// Whether `pool` is its pool, or one that it is moving out of.
+    /// Whether `pool` is its pool, one that it is moving out of, or one with its index.
     #[must_use]
     pub fn has_data_in(&self, pool: &str) -> bool {
-        self.pool == pool || self.pool_move.iter().flat_map(|pool_move| &pool_move.from).any(|from| from == pool)
+        self.pool == pool
+            || self
+                .pool_move
+                .iter()
+                .flat_map(|pool_move| &pool_move.from)
+                .chain(&self.index_pools)
+                .any(|from| from == pool)
     }
 }
 

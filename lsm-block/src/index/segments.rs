@@ -153,6 +153,7 @@ pub(super) struct Segments {
     origins: Origins,
     /// The pool of new segments; `None`: nobody has said.
     home: Option<PoolId>,
+    index_pool: Option<PoolId>,
     /// Data segments by number.
     lines: Vec<Line>,
     /// Members of packs that no installed checkpoint forwards to yet, by number.
@@ -194,6 +195,7 @@ impl Segments {
         Self {
             origins,
             home: None,
+            index_pool: None,
             lines: Vec::new(),
             leaving,
             index: BTreeMap::new(),
@@ -317,8 +319,8 @@ impl Segments {
         })
     }
 
-    pub fn set_home(&mut self, home: PoolId) {
-        self.home = Some(home);
+    pub fn set_home(&mut self, home: PoolId, index_pool: Option<PoolId>) {
+        (self.home, self.index_pool) = (Some(home), index_pool);
         self.sums.elsewhere = self.count_elsewhere();
     }
 
@@ -328,7 +330,7 @@ impl Segments {
 
     /// Whether it is the volume's own, and not at home.
     fn is_elsewhere(&self, number: u64, pg: PgId) -> bool {
-        self.home.is_some_and(|home| pg.pool != home) && self.origins.is_own(number)
+        self.home.is_some_and(|home| pg.pool != home && Some(pg.pool) != self.index_pool) && self.origins.is_own(number)
     }
 
     /// Whether the volume may move the blocks of a segment to a pack. Pinned data stays in a former pool (RFC 0020), and

@@ -27,8 +27,13 @@ impl Index {
 
     /// New segments are in this pool.
     pub fn set_home(&self, home: PoolId) {
+        self.set_pools(home, None);
+    }
+
+    /// New segments are in `home`, and those of the index possibly in `index_pool`.
+    pub fn set_pools(&self, home: PoolId, index_pool: Option<PoolId>) {
         let mut state = self.state();
-        state.segments.set_home(home);
+        state.segments.set_home(home, index_pool);
         state.update_usage();
     }
 

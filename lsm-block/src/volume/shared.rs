@@ -468,6 +468,17 @@ impl Shared {
         SegmentName { volume: self.id, generation: self.generation, number, pg: self.store.choose_pg(self.id, number) }
     }
 
+    /// The same for a segment of the index.
+    pub(super) fn new_index_name(&self) -> SegmentName {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        SegmentName {
+            volume: self.id,
+            generation: self.generation,
+            number,
+            pg: self.store.choose_index_pg(self.id, number),
+        }
+    }
+
     /// Whether the volume is closed or fenced.
     pub(super) fn is_stopped(&self) -> bool {
         self.health.borrow().is_final()

@@ -140,6 +140,10 @@ impl MetaState {
     pub fn option(&self, target: Target, tag: Tag) -> Option<u64> {
         let stored = match (&target, tag.term()) {
             (Target::Policy(name), Some(term)) => self.policies.named.get(name).and_then(|terms| terms.get(&term)),
+            // An index pool is protected and repaired like its data.
+            (Target::Pool(pool), _) if [REBUILD_AFTER, UNPROTECTED_WRITES, REBUILD_PRIORITY].contains(&tag) => {
+                self.options.get(&(Target::Pool(self.data_pool(*pool).unwrap_or(*pool)), tag))
+            }
             _ => self.options.get(&(target, tag)),
         };
         stored.copied().or(tag.definition().default)

@@ -1,11 +1,13 @@
 //! `xsan-sim --hardware`: prints the table of the hardware model.
 
 use crate::{number, show_logs};
+use serde::Serialize;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xsan_sim::daemons::hardware::{
-    Cache, DiskProfile, ImageStore, Job, Row, Selection, Variant, compare_write_paths, measure,
+    Cache, DiskProfile, ImageStore, Job, Row, Selection, Variant, compare_classes, compare_write_paths, measure,
 };
 
 pub const HELP: &str = "\
@@ -16,6 +18,7 @@ xsan-sim --hardware: measure background jobs on modelled disks and links. A LIST
                    restart-target, scrub, stall (default: all)
   --variant LIST   Of the first five jobs: quiet, guests, twice (default: all)
   --write-paths    Instead of jobs, compare the rates of writes with each write path turned off
+  --classes        Instead of jobs, compare hard disks with two SSDs per host for journals to each kind alone
   --gbe N          The speed of the links in Gbit/s (default: 25)
   --rate N         The rate of the disks in MB/s, instead of that of their profile
   --cache MODE     write-back or write-through (default: write-back for hard disks only)
@@ -35,6 +38,7 @@ struct Arguments {
     selection: Selection,
     images: ImageDirectory,
     write_paths: bool,
+    classes: bool,
     explain: bool,
     json: bool,
     check: bool,
@@ -102,6 +106,7 @@ fn parse() -> Result<Arguments, String> {
             "--trace" => selection.print = true,
             "--logs" => show_logs(),
             "--write-paths" => arguments.write_paths = true,
+            "--classes" => arguments.classes = true,
             "--explain" => arguments.explain = true,
             "--limit" => {
                 let text = words.next().unwrap_or_default();
@@ -122,9 +127,13 @@ fn parse() -> Result<Arguments, String> {
     Ok(arguments)
 }
 
-fn print_write_paths(selection: &Selection, json: bool) -> ExitCode {
+fn print_rows<R: Display + Serialize, E: Display>(
+    selection: &Selection,
+    json: bool,
+    compare: impl FnOnce(&mut dyn FnMut(R)) -> Result<(), E>,
+) -> ExitCode {
     let mut rows = Vec::new();
-    let compared = compare_write_paths(selection, |row| if json { rows.push(row) } else { println!("{row}") });
+    let compared = compare(&mut |row| if json { rows.push(row) } else { println!("{row}") });
     if json {
         println!("{:#}", serde_json::json!({ "gbe": selection.link.gigabits, "rows": rows }));
     }
@@ -132,7 +141,7 @@ fn print_write_paths(selection: &Selection, json: bool) -> ExitCode {
 }
 
 pub fn run() -> ExitCode {
-    let Arguments { selection, images, write_paths, explain, json, check, limits } = match parse() {
+    let Arguments { selection, images, write_paths, classes, explain, json, check, limits } = match parse() {
         Ok(arguments) => arguments,
         Err(message) => {
             eprintln!("{message}");
@@ -143,7 +152,10 @@ pub fn run() -> ExitCode {
         println!("Modelled: rs(4,2), {} GbE; CPU time is not modelled.", selection.link.gigabits);
     }
     if write_paths {
-        return print_write_paths(&selection, json);
+        return print_rows(&selection, json, |report| compare_write_paths(&selection, report));
+    }
+    if classes {
+        return print_rows(&selection, json, |report| compare_classes(&selection, report));
     }
     let mut rows = Vec::new();
     measure(&selection, &images, |row| {

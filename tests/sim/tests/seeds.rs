@@ -113,6 +113,13 @@ fn idling_and_failures_cost_no_more_than_in_proportion_to_the_cluster() {
 }
 
 #[test]
+fn shards_and_journals_follow_the_classes_of_their_pool_through_faults() {
+    if let Err(failure) = simulate_daemons(0xc, SMALL) {
+        panic!("{failure}\nagain: cargo xtask sim --daemons --seed 0xc --faults 4 --trace");
+    }
+}
+
+#[test]
 fn a_mapped_device_outlasts_outages_and_never_writes_after_its_fence() {
     if let Err(failure) = simulate_daemons(0xd, SMALL) {
         panic!("{failure}\nagain: cargo xtask sim --daemons --seed 0xd --faults 4 --trace");

@@ -20,6 +20,7 @@ mod backups;
 mod bench;
 mod cache;
 mod certificates;
+mod classes;
 mod clients;
 mod clocks;
 mod cold;

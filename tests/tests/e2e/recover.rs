@@ -520,3 +520,24 @@ async fn hosts_that_all_have_new_addresses_find_each_other_and_keep_their_certif
     site.check(2).await;
     assert!(site.text("h2/identity.json") == identity);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pool_with_a_journal_class_is_recovered_from_its_disks() {
+    let (mut site, all) = (Site::new(4, ["--replicas", "2"]), [1, 2, 3, 4]);
+    for host in ["h1", "h2"] {
+        let node = site.ok(1, &["node", "show", host]);
+        site.ok(1, &["device", "set-class", "hdd", node["devices"][0]["id"].as_str().expect("an id")]);
+    }
+    site.ok(1, &["pool", "set", "p", "--class", "hdd", "--journal-class", "ssd", "--yes"]);
+    site.write(1).await;
+    let snapshot = site.snapshot(1, "first").await;
+    site.write(1).await;
+    site.wait_until_healthy(1);
+    site.kill(&all);
+    site.lose_directories(&all);
+    site.recover(&all, &["--accept-data-loss"]);
+    site.start(&all);
+    site.check(2).await;
+    assert!(site.read(2, "v@first").await == snapshot);
+    assert_eq!(site.ok(2, &["pool", "list"])[0]["journal_class"], "ssd");
+}

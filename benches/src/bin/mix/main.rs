@@ -93,9 +93,13 @@ fn start(program: &mut Program, dir: &Scratch) -> Result<Cluster> {
     program.settings.extend(settings);
     let disks = (0..HOSTS).map(|host| dir.sparse_file(&format!("disk{host}.img"), DISK_BYTES));
     let cluster = Cluster::start(program, dir.path(), &disks.collect::<Result<Vec<_>>>()?, "--ec 2+1")?;
+    for host in 0..HOSTS {
+        let disk = dir.sparse_file(&format!("hdd{host}.img"), DISK_BYTES)?;
+        cluster.xsan(host, &format!("device add {} --class hdd", word(&disk)))?;
+    }
     for setup in [
         "pool create mirror --replicas 2 --rebuild-reserve",
-        "pool create safe --ec 2+1 --encrypt",
+        "pool create safe --ec 2+1 --encrypt --class hdd --journal-class ssd",
         "policy create small --compress",
     ] {
         cluster.xsan(0, setup)?;

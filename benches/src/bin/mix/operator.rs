@@ -20,6 +20,8 @@ const CHANGES: &[Action] = &[
     ("tier", toggle_tier),
     ("disk", add_or_remove_disk),
     ("disk", add_or_remove_disk),
+    ("classes", set_classes),
+    ("classes", set_classes),
     ("drain-host", drain_host),
     ("rotate-key", rotate_key),
     ("scrub", |operator| operator.xsan("scrub start")),
@@ -105,6 +107,12 @@ fn add_or_remove_disk(operator: &mut Operator<'_>) -> Result<()> {
         Ok(id.is_empty().then(|| devices.to_string()))
     })?;
     operator.xsan(&format!("device remove {id}"))
+}
+
+fn set_classes(operator: &mut Operator<'_>) -> Result<()> {
+    let pool = operator.random.pick(&POOLS);
+    let (class, journal) = operator.random.pick(&[("hdd", "ssd"), ("ssd", "hdd"), ("ssd", "none"), ("any", "none")]);
+    operator.xsan(&format!("pool set {pool} --class {class} --journal-class {journal} --yes"))
 }
 
 fn drain_host(operator: &mut Operator<'_>) -> Result<()> {

@@ -2,12 +2,12 @@
 
 use super::consent::confirm;
 use super::moves::redundancy_caveat;
-use super::{Failure, Output, consent, moves, output, warnings};
+use super::{Failure, Output, classes, consent, moves, output, warnings};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{AVOID_DATA_LOSS, DiskHealth, NodeStatus, Overview, latency_in_words};
-use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, RemovedDevice, route};
+use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, RemovedDevice, SetDeviceClass, route};
 use xsan_env::os;
 
 /// After so many attempts to remove a device, the command says that it is waiting: there is no move whose progress it could show.
@@ -36,6 +36,22 @@ pub enum DeviceCommand {
         /// Accept an older copy of a missing device. Volumes that have a journal on it become suspect.
         #[arg(long)]
         accept_data_loss: bool,
+        /// Class of a blank disk: nvme, ssd, hdd or any other name. Default: detected.
+        #[arg(long)]
+        class: Option<String>,
+    },
+    /// Change the class of devices.
+    ///
+    /// Pools with a class then move their data off or onto these devices. The command shows that plan first.
+    SetClass {
+        /// nvme, ssd, hdd or any other name.
+        class: String,
+        /// Device IDs, or unique prefixes of them (see `xsan device list`).
+        #[arg(required = true, value_name = "DEVICE")]
+        devices: Vec<String>,
+        /// Move data without asking for confirmation.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Evacuate a device and remove it from the cluster.
     ///
@@ -56,7 +72,8 @@ pub enum DeviceCommand {
     },
     /// Replace a device with a new disk on this host.
     ///
-    /// Adds the new disk and removes the old device in one step, so that the data moves only once.
+    /// Adds the new disk and removes the old device in one step, so that the data moves only once. If any pool has a class, the
+    /// new disk gets the class of the old one.
     Replace {
         /// ID of the device to replace, or a unique prefix of it (see `xsan device list`).
         device: String,
@@ -99,9 +116,22 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         DeviceCommand::Scan(_) => unreachable!("done without a client"),
         DeviceCommand::List => list(client, output).await?,
         DeviceCommand::Health => health(client, output).await?,
-        DeviceCommand::Add { path, accept_data_loss } => {
-            let added = add(client, AddDevice { path, replaces: None, accept_data_loss }).await?;
-            let text = format!("device {} added; the cluster is rebalancing data onto it", added.device);
+        DeviceCommand::SetClass { class, devices, yes } => {
+            let request = |dry_run| SetDeviceClass { devices: devices.clone(), class: class.clone(), dry_run };
+            let plan = classes::change(client, "/v1/device-classes", request, yes).await?;
+            let devices = xsan_api::text::counted(devices.len(), "device");
+            output::done(output, &plan, &format!("the class of {devices} is {class}{}", classes::progress_note(&plan)));
+        }
+        DeviceCommand::Add { path, accept_data_loss, class } => {
+            classes::check_supported(client, class.is_some()).await?;
+            let added = add(client, AddDevice { path, replaces: None, class, accept_data_loss }).await?;
+            let text = match uses_classes(client).await {
+                true => format!(
+                    "device {} added; the pools that can use its class are rebalancing data onto it (see `xsan device list`)",
+                    added.device
+                ),
+                false => format!("device {} added; the cluster is rebalancing data onto it", added.device),
+            };
             output::done(output, &added, &text);
         }
         DeviceCommand::Remove { device, consent, force, no_wait } => {
@@ -129,7 +159,8 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
             let (request, old) = (removal_request(client, &old_node, &found, consent, false, "").await?, found.id);
             // In this request the flag would also accept an older copy, so consent for a failed disk goes with its removal.
             let replaces = (!(found.failed && request.accept_data_loss)).then(|| old.clone());
-            let added = add(client, AddDevice { path, replaces, accept_data_loss: false }).await?;
+            let class = if replaces.is_none() && uses_classes(client).await { found.class } else { None };
+            let added = add(client, AddDevice { path, replaces, class, accept_data_loss: false }).await?;
             let outcome = remove(client, &old, request, consent.copy_first, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
@@ -148,6 +179,10 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         }
     }
     Ok(())
+}
+
+async fn uses_classes(client: &Client) -> bool {
+    client.status().await.is_ok_and(|status| status.pools.iter().any(|pool| pool.class.is_some()))
 }
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {

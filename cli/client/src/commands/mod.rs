@@ -6,6 +6,7 @@ pub mod backup;
 mod backup_schedule;
 pub mod bench;
 pub mod certificate;
+mod classes;
 pub mod client;
 pub mod compliance;
 pub mod device;

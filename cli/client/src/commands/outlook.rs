@@ -11,9 +11,15 @@ use xsan_api::{missing_rebuild_default, unusable_capacity};
 use xsan_types::format_bytes;
 
 /// Prints what a new pool of each common scheme would offer.
-pub(super) async fn schemes(client: &Client, domain: Option<FailureDomain>, output: Output) -> Result<(), Failure> {
-    let path =
-        domain.map_or_else(|| "/v1/schemes".to_owned(), |domain| route!("/v1/schemes?failure_domain={}", domain));
+pub(super) async fn schemes(
+    client: &Client,
+    domain: Option<FailureDomain>,
+    class: Option<String>,
+    output: Output,
+) -> Result<(), Failure> {
+    let query =
+        [domain.map(|domain| route!("failure_domain={}", domain)), class.map(|class| route!("class={}", class))];
+    let path = format!("/v1/schemes?{}", query.into_iter().flatten().collect::<Vec<_>>().join("&"));
     let found: Schemes = client.get(&path).await?;
     let domains = |count: usize| counted(count, found.failure_domain);
     let row = |one: &SchemeOutlook| {
@@ -57,7 +63,8 @@ pub(super) async fn pool_created(
         count => format!(", {subject}survives the loss of any {count} {domain}s"),
     };
     let lines: String = warnings.iter().map(|warning| format!("\nwarning: {warning}")).collect();
-    let text = format!("pool {name} created: {}{survives}{lines}", pool.scheme);
+    let class = pool.class.as_ref().map(|_| format!(" on {}", pool.classes_in_text())).unwrap_or_default();
+    let text = format!("pool {name} created: {}{class}{survives}{lines}", pool.scheme);
     output::done(output, &Answer { name, warnings: &warnings }, &text);
     Ok(())
 }

@@ -61,6 +61,7 @@ pub(super) fn status(status: &ClusterStatus) {
     }
     line!();
     nodes(&status.nodes);
+    status.classes.iter().filter(|all| all.len() > 1).for_each(|all| classes(all));
     pools(&status.pools);
     if status.pools.is_empty() {
         line!("no pools; create one with `xsan pool create --ec 2+1` (needs three hosts, tolerates one failure)");
@@ -78,6 +79,15 @@ pub(super) fn status(status: &ClusterStatus) {
     for address in &status.nbd {
         line!("NBD: {address}");
     }
+}
+
+fn classes(classes: &[xsan_api::ClassStatus]) {
+    let row = |class: &xsan_api::ClassStatus| {
+        let pools = if class.pools.is_empty() { "-".to_owned() } else { class.pools.join(", ") };
+        let used = format!("{} of {}", known(class.used), format_bytes(class.capacity));
+        vec![class.name.clone(), class.devices.to_string(), class.nodes.to_string(), used, pools]
+    };
+    table(&["class", "disks", "nodes", "used", "pools"], &[1, 2, 3], classes.iter().map(row).collect());
 }
 
 /// One line about the progress of a move.
@@ -159,11 +169,12 @@ pub(super) fn devices(status: &ClusterStatus) {
             node.name.clone(),
             with_condition(state.to_owned(), device.condition.as_ref().filter(|_| state == device.state)),
             format!("{used} of {}", format_bytes(device.capacity)),
+            device.class.clone().unwrap_or_else(|| "-".to_owned()),
             device.cache_mode().unwrap_or("-").to_owned(),
             device.path.clone().unwrap_or_else(|| "-".to_owned()),
         ]
     };
-    table(&["device", "node", "state", "used", "cache", "path"], &[3], status.devices().map(row).collect());
+    table(&["device", "node", "state", "used", "class", "cache", "path"], &[3], status.devices().map(row).collect());
 }
 
 pub(super) fn node(node: &NodeStatus) {
@@ -295,6 +306,11 @@ fn rebuildable_free(pool: &PoolStatus) -> String {
 pub(super) fn pool_list(pools: &[PoolStatus]) {
     let row = |pool: &PoolStatus| {
         let (name, scheme, state) = (pool.name.clone(), pool.scheme.to_string(), pool_state(pool));
+        let scheme = if pool.class.is_some() || pool.index_of.is_some() {
+            format!("{scheme} on {}", pool.classes_in_text())
+        } else {
+            scheme
+        };
         let mut row = vec![name, scheme, survives(pool), state, pool.volumes.to_string(), committed(pool)];
         let room = &pool.room;
         row.extend(
@@ -327,6 +343,7 @@ pub(super) fn pool(pool: &PoolStatus) {
     let room = &pool.room;
     line!("pool       {}", pool.name);
     line!("scheme     {}", pool.scheme);
+    line!("class      {}", pool.classes_in_text());
     line!("survives   {}", survives(pool));
     line!("state      {}", pool_state(pool));
     line!("raw        {}", known(room.raw_bytes));
@@ -372,7 +389,10 @@ pub(super) fn pool(pool: &PoolStatus) {
     }
     match pool.rebuild_after_seconds {
         Some(seconds) => line!("rebuild    after a host or disk has been offline for {}", duration(seconds)),
-        None => line!("rebuild    manual only; automate it with `xsan pool set {} --rebuild-after 10m`", pool.name),
+        None => line!(
+            "rebuild    manual only; automate it with `xsan pool set {} --rebuild-after 10m`",
+            pool.index_of.as_ref().unwrap_or(&pool.name)
+        ),
     }
     if let Some(priority) = &pool.rebuild_priority {
         line!("priority   {priority} first during rebuilds and moves");

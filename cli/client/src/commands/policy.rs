@@ -2,7 +2,7 @@
 
 use super::arguments::{count, erasure_scheme, failure_domain, is_word, name, rate, seconds};
 use super::reservable::ReservableArgs;
-use super::{Failure, Output, output, reservable};
+use super::{Failure, Output, classes, output, reservable};
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::text::counted;
@@ -80,6 +80,9 @@ pub struct TermArgs {
     /// Failure domain of the pool that --ec or --replicas selects.
     #[arg(long, value_name = "DOMAIN", value_parser = failure_domain(), conflicts_with = "pool")]
     failure_domain: Option<FailureDomain>,
+    /// Like --pool, but select the pool of this device class. With --ec or --replicas, it is created if necessary.
+    #[arg(long, value_parser = name, conflicts_with = "pool")]
+    class: Option<String>,
     /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the next
     /// flush. `persisted`: once they are durable. `none`: the policy does not set this.
     #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted", "none"])]
@@ -145,12 +148,14 @@ impl TermArgs {
         check_can_encrypt(client, self.encrypt).await?;
         let copies = self.replicas.map(Scheme::replica).transpose();
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
-        let pool = match (scheme, self.failure_domain) {
-            (Some(scheme), domain) => Some(pool_with(client, scheme, domain).await?),
-            (None, Some(_)) => {
+        classes::check_supported(client, self.class.is_some()).await?;
+        let pool = match (scheme, self.failure_domain, self.class.map(|class| class.to_ascii_lowercase())) {
+            (Some(scheme), domain, class) => Some(pool_with(client, scheme, domain, class).await?),
+            (None, Some(_), _) => {
                 return Err(Failure::Usage("--failure-domain requires --ec K+M or --replicas N".into(), None));
             }
-            (None, None) => self.pool,
+            (None, None, Some(class)) => Some(pool_of_class(client, &class).await?),
+            (None, None, None) => self.pool,
         };
         Ok(PolicyTerms {
             min_iops: self.min_iops,
@@ -176,13 +181,39 @@ pub(super) async fn check_can_encrypt(client: &Client, encrypt: bool) -> Result<
     }
 }
 
-/// The pool with this redundancy; it is made if there is none.
-async fn pool_with(client: &Client, scheme: Scheme, domain: Option<FailureDomain>) -> Result<String, Failure> {
-    let is_it = |pool: &PoolStatus| pool.scheme == scheme && domain.is_none_or(|domain| pool.failure_domain == domain);
+fn has_class(pool: &PoolStatus, class: Option<&str>) -> bool {
+    let is_it = |class| pool.class.as_deref().map_or(xsan_api::NO_CLASS.contains(&class), |own| own == class);
+    pool.index_of.is_none() && class.is_none_or(is_it)
+}
+
+/// The only pool of a class.
+async fn pool_of_class(client: &Client, class: &str) -> Result<String, Failure> {
+    let pools = client.status().await?.pools.into_iter().filter(|pool| has_class(pool, Some(class)));
+    let (text, advice) = match &pools.map(|pool| pool.name).collect::<Vec<_>>()[..] {
+        [pool] => return Ok(pool.clone()),
+        [] => (format!("no pool has the class {class}"), "add --ec K+M or --replicas N to create one"),
+        pools => (format!("several pools have the class {class}: {}", pools.join(", ")), "select one with --pool"),
+    };
+    Err(Failure::Usage(text, Some(advice.into())))
+}
+
+/// The pool with this redundancy and class; it is made if there is none.
+async fn pool_with(
+    client: &Client,
+    scheme: Scheme,
+    domain: Option<FailureDomain>,
+    class: Option<String>,
+) -> Result<String, Failure> {
+    let is_it = |pool: &PoolStatus| {
+        pool.scheme == scheme
+            && has_class(pool, class.as_deref())
+            && domain.is_none_or(|domain| pool.failure_domain == domain)
+    };
     if let Some(pool) = client.status().await?.pools.into_iter().find(is_it) {
         return Ok(pool.name);
     }
-    let made: CreatedPool = client.post("/v1/pools", &CreatePool::new(None, scheme, domain)).await?;
+    let made: CreatedPool =
+        client.post("/v1/pools", &CreatePool { class, ..CreatePool::new(None, scheme, domain) }).await?;
     if let Some(warning) = missing_rebuild_default(client.status().await?.pool(&made.name)?) {
         output::remark(&format!("warning: {warning}"));
     }

@@ -1,10 +1,12 @@
 //! `xsan pool …`
 
 use super::arguments::{erasure_scheme, failure_domain, name, on_full, seconds, seconds_or_never};
-use super::{Failure, Output, arguments, outlook, output, policy, tier};
+use super::{Failure, Output, arguments, classes, outlook, output, policy, tier};
 use clap::{ArgGroup, Args, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, FailureDomain, OnFull, UnprotectedWrites, route};
+use xsan_api::{
+    ChangePool, CreatePool, CreatedPool, Done, FailureDomain, OnFull, SetPoolClasses, UnprotectedWrites, route,
+};
 use xsan_types::Scheme;
 
 #[derive(Debug, Subcommand)]
@@ -13,16 +15,20 @@ pub enum PoolCommand {
     #[command(after_help = "Examples:
   xsan pool create --ec 4+2                           # tolerates two host failures, uses 1.5x space
   xsan pool create fast --replicas 3                  # tolerates two host failures, uses 3x space
+  xsan pool create --ec 4+2 --class hdd --journal-class ssd
   xsan pool create --ec 4+2 --encrypt                 # needs a cluster key: see `xsan key`
   xsan pool create --ec 2+1 --failure-domain rack     # tolerates one rack failure, needs three racks")]
     Create(CreatePoolArgs),
     /// Compare the usable space and the fault tolerance of common schemes on the present disks.
     ///
-    /// All pools share the disks. `usable` assumes that they are empty; `free` is what fits beside their present data.
+    /// Pools share the disks of their class. `usable` assumes that they are empty; `free` is what fits beside their present data.
     Schemes {
         /// Failure domain of the new pool. Default: as for `xsan pool create`.
         #[arg(long, value_name = "DOMAIN", value_parser = failure_domain())]
         failure_domain: Option<FailureDomain>,
+        /// Count only the disks of this class.
+        #[arg(long)]
+        class: Option<String>,
     },
     /// List pools with their redundancy and space usage.
     List,
@@ -38,7 +44,7 @@ pub enum PoolCommand {
         override_usage = "xsan pool set <OPTIONS> <NAME>",
         group = ArgGroup::new("change").required(true).multiple(true).args([
             "on_full", "unprotected_writes", "rebuild_after", "tier", "cold_after", "no_tier", "policy", "no_policy",
-            "encrypt", "no_encrypt", "rebuild_reserve", "no_rebuild_reserve",
+            "encrypt", "no_encrypt", "rebuild_reserve", "no_rebuild_reserve", "class", "journal_class",
         ]),
         after_help = "Examples:
   xsan pool set default --on-full wait           # block writes while the pool is full
@@ -92,6 +98,15 @@ pub enum PoolCommand {
         /// Stop encrypting new volumes. Encrypted volumes stay encrypted.
         #[arg(long, conflicts_with = "encrypt")]
         no_encrypt: bool,
+        /// Keep the data only on disks of this class, or on all with `any`. Shows what would move, and asks first.
+        #[arg(long)]
+        class: Option<String>,
+        /// Keep journals and the index on disks of this faster class, or with the data with `none`.
+        #[arg(long, value_name = "CLASS")]
+        journal_class: Option<String>,
+        /// Move data to another class without asking for confirmation.
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Delete a pool that has no volumes.
     Delete {
@@ -138,6 +153,12 @@ pub struct CreatePoolArgs {
     /// Encrypt all volumes in the pool. Needs a cluster key: see `xsan key`.
     #[arg(long)]
     encrypt: bool,
+    /// Keep the data only on disks of this class (see `xsan device list`). Default: all disks.
+    #[arg(long)]
+    class: Option<String>,
+    /// Keep journals and the index on disks of this faster class. The other disks then get only sealed segments.
+    #[arg(long, value_name = "CLASS", requires = "class")]
+    journal_class: Option<String>,
 }
 
 /// An older daemon ignores the field that it does not know.
@@ -154,7 +175,10 @@ async fn check_reserve_is_on(client: &Client, pool: &str) -> Result<(), Failure>
 
 pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
     match command {
-        PoolCommand::Schemes { failure_domain } => outlook::schemes(client, failure_domain, output).await?,
+        PoolCommand::Schemes { failure_domain, class } => {
+            classes::check_supported(client, class.is_some()).await?;
+            outlook::schemes(client, failure_domain, class, output).await?;
+        }
         PoolCommand::List => {
             let pools = client.status().await?.pools;
             output::show(output, &pools, || output::pool_list(&pools));
@@ -174,7 +198,10 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 args;
             policy::check_can_encrypt(client, encrypt).await?;
             let rebuild_after_seconds = args.rebuild_after;
+            classes::check_supported(client, args.class.is_some()).await?;
             let request = CreatePool {
+                class: args.class,
+                journal_class: args.journal_class,
                 name,
                 scheme,
                 failure_domain,
@@ -204,8 +231,19 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
             no_policy,
             encrypt,
             no_encrypt,
+            class,
+            journal_class,
+            yes,
         } => {
             policy::check_can_encrypt(client, encrypt).await?;
+            let mut placed = None;
+            if class.is_some() || journal_class.is_some() {
+                let request =
+                    |dry_run| SetPoolClasses { class: class.clone(), journal_class: journal_class.clone(), dry_run };
+                let plan = classes::change(client, &route!("/v1/pools/{}/classes", name), request, yes).await?;
+                let now = client.status().await?.pool(&name)?.classes_in_text();
+                placed = Some(format!("class {now}{}", classes::progress_note(&plan)));
+            }
             let encrypt = (encrypt || no_encrypt).then_some(encrypt);
             let rebuild_reserve = (rebuild_reserve || no_rebuild_reserve).then_some(rebuild_reserve);
             let request = ChangePool {
@@ -250,7 +288,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 false => "encryption is no longer required; encrypted volumes stay encrypted".to_owned(),
             });
             let told: Vec<String> =
-                [full, unprotected, away, reserve, cold, held, encrypted].into_iter().flatten().collect();
+                [placed, full, unprotected, away, reserve, cold, held, encrypted].into_iter().flatten().collect();
             output::done(output, &done, &format!("pool {name}: {}", told.join("; ")));
         }
         PoolCommand::Delete { name, yes: _ } => {

@@ -2,6 +2,7 @@ use super::*;
 use crate::report::{DeviceReport, NodeReport};
 use raft_meta::{AckPolicy, NodeState, Outcome};
 use xsan_api::{DeviceIo, EngineStatus};
+use xsan_placement::DeviceState;
 use xsan_types::{ClusterId, NodeId, Scheme, VolumeId};
 
 const GIB: u64 = 1 << 30;
@@ -114,9 +115,9 @@ fn a_disk_is_reserved_if_there_is_no_spare_failure_domain() {
 fn only_a_pool_with_the_option_has_a_limit() {
     let mut state = reserving();
     assert_eq!(free_gib(&mut state, &[(0, 0)]), 185);
-    assert_eq!(fill_percent(&state), 75);
+    assert_eq!(fill_percent(&state, POOL), 75);
     set_option(&mut state, None);
-    assert_eq!((Limit::of(&state, POOL), fill_percent(&state)), (None, 100), "it ends without the leader");
+    assert_eq!((Limit::of(&state, POOL), fill_percent(&state, POOL)), (None, 100), "it ends without the leader");
     checked(&mut state, &[(0, 0)]);
     assert_eq!(state.records::<Limit>(None).count(), 0);
 }
@@ -135,7 +136,7 @@ fn cleaning_protects_the_reserve_until_needed_data_has_clearly_filled_it() {
     let mut state = reserving();
     let mut after = |gib| {
         let limit = checked(&mut state, &[(gib, gib)]).expect("a limit");
-        (limit.fill_percent, covers(&state, &Known::new(&state, &[]), &[DeviceId(40)].into()))
+        (limit.fill_percent, uncovered(&state, &Known::new(&state, &[]), &[DeviceId(40)].into()).is_empty())
     };
     assert_eq!(after(100), (75, true));
     assert_eq!(after(195), (75, true), "overwrites that were not counted yet");

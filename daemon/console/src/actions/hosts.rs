@@ -149,7 +149,7 @@ async fn add(cx: &Context, replaces: Option<String>) -> Result<String, ClientErr
         return Err(invalid("the path is not absolute", "use a path such as /dev/nvme1n1"));
     }
     let added: AddedDevice =
-        cx.client.post("/v1/devices", &AddDevice { path, replaces, accept_data_loss: false }).await?;
+        cx.client.post("/v1/devices", &AddDevice { path, replaces, class: None, accept_data_loss: false }).await?;
     Ok(added.device)
 }
 

@@ -39,7 +39,10 @@ const POOLS: &str = "/pools";
 
 async fn create(cx: &Context) -> Planned<'_> {
     let (input, domain) = (&cx.fields, cx.fields.text("domain"));
-    let schemes: Schemes = cx.client.get(&address("/v1/schemes", &[("failure_domain", domain)])).await?;
+    let (class, journal_class) = (input.text("class"), input.text("journal-class"));
+    let classes: Vec<String> = cx.status.classes.iter().flatten().map(|class| class.name.clone()).collect();
+    let schemes: Schemes =
+        cx.client.get(&address("/v1/schemes", &[("failure_domain", domain), ("class", class)])).await?;
     let recommended = schemes.schemes.iter().find(|one| one.recommended).map(|one| one.scheme);
     let scheme = match input.optional("scheme") {
         Some(text) => Some(labelled("scheme", text.parse::<Scheme>())?),
@@ -59,6 +62,10 @@ async fn create(cx: &Context) -> Planned<'_> {
         form: html! {
             (Input::optional("name", "Name", "The default is derived from the scheme.").render(input))
             (select("domain", "Failure domain", domain, &domains))
+            @if classes.len() > 1 {
+                (select_name("class", "Disk class", class, "All disks", &classes))
+                (select_name("journal-class", "Class for journals and the index", journal_class, "The same", &classes))
+            }
             (comparison(&schemes, scheme))
             (checkbox(input, "reserve", "Reserve the space that a rebuild needs. Guests can then use less."))
             (checkbox(input, "encrypt", "Encrypt all its volumes. Every host needs the cluster key."))
@@ -66,6 +73,8 @@ async fn create(cx: &Context) -> Planned<'_> {
         loss: None,
         command: command
             .option("failure-domain", domain)
+            .option("class", class)
+            .option("journal-class", journal_class)
             .flag("rebuild-reserve", input.is_set("reserve"))
             .flag("encrypt", input.is_set("encrypt")),
         back: POOLS.to_owned(),
@@ -73,8 +82,13 @@ async fn create(cx: &Context) -> Planned<'_> {
             let scheme = scheme.ok_or_else(|| fields::invalid("no scheme is selected", "select a scheme"))?;
             let request =
                 CreatePool::new(input.optional("name"), scheme, (!domain.is_empty()).then_some(failure_domain));
-            let request =
-                CreatePool { encrypt: input.is_set("encrypt"), rebuild_reserve: input.is_set("reserve"), ..request };
+            let request = CreatePool {
+                encrypt: input.is_set("encrypt"),
+                rebuild_reserve: input.is_set("reserve"),
+                class: input.optional("class"),
+                journal_class: input.optional("journal-class"),
+                ..request
+            };
             let created: CreatedPool = cx.client.post("/v1/pools", &request).await?;
             // The pool exists, even if its status cannot be read.
             let status = cx.client.status().await.ok();

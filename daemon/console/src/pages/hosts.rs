@@ -177,6 +177,7 @@ fn disks(cx: &Context, node: &NodeStatus) -> Markup {
                     p.muted.small {
                         (words::device(&device.id))
                         @if let Some(health) = health { " · " (health.kind.in_text()) }
+                        @if let Some(class) = &device.class { " · class " (class) }
                         @if let Some(mode) = device.cache_mode() { " · " (mode) }
                     }
                 }

@@ -8,7 +8,7 @@ use crate::view::widgets::{Tone, badge, card, empty, facts, paged, table};
 use crate::view::{problems, states, words};
 use maud::{Markup, html};
 use xsan_api::text::{counted, exact_duration, in_words};
-use xsan_api::{Compliance, ComplianceState, ObjectKind, PoolStatus, route};
+use xsan_api::{ClassStatus, Compliance, ComplianceState, ObjectKind, PoolStatus, route};
 
 pub(super) fn page(cx: &Context) -> Page {
     let body = html! {
@@ -16,6 +16,7 @@ pub(super) fn page(cx: &Context) -> Page {
             section #none .card { (empty("No pools yet", "A pool sets how many failures its volumes survive.", actions::CREATE.button(cx, &[]))) }
         }
         @for one in &cx.status.pools { (pool(cx, one)) }
+        @if let Some(all) = cx.status.classes.as_deref().filter(|all| all.len() > 1) { (classes(all)) }
         (card("policies", "Policies", actions::CREATE_POLICY.button(cx, &[]), policies(cx)))
         (compliance(cx))
     };
@@ -31,8 +32,10 @@ fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
     let subject = &[("of-pool", pool.name.as_str())];
     let tools = html! {
         span.grow { (badge(states::pool(pool))) }
-        (actions::SET_POLICY.in_row(cx, "Set policy", subject))
-        @if pool.volumes == 0 { (actions::DELETE.in_row(cx, "Delete", subject)) }
+        @if pool.index_of.is_none() {
+            (actions::SET_POLICY.in_row(cx, "Set policy", subject))
+            @if pool.volumes == 0 { (actions::DELETE.in_row(cx, "Delete", subject)) }
+        }
     };
     let healthy = counted(pool.tolerates, format!("{} failure", pool.failure_domain));
     let survives = match pool.survives.filter(|_| cx.has_quorum) {
@@ -43,6 +46,7 @@ fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
     let rebuild = pool.rebuild_after_seconds.map(|seconds| format!("after {} offline", exact_duration(seconds)));
     let mut all = vec![
         ("Scheme", html! { (words::scheme(pool.scheme)) }),
+        ("Disk class", html! { (pool.classes_in_text()) }),
         ("Survives", html! { (survives) }),
         (
             "Volumes",
@@ -63,6 +67,21 @@ fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
         @if !own.is_empty() { div.below { (problems::list(own)) } }
     };
     card(&format!("pool-{}", pool.name), &format!("Pool {}", pool.name), tools, body)
+}
+
+fn classes(all: &[ClassStatus]) -> Markup {
+    let rows = html! {
+        @for class in all {
+            tr data-key=(class.name) {
+                td { (class.name) }
+                td { (class.devices) " on " (counted(class.nodes, "node")) }
+                td { (words::bytes(class.used)) " of " (words::bytes(Some(class.capacity))) }
+                td { @if class.pools.is_empty() { "none" } @else { (class.pools.join(", ")) } }
+            }
+        }
+    };
+    let columns = ["Class", "Disks", "Used", "Pools"].map(|heading| (heading, ""));
+    card("classes", "Disk classes", html! {}, table("Space by class", &columns, rows))
 }
 
 fn policies(cx: &Context) -> Markup {

@@ -88,8 +88,11 @@ impl Seen<'_> {
         };
         if let Some(loss) = self.loss_without(id) {
             let copy = if device.failed { "; add --copy-first if it can still be read" } else { "" };
+            let has_others = self.nodes.iter().any(|other| other.name != *name && has_disk_to_return(other));
+            let first =
+                if has_others { "first bring back all other hosts and disks that can return; only then " } else { "" };
             return format!(
-                "keep the disk: {back}. If it is destroyed, give it up with {give_up}{copy}. That can cause permanent data loss: {loss}"
+                "keep the disk: {back}. If it is destroyed, {first}give it up with {give_up}{copy}. That can cause permanent data loss: {loss}"
             );
         }
         let remove = match self.or_remove(id) {
@@ -138,6 +141,14 @@ impl Found {
 
 /// What must be done next to delete a pool that has `left` failure domains.
 fn next_step_to_delete(view: &MetaState, pool: &Pool, left: usize) -> String {
+    if let Some(owner) = view.data_pool(pool.id).and_then(|owner| view.pools.get(&owner)) {
+        return match view.classes_of(owner.id).journal {
+            Some(_) => {
+                format!("move the index to the data disks with `xsan pool set {} --journal-class none`", owner.name)
+            }
+            None => next_step_to_delete(view, owner, left),
+        };
+    }
     let delete = format!("`xsan pool delete {}`", pool.name);
     let users = || view.volumes_in(pool.id);
     let clones = || users().flat_map(|parent| view.readers_of(parent.id)).filter_map(|clone| view.volume(clone));

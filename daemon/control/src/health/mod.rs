@@ -1,5 +1,6 @@
 //! The problems that `xsan health` reports: what happened, what it means for guests, and what to do.
 
+mod classes;
 pub mod clocks;
 pub(crate) mod cold;
 pub(crate) mod disks;
@@ -150,6 +151,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     }
     found.nearly_full(seen.filling);
     found.unusable_capacity(seen);
+    found.0.extend(classes::problems(&seen.facts.view));
     found.0.extend(seen.pools.iter().filter_map(space::rebuild_space));
     found.0.extend(seen.volumes.iter().filter_map(|volume| space::quota(seen.facts, volume)));
     found.reservations(seen.volumes, seen.reservable);
@@ -179,6 +181,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.0.extend(incomplete::problems(seen.volumes));
     found.0.extend(cold::problems(&seen.facts.view));
     found.lost(seen.volumes);
+    found.0.iter_mut().for_each(|problem| classes::name_class(&seen.facts.view, problem));
     found.0
 }
 

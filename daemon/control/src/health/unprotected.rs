@@ -25,7 +25,7 @@ fn newest(facts: &Facts) -> BTreeMap<VolumeId, ((Generation, bool), Protection)>
 pub fn problems(facts: &Facts) -> Vec<Problem> {
     let newest = newest(facts);
     let mut problems = Vec::new();
-    for pool in facts.view.pools.values() {
+    for pool in facts.view.pools.values().filter(|pool| facts.view.data_pool(pool.id).is_none()) {
         let name = &pool.name;
         let volumes = |is_affected: fn(&Protection) -> bool| {
             let applies = |volume: &&Volume| newest.get(&volume.id).is_some_and(|(_, known)| is_affected(known));

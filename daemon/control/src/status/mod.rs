@@ -118,6 +118,7 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         feature_version: Some(view.version()),
         nbd: nbd.to_vec(),
+        classes: Some(crate::classes::statuses(view, &known)),
         counters: counters(facts),
         jobs,
         backup_schedules,

@@ -74,6 +74,8 @@ impl Moves<'_> {
         let carry = facts.reports().flat_map(|report| &report.carries).find(of_it).cloned().unwrap_or_default();
         let is_away = is_away(facts, device);
         let ((done_bytes, total_bytes), rate) = match is_away {
+            // Volumes do not report their index by pool.
+            true if view.data_pool(pool.id).is_some() => ((0, 0), 0),
             true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
             false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
         };

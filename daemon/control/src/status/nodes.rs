@@ -17,6 +17,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         capacity: device.capacity,
         weight: facts.view.devices.get(&device.id).map_or(0, |record| record.capacity),
         used: device.used,
+        class: facts.view.class_of(device.id).map(|class| class.to_string()),
         failed: device.failed,
         lacks_room: device.lacks_room,
         write_through: device.write_through,

@@ -94,6 +94,10 @@ fn with_rebuild_space(
     pool: &raft_meta::Pool,
     usage: &Usage,
 ) -> PoolRoom {
+    if facts.view.data_pool(pool.id).is_some() {
+        // Volumes do not report their index by pool.
+        return PoolRoom { live_bytes: None, garbage_bytes: None, snapshot_bytes: None, ..room };
+    }
     let (space, limit) = (RebuildSpace::of(&facts.view, known, pool), Limit::of(&facts.view, pool.id));
     // A rebuild copies garbage too, and only a limit makes the cleaner remove it in time.
     let used = if limit.is_some() { usage.needed_bytes(pool) } else { usage.stored_bytes(pool) };
@@ -130,7 +134,8 @@ pub(super) fn pool_statuses(
         let names = names_of_away(facts, &away);
         let own: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.pool == pool.name.as_str()).collect();
         let with_leaving: Vec<&VolumeInfo> = volumes.iter().filter(|one| one.has_data_in(pool.name.as_str())).collect();
-        let leaving = with_leaving.len() - own.len();
+        let (classes, owner) = (view.classes_of(pool.id), view.data_pool(pool.id).and_then(|id| view.pools.get(&id)));
+        let leaving = if owner.is_some() { 0 } else { with_leaving.len() - own.len() };
         let in_trash = trash.iter().filter(|volume| volume.pool == pool.name.as_str());
         let counted_trash = in_trash.clone().count();
         let with_trash: Vec<&VolumeInfo> = with_leaving.into_iter().chain(in_trash).collect();
@@ -139,6 +144,9 @@ pub(super) fn pool_statuses(
         PoolStatus {
             name: pool.name.as_str().to_owned(),
             scheme: pool.scheme,
+            class: classes.data.map(|class| class.to_string()),
+            journal_class: classes.journal.map(|class| class.to_string()),
+            index_of: owner.map(|owner| owner.name.to_string()),
             placement_groups: pool.table.positions.len(),
             failure_domain: pool.failure_domain,
             tolerates: pool.scheme.tolerates(),

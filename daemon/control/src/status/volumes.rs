@@ -240,6 +240,10 @@ pub(super) fn volume_infos(
                 .and_then(|node| view.node(node.id))
                 .map(|node| node.name.to_string()),
             clients: facts.connections(volume.id),
+            index_pools: view
+                .pools_of(volume)
+                .filter_map(|pool| Some(view.pools.get(&view.index_pool(pool)?)?.name.to_string()))
+                .collect(),
             mapped_devices: xsan_cluster::mapped::devices(&facts.view, volume.id),
             disconnected_clients: facts.disconnected_clients(volume.id),
             shared: view.is_shared(volume.id),

@@ -55,14 +55,21 @@ impl Layout {
         // The domain of a hole has just failed, and will hold that shard itself.
         let failed: BTreeSet<&str> =
             self.holes.iter().filter_map(|hole| Some(&*view.position(self.pg, hole.0.into())?.domain)).collect();
+        // Other classes are a last resort: with one domain, the seal would fail.
+        let own_class = view.links().iter().filter(|link| link.is_eligible && link.up && !link.leaving);
+        let mut own_domains = own_class.map(|link| &*link.domain).filter(|domain| !failed.contains(domain));
+        let uses_any_class = own_domains.next().is_none_or(|first| own_domains.all(|domain| domain == first));
+        let takes_shards = |link: &Link| !link.leaving && (link.is_eligible || uses_any_class);
         let is_usable = |link: &&Arc<Link>| {
-            let stays = !link.leaving || positions.iter().any(|position| position.device == link.device);
+            let stays = takes_shards(link) || positions.iter().any(|position| position.device == link.device);
             link.up && stays && !failed.contains(&*link.domain)
         };
         // Another disk in the domain of a hole. It serves as well as the position, if only the position's disk has failed.
         let is_sibling = |hole: ShardIndex, link: &Link| {
             let position = view.position(self.pg, hole.0.into());
-            link.up && !link.leaving && position.is_some_and(|at| at.domain == link.domain && at.device != link.device)
+            link.up
+                && takes_shards(link)
+                && position.is_some_and(|at| at.domain == link.domain && at.device != link.device)
         };
         // Domains that hold, or will hold, the only copy of a shard.
         let mut taken: BTreeSet<&str> = positions.iter().map(|link| &*link.domain).collect();

@@ -371,7 +371,9 @@ impl VolumeManager {
 
     /// The segment store of a volume.
     fn store(&self, record: &raft_meta::Volume) -> Result<Arc<HomeStore>, ClusterError> {
-        let pool = self.0.pools.get(record.pool).ok_or(ClusterError::NoPool(record.pool.to_string()))?;
+        let open = |pool: PoolId| self.0.pools.get(pool).ok_or(ClusterError::NoPool(pool.to_string()));
+        self.view().index_pool(record.pool).map(open).transpose()?;
+        let pool = open(record.pool)?;
         Ok(Arc::new(HomeStore::new(self.0.pools.clone(), pool, self.view().epoch)))
     }
 

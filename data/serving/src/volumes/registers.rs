@@ -25,12 +25,12 @@ pub(super) struct MetaRegisters {
     pub take_only_from: Option<Generation>,
 }
 
-/// Directs a volume's new data to the pool that the metadata names. Returns false if that pool is not open here yet.
+/// Directs a volume's new data to the pool that the metadata names. Returns false if one of its pools is not open here yet.
 pub(super) fn follow_pool(store: &HomeStore, pools: &Pools, view: &MetaState, volume: VolumeId) -> bool {
     let Some(record) = view.volume(volume) else { return true };
     let Some(pool) = pools.get(record.pool) else { return false };
     store.move_to(pool, view.epoch);
-    true
+    view.pools_of(record).filter_map(|pool| view.index_pool(pool)).all(|index| pools.get(index).is_some())
 }
 
 impl Registers for MetaRegisters {

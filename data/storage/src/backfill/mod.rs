@@ -43,7 +43,6 @@ use xsan_env::file::Directory;
 use xsan_env::runtime::TaskHandle;
 use xsan_env::{Env, Moment};
 use xsan_node::Node;
-use xsan_placement::DeviceState;
 use xsan_pool::WorkLimits;
 use xsan_types::{DeviceId, Epoch, NodeId, PoolId};
 use xsan_wire::node::NodeApi;
@@ -161,7 +160,7 @@ fn due_work(view: &MetaState, own: NodeId, open: &[(DeviceId, bool)]) -> (BTreeS
             let Some(record) = view.devices.get(&device) else { continue };
             let free = Work::new(Kind::Free, pool, device);
             if sources.contains(&device) {
-                let (is_drained, lost_devices) = (record.state == DeviceState::Out, view.lost_devices.len());
+                let (is_drained, lost_devices) = (!view.is_in_for(pool.id, device), view.lost_devices.len());
                 due.insert(Work { kind: Kind::Copy, is_drained, lost_devices, ..free });
             }
             // Nothing can be freed on a failed device.

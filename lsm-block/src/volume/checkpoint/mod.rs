@@ -222,7 +222,7 @@ impl Checkpointer {
         let upkeep = std::mem::replace(&mut self.upkeep, Upkeep::Due);
         let upkeep = if is_closing { Upkeep::Later } else { upkeep };
         cx.spawn("volume-checkpoint", Event::CheckpointBuilt(Err(VolumeError::Closed)), async move {
-            let result = shared.index.build_checkpoint(border, upkeep, &mut || shared.new_name()).await;
+            let result = shared.index.build_checkpoint(border, upkeep, &mut || shared.new_index_name()).await;
             Event::CheckpointBuilt(result.map_err(VolumeError::from))
         });
     }

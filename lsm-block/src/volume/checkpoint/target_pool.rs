@@ -20,9 +20,12 @@ impl TargetPool {
         if self.current == target {
             return false;
         }
-        // Read the pool first: a name gets its number before its placement group.
-        (self.current, self.since) = (target, shared.next_number());
-        shared.index.set_home(target.pool);
+        if (self.current.pool, self.current.change) != (target.pool, target.change) {
+            // Read the pool first: a name gets its number before its placement group.
+            self.since = shared.next_number();
+        }
+        self.current = target;
+        shared.index.set_pools(target.pool, target.index_pool);
         true
     }
 

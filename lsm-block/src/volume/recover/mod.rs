@@ -304,16 +304,11 @@ impl<'a> Recovery<'a> {
 
     fn new_name(&mut self) -> SegmentName {
         self.largest_number += 1;
-        self.name(self.largest_number)
+        self.name(self.largest_number, self.config.store.choose_pg(self.config.id, self.largest_number))
     }
 
-    fn name(&self, number: u64) -> SegmentName {
-        SegmentName {
-            volume: self.config.id,
-            generation: self.register.generation,
-            number,
-            pg: self.config.store.choose_pg(self.config.id, number),
-        }
+    fn name(&self, number: u64, pg: xsan_types::PgId) -> SegmentName {
+        SegmentName { volume: self.config.id, generation: self.register.generation, number, pg }
     }
 
     /// Builds a checkpoint of what was found, or one that goes back to a pinned one.
@@ -327,7 +322,7 @@ impl<'a> Recovery<'a> {
             let built = {
                 let mut names = || {
                     number += 1;
-                    self.name(number)
+                    self.name(number, self.config.store.choose_index_pg(self.config.id, number))
                 };
                 match back_to {
                     None => index.build_checkpoint(border, Upkeep::Later, &mut names).await,

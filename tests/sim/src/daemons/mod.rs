@@ -7,6 +7,7 @@
 mod admin;
 mod backups;
 mod beyond;
+mod classes;
 mod clocks;
 mod devices;
 mod fleet;
@@ -52,6 +53,8 @@ const TWO_DISKS_EVERY: u64 = 8;
 const FULL_POOL_EVERY: u64 = 16;
 /// With one seed in so many, the client is a mapped device.
 const DEVICES_EVERY: u64 = 16;
+/// With one seed in so many, the pool has device classes.
+const CLASSES_EVERY: u64 = 16;
 /// With one seed in so many, volumes keep changing their worker.
 const MOVES_EVERY: u64 = 3;
 
@@ -104,6 +107,9 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     }
     if is_plain && seed % DEVICES_EVERY == DEVICES_EVERY - 3 {
         return devices::run(&executor, seed, options.faults).await.report();
+    }
+    if is_plain && seed % CLASSES_EVERY == CLASSES_EVERY - 4 {
+        return classes::run(&executor, seed, options.faults).await.report();
     }
     if is_plain && seed % TWO_DISKS_EVERY == TWO_DISKS_EVERY - 1 {
         return stalls::run(&executor, seed, options.faults).await.report();

@@ -216,7 +216,7 @@ impl Story {
     }
 }
 
-fn disks(machine: &Machine) -> impl Iterator<Item = (DeviceId, &HostStorage)> {
+pub(super) fn disks(machine: &Machine) -> impl Iterator<Item = (DeviceId, &HostStorage)> {
     let more = machine.more.iter().map(|(device, storage)| (*device, storage));
     std::iter::once((machine.device(), &machine.storage)).chain(more)
 }

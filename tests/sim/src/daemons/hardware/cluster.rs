@@ -12,8 +12,9 @@ use crate::shape::Shape;
 use futures::future::join_all;
 use lsm_block::Piece;
 use lsm_block::segment::SEGMENT_BYTES;
-use raft_meta::NodeState;
+use raft_meta::{ClassCommand, NodeState};
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ pub(super) const WIDTH: u64 = DATA_SHARDS as u64 + 2;
 /// Guests write to this much space behind the data of their volume.
 pub(super) const SCRATCH_BYTES: u64 = 1 << 30;
 const VOLUMES: u64 = 18;
+const JOURNAL_DISKS: u64 = 2;
 /// The fill writes so much at a time. Only the first block is not zero.
 const WRITE_BYTES: u64 = 1 << 20;
 /// One write in so many is read back after a job.
@@ -43,6 +45,8 @@ pub(in crate::daemons) struct Rack {
     ledger: Ledger,
     profile: Option<DiskProfile>,
     disks: u64,
+    /// Of [`JOURNAL_DISKS`] further disks in each host.
+    journal: Option<DiskProfile>,
     image: Option<Arc<Image>>,
 }
 
@@ -53,9 +57,10 @@ impl Rack {
         let disk = |number| {
             let device = DeviceId(u128::from(host) << 64 | u128::from(number));
             let image = self.image.as_ref().and_then(|image| image.disks.get(&device));
-            ModelDisk::new(&self.world, &self.ledger, device, self.profile, image.unwrap_or(&blank))
+            let profile = if number > self.disks { self.journal } else { self.profile };
+            ModelDisk::new(&self.world, &self.ledger, device, profile, image.unwrap_or(&blank))
         };
-        (1..=self.disks).map(disk).collect()
+        (1..=self.disks + self.journal.map_or(0, |_| JOURNAL_DISKS)).map(disk).collect()
     }
 }
 
@@ -125,7 +130,7 @@ fn written_at(volume: VolumeId, offset: u64) -> Buf {
 impl Image {
     /// Forms a cluster, fills it and stops it.
     pub(super) async fn create(executor: Executor, layout: Layout) -> Self {
-        let cluster = Cluster::form(&executor, layout, None, HostOptions::default()).await;
+        let cluster = Cluster::form(&executor, layout, None, None, HostOptions::default()).await;
         let even = layout.even_volumes() as u64;
         cluster.fill(0..even).await;
         if layout.is_focused {
@@ -146,7 +151,15 @@ impl Image {
     pub(super) async fn start(self: Arc<Self>, executor: &Executor, disk: DiskProfile, link: LinkProfile) -> Cluster {
         let (world, ledger, layout) = (executor.env(WORLD, 1), Ledger::default(), self.layout);
         let (switch, image) = (Switch::new(&world, Some(link), &ledger), Some(Arc::clone(&self)));
-        let rack = Rack { world, switch, ledger: ledger.clone(), profile: Some(disk), disks: layout.disks, image };
+        let rack = Rack {
+            world,
+            switch,
+            ledger: ledger.clone(),
+            profile: Some(disk),
+            disks: layout.disks,
+            journal: None,
+            image,
+        };
         let fleet = fleet(executor, rack, HostOptions::default());
         join_all(self.systems.iter().map(|system| fleet.restore(system))).await;
         let cluster = Cluster::ready(fleet, ledger, layout).await;
@@ -162,18 +175,27 @@ impl Cluster {
         executor: &Executor,
         layout: Layout,
         hardware: Option<(DiskProfile, LinkProfile)>,
+        journal: Option<DiskProfile>,
         options: HostOptions,
     ) -> Self {
         let (world, ledger, (profile, link)) = (executor.env(WORLD, 1), Ledger::default(), hardware.unzip());
         let switch = Switch::new(&world, link, &ledger);
-        let rack = Rack { world, switch, ledger: ledger.clone(), profile, disks: layout.disks, image: None };
+        let rack = Rack { world, switch, ledger: ledger.clone(), profile, disks: layout.disks, journal, image: None };
         let fleet = fleet(executor, rack, options);
         for _ in 0..layout.hosts {
             fleet.join().await;
         }
         let cluster = Self::ready(fleet, ledger, layout).await;
         let (host, scheme) = (cluster.fleet.any().expect("it runs").host, Scheme::rs(DATA_SHARDS, 2).expect("valid"));
-        xsan_host::create_pool(&*host, POOL, scheme, None, None).await.expect("all hosts are up");
+        if let Some((data, journal)) = profile.zip(journal) {
+            let class = |id: DeviceId| if id.0 as u64 > layout.disks { journal.name } else { data.name };
+            let classes = host.view().devices.keys().map(|id| (*id, class(*id).parse().expect("a name"))).collect();
+            cluster.fleet.command(ClassCommand::Detected(classes).into()).await;
+            let pool = json!({ "name": POOL, "scheme": scheme, "class": data.name, "journal_class": journal.name });
+            cluster.fleet.request("POST /v1/pools", pool).await;
+        } else {
+            xsan_host::create_pool(&*host, POOL, scheme, None, None).await.expect("all hosts are up");
+        }
         cluster
     }
 
@@ -182,8 +204,7 @@ impl Cluster {
         let cluster = Self { fleet, ledger, layout, subject };
         let is_ready = || {
             let view = cluster.fleet.view();
-            view.devices.len() as u64 == layout.hosts * layout.disks
-                && view.nodes.values().all(|node| node.state == NodeState::Up)
+            view.devices.len() == cluster.disks().len() && view.nodes.values().all(|node| node.state == NodeState::Up)
         };
         cluster.until(is_ready).await;
         cluster.fleet.env.sleep(SETTLES_WITHIN / 4).await;

@@ -19,13 +19,13 @@ const FLASH_TIME_DIVISOR: u32 = 50;
 
 /// Random writes to the volumes of one host.
 #[derive(Clone, Copy)]
-struct Load {
-    name: &'static str,
-    bytes: u64,
-    volumes: u64,
-    depth: u64,
-    is_fua: bool,
-    requests: u64,
+pub(super) struct Load {
+    pub name: &'static str,
+    pub bytes: u64,
+    pub volumes: u64,
+    pub depth: u64,
+    pub is_fua: bool,
+    pub requests: u64,
 }
 
 const LOADS: [Load; 5] = {
@@ -86,7 +86,7 @@ fn rates(selection: &Selection, disk: DiskProfile, options: HostOptions) -> Resu
     let Selection { link, hosts, disks, seed, print, .. } = *selection;
     let layout = Layout { hosts: hosts.unwrap_or(WIDTH), disks, segments: 0, is_focused: false };
     simulate(seed, print, |executor| async move {
-        let cluster = Cluster::form(&executor, layout, Some((disk, link)), options).await;
+        let cluster = Cluster::form(&executor, layout, Some((disk, link)), None, options).await;
         let mut rates = Vec::new();
         for (number, load) in LOADS.into_iter().enumerate() {
             rates.push(load.rate(&cluster, number).await);
@@ -97,7 +97,7 @@ fn rates(selection: &Selection, disk: DiskProfile, options: HostOptions) -> Resu
 
 impl Load {
     /// The time includes a final flush.
-    async fn rate(self, cluster: &Cluster, number: usize) -> f64 {
+    pub(super) async fn rate(self, cluster: &Cluster, number: usize) -> f64 {
         let (env, host) = (&cluster.fleet.env, cluster.machine(1).daemon().expect("it runs").host);
         let mut volumes = Vec::new();
         for name in (0..self.volumes).map(|volume| format!("load{number}-{volume}")) {

@@ -1,0 +1,46 @@
+//! What the commands for pools, devices and policies share about device classes.
+
+use super::consent::confirm;
+use super::{Failure, output};
+use serde::Serialize;
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{ClassPlan, PlannedMove};
+use xsan_types::format_bytes;
+
+/// Refuses a daemon of an older release, which would ignore a class.
+pub(super) async fn check_supported(client: &Client, is_needed: bool) -> Result<(), Failure> {
+    if is_needed && client.status().await?.classes.is_none() {
+        return Err(Failure::Usage(
+            "the daemon does not support device classes".into(),
+            Some("upgrade all hosts first".into()),
+        ));
+    }
+    Ok(())
+}
+
+/// Shows the plan of a change, and applies it after a confirmation if data moves. `request` gets the value of `dry_run`.
+pub(super) async fn change<R: Serialize + Sync>(
+    client: &Client,
+    route: &str,
+    request: impl Fn(bool) -> R,
+    yes: bool,
+) -> Result<ClassPlan, Failure> {
+    check_supported(client, true).await?;
+    let plan: ClassPlan = client.post(route, &request(true)).await?;
+    for PlannedMove { pool, percent, bytes, devices, usable_bytes } in &plan.moves {
+        let (bytes, disks, usable) = (format_bytes(*bytes), counted(*devices, "disk"), format_bytes(*usable_bytes));
+        output::remark(&format!(
+            "pool {pool}: {percent} % of its data moves (about {bytes}); it then has {usable} usable on {disks}"
+        ));
+    }
+    if !plan.moves.is_empty() {
+        confirm(yes, "Move this data? Guests keep running meanwhile.")?;
+    }
+    Ok(client.post(route, &request(false)).await?)
+}
+
+/// Ends the message of a change.
+pub(super) fn progress_note(plan: &ClassPlan) -> &'static str {
+    if plan.moves.is_empty() { "" } else { "; `xsan job list` shows the progress" }
+}

@@ -1,0 +1,92 @@
+//! Changes the classes of devices and pools (RFC 0083).
+
+use super::handler::{Admin, Answer, Routes, find_device, find_pool, invalid};
+use crate::cluster::Cluster;
+use axum::Json;
+use axum::extract::Path;
+use raft_meta::format::CLASSES_SINCE;
+use raft_meta::{ClassCommand, Command, MetaState, Name, NodeState};
+use std::time::Duration;
+use xsan_api::{ClassPlan, NO_CLASS, Role, SetDeviceClass, SetPoolClasses};
+use xsan_cluster::error::ClusterError;
+use xsan_env::blocking::Queue;
+
+/// How long a command waits for nodes to join, and to detect the classes of their disks.
+const DETECTED_WITHIN: Duration = Duration::from_secs(5);
+
+pub(super) fn routes() -> Routes {
+    Routes::new().post("/v1/device-classes", Role::Admin, "Change the class of devices", set_devices).post(
+        "/v1/pools/{name}/classes",
+        Role::Admin,
+        "Change the classes of a pool",
+        set_pool,
+    )
+}
+
+/// The class that a pool asks for, if any.
+pub(super) fn of_pool(text: Option<&str>) -> Result<Option<Name>, ClusterError> {
+    let text = text.map(str::to_ascii_lowercase).filter(|text| !NO_CLASS.contains(&text.as_str()));
+    Ok(text.map(|text| text.parse()).transpose()?)
+}
+
+/// The class of a device.
+pub(super) fn of_device(text: &str) -> Result<Name, ClusterError> {
+    of_pool(Some(text))?
+        .map_or_else(|| invalid(format!("a class cannot be called {text:?}; use nvme, ssd, hdd or another name")), Ok)
+}
+
+/// Raises the feature version, because a refused command stays in the log without raising it. Detection begins with that version.
+pub(super) async fn enable(cluster: &dyn Cluster) -> Result<(), ClusterError> {
+    cluster.check_all_know(CLASSES_SINCE).await?;
+    if let Some(raise) = cluster.view().raise_command(CLASSES_SINCE) {
+        cluster.propose(raise).await?;
+    }
+    let is_pending = |view: &MetaState| {
+        view.nodes.values().any(|node| match node.state {
+            NodeState::Up => view.devices_of(node.id).any(|device| view.class_of(device.id).is_none()),
+            state => state == NodeState::Joining,
+        })
+    };
+    let detected = async {
+        while is_pending(&cluster.view()) {
+            cluster.env().sleep(DETECTED_WITHIN / 100).await;
+        }
+    };
+    cluster.env().timeout(DETECTED_WITHIN, detected).await;
+    Ok(())
+}
+
+async fn change(cluster: &dyn Cluster, command: Command, is_dry_run: bool) -> Answer<ClassPlan> {
+    match is_dry_run {
+        true => cluster.check_all_know(CLASSES_SINCE).await?,
+        false => enable(cluster).await?,
+    }
+    let (facts, trial) = (cluster.facts().await, command.clone());
+    let plan = move || {
+        let mut after = MetaState::clone(&facts.view);
+        after.apply(&trial)?;
+        xsan_control::classes::plan(&facts, &after)
+    };
+    let plan = cluster.env().blocking_in(&Queue::named("planning"), plan).await?;
+    if !is_dry_run {
+        cluster.propose(command).await?;
+        cluster.follow_pools().await?;
+    }
+    Ok(Json(plan))
+}
+
+async fn set_devices(admin: Admin, Json(request): Json<SetDeviceClass>) -> Answer<ClassPlan> {
+    let devices = request.devices.iter().map(|id| find_device(&admin, id)).collect::<Result<_, _>>()?;
+    change(&*admin.cluster, ClassCommand::SetDevices(devices, of_device(&request.class)?).into(), request.dry_run).await
+}
+
+async fn set_pool(admin: Admin, Path(name): Path<String>, Json(request): Json<SetPoolClasses>) -> Answer<ClassPlan> {
+    let pool = find_pool(&admin.cluster.view(), &name)?.id;
+    let mut classes = admin.cluster.view().classes_of(pool);
+    for (class, text) in [(&mut classes.data, &request.class), (&mut classes.journal, &request.journal_class)] {
+        if text.is_some() {
+            *class = of_pool(text.as_deref())?;
+        }
+    }
+    change(&*admin.cluster, ClassCommand::SetPool(pool, classes).into(), request.dry_run).await
+}

@@ -1,0 +1,63 @@
+//! Pools that are slower than their disks allow (RFC 0083).
+
+use raft_meta::{MetaState, Pool, Volume};
+use std::collections::BTreeSet;
+use xsan_api::text::names;
+use xsan_api::{ObjectKind, Problem};
+
+const FLASH: [&str; 2] = ["nvme", "ssd"];
+
+pub(super) fn problems(view: &MetaState) -> impl Iterator<Item = Problem> {
+    let pools = view.pools.values().filter(|pool| view.data_pool(pool.id).is_none());
+    pools.filter_map(|pool| {
+        mixed(view, pool).or_else(|| slow_journal_class(view, pool)).or_else(|| misplaced_journals(view, pool))
+    })
+}
+
+fn mixed(view: &MetaState, pool: &Pool) -> Option<Problem> {
+    let devices = view.devices.keys().filter(|device| view.is_in_for(pool.id, **device));
+    let (classes, name): (BTreeSet<_>, _) = (devices.filter_map(|id| view.class_of(*id)).collect(), pool.name.as_str());
+    let fast = FLASH.into_iter().find(|fast| classes.contains(*fast) && classes.contains("hdd"))?;
+    let message = format!("pool {name} mixes hard disks and SSDs, so it runs at the speed of the hard disks");
+    let advice = format!(
+        "run `xsan pool set {name} --class hdd --journal-class {fast}` or `xsan pool set {name} --class {fast}`; both show \
+         their plan first"
+    );
+    Some(Problem::new("POOL_MIXED_CLASSES", "info", name, message, advice).about(ObjectKind::Pool, [name]))
+}
+
+fn slow_journal_class(view: &MetaState, pool: &Pool) -> Option<Problem> {
+    let (classes, name) = (view.classes_of(pool.id), pool.name.as_str());
+    let is_slow = classes.journal?.as_str() == "hdd" && FLASH.contains(&classes.data?.as_str());
+    let message = format!("pool {name} is on SSDs, but its writes wait for journals on hard disks");
+    let advice = format!("run `xsan pool set {name} --journal-class none`");
+    is_slow.then(|| Problem::new("POOL_MIXED_CLASSES", "info", name, message, advice).about(ObjectKind::Pool, [name]))
+}
+
+fn misplaced_journals(view: &MetaState, pool: &Pool) -> Option<Problem> {
+    let (class, name) = (view.classes_of(pool.id).journal?, pool.name.as_str());
+    let is_misplaced = |volume: &&Volume| {
+        let mut members = volume.register().set.iter().flat_map(|set| &set.members);
+        volume.pool == pool.id && members.any(|member| !view.is_in_class(member.device, Some(&class)))
+    };
+    let volumes: Vec<&str> = view.live_volumes().filter(is_misplaced).map(|volume| volume.name.as_str()).collect();
+    let message = format!(
+        "pool {name}: writes to {} may be slow, because not all of the journal is on class {class}",
+        names(&volumes)
+    );
+    let advice = format!(
+        "journals return by themselves when {} {}s have a disk of class {class} that is online and not full; see `xsan device list`",
+        pool.scheme.tolerates() + 1,
+        pool.failure_domain
+    );
+    (!volumes.is_empty())
+        .then(|| Problem::new("JOURNAL_MISPLACED", "info", name, message, advice).about(ObjectKind::Pool, [name]))
+}
+
+/// Completes the advice to add a disk, if only one class helps.
+pub(super) fn name_class(view: &MetaState, problem: &mut Problem) {
+    let pool = view.pool_named(&problem.subject).filter(|_| problem.advice.contains("device add PATH`"));
+    if let Some(class) = pool.and_then(|pool| view.classes_of(pool.id).data) {
+        problem.advice = problem.advice.replace("device add PATH`", &format!("device add PATH --class {class}`"));
+    }
+}

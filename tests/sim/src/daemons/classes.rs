@@ -1,0 +1,94 @@
+//! Device classes (RFC 0083). Each host has one disk of each class, and the pool changes its classes between faults.
+
+use super::fleet::{Fleet, POOL};
+use super::healing::Healing;
+use super::idle::Idle;
+use super::stalls::disks;
+use super::story::Story;
+use crate::executor::{Dice, Executor};
+use raft_meta::{ClassCommand, Name};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Of the first and the second disk of a host. Most faults strike the first.
+const CLASSES: [&str; 2] = ["hdd", "ssd"];
+/// For data and journals.
+const CHOICES: [[&str; 2]; 5] = [CLASSES, ["ssd", "hdd"], ["hdd", "none"], ["ssd", "none"], ["any", "none"]];
+const IDLE_BYTES: u64 = 1 << 20;
+const DETECT_EVERY: Duration = Duration::from_secs(1);
+const SETTLED_WITHIN: Duration = Duration::from_secs(600);
+
+/// Simulated daemons have no sysfs.
+async fn detect(fleet: &Fleet) {
+    let Some(daemon) = fleet.any() else { return };
+    let (view, mut found) = (daemon.host.view(), BTreeMap::<_, Name>::new());
+    for machine in fleet.machines() {
+        found.extend(disks(&machine).zip(CLASSES).map(|((device, _), class)| (device, class.parse().expect("a name"))));
+    }
+    found.retain(|device, _| view.devices.contains_key(device) && view.class_of(*device).is_none());
+    if !found.is_empty() {
+        fleet.env.timeout(DETECT_EVERY, daemon.host.propose(ClassCommand::Detected(found).into())).await;
+    }
+}
+
+impl Story {
+    async fn set_classes(&self, [class, journal_class]: [&str; 2]) {
+        self.note(|| format!("the pool gets the class {class} and the journal class {journal_class}"));
+        let body = json!({ "class": class, "journal_class": journal_class });
+        self.fleet.request(&format!("POST /v1/pools/{POOL}/classes"), body).await;
+    }
+
+    async fn all_is_on_its_class(&self) {
+        let shards_are_placed = || async {
+            let view = self.fleet.view();
+            self.fleet.machines().iter().flat_map(|machine| disks(machine)).all(|(device, storage)| {
+                storage.shards().into_keys().all(|shard| view.is_eligible(shard.segment.pg.pool, device))
+            })
+        };
+        self.wait_for(SETTLED_WITHIN, "all shards are on their class", shards_are_placed).await;
+        let journals_are_placed = || async {
+            let view = self.fleet.view();
+            self.fleet.seats().iter().filter_map(|seat| view.volume(seat.volume.id)).all(|volume| {
+                let classes = view.classes_of(volume.pool);
+                let (class, set) = (classes.journal.or(classes.data), &volume.register().set);
+                set.iter().flat_map(|set| &set.members).all(|member| view.is_in_class(member.device, class.as_ref()))
+            })
+        };
+        self.wait_for(SETTLED_WITHIN, "all journals are on their class", journals_are_placed).await;
+    }
+}
+
+pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
+    let mut dice = Dice::new(seed);
+    let fleet = Fleet::with_disks(executor, &mut dice, 2).await;
+    let (mut story, detected, mut idle) = (Story::new(&fleet, dice), Arc::clone(&fleet), Vec::new());
+    drop(fleet.env.spawn("detection", async move {
+        loop {
+            detect(&detected).await;
+            detected.env.sleep(DETECT_EVERY).await;
+        }
+    }));
+    for round in 0..faults.div_ceil(2) {
+        let choice = CHOICES[story.dice.below(CHOICES.len() as u64) as usize];
+        story.set_classes(choice).await;
+        let host = story.machine().daemon().expect("it runs").host;
+        let written = Idle::written(&fleet, &host, format!("round{round}"), IDLE_BYTES).await;
+        host.release(written.id, true).await;
+        idle.push(written);
+        story.tell(2).await;
+        if story.dice.chance(300) {
+            story.all_is_on_its_class().await;
+        }
+    }
+    story.set_classes(CLASSES).await;
+    story.all_is_on_its_class().await;
+    for idle in idle {
+        if let Err(why) = idle.check(&story.machine().daemon().expect("it runs").host).await {
+            executor.fail(format!("{} after its pool has changed classes: {why}", idle.name));
+        }
+    }
+    Healing::begin(story).await.tell(faults / super::FAULTS_PER_LOSS).await;
+    fleet
+}

@@ -1,0 +1,106 @@
+//! Pools on one class of disks, with their journals on another (RFC 0083).
+
+use serde_json::{Value, json};
+use std::sync::{Arc, Mutex};
+use xsan_tests::load::{read_all_back, write_some};
+use xsan_tests::{Hosts, Ledger, Random, eventually};
+
+fn ok(hosts: &Hosts, command: &str) -> Value {
+    hosts.ok(1, &command.split(' ').collect::<Vec<_>>())
+}
+
+fn refusal(hosts: &Hosts, command: &str) -> String {
+    let outcome = hosts.run(1, &command.split(' ').collect::<Vec<_>>());
+    assert_ne!(outcome.code, 0, "{outcome:?}");
+    outcome.stdout + &outcome.stderr
+}
+
+fn entry(hosts: &Hosts, list: &str, name: &str) -> Value {
+    let status = hosts.status(1);
+    status[list].as_array().and_then(|all| all.iter().find(|it| it["name"] == name)).cloned().unwrap_or_default()
+}
+
+fn wait_until_used(hosts: &Hosts, class: &str, mib: impl std::ops::RangeBounds<u64>) {
+    eventually(90, "the data is on its class", || match entry(hosts, "classes", class) {
+        class if class["used"].as_u64().is_some_and(|used| mib.contains(&(used >> 20))) => Ok(()),
+        _ => Err(hosts.status(1).to_string()),
+    });
+}
+
+/// Three nodes with a disk of each class. Files are detected as SSDs.
+fn mixed() -> Hosts {
+    let hosts = Hosts::with_devices_of(3, "256MiB");
+    for node in 1..=3 {
+        let disk = hosts.dir(node).join("hdd.img");
+        std::fs::File::create(&disk).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
+        hosts.ok(node, &["device", "add", &disk.to_string_lossy(), "--class", "hdd"]);
+    }
+    hosts
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pool_is_restricted_after_its_plan_and_a_volume_moves_between_classes() {
+    let (mut hosts, mut random) = (mixed(), Random::of_test());
+    let ledger = Arc::new(Mutex::new(Ledger::new(32 << 20)));
+    let empty_mib = entry(&hosts, "classes", "hdd")["used"].as_u64().expect("all are online") >> 20;
+    ok(&hosts, "volume create vm1 --size 33MiB");
+    write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 24 << 20).await;
+    assert!(hosts.run(1, &["health"]).stdout.contains("POOL_MIXED_CLASSES"));
+
+    assert!(refusal(&hosts, "pool create fast --replicas 2 --class nvme").contains("disks of class nvme"));
+    assert!(refusal(&hosts, "pool set default --class hdd --journal-class ssd").contains("--yes"));
+    assert_eq!(hosts.status(1)["pools"].as_array().map(Vec::len), Some(1), "nothing has changed");
+    ok(&hosts, "pool set default --class hdd --journal-class ssd --yes");
+    assert_eq!(entry(&hosts, "classes", "ssd")["pools"], json!(["default.index"]));
+    write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 2 << 20).await;
+    ok(&hosts, "volume attach vm1");
+    hosts.wait_until_whole(1, 90);
+    wait_until_used(&hosts, "hdd", empty_mib + 16..);
+    assert!(!hosts.run(1, &["health"]).stdout.contains("POOL_MIXED_CLASSES"));
+
+    hosts.kill(3);
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 2 << 20).await;
+    hosts.restart(3);
+    hosts.wait_until_whole(1, 90);
+    ok(&hosts, "policy create fast --class ssd --replicas 2");
+    ok(&hosts, "volume set vm1 --policy fast");
+    wait_until_used(&hosts, "hdd", ..empty_mib + 8);
+    eventually(60, "the pool is empty", || match hosts.run(1, &["pool", "delete", "default"]) {
+        deleted if deleted.code == 0 => Ok(()),
+        refused => Err(format!("{refused:?}")),
+    });
+    assert_eq!(entry(&hosts, "pools", "default.index"), Value::Null);
+    let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
+    read_all_back(&mut guest, &ledger, "after the move").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_continue_while_the_journal_class_is_full() {
+    let hosts = mixed();
+    ok(&hosts, "pool create bulk --ec 2+1 --class hdd --journal-class ssd");
+    ok(&hosts, "pool create fast --replicas 3 --class ssd");
+    ok(&hosts, "volume create vm1 --size 33MiB --pool bulk");
+    ok(&hosts, "volume create filler --size 1GiB --pool fast");
+    let (ledger, mut random) = (Arc::new(Mutex::new(Ledger::new(32 << 20))), Random::of_test());
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 1 << 20).await;
+    let (mut filler, data, mut offset) = (hosts.connect(2, "filler").await.expect("it is served"), vec![1; 1 << 20], 0);
+    while filler.write(offset, &data, 0).await.is_ok() {
+        offset += 1 << 20;
+    }
+    assert!(offset < 256 << 20, "a pool cannot use another class");
+
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 64 << 20).await;
+    let is_misplaced = |expected: bool| {
+        eventually(60, "health follows the journal", || match hosts.run(1, &["health"]).stdout {
+            health if health.contains("JOURNAL_MISPLACED") == expected => Ok(()),
+            health => Err(health),
+        });
+    };
+    is_misplaced(true);
+    drop(filler);
+    ok(&hosts, "volume delete filler --yes --now --force");
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 1 << 20).await;
+    is_misplaced(false);
+    let mut guest = hosts.connect(3, "vm1").await.expect("the volume is served");
+    read_all_back(&mut guest, &ledger, "after the journal has returned").await;
+}
