@@ -104,3 +104,18 @@ async fn writes_continue_while_the_journal_class_is_full() {
     let mut guest = hosts.connect(3, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, &ledger, "after the journal has returned").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_continue_while_one_host_of_a_class_is_online() {
+    let mut hosts = Hosts::with_devices_of(3, "512MiB");
+    let node = ok(&hosts, "node show n3");
+    ok(&hosts, &format!("device set-class hdd {}", node["devices"][0]["id"].as_str().expect("an id")));
+    ok(&hosts, "pool create fast --replicas 2 --class ssd");
+    ok(&hosts, "volume create vm1 --size 65MiB --pool fast");
+    hosts.kill(2);
+    // More than the journal holds, so segments have to be sealed.
+    let ledger = Arc::new(Mutex::new(Ledger::new(64 << 20)));
+    write_some(hosts.dir(1), "vm1", &ledger, &mut Random::of_test(), 2, 96 << 20).await;
+    let mut guest = hosts.connect(3, "vm1").await.expect("the volume is handed over");
+    read_all_back(&mut guest, &ledger, "with one host of the class").await;
+}
