@@ -25,6 +25,9 @@ pub struct Program {
     /// The delay of a round trip between two daemons.
     #[arg(skip)]
     pub round_trip: std::time::Duration,
+    /// The daemon that joins as the witness. It gets no settings, and so no cluster key.
+    #[arg(skip)]
+    pub witness: Option<usize>,
 }
 
 impl Program {
@@ -73,8 +76,12 @@ impl Cluster {
             let mut command = cluster.daemons.create_command(node, Command::new(&program.path), invitation.as_ref());
             command.args(["--skip-network-checks", "--host", &format!("n{node}")]);
             command.args(["--listen", &listen, "--address", &address, "--device"]).arg(device);
+            let is_witness = program.witness == Some(node);
+            command.args(is_witness.then_some("--witness"));
             let created: Value = serde_json::from_str(&run(&mut command)?)?;
-            cluster.apply_settings(node)?;
+            if !is_witness {
+                cluster.apply_settings(node)?;
+            }
             cluster.spawn(node)?;
             if let Some(token) = created["token"].as_str() {
                 invitation = Some(Invitation { token: token.to_owned(), peer: address });

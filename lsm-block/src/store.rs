@@ -518,6 +518,21 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (RFC 0035).
     fn note_holes(&self, _segment: SegmentName, _holes: Holes, _stand_ins: Vec<StandIn>) {}
 
+    /// As [`Self::note_holes`], for a store that also counts the size of such segments.
+    fn note_degraded(&self, segment: SealedSegment, holes: Holes, stand_ins: Vec<StandIn>) {
+        self.note_holes(segment.name, holes, stand_ins);
+    }
+
+    /// Whether only one failure domain and the witness are online (RFC 0084).
+    fn relies_on_witness(&self) -> bool {
+        false
+    }
+
+    /// Whether a device belongs to the witness and is full. Seals free its journals, and need no space there.
+    fn is_full_witness(&self, _device: DeviceId) -> bool {
+        false
+    }
+
     /// Whether any stand-in of the volume is known.
     fn has_stand_ins(&self) -> bool {
         false

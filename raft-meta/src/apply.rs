@@ -56,6 +56,7 @@ impl MetaState {
                 self.create_volume(name, *pool, *size, *ack).map(Outcome::Volume)
             }
             Command::Class(command) => self.apply_class(command),
+            Command::AdmitWitness(candidacy) => self.admit_witness(candidacy).map(Outcome::Node),
             Command::Create(creation) => self.apply_creation(creation),
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             Command::SetVolumePolicy { volume, ack } => {

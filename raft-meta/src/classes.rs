@@ -129,10 +129,10 @@ impl MetaState {
         self.pools.keys().all(|pool| self.classes_of(*pool).data.is_some())
     }
 
-    /// Whether a device has this class. `None` includes all devices.
+    /// Whether a device has this class. `None` includes all devices but those of the witness.
     #[must_use]
     pub fn is_in_class(&self, device: DeviceId, class: Option<&Name>) -> bool {
-        class.is_none() || self.class_of(device).as_ref() == class
+        !self.is_on_witness(device) && (class.is_none() || self.class_of(device).as_ref() == class)
     }
 
     /// Whether the class of a device allows it positions of a pool.
@@ -215,6 +215,9 @@ impl MetaState {
             ClassCommand::SetDevices(devices, class) => {
                 for device in devices {
                     self.devices.get(device).ok_or(MetaError::NoDevice(*device))?;
+                    if self.is_on_witness(*device) {
+                        return Err(crate::WitnessError::HoldsNoData.into());
+                    }
                     after.set_class(*device, class);
                 }
                 after.check_no_pool_shrinks(self)?;

@@ -371,6 +371,8 @@ pub enum Command {
     },
     /// Device classes (RFC 0083).
     Class(Box<crate::ClassCommand>),
+    /// As [`Command::AdmitNode`], for the witness (RFC 0084).
+    AdmitWitness(Candidacy),
 }
 
 impl Command {
@@ -404,6 +406,7 @@ impl Command {
             Self::Records(transaction) => transaction.version(),
             Self::RemoveLostDevice { .. } => GIVE_UP_SINCE,
             Self::Class(_) => crate::format::CLASSES_SINCE,
+            Self::AdmitWitness(_) => crate::format::WITNESS_SINCE,
             Self::Create(creation) => creation.version(),
             Self::SetSchedule { records, .. } => records.version().max(crate::format::CLOCKS_SINCE),
             Self::RaiseVersion { version } => OPTIONS_SINCE.max(*version),

@@ -51,6 +51,7 @@ fn has_secret(command: &Command) -> bool {
             | Command::AddToken { .. }
             | Command::RevokeToken { .. }
             | Command::AdmitNode(_)
+            | Command::AdmitWitness(_)
             | Command::Safeguard(crate::SafeguardCommand::Disk(crate::DiskCommand::Admit { .. }))
     )
 }

@@ -125,6 +125,9 @@ impl MetaState {
             DiskCommand::Witness { node, stamps } => self.raise_stamps(*node, stamps),
             DiskCommand::Move { device, from, to } => {
                 self.node(*to).ok_or(MetaError::NoNode(*to))?;
+                if self.is_witness(*to) {
+                    return Err(crate::WitnessError::HoldsNoData.into());
+                }
                 self.check_move(*device, *from, Some(*to))?;
                 self.move_device(*device, *to);
             }

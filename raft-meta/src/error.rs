@@ -56,6 +56,9 @@ pub enum MetaError {
     /// The classes of devices or pools do not allow it.
     #[error("{0}")]
     Class(Box<crate::ClassError>),
+    /// The role of the witness does not allow it.
+    #[error("{0}")]
+    Witness(Box<crate::WitnessError>),
     /// No such policy.
     #[error("no such policy")]
     NoPolicy,
@@ -199,6 +202,7 @@ impl MetaError {
             | Self::Overbooked { .. }
             | Self::PoolOfPolicy
             | Self::Class(_)
+            | Self::Witness(_)
             | Self::Moving
             | Self::NotMoving
             | Self::VolumeBytes(_)

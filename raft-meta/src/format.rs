@@ -89,6 +89,8 @@ pub const PRIORITY_SINCE: u16 = 24;
 pub const REBUILD_RESERVE_SINCE: u16 = 24;
 /// Device classes (RFC 0083).
 pub const CLASSES_SINCE: u16 = 24;
+/// The witness.
+pub const WITNESS_SINCE: u16 = 24;
 /// The feature version from which a take that names a generation fences no newer owner (RFC 0067).
 pub const CONDITIONAL_TAKE_SINCE: u16 = 23;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster

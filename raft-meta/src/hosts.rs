@@ -292,6 +292,9 @@ impl MetaState {
         self.next_node = NodeId(id.0.checked_add(1).ok_or(MetaError::IdsExhausted)?);
         let devices: Vec<_> = self.devices_of(old.id).map(|device| device.id).collect();
         devices.into_iter().for_each(|device| self.readmit(device));
+        if self.is_witness(old.id) {
+            self.set_witness(id);
+        }
         if let Some(node) = self.nodes.get_mut(&old.id) {
             node.state = NodeState::Removed;
         }

@@ -54,6 +54,7 @@ mod time_zones;
 pub mod tombstones;
 pub mod trash;
 mod unprotected;
+mod witness;
 
 pub use absence::Job;
 pub use addresses::{AddressCommand, AddressRecord, ServiceAddress};
@@ -87,3 +88,4 @@ pub use tiers::Tier;
 pub use time_zones::ScheduleId;
 pub use trash::{TrashCommand, Trashed};
 pub use unprotected::UnprotectedWrites;
+pub use witness::WitnessError;

@@ -54,6 +54,8 @@ pub enum Table {
     DeviceClasses,
     /// The classes of pools, and their index pools.
     PoolClasses,
+    /// The node that is the witness.
+    Witness,
 }
 
 impl Table {

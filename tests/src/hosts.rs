@@ -123,11 +123,22 @@ impl Hosts {
     /// # Panics
     /// A command failed.
     pub fn in_network_without_pool(nodes: usize, others: usize) -> Result<Self, String> {
-        let network = Network::new(nodes + others)?;
+        Self::in_network_of(&vec![&["--device-size", DEVICE_SIZE][..]; nodes], others)
+    }
+
+    /// The same with the options that each node is created with.
+    ///
+    /// # Errors
+    /// Namespaces cannot be made here.
+    ///
+    /// # Panics
+    /// A command failed.
+    pub fn in_network_of(nodes: &[&[&str]], others: usize) -> Result<Self, String> {
+        let network = Network::new(nodes.len() + others)?;
         let mut hosts = Self::of(Cluster::new(&["--processes"]), Some(network));
         let mut token = String::new();
-        for node in 1..=nodes {
-            let made = hosts.make(node, &token);
+        for (node, options) in (1..).zip(nodes) {
+            let made = hosts.make(node, &token, options);
             assert_eq!(made.code, 0, "n{node}: {made:?}");
             if node == 1 {
                 token = made.json()["token"].as_str().expect("a token").to_owned();
@@ -138,12 +149,12 @@ impl Hosts {
         Ok(hosts)
     }
 
-    fn make(&self, node: usize, token: &str) -> Outcome {
+    fn make(&self, node: usize, token: &str, options: &[&str]) -> Outcome {
         let network = self.network();
         let (first, address) = (format!("{}:7400", network.address(1)), format!("{}:7400", network.address(node)));
         let invitation = (node > 1).then(|| Invitation { token: token.to_owned(), peer: first });
         let mut command = self.daemons.create_command(node, network.on(node, &program()), invitation.as_ref());
-        outcome(command.args(["--host", &format!("h{node}"), "--address", &address, "--device-size", DEVICE_SIZE]))
+        outcome(command.args(["--host", &format!("h{node}"), "--address", &address]).args(options))
     }
 
     /// What is between the hosts.

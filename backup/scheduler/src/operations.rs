@@ -191,9 +191,9 @@ impl Scheduler {
         may_create: bool,
     ) -> Result<(String, Vec<String>), ClusterError> {
         let runner = self.runner()?;
-        let allowed = view.nodes.keys().filter(|node| settings.nodes.is_empty() || settings.nodes.contains(node));
-        let (online, offline): (Vec<&Node>, Vec<&Node>) =
-            allowed.filter_map(|node| view.node(*node)).partition(|node| answers(node.state));
+        settings.nodes.iter().try_for_each(|node| xsan_cluster::witness::refuse(view, Some(*node)))?;
+        let allowed = view.data_nodes().filter(|node| settings.nodes.is_empty() || settings.nodes.contains(&node.id));
+        let (online, offline): (Vec<&Node>, Vec<&Node>) = allowed.partition(|node| answers(node.state));
         let mut online: Vec<NodeId> = online.iter().map(|node| node.id).collect();
         // The operator has probably prepared this host, so errors are reported against it.
         online.sort_by_key(|node| !self.member.is(*node));

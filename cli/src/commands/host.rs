@@ -105,6 +105,10 @@ pub(super) struct JoinArgs {
     /// with --device.
     #[arg(long)]
     replace: bool,
+    /// Join as the witness of two hosts: a small machine that votes, serves no volumes, and holds new writes only while a host is
+    /// offline. With --replace, it takes the name and the place of the failed witness.
+    #[arg(long, conflicts_with = "nbd")]
+    witness: bool,
     /// Do not ask before replacing its disks with blank ones, even if volumes lose data.
     #[arg(long, requires = "replace")]
     accept_data_loss: bool,
@@ -214,7 +218,8 @@ pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> 
             counted(kept, "disk")
         ),
     };
-    let text = format!("{name} has joined the cluster{disks}");
+    let role = if args.witness { " as its witness" } else { "" };
+    let text = format!("{name} has joined the cluster{role}{disks}");
     output::done(output, &Joined { node: name, token: None }, &text);
     Ok(())
 }
@@ -223,12 +228,16 @@ pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> 
 async fn enter(env: &Env, args: &JoinArgs, peers: &[String], place: &mut Place) -> Result<usize, Failure> {
     let warn = |warning: &String| output::remark(&format!("warning: {warning}"));
     let token = &args.token.0;
+    if args.witness && args.replace && args.node.intent(true).default_name {
+        preflight::copy_witness_names(env, place, token, peers).await?;
+    }
     preflight::check_joining(env, place, token, peers, args.node.intent(args.replace)).await?.iter().for_each(warn);
     let options = JoinOptions { replaces: args.replace, accept_data_loss: args.accept_data_loss };
-    let joined = match join::join_with(env, place, token, peers, options).await {
+    let joined = match join::join_as(args.witness, env, place, token, peers, options).await {
         Err(ClusterError::WouldLoseData(loss)) => {
             super::consent::accept_data_loss(&loss)?;
-            join::join_with(env, place, token, peers, JoinOptions { accept_data_loss: true, ..options }).await?
+            join::join_as(args.witness, env, place, token, peers, JoinOptions { accept_data_loss: true, ..options })
+                .await?
         }
         joined => joined?,
     };

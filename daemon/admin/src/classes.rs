@@ -42,7 +42,7 @@ pub(super) async fn enable(cluster: &dyn Cluster) -> Result<(), ClusterError> {
         cluster.propose(raise).await?;
     }
     let is_pending = |view: &MetaState| {
-        view.nodes.values().any(|node| match node.state {
+        view.data_nodes().any(|node| match node.state {
             NodeState::Up => view.devices_of(node.id).any(|device| view.class_of(device.id).is_none()),
             state => state == NodeState::Joining,
         })

@@ -33,6 +33,9 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
     let (cluster, before) = (Arc::clone(&admin.cluster), admin.cluster.view());
     let class = request.class.as_deref().map(classes::of_device).transpose()?;
     if class.is_some() {
+        if cluster.own_node().is_some_and(|node| before.is_witness(node)) {
+            return invalid(raft_meta::WitnessError::HoldsNoData.to_string());
+        }
         classes::enable(&*cluster).await?;
     }
     // Pools may depend on the class of the old disk.
@@ -84,6 +87,22 @@ struct RemoveQuery {
     copy_first: bool,
 }
 
+fn check_witness_removal(
+    facts: &xsan_cluster::report::Facts,
+    device: xsan_types::DeviceId,
+    accept_data_loss: bool,
+) -> Result<(), ClusterError> {
+    let view = &facts.view;
+    let mut others = view.devices.values().filter(|it| it.id != device && view.is_witness(it.node));
+    if !is_unusable(facts, device) && !others.any(|it| it.state == DeviceState::In && !is_unusable(facts, it.id)) {
+        return Err(ClusterError::Invalid(format!(
+            "device {device} is the last disk of the witness; to replace it, run `xsan device replace {device} PATH` there"
+        )));
+    }
+    // No table names its stand-ins.
+    xsan_control::survival::check_consent(facts, &[device].into(), accept_data_loss)
+}
+
 async fn remove_device(
     admin: Admin,
     Path(id): Path<String>,
@@ -91,6 +110,9 @@ async fn remove_device(
     Json(request): Json<RemoveDevice>,
 ) -> Answer<RemovedDevice> {
     let device = find_device(&admin, &id)?;
+    if admin.cluster.view().is_on_witness(device) {
+        check_witness_removal(&admin.cluster.facts().await, device, request.accept_data_loss)?;
+    }
     // A client repeats this request until the data has moved, so only changes are proposed.
     if !admin.cluster.view().is_in_use(device) {
         match admin.cluster.propose(Command::RemoveDevice { device }).await {

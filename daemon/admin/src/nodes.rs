@@ -61,9 +61,12 @@ async fn rename_node(admin: Admin, Path(name): Path<String>, Json(request): Json
     done(admin.cluster.propose(Command::RenameNode { node, name }).await)
 }
 
-/// The devices of a node that tables or journal sets name.
+/// The devices of a node that tables or journal sets name. Those of the witness may have stand-ins, which nothing names.
 fn devices_in_use(view: &raft_meta::MetaState, node: NodeId) -> BTreeSet<DeviceId> {
-    view.devices_of(node).map(|device| device.id).filter(|device| view.is_in_use(*device)).collect()
+    view.devices_of(node)
+        .map(|device| device.id)
+        .filter(|device| view.is_in_use(*device) || view.is_witness(node))
+        .collect()
 }
 
 async fn data_loss(admin: Admin, Path(name): Path<String>, Query(query): Query<LossQuery>) -> Answer<Vec<AtRisk>> {
@@ -127,6 +130,11 @@ async fn drain_node(
     let node = find_node(&admin, &name)?;
     let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
     if !request.cancel {
+        if admin.cluster.view().is_witness(node) {
+            return invalid(format!(
+                "node {name} is a witness, which needs no drain: stop it while both hosts are healthy, and run `xsan node remove {name}`"
+            ));
+        }
         let facts = admin.cluster.facts().await;
         headroom::check_without(&facts, &devices)?;
         failed_device::check_drain(&facts, &devices)?;

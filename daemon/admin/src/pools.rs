@@ -144,6 +144,13 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
         let joining = joining_nodes(&cluster.view());
         let error = match creation::create(cluster, pool).await {
             Err(error) if missing_domains(&error).is_some_and(|missing| missing <= joining.len()) => error,
+            Err(error) if missing_domains(&error).is_some() && cluster.view().witness().is_some() => {
+                return Err(ClusterError::Refused {
+                    kind: error.kind(),
+                    message: format!("{error}; the witness does not count, because it holds no pool data"),
+                    next_step: format!("run `{}`", first_pool_command(&cluster.view())),
+                });
+            }
             outcome => return outcome.map(drop),
         };
         while joining_nodes(&cluster.view()) == joining {
@@ -160,7 +167,7 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
 }
 
 fn joining_nodes(view: &MetaState) -> Vec<String> {
-    view.nodes.values().filter(|node| node.state == NodeState::Joining).map(|node| node.name.to_string()).collect()
+    view.data_nodes().filter(|node| node.state == NodeState::Joining).map(|node| node.name.to_string()).collect()
 }
 
 fn missing_domains(error: &ClusterError) -> Option<usize> {
@@ -212,7 +219,7 @@ fn default_name(view: &MetaState, scheme: Scheme, domain: Option<FailureDomain>,
 pub(super) fn first_pool_command(view: &MetaState) -> String {
     let place = |node: &raft_meta::Node| if view.single_host { node.name.clone() } else { node.host.clone() };
     let is_usable = |node: &&raft_meta::Node| node.state.takes_data() || node.state == NodeState::Joining;
-    let places: BTreeSet<Name> = view.nodes.values().filter(is_usable).map(place).collect();
+    let places: BTreeSet<Name> = view.data_nodes().filter(is_usable).map(place).collect();
     let scheme = default_scheme(places.len());
     match scheme.is_replica() {
         true => format!("xsan pool create --replicas {}", scheme.width()),

@@ -52,7 +52,9 @@ impl Room {
             fitting_bytes(pool, &devices.iter().map(|(device, fill)| (*device, room(fill))).collect())
         };
         let (usable_bytes, volumes) = (fits(true), known.pool_space(pool));
-        let keeps_garbage = pool.scheme.tolerates() < 2 && !all_answer;
+        let keeps_garbage = pool.scheme.tolerates() < 2
+            && !all_answer
+            && !crate::witness::cleans_alone(view, pool, |device| known.is_present(device));
         let cleanable = volumes.filter(|_| !keeps_garbage).map_or(0, |space| space.cleanable_bytes());
         // Devices can be filled into their reserve, which cleaning must restore before new data fits.
         let overdrawn = devices.values().map(|(capacity, used)| used.saturating_sub(room_bytes(*capacity, 0)));

@@ -26,6 +26,7 @@ pub mod schedule;
 pub mod ticks;
 pub mod upgrade;
 pub mod version;
+pub mod witness;
 pub mod zone;
 
 pub use error::ClusterError;

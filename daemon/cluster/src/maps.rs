@@ -103,6 +103,7 @@ impl Maps {
         Arc::new(PoolView {
             other_class: ids().filter(|id| !view.is_in_class(*id, data.as_ref())).collect(),
             journal_class: journal.map(|class| ids().filter(|id| view.is_in_class(*id, Some(&class))).collect()),
+            witness: ids().filter(|id| view.is_on_witness(*id)).collect(),
             index_pool: view.index_pool(pool.id),
             epoch: view.epoch,
             table,

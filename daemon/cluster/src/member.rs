@@ -57,6 +57,12 @@ impl Member {
         self.peers.own()
     }
 
+    /// Whether this process is the witness.
+    #[must_use]
+    pub fn is_witness(&self) -> bool {
+        self.own().is_some_and(|own| self.view().is_witness(own))
+    }
+
     /// Whether this process runs `node`. Requests go only to the nodes that it does not run.
     #[must_use]
     pub fn is(&self, node: NodeId) -> bool {

@@ -46,6 +46,7 @@ pub enum Operation {
     FindGuest = 44,
     SnapshotGuest = 45,
     RecordedTime = 46,
+    Contacts = 47,
     IoHistory = 60,
     Audit = 59,
 }

@@ -19,7 +19,7 @@ const INDEX_DIVISOR: u64 = 100;
 /// All classes that have a device.
 pub(crate) fn statuses(view: &MetaState, known: &Known<'_>) -> Vec<ClassStatus> {
     let mut classes: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    for device in view.devices.values().filter(|device| !view.is_given_up(device.id)) {
+    for device in view.devices.values().filter(|device| !view.is_given_up(device.id) && !view.is_witness(device.node)) {
         if let Some(class) = view.class_of(device.id) {
             classes.entry(class).or_default().push(device);
         }

@@ -8,6 +8,7 @@ pub mod classes;
 pub mod events;
 pub mod headroom;
 pub mod health;
+pub mod leadership;
 pub mod rebalance;
 pub mod repair;
 pub mod schemes;

@@ -53,7 +53,16 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
             costs.push(format!("pool {}: disks of {nodes} have damaged shards and count as offline", pool.name));
         }
         let has_data = view.data_pool(pool.id).is_none();
-        if has_data && pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
+        let waits = view.unprotected_writes(pool.id) == raft_meta::UnprotectedWrites::Wait;
+        if has_data && waits && view.witness().is_some() && pool.scheme.k() == 1 && verdict.spare == Some(0) {
+            costs.push(format!("pool {}: writes would stop once half of the witness's disk is used", pool.name));
+        }
+        if has_data && xsan_cluster::witness::cleans_alone(view, pool, |device| !devices.contains(&device)) {
+            costs.push(format!(
+                "pool {}: writes would wait for the witness, and have one copy once half of its disk is used",
+                pool.name
+            ));
+        } else if has_data && pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
             // RFC 0013: no copy may take the place of what has more redundancy.
             costs.push(format!(
                 "pool {}: overwritten or trimmed data would not be reclaimed until all hosts are back online",
@@ -91,7 +100,8 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
 /// Why no remaining node could serve the encrypted volumes.
 fn keys_end(facts: &Facts, lost: &BTreeSet<NodeId>) -> Option<String> {
     let view = &facts.view;
-    let mut left = facts.nodes.iter().filter(|node| is_there(node) && !lost.contains(&node.id));
+    let mut left =
+        facts.nodes.iter().filter(|node| is_there(node) && !lost.contains(&node.id) && !view.is_witness(node.id));
     if left.any(|node| view.missing_key(Some(node.id)).is_none()) {
         return None;
     }

@@ -190,8 +190,16 @@ impl Host {
         let prober = link_prober(&serving, &links);
         let (beats, heard) = Beats::new();
         let (address, instance) = (settings.address.clone(), endpoint.instance());
-        let membership =
-            Arc::new(Membership { member: member.clone(), links, identity, address, new_addresses, instance, beats });
+        let membership = Arc::new(Membership {
+            member: member.clone(),
+            links,
+            identity,
+            address,
+            new_addresses,
+            instance,
+            beats,
+            leadership: Mutex::default(),
+        });
         let logs = Logs::new(&member, stored);
         let events = Arc::clone(&logs.events);
         let scrub_dir = member.own().map(|_| dir.clone());

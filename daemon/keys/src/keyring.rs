@@ -186,6 +186,7 @@ impl Keyring {
             let (arrived, view) = (self.arrived.notified(), member.view());
             let in_use = KeysInUse::of(&view);
             let missing = match &in_use {
+                _ if member.is_witness() => None,
                 Ok(Some(keys)) => self.require(&keys.needed(&view)).await.err(),
                 Ok(None) => None,
                 Err(error) => Some(error.to_string()),

@@ -4,7 +4,7 @@ use crate::key::KeyId;
 use crate::keyring::{Keyring, Loaded, lack};
 use crate::records::{KeysInUse, NAME, wrapping_keys};
 use futures::future::join_all;
-use raft_meta::{MetaError, MetaState, NodeState, Transaction};
+use raft_meta::{MetaError, MetaState, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -120,7 +120,8 @@ impl Keyring {
             return vec![Host { id: None, name: "xsan dev".to_owned(), is_own: true, checked: Some(here().await) }];
         }
         let (view, mut checks) = (self.member.view(), Vec::new());
-        for node in view.nodes.values().filter(|node| node.state != NodeState::Removed) {
+        // The witness has no key, but it has copies of the metadata.
+        for node in view.data_nodes().chain(view.witness().filter(|_| copies)) {
             let (name, id, is_online) = (node.name.to_string(), node.id, answers(node.state));
             checks.push(async move {
                 let is_own = self.member.is(id);
@@ -200,6 +201,7 @@ impl Keyring {
     /// # Errors
     /// A host lacks the key or runs an older release; there is no quorum.
     pub async fn enable(self: &Arc<Self>) -> Result<(), ClusterError> {
+        xsan_cluster::witness::refuse(&self.member.view(), self.member.own())?;
         self.member.check_all_know(raft_meta::format::RECORDS_SINCE).await?;
         let hosts = self.survey(false).await;
         let choose = |view: &MetaState, transaction: &mut Transaction| {
@@ -219,6 +221,7 @@ impl Keyring {
     /// # Errors
     /// A host is offline or lacks a key; there is no quorum.
     pub async fn rotate(self: &Arc<Self>, to: Option<KeyId>) -> Result<KeyRotation, ClusterError> {
+        xsan_cluster::witness::refuse(&self.member.view(), self.member.own())?;
         let hosts = self.survey(false).await;
         let silent: Vec<&str> = hosts.iter().filter(|host| host.checked.is_none()).map(|host| &*host.name).collect();
         if !silent.is_empty() {

@@ -161,7 +161,8 @@ impl Telemetry {
             let view = self.member.view();
             let own = view.devices.values().filter(|device| self.member.own().is_none_or(|own| device.node == own));
             let own = own.filter(|device| view.version() >= CLASSES_SINCE && view.class_of(device.id).is_none());
-            let pending: Vec<DeviceId> = own.map(|device| device.id).collect();
+            let pending: Vec<DeviceId> =
+                own.filter(|device| !view.is_witness(device.node)).map(|device| device.id).collect();
             drop(view);
             if pending.is_empty() {
                 let Ok(()) = applied.changed().await else { return };

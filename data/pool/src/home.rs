@@ -80,6 +80,12 @@ impl HomeStore {
         stand_ins::protection(&self.ledger, self.at_home().shared(), |pg| Arc::clone(self.of(pg).shared()))
     }
 
+    /// The size of those segments that one more loss would destroy, although offline devices count with what they hold.
+    #[must_use]
+    pub fn single_copy_bytes(&self) -> u64 {
+        stand_ins::single_copy_bytes(&self.ledger, |pg| Arc::clone(self.of(pg).shared()))
+    }
+
     /// New data goes to this pool from now on, if the map that says so is no older than what is known. The volume is told.
     pub fn move_to(&self, pool: Arc<Pool>, since: Epoch) {
         {
@@ -147,8 +153,6 @@ impl SegmentStore for HomeStore {
         fn create_member(device: DeviceId, volume: VolumeId, set: SetId, manifest: Vec<SealedSegment>)
             -> StoreResult<NewMember>;
         fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
-        fn append_with(member: MemberRef, segment: SegmentName, offset: u64, data: Buf, flush: bool)
-            -> StoreResult<Appended>;
         fn flush(request: FlushRequest) -> StoreResult<()>;
         fn confirm(member: MemberRef) -> StoreResult<()>;
         fn close(device: DeviceId, volume: VolumeId, generation: Generation) -> StoreResult<Vec<ClosedMember>>;
@@ -163,6 +167,8 @@ impl SegmentStore for HomeStore {
         fn is_avoided(device: DeviceId) -> bool;
         fn sector(device: DeviceId) -> Option<u32>;
         fn is_full() -> bool;
+        fn relies_on_witness() -> bool;
+        fn is_full_witness(device: DeviceId) -> bool;
         fn makes_room() -> bool;
         fn make_room() -> Permit;
         fn turn(work: Work) -> BoxFuture<'static, Permit>;
@@ -194,7 +200,20 @@ impl SegmentStore for HomeStore {
         Home { change: known.change, ..pool.home() }
     }
 
+    fn append_with(
+        &self,
+        member: MemberRef,
+        segment: SegmentName,
+        offset: u64,
+        data: Buf,
+        flush: bool,
+    ) -> StoreResult<Appended> {
+        self.ledger.note_write();
+        self.at_home().append_with(member, segment, offset, data, flush)
+    }
+
     fn choose_index_pg(&self, volume: VolumeId, number: u64) -> PgId {
+        self.ledger.note_index_segment(number);
         let home = self.at_home();
         let view = home.shared().view();
         let is_usable =
@@ -266,6 +285,10 @@ impl SegmentStore for HomeStore {
     }
 
     fn note_holes(&self, segment: SegmentName, holes: Holes, stand_ins: Vec<StandIn>) {
-        stand_ins::note_found(&self.ledger, segment, holes.0, stand_ins);
+        stand_ins::note_found(&self.ledger, (segment, 0), holes.0, stand_ins);
+    }
+
+    fn note_degraded(&self, segment: SealedSegment, holes: Holes, stand_ins: Vec<StandIn>) {
+        stand_ins::note_found(&self.ledger, (segment.name, segment.bytes), holes.0, stand_ins);
     }
 }

@@ -118,14 +118,18 @@ pub(crate) fn list(
     })
 }
 
-/// Starts a call on every node and waits for those that are up. What fails is only noted: none of these calls is owed (P2, P7).
+/// Starts a call on every node and waits for those that are up, except the witness. What fails is only noted: none of these calls is owed (P2, P7).
 fn tell_all(
     shared: &Arc<Shared>,
     what: &'static str,
     start: impl Fn(&Arc<dyn NodeApi>) -> NodeResult<()>,
 ) -> StoreResult<()> {
     let tell = |node: &Arc<dyn NodeApi>| unless_down(Arc::clone(shared), Arc::clone(node), start(node));
-    let answers: Vec<_> = shared.view().nodes.iter().map(tell).collect();
+    let view = shared.view();
+    let answers: Vec<_> = view.nodes.iter().filter(|node| !view.is_witness(node)).map(tell).collect();
+    if let Some(answer) = view.nodes.iter().find(|node| view.is_witness(node)).map(tell) {
+        drop(shared.env.spawn("notify the witness", async move { drop(answer.await) }));
+    }
     Box::pin(async move {
         for answer in futures::future::join_all(answers).await {
             if let Err(error) = answer {

@@ -22,7 +22,7 @@ fn score(volume: VolumeId, link: &Link, most_free: u64) -> f64 {
 }
 
 /// Devices for a journal set of `wanted` members, at least `least`: up, in different domains, none of `avoid`, best first.
-/// The class only decides the order, so it never makes a set smaller.
+/// The class only decides the order, so it never makes a set smaller. The witness only provides a second member.
 pub(crate) fn plan_set(
     view: &View,
     volume: VolumeId,
@@ -56,7 +56,8 @@ pub(crate) fn plan_set(
     }
     let mut ranked: Vec<_> = domains.into_values().collect();
     ranked.sort_by(|a, b| order(&a.0, &b.0));
-    Ok(ranked.into_iter().take(wanted).map(|(_, link)| link.device).collect())
+    let members = ranked.into_iter().take(wanted).enumerate().filter(|(at, (_, link))| *at < 2 || !link.is_witness());
+    Ok(members.map(|(_, (_, link))| link.device).collect())
 }
 
 /// How many failure domains could take a journal member on the preferred class.

@@ -381,6 +381,10 @@ impl SegmentStore for Pool {
         let planned = plan(avoid)?;
         let mut others = avoid.to_vec();
         others.extend(shared.full.devices().iter());
+        // The witness does not replace a device that is only full.
+        if !planned.iter().filter_map(|device| view.link(*device)).any(|link| link.is_witness()) {
+            others.extend(view.links().iter().filter(|link| link.is_witness()).map(|link| link.device));
+        }
         // Full is not away: no member is missing because of it.
         Ok(plan(&others).ok().filter(|others| others.len() == planned.len()).unwrap_or(planned))
     }
@@ -531,9 +535,17 @@ impl SegmentStore for Pool {
         let view = self.shared.view();
         let has_better = || self.set_size() <= plan::preferred_domains(&view, &self.shared.full.devices());
         self.is_device_full(device)
-            || view
-                .link(device)
-                .is_none_or(|link| link.leaving || link.journal_rank != JournalRank::Preferred && has_better())
+            || view.link(device).is_none_or(|link| {
+                link.leaving || link.is_witness() || link.journal_rank != JournalRank::Preferred && has_better()
+            })
+    }
+
+    fn relies_on_witness(&self) -> bool {
+        self.shared.view().relies_on_witness
+    }
+
+    fn is_full_witness(&self, device: DeviceId) -> bool {
+        self.is_device_full(device) && self.shared.view().link(device).is_some_and(|link| link.is_witness())
     }
 
     fn sector(&self, device: DeviceId) -> Option<u32> {

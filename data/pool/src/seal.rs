@@ -71,7 +71,8 @@ pub(crate) async fn seal(
     if written < k {
         return Err(if is_full { StoreError::NoSpace } else { StoreError::TooFew { found: written, needed: k } });
     }
-    stand_ins::complete(&shared, &ledger, Sealed { segment, shard_bytes, missing, is_full, claim }).await?;
+    stand_ins::complete(&shared, &ledger, Sealed { segment, bytes: length, shard_bytes, missing, is_full, claim })
+        .await?;
     if !holes.is_empty() {
         tracing::warn!(%segment, holes = holes.len(), "sealed with missing shards");
     }

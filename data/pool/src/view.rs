@@ -67,6 +67,8 @@ pub struct PoolView {
     pub journal_class: Option<BTreeSet<DeviceId>>,
     /// The pool for the index of its volumes.
     pub index_pool: Option<PoolId>,
+    /// The devices of the witness (RFC 0084). They are also in `other_class`.
+    pub witness: BTreeSet<DeviceId>,
 }
 
 /// How well a device suits the journals of a pool, the best first.
@@ -75,11 +77,13 @@ pub(crate) enum JournalRank {
     Preferred,
     DataClass,
     OtherClass,
+    Witness,
 }
 
 impl PoolView {
     fn journal_rank(&self, device: DeviceId) -> JournalRank {
         match &self.journal_class {
+            _ if self.witness.contains(&device) => JournalRank::Witness,
             Some(devices) if devices.contains(&device) => JournalRank::Preferred,
             _ if self.other_class.contains(&device) => JournalRank::OtherClass,
             Some(_) => JournalRank::DataClass,
@@ -116,6 +120,12 @@ pub(crate) struct Link {
     /// It is of the pool's class.
     pub(crate) is_eligible: bool,
     pub(crate) journal_rank: JournalRank,
+}
+
+impl Link {
+    pub(crate) fn is_witness(&self) -> bool {
+        self.journal_rank == JournalRank::Witness
+    }
 }
 
 /// Where the shards of a position may be: its device, and while data moves those where it was.
@@ -201,6 +211,9 @@ pub(crate) struct View {
     pub(crate) domains: usize,
     pub(crate) stand_ins: StandIns,
     pub(crate) has_journal_class: bool,
+    witness: Option<Arc<dyn NodeApi>>,
+    /// Only one failure domain and the witness are online.
+    pub(crate) relies_on_witness: bool,
     pub(crate) index_pool: Option<PoolId>,
     pub(crate) revisions: Option<Arc<Revisions>>,
 }
@@ -252,7 +265,12 @@ impl View {
         }
         let domains =
             links.iter().filter(|link| !link.leaving).map(|link| &*link.domain).collect::<BTreeSet<_>>().len();
+        let witness = links.iter().find(|link| link.is_witness()).map(|link| Arc::clone(&link.node));
+        let online = links.iter().filter(|link| link.up && !link.is_witness()).map(|link| &link.domain);
+        let relies_on_witness = witness.is_some() && online.collect::<BTreeSet<_>>().len() == 1;
         Ok(Self {
+            witness,
+            relies_on_witness,
             epoch: map.epoch,
             pool,
             groups,
@@ -364,9 +382,13 @@ impl View {
         self.links.iter().any(|link| link.up && Arc::ptr_eq(&link.node, node))
     }
 
-    /// Each such node, once.
+    pub(crate) fn is_witness(&self, node: &Arc<dyn NodeApi>) -> bool {
+        self.witness.as_ref().is_some_and(|witness| Arc::ptr_eq(witness, node))
+    }
+
+    /// Each node that has a device that is up, except the witness.
     pub(crate) fn nodes_up(&self) -> Vec<&Arc<dyn NodeApi>> {
-        self.nodes.iter().filter(|node| self.is_up(node)).collect()
+        self.nodes.iter().filter(|node| self.is_up(node) && !self.is_witness(node)).collect()
     }
 
     /// The device of a position if it is up.

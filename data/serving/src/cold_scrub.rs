@@ -113,7 +113,7 @@ impl Scrubber {
 
     /// The next state of the scrub, or how long to wait for a change of the metadata.
     async fn advance(&self, view: &MetaState) -> Result<ColdScrub, Option<Duration>> {
-        if !is_enabled(view) || !self.member.leads() || view.is_paused(Job::Scrub) {
+        if !is_enabled(view) || !self.member.leads() || self.member.is_witness() || view.is_paused(Job::Scrub) {
             return Err(None);
         }
         let now_millis = self.member.time().millis;
@@ -265,7 +265,7 @@ impl Scrubber {
         let (mut cursor, mut pending) = (Cursor::default(), BTreeSet::new());
         loop {
             let (changed, view) = (self.next_change(), self.member.view());
-            if is_enabled(&view) && self.member.leads() {
+            if is_enabled(&view) && self.member.leads() && !self.member.is_witness() {
                 let ids = cursor.advance(&view);
                 pending.extend(ids.unwrap_or_else(|| view.live_volumes().map(|volume| volume.id).collect()));
                 pending.retain(|id| !ColdLosses::of(&view, *id).0.is_empty());

@@ -167,7 +167,7 @@ impl Ownership {
     pub async fn attach(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
         let (id, owner) = self.locate(name).await?;
         // Its owner must not release it to a host that cannot serve it.
-        self.volumes.check_key(id).await?;
+        self.volumes.check_may_serve(id).await?;
         if let Some(owner) = owner {
             let answer = self.call_owner(id, owner, &Prepare { volume: id }, PREPARE_FOR).await;
             tracing::info!(volume = %id, %owner, ?answer, "asked the current owner to prepare the handover");
@@ -205,7 +205,7 @@ impl Ownership {
         if let Some(attached) = self.claim(id) {
             return Ok(attached);
         }
-        self.volumes.check_key(id).await?;
+        self.volumes.check_may_serve(id).await?;
         if !is_wanted() {
             return Err(ClusterError::Left);
         }
@@ -240,7 +240,7 @@ impl Ownership {
         if let Some(attached) = self.claim(id) {
             return Ok(attached);
         }
-        self.volumes.check_key(id).await?;
+        self.volumes.check_may_serve(id).await?;
         let since = self.env().now();
         loop {
             let known = self.wait_for_release(id, name, demand, since).await?;

@@ -63,7 +63,7 @@ impl Standby {
     pub async fn grant(&self, name: &str) -> Result<(), ClusterError> {
         let member = &self.ownership.member;
         let (volume, _) = self.ownership.locate(name).await?;
-        self.ownership.volumes.check_key(volume).await?;
+        self.ownership.volumes.check_may_serve(volume).await?;
         tracing::info!(volume = name, "on standby for a live migration to this node");
         let fenced = Fenced::of(&member.view(), volume).ok();
         let grant = Grant { since: member.env.now(), is_used: AtomicBool::new(false), fenced };

@@ -474,6 +474,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/clocks.md",
     },
     HealthCode {
+        code: "SINGLE_COPY",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "In a cluster with a witness, some data exists on only one machine.",
+        action: "Bring the other host back, and stop nothing until the data is repaired.",
+        page: "install/witness.md",
+    },
+    HealthCode {
         code: "SINGLE_VOTER",
         severities: &["info"],
         stalls: false,
@@ -617,6 +625,22 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         meaning: "I/O to a volume is blocked or rejected, for example because hosts are offline or the pool is full.",
         action: "Remove the cause that the message names. I/O then resumes.",
         page: "recover/README.md",
+    },
+    HealthCode {
+        code: "WITNESS_INSUFFICIENT",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The witness is too small for the open volumes, or shares a failure domain with a host.",
+        action: "Add a disk to it, or join a witness elsewhere.",
+        page: "install/witness.md",
+    },
+    HealthCode {
+        code: "WITNESS_IN_USE",
+        severities: &["info"],
+        stalls: false,
+        meaning: "The witness holds the second copy of new writes, which run at its speed.",
+        action: "Bring the other host or the link back.",
+        page: "install/witness.md",
     },
     HealthCode {
         code: "WRITES_UNPROTECTED",

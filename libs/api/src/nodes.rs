@@ -66,6 +66,9 @@ pub struct NodeStatus {
     pub name: String,
     /// Its ID.
     pub id: u32,
+    /// It is the witness: it votes, but serves no volumes, and holds data only during an outage.
+    #[serde(default)]
+    pub witness: bool,
     /// `joining`, `up`, `suspect`, `down` or `draining`.
     pub state: String,
     /// When it entered this state, in milliseconds since 1970.

@@ -79,6 +79,10 @@ pub struct VolumeInfo {
     /// could not repair a shard) or `lost`. For a clone, it includes the data of its parents.
     #[serde(default)]
     pub redundancy: String,
+    /// Stored bytes that lack shards, and that one more loss would destroy even if all offline hosts returned. It includes overwritten
+    /// data that is not reclaimed yet. Absent if it is not known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub single_copy_bytes: Option<u64>,
     /// It is `lost` because segments are damaged beyond repair, but no block that it uses is known to be unreadable.
     #[serde(default)]
     pub loss_unconfirmed: bool,

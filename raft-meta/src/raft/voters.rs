@@ -27,7 +27,7 @@ pub enum Standing {
     Away,
     /// Votes until another can: its node is down, and its devices were set aside. It may still come back.
     Lost,
-    /// Must not vote: its node is being emptied.
+    /// Must not vote: its node is being emptied, or is the witness of a single host.
     Leaving,
     /// Is no member any more: its node is removed, or has a younger replica.
     Gone,
@@ -73,6 +73,15 @@ impl Input {
     #[must_use]
     pub fn new(machine: &Machine, leader: ReplicaId, is_current: &dyn Fn(ReplicaId) -> bool) -> Self {
         let youngest = |node: NodeId| machine.members.values().filter(|m| m.node == node).map(|m| m.since).max();
+        let hosts = || {
+            machine
+                .state
+                .data_nodes()
+                .filter(|node| node.state != NodeState::Draining)
+                .map(|node| domain(&machine.state, node.id, Some(node)))
+        };
+        // Otherwise it might become the only voter.
+        let idle_witness = machine.state.witness().filter(|_| hosts().collect::<BTreeSet<_>>().len() < 2);
         let members = machine.members.iter().map(|(&replica, member)| {
             let node = machine.state.nodes.get(&member.node);
             let votes = machine.configuration.voters.contains(&replica);
@@ -82,6 +91,7 @@ impl Input {
                 Some(NodeState::Removed) => Standing::Gone,
                 _ if youngest(member.node) != Some(member.since) => Standing::Gone,
                 Some(NodeState::Draining) => Standing::Leaving,
+                _ if idle_witness.is_some_and(|witness| witness.id == member.node) => Standing::Leaving,
                 Some(NodeState::Down) if is_set_aside(&machine.state, member.node) => Standing::Lost,
                 Some(NodeState::Down | NodeState::Suspect) => Standing::Away,
                 Some(NodeState::Joining | NodeState::Up) => Standing::Good,

@@ -239,3 +239,24 @@ fn nodes_are_renamed_to_free_names_only() {
     state.apply(&Command::RenameNode { node: a, name: name("c") }).unwrap();
     assert_eq!(state.node_named("c").map(|node| node.id), Some(a));
 }
+
+#[test]
+fn the_witness_keeps_its_format_and_its_successor_gets_no_positions() {
+    use crate::golden::golden;
+    use raft_meta::{WitnessError, format};
+    let (mut state, command) = (state_after(&whole_cluster()), Command::AdmitWitness(candidacy("w")));
+    state.apply(&token(3)).unwrap();
+    let Ok(Outcome::Node(node)) = state.apply(&command) else { panic!("not admitted") };
+    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
+    assert_eq!((command.version(), golden("witness-command-v1.bin", written)), (24, written()));
+    let stored = golden("snapshot-witness-v24.bin", || format::encode_snapshot(&state, 20));
+    assert!(format::decode_snapshot(&stored).unwrap().0.is_witness(node));
+    refuse(&mut state, &Command::AdmitWitness(candidacy("x")), &WitnessError::Exists(name("w")).into());
+
+    let device = xsan_types::DeviceId(999);
+    state.apply(&Command::AddDevice { device, node, capacity: 1 << 40 }).unwrap();
+    let node = admit(&mut state, Candidacy { replaces: true, public_key: vec![9], ..candidacy("w") });
+    state.apply(&Command::SetNodeState { node, state: NodeState::Up }).unwrap();
+    assert!(state.is_witness(node));
+    assert!(state.topology().unwrap().devices().iter().any(|it| it.id == device && !it.takes_data()));
+}

@@ -45,6 +45,8 @@ pub struct Weather {
     pub slow_request: AtomicU64,
     /// Longest usual delay one way, microseconds.
     pub delay_us: AtomicU64,
+    /// What every piece of a connection takes in addition, in microseconds.
+    pub distance_us: AtomicU64,
 }
 
 impl Weather {

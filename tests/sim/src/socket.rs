@@ -88,7 +88,7 @@ impl Departure {
                 resend_after = (resend_after * 2).min(RESEND_MAX);
             }
             let most = weather.delay_us.load(Ordering::Relaxed).max(1);
-            let delay = Duration::from_micros(self.dice.skewed(most));
+            let delay = Duration::from_micros(self.dice.skewed(most) + weather.distance_us.load(Ordering::Relaxed));
             last = last.max(world.now().after(delay));
             if to.send((last, piece[..length].to_vec())).await.is_err() {
                 return;

@@ -113,6 +113,19 @@ fn idling_and_failures_cost_no_more_than_in_proportion_to_the_cluster() {
 }
 
 #[test]
+fn guests_pause_no_longer_with_a_witness_than_with_a_third_host() {
+    let measure =
+        |witness| xsan_sim::daemons::simulate_pauses(1, witness).unwrap_or_else(|failure| panic!("{failure}"));
+    let (with, without) = (measure(true), measure(false));
+    println!("with a witness: {with:?}\nwith three hosts: {without:?}");
+    // The round trips to the witness, and the randomness of elections.
+    let distance = std::time::Duration::from_millis(750);
+    assert!(with.peer_lost <= without.peer_lost + distance && with.failover <= without.failover + distance);
+    assert!(with.link_broken <= without.failover);
+    assert!(with.witness_lost.as_millis() < 20, "a guest has waited for the witness");
+}
+
+#[test]
 fn shards_and_journals_follow_the_classes_of_their_pool_through_faults() {
     if let Err(failure) = simulate_daemons(0xc, SMALL) {
         panic!("{failure}\nagain: cargo xtask sim --daemons --seed 0xc --faults 4 --trace");

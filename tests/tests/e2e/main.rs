@@ -87,4 +87,5 @@ mod values;
 mod virt;
 mod virtio;
 mod volumes;
+mod witness;
 mod workers;

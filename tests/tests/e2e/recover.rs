@@ -33,6 +33,10 @@ struct Site {
 
 impl Site {
     fn new(hosts: usize, scheme: [&str; 2]) -> Self {
+        Self::with_witness(hosts, scheme, None)
+    }
+
+    fn with_witness(hosts: usize, scheme: [&str; 2], witness: Option<usize>) -> Self {
         let port = |_| {
             let socket = TcpSocket::new_v4().expect("a socket");
             socket.set_reuseaddr(true).expect("an option");
@@ -57,6 +61,7 @@ impl Site {
                 _ => command.args(["node", "join", &site.token(1), "--peer", &site.address(1)]),
             };
             command.args(["--name", &name, "--host", &name, "--listen", &address, "--device", &disk, "--no-start"]);
+            command.args((witness == Some(host)).then_some("--witness"));
             let made = outcome(command.arg("--dir").arg(site.dir(host)));
             assert_eq!(made.code, 0, "{made:?}");
             site.start(&[host]);
@@ -540,4 +545,21 @@ async fn a_pool_with_a_journal_class_is_recovered_from_its_disks() {
     site.check(2).await;
     assert!(site.read(2, "v@first").await == snapshot);
     assert_eq!(site.ok(2, &["pool", "list"])[0]["journal_class"], "ssd");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_disk_of_the_witness_restores_what_the_surviving_host_has_missed() {
+    let mut site = Site::with_witness(3, ["--replicas", "2"], Some(3));
+    site.write(1).await;
+    site.kill(&[2]);
+    site.write(1).await;
+    let snapshot = site.snapshot(1, "first").await;
+    site.write(1).await;
+    site.kill(&[1, 3]);
+    site.lose_directories(&[1, 2, 3]);
+    site.recover(&[2, 3], &["--without", "h1", "--accept-data-loss"]);
+    site.start(&[2, 3]);
+    site.check(2).await;
+    assert!(site.read(2, "v@first").await == snapshot);
+    assert_eq!(site.ok(2, &["node", "show", "h3"])["witness"], true);
 }

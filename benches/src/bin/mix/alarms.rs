@@ -1,6 +1,6 @@
 //! Finds false alarms in health, events and logs. The mix never loses or damages data, and never exceeds what its pools tolerate.
 
-use crate::world::{HOSTS, TIME_LIMIT, World};
+use crate::world::{TIME_LIMIT, World};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader};
@@ -34,7 +34,7 @@ pub fn watch(world: &World) -> Result<()> {
     let mut seen_since: BTreeMap<String, Instant> = BTreeMap::new();
     let mut reported = BTreeSet::new();
     let mut logs = Logs::open(world)?;
-    for host in (0..HOSTS).cycle().take_while(|_| !world.is_time_up()) {
+    for host in (0..world.nodes()).cycle().take_while(|_| !world.is_time_up()) {
         let asked = Instant::now();
         let problems = problems(world, host)?;
         let code_of = |problem: &Value| problem["code"].as_str().unwrap_or_default().to_owned();
@@ -59,7 +59,7 @@ pub fn watch(world: &World) -> Result<()> {
 
 /// Checks the complete history of all hosts.
 pub fn check_history(world: &World) -> Result<()> {
-    for host in 0..HOSTS {
+    for host in 0..world.nodes() {
         for kind in FALSE_EVENTS {
             if let Some(event) = world.xsan("", host, format!("events --kind {kind}")).run()?.documents.first() {
                 world.report(NAME, &format!("false event at n{host}: {event}"));
@@ -75,7 +75,7 @@ struct Logs(Vec<BufReader<std::fs::File>>);
 impl Logs {
     fn open(world: &World) -> Result<Self> {
         let open = |host| std::fs::File::open(world.host_dir(host).join("xsan.log")).map(BufReader::new);
-        Ok(Self((0..HOSTS).map(open).collect::<std::io::Result<_>>()?))
+        Ok(Self((0..world.nodes()).map(open).collect::<std::io::Result<_>>()?))
     }
 
     /// Reports the first false line of each.

@@ -4,7 +4,7 @@ use crate::command::Xsan;
 use crate::guest::Guest;
 use crate::image::Image;
 use crate::steps::{self, STEPS};
-use crate::world::{HOSTS, World};
+use crate::world::World;
 use std::time::{Duration, Instant};
 use xsan_benches::process::Result;
 use xsan_types::Random;
@@ -70,12 +70,12 @@ pub fn run(world: &World, name: &str, random: Random) -> Result<()> {
 impl<'a> Client<'a> {
     /// A command at a random host.
     pub fn xsan(&mut self, words: String) -> Xsan<'a> {
-        self.world.xsan(self.name, self.random.index(HOSTS), words)
+        self.world.xsan(self.name, self.random.index(self.world.hosts), words)
     }
 
     /// A client of an export at a random host.
     pub fn guest(&mut self, export: &str) -> Result<Guest<'a>> {
-        Guest::new(self.world, self.name, self.random.index(HOSTS), export)
+        Guest::new(self.world, self.name, self.random.index(self.world.hosts), export)
     }
 
     /// Names are never reused, so that what a daemon keeps by name grows.

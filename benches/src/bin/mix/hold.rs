@@ -1,6 +1,6 @@
 //! Holds the feature version across other steps and failures, and finalizes. All daemons run one release, so the version stays.
 
-use crate::world::{HOSTS, World};
+use crate::world::World;
 use xsan_benches::cluster::items;
 use xsan_benches::process::Result;
 use xsan_types::Random;
@@ -29,7 +29,7 @@ impl Hold {
             true => ("finalize", "cluster upgrade finalize --yes"),
             false => ("hold", "cluster upgrade hold"),
         };
-        let host = self.random.index(HOSTS);
+        let host = self.random.index(world.hosts);
         // Finalizing needs a report from every host, which a slow one may send late.
         world.wait_for("all hosts to respond", || match world.xsan(NAME, host, words).run() {
             Err(error) if error.to_string().contains("are not responding") => Ok(Some(error.to_string())),
@@ -41,7 +41,7 @@ impl Hold {
     }
 
     fn check(&mut self, world: &World) -> Result<()> {
-        let host = self.random.index(HOSTS);
+        let host = self.random.index(world.hosts);
         let shown = world.xsan("", host, "cluster upgrade").run()?.json();
         let health = world.xsan("", host, "health").answer()?.json();
         let is_reported = items(&health).iter().any(|problem| problem["code"] == "UPGRADE_HELD");

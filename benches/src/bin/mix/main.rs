@@ -22,7 +22,7 @@ use resources::Resources;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use world::{HOSTS, World};
+use world::World;
 use xsan_benches::cluster::{Cluster, Program};
 use xsan_benches::process::{self, Result, Scratch};
 use xsan_types::Random;
@@ -54,6 +54,15 @@ struct Options {
     /// Continue after a finding, and report all of them at the end.
     #[arg(long)]
     keep_going: bool,
+    /// Use two hosts and a witness, with two replicas in all pools.
+    #[arg(long)]
+    witness: bool,
+}
+
+impl Options {
+    fn hosts(&self) -> usize {
+        if self.witness { 2 } else { 4 }
+    }
 }
 
 fn main() -> ExitCode {
@@ -65,7 +74,7 @@ fn mix(mut options: Options) -> Result<()> {
     let seed = options.seed.unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
     println!("seed {seed}");
     let dir = Scratch::create(&options.dir, "xsan-mix")?;
-    let cluster = start(&mut options.program, &dir)?;
+    let cluster = start(&mut options, &dir)?;
     let world = World::new(&options, dir.path(), cluster)?;
     if let Err(error) = run(&world, &options, Random::hashed(seed)) {
         world.report("main", &error);
@@ -86,20 +95,24 @@ fn mix(mut options: Options) -> Result<()> {
     .into())
 }
 
-fn start(program: &mut Program, dir: &Scratch) -> Result<Cluster> {
+fn start(options: &mut Options, dir: &Scratch) -> Result<Cluster> {
+    let (hosts, program) = (options.hosts(), &mut options.program);
+    program.witness = options.witness.then_some(hosts);
+    let scheme = if options.witness { "--replicas 2" } else { "--ec 2+1" };
     let key = world::key_file(dir.path());
     process::run(Command::new(&program.path).args(["key", "generate"]).arg(&key))?;
     let settings = [format!("key_file=\"{}\"", key.display())].into_iter().chain(resources::settings());
     program.settings.extend(settings);
-    let disks = (0..HOSTS).map(|host| dir.sparse_file(&format!("disk{host}.img"), DISK_BYTES));
-    let cluster = Cluster::start(program, dir.path(), &disks.collect::<Result<Vec<_>>>()?, "--ec 2+1")?;
-    for host in 0..HOSTS {
+    let disks =
+        (0..hosts + usize::from(options.witness)).map(|host| dir.sparse_file(&format!("disk{host}.img"), DISK_BYTES));
+    let cluster = Cluster::start(program, dir.path(), &disks.collect::<Result<Vec<_>>>()?, scheme)?;
+    for host in 0..hosts {
         let disk = dir.sparse_file(&format!("hdd{host}.img"), DISK_BYTES)?;
         cluster.xsan(host, &format!("device add {} --class hdd", word(&disk)))?;
     }
     for setup in [
         "pool create mirror --replicas 2 --rebuild-reserve",
-        "pool create safe --ec 2+1 --encrypt --class hdd --journal-class ssd",
+        &format!("pool create safe {scheme} --encrypt --class hdd --journal-class ssd"),
         "policy create small --compress",
     ] {
         cluster.xsan(0, setup)?;

@@ -2,7 +2,7 @@
 
 use crate::guest::Guest;
 use crate::image::{Change, Image};
-use crate::world::{HOSTS, POOLS, TIME_LIMIT, World};
+use crate::world::{POOLS, TIME_LIMIT, World};
 use tokio::io::DuplexStream;
 use tokio::runtime::{Builder, Runtime};
 use xsan_benches::cluster::items;
@@ -82,7 +82,7 @@ impl<'a> Mapped<'a> {
         world.xsan(ACTOR, host, format!("snapshot create {name} --name first")).run()?;
         let snapshot = Device::map(world, host, &format!("{name}@first"), volume.image.clone())?;
         volume.write(random)?;
-        Ok(Self { world, name, other_host: (host + 1) % HOSTS, volume, snapshot, is_fenced: false })
+        Ok(Self { world, name, other_host: (host + 1) % world.hosts, volume, snapshot, is_fenced: false })
     }
 
     /// While the host is offline.

@@ -2,7 +2,7 @@
 
 use crate::hold::Hold;
 use crate::mapped::Mapped;
-use crate::world::{HOSTS, LASTING_HOSTS, POOLS, World, key_file};
+use crate::world::{POOLS, World, key_file};
 use crate::{DISK_BYTES, alarms, word};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -65,7 +65,7 @@ pub fn run(world: &World, random: Random) -> Result<()> {
 
 impl Operator<'_> {
     fn xsan(&mut self, words: &str) -> Result<()> {
-        self.world.xsan(NAME, self.random.index(HOSTS), words).run().map(drop)
+        self.world.xsan(NAME, self.random.index(self.world.hosts), words).run().map(drop)
     }
 
     fn wait(&mut self, least_seconds: usize, most_seconds: usize) -> Result<()> {
@@ -116,7 +116,11 @@ fn set_classes(operator: &mut Operator<'_>) -> Result<()> {
 }
 
 fn drain_host(operator: &mut Operator<'_>) -> Result<()> {
-    let host = operator.random.index(HOSTS);
+    let host = operator.random.index(operator.world.hosts);
+    // Neither of two hosts can be drained.
+    if operator.world.nodes() > operator.world.hosts {
+        return Ok(());
+    }
     operator.xsan(&format!("node drain n{host}"))?;
     operator.xsan(&format!("node drain n{host} --cancel"))
 }
@@ -138,7 +142,7 @@ fn rotate_key(operator: &mut Operator<'_>) -> Result<()> {
 /// Takes a host offline as soon as the cluster says that it can do without it, and waits for the recovery afterwards.
 fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_max: usize) -> Result<()> {
     let world = operator.world;
-    let mut mapped = Mapped::on(world, host, &mut operator.random)?;
+    let mut mapped = Mapped::on(world, host % world.hosts, &mut operator.random)?;
     // While clients keep creating and moving volumes, some are always unchecked, and `what-if` has no answer.
     world.hold_clients(true);
     let is_ready = world.wait_for("full redundancy", || {
@@ -159,7 +163,7 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
         }
     }
     let waited = operator.wait(0, seconds_max);
-    if waited.is_ok() && operator.random.one_in(2) {
+    if waited.is_ok() && operator.random.one_in(2) && host < world.hosts {
         world.act(NAME, || mapped.fence());
     }
     world.note(NAME, format_args!("n{host} returns"));
@@ -177,19 +181,20 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
 }
 
 fn restart(operator: &mut Operator<'_>, signal: libc::c_int) -> Result<()> {
-    let host = LASTING_HOSTS + operator.random.index(HOSTS - LASTING_HOSTS);
+    let lasting = operator.world.lasting_hosts();
+    let host = lasting + operator.random.index(operator.world.nodes() - lasting);
     fail(operator, host, signal, 10)
 }
 
 fn freeze(operator: &mut Operator<'_>) -> Result<()> {
-    let host = operator.random.index(HOSTS);
+    let host = operator.random.index(operator.world.nodes());
     fail(operator, host, libc::SIGSTOP, 12)
 }
 
 /// Until no host reports a warning or an error.
 pub fn wait_until_healthy(world: &World) -> Result<()> {
     world.wait_for("a healthy cluster", || {
-        for host in 0..HOSTS {
+        for host in 0..world.nodes() {
             if let Some(problem) = alarms::problems(world, host)?.first() {
                 return Ok(Some(problem.to_string()));
             }

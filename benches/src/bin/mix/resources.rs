@@ -1,6 +1,6 @@
 //! Checks that the memory and the threads of the daemons are bounded, do not keep growing, and fall when the load ends.
 
-use crate::world::{LASTING_HOSTS, World};
+use crate::world::World;
 use std::time::{Duration, Instant};
 use xsan_benches::process::Result;
 use xsan_benches::trend::Trend;
@@ -56,7 +56,7 @@ pub struct Resources {
 impl Resources {
     pub fn new(world: &World) -> Result<Self> {
         let mut series = Vec::new();
-        for (host, bound) in (0..LASTING_HOSTS).flat_map(|host| bounds().map(|bound| (host, bound))) {
+        for (host, bound) in (0..world.lasting_hosts()).flat_map(|host| bounds().map(|bound| (host, bound))) {
             let new = Series { host, bound, at_start: 0.0, samples: Vec::new() };
             series.push(Series { at_start: new.measure(world)?, ..new });
         }

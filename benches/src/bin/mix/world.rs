@@ -10,9 +10,6 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use xsan_benches::cluster::Cluster;
 use xsan_benches::process::{self, Result};
 
-pub const HOSTS: usize = 4;
-/// The first hosts are never restarted, so that their memory can be followed.
-pub const LASTING_HOSTS: usize = 2;
 /// The last one is encrypted.
 pub const POOLS: [&str; 3] = ["default", "mirror", "safe"];
 /// For every request, command and wait. It is meant to find hangs, also with a debug build on a loaded machine.
@@ -30,6 +27,8 @@ pub fn key_file(dir: &Path) -> PathBuf {
 pub struct World {
     pub program: PathBuf,
     pub dir: PathBuf,
+    /// The nodes that serve volumes. A witness comes after them.
+    pub hosts: usize,
     host_dirs: Vec<PathBuf>,
     cores: Option<f64>,
     keeps_going: bool,
@@ -76,7 +75,8 @@ impl World {
         Ok(Self {
             program: options.program.path.clone(),
             dir: dir.to_owned(),
-            host_dirs: (0..HOSTS).map(|host| cluster.dir(host)).collect(),
+            hosts: options.hosts(),
+            host_dirs: (0..cluster.pids().len()).map(|host| cluster.dir(host)).collect(),
             cores: options.cores,
             keeps_going: options.keep_going,
             cluster: Mutex::new(cluster),
@@ -94,6 +94,15 @@ impl World {
         let result = change(&mut cluster);
         self.state().pids = cluster.pids();
         result
+    }
+
+    pub fn nodes(&self) -> usize {
+        self.host_dirs.len()
+    }
+
+    /// The first hosts are never restarted, so that their memory can be followed.
+    pub fn lasting_hosts(&self) -> usize {
+        self.hosts / 2
     }
 
     pub fn host_dir(&self, host: usize) -> &Path {
@@ -194,7 +203,7 @@ impl World {
 
     /// This host, or the next if it is offline.
     pub fn online(&self, host: usize) -> usize {
-        if self.is_offline(host) { (host + 1) % HOSTS } else { host }
+        if self.is_offline(host) { (host + 1) % self.hosts } else { host }
     }
 
     /// Whether a failure, or the recovery from it, overlaps the time from `moment` until now.

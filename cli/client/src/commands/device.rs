@@ -125,9 +125,15 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         DeviceCommand::Add { path, accept_data_loss, class } => {
             classes::check_supported(client, class.is_some()).await?;
             let added = add(client, AddDevice { path, replaces: None, class, accept_data_loss }).await?;
+            let found = find(client, &added.device).await.ok();
+            let is_witness = found.as_ref().is_some_and(|(node, _)| node.witness);
+            let class = found
+                .and_then(|(_, device)| device.class)
+                .map_or("its class".to_owned(), |class| format!("class {class}"));
             let text = match uses_classes(client).await {
+                _ if is_witness => format!("device {} added to the witness", added.device),
                 true => format!(
-                    "device {} added; the pools that can use its class are rebalancing data onto it (see `xsan device list`)",
+                    "device {} added; the pools that can use {class} are rebalancing data onto it (see `xsan device list`)",
                     added.device
                 ),
                 false => format!("device {} added; the cluster is rebalancing data onto it", added.device),

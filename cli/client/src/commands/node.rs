@@ -208,7 +208,11 @@ async fn remove(
         moves::wait_for_evacuation(client, |node, _| node.name == name).await?;
         done = client.delete(&path, &Done {}).await?;
     }
-    let rest = if holds_data { moves::redundancy_caveat(&client.status().await?) } else { String::new() };
+    let rest = if holds_data && !status.node(name).is_ok_and(|node| node.witness) {
+        moves::redundancy_caveat(&client.status().await?)
+    } else {
+        String::new()
+    };
     output::done(output, &done, &format!("node {name} removed{rest}"));
     Ok(())
 }
@@ -226,7 +230,8 @@ async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Fai
     let guests = guests_left(&status, name);
     outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
     let mut may_stop = outlook.survives == Some(true) && guests.is_none();
-    for problem in status.problems.iter().filter(|problem| problem.blocks_restart_of(name)) {
+    let lacks_witness = |problem: &xsan_api::Problem| problem.code == "WITNESS_INSUFFICIENT" && problem.subject != name;
+    for problem in status.problems.iter().filter(|problem| problem.blocks_restart_of(name) || lacks_witness(problem)) {
         may_stop = false;
         outlook.reasons.push(format!("{} ({})", problem.message, problem.advice));
     }

@@ -126,6 +126,7 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
             [node.shards, node.members].map(|count| if node.answers { count.to_string() } else { "-".to_owned() });
         let memory = node.memory.as_ref().map_or_else(|| "-".to_owned(), memory_use);
         let state = with_condition(state, node.condition.as_ref());
+        let metadata = if node.witness { format!("{metadata} (witness)") } else { metadata };
         vec![node.name.clone(), state, used, shards, journals, memory, metadata, version(node).to_owned()]
     };
     let header = ["node", "state", "used", "shards", "journals", "memory budget", "metadata", "version"];
@@ -169,7 +170,7 @@ pub(super) fn devices(status: &ClusterStatus) {
             node.name.clone(),
             with_condition(state.to_owned(), device.condition.as_ref().filter(|_| state == device.state)),
             format!("{used} of {}", format_bytes(device.capacity)),
-            device.class.clone().unwrap_or_else(|| "-".to_owned()),
+            device.class.clone().unwrap_or_else(|| if node.witness { "(witness)" } else { "-" }.to_owned()),
             device.cache_mode().unwrap_or("-").to_owned(),
             device.path.clone().unwrap_or_else(|| "-".to_owned()),
         ]
@@ -215,6 +216,9 @@ pub(super) fn node(node: &NodeStatus) {
     }
     if let Some(seconds) = node.maintenance_seconds {
         line!("mode      maintenance: its data is not rebuilt until it has been offline for {}", duration(seconds));
+    }
+    if node.witness {
+        line!("role      witness: it serves no volumes, and holds data only during an outage");
     }
     if let Some(role) = node.metadata {
         line!("metadata  {role}");
@@ -366,6 +370,8 @@ pub(super) fn pool(pool: &PoolStatus) {
     if let Some(unit) = room.rebuildable_loss() {
         let (free, all) = (known(room.rebuildable_free_bytes), known(room.rebuildable_bytes));
         line!("safe free  {free} of {all}, so that a lost {unit} can be rebuilt");
+    } else if pool.tolerates > 0 && pool.rebuild_priority.is_some() {
+        line!("safe free  not applicable: there is no spare {} or disk to rebuild onto", pool.failure_domain);
     }
     match (pool.rebuild_reserve, room.limit_bytes) {
         (_, Some(bytes)) if room.rebuildable_bytes.is_none_or(|rebuildable| rebuildable < bytes) => {
@@ -446,7 +452,11 @@ fn volume_state(volume: &VolumeInfo) -> String {
         _ if volume.engine.as_ref().is_some_and(|engine| engine.is_paced) => format!("{state}, slowed by cleaning"),
         _ => state.to_owned(),
     };
-    with_condition(text, volume.condition.as_ref())
+    let single = volume
+        .single_copy_bytes
+        .filter(|bytes| *bytes > 0)
+        .map(|bytes| format!(", {} without redundancy", format_bytes(bytes)));
+    with_condition(text + &single.unwrap_or_default(), volume.condition.as_ref())
 }
 
 pub(super) fn volumes(volumes: &[VolumeInfo]) {

@@ -71,7 +71,7 @@ fn tile(cx: &Context, node: &NodeStatus, is_selected: bool) -> Markup {
                 h3.grow { a href=(route!("/hosts/{}", node.name)) { (node.name) } }
                 (badge(state))
             }
-            p.muted.small { (node.host) @if let Some(role) = node.metadata { " · metadata " (role.to_string()) } }
+            p.muted.small { (node.host) @if node.witness { " · witness" } @if let Some(role) = node.metadata { " · metadata " (role.to_string()) } }
             @for device in &node.devices {
                 @let health = cx.disk(&device.id);
                 div.disk data-key=(device.id) {
@@ -139,6 +139,9 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     details.extend(cx.status.feature_version.map(|version| ("Cluster's feature version", html! { (version) })));
     details.extend(
         Some(&node.address).filter(|address| !address.is_empty()).map(|address| ("Address", html! { (address) })),
+    );
+    details.extend(
+        node.witness.then(|| ("Role", html! { "Witness: serves no volumes, and holds data only during an outage" })),
     );
     details.extend(node.metadata.map(|role| ("Metadata", html! { (role.to_string()) })));
     details.extend(

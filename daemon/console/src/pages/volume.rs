@@ -71,6 +71,9 @@ fn details(cx: &Context, volume: &VolumeInfo, activity: &VolumeActivity) -> Mark
         ("Encryption", html! { (words::prose(&volume.encryption.to_string())) }),
         ("Clients", clients),
     ];
+    if let Some(bytes) = volume.single_copy_bytes.filter(|bytes| *bytes > 0) {
+        all.push(("Without redundancy", html! { (xsan_types::format_bytes(bytes)) }));
+    }
     if !volume.mapped_devices.is_empty() {
         all.push(("Mapped devices", html! { @for device in &volume.mapped_devices { p { (device) } } }));
     }

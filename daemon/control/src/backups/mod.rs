@@ -84,7 +84,7 @@ pub fn live_attempt(view: &MetaState, schedule: &BackupSchedule) -> Option<Backu
 /// The node for the next attempt, or why there is none. With `one_process`, all nodes share the limits of one.
 fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -> Result<NodeId, &'static str> {
     let allowed = &schedule.settings.nodes;
-    let online = view.nodes.values().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
+    let online = view.data_nodes().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
     let mut nodes: Vec<NodeId> =
         online.map(|node| node.id).filter(|node| allowed.is_empty() || allowed.contains(node)).collect();
     let turn = u64::from(schedule.id).wrapping_add(schedule.attempts).checked_rem(nodes.len() as u64);

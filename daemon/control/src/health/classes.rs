@@ -1,6 +1,6 @@
 //! Pools that are slower than their disks allow (RFC 0083).
 
-use raft_meta::{MetaState, Pool, Volume};
+use raft_meta::{ClassCommand, Classes, MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::text::names;
 use xsan_api::{ObjectKind, Problem};
@@ -19,10 +19,19 @@ fn mixed(view: &MetaState, pool: &Pool) -> Option<Problem> {
     let (classes, name): (BTreeSet<_>, _) = (devices.filter_map(|id| view.class_of(*id)).collect(), pool.name.as_str());
     let fast = FLASH.into_iter().find(|fast| classes.contains(*fast) && classes.contains("hdd"))?;
     let message = format!("pool {name} mixes hard disks and SSDs, so it runs at the speed of the hard disks");
-    let advice = format!(
-        "run `xsan pool set {name} --class hdd --journal-class {fast}` or `xsan pool set {name} --class {fast}`; both show \
-         their plan first"
-    );
+    let command = |(data, journal): (&str, Option<&str>)| {
+        let classes = Classes { data: data.parse().ok(), journal: journal.and_then(|class| class.parse().ok()) };
+        view.clone().apply(&ClassCommand::SetPool(pool.id, classes).into()).ok()?;
+        let journal = journal.map(|class| format!(" --journal-class {class}")).unwrap_or_default();
+        Some(format!("`xsan pool set {name} --class {data}{journal}`"))
+    };
+    let commands: Vec<String> = [("hdd", Some(fast)), (fast, None)].into_iter().filter_map(command).collect();
+    let advice = match commands.is_empty() {
+        true => {
+            format!("too few {}s have both kinds to separate them: see docs/use/device-classes.md", pool.failure_domain)
+        }
+        false => format!("run {}; the command shows its plan first", commands.join(" or ")),
+    };
     Some(Problem::new("POOL_MIXED_CLASSES", "info", name, message, advice).about(ObjectKind::Pool, [name]))
 }
 
@@ -38,7 +47,9 @@ fn misplaced_journals(view: &MetaState, pool: &Pool) -> Option<Problem> {
     let (class, name) = (view.classes_of(pool.id).journal?, pool.name.as_str());
     let is_misplaced = |volume: &&Volume| {
         let mut members = volume.register().set.iter().flat_map(|set| &set.members);
-        volume.pool == pool.id && members.any(|member| !view.is_in_class(member.device, Some(&class)))
+        volume.pool == pool.id
+            && members
+                .any(|member| !view.is_in_class(member.device, Some(&class)) && !view.is_on_witness(member.device))
     };
     let volumes: Vec<&str> = view.live_volumes().filter(is_misplaced).map(|volume| volume.name.as_str()).collect();
     let message = format!(

@@ -1,7 +1,7 @@
 //! Hosts that lack the cluster key, and unencrypted backups of encrypted volumes (RFC 0062).
 
 use raft_meta::options::{POOL_ENCRYPT, Target};
-use raft_meta::{MetaState, Name, NodeState, Volume};
+use raft_meta::{MetaState, Name, Volume};
 use xsan_api::text::names;
 use xsan_api::{ObjectKind, Problem, SUPPLY_KEY};
 use xsan_cluster::maps::answers;
@@ -17,7 +17,7 @@ pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
 }
 
 fn missing_keys(view: &MetaState) -> Vec<Problem> {
-    let mut online = view.nodes.values().filter(|node| answers(node.state));
+    let mut online = view.data_nodes().filter(|node| answers(node.state));
     let is_everywhere =
         view.missing_key(None).is_some() || online.all(|node| view.missing_key(Some(node.id)).is_some());
     let encrypted = view.volume_names.iter().filter(|(_, id)| view.encrypts(**id)).map(|(name, _)| name);
@@ -43,7 +43,7 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
                 .about(ObjectKind::Node, [name]),
         )
     };
-    view.nodes.values().filter(|node| node.state != NodeState::Removed).filter_map(of_node).collect()
+    view.data_nodes().filter_map(of_node).collect()
 }
 
 fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {

@@ -19,6 +19,7 @@ mod start;
 pub mod suspects;
 mod system_disk;
 mod unprotected;
+mod witness;
 pub(crate) mod writers;
 
 use crate::survival::Survival;
@@ -164,6 +165,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.0.extend(start::problems(seen.facts, seen.now_millis));
     found.addresses(seen.volumes);
     found.redundancy(seen);
+    found.0.extend(witness::problems(seen));
     found.0.extend(domains::shared_domains(&seen.facts.view));
     found.undersized_pools(seen);
     found.moves(seen);
@@ -273,6 +275,12 @@ fn drained_nodes(seen: &Seen<'_>) -> String {
 
 /// What becomes of the data of a node, or of its device, while that is away.
 fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
+    if node.witness && seen.volumes_that_need(node).is_empty() {
+        return match seen.facts.view.data_nodes().count() {
+            ..=2 => "without the witness, guest I/O stops if a host fails".to_owned(),
+            _ => "it is the witness".to_owned(),
+        };
+    }
     if holds_nothing(node) && !matches!(node.rebuild, Some(Rebuild::Done)) {
         let votes = node.state == "down" && node.metadata.is_some_and(|role| role != xsan_api::MetadataRole::Learner);
         let quorum = if votes { ", but it is still a voter, so the quorum survives one failure less" } else { "" };
@@ -460,7 +468,7 @@ impl Found {
                  device remove DEVICE`";
             self.warn("DEVICE_FULL", name, text, advice).set(ObjectKind::Device, [&full.id]);
         }
-        let gets_data = node.devices.iter().filter(|device| device.state == "in");
+        let gets_data = node.devices.iter().filter(|device| device.state == "in" && !node.witness);
         for small in gets_data.filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
             let (id, has, had) = (&small.id, format_bytes(small.capacity), format_bytes(small.weight));
             let text = format!(

@@ -107,11 +107,9 @@ impl Seen<'_> {
         let peer = self.nodes.iter().find(|peer| super::serves(peer)).map_or("HOST", |peer| peer.address.as_str());
         let peer = xsan_env::quote::shell(peer);
         let devices = " --device PATH".repeat(node.devices.len().max(1));
-        format!(
-            "`xsan node join TOKEN --peer {peer} --replace --name {} --host {}{devices}` (get TOKEN from `xsan \
-             cluster token`)",
-            node.name, node.host
-        )
+        let which =
+            if node.witness { "--witness".to_owned() } else { format!("--name {} --host {}", node.name, node.host) };
+        format!("`xsan node join TOKEN --peer {peer} --replace {which}{devices}` (get TOKEN from `xsan cluster token`)")
     }
 }
 
@@ -153,6 +151,11 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
         return format!(
             "{restart}, and keep its data disks; if its system disk is lost, join again with those disks: \
              {replace}. Do not use blank disks instead. If its data disks are destroyed, give it up with {give_up}; {loss}"
+        );
+    }
+    if node.witness {
+        return format!(
+            "{restart}; if it will not return, run this on a new machine: {replace}. To continue without a witness, run `xsan node remove {name}`"
         );
     }
     let rebuild = if node.devices.iter().all(|device| device.state != "in") {
@@ -226,9 +229,12 @@ impl Found {
                 3.. => {
                     "a host votes only if it is up and not drained (see `xsan node list`); XSAN adds voters once three hosts can vote"
                 }
+                2 if seen.nodes.iter().any(|node| node.witness) => {
+                    "add a second host (`xsan cluster token`); the witness votes only beside two hosts"
+                }
                 1 => "add two more hosts (`xsan cluster token`); the metadata needs three to survive the loss of one",
                 _ => {
-                    "add a third host (`xsan cluster token`); with two hosts, guest I/O is also blocked while either \
+                    "add a third host or a witness (`xsan cluster token`, docs/install/witness.md); with two hosts, guest I/O is also blocked while either \
                  host is down"
                 }
             };

@@ -37,7 +37,12 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             let problem = Problem::new(code, "error", name.as_str(), message, advice);
             problem.about(ObjectKind::Pool, [name]).about(ObjectKind::Volume, affected)
         };
-        let remedy = "bring offline hosts and disks back, or add space (`xsan device add PATH`)";
+        let place =
+            facts.view.witness().filter(|_| pool.scheme.k() == 1).map(|node| format!(" on the witness {}", node.name));
+        let remedy = format!(
+            "bring offline hosts and disks back, or add space{} (`xsan device add PATH`)",
+            place.unwrap_or_default()
+        );
         if let Some((volumes, affected)) = volumes(|known| known.unprotected > 0) {
             let message = format!(
                 "pool {name} has no space for the extra copies that protect writes during an outage: \
@@ -47,7 +52,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                 UnprotectedWrites::Allow => {
                     format!("{remedy}; `xsan pool set {name} --unprotected-writes wait` stops further such writes")
                 }
-                UnprotectedWrites::Wait => remedy.to_owned(),
+                UnprotectedWrites::Wait => remedy.clone(),
             };
             problems.push(error("WRITES_UNPROTECTED", affected, message, advice));
         }

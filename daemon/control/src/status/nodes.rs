@@ -36,6 +36,7 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
     NodeStatus {
         name: record.map_or_else(|| node.id.to_string(), |record| record.name.to_string()),
         id: node.id.0,
+        witness: facts.view.is_witness(node.id),
         state: node.state.to_string(),
         since_millis: node.since_millis,
         reason: node.reason.clone(),

@@ -153,6 +153,10 @@ pub(super) fn volume_infos(
 ) -> (Vec<VolumeInfo>, usize) {
     let view = &facts.view;
     let offline: BTreeMap<_, _> = view.pools.values().map(|pool| (pool.id, offline_devices(facts, pool))).collect();
+    // Owners do not record what such a position lacks.
+    let has_lost_position = |volume: &raft_meta::Volume| {
+        view.pools_of(volume).filter_map(|pool| offline.get(&pool)).flatten().any(|device| view.is_given_up(*device))
+    };
     let info = |volume: &raft_meta::Volume| {
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
@@ -233,6 +237,10 @@ pub(super) fn volume_infos(
             redundancy: redundancy.to_owned(),
             loss_unconfirmed: matches!(&condition, Condition::Closed(fault) if fault.is_unconfirmed),
             repair_waits,
+            single_copy_bytes: known
+                .finding(volume)
+                .filter(|_| condition.is_known() && !has_lost_position(volume))
+                .and_then(|finding| finding.protection.single_copy_bytes),
             lacks: names_of_nodes(facts, &lacks),
             lacks_removed_disk: name_of_removed(facts, &lacks).is_some(),
             node: server

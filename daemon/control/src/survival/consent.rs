@@ -17,7 +17,11 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
     let destroyed: BTreeSet<DeviceId> = destroyed.iter().copied().filter(|device| !view.is_given_up(*device)).collect();
     let known = Known::new(view, facts.reports());
     let survival = assess_with(facts, &known, &Scenario { destroyed: destroyed.clone(), ..Scenario::default() });
-    let affected = survival.volumes.iter().filter(|(_, verdict)| !verdict.relies_on.is_disjoint(&destroyed));
+    // Whatever the available positions lack may be on the witness.
+    let hits_witness = destroyed.iter().any(|device| view.is_on_witness(*device));
+    let affected = survival.volumes.iter().filter(|(_, verdict)| {
+        !verdict.relies_on.is_disjoint(&destroyed) || hits_witness && verdict.fate != Fate::Readable
+    });
     let present = std::cell::LazyCell::new(|| assess_with(facts, &known, &Scenario::default()));
     let at_risk = affected.filter_map(|(&id, verdict)| {
         let volume = view.volume(id)?;

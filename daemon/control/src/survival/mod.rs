@@ -246,7 +246,8 @@ impl<'a> Assessor<'a> {
             leaving: all().filter(|it| it.state == xsan_placement::DeviceState::Out).map(|it| it.id).collect(),
         };
         let viewpoint = |host: NodeId| all().filter(|device| !links.work(host, device.node)).map(|it| it.id).collect();
-        let hosts = running.iter().filter(|host| !quorum.holds || quorum.is_reached_by(**host));
+        let hosts =
+            running.iter().filter(|host| !view.is_witness(**host) && (!quorum.holds || quorum.is_reached_by(**host)));
         let reports = facts.nodes.iter().filter_map(|node| Some((node.id, node.report.as_ref()?)));
         let servers = reports.flat_map(|(node, report)| {
             report.volumes.iter().filter(|(_, served)| served.clients > 0).map(move |(volume, _)| (*volume, node))

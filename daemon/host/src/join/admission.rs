@@ -2,9 +2,9 @@
 
 use super::callback;
 use super::messages::{
-    self, Admitted, BroughtDisk, CallBack, Check, CheckAnswer, CheckRequest, JoinAnswer, JoinRequest,
+    self, Admitted, BroughtDisk, CallBack, Check, CheckAnswer, CheckRequest, JoinAnswer, JoinRequest, WitnessRequest,
 };
-use super::plan::{Plan, inherited, plan};
+use super::plan::{Plan, inherited, plan, surplus_of_witness};
 use super::refused;
 use raft_meta::format::{SAFEGUARDS_SINCE, SNAPSHOT_VERSION_UNTOLD};
 use raft_meta::{
@@ -104,6 +104,7 @@ async fn answer_check(member: &Member, check: Check) -> Result<CheckAnswer, Clus
             address: record.address.clone(),
             is_up: matches!(node.state, NodeState::Up | NodeState::Draining),
             is_candidate: record.public_key == candidacy.public_key,
+            is_witness: view.is_witness(id),
         })
     });
     Ok(CheckAnswer::Members(members.collect()))
@@ -114,12 +115,18 @@ async fn answer_check(member: &Member, check: Check) -> Result<CheckAnswer, Clus
 /// # Errors
 /// It cannot be read.
 pub fn read_request(request: &[u8], now_millis: u64) -> Result<(Candidacy, Option<usize>, u16), ClusterError> {
-    let request = parse(request)?;
+    let (request, _) = parse(request)?;
     Ok((candidacy_of(&request, now_millis), request.devices, request.metadata_version))
 }
 
-fn parse(request: &[u8]) -> Result<JoinRequest, ClusterError> {
-    serde_json::from_slice(request).map_err(|error| ClusterError::Invalid(format!("cannot parse the request: {error}")))
+/// Also returns whether the host wants to be the witness.
+fn parse(request: &[u8]) -> Result<(JoinRequest, bool), ClusterError> {
+    if let Ok(WitnessRequest { witness }) = serde_json::from_slice(request) {
+        return Ok((witness, true));
+    }
+    serde_json::from_slice(request)
+        .map(|request| (request, false))
+        .map_err(|error| ClusterError::Invalid(format!("cannot parse the request: {error}")))
 }
 
 fn candidacy_of(request: &JoinRequest, now_millis: u64) -> Candidacy {
@@ -139,7 +146,7 @@ fn candidacy_of(request: &JoinRequest, now_millis: u64) -> Candidacy {
 
 async fn admit(admitter: &Admitter, request: &[u8], from: &str) -> Result<Admitted, ClusterError> {
     let member = &admitter.member;
-    let request = parse(request)?;
+    let (request, is_witness) = parse(request)?;
     let candidacy = candidacy_of(&request, member.time().millis);
     if member.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNTOLD) {
         let text =
@@ -147,7 +154,7 @@ async fn admit(admitter: &Admitter, request: &[u8], from: &str) -> Result<Admitt
         return Err(ClusterError::Invalid(text.into()));
     }
     let Admission { node, blank_stamp, warnings } =
-        admitter.admit_node(candidacy, request.devices, &request.brought, request.accept_data_loss).await?;
+        admitter.admit_as(is_witness, candidacy, request.devices, &request.brought, request.accept_data_loss).await?;
     let view = member.view();
     let Some(authority) = &view.hosts.authority else {
         return Err(ClusterError::Invalid("the cluster has no certificate authority".into()));
@@ -192,12 +199,39 @@ impl Admitter {
         brought: &[BroughtDisk],
         accept_data_loss: bool,
     ) -> Result<Admission, ClusterError> {
+        self.admit_as(false, candidacy, disks, brought, accept_data_loss).await
+    }
+
+    /// As [`Admitter::admit_node`], for a host or for the witness.
+    ///
+    /// # Errors
+    /// As [`Admitter::admit_node`].
+    pub async fn admit_as(
+        &self,
+        is_witness: bool,
+        candidacy: Candidacy,
+        disks: Option<usize>,
+        brought: &[BroughtDisk],
+        accept_data_loss: bool,
+    ) -> Result<Admission, ClusterError> {
         let member = &self.member;
-        authorize(&member.group, &candidacy, candidacy.replaces || !brought.is_empty()).await?;
-        let plan = plan(&member.view(), &candidacy, disks, brought)?;
+        authorize(&member.group, &candidacy, is_witness || candidacy.replaces || !brought.is_empty()).await?;
+        member.view().check_role(&candidacy, is_witness).map_err(MetaError::from)?;
+        let surplus = surplus_of_witness(
+            &member.view(),
+            disks.filter(|_| is_witness && candidacy.replaces && brought.is_empty()),
+        );
+        let plan = plan(&member.view(), &candidacy, disks.map(|disks| disks + surplus.len()), brought)?;
+        if is_witness && !plan.moved.is_empty() {
+            return Err(MetaError::from(raft_meta::WitnessError::HoldsNoData).into());
+        }
         self.check_plan(&plan, brought, accept_data_loss).await?;
         if !brought.is_empty() && !accept_data_loss {
             refuse_left_out(&member.view(), &candidacy.name)?;
+        }
+        for device in surplus {
+            member.propose(Command::LoseDevice { device }).await?;
+            member.propose(Command::RemoveLostDevice { device }).await?;
         }
         let Plan { blank, moved, warnings } = plan;
         // While older releases may run, a replacement is not recorded.
@@ -210,9 +244,14 @@ impl Admitter {
                 blank,
                 moved,
             })),
+            false if is_witness => Command::AdmitWitness(candidacy),
             false => Command::AdmitNode(candidacy),
         };
         member.check_all_know(command.version()).await?;
+        // A refused command stays in the log without raising the version.
+        if let Some(raise) = member.view().raise_command(command.version()).filter(|_| is_witness) {
+            member.propose(raise).await?;
+        }
         let node = propose_node(&member.group, &name, command).await?;
         Ok(Admission { node, blank_stamp, warnings })
     }

@@ -2,7 +2,7 @@
 
 use super::callback::{connect, no_answer};
 use super::identity::{Identity, write_secret};
-use super::messages::{Admitted, JoinAnswer, JoinRequest};
+use super::messages::{Admitted, JoinAnswer, JoinRequest, WitnessRequest};
 use super::new_disks::NewDisks;
 use super::{Mute, Named, Place, begin, discard, meta_directory, named, refused, write_settings};
 use raft_meta::format::FEATURE_VERSION;
@@ -80,13 +80,28 @@ pub async fn join_with(
     place: &Place,
     token: &JoinToken,
     peers: &[String],
+    options: JoinOptions,
+) -> Result<Joined, ClusterError> {
+    join_as(false, env, place, token, peers, options).await
+}
+
+/// As [`join_with`], for a host or for the witness.
+///
+/// # Errors
+/// As [`join_with`].
+pub async fn join_as(
+    is_witness: bool,
+    env: &Env,
+    place: &Place,
+    token: &JoinToken,
+    peers: &[String],
     JoinOptions { replaces, accept_data_loss }: JoinOptions,
 ) -> Result<Joined, ClusterError> {
     let _lock = begin(env, place).await?;
     let mut joining = joining_key(&place.dir)?;
     let cluster = token.cluster();
     let mut disks = NewDisks::open(env, place, Some(cluster), joining.node).await?;
-    if replaces && disks.makes_file() && place.device_bytes.is_none() {
+    if replaces && !is_witness && disks.makes_file() && place.device_bytes.is_none() {
         return Err(refused(format!(
             "no disk was specified, so the data of {} would go into a file in {}. Specify its data disks or blank disks with \
              `--device PATH`, or request such a file with `--device-size SIZE`",
@@ -113,7 +128,12 @@ pub async fn join_with(
         brought: disks.brought().to_vec(),
         accept_data_loss,
     };
-    let admitted = ask_peers(env, token, peers, &request).await?;
+    let admitted = match is_witness {
+        true => {
+            ask_peers(env, token, peers, &WitnessRequest { witness: &request }).await.map_err(explain_old_release)?
+        }
+        false => ask_peers(env, token, peers, &request).await?,
+    };
     if joining.node.is_some_and(|node| node != admitted.node) {
         disks.forget_earlier().await?;
     }
@@ -135,6 +155,14 @@ pub async fn join_with(
     discard(&place.dir.join(JOINING_FILE))?;
     let kept = request.brought.iter().map(|disk| disk.device).filter(|device| admitted.devices.contains(device));
     Ok(Joined { node: admitted.node, kept: kept.collect(), warnings: admitted.warnings })
+}
+
+/// Releases without witnesses have no other way to say so.
+fn explain_old_release(error: ClusterError) -> ClusterError {
+    match error.to_string().contains("cannot parse the request") {
+        true => refused("the cluster's release does not support a witness: upgrade its hosts first"),
+        false => error,
+    }
 }
 
 /// A host that reaches nobody where the cluster says that its nodes are would wait for them for ever.
@@ -159,7 +187,7 @@ async fn ask_peers(
     env: &Env,
     token: &JoinToken,
     peers: &[String],
-    request: &JoinRequest,
+    request: &(impl Serialize + Sync),
 ) -> Result<Admitted, ClusterError> {
     let body = serde_json::to_vec(request).map_err(refused)?;
     let mut last = refused("no peer was specified");

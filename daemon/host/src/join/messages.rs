@@ -34,6 +34,12 @@ pub(super) struct JoinRequest {
     pub accept_data_loss: bool,
 }
 
+/// The request of a witness. An older release cannot mistake it for a [`JoinRequest`], and so never admits it as a host.
+#[derive(Serialize, Deserialize)]
+pub(super) struct WitnessRequest<R> {
+    pub witness: R,
+}
+
 /// A disk with data that a host brings.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BroughtDisk {
@@ -93,6 +99,8 @@ pub(super) struct Member {
     /// An earlier attempt of the asking host created it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_candidate: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_witness: bool,
 }
 
 /// The answer to a [`JoinRequest`].

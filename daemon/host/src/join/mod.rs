@@ -20,7 +20,7 @@ pub mod unfinished;
 pub use crate::compat::storage::JoinDesk;
 pub(crate) use admission::refusal;
 pub use admission::{Admission, Admitter, read_request};
-pub use candidate::{JoinOptions, Joined, join, join_with};
+pub use candidate::{JoinOptions, Joined, join, join_as, join_with};
 pub use messages::BroughtDisk;
 
 use crate::settings;

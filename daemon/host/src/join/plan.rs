@@ -73,6 +73,12 @@ pub(super) fn inherited(view: &MetaState, node: NodeId) -> impl Iterator<Item = 
     view.devices_of(node).filter(|device| !view.is_refused(device.id))
 }
 
+/// The devices of the witness for which its replacement has none of its blank `disks`. They have no positions to inherit.
+pub(super) fn surplus_of_witness(view: &MetaState, disks: Option<usize>) -> Vec<DeviceId> {
+    let surplus = view.witness().zip(disks).map(|(witness, disks)| inherited(view, witness.id).skip(disks));
+    surplus.into_iter().flatten().map(|device| device.id).collect()
+}
+
 fn replaced_node(view: &MetaState, candidacy: &Candidacy) -> Result<NodeId, ClusterError> {
     let name = candidacy.name.as_str();
     let refusal = match view.node_named(name) {

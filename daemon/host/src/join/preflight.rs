@@ -85,6 +85,25 @@ pub async fn check_joining(
     Ok(warnings)
 }
 
+/// Gives `place` the name and the location of the cluster's witness, which it is to replace.
+///
+/// # Errors
+/// The cluster has no witness, or cannot be asked.
+pub async fn copy_witness_names(
+    env: &Env,
+    place: &mut Place,
+    token: &JoinToken,
+    peers: &[String],
+) -> Result<(), ClusterError> {
+    let _lock = begin(env, place).await?;
+    let checker = Checker { env, token, public_key: joining_key(&place.dir)?.public };
+    let witness = checker.members(peers).await?.into_iter().flatten().find(|member| member.is_witness);
+    let Member { name, host, rack, zone, .. } =
+        witness.ok_or_else(|| refusal("the cluster has no witness to replace".into(), "omit --replace".into()))?;
+    place.settings = Settings { name, host, rack, zone, ..place.settings.clone() };
+    Ok(())
+}
+
 /// Binds all TCP ports at once, so that two settings with one port are found too. Returns the listener for other nodes.
 async fn check_sockets(Place { dir, settings, .. }: &Place) -> Result<Listener, ClusterError> {
     settings.check()?;

@@ -167,7 +167,11 @@ async fn check(
     for pool in view.pools.values().filter(|pool| view.has_return(pool.id)) {
         known.since(pool.id, pool.map_epoch);
     }
-    let candidates = candidates(&view, &known, &reports, silence, now, process.env().wall_millis());
+    let candidates = match process.volumes().refuse_on_witness() {
+        Ok(()) => candidates(&view, &known, &reports, silence, now, process.env().wall_millis()),
+        // It leads for long only while the hosts cannot exchange data, so nothing could be repaired.
+        Err(_) => Default::default(),
+    };
     lock(queue).set_devices(view.devices.len());
     lock(queue).learn(now, view.epoch, &candidates);
     let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();

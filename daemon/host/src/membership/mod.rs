@@ -1,5 +1,6 @@
 //! A host's membership in its cluster: heartbeats, its address and devices, and its replica in the metadata group (RFC 0005).
 
+mod contacts;
 pub mod detection;
 pub mod gate;
 mod introduction;
@@ -19,7 +20,7 @@ use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, MetaState, NodeState, ReplicaId};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_api::MetadataRole;
 use xsan_cluster::connectivity::links::Links;
@@ -27,6 +28,7 @@ use xsan_cluster::report::{NodeFacts, NodeReport, ReportVersion};
 use xsan_cluster::rpc::{self, Handlers, Operation};
 use xsan_cluster::ticks::until_next;
 use xsan_cluster::{Member, request};
+use xsan_control::leadership::Leadership;
 use xsan_types::NodeId;
 
 /// How long a status waits for a host that is marked down. Most of them do not respond.
@@ -55,6 +57,8 @@ pub(crate) struct Membership {
     pub instance: u64,
     /// The queue of the failure detector.
     pub beats: Beats,
+    /// Used only in a cluster with a witness.
+    pub leadership: Mutex<Leadership>,
 }
 
 impl Membership {
@@ -64,6 +68,8 @@ impl Membership {
             Some(this.record_address(from, address).await.into())
         });
         handlers.on(self, |this, from, request| async move { Some(this.register_replica(from, request).await.into()) });
+        let this = Arc::clone(self);
+        handlers.on_message(Operation::Contacts, move |from, contacts| this.receive_contacts(from.node, contacts));
         let this = Arc::clone(self);
         handlers.on_message(Operation::Heartbeat, move |from, beat| {
             if !this.links.is_isolated(from.node) {
@@ -118,6 +124,7 @@ impl Membership {
         loop {
             let (disk_silent_for, report) = state().await;
             self.send(disk_silent_for, false, Some(report));
+            self.exchange_contacts();
             self.member.env.sleep(until_next(&self.member.env, Options::default().beat_every)).await;
         }
     }
@@ -160,7 +167,9 @@ impl Membership {
     pub async fn transfer_leadership(&self) {
         let Member { env, group, .. } = &self.member;
         let (mut status, own, leads) = (group.status(), group.replica(), self.member.leads());
-        let voters = status.borrow().configuration.voters.clone();
+        let mut voters = status.borrow().configuration.voters.clone();
+        let witness = self.member.view().witness().and_then(|node| self.other_voters().remove(&node.id));
+        voters.sort_by_key(|voter| Some(*voter) == witness);
         for successor in voters.into_iter().filter(|voter| leads && *voter != own) {
             if group.transfer_lead(successor).await.is_ok() {
                 let transferred = status.wait_for(|status| status.leader != Some(own));

@@ -59,7 +59,7 @@ impl Layout {
         let own_class = view.links().iter().filter(|link| link.is_eligible && link.up && !link.leaving);
         let mut own_domains = own_class.map(|link| &*link.domain).filter(|domain| !failed.contains(domain));
         let uses_any_class = own_domains.next().is_none_or(|first| own_domains.all(|domain| domain == first));
-        let takes_shards = |link: &Link| !link.leaving && (link.is_eligible || uses_any_class);
+        let takes_shards = |link: &Link| !link.leaving && !link.is_witness() && (link.is_eligible || uses_any_class);
         let is_usable = |link: &&Arc<Link>| {
             let stays = takes_shards(link) || positions.iter().any(|position| position.device == link.device);
             link.up && stays && !failed.contains(&*link.domain)
@@ -106,6 +106,21 @@ impl Layout {
                 }
             }
         }
+        if planned.is_empty() && scheme.k() == 1 {
+            planned.extend(wanted.first().copied().zip(self.witness(view, scheme, refused).cloned()));
+        }
         planned
+    }
+
+    /// A device of the witness, if a replicated segment has no second copy (RFC 0084).
+    fn witness<'a>(&self, view: &'a View, scheme: Scheme, refused: &BTreeSet<DeviceId>) -> Option<&'a Arc<Link>> {
+        let usable = view.links().iter().filter(|link| link.is_witness() && link.up && !link.leaving);
+        let mut usable = usable.filter(|link| !refused.contains(&link.device)).peekable();
+        usable.peek()?;
+        let stored = (0..scheme.width()).filter(|index| !self.holes.contains(&ShardIndex(*index as u8)));
+        let stand_ins = self.stand_ins.iter().filter_map(|one| view.link(one.device)).filter(|link| !link.leaving);
+        let copies = stored.filter_map(|index| view.position(self.pg, index)).chain(stand_ins);
+        let domains: BTreeSet<&str> = copies.map(|link| &*link.domain).collect();
+        usable.filter(|link| domains.len() == 1 && !domains.contains(&*link.domain)).max_by_key(|link| link.free)
     }
 }

@@ -3,16 +3,21 @@
 //! Bounds: one entry for each segment with holes, and for each failed seal until its name is deleted.
 
 use super::layout::Layout;
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use xsan_env::Moment;
-use xsan_types::{PoolId, SegmentName, ShardIndex};
+use xsan_types::{DeviceId, PoolId, SegmentName, ShardIndex};
+
+/// More than a checkpoint names before it seals them.
+const INDEX_NUMBERS_MAX: usize = 64;
 
 /// One segment.
 #[derive(Clone)]
 pub(crate) struct Entry {
     pub(crate) layout: Layout,
+    pub(crate) bytes: u64,
     /// It lacks stand-ins because there was no space for them.
     pub(crate) is_unprotected: bool,
     /// When adding them was last tried in vain.
@@ -21,22 +26,46 @@ pub(crate) struct Entry {
 
 /// The segments of one volume.
 #[derive(Default)]
-pub(crate) struct Ledger(Mutex<Entries>);
+pub(crate) struct Ledger {
+    entries: Mutex<Entries>,
+    has_writes: AtomicBool,
+}
 
 /// See [`Ledger::lock`].
 #[derive(Default)]
 pub(crate) struct Entries {
     by_segment: BTreeMap<SegmentName, Entry>,
-    /// How many segments have each layout. Status reads this, so that its cost does not grow with the outage.
-    layouts: BTreeMap<Layout, usize>,
+    /// How many segments have each layout, and their size. Status reads this, so that its cost does not grow with the outage.
+    layouts: BTreeMap<Layout, (usize, u64)>,
     unprotected: usize,
     /// The last seal was refused, because its stand-ins found no space.
     pub(crate) is_waiting: bool,
+    /// When the witness last had no space for a stand-in that a listed segment lacks.
+    pub(crate) witness_refused: Option<Moment>,
+    /// The numbers of the newest index segments.
+    index_numbers: BTreeSet<u64>,
 }
 
 impl Ledger {
+    pub(crate) fn note_write(&self) {
+        self.has_writes.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_index_segment(&self, number: u64) {
+        let numbers = &mut self.lock().index_numbers;
+        numbers.insert(number);
+        if numbers.len() > INDEX_NUMBERS_MAX {
+            numbers.pop_first();
+        }
+    }
+
+    /// Whether the volume cannot be opened without a new segment: it is of the index, or is sealed before any write, by a takeover.
+    pub(crate) fn is_essential(&self, segment: SegmentName) -> bool {
+        !self.has_writes.load(Ordering::Relaxed) || self.lock().index_numbers.contains(&segment.number)
+    }
+
     pub(crate) fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -49,9 +78,17 @@ impl Entries {
         self.layouts.keys()
     }
 
-    /// The segments of a pool that have stand-ins, the newest first.
-    pub(crate) fn with_stand_ins(&self, pool: PoolId) -> Vec<SegmentName> {
-        let protected = self.by_segment.iter().rev().filter(|(_, entry)| !entry.layout.stand_ins.is_empty());
+    pub(crate) fn sizes(&self) -> impl Iterator<Item = (&Layout, u64)> {
+        self.layouts.iter().map(|(layout, (_, bytes))| (layout, *bytes))
+    }
+
+    /// The segments of a pool that have stand-ins on a device that `counts`, the newest first.
+    pub(crate) fn with_stand_ins(&self, pool: PoolId, counts: impl Fn(DeviceId) -> bool) -> Vec<SegmentName> {
+        let protected = self
+            .by_segment
+            .iter()
+            .rev()
+            .filter(|(_, entry)| entry.layout.stand_ins.iter().any(|one| counts(one.device)));
         protected.map(|(name, _)| *name).filter(|name| name.pg.pool == pool).collect()
     }
 
@@ -63,8 +100,9 @@ impl Entries {
         let entry = self.by_segment.remove(&segment)?;
         self.unprotected -= usize::from(entry.is_unprotected);
         if let MapEntry::Occupied(mut count) = self.layouts.entry(entry.layout.clone()) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
+            let (segments, bytes) = count.get_mut();
+            (*segments, *bytes) = (*segments - 1, *bytes - entry.bytes);
+            if *segments == 0 {
                 count.remove();
             }
         }
@@ -76,7 +114,8 @@ impl Entries {
         let previous = self.remove(segment);
         if !entry.layout.holes.is_empty() {
             self.unprotected += usize::from(entry.is_unprotected);
-            *self.layouts.entry(entry.layout.clone()).or_default() += 1;
+            let (segments, bytes) = self.layouts.entry(entry.layout.clone()).or_default();
+            (*segments, *bytes) = (*segments + 1, *bytes + entry.bytes);
             self.by_segment.insert(segment, entry);
         }
         previous

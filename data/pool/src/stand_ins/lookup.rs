@@ -35,7 +35,10 @@ pub(super) async fn find(shared: &Shared, segment: SegmentName) -> Found {
         let answer = shared.env.timeout(ANSWER_WITHIN, unless_offline(shared, link.device, list)).await;
         (link.device, answer.unwrap_or(Err(NodeError::Unavailable)))
     });
-    let offline = view.links().iter().find(|link| !link.up && (!link.leaving || view.is_holder(link.device)));
+    let offline = view
+        .links()
+        .iter()
+        .find(|link| !link.up && (!link.leaving || link.is_witness() || view.is_holder(link.device)));
     let mut found = Found { stand_ins: BTreeSet::new(), silent: offline.map(|link| link.device) };
     for (device, answer) in join_all(lists).await {
         if matches!(answer, Err(NodeError::Unavailable)) {

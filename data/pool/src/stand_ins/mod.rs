@@ -70,6 +70,8 @@ struct Placing<'a> {
     segment: SegmentName,
     shard_bytes: u64,
     layout: Layout,
+    /// See [`Ledger::is_essential`].
+    is_essential: bool,
     /// The holes to write them for.
     wanted: Vec<ShardIndex>,
     refused: BTreeMap<DeviceId, PutFailure>,
@@ -90,7 +92,7 @@ impl Placing<'_> {
     async fn next_targets(&mut self, space: Space) -> Vec<(ShardIndex, Arc<Link>)> {
         loop {
             let targets = self.plan(|_| true);
-            let checks = targets.iter().map(|(_, link)| check_space(self.shared, link, self.shard_bytes, space));
+            let checks = targets.iter().map(|(_, link)| check_space(self, link, space));
             let answers = join_all(checks).await;
             if answers.iter().all(Result::is_ok) {
                 return targets;
@@ -135,11 +137,14 @@ async fn unless_offline<T>(
     }
 }
 
-async fn check_space(shared: &Shared, link: &Link, bytes: u64, space: Space) -> Result<(), PutFailure> {
+async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result<(), PutFailure> {
+    let (Placing { shared, is_essential, .. }, bytes) = (placing, placing.shard_bytes);
     let asked = async { shared.ask_for_room(link).await.ok_or(NodeError::Unavailable) };
     let status = unless_offline(shared, link.device, asked).await.ok().filter(|status| !status.failed);
     let status = status.ok_or(PutFailure::Away)?;
     let has_space = match space {
+        // The rest is for journals, without which no guest runs.
+        _ if link.is_witness() => status.used + bytes <= status.capacity / 8 * if *is_essential { 5 } else { 4 },
         Space::Plenty => room_bytes(status.capacity, status.used) >= bytes + status.capacity / GUEST_SHARE_DIVISOR,
         Space::Free => status.takes(bytes),
         Space::Reserve => status.free() >= bytes,
@@ -183,6 +188,7 @@ fn free(shared: &Arc<Shared>, segment: SegmentName, positions: &[ShardIndex]) {
 /// The outcome of a seal's writes to the positions.
 pub(crate) struct Sealed {
     pub(crate) segment: SegmentName,
+    pub(crate) bytes: u64,
     pub(crate) shard_bytes: u64,
     /// The shards that their positions did not store.
     pub(crate) missing: BTreeMap<ShardIndex, Encoded>,
@@ -196,14 +202,16 @@ pub(crate) struct Sealed {
 /// # Errors
 /// The source of the segment must be kept: `NoSpace` if stand-ins are required, `TooFew` if it would survive no failure.
 pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Sealed) -> Result<(), StoreError> {
-    let Sealed { segment, shard_bytes, missing, is_full, claim } = sealed;
+    let Sealed { segment, bytes, shard_bytes, missing, is_full, claim } = sealed;
     let (mode, scheme) = (shared.view().stand_ins, shared.scheme());
     if mode == StandIns::Off {
         return Ok(());
     }
     let holes: Vec<ShardIndex> = missing.keys().copied().collect();
     let layout = Layout { pg: segment.pg, holes: holes.clone(), stand_ins: BTreeSet::new() };
-    let mut placing = Placing { shared, segment, shard_bytes, layout, wanted: holes.clone(), refused: BTreeMap::new() };
+    let is_essential = claim != Claim::Copy && ledger.is_essential(segment);
+    let mut placing =
+        Placing { shared, segment, shard_bytes, layout, is_essential, wanted: holes.clone(), refused: BTreeMap::new() };
     let is_required = mode == StandIns::Required;
     placing.write(&missing, if is_required { Space::Free } else { Space::Plenty }).await;
     if is_required && claim == Claim::Insisting && placing.lacks_space() {
@@ -219,7 +227,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     let lacks_space =
         placing.lacks_space() || is_exposed && is_full || is_weaker_copy && shared.need().await.part > 0.0;
     let waits = lacks_space && is_required;
-    let entry = Entry { layout: placing.layout, is_unprotected: lacks_space && !waits, tried: None };
+    let entry = Entry { layout: placing.layout, bytes, is_unprotected: lacks_space && !waits, tried: None };
     let previous = {
         let mut entries = ledger.lock();
         if claim == Claim::Insisting {
@@ -262,14 +270,22 @@ pub(crate) async fn after_fill(
     let wanted: Vec<ShardIndex> = left.iter().copied().filter(is_offline).collect();
     let Some(stripe) = shared.stripe(segment_bytes).ok().filter(|_| !wanted.is_empty()) else { return };
     let known = ledger.lock().get(segment).cloned();
-    if known.as_ref().and_then(|entry| entry.tried).is_some_and(|at| shared.env.now().since(at) < TRY_AGAIN_AFTER) {
+    // All segments need the same device then, so one refusal applies to all. There may be a week's worth of them.
+    let refused = ledger.lock().witness_refused.filter(|_| known.as_ref().is_some_and(|entry| entry.is_unprotected));
+    if known
+        .as_ref()
+        .and_then(|entry| entry.tried)
+        .max(refused)
+        .is_some_and(|at| shared.env.now().since(at) < TRY_AGAIN_AFTER)
+    {
         return;
     }
     let was_known = known.is_some();
     let stand_ins = known.map(|entry| entry.layout.stand_ins).unwrap_or_default();
     let layout = Layout { pg: segment.pg, holes: left.to_vec(), stand_ins };
     let shard_bytes = stripe.shard_bytes();
-    let mut placing = Placing { shared, segment, shard_bytes, layout, wanted, refused: BTreeMap::new() };
+    let mut placing =
+        Placing { shared, segment, shard_bytes, layout, is_essential: false, wanted, refused: BTreeMap::new() };
     if placing.plan(|_| true).is_empty() {
         return;
     }
@@ -282,8 +298,14 @@ pub(crate) async fn after_fill(
     }
     let lacks_any = !placing.plan(|_| false).is_empty();
     let is_unprotected = placing.plan(|_| true).is_empty() && placing.lacks_space();
-    let entry = Entry { layout: placing.layout, is_unprotected, tried: lacks_any.then(|| shared.env.now()) };
+    let entry = Entry {
+        layout: placing.layout,
+        bytes: segment_bytes,
+        is_unprotected,
+        tried: lacks_any.then(|| shared.env.now()),
+    };
     let mut entries = ledger.lock();
+    entries.witness_refused = (is_unprotected && view.relies_on_witness).then(|| shared.env.now());
     // Otherwise it was deleted meanwhile. Reconcile finds what was written after that.
     if !was_known || entries.get(segment).is_some() {
         entries.replace(segment, entry);
@@ -299,7 +321,11 @@ pub(crate) async fn release_space(shared: &Arc<Shared>, ledger: &Ledger) {
     if !shared.full.is_everywhere() {
         return;
     }
-    let segments = ledger.lock().with_stand_ins(shared.config.id);
+    // Space on the witness is of no use to guests.
+    let view = shared.view();
+    let segments = ledger
+        .lock()
+        .with_stand_ins(shared.config.id, |device| !view.link(device).is_some_and(|link| link.is_witness()));
     let count = (segments.len() / RELEASED_DIVISOR).max(RELEASED_MIN);
     for segment in segments.into_iter().take(count) {
         // After a second failure they are not redundancy but data.
@@ -307,11 +333,11 @@ pub(crate) async fn release_space(shared: &Arc<Shared>, ledger: &Ledger) {
             continue;
         }
         let mut entries = ledger.lock();
-        let Some(Entry { layout, .. }) = entries.remove(segment) else { continue };
+        let Some(Entry { layout, bytes, .. }) = entries.remove(segment) else { continue };
         tracing::warn!(%segment, "the pool is full: stand-ins are freed, and the segment loses redundancy");
         free(shared, segment, &layout.holes);
         let layout = Layout { stand_ins: BTreeSet::new(), ..layout };
-        entries.replace(segment, Entry { layout, is_unprotected: true, tried: Some(shared.env.now()) });
+        entries.replace(segment, Entry { layout, bytes, is_unprotected: true, tried: Some(shared.env.now()) });
     }
 }
 
@@ -321,11 +347,16 @@ pub(crate) fn are_known(ledger: &Ledger) -> bool {
 }
 
 /// Takes over what reconcile has found.
-pub(crate) fn note_found(ledger: &Ledger, segment: SegmentName, holes: Vec<ShardIndex>, stand_ins: Vec<StandIn>) {
+pub(crate) fn note_found(
+    ledger: &Ledger,
+    (segment, bytes): (SegmentName, u64),
+    holes: Vec<ShardIndex>,
+    stand_ins: Vec<StandIn>,
+) {
     let layout = Layout { pg: segment.pg, holes, stand_ins: stand_ins.into_iter().collect() };
     let mut entries = ledger.lock();
     let is_unprotected = entries.get(segment).is_some_and(|entry| entry.is_unprotected);
-    entries.replace(segment, Entry { layout, is_unprotected, tried: None });
+    entries.replace(segment, Entry { layout, bytes, is_unprotected, tried: None });
 }
 
 /// Forgets segments whose shards are being freed, and returns the names of their stand-ins.
@@ -352,4 +383,13 @@ pub(crate) fn protection(ledger: &Ledger, home: &Shared, pool_of: impl Fn(PgId) 
         unprotected: entries.unprotected(),
         is_waiting: home.view().stand_ins == StandIns::Required && (entries.is_waiting || is_full),
     }
+}
+
+/// See `HomeStore::single_copy_bytes`.
+pub(crate) fn single_copy_bytes(ledger: &Ledger, pool_of: impl Fn(PgId) -> Arc<Shared>) -> u64 {
+    let is_exposed = |layout: &Layout| {
+        let pool = pool_of(layout.pg);
+        layout.survives(&pool.view(), pool.scheme()) == Some(0)
+    };
+    ledger.lock().sizes().filter(|(layout, _)| is_exposed(layout)).map(|(_, bytes)| bytes).sum()
 }

@@ -13,7 +13,7 @@ pub(super) fn needs_server(view: &MetaState, id: VolumeId, but: Option<NodeId>) 
 /// Whether a volume's owner is draining or in maintenance, and another node could take over.
 pub(super) fn leaves_its_server(view: &MetaState, id: VolumeId) -> bool {
     let server = view.hosts.served.get(&id).and_then(|served| view.node(served.node));
-    server.is_some_and(|server| is_leaving(view, server)) && view.nodes.values().any(|node| is_staying(view, node))
+    server.is_some_and(|server| is_leaving(view, server)) && view.data_nodes().any(|node| is_staying(view, node))
 }
 
 /// Whether an online node is draining or in maintenance.
@@ -29,7 +29,7 @@ fn is_staying(view: &MetaState, node: &Node) -> bool {
 /// recently is chosen only if there is no other.
 pub(super) fn choose_server(view: &MetaState, id: VolumeId, was_asked: impl Fn(NodeId) -> bool) -> Option<NodeId> {
     let serves = |node: NodeId| view.hosts.served.values().filter(|served| served.node == node).count();
-    let up = view.nodes.values().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
+    let up = view.data_nodes().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
     let up = up.filter(|node| !view.encrypts(id) || view.missing_key(Some(node.id)).is_none());
     up.map(|node| (was_asked(node.id), !is_staying(view, node), serves(node.id), node.id)).min().map(|best| best.3)
 }

@@ -61,6 +61,7 @@ impl Serving {
         volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
         let keys = Keyring::new(member);
         volumes.set_keyring(&keys);
+        volumes.set_node(member.own());
         let attachments = Attachments::new(member);
         let ownership = Arc::new(Ownership::new(member.clone(), volumes, Arc::clone(&attachments)));
         Arc::new(Self {

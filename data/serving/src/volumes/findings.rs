@@ -169,7 +169,12 @@ impl Findings {
         Finding {
             volume: attached.id,
             generation: status.generation,
-            protection: Protection::of(attached.store.protection(), &status, asked.is_some()),
+            protection: Protection {
+                single_copy_bytes: asked
+                    .is_some()
+                    .then(|| if status.segments_with_holes > 0 { attached.store.single_copy_bytes() } else { 0 }),
+                ..Protection::of(attached.store.protection(), &status, asked.is_some())
+            },
             asked: asked.as_ref().map(|&(epoch, _)| Asked { epoch, ..since }),
             lacks: asked.map(|(_, lacks)| lacks).unwrap_or_default(),
             silent: (!devices.is_empty()).then_some(Silent { epoch, devices }),

@@ -134,6 +134,7 @@ struct Inner {
     allowances: Arc<Allowances>,
     qos: Arc<Qos>,
     keyring: OnceLock<Arc<Keyring>>,
+    node: OnceLock<Option<xsan_types::NodeId>>,
     witness: OnceLock<Arc<crate::power_cut::Witness>>,
     keys: OnceLock<Arc<dyn Keys>>,
 }
@@ -183,6 +184,7 @@ impl VolumeManager {
             waiting: Arc::default(),
             allowances: Arc::default(),
             keyring: OnceLock::new(),
+            node: OnceLock::new(),
             witness: OnceLock::new(),
             keys: OnceLock::new(),
         }))
@@ -198,8 +200,22 @@ impl VolumeManager {
         let _ = self.0.keys.set(keys);
     }
 
-    /// Fails if a volume is encrypted and this process lacks the cluster key.
-    pub(crate) async fn check_key(&self, id: VolumeId) -> Result<(), ClusterError> {
+    /// Names the node that this process is. Only the first call has an effect.
+    pub(crate) fn set_node(&self, node: Option<xsan_types::NodeId>) {
+        let _ = self.0.node.set(node);
+    }
+
+    /// Checks that this process may open volumes.
+    ///
+    /// # Errors
+    /// It is the witness.
+    pub fn refuse_on_witness(&self) -> Result<(), ClusterError> {
+        xsan_cluster::witness::refuse(&self.view(), self.0.node.get().copied().flatten())
+    }
+
+    /// Fails on the witness, and if a volume is encrypted and this process lacks the cluster key.
+    pub(crate) async fn check_may_serve(&self, id: VolumeId) -> Result<(), ClusterError> {
+        self.refuse_on_witness()?;
         let Some(keyring) = self.0.keyring.get() else { return Ok(()) };
         keyring.check(id).await
     }
@@ -210,7 +226,7 @@ impl VolumeManager {
 
     /// Reads do not wait for a key, and the former owner may have created it during the takeover.
     async fn require_key(&self, attached: &Attached) -> Result<(), ClusterError> {
-        self.check_key(attached.id).await?;
+        self.check_may_serve(attached.id).await?;
         let has_encrypted_data = self.0.keys.get().is_none() && attached.volume.encryption().needs_own_key;
         if has_encrypted_data { attached.prepare_key().await } else { Ok(()) }
     }
@@ -288,6 +304,7 @@ impl VolumeManager {
     }
 
     async fn attach_as(&self, id: VolumeId, for_repair: bool) -> Result<Arc<Attached>, ClusterError> {
+        self.refuse_on_witness()?;
         let take_only_from = self.view().volume(id).filter(|_| for_repair).map(|volume| volume.register().generation);
         let _busy = self.0.busy.read().await;
         let mut closing = self.0.closing.subscribe();
@@ -296,7 +313,7 @@ impl VolumeManager {
         }
         let _guard = self.lock_of(id).lock_owned().await;
         if !for_repair {
-            self.check_key(id).await?;
+            self.check_may_serve(id).await?;
         }
         // Another task may have attached, renamed or deleted it meanwhile.
         let view = self.view();
@@ -426,7 +443,7 @@ impl VolumeManager {
         let view = self.view();
         let record = view.volume(volume).ok_or_else(|| ClusterError::NoVolume(volume.to_string()))?;
         let (pin, pinned) = view.snapshot_named(volume, name).ok_or(MetaError::NoSnapshot)?;
-        self.check_key(volume).await?;
+        self.check_may_serve(volume).await?;
         Ok(lsm_block::Snapshot::open(self.config_of(record)?, pin, pinned.size).await?)
     }
 

@@ -672,22 +672,25 @@ impl Cleaner {
         let pg = store.choose_pg(shared.id, shared.next_number());
         let devices = store.positions(pg).into_iter().flatten();
         let online = devices.clone().filter(|device| up.contains(device)).count();
-        online == devices.count() || (self.may_lose_redundancy(shared) && online > store.data_shards(pg))
+        online == devices.count() || self.may_copy_degraded(shared, online, store.data_shards(pg))
     }
 
-    fn may_lose_redundancy(&self, shared: &Shared) -> bool {
-        self.is_urgent() && shared.store.allows_unprotected()
+    /// Whether a copy may have only so many `shards`, of which `needed` make it readable (P7).
+    fn may_copy_degraded(&self, shared: &Shared, shards: usize, needed: usize) -> bool {
+        // Beside a witness nothing can be rebuilt, so the outage may last for weeks.
+        let spare = usize::from(!shared.store.relies_on_witness());
+        self.is_urgent() && shared.store.allows_unprotected() && shards >= needed + spare
     }
 
     /// A copy replaces its sources only if it has a shard at every position that has a device. When space is short, shards of offline
-    /// devices may be missing, if the copy survives one more loss and the pool allows it. They are repaired when the devices return.
+    /// devices may be missing. They are repaired when the devices return.
     fn is_redundant_enough(&self, shared: &Shared, copy: &Copy) -> bool {
         let (store, pg) = (&shared.store, copy.sealed.name.pg);
         let (positions, up) = (store.positions(pg), store.devices());
-        let survives_loss = positions.len().saturating_sub(copy.holes.0.len()) > store.data_shards(pg);
+        let shards = positions.len().saturating_sub(copy.holes.0.len());
         let mut missing = copy.holes.0.iter().filter_map(|hole| *positions.get(usize::from(hole.0))?);
         let are_offline = missing.clone().all(|device| !up.contains(&device));
-        missing.next().is_none() || (self.may_lose_redundancy(shared) && survives_loss && are_offline)
+        missing.next().is_none() || (are_offline && self.may_copy_degraded(shared, shards, store.data_shards(pg)))
     }
 
     /// Ends the running pass, if any, and delays the next one.

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_env::Moment;
-use xsan_types::{DeviceId, Epoch, Register, SegmentName, ShardId, ShardIndex};
+use xsan_types::{DeviceId, Epoch, Register, SealedSegment, SegmentName, ShardId, ShardIndex};
 
 /// Devices that are asked at a time. Each request may wait behind whole shards on its connection.
 const LISTINGS_MAX: usize = 64;
@@ -294,16 +294,17 @@ impl Reconciler {
     fn report_missing(
         &mut self,
         shared: &Shared,
-        name: SegmentName,
+        sealed: SealedSegment,
         found: u64,
         missing: &[ShardIndex],
     ) -> Vec<SegmentName> {
+        let name = sealed.name;
         let stand_ins = self.stand_ins.remove(&name).unwrap_or_default();
         let is_needed = |one: &StandIn| found >> one.index.0 & 1 == 0 || missing.contains(&one.index);
         let (needed, replaced): (Vec<StandIn>, Vec<StandIn>) = stand_ins.into_iter().partition(is_needed);
         // A root cannot record the holes of its own segment. Its stand-ins show them.
         let holes: BTreeSet<ShardIndex> = missing.iter().copied().chain(needed.iter().map(|one| one.index)).collect();
-        shared.store.note_holes(name, Holes(holes.into_iter().collect()), needed);
+        shared.store.note_degraded(sealed, Holes(holes.into_iter().collect()), needed);
         replaced.iter().map(|one| stand_ins::id_of(name, one.index).segment).collect()
     }
 
@@ -339,7 +340,7 @@ impl Reconciler {
                 .map(|(index, _)| ShardIndex(index))
                 .collect();
             let name = record.sealed.name;
-            unneeded.extend(self.report_missing(shared, name, bits, &missing));
+            unneeded.extend(self.report_missing(shared, record.sealed, bits, &missing));
             if missing != record.holes {
                 tracing::warn!(volume = %shared.id, segment = %name, ?missing, known = ?record.holes, "shards are missing");
                 found |= !missing.is_empty();

@@ -16,3 +16,4 @@ pub mod rules;
 pub mod stand_ins;
 pub mod tier;
 pub mod volume;
+pub mod witness;

@@ -17,6 +17,7 @@ use xsan_model::rules::{Rule, Ruled, Rules, judge};
 use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
 use xsan_model::volume::Volume;
+use xsan_model::witness::Witness;
 
 const HELP: &str = "\
 usage: xsan-model MODEL [WORD...] [OPTION...]
@@ -55,6 +56,7 @@ fn main() -> ExitCode {
         Holders::NAME => run::<Holders>(&request),
         Resume::NAME => run::<Resume>(&request),
         Reconnect::NAME => run::<Reconnect>(&request),
+        Witness::NAME => run::<Witness>(&request),
         StandIns::NAME => run::<StandIns>(&request),
         Recovery::NAME => run::<Recovery>(&request),
         Tier::NAME => run::<Tier>(&request),
@@ -110,6 +112,7 @@ fn help() {
     help_for::<Resume>();
     help_for::<Reconnect>();
     help_for::<StandIns>();
+    help_for::<Witness>();
     help_for::<Recovery>();
     help_for::<Tier>();
 }

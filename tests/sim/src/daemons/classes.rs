@@ -3,14 +3,17 @@
 use super::fleet::{Fleet, POOL};
 use super::healing::Healing;
 use super::idle::Idle;
+use super::machine::Role;
 use super::stalls::disks;
 use super::story::Story;
 use crate::executor::{Dice, Executor};
+use crate::run::Options;
 use raft_meta::{ClassCommand, Name};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_types::Scheme;
 
 /// Of the first and the second disk of a host. Most faults strike the first.
 const CLASSES: [&str; 2] = ["hdd", "ssd"];
@@ -25,12 +28,43 @@ async fn detect(fleet: &Fleet) {
     let Some(daemon) = fleet.any() else { return };
     let (view, mut found) = (daemon.host.view(), BTreeMap::<_, Name>::new());
     for machine in fleet.machines() {
-        found.extend(disks(&machine).zip(CLASSES).map(|((device, _), class)| (device, class.parse().expect("a name"))));
+        let classes = if let Role::Class(class) = machine.role { [class; 2] } else { CLASSES };
+        found.extend(disks(&machine).zip(classes).map(|((device, _), class)| (device, class.parse().expect("a name"))));
     }
     found.retain(|device, _| view.devices.contains_key(device) && view.class_of(*device).is_none());
     if !found.is_empty() {
         fleet.env.timeout(DETECT_EVERY, daemon.host.propose(ClassCommand::Detected(found).into())).await;
     }
+}
+
+fn start_detection(fleet: &Arc<Fleet>) {
+    let detected = Arc::clone(fleet);
+    drop(fleet.env.spawn("detection", async move {
+        loop {
+            detect(&detected).await;
+            detected.env.sleep(DETECT_EVERY).await;
+        }
+    }));
+}
+
+/// A cluster for disasters, which need one disk in each host: three have the data, and two the journals and the index.
+pub(super) async fn on_separate_hosts(executor: &Executor, mut dice: Dice, options: Options) -> Story {
+    const DATA: Role = Role::Class(CLASSES[0]);
+    const JOURNAL: Role = Role::Class(CLASSES[1]);
+    let scheme = Scheme::rs(2, 1).expect("a scheme");
+    let fleet = Fleet::with_roles(executor, &mut dice, options, &[DATA, DATA, DATA, JOURNAL, JOURNAL], scheme).await;
+    start_detection(&fleet);
+    let story = Story::new(&fleet, dice);
+    story.set_classes(CLASSES).await;
+    story
+        .wait_for(SETTLED_WITHIN, "the pool is on its class", || async {
+            let view = fleet.view();
+            view.pools
+                .values()
+                .all(|pool| pool.next.is_none() && pool.table.devices().iter().all(|id| view.is_eligible(pool.id, *id)))
+        })
+        .await;
+    story
 }
 
 impl Story {
@@ -63,13 +97,8 @@ impl Story {
 pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
     let mut dice = Dice::new(seed);
     let fleet = Fleet::with_disks(executor, &mut dice, 2).await;
-    let (mut story, detected, mut idle) = (Story::new(&fleet, dice), Arc::clone(&fleet), Vec::new());
-    drop(fleet.env.spawn("detection", async move {
-        loop {
-            detect(&detected).await;
-            detected.env.sleep(DETECT_EVERY).await;
-        }
-    }));
+    let (mut story, mut idle) = (Story::new(&fleet, dice), Vec::new());
+    start_detection(&fleet);
     for round in 0..faults.div_ceil(2) {
         let choice = CHOICES[story.dice.below(CHOICES.len() as u64) as usize];
         story.set_classes(choice).await;

@@ -4,7 +4,7 @@ use super::backups::{self, Share};
 use super::clocks::{self, WallClocks};
 use super::guest::Seat;
 use super::hardware::Rack;
-use super::machine::{Daemon, Machine, SystemImage};
+use super::machine::{Daemon, Machine, Role, SystemImage};
 use super::network::Cables;
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Owner, WORLD};
@@ -23,7 +23,7 @@ use xsan_env::Env;
 use xsan_gateway::Transport;
 use xsan_types::{Scheme, VolumeId};
 
-/// The pool that every cluster has: 2+1.
+/// The pool that every cluster has. It is 2+1 unless [`Fleet::with_roles`] says otherwise.
 pub(super) const POOL: &str = "pool";
 /// The pool with three replicas.
 pub(super) const COPIES: &str = "copies";
@@ -41,6 +41,10 @@ pub(super) struct Fleet {
     pub cables: Arc<Cables>,
     pub canary: Canary,
     shape: Shape,
+    scheme: Scheme,
+    has_small_witness: bool,
+    /// The machines that the pool needs. A new machine takes the first role that is vacant.
+    pub roles: &'static [Role],
     pub disks_per_host: u64,
     /// The hardware, if it is modelled.
     rack: Option<Rack>,
@@ -75,6 +79,22 @@ impl Fleet {
         if !options.beyond {
             fleet.seat_guests().await;
         }
+        fleet
+    }
+
+    /// A new cluster of these machines, with a pool and no volumes.
+    pub(super) async fn with_roles(
+        executor: &Executor,
+        dice: &mut Dice,
+        options: Options,
+        roles: &'static [Role],
+        scheme: Scheme,
+    ) -> Arc<Self> {
+        let mut shape = Shape::draw(dice);
+        shape.tuning.reconcile_every = Tuning::default().reconcile_every;
+        let fleet = Arc::new(Self { roles, scheme, is_upgraded: false, ..Self::new(executor, dice, shape, options) });
+        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
+        fleet.form(roles.len() as u64).await;
         fleet
     }
 
@@ -148,6 +168,9 @@ impl Fleet {
             canary: options.canary,
             tally: Tally::default(),
             shape: Shape { room: None, ..shape },
+            scheme: Scheme::rs(2, 1).expect("a scheme"),
+            roles: &[Role::Host; 3],
+            has_small_witness: !options.beyond,
             disks_per_host: 1,
             rack: None,
             is_upgraded: dice.chance(150) && !options.beyond,
@@ -191,13 +214,18 @@ impl Fleet {
         lock(&self.machines).clone()
     }
 
+    /// The machines that can serve volumes.
+    pub(super) fn hosts(&self) -> Vec<Arc<Machine>> {
+        self.machines().into_iter().filter(|machine| !machine.is_witness()).collect()
+    }
+
     pub(super) fn seats(&self) -> Vec<Arc<Seat>> {
         lock(&self.seats).clone()
     }
 
-    /// Any daemon that runs.
+    /// Any daemon that runs; the witness only if no other does.
     pub(super) fn any(&self) -> Option<Daemon> {
-        self.machines().iter().find_map(|machine| machine.daemon())
+        self.hosts().iter().chain(&self.machines()).find_map(|machine| machine.daemon())
     }
 
     /// The metadata as any daemon knows it.
@@ -221,7 +249,7 @@ impl Fleet {
         let machines = self.machines();
         let daemons: Vec<Daemon> = machines.iter().filter_map(|machine| machine.daemon()).collect();
         let view = daemons.first()?.host.view();
-        if let Some(node) = view.nodes.values().find(|node| node.state != NodeState::Up) {
+        if let Some(node) = view.nodes.values().find(|node| !matches!(node.state, NodeState::Up | NodeState::Removed)) {
             return Some(format!("{} is {:?}", node.name, node.state));
         }
         let lacks = |seat: &Arc<Seat>| {
@@ -241,8 +269,16 @@ impl Fleet {
         Owner(self.next_owner.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn new_machine(&self, number: u64) -> Arc<Machine> {
-        let machine = Machine::new(&self.env, number, &self.shape, self.canary);
+    fn new_machine(&self, number: u64, role: Role) -> Arc<Machine> {
+        let room = self
+            .shape
+            .room
+            .or((role == Role::Witness && self.has_small_witness).then_some(xsan_node::format::DEVICE_BYTES_MIN));
+        let mut machine = Machine::new(&self.env, number, &Shape { room, ..self.shape.clone() }, self.canary);
+        machine.role = role;
+        if machine.is_witness() {
+            self.cables.make_remote(&machine.address());
+        }
         Arc::new(match &self.rack {
             Some(rack) => machine.with_modelled(rack.disks_of(number)),
             None => machine.with_disks(&self.env, &self.shape, self.disks_per_host),
@@ -252,21 +288,27 @@ impl Fleet {
     /// Starts a host from the image of its system disk.
     pub(super) async fn restore(&self, image: &SystemImage) {
         self.next_host.fetch_max(image.number + 1, Ordering::Relaxed);
-        let machine = self.new_machine(image.number);
+        let machine = self.new_machine(image.number, Role::Host);
         machine.restore(image).await;
         lock(&self.machines).push(Arc::clone(&machine));
         self.start(&machine).await;
     }
 
-    /// One more host.
+    /// One more machine.
     pub(super) async fn join(&self) {
+        let is_vacant = |role: &Role| {
+            self.machines().iter().filter(|it| it.role == *role).count()
+                < self.roles.iter().filter(|it| *it == role).count()
+        };
+        let role = self.roles.iter().copied().find(is_vacant).unwrap_or(Role::Host);
         let number = self.next_host.fetch_add(1, Ordering::Relaxed);
-        let machine = self.new_machine(number);
+        let machine = self.new_machine(number, role);
         let maker = self.new_owner();
         let env = self.executor.env(maker, u128::from(machine.number));
         let cluster = self.any();
         let (group, candidacy) = machine.make_replica(&env, cluster.is_none()).await;
-        let command = Command::AdmitNode(candidacy);
+        let command =
+            if machine.is_witness() { Command::AdmitWitness(candidacy) } else { Command::AdmitNode(candidacy) };
         let node = loop {
             let admitted = match &cluster {
                 Some(daemon) => daemon.host.propose(command.clone()).await.map_err(|error| error.to_string()),
@@ -326,7 +368,7 @@ impl Fleet {
         if up.min(view.devices.len() / self.disks_per_host as usize) < self.machines().len() {
             return Err("not all are up".to_owned());
         }
-        let scheme = Scheme::rs(2, 1).expect("a scheme");
+        let scheme = self.scheme;
         let made = if self.is_upgraded {
             let (name, ack) = (POOL.parse().expect("a name"), raft_meta::AckPolicy::Replicated);
             let command = Command::CreatePool { name, scheme, failure_domain: None, pg_count: None, ack };
@@ -372,7 +414,7 @@ impl Fleet {
             transport: Transport::Unix,
         };
         let volume = Arc::new(TestVolume::new(id, name, shape, false));
-        let machines = self.machines();
+        let machines = self.hosts();
         let home = Arc::clone(&machines[number as usize % machines.len()]);
         lock(&self.seats).push(Seat::taken(self, volume, home));
     }

@@ -110,7 +110,16 @@ pub(super) struct SystemImage {
     files: Vec<(String, Vec<u8>)>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Host,
+    /// A host whose only disk has this class.
+    Class(&'static str),
+    Witness,
+}
+
 pub(super) struct Machine {
+    pub role: Role,
     pub number: u64,
     pub storage: HostStorage,
     /// Its further disks. They are never lost or replaced.
@@ -136,7 +145,15 @@ impl Machine {
             daemon: None,
         };
         let storage = HostStorage::new(world, number, shape);
-        Self { number, storage, more: Vec::new(), modelled: Vec::new(), canary, state: Mutex::new(state) }
+        Self {
+            role: Role::Host,
+            number,
+            storage,
+            more: Vec::new(),
+            modelled: Vec::new(),
+            canary,
+            state: Mutex::new(state),
+        }
     }
 
     /// The same host with so many disks in all.
@@ -181,6 +198,10 @@ impl Machine {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_witness(&self) -> bool {
+        self.role == Role::Witness
     }
 
     pub(super) fn name(&self) -> String {

@@ -25,12 +25,14 @@ mod stalls;
 mod story;
 mod traffic;
 mod upgrade;
+mod witness;
 
 pub use jobs::{simulate_drain_after_changes, simulate_missed_report};
 pub use scale::{Cost, simulate_scale};
 pub use stalls::simulate_stalled_disk;
 pub use traffic::{Count, Purpose};
 pub use upgrade::simulate_hold;
+pub use witness::{Pauses, simulate_pauses};
 
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};
@@ -55,6 +57,8 @@ const FULL_POOL_EVERY: u64 = 16;
 const DEVICES_EVERY: u64 = 16;
 /// With one seed in so many, the pool has device classes.
 const CLASSES_EVERY: u64 = 16;
+/// With one seed in so many, the cluster is two hosts and a witness.
+const WITNESS_EVERY: u64 = 16;
 /// With one seed in so many, volumes keep changing their worker.
 const MOVES_EVERY: u64 = 3;
 
@@ -115,11 +119,19 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         return stalls::run(&executor, seed, options.faults).await.report();
     }
     let mut dice = Dice::new(seed);
-    let fleet: Arc<Fleet> = Fleet::found(&executor, &mut dice, options).await;
-    let mut story = Story::new(&fleet, Dice::new(dice.word()));
+    let has_witness = options.canary == Canary::Off && seed % WITNESS_EVERY == WITNESS_EVERY - 5;
+    let has_classes = options.canary == Canary::Off && options.beyond && seed % CLASSES_EVERY == CLASSES_EVERY - 4;
+    let mut story = if has_witness {
+        witness::begin(&executor, dice.clone(), options).await
+    } else if has_classes {
+        classes::on_separate_hosts(&executor, dice.clone(), options).await
+    } else {
+        Story::new(&Fleet::found(&executor, &mut dice, options).await, Dice::new(dice.word()))
+    };
+    let fleet = Arc::clone(&story.fleet);
     match options.canary {
         _ if options.beyond => {
-            let has_two_pools = story.dice.chance(500);
+            let has_two_pools = story.dice.chance(500) && !has_witness && !has_classes;
             Beyond::begin(story, has_two_pools).await.tell(options.faults.div_ceil(FAULTS_PER_DISASTER)).await;
         }
         Canary::WritesNeverAge => _ = story.disk_hangs().await,
@@ -133,6 +145,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
             };
             clocks::during(&fleet, Dice::new(dice.word()), with_backups).await;
         }
+        _ if has_witness => story.tell_with_witness(options.faults).await,
         _ => {
             story.tell(options.faults).await;
             Healing::begin(story).await.tell(1 + options.faults / FAULTS_PER_LOSS).await;

@@ -19,6 +19,9 @@ const BACKLOG: usize = 64;
 /// The largest piece that passes a link with too small an MTU.
 const SMALL_BYTES: usize = 1400;
 
+/// One way to another site.
+const REMOTE_US: u64 = 10_000;
+
 /// What is wrong with the link from one host to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Breakage {
@@ -37,6 +40,7 @@ pub(super) struct Cables {
     dice: Mutex<Dice>,
     listeners: Mutex<BTreeMap<String, mpsc::Sender<Stream>>>,
     cut_off: Mutex<BTreeSet<String>>,
+    remote: Mutex<BTreeSet<String>>,
     broken: Mutex<Vec<(String, String, Breakage)>>,
     traffic: OnceLock<Arc<Traffic>>,
     /// If it is set, it carries all connections in place of the weather.
@@ -60,6 +64,7 @@ impl Cables {
             dice: Mutex::new(dice),
             listeners: Mutex::default(),
             cut_off: Mutex::default(),
+            remote: Mutex::default(),
             broken: Mutex::default(),
             traffic: OnceLock::new(),
             switch: OnceLock::new(),
@@ -76,6 +81,18 @@ impl Cables {
         let (sender, arriving) = mpsc::channel(BACKLOG);
         lock(&self.listeners).insert(address.to_owned(), sender);
         Listener::Memory(tokio::sync::Mutex::new(arriving))
+    }
+
+    /// The round trip to this host takes 20 ms.
+    pub(super) fn make_remote(&self, address: &str) {
+        lock(&self.remote).insert(address.to_owned());
+    }
+
+    fn weather_between(&self, ends: [&str; 2]) -> Arc<Weather> {
+        match ends.iter().any(|end| lock(&self.remote).contains(*end)) {
+            true => Arc::new(Weather { distance_us: REMOTE_US.into(), ..Weather::default() }),
+            false => Arc::clone(&self.weather),
+        }
     }
 
     /// Nothing comes from this host or to it until [`Cables::mend`].
@@ -140,7 +157,7 @@ impl Network for Port {
             let way = Arc::clone(&cables);
             let road = Road {
                 world: cables.world.clone(),
-                weather: Arc::clone(&cables.weather),
+                weather: cables.weather_between([&from, &to]),
                 is_closed: Arc::new(move |bytes| way.loses(&from, &to, bytes)),
             };
             let taps = cables.traffic.get().map_or([None, None], |traffic| traffic.taps().map(Some));

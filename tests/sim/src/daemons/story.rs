@@ -2,7 +2,7 @@
 
 use super::fleet::Fleet;
 use super::guest::{Guest, Seat};
-use super::machine::Machine;
+use super::machine::{Machine, Role};
 use crate::canary::Canary;
 use crate::executor::Dice;
 use crate::world::Tally;
@@ -74,6 +74,12 @@ impl Story {
     pub(super) fn machine(&mut self) -> Arc<Machine> {
         let machines = self.fleet.machines();
         Arc::clone(&machines[self.dice.below(machines.len() as u64) as usize])
+    }
+
+    /// A machine that can serve volumes.
+    pub(super) fn host(&mut self) -> Arc<Machine> {
+        let hosts = self.fleet.hosts();
+        Arc::clone(&hosts[self.dice.below(hosts.len() as u64) as usize])
     }
 
     pub(super) fn seat(&mut self) -> Arc<Seat> {
@@ -148,7 +154,7 @@ impl Story {
 
     pub(super) fn other_than(&mut self, machine: &Machine) -> Arc<Machine> {
         loop {
-            let other = self.machine();
+            let other = self.host();
             if other.number != machine.number {
                 return other;
             }
@@ -301,7 +307,7 @@ impl Story {
     }
 
     pub(super) async fn host_joins(&mut self) -> &'static str {
-        if self.fleet.machines().len() < HOSTS_MAX {
+        if self.fleet.machines().len() < HOSTS_MAX && !self.fleet.roles.contains(&Role::Witness) {
             self.fleet.join().await;
         }
         "after a host joined"

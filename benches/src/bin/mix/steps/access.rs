@@ -2,7 +2,6 @@
 
 use super::io;
 use crate::client::Client;
-use crate::world::HOSTS;
 use std::os::unix::fs::MetadataExt;
 use xsan_benches::process::Result;
 
@@ -15,7 +14,7 @@ pub fn read_only_client(client: &mut Client<'_>) -> Result<()> {
     let mut reader = client.guest(&name)?;
     reader.socket = format!("volumes/{name}.sock");
     world.wait_for("the volume's socket", || {
-        let mut sockets = (0..HOSTS).map(|host| world.host_dir(world.online(host)).join(&reader.socket));
+        let mut sockets = (0..world.hosts).map(|host| world.host_dir(world.online(host)).join(&reader.socket));
         Ok(sockets.find(|socket| !socket.exists()).map(|socket| crate::word(&socket)))
     })?;
     for _ in 0..2 {

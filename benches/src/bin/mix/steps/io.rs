@@ -1,7 +1,6 @@
 //! What a guest does, and where.
 
 use crate::client::{Client, Volume};
-use crate::world::HOSTS;
 use std::time::{Duration, Instant};
 use xsan_benches::process::Result;
 
@@ -44,7 +43,7 @@ pub fn verify(client: &mut Client<'_>) -> Result<()> {
 
 /// Leaves the volume idle. Its next use is at a random host.
 pub fn restart_guest(client: &mut Client<'_>) -> Result<()> {
-    let (volume, host) = (client.pick_volume(), client.random.index(HOSTS));
+    let (volume, host) = (client.pick_volume(), client.random.index(client.world.hosts));
     let Volume { guest, attached, .. } = &mut client.volumes[volume];
     guest.close()?;
     if attached.is_none_or(|at| at.elapsed() > RESERVED_FOR) {

@@ -14,6 +14,7 @@ use xsan_model::rules::{Rule, Ruled, Rules, judge};
 use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
 use xsan_model::volume::Volume;
+use xsan_model::witness::Witness;
 
 /// More than any search here needs; one that gets there has bounds that are too wide.
 const STATES_MAX: usize = 2_000_000;
@@ -69,6 +70,11 @@ fn every_rule_of_cluster_recovery_is_needed() {
 #[test]
 fn every_rule_of_pins_is_needed() {
     every_rule_is_needed::<Pins>();
+}
+
+#[test]
+fn every_rule_of_the_witness_is_needed() {
+    every_rule_is_needed::<Witness>();
 }
 
 #[test]

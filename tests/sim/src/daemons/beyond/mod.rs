@@ -34,10 +34,6 @@ use xsan_wire::node::NodeApi;
 
 /// One clone may be added.
 const VOLUMES: usize = 3;
-/// The hosts that the pools need.
-const HOSTS_MIN: usize = 3;
-/// The disks that a journal needs (P3).
-const DISKS_MIN: usize = 2;
 /// Failed hosts are marked down by then, and requests that waited for them have ended.
 const SETTLES_IN: Duration = Duration::from_secs(15);
 /// A node has noticed by then that its disk has failed.
@@ -175,7 +171,7 @@ impl Beyond {
         if !has_spares {
             self.story.note(|| "there is no spare hardware".to_owned());
             operator.follow_advice(Goal::GivenUp).await;
-            if self.fleet.machines().iter().filter(|machine| machine.has_disk()).count() >= DISKS_MIN {
+            if can_serve(&self.fleet) {
                 self.check_claims(self.claims().await, "without spare hardware").await;
             }
             self.story.note(|| "spare hardware arrives".to_owned());
@@ -237,6 +233,13 @@ impl Beyond {
         }
         Some(lost)
     }
+}
+
+/// Whether enough disks are left to seal a segment of every pool.
+fn can_serve(fleet: &Fleet) -> bool {
+    let (view, machines) = (fleet.view(), fleet.machines());
+    let disks = |pool| machines.iter().filter(|it| it.has_disk() && view.is_eligible(pool, it.device())).count();
+    view.pools.values().all(|pool| disks(pool.id) >= pool.scheme.k())
 }
 
 /// What the cluster reports about a volume.

@@ -3,7 +3,7 @@
 use super::advice::{argument_of, suggests};
 use super::audit::Audit;
 use super::workload::Tracked;
-use super::{DISKS_MIN, HOSTS_MIN, recovery, salvage};
+use super::{can_serve, recovery, salvage};
 use crate::canary::Canary;
 use crate::daemons::clocks::checked_status;
 use crate::daemons::fleet::Fleet;
@@ -75,7 +75,7 @@ pub(super) struct Operator {
 impl Operator {
     pub(super) fn new(fleet: &Arc<Fleet>, mut dice: Dice, volumes: Vec<Arc<Tracked>>) -> Self {
         let machines = fleet.machines();
-        let may_retire = machines.len() > HOSTS_MIN && dice.chance(800);
+        let may_retire = machines.len() > fleet.roles.len() && dice.chance(800);
         let stopped = machines.into_iter().filter(|machine| may_retire && machine.daemon().is_none());
         Self {
             retiring: stopped.min_by_key(|machine| (machine.has_system_disk(), machine.has_disk())),
@@ -156,16 +156,16 @@ impl Operator {
         let is_settled = |volume: &VolumeInfo| {
             let is_repaired = match volume.redundancy.as_str() {
                 "lost" => !self.has_spares() || self.salvaged.contains(&volume.name),
-                "lacking" => disks < HOSTS_MIN,
+                "lacking" => disks < self.fleet.roles.len(),
                 redundancy => redundancy == "whole",
             };
             is_repaired && volume.suspect.is_none()
         };
         let are_settled = || status.volumes.iter().all(is_settled);
-        let is_complete = disks >= HOSTS_MIN && disks == self.fleet.machines().len();
+        let is_complete = disks >= self.fleet.roles.len() && disks == self.fleet.machines().len();
         self.is_hardware_settled(view, status)
             && match self.goal {
-                Goal::GivenUp => disks < DISKS_MIN || are_settled(),
+                Goal::GivenUp => !can_serve(&self.fleet) || are_settled(),
                 Goal::Salvaged => is_complete && are_settled(),
                 Goal::Restored => is_complete && are_settled() && !self.volumes.iter().any(|it| view.is_trashed(it.id)),
                 Goal::Healthy => is_complete && status.health == "ok" && status.jobs.is_empty(),
@@ -215,7 +215,7 @@ impl Operator {
         if let Some(machine) = machines.iter().find(|machine| !view.devices.contains_key(&machine.device())) {
             return Ok(machine.add_blank_disk(&self.fleet.env, &machine.daemon().expect("all are running")).await);
         }
-        if machines.len() < HOSTS_MIN {
+        if machines.len() < self.fleet.roles.len() {
             self.fleet.join().await;
             return Ok(true);
         }
@@ -377,7 +377,9 @@ impl Operator {
             },
         };
         let brought = if join.is_blank { Vec::new() } else { vec![machine.brought_disk().await] };
-        let admit = |consent| host.admitter().admit_node(join.candidacy.clone(), Some(1), &brought, consent);
+        let admit = |consent| {
+            host.admitter().admit_as(machine.is_witness(), join.candidacy.clone(), Some(1), &brought, consent)
+        };
         let mut admitted = admit(self.fleet.canary == Canary::ConsentIsAssumed).await;
         if let Err(ClusterError::WouldLoseData(loss)) = &admitted
             && !machine.has_disk()
@@ -460,6 +462,10 @@ impl Operator {
         let (name, copy) = (&volume.name, format!("{}-salvaged", volume.name));
         let is_advised = suggests(problem, &format!("xsan volume salvage {name} {copy}"));
         if !is_advised || self.salvaged.contains(name) || !self.are_all_running() || !self.fleet.cables.is_mended() {
+            return Ok(false);
+        }
+        // The witness opens no volumes.
+        if daemon.host.member().is_witness() {
             return Ok(false);
         }
         salvage::salvage(&self.fleet, daemon, &volume, &copy).await?;

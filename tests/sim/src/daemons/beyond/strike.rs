@@ -1,6 +1,6 @@
 //! The failures that begin a disaster.
 
-use super::{Beyond, HOSTS_MIN};
+use super::Beyond;
 use crate::daemons::machine::Machine;
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl Beyond {
         let (at_once, hit) = (self.story.dice.chance(500), self.story.dice.between(400, 1_100));
         let (mut machines, mut destroyed, mut has_outage) = (self.fleet.machines(), 0, has_broken_link);
         // Health offers to drain or remove a host only if the others are mostly intact.
-        let hit = if machines.len() > HOSTS_MIN && self.story.dice.chance(500) { hit / 2 } else { hit };
+        let hit = if machines.len() > self.fleet.roles.len() && self.story.dice.chance(500) { hit / 2 } else { hit };
         while !machines.is_empty() {
             let machine = self.take_any(&mut machines);
             let must_destroy = self.fleet.canary.needs_loss() && destroyed < DESTROYED_MAX;

@@ -151,7 +151,7 @@ impl Tracked {
 
     /// Connects to an export on any daemon that runs.
     async fn connect(&self, export: &str) -> Result<Connection, String> {
-        let machines = self.fleet.machines();
+        let machines = self.fleet.hosts();
         let machine = &machines[(self.fleet.env.random() % machines.len() as u64) as usize];
         let daemon = machine.daemon().ok_or_else(|| format!("{} does not run", machine.name()))?;
         let client = daemon.open(export).await?;

@@ -1,0 +1,42 @@
+//! What the witness refuses, and what it changes for pools (RFC 0084).
+
+use crate::ClusterError;
+use crate::maps::domain;
+use raft_meta::{MetaState, Pool, UnprotectedWrites};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use xsan_api::text::names;
+use xsan_types::{DeviceId, ErrorKind, NodeId};
+
+/// What each voter sends to the others at every heartbeat. Fields are added, never changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contacts {
+    /// The voters whose messages it receives.
+    pub hears: BTreeSet<NodeId>,
+    /// How many of them also receive its messages.
+    pub links: usize,
+}
+
+/// Checks that a node may open volumes and use their keys.
+///
+/// # Errors
+/// It is the witness.
+pub fn refuse(view: &MetaState, node: Option<NodeId>) -> Result<(), ClusterError> {
+    let Some(witness) = view.witness().filter(|witness| Some(witness.id) == node) else { return Ok(()) };
+    let hosts: Vec<&str> = view.data_nodes().map(|node| node.name.as_str()).collect();
+    Err(ClusterError::Refused {
+        kind: ErrorKind::Invalid,
+        message: format!("node {} is a witness, which neither opens volumes nor holds their keys", witness.name),
+        next_step: format!("use one of the hosts: {}", names(&hosts)),
+    })
+}
+
+/// Whether the cleaner of a pool continues with single copies, if only these devices are online (P7).
+pub fn cleans_alone(view: &MetaState, pool: &Pool, is_online: impl Fn(DeviceId) -> bool) -> bool {
+    let online = view.devices.values().filter(|device| is_online(device.id) && !view.is_witness(device.node));
+    let domains = online.filter_map(|device| Some(domain(view.node(device.node)?, device.id, pool.failure_domain)));
+    view.witness().is_some()
+        && pool.scheme.k() == 1
+        && view.unprotected_writes(pool.id) == UnprotectedWrites::Allow
+        && domains.collect::<BTreeSet<_>>().len() == 1
+}

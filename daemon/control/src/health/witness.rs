@@ -1,0 +1,80 @@
+//! Problems of a cluster with a witness (RFC 0084).
+
+use super::{Seen, serves, these};
+use raft_meta::Volume;
+use xsan_api::text::{counted, names};
+use xsan_api::{NodeStatus, ObjectKind, Problem, VolumeInfo};
+use xsan_cluster::maps::domain;
+use xsan_types::{NodeId, VolumeId, format_bytes};
+
+/// Three eighths of the witness are reserved for journals, and a busy volume has one or two segments there.
+const BYTES_PER_VOLUME: u64 = 4 * lsm_block::segment::SEGMENT_BYTES;
+
+pub(super) fn problems(seen: &Seen<'_>) -> Vec<Problem> {
+    let Some(witness) = seen.nodes.iter().find(|node| node.witness) else { return Vec::new() };
+    let problems = [in_use(seen, witness), too_small(seen, witness), shared_domain(seen, witness), single_copies(seen)];
+    problems.into_iter().flatten().collect()
+}
+
+fn in_use(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
+    let (view, name) = (&seen.facts.view, witness.name.as_str());
+    let uses_it = |volume: &Volume| {
+        volume.register().set.iter().flat_map(|set| &set.members).any(|member| view.is_on_witness(member.device))
+    };
+    let volumes: Vec<_> = seen.volumes.iter().filter(|it| view.volume(VolumeId(it.id)).is_some_and(uses_it)).collect();
+    let message = format!(
+        "writes to {} run at the speed of the witness {name}; it has used {} of its {} for second copies",
+        these(&volumes),
+        format_bytes(witness.used.min(witness.capacity / 2)),
+        format_bytes(witness.capacity / 2)
+    );
+    let advice = format!("do not stop {name}; this ends by itself when both hosts are online and connected");
+    (serves(witness) && !volumes.is_empty()).then(|| Problem::new("WITNESS_IN_USE", "info", name, message, advice))
+}
+
+fn too_small(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
+    let name = witness.name.as_str();
+    let open = seen.volumes.iter().filter(|volume| volume.node.is_some()).count().max(1);
+    let capacity: u64 = witness.devices.iter().filter(|it| it.state == "in").map(|it| it.capacity).sum();
+    let needed = BYTES_PER_VOLUME * open as u64;
+    let message = format!(
+        "the witness {name} has {} of disk space, but needs {} for {}: guests may be blocked if a host fails",
+        format_bytes(capacity),
+        format_bytes(needed),
+        counted(open, "open volume")
+    );
+    let advice = format!("on {name}, run `xsan device add PATH`");
+    (witness.state == "up" && capacity < needed).then(|| insufficient(name, message, advice))
+}
+
+fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
+    let (view, name) = (&seen.facts.view, witness.name.as_str());
+    let own = view.devices_of(NodeId(witness.id)).next()?;
+    let pool = view.pools.values().find(|pool| {
+        let of = |it: &raft_meta::DeviceRecord| view.node(it.node).map(|node| domain(node, it.id, pool.failure_domain));
+        view.devices.values().any(|other| other.node != own.node && of(other) == of(own))
+    })?;
+    let level = pool.failure_domain;
+    let message = format!(
+        "the witness {name} shares its {level} with a host, so guests of pool {} may be blocked if a {level} fails",
+        pool.name
+    );
+    let advice = format!("stop it, run `xsan node remove {name}`, and join a witness with another --{level}");
+    Some(insufficient(name, message, advice))
+}
+
+fn insufficient(name: &str, message: String, advice: String) -> Problem {
+    Problem::new("WITNESS_INSUFFICIENT", "warning", name, message, advice).about(ObjectKind::Node, [name])
+}
+
+fn single_copies(seen: &Seen<'_>) -> Option<Problem> {
+    let volumes: Vec<&VolumeInfo> = seen.volumes.iter().filter(|it| it.single_copy_bytes > Some(0)).collect();
+    let amount = |it: &&VolumeInfo| format!("{} of {}", format_bytes(it.single_copy_bytes.unwrap_or(0)), it.name);
+    let amounts: Vec<String> = volumes.iter().map(amount).collect();
+    let message =
+        format!("some data has only one copy: {}", names(&amounts.iter().map(String::as_str).collect::<Vec<_>>()));
+    let advice = "keep the online hosts running until the data is repaired; `xsan volume list` shows the amount of each \
+         volume, and the host that lacks it";
+    let problem = Problem::new("SINGLE_COPY", "warning", super::subject(&volumes), message, advice);
+    (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, volumes.iter().map(|volume| &volume.name)))
+}

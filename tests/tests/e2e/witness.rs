@@ -1,0 +1,142 @@
+//! Two hosts and a witness (RFC 0084), in network namespaces.
+
+use serde_json::Value;
+use std::sync::{Arc, Mutex};
+use xsan_tests::cluster::{outcome, program};
+use xsan_tests::load::{Shared, read_all_back, write_some};
+use xsan_tests::tools::skipped;
+use xsan_tests::{Hosts, Ledger, Outcome, Random, eventually};
+
+const MIB: u64 = 1 << 20;
+const WITNESS: usize = 3;
+/// A machine that is no node.
+const SPARE: usize = 4;
+
+fn cluster() -> Option<Hosts> {
+    let host = &["--device-size", "384MiB"][..];
+    let hosts = Hosts::in_network_of(&[host, host, &["--witness", "--device-size", "144MiB"]], 1);
+    hosts.map_err(|reason| skipped(&format!("no network namespaces here: {reason}"))).ok()
+}
+
+fn run(hosts: &Hosts, node: usize, command: &str) -> Outcome {
+    hosts.run(node, &command.split(' ').collect::<Vec<_>>())
+}
+
+fn ok(hosts: &Hosts, node: usize, command: &str) -> Value {
+    hosts.ok(node, &command.split(' ').collect::<Vec<_>>())
+}
+
+fn volume(hosts: &Hosts, name: &str, mib: u64) -> Shared {
+    ok(hosts, 1, &format!("volume create {name} --size {mib}MiB --pool p"));
+    Arc::new(Mutex::new(Ledger::new(mib * MIB)))
+}
+
+fn wait_for_problem(hosts: &Hosts, node: usize, code: &str, words: &str) {
+    eventually(90, code, || {
+        let problems = hosts.status(node)["problems"].take();
+        let is_it = |problem: &Value| problem["code"] == code && problem["message"].to_string().contains(words);
+        if problems.as_array().into_iter().flatten().any(is_it) { Ok(()) } else { Err(problems.to_string()) }
+    });
+}
+
+fn wait_until_idle(hosts: &Hosts) {
+    hosts.wait_until_whole(1, 120);
+    eventually(90, "the witness only votes", || match ok(hosts, 1, "node show n3") {
+        node if node["shards"] == 0 && node["members"] == 0 && node["metadata"] == "voter" => Ok(()),
+        node => Err(node.to_string()),
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guests_of_both_hosts_continue_through_any_broken_link() {
+    let (Some(hosts), mut random) = (cluster(), Random::of_test()) else { return };
+    for node in [1, 2] {
+        let disk = hosts.dir(node).join("hdd.img");
+        std::fs::File::create(&disk).and_then(|file| file.set_len(1 << 30)).expect("a sparse file");
+        hosts.ok(node, &["device", "add", &disk.to_string_lossy(), "--class", "hdd"]);
+    }
+    ok(&hosts, 1, "pool create p --replicas 2 --class hdd --journal-class ssd");
+    let guests = [(1, "vm1"), (2, "vm2")].map(|(node, name)| (node, name, volume(&hosts, name, 8)));
+    for (one, other) in [(1, WITNESS), (2, WITNESS), (1, 2)] {
+        wait_until_idle(&hosts);
+        hosts.network().split(&[one], &[other]);
+        for (node, name, ledger) in &guests {
+            write_some(hosts.dir(*node), name, ledger, &mut random, 2, 2 * MIB).await;
+            ok(&hosts, *node, &format!("snapshot create {name}"));
+        }
+        wait_for_problem(&hosts, one, "LINK_BROKEN", &format!("n{other}"));
+        hosts.network().heal();
+    }
+    wait_until_idle(&hosts);
+    for (node, name, ledger) in &guests {
+        read_all_back(&mut hosts.connect(3 - node, name).await.expect("it opens"), ledger, "at the other host").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_outlasts_a_full_witness_and_its_stale_peer_waits_for_it() {
+    let (Some(mut hosts), mut random) = (cluster(), Random::of_test()) else { return };
+    ok(&hosts, 1, "pool create p --replicas 2");
+    let (ledger, unchanged) = (volume(&hosts, "vm1", 160), volume(&hosts, "unchanged", 8));
+    write_some(hosts.dir(2), "unchanged", &unchanged, &mut random, 2, 4 * MIB).await;
+    write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 4 * MIB).await;
+    wait_until_idle(&hosts);
+    hosts.kill(1);
+    // More than the host's own disk holds, so it has to clean.
+    for _ in 0..5 {
+        write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 96 * MIB).await;
+    }
+    wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1");
+    wait_for_problem(&hosts, 2, "WRITES_UNPROTECTED", "vm1");
+
+    hosts.kill(2);
+    hosts.restart(1);
+    let read = async {
+        let mut guest = hosts.connect(1, "vm1").await.expect("it opens");
+        read_all_back(&mut guest, &ledger, "at the stale host").await;
+    };
+    assert!(tokio::time::timeout(std::time::Duration::from_secs(8), read).await.is_err(), "only n2 has this data");
+    wait_for_problem(&hosts, 1, "NODE_DOWN", "it is needed by volume vm1");
+    hosts.restart(2);
+    wait_until_idle(&hosts);
+    hosts.kill(2);
+    for (name, ledger) in [("vm1", ledger), ("unchanged", unchanged)] {
+        read_all_back(&mut hosts.connect(1, name).await.expect("it opens"), &ledger, "after the repair").await;
+    }
+}
+
+#[test]
+fn a_witness_takes_no_other_role_and_is_replaced_with_one_command() {
+    let Some(mut hosts) = cluster() else { return };
+    let token = ok(&hosts, 1, "cluster token")["token"].as_str().expect("a token").to_owned();
+    let join = |hosts: &Hosts, options: &str| {
+        let mut command = hosts.network().on(SPARE, &program());
+        command.args(["node", "join", &token, "--peer", &hosts.network().address(1), "--no-start"]);
+        outcome(command.args(["--device-size", "128MiB", "--dir"]).arg(hosts.dir(SPARE)).args(options.split(' ')))
+    };
+    let is_refused = |outcome: Outcome, reason: &str| {
+        assert!(outcome.code != 0 && format!("{outcome:?}").contains(reason), "{outcome:?}");
+    };
+    is_refused(run(&hosts, 1, "pool create p --ec 2+1"), "witness");
+    ok(&hosts, 1, "pool create p --replicas 2");
+    volume(&hosts, "vm1", 8);
+    is_refused(run(&hosts, WITNESS, "volume attach vm1"), "n3 is a witness");
+    let device = ok(&hosts, 1, "node show n3")["device"].as_str().expect("an id").to_owned();
+    is_refused(run(&hosts, 1, &format!("device set-class ssd {device}")), "holds no pool data");
+    is_refused(join(&hosts, "--witness"), "already has the witness n3");
+    is_refused(join(&hosts, "--host h3 --name n4"), "a machine of its own");
+    wait_until_idle(&hosts);
+    is_refused(run(&hosts, 1, "node drain n3"), "needs no drain");
+    is_refused(run(&hosts, 1, &format!("device remove {device}")), "last disk");
+    let disk = hosts.dir(WITNESS).join("second.img");
+    std::fs::File::create(&disk).and_then(|file| file.set_len(128 * MIB)).expect("a sparse file");
+    hosts.ok(WITNESS, &["device", "add", &disk.to_string_lossy()]);
+    hosts.kill(WITNESS);
+    wait_for_problem(&hosts, 1, "NODE_DOWN", "without the witness");
+    is_refused(join(&hosts, "--replace --name n3 --host h3"), "add --witness");
+    let joined = join(&hosts, "--witness --replace");
+    assert_eq!(joined.code, 0, "{joined:?}");
+    hosts.restart(SPARE);
+    wait_until_idle(&hosts);
+    assert_eq!(ok(&hosts, 1, "node show n3")["witness"], true);
+}
