@@ -196,6 +196,9 @@ enum Command {
         /// Only give its device this size.
         #[arg(long, value_name = "BYTES")]
         resize: Option<u64>,
+        /// Only make the read that holds the queue during a resize.
+        #[arg(long)]
+        read_marker: bool,
     },
     /// Execute an operation of the storage plugin for Proxmox VE.
     #[command(hide = true)]
@@ -347,7 +350,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Cluster(command)) => volume::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Mapping(command)) => mapping::run(client(), command, cli.output).await,
-        Command::Mapper { name, resize } => mapping::serve(name.parse()?, resize).await,
+        Command::Mapper { name, resize, read_marker } => mapping::serve(name.parse()?, resize, read_marker).await,
         Command::Proxmox(args) => proxmox::run(cli.endpoint.client()?, args).await,
         Command::Snapshot(command) => snapshot::run(&client()?, command, cli.output).await,
         Command::Backup(command) => backup::run(client(), command, kept_in_order, cli.output).await,

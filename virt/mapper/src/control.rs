@@ -231,5 +231,5 @@ async fn remove(env: &Env, name: &ExportName, patience: Option<Duration>) -> Res
 /// Waits until the device of a volume has this size. Returns `None` if it has no device here, and otherwise whether it has grown.
 pub async fn wait_for_size(env: &Env, name: &ExportName, size: u64) -> Option<bool> {
     let device = device_of(name, name.status().ok()?.as_ref())?;
-    Some(poll(env, MAPPER_TIMEOUT, || (device.size() == Some(size)).then_some(())).await.is_some())
+    Some(poll(env, 2 * MAPPER_TIMEOUT, || (device.size() == Some(size)).then_some(())).await.is_some())
 }

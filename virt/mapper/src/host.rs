@@ -66,16 +66,6 @@ pub(crate) async fn wait_for_udev() {
     }
 }
 
-/// Runs [`resize`](crate::process::resize) in another process: a mapper that is killed while it waits for its own relay could never exit.
-pub(crate) async fn resize(name: &ExportName, bytes: u64) -> Result<(), ApiError> {
-    // The program's own path may have been replaced by an upgrade.
-    let arguments = ["--log=error", "mapper", &name.to_string(), &format!("--resize={bytes}")];
-    let output = run("/proc/self/exe", arguments).await.map_err(io_error("cannot resize the device"))?;
-    let message =
-        format!("cannot resize the device ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
-    output.status.success().then_some(()).ok_or_else(|| ApiError::new(ErrorKind::Unavailable, message, ""))
-}
-
 /// Opens the device once, also in another process. The first open after a change of size reads the partition table, and would block
 /// `unmap` during an outage.
 pub(crate) async fn scan_partitions(device: &Device) {

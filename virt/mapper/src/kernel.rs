@@ -2,6 +2,7 @@
 
 use crate::io_error;
 use crate::mapping::ExportName;
+use rustix::fs::{Mode, OFlags};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -125,6 +126,21 @@ impl Device {
 
     pub(crate) fn size(&self) -> Option<u64> {
         fs::read_to_string(self.sysfs().join("size")).ok()?.trim().parse::<u64>().ok()?.checked_mul(512)
+    }
+
+    /// The file that selects the I/O scheduler, and the name of the present one.
+    pub(crate) fn scheduler(&self) -> io::Result<(PathBuf, String)> {
+        let file = self.sysfs().join("queue/scheduler");
+        let name = fs::read_to_string(&file)?.split(['[', ']']).nth(1).unwrap_or("none").to_owned();
+        Ok((file, name))
+    }
+
+    /// Bypasses the page cache, so that the mapper gets exactly this request.
+    pub(crate) fn read_sector(&self, offset: u64) -> io::Result<()> {
+        #[repr(align(512))]
+        struct Sector([u8; SECTOR_BYTES as usize]);
+        let file = rustix::fs::open(self.path(), OFlags::RDONLY | OFlags::DIRECT, Mode::empty())?;
+        Ok(rustix::io::pread(file, &mut Sector([0; SECTOR_BYTES as usize]).0, offset).map(drop)?)
     }
 
     pub(crate) fn is_read_only(&self) -> bool {

@@ -24,6 +24,7 @@ mod kernel;
 pub mod mapping;
 pub mod process;
 pub mod relay;
+mod resize;
 pub mod server;
 
 pub use host::lvm_scans_devices;

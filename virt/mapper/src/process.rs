@@ -17,8 +17,6 @@ use xsan_env::process::Process;
 use xsan_types::ErrorKind;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Requests can time out during a resize, so it waits until they are answered within this time.
-const RESPONSIVE_WITHIN: Duration = Duration::from_secs(5);
 const RESIZE_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// How often a mapper that is stopped tries to unmount, once a second. At shutdown, the users of the file system stop meanwhile.
 const UNMOUNT_ATTEMPTS: u32 = 60;
@@ -78,6 +76,12 @@ pub fn resize(name: &ExportName, bytes: u64) -> Result<(), ApiError> {
     let Some(device) = name.status()?.and_then(|status| Device::find(name, status.token)) else { return Ok(()) };
     // Again, in case a successor of the mapper has started meanwhile.
     device.set_resizing(true).and_then(|()| device.resize(bytes)).map_err(io_error("the kernel has refused the size"))
+}
+
+/// Makes the read whose reply the mapper withholds during a resize.
+pub fn read_marker(name: &ExportName) -> Result<(), ApiError> {
+    let Some(device) = name.status()?.and_then(|status| Device::find(name, status.token)) else { return Ok(()) };
+    device.read_sector(relay::MARKER.0).map_err(io_error("cannot read the device"))
 }
 
 impl Mapper {
@@ -225,13 +229,7 @@ impl Mapper {
     }
 
     async fn resize(&self, device: &Device, bytes: u64) -> Result<(), ApiError> {
-        while self.env.timeout(RESPONSIVE_WITHIN, self.backlog.answered(&self.env)).await.is_none() {}
-        // Before the child exists: a request reads the timeout only when it begins to wait.
-        device.set_resizing(true).map_err(io_error("cannot resize the device"))?;
-        self.is_resizing.store(true, Ordering::Relaxed);
-        let resized = host::resize(&self.name, bytes).await.inspect_err(|_| drop(device.set_resizing(false)));
-        self.is_resizing.store(false, Ordering::Relaxed);
-        resized?;
+        crate::resize::run(&self.env, (&self.name, device), &self.backlog, &self.is_resizing, bytes).await?;
         host::scan_partitions(device).await;
         Ok(())
     }

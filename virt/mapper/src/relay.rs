@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{
     AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, BufWriter, DuplexStream, duplex, split,
 };
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 use xsan_env::Env;
 use xsan_gateway::client::{Client, ClientError, Negotiation};
 use xsan_gateway::nbd::proto::{Errno, PAYLOAD_ALWAYS, SIMPLE_REPLY_MAGIC, Style, UnverifiedRequest, command};
@@ -25,6 +25,9 @@ const BUFFER_BYTES: usize = 64 << 10;
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_millis(25), Duration::from_secs(1));
 /// How long the flush after the kernel's last request may take.
 const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The offset and the length of a read that no file system makes.
+pub(crate) const MARKER: (u64, u64) = (5 * 512, 512);
 
 /// Why there is no connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +59,7 @@ struct Queue {
     flushed: u64,
     /// The kernel expects no more replies.
     is_disconnected: bool,
+    marker: Option<oneshot::Sender<HeldReply>>,
 }
 
 /// The unanswered requests of a relay.
@@ -67,11 +71,33 @@ impl Backlog {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue().pending.is_empty()
+    }
+
     /// Completes when the requests that are pending now are answered.
     pub(crate) async fn answered(&self, env: &Env) {
         let next = self.queue().next;
         while self.queue().pending.range(..next).next().is_some() {
             env.sleep(RETRY_AFTER.0).await;
+        }
+    }
+
+    /// Diverts the reply to the next read of [`MARKER`].
+    pub(crate) fn hold_marker(&self) -> oneshot::Receiver<HeldReply> {
+        let (sender, receiver) = oneshot::channel();
+        self.queue().marker = Some(sender);
+        receiver
+    }
+}
+
+/// A reply that the kernel receives when it is dropped.
+pub(crate) struct HeldReply(Option<(mpsc::OwnedPermit<Vec<u8>>, Vec<u8>)>);
+
+impl Drop for HeldReply {
+    fn drop(&mut self) {
+        if let Some((slot, reply)) = self.0.take() {
+            slot.send(reply);
         }
     }
 }
@@ -231,7 +257,7 @@ impl Relay<'_> {
 
     /// If the future is dropped, the request stays pending.
     async fn answer(&self, number: u64, errno: u32, reply: Vec<u8>) {
-        let Ok(slot) = self.replies.reserve().await else { return };
+        let Ok(slot) = self.replies.clone().reserve_owned().await else { return };
         let mut queue = self.queue();
         let Some(request) = queue.pending.remove(&number) else { return };
         match request.header.command {
@@ -239,7 +265,10 @@ impl Relay<'_> {
             command::FLUSH | command::READ => {}
             _ => queue.changes += 1,
         }
-        if !queue.is_disconnected {
+        let UnverifiedRequest { command, offset, length, .. } = request.header;
+        if let Some(holder) = queue.marker.take_if(|_| command == command::READ && (offset, length) == MARKER) {
+            drop(holder.send(HeldReply(Some((slot, reply)))));
+        } else if !queue.is_disconnected {
             slot.send(reply);
         }
         self.answered.notify_one();

@@ -169,7 +169,10 @@ pub(super) async fn follow_resize(volume: &str, size: u64) {
 }
 
 /// `xsan mapper`.
-pub async fn serve(name: ExportName, resize: Option<u64>) -> Result<(), Failure> {
+pub async fn serve(name: ExportName, resize: Option<u64>, read_marker: bool) -> Result<(), Failure> {
+    if read_marker {
+        return Ok(xsan_mapper::process::read_marker(&name)?);
+    }
     if let Some(bytes) = resize {
         return Ok(xsan_mapper::process::resize(&name, bytes)?);
     }
