@@ -523,6 +523,11 @@ pub trait SegmentStore: Send + Sync + 'static {
         self.note_holes(segment.name, holes, stand_ins);
     }
 
+    /// Whether the cluster has a witness.
+    fn has_witness(&self) -> bool {
+        false
+    }
+
     /// Whether only one failure domain and the witness are online (RFC 0084).
     fn relies_on_witness(&self) -> bool {
         false

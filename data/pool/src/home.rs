@@ -167,6 +167,7 @@ impl SegmentStore for HomeStore {
         fn is_avoided(device: DeviceId) -> bool;
         fn sector(device: DeviceId) -> Option<u32>;
         fn is_full() -> bool;
+        fn has_witness() -> bool;
         fn relies_on_witness() -> bool;
         fn is_full_witness(device: DeviceId) -> bool;
         fn makes_room() -> bool;

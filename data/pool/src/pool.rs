@@ -540,6 +540,10 @@ impl SegmentStore for Pool {
             })
     }
 
+    fn has_witness(&self) -> bool {
+        self.shared.view().witness.is_some()
+    }
+
     fn relies_on_witness(&self) -> bool {
         self.shared.view().relies_on_witness
     }

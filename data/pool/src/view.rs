@@ -211,7 +211,7 @@ pub(crate) struct View {
     pub(crate) domains: usize,
     pub(crate) stand_ins: StandIns,
     pub(crate) has_journal_class: bool,
-    witness: Option<Arc<dyn NodeApi>>,
+    pub(crate) witness: Option<Arc<dyn NodeApi>>,
     /// Only one failure domain and the witness are online.
     pub(crate) relies_on_witness: bool,
     pub(crate) index_pool: Option<PoolId>,

@@ -167,6 +167,10 @@ impl Owner {
                 if self.repair.finish(&self.shared, result) {
                     self.checkpoints.schedule_after_loss(cx, self.writer.oldest_in_manifest());
                 }
+                // Otherwise the next owner would fill the witness with stand-ins for shards that are no longer missing.
+                if self.shared.store.has_witness() && self.shared.index.hole_count() == 0 {
+                    self.checkpoints.schedule(cx, std::time::Duration::ZERO);
+                }
                 self.repair.start_next(cx);
             }
             Event::RetryRepair => self.repair.retry(cx),

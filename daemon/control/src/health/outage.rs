@@ -227,7 +227,7 @@ impl Found {
             let members = seen.nodes.iter().filter(|node| node.state != "removed");
             let advice = match members.map(|node| &node.host).collect::<BTreeSet<_>>().len() {
                 3.. => {
-                    "a host votes only if it is up and not drained (see `xsan node list`); XSAN adds voters once three hosts can vote"
+                    "a host votes only if it is up and not drained (see `xsan node list`); XSAN adds voters once three hosts can vote, one of which may be a witness"
                 }
                 2 if seen.nodes.iter().any(|node| node.witness) => {
                     "add a second host (`xsan cluster token`); the witness votes only beside two hosts"

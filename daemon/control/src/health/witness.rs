@@ -44,7 +44,8 @@ fn too_small(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
         counted(open, "open volume")
     );
     let advice = format!("on {name}, run `xsan device add PATH`");
-    (witness.state == "up" && capacity < needed).then(|| insufficient(name, message, advice))
+    let is_needed = seen.nodes.iter().filter(|node| !node.witness && node.state == "up").count() < 3;
+    (is_needed && witness.state == "up" && capacity < needed).then(|| insufficient(name, message, advice))
 }
 
 fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {

@@ -377,8 +377,11 @@ pub(super) async fn confirm(shared: &Arc<Shared>) -> Result<(), VolumeError> {
         if now >= deadline {
             return Err(VolumeError::TimedOut);
         }
-        // (Looked at again behind the answers.)
         let needs_set = paused || !ask_members(shared, &set, now).await;
+        // These answers follow the look-up, so they count for this read even if the round trip is longer than the window.
+        if !needs_set && !shared.is_stopped() && !shared.reads_are_paused() && Arc::ptr_eq(&set, &sets.borrow()) {
+            return Ok(());
+        }
         if needs_set && shared.env.timeout(RETRY_AFTER, sets.changed()).await.is_none() {
             waiting.get_or_insert_with(|| shared.read_waits("a host of its journal does not answer"));
         }

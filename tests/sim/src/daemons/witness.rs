@@ -130,6 +130,15 @@ impl Story {
         fleet.start(&current).await;
         self.is_healthy().await;
         idle.check(&host).await.expect("both hosts run");
+        self.witness_is_idle().await;
+        self.power_off(&stale).await;
+        current.daemon().expect("it runs").host.attach(&idle.name).await.expect("one host is enough");
+        fleet.env.sleep(DETECTED_WITHIN).await;
+        let stand_ins =
+            self.witness().storage.shards().into_keys().filter(|shard| shard.segment.volume == idle.id).count();
+        assert!(stand_ins <= 2, "a second outage has put {stand_ins} repaired segments on the witness");
+        fleet.start(&stale).await;
+        self.is_healthy().await;
         fleet.request("DELETE /v1/volumes/large", json!({"force": true, "now": true})).await;
     }
 
