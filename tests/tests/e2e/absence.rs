@@ -150,13 +150,17 @@ async fn what_a_lost_disk_held_is_rebuilt_by_itself_while_its_host_goes_on() {
 async fn a_host_that_dies_with_data_on_its_way_to_it_holds_up_nothing() {
     let mut random = Random::of_test();
     let mut hosts = Hosts::started(8);
+    hosts.ok(1, &["node", "drain", "n8"]);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "129MiB"]);
     let ledger = Arc::new(Mutex::new(Ledger::new(128 << 20)));
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 3, 96 << 20).await;
     hosts.wait_until_whole(1, 60);
-    // The move cannot finish without n8. Otherwise it could start and finish between two checks.
-    hosts.signal(8, "STOP");
+    // The empty n8 gets a shard of nearly every segment, so the move cannot finish between two checks.
+    hosts.ok(1, &["job", "pause", "moves"]);
+    hosts.ok(1, &["node", "drain", "n8", "--cancel"]);
     hosts.ok(1, &["node", "drain", "n7", "--no-wait"]);
+    hosts.signal(8, "STOP");
+    hosts.ok(1, &["job", "resume", "moves"]);
     eventually(30, "data leaves n7", || {
         let moves = &hosts.status(1)["moves"];
         if moves.as_array().is_some_and(|moves| !moves.is_empty()) { Ok(()) } else { Err(moves.to_string()) }
