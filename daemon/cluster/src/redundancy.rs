@@ -61,6 +61,8 @@ pub struct Known<'a> {
     valid: BTreeMap<PoolId, Asked>,
     /// Devices on which a scrub has found damage that it could not mend.
     damaged: BTreeMap<VolumeId, BTreeSet<DeviceId>>,
+    /// See [`Known::recheck_before`].
+    due_before_millis: u64,
 }
 
 impl<'a> Known<'a> {
@@ -79,6 +81,7 @@ impl<'a> Known<'a> {
             open_rows: BTreeSet::new(),
             valid: valid.collect(),
             damaged: BTreeMap::new(),
+            due_before_millis: 0,
         };
         reports.into_iter().for_each(|report| known.learn(report));
         known
@@ -113,6 +116,11 @@ impl<'a> Known<'a> {
         if let Some(valid) = self.valid.get_mut(&pool) {
             valid.epoch = valid.epoch.max(epoch);
         }
+    }
+
+    /// Idle volumes whose findings are older than this time need an owner. The findings still count meanwhile.
+    pub fn recheck_before(&mut self, millis: u64) {
+        self.due_before_millis = millis;
     }
 
     /// Whether a process serves it.
@@ -355,8 +363,11 @@ impl<'a> Known<'a> {
     /// Whether somebody has to take an idle volume over: only an owner finds and fills what is missing, leaves a journal, seals open rows.
     #[must_use]
     pub fn needs_owner(&self, volume: &Volume) -> bool {
+        let noted = || self.last_word(volume)?.noted_millis;
         let is_needed = || match self.condition(volume) {
-            Condition::Blank | Condition::Whole => false,
+            Condition::Blank => false,
+            _ if noted().is_some_and(|noted| noted < self.due_before_millis) => true,
+            Condition::Whole => false,
             Condition::Unchecked | Condition::Closed(_) => true,
             // Before they are back there is nothing to do.
             Condition::Lacks(devices) => devices.iter().any(|device| self.is_present(*device)),

@@ -21,7 +21,7 @@ use xsan_env::Moment;
 use xsan_serving::volumes::{Attached, VolumeManager};
 use xsan_types::{ErrorKind, VolumeId};
 
-/// The interval of checks in a quiet cluster: findings about idle volumes expire.
+/// The interval of checks in a quiet cluster: idle volumes become due by time alone.
 const QUIET_INTERVAL: Duration = Duration::from_secs(3600);
 /// How often the progress of an open volume is checked.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -167,6 +167,7 @@ async fn check(
     for pool in view.pools.values().filter(|pool| view.has_return(pool.id)) {
         known.since(pool.id, pool.map_epoch);
     }
+    known.recheck_before(process.volumes().findings().due_before_millis());
     let candidates = match process.volumes().refuse_on_witness() {
         Ok(()) => candidates(&view, &known, &reports, silence, now, process.env().wall_millis()),
         // It leads for long only while the hosts cannot exchange data, so nothing could be repaired.

@@ -28,6 +28,8 @@ const FILE: &str = "findings.json";
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// The delay before new findings are saved: a host that starts has new ones for many volumes.
 const WRITTEN_AFTER: Duration = Duration::from_secs(10);
+/// How long a finding still counts after the next check is due, so that a healthy cluster never has unchecked volumes.
+const GRACE_MILLIS: u64 = 24 * 3600 * 1000;
 /// Most combinations of devices in a finding's gaps. More are not reported, which keeps reports small.
 const GAPS_MAX: usize = 32;
 /// Most placement groups in a finding. Nearly every move affects a volume that has more.
@@ -36,7 +38,7 @@ const GROUPS_MAX: usize = 32;
 /// The findings of this process.
 pub struct Findings {
     env: Env,
-    /// How long a check of the devices remains valid.
+    /// How often the devices are checked.
     valid_for: Duration,
     /// The findings of volumes that were closed, or could not be opened.
     last: Mutex<BTreeMap<VolumeId, Finding>>,
@@ -241,8 +243,13 @@ impl Findings {
     /// A volume with a fault is reopened after a backoff instead. If its finding expired meanwhile, a rebuild might never see all
     /// volumes checked at the same time.
     fn has_expired(&self, finding: &Finding) -> bool {
-        let valid_since = self.env.wall_millis().saturating_sub(self.valid_for.as_millis() as u64);
-        finding.fault.is_none() && finding.noted_millis < Some(valid_since)
+        finding.fault.is_none() && finding.noted_millis < Some(self.due_before_millis().saturating_sub(GRACE_MILLIS))
+    }
+
+    /// Volumes with older findings are due for their periodic check.
+    #[must_use]
+    pub fn due_before_millis(&self) -> u64 {
+        self.env.wall_millis().saturating_sub(self.valid_for.as_millis() as u64)
     }
 
     /// Loads the findings that the previous process saved. Without them, idle volumes are checked again.
@@ -312,11 +319,12 @@ mod tests {
             findings.retained(&state).pop().expect("a last word")
         };
         assert!(told(None).asked.is_some(), "of an older release: noted now");
-        assert!(told(Some(now - 9 * minute)).asked.is_some());
-        let old = told(Some(now - 11 * minute));
+        assert!(findings.due_before_millis() > now - 11 * minute);
+        assert!(told(Some(now - 11 * minute)).asked.is_some(), "it counts until the due check has run");
+        let old = told(Some(now - GRACE_MILLIS - 11 * minute));
         assert_eq!((old.asked, old.space), (None, Some(Default::default())));
         let fault = Some(Fault { is_lost: true, ..Fault::default() });
-        findings.note(Finding { fault, ..finding(Some(now - 11 * minute)) });
+        findings.note(Finding { fault, ..finding(Some(now - GRACE_MILLIS - 11 * minute)) });
         assert!(findings.retained(&state)[0].asked.is_some(), "the backoff decides when it is checked again");
     }
 
