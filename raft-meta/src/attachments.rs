@@ -1,4 +1,4 @@
-//! The clients that use each volume (RFC 0047). The table survives restarts and failovers; no other command consults it.
+//! The clients that use each volume (RFC 0047). The table survives restarts and failovers; only the deletion of a snapshot consults it.
 
 use crate::command::Outcome;
 use crate::state::MetaState;
@@ -16,8 +16,19 @@ pub const ATTACHMENT_TEXT_MAX: usize = 160;
 pub struct ClientId {
     /// The node that it connected to; `None` in `xsan dev`.
     pub node: Option<NodeId>,
-    /// Its process or TCP address. The metadata does not interpret it.
+    /// Its process or TCP address.
     pub key: String,
+}
+
+impl ClientId {
+    /// Precedes the root of the snapshot in the key of its device (docs/format/mappings.md).
+    pub const SNAPSHOT_SEPARATOR: char = '@';
+
+    /// The root of the snapshot that it has mapped; `None` for a client of the volume itself.
+    #[must_use]
+    pub fn snapshot(&self) -> Option<u64> {
+        self.key.split_once(Self::SNAPSHOT_SEPARATOR)?.1.split('#').next()?.parse().ok()
+    }
 }
 
 /// A client's use of a volume.

@@ -387,6 +387,7 @@ impl Command {
             | Self::SetMaintenance { .. }
             | Self::PauseJob { .. } => ABSENCE_SINCE,
             Self::RedirectMove { .. } => REDIRECT_SINCE,
+            Self::Snapshot(SnapshotCommand::DeleteUnmapped { .. }) => crate::format::MAPPINGS_SINCE,
             Self::ChangeRegister {
                 change: RegisterChange::Pin | RegisterChange::Unpin(_) | RegisterChange::RollBack { .. },
                 ..

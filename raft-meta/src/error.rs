@@ -139,6 +139,9 @@ pub enum MetaError {
     /// The snapshot is locked until then, in milliseconds since 1970.
     #[error("the snapshot is locked until {0}")]
     SnapshotLocked(u64),
+    /// A device of the snapshot is recorded.
+    #[error("the snapshot has just been mapped; run `xsan volume unmap` on that host first")]
+    SnapshotMapped,
     /// The clone would read segments of too many volumes.
     #[error("a clone can have at most {max} ancestors", max = crate::snapshots::ORIGINS_MAX)]
     TooManyOrigins,
@@ -213,6 +216,7 @@ impl MetaError {
             | Self::AddressUnusable
             | Self::Outdated
             | Self::SnapshotLocked(_)
+            | Self::SnapshotMapped
             | Self::NoClone
             | Self::Incomplete(_)
             | Self::TooManyOrigins

@@ -114,9 +114,33 @@ pub enum SnapshotCommand {
         /// When.
         schedule: Option<Schedule>,
     },
+    /// As `Delete`, but refused while a device of the snapshot is recorded (RFC 0082).
+    DeleteUnmapped {
+        /// The volume.
+        volume: VolumeId,
+        /// The snapshot.
+        name: Name,
+        /// The proposer's time, for the lock.
+        now_millis: u64,
+    },
 }
 
 impl MetaState {
+    /// The command that deletes a snapshot unless it is mapped. At older feature versions only the caller checks that.
+    #[must_use]
+    pub fn delete_snapshot_command(&self, volume: VolumeId, name: Name, now_millis: u64) -> SnapshotCommand {
+        match self.version >= crate::format::MAPPINGS_SINCE {
+            true => SnapshotCommand::DeleteUnmapped { volume, name, now_millis },
+            false => SnapshotCommand::Delete { volume, name, now_millis },
+        }
+    }
+
+    fn is_mapped(&self, volume: VolumeId, name: &Name) -> bool {
+        let mut clients = self.attachments.get(&volume).into_iter().flat_map(BTreeMap::keys);
+        let pin = self.snapshot_named(volume, name.as_str());
+        pin.is_some_and(|(pin, _)| clients.any(|client| client.snapshot() == Some(pin.segment.number)))
+    }
+
     /// Snapshots of a volume, the oldest first.
     pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = (u64, &PinRecord, &Snapshot)> {
         let records = self.pins.get(&volume).into_iter().flatten();
@@ -222,7 +246,11 @@ impl MetaState {
     pub(crate) fn apply_snapshot(&mut self, command: &SnapshotCommand) -> Result<Outcome, MetaError> {
         match command {
             SnapshotCommand::Name { pins, snapshot } => self.name_pins(pins, snapshot),
-            SnapshotCommand::Delete { volume, name, now_millis } => {
+            SnapshotCommand::DeleteUnmapped { volume, name, .. } if self.is_mapped(*volume, name) => {
+                Err(MetaError::SnapshotMapped)
+            }
+            SnapshotCommand::Delete { volume, name, now_millis }
+            | SnapshotCommand::DeleteUnmapped { volume, name, now_millis } => {
                 let record = self.named_record(*volume, name)?;
                 let locked = record.snapshot.as_ref().map_or(0, |snapshot| snapshot.locked_until_millis);
                 if locked > *now_millis {

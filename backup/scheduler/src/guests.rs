@@ -131,11 +131,7 @@ impl Found {
             return Ok(Some(consistency));
         }
         let view = member.newest_view().await.map_err(of_cluster)?;
-        let has_client = |id| {
-            view.attachments
-                .get(&id)
-                .is_some_and(|all| all.keys().any(|it| xsan_cluster::mapped::snapshot_of(it).is_none()))
-        };
+        let has_client = |id| view.attachments.get(&id).is_some_and(|all| all.keys().any(|it| it.snapshot().is_none()));
         let in_use: Vec<_> = self.guest.volumes.iter().filter(|it| has_client(it.id)).collect();
         // A shared volume may be in use by another guest.
         let is_shared = in_use.iter().all(|volume| view.is_shared(volume.id)) && guest.freeze != FreezeMode::Required;

@@ -48,7 +48,7 @@ pub(super) fn of_volume(facts: &xsan_cluster::Facts, volume: xsan_types::VolumeI
     let (disconnected, connections) = (facts.disconnected_clients(volume), facts.connections(volume));
     let recorded = facts.view.attachments.get(&volume).into_iter().flatten();
     let mut clients: Vec<String> = recorded
-        .filter(|(client, _)| connections > 0 || xsan_cluster::mapped::snapshot_of(client).is_some())
+        .filter(|(client, _)| connections > 0 || client.snapshot().is_some())
         .map(|(client, attachment)| disconnected_client(&facts.view, client, attachment, ClientState::Unknown))
         .filter(|client| disconnected.iter().all(|other| other.id != client.id))
         .map(|client| client.description)

@@ -7,17 +7,9 @@ use xsan_types::VolumeId;
 
 /// Begins the key of a client that may not write, so that it is never mistaken for a writer of the same process or origin.
 pub const READER_PREFIX: &str = "ro/";
-/// Precedes the root of the snapshot in the key of its device.
-pub const SNAPSHOT_SEPARATOR: char = '@';
 const DESCRIPTION_PREFIX: &str = "mapped device /dev/xsan/";
 /// Leaves space for an IPv6 address in a description. Names are ASCII.
 const NAME_BYTES_MAX: usize = 72;
-
-/// The root of the snapshot that a client has mapped; `None` for a client of the volume itself.
-#[must_use]
-pub fn snapshot_of(client: &ClientId) -> Option<u64> {
-    client.key.split_once(SNAPSHOT_SEPARATOR)?.1.split('#').next()?.parse().ok()
-}
 
 fn export_name(view: &MetaState, volume: VolumeId, root: Option<u64>) -> Option<String> {
     let name = &view.volume(volume)?.name;
@@ -36,9 +28,12 @@ fn device(view: &MetaState, volume: VolumeId, client: &ClientId, attachment: &At
     let shown = disconnected_client(view, client, attachment, ClientState::Unknown);
     let remote = client.key.trim_start_matches(READER_PREFIX).strip_prefix("tcp/");
     Some(MappedDevice {
-        name: export_name(view, volume, snapshot_of(client))?,
+        name: export_name(view, volume, client.snapshot())?,
         client: shown.id,
-        host: remote.and_then(|key| key.split([SNAPSHOT_SEPARATOR, '#']).next()).map(str::to_owned).or(shown.node),
+        host: remote
+            .and_then(|key| key.split([ClientId::SNAPSHOT_SEPARATOR, '#']).next())
+            .map(str::to_owned)
+            .or(shown.node),
         read_only: client.key.starts_with(READER_PREFIX),
     })
 }

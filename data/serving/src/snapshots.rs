@@ -215,7 +215,7 @@ async fn snapshot_on_schedule(
         None => outdated_in(&Zone::of_snapshots(&view, volume), &schedule, &known, &time),
     };
     for name in unneeded.into_iter().filter(is_unmapped) {
-        meta.propose(Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis })).await?;
+        meta.propose(Command::Snapshot(view.delete_snapshot_command(volume, name, now_millis))).await?;
     }
     Ok(())
 }

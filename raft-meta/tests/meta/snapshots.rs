@@ -120,6 +120,24 @@ fn a_locked_snapshot_is_deleted_by_nobody_before_its_date() {
 }
 
 #[test]
+fn a_deletion_that_is_overtaken_by_a_mapping_is_refused() {
+    use raft_meta::{Attachment, AttachmentChange, ClientId, format};
+    let mut state = with_snapshot("first");
+    assert_eq!(state.delete_snapshot_command(VOLUME, name("first"), 7), delete("first", 7), "for older hosts");
+    state.apply(&Command::RaiseVersion { version: 24 }).unwrap();
+    let command = Command::Snapshot(state.delete_snapshot_command(VOLUME, name("first"), 7));
+    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
+    assert_eq!((command.version(), crate::golden::golden("delete-unmapped-v1.bin", written)), (24, written()));
+    let root = state.snapshots_of(VOLUME).next().unwrap().0;
+    for (mapped, outcome) in [(root, Err(MetaError::SnapshotMapped)), (root + 1, Ok(Outcome::Done))] {
+        let client = ClientId { node: None, key: format!("ro/tcp/host@{mapped}#1") };
+        let (mut state, attachment) = (state.clone(), Some(Attachment { description: String::new(), since_millis: 0 }));
+        state.apply(&Command::Attachments(vec![AttachmentChange { volume: VOLUME, client, attachment }])).unwrap();
+        assert_eq!(state.apply(&command), outcome);
+    }
+}
+
+#[test]
 fn one_snapshot_of_several_volumes_is_named_as_a_whole_or_not() {
     let mut state = state_after(&[whole_cluster(), pinned()].concat());
     let pins = vec![PinId { volume: VOLUME, root: 2 }, PinId { volume: VolumeId(9), root: 1 }];

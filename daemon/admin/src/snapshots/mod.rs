@@ -118,7 +118,10 @@ async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outc
 /// It is not there; it is locked or mapped.
 pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
     refuse_mapped_snapshots(cluster, find_volume(&cluster.view(), &which.volume)?, Some(&which.snapshot)).await?;
-    delete_even_if_mapped(cluster, which).await
+    let view = cluster.view();
+    let (volume, name) = which.find(&view)?;
+    propose_unless_locked(cluster, which, view.delete_snapshot_command(volume, name, cluster.time().confirmed_millis))
+        .await
 }
 
 async fn delete_even_if_mapped(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {

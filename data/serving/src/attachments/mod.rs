@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_api::{ClientState, DisconnectedClient};
 use xsan_cluster::changes::Cursor;
-use xsan_cluster::mapped::{self, READER_PREFIX, SNAPSHOT_SEPARATOR};
+use xsan_cluster::mapped::{self, READER_PREFIX};
 use xsan_cluster::report::{LockedOut, WriteConflict, disconnected_client};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
@@ -73,7 +73,7 @@ impl State {
 
 /// Whether the process with this key still runs; `None` if that is not certain, or the client is not a process.
 fn is_running(key: &str) -> Option<bool> {
-    Process::parse(key.trim_start_matches(READER_PREFIX).split(SNAPSHOT_SEPARATOR).next()?)?.is_running()
+    Process::parse(key.trim_start_matches(READER_PREFIX).split(ClientId::SNAPSHOT_SEPARATOR).next()?)?.is_running()
 }
 
 /// The attachments of this process's clients.
@@ -285,7 +285,8 @@ impl Attachments {
         })
     }
 
-    /// Returns `None` after it has waited for the end of an exclusion, and for a fenced writer, whom the next attempt refuses.
+    /// Returns `None` after it has waited for the end of an exclusion, and for a fenced writer or a deleted snapshot, which the next
+    /// attempt refuses.
     pub async fn admit(
         self: Arc<Self>,
         volume: Option<VolumeId>,
@@ -338,6 +339,12 @@ impl Attachments {
         // Clients do not depend on a quorum. The background task records them when it returns.
         if !is_recorded && self.member.group.status().borrow().leader.is_some() {
             env.timeout(RECORD_FOR, self.record(false)).await;
+        }
+        // A deletion that follows the record is refused, and one that precedes it is visible now.
+        if matches!(usage, Usage::MappedSnapshot { root } if !self.member.view().snapshots_of(volume).any(|it| it.0 == root))
+        {
+            connection.ended(Departure::Left);
+            return None;
         }
         Some(connection)
     }

@@ -5,7 +5,7 @@
 use raft_meta::format::ATTACHMENTS_SINCE;
 use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_cluster::mapped::{READER_PREFIX, SNAPSHOT_SEPARATOR, snapshot_of};
+use xsan_cluster::mapped::READER_PREFIX;
 use xsan_gateway::observer::Departure;
 use xsan_types::{NodeId, VolumeId};
 
@@ -36,7 +36,7 @@ impl Identity {
     /// That of the same peer, as the device of the snapshot with this root.
     pub fn of_snapshot(mut self, root: u64) -> Self {
         let (Self::Process(peer) | Self::Anonymous(peer)) = &mut self;
-        *peer = format!("{peer}{SNAPSHOT_SEPARATOR}{root}");
+        *peer = format!("{peer}{}{root}", ClientId::SNAPSHOT_SEPARATOR);
         self.read_only()
     }
 
@@ -129,7 +129,7 @@ impl Table {
 
     /// The number of connections to a volume, without those to its snapshots.
     pub fn connections(&self, volume: VolumeId) -> usize {
-        self.of(volume).filter(|(client, _)| snapshot_of(client).is_none()).map(|(_, entry)| entry.connections).sum()
+        self.of(volume).filter(|(client, _)| client.snapshot().is_none()).map(|(_, entry)| entry.connections).sum()
     }
 
     /// Whether a volume is only kept here by processes that came after a guest of another node, and have written to none of their
@@ -147,7 +147,7 @@ impl Table {
         for ((volume, _), entry) in self
             .entries
             .iter()
-            .filter(|(key, entry)| is_reader(&key.1) && snapshot_of(&key.1).is_none() && entry.connections > 0)
+            .filter(|(key, entry)| is_reader(&key.1) && key.1.snapshot().is_none() && entry.connections > 0)
         {
             *readers.entry(*volume).or_default() += entry.connections;
         }
@@ -207,7 +207,7 @@ impl Table {
                 // It continues an attachment of its origin, so that a client that only reads does not leave one record per restart.
                 let is_owner = view.hosts.served.get(&volume).is_none_or(|served| Some(served.node) == node);
                 // Only its device opens a snapshot under this origin, at any node.
-                let is_snapshot = from.contains(SNAPSHOT_SEPARATOR);
+                let is_snapshot = from.contains(ClientId::SNAPSHOT_SEPARATOR);
                 let earlier = self.unconnected(view, volume).into_iter();
                 let earlier = earlier
                     .filter(|(client, _)| {
@@ -274,7 +274,7 @@ impl Table {
             }
         }
         let mut earlier = self.unconnected(view, *volume);
-        earlier.retain(|(client, _)| origin(client).is_some() && snapshot_of(client).is_none() && !is_shared);
+        earlier.retain(|(client, _)| origin(client).is_some() && client.snapshot().is_none() && !is_shared);
         let has_replaced = !earlier.is_empty();
         earlier.into_iter().for_each(|(client, _)| self.release((*volume, client)));
         has_replaced
@@ -315,7 +315,7 @@ impl Table {
             // Another node cannot know that the client is connected. After a failover, however, this connection is the stale one.
             let is_owner = view.hosts.served.get(volume).is_none_or(|served| Some(served.node) == self.own);
             if entry.connections > 0
-                && (is_owner || snapshot_of(client).is_some())
+                && (is_owner || client.snapshot().is_some())
                 && !is_recorded(view, key)
                 && recorded(view, *volume).count() < ATTACHMENTS_MAX
             {
