@@ -7,6 +7,7 @@ use warnings;
 
 use JSON::PP qw(decode_json);
 use Scalar::Util qw(tainted);
+use Sub::Util qw(set_subname);
 use Test::More;
 use Time::HiRes qw(sleep);
 
@@ -103,6 +104,25 @@ sub options_and_names_are_checked {
     my ($total, $free, $used) = active_status();
     ok $free > 100 * $MIB && $total == $free + $used, 'the status';
     return;
+}
+
+sub only_imports_activate_by_path {
+    my $volname = allocate(99);
+    my $mappings_by = sub {
+        my (@callers) = @_;
+        my ($call, $before) = (set_subname('PVE::Storage::path', sub { $plugin->path($scfg, $volname, $id) }), $plugin->mappings);
+        for my $name (@callers) {
+            my $inner = $call;
+            $call = set_subname($name, sub { $inner->() });
+        }
+        $call->();
+        return $plugin->mappings - $before;
+    };
+    is $mappings_by->('clone_disk_copy_data'), 1, 'an EFI import';
+    is $mappings_by->(('PVE::API2::Qemu::__ANON__') x 2, 'create_disks'), 1, 'a live import';
+    is $mappings_by->('PVE::API2::Qemu::__ANON__'), 0, 'another request';
+    is $mappings_by->('mirror', 'clone_disk'), 0, 'the move of a running disk';
+    return $plugin->free_image($id, $scfg, $volname);
 }
 
 sub disks_have_snapshots_and_grow {
@@ -242,7 +262,7 @@ on('n1');
 xsan(qw(grant default deny --yes)) if $> == 0;
 for my $name (qw(
     options_and_names_are_checked disks_have_snapshots_and_grow templates_are_cloned_and_copied guests_migrate_live
-    guests_restart_after_a_failure the_status_needs_no_quorum
+    only_imports_activate_by_path guests_restart_after_a_failure the_status_needs_no_quorum
 )) {
     on('n1');
     subtest $name => __PACKAGE__->can($name);

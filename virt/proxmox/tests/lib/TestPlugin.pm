@@ -9,7 +9,7 @@ use warnings;
 use Time::HiRes qw(sleep);
 use parent qw(PVE::Storage::Custom::XsanPlugin);
 
-my ($program, $dir, $file);
+my ($program, $dir, $file, $mappings);
 
 sub configure {
     (undef, $program, $dir) = @_;
@@ -23,7 +23,12 @@ sub monitor_socket {
     return "$dir/" . PVE::INotify::nodename() . "-$vmid.qmp";
 }
 
-sub map_volume { return $file }
+sub map_volume {
+    $mappings++;
+    return $file;
+}
+
+sub mappings { return $mappings // 0 }
 
 sub with_device {
     my ($class, $storeid, $scfg, $volname, $snapname, $work) = @_;

@@ -15,6 +15,7 @@ use PVE::INotify;
 use parent qw(PVE::Storage::Plugin);
 
 my $NEWEST_API = 15;
+my $IMPORT_FRAMES = 8;
 my $PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
 
 # The states of a disk in which it has a feature.
@@ -169,8 +170,17 @@ sub parse_volname {
     return ('images', $name, $vmid, $template, $template_vmid, $kind eq 'base' ? 1 : undef, 'raw');
 }
 
+# Live imports and imports of EFI disks open the path of their source without activating it. Only the call stack shows that.
+sub is_import {
+    my (undef, $front, $user, @outer) = map { (caller $_)[3] // () } 1 .. $IMPORT_FRAMES;
+    return 0 if !defined $user || $front ne 'PVE::Storage::path';
+    return $user =~ /(?:\A|::)clone_disk(?:_copy_data)?\z/x
+        || ($user eq 'PVE::API2::Qemu::__ANON__' && any {/(?:\A|::)create_disks\z/x} @outer);
+}
+
 sub path {
     my ($class, $scfg, $volname, $storeid, $snapname) = @_;
+    $class->activate_volume($storeid, $scfg, $volname, $snapname) if is_import();
     my $path = $class->xsan($storeid, $scfg, 'path', disk => $volname, snapshot => $snapname || undef)->{path};
     my ($vtype, undef, $vmid) = $class->parse_volname($volname);
     return wantarray ? ($path, $vmid, $vtype) : $path;
