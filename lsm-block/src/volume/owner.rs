@@ -149,9 +149,11 @@ impl Owner {
             Event::Clean(event) => self.cleaner.handle(&mut handles(&self.writer, &mut self.checkpoints), event),
             Event::Tier(event) => self.handle_tier_event(event),
             Event::Reconcile(event) => {
+                let degraded = self.shared.index.hole_count();
                 let is_in_log = &|name: &SegmentName| self.writer.is_in_log(name);
                 let (register, reclaimer, repair) = (self.register.current(), &mut self.reclaimer, &mut self.repair);
                 self.reconciler.handle(&mut reconcile::Handles { cx, register, is_in_log, reclaimer, repair }, event);
+                self.checkpoints.note_repairs(cx, degraded);
             }
             Event::Barrier(event) => {
                 if let Some((request, reply)) = self.barrier.handle(event) {
@@ -164,13 +166,11 @@ impl Owner {
                 self.begin_resize();
             }
             Event::Repaired(result) => {
+                let degraded = self.shared.index.hole_count();
                 if self.repair.finish(&self.shared, result) {
                     self.checkpoints.schedule_after_loss(cx, self.writer.oldest_in_manifest());
                 }
-                // Otherwise the next owner would fill the witness with stand-ins for shards that are no longer missing.
-                if self.shared.store.has_witness() && self.shared.index.hole_count() == 0 {
-                    self.checkpoints.schedule(cx, std::time::Duration::ZERO);
-                }
+                self.checkpoints.note_repairs(cx, degraded);
                 self.repair.start_next(cx);
             }
             Event::RetryRepair => self.repair.retry(cx),

@@ -26,6 +26,8 @@ const DELTA_TIMES_MAX: usize = 4;
 const DELTA_DIVISOR_MAX: usize = 64;
 /// How long an abandoned segment may occupy devices, which prevents their evacuation.
 const ABANDONED_WITHIN: Duration = Duration::from_secs(2);
+/// How soon the progress of a running repair is recorded.
+const REPAIRS_WITHIN: Duration = Duration::from_secs(5);
 /// Index maintenance that was postponed while a guest waited runs this long after the volume is opened.
 const UPKEEP_AFTER: Duration = Duration::from_secs(30);
 /// Segments that cleaning has emptied, or that a pin no longer holds, are freed within this time.
@@ -66,6 +68,8 @@ pub(super) struct Checkpointer {
     backoff: Option<(Duration, Moment)>,
     /// The latest start of the next checkpoint, whatever guests do.
     due: Option<Moment>,
+    /// Repairs that must be recorded have finished since the last build began.
+    has_new_repairs: bool,
     /// Segments became unreferenced too late for the checkpoint in progress.
     reclaims_again: bool,
     /// How much the next checkpoint merges.
@@ -184,6 +188,16 @@ impl Checkpointer {
         self.schedule(cx, ABANDONED_WITHIN);
     }
 
+    /// Records repairs, given the number of degraded segments `before` them. Otherwise the next owner would spend the limited space
+    /// of a witness on stand-ins for shards that are no longer missing.
+    pub(super) fn note_repairs(&mut self, cx: &Context, before: usize) {
+        let degraded = cx.shared.index.hole_count();
+        self.has_new_repairs |= degraded < before && cx.shared.store.has_witness();
+        if self.has_new_repairs {
+            self.schedule(cx, if degraded == 0 { Duration::ZERO } else { REPAIRS_WITHIN });
+        }
+    }
+
     /// Trimmed space is freed soon, even on an idle volume.
     pub(super) fn note_trimmed(&mut self, cx: &Context, bytes: u64) {
         self.trimmed_bytes = self.trimmed_bytes.saturating_add(bytes);
@@ -217,7 +231,7 @@ impl Checkpointer {
 
     /// Builds the index, once every segment below `border` is sealed.
     pub(super) fn build(&mut self, cx: &Context, border: u64, is_closing: bool) {
-        self.stage = Stage::Building;
+        (self.stage, self.has_new_repairs) = (Stage::Building, false);
         let shared = Arc::clone(&cx.shared);
         let upkeep = std::mem::replace(&mut self.upkeep, Upkeep::Due);
         let upkeep = if is_closing { Upkeep::Later } else { upkeep };
@@ -273,6 +287,7 @@ impl Checkpointer {
         }
         self.schedule_after_loss(cx, oldest_in_manifest);
         self.note_trimmed(cx, 0);
+        self.note_repairs(cx, 0);
         names
     }
 
