@@ -82,11 +82,15 @@ struct RemoveQuery {
 }
 
 async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<RemovedNode> {
-    admin.cluster.catch_up().await;
+    let is_current = admin.cluster.catch_up().await;
     let node = find_node(&admin, &name)?;
     let state = admin.cluster.view().node(node).map(|node| node.state);
     if state.is_some_and(answers) {
-        return invalid(format!("node {name} is up; stop it before you remove it"));
+        return invalid(match is_current {
+            true => format!("node {name} is up; stop it before you remove it"),
+            // Nothing marks a node down then.
+            false => format!("node {name} cannot be removed while the metadata has no quorum; see `xsan health`"),
+        });
     }
     let facts = admin.cluster.facts().await;
     let devices = devices_in_use(&facts.view, node);

@@ -292,7 +292,7 @@ pub(super) fn pools(pools: &[PoolStatus]) {
             scheme,
             survives(pool),
             state,
-            pool.volumes.to_string(),
+            if pool.index_of.is_some() { "-".to_owned() } else { pool.volumes.to_string() },
             known(pool.room.free_bytes),
             rebuildable_free(pool),
         ]
@@ -322,6 +322,10 @@ pub(super) fn pool_list(pools: &[PoolStatus]) {
                 .map(known),
         );
         row.push(rebuildable_free(pool));
+        if pool.index_of.is_some() {
+            // The volumes and their data are counted in the row of its data pool.
+            [4, 5, 8, 9, 10].into_iter().for_each(|column| row[column] = "-".to_owned());
+        }
         row
     };
     let header = [

@@ -225,8 +225,7 @@ fn describe(plan: &Summary) -> String {
         true => format!("given up: device {device} of {node}. Its data is rebuilt from the other disks where possible"),
         false => format!("missing, or an older copy: device {device} of {node}. Volumes that need it wait for it"),
     }));
-    let at_risk =
-        |name| format!("volume {name}: may LOSE DATA, because more of its disks are given up than its pool tolerates");
+    let at_risk = |name| format!("volume {name}: may LOSE DATA, because the remaining disks may not hold all of it");
     lines.extend(plan.volumes_at_risk.iter().map(at_risk));
     lines.extend(plan.volumes.iter().map(|volume| match &volume.reason {
         Some(reason) => format!("volume {}: SUSPECT, {reason}", volume.name),

@@ -182,7 +182,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.0.extend(suspects::problems(seen.volumes));
     found.0.extend(incomplete::problems(seen.volumes));
     found.0.extend(cold::problems(&seen.facts.view));
-    found.lost(seen.volumes);
+    found.lost(seen);
     found.0.iter_mut().for_each(|problem| classes::name_class(&seen.facts.view, problem));
     found.0
 }
@@ -753,8 +753,8 @@ impl Found {
         }
     }
 
-    fn lost(&mut self, volumes: &[VolumeInfo]) {
-        for volume in volumes.iter().filter(|volume| volume.redundancy == "lost") {
+    fn lost(&mut self, seen: &Seen<'_>) {
+        for volume in seen.volumes.iter().filter(|volume| volume.redundancy == "lost") {
             let name = &volume.name;
             let text = volume.reason.clone().unwrap_or_else(|| format!("volume {name} is lost"));
             let snapshots = if volume.snapshots > 0 {
@@ -762,10 +762,16 @@ impl Found {
             } else {
                 ""
             };
+            let flatten = match volume.loss_unconfirmed && seen.facts.view.is_clone(xsan_types::VolumeId(volume.id)) {
+                true => format!(
+                    ". If all of it is readable, `xsan volume flatten {name}` makes it independent of its parent"
+                ),
+                false => String::new(),
+            };
             let advice = format!(
                 "if a host or disk that held the data still exists and is not marked lost, bring it back; `xsan \
                  volume lost {name} --read` lists what to restore from a backup, and `xsan volume salvage {name} \
-                 {name}-salvaged` copies the readable data to a new volume{snapshots}"
+                 {name}-salvaged` copies the readable data to a new volume{snapshots}{flatten}"
             );
             let problem =
                 Problem::new("VOLUME_LOST", "error", name, text, advice).about(ObjectKind::Pool, [&volume.pool]);

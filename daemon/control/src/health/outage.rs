@@ -132,9 +132,16 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     let is_unneeded = node.devices.iter().all(|device| device.given_up || device.state == "empty");
     if seen.facts.view.is_left_out(NodeId(node.id)) {
         let remove = if is_unneeded { format!("`xsan node remove {name}`") } else { give_up };
+        let view = &seen.facts.view;
+        let consent = match view.volumes.keys().any(|id| view.suspicion(*id).is_some()) {
+            true => {
+                ". That discards any newer data of suspect volumes on those disks, so it needs --accept-data-loss (docs/recover/quorum.md)"
+            }
+            false => "",
+        };
         return format!(
             "keep its daemon stopped, delete identity.json from its node directory if it is still there, and join it again \
-             with its data disks: {replace}; if it will not return, run {remove}"
+             with its data disks: {replace}{consent}; if it will not return, run {remove}"
         );
     }
     if is_given_up(node) {

@@ -57,7 +57,7 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
             (Condition::Closed(fault), _) => (format!("it cannot be opened for a check: {}", fault.why), false, true),
             _ => match check_blocked_by(facts, &present, id) {
                 Some(cause) => (format!("it cannot be checked now: {cause}"), false, true),
-                None => ("not checked yet, which takes up to two minutes after a host failure".to_owned(), false, true),
+                None => ("not checked yet, so these disks may hold its only copy; the check takes up to two minutes after a host failure".to_owned(), false, true),
             },
         };
         Some(AtRisk { id, name: volume.name.to_string(), is_certain, is_pending, why })

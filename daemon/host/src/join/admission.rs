@@ -229,10 +229,6 @@ impl Admitter {
         if !brought.is_empty() && !accept_data_loss {
             refuse_left_out(&member.view(), &candidacy.name)?;
         }
-        for device in surplus {
-            member.propose(Command::LoseDevice { device }).await?;
-            member.propose(Command::RemoveLostDevice { device }).await?;
-        }
         let Plan { blank, moved, warnings } = plan;
         // While older releases may run, a replacement is not recorded.
         let is_recorded = !moved.is_empty() || !blank.is_empty() && member.view().version() >= SAFEGUARDS_SINCE;
@@ -253,6 +249,11 @@ impl Admitter {
             member.propose(raise).await?;
         }
         let node = propose_node(&member.group, &name, command).await?;
+        // Only now, because a refusal must change nothing. A repeated request completes this.
+        for device in surplus {
+            member.propose(Command::LoseDevice { device }).await?;
+            member.propose(Command::RemoveLostDevice { device }).await?;
+        }
         Ok(Admission { node, blank_stamp, warnings })
     }
 
