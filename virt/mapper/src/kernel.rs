@@ -143,6 +143,11 @@ impl Device {
         Ok(rustix::io::pread(file, &mut Sector([0; SECTOR_BYTES as usize]).0, offset).map(drop)?)
     }
 
+    /// Whether one read and no write is in flight.
+    pub(crate) fn has_only_one_read(&self) -> bool {
+        fs::read_to_string(self.sysfs().join("inflight")).is_ok_and(|text| text.split_whitespace().eq(["1", "0"]))
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         fs::read_to_string(self.sysfs().join("ro")).is_ok_and(|text| text.trim() == "1")
     }

@@ -5,6 +5,7 @@ use crate::mapping::{ExportName, Mapping, State, Status};
 use crate::relay::{self, Backlog, Obstacle};
 use crate::server::{self, Channel};
 use crate::{host, io_error};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,8 +75,7 @@ pub async fn run(env: &Env, name: ExportName, stop: impl Future<Output = ()>) ->
 /// Gives the device of a mapping a new size. Blocks until its mapper has answered the requests in flight.
 pub fn resize(name: &ExportName, bytes: u64) -> Result<(), ApiError> {
     let Some(device) = name.status()?.and_then(|status| Device::find(name, status.token)) else { return Ok(()) };
-    // Again, in case a successor of the mapper has started meanwhile.
-    device.set_resizing(true).and_then(|()| device.resize(bytes)).map_err(io_error("the kernel has refused the size"))
+    crate::resize::in_child(&device, bytes).map_err(io_error("the kernel has refused the size"))
 }
 
 /// Makes the read whose reply the mapper withholds during a resize.
@@ -152,6 +152,7 @@ impl Mapper {
                 (device.map_err(io_error("cannot create the device"))?, own, Some(channel))
             }
         };
+        let socket = kernel.as_fd().try_clone_to_owned().map_err(io_error("cannot duplicate a socket"))?;
         let (env, this) = (self.env.clone(), Arc::clone(self));
         let (ended, relay) = tokio::sync::oneshot::channel();
         // A task, so that it runs on the thread that polls the sockets.
@@ -173,7 +174,7 @@ impl Mapper {
                 Ok(false) => tracing::warn!(volume = %self.name, "the last writes could not be flushed"),
                 Err(_) => return Err(ApiError::new(ErrorKind::Internal, "the relay has failed", "")),
             },
-            failed = self.follow_size(&device) => failed?,
+            failed = self.follow_size(&device, &socket) => failed?,
             failed = self.disconnect_after(stop, &device) => failed?,
         }
         Ok(())
@@ -204,12 +205,12 @@ impl Mapper {
     }
 
     /// Gives the device the volume's size, and its link. Returns only with an error.
-    async fn follow_size(&self, device: &Device) -> Result<(), ApiError> {
+    async fn follow_size(&self, device: &Device, socket: &OwnedFd) -> Result<(), ApiError> {
         let mut sizes = self.size.subscribe();
         loop {
             let size = *sizes.borrow_and_update();
             if let Some(size) = size.filter(|size| device.size() != Some(*size)) {
-                match self.resize(device, size).await {
+                match self.resize(device, socket, size).await {
                     // The device is in use, so the relay must continue.
                     Err(error) if self.status().is_ready => {
                         tracing::warn!(volume = %self.name, error = error.message, "cannot resize the device; will retry");
@@ -228,8 +229,8 @@ impl Mapper {
         }
     }
 
-    async fn resize(&self, device: &Device, bytes: u64) -> Result<(), ApiError> {
-        crate::resize::run(&self.env, (&self.name, device), &self.backlog, &self.is_resizing, bytes).await?;
+    async fn resize(&self, device: &Device, socket: &OwnedFd, bytes: u64) -> Result<(), ApiError> {
+        crate::resize::run(&self.env, (&self.name, device, socket), &self.backlog, &self.is_resizing, bytes).await?;
         host::scan_partitions(device).await;
         Ok(())
     }

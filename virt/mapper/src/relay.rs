@@ -92,11 +92,14 @@ impl Backlog {
 }
 
 /// A reply that the kernel receives when it is dropped.
-pub(crate) struct HeldReply(Option<(mpsc::OwnedPermit<Vec<u8>>, Vec<u8>)>);
+pub(crate) struct HeldReply {
+    pub(crate) cookie: u64,
+    unsent: Option<(mpsc::OwnedPermit<Vec<u8>>, Vec<u8>)>,
+}
 
 impl Drop for HeldReply {
     fn drop(&mut self) {
-        if let Some((slot, reply)) = self.0.take() {
+        if let Some((slot, reply)) = self.unsent.take() {
             slot.send(reply);
         }
     }
@@ -176,7 +179,7 @@ async fn send_replies(kernel: impl AsyncWrite + Unpin, mut replies: mpsc::Receiv
     }
 }
 
-fn reply_header(errno: u32, cookie: u64) -> Vec<u8> {
+pub(crate) fn reply_header(errno: u32, cookie: u64) -> Vec<u8> {
     [&SIMPLE_REPLY_MAGIC.to_be_bytes()[..], &errno.to_be_bytes(), &cookie.to_be_bytes()].concat()
 }
 
@@ -265,9 +268,9 @@ impl Relay<'_> {
             command::FLUSH | command::READ => {}
             _ => queue.changes += 1,
         }
-        let UnverifiedRequest { command, offset, length, .. } = request.header;
+        let UnverifiedRequest { command, cookie, offset, length, .. } = request.header;
         if let Some(holder) = queue.marker.take_if(|_| command == command::READ && (offset, length) == MARKER) {
-            drop(holder.send(HeldReply(Some((slot, reply)))));
+            drop(holder.send(HeldReply { cookie, unsent: Some((slot, reply)) }));
         } else if !queue.is_disconnected {
             slot.send(reply);
         }
