@@ -511,6 +511,28 @@ fn a_set_with_fewer_members_grows_though_an_attempt_fails() {
     });
 }
 
+#[tokio::test]
+async fn a_set_moves_to_another_device_if_the_best_one_has_failed() {
+    use lsm_block::SegmentStore;
+    let env = OsRuntime::current();
+    let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+    let volume = rig.open().await;
+    rig.until_whole(&volume).await;
+    let members = || volume.status().members.iter().map(|member| member.device).collect::<Vec<_>>();
+    let leaving = members()[0];
+    rig.store.set_leaving(leaving, true);
+    let planned = rig.store.plan_set(rig::VOLUME, &[]).unwrap();
+    // Other calls may precede the first attempt.
+    (0..3).for_each(|after| rig.store.plan(after, Fault::Refuse));
+    let moved = async {
+        while members().contains(&leaving) {
+            env.sleep(Duration::from_millis(20)).await;
+        }
+    };
+    assert!(env.timeout(Duration::from_secs(60), moved).await.is_some(), "{:?}", volume.status());
+    assert_ne!(members(), planned);
+}
+
 /// Runs a test with a volume that has sealed segments.
 fn with_segments(test: impl AsyncFnOnce(&Rig, &Volume)) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");

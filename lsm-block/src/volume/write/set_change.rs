@@ -125,6 +125,8 @@ pub(super) struct SetChanges {
     tried: Vec<DeviceId>,
     /// One of them had no space.
     is_full: bool,
+    /// Devices that failed as members of a better set. The map shows a failed disk as online until it is rebuilt.
+    refused: Vec<DeviceId>,
     /// Since when there have been too few devices, and what they say.
     trouble: Option<(Moment, String)>,
     /// A larger set is possible than the one that serves.
@@ -247,7 +249,11 @@ impl Writer {
     /// Makes the members of the next set and copies everything to them, flushed.
     fn fill_set(&mut self) {
         let failed = self.sets.failed.iter().map(|&member| self.set.members[member].at.device);
-        let avoided: Vec<DeviceId> = failed.chain(self.sets.tried.iter().copied()).collect();
+        let mut avoided: Vec<DeviceId> = failed.chain(self.sets.tried.iter().copied()).collect();
+        if self.sets.has_failed() || !self.can_grow_without(&self.sets.refused) {
+            self.sets.refused.clear();
+        }
+        avoided.extend(&self.sets.refused);
         // A number is used once, whatever becomes of the attempt: members of a failed one keep what they were given.
         self.sets.number += 1;
         let id = SetId { generation: self.set.id.generation, number: self.sets.number };
@@ -277,6 +283,7 @@ impl Writer {
             Err(failure) if !self.sets.has_failed() => {
                 if let SetFailure::Device(device, error) = failure {
                     tracing::warn!(volume = %self.shared.id, %device, %error, "new journal member failed");
+                    self.sets.refused.push(device);
                 }
                 self.keep_set(&contents);
             }
@@ -370,6 +377,10 @@ impl Writer {
     }
 
     fn can_grow(&self) -> bool {
+        self.can_grow_without(&[])
+    }
+
+    fn can_grow_without(&self, excluded: &[DeviceId]) -> bool {
         let store = &self.shared.store;
         let devices: Vec<DeviceId> = self.set.members.iter().map(|member| member.at.device).collect();
         // In another pool other things fail together.
@@ -377,7 +388,7 @@ impl Writer {
         // A device that is full or being emptied is left as soon as there are others for all members.
         let is_avoided = self.set.members.iter().any(|member| store.is_avoided(member.at.device));
         (members < store.set_size() || is_avoided)
-            && store.plan_set(self.shared.id, &[]).is_ok_and(|planned| {
+            && store.plan_set(self.shared.id, excluded).is_ok_and(|planned| {
                 let is_better = is_avoided && !planned.iter().any(|&device| store.is_avoided(device));
                 // After a change of pool, the set may be larger than any that is planned now.
                 planned.len() > members || (is_better && planned.len() >= members.min(store.set_size()))
@@ -414,6 +425,7 @@ impl Writer {
         count(&self.shared.counters.set_changes, 1);
         tracing::info!(volume = %self.shared.id, set = %set.id, members = set.members.len(), "journal set changed");
         self.sets.failed.clear();
+        self.sets.refused.clear();
         self.sets.tried.clear();
         (self.sets.grow, self.sets.is_full, self.sets.trouble) = (false, false, None);
         let set = Arc::new(set);
