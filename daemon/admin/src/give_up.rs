@@ -31,9 +31,23 @@ pub(super) fn data_loss(
     query: &LossQuery,
 ) -> Result<Vec<AtRisk>, ClusterError> {
     if query.for_removal {
+        check_quorum(facts)?;
         check_version(facts, devices)?;
     }
     Ok(survival::data_loss(facts, devices))
+}
+
+/// Without quorum, the recorded states of nodes are out of date, and consent to a loss would not help.
+pub(super) fn check_quorum(facts: &Facts) -> Result<(), ClusterError> {
+    if facts.metadata_answers || survival::assess(facts, &survival::Scenario::default()).quorum.holds {
+        return Ok(());
+    }
+    Err(ClusterError::Refused {
+        kind: xsan_types::ErrorKind::Unavailable,
+        message: "nothing can be removed while the metadata has no quorum".to_owned(),
+        next_step: "start the hosts that are down; if they are permanently lost, see `xsan cluster recover --help`"
+            .to_owned(),
+    })
 }
 
 /// Below [`GIVE_UP_SINCE`], the data must fit on the other devices, because only a rebuild lets the devices be removed. Consent
@@ -53,6 +67,7 @@ pub(super) async fn give_up(
     devices: &BTreeSet<DeviceId>,
     accept_data_loss: bool,
 ) -> Result<(), ClusterError> {
+    check_quorum(facts)?;
     check_version(facts, devices)?;
     survival::check_consent(facts, devices, accept_data_loss)?;
     if !accept_data_loss {

@@ -82,17 +82,12 @@ struct RemoveQuery {
 }
 
 async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<RemovedNode> {
-    let is_current = admin.cluster.catch_up().await;
-    let node = find_node(&admin, &name)?;
-    let state = admin.cluster.view().node(node).map(|node| node.state);
-    if state.is_some_and(answers) {
-        return invalid(match is_current {
-            true => format!("node {name} is up; stop it before you remove it"),
-            // Nothing marks a node down then.
-            false => format!("node {name} cannot be removed while the metadata has no quorum; see `xsan health`"),
-        });
+    admin.cluster.catch_up().await;
+    let (node, facts) = (find_node(&admin, &name)?, admin.cluster.facts().await);
+    give_up::check_quorum(&facts)?;
+    if admin.cluster.view().node(node).is_some_and(|node| answers(node.state)) {
+        return invalid(format!("node {name} is up; stop it before you remove it"));
     }
-    let facts = admin.cluster.facts().await;
     let devices = devices_in_use(&facts.view, node);
     if query.accept_data_loss {
         give_up(&admin, &facts, &devices, true).await?;

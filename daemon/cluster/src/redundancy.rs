@@ -249,6 +249,15 @@ impl<'a> Known<'a> {
         self.view.is_converting(volume.id) && word().is_none_or(|plain| !plain.is_held(self.view, volume))
     }
 
+    /// Whether an idle volume had no space for stand-ins, and devices may have been added since.
+    #[must_use]
+    pub fn may_gain_stand_ins(&self, volume: &Volume) -> bool {
+        self.last_word(volume).is_some_and(|word| {
+            let epoch = word.asked.map(|it| it.epoch).max(word.silent.as_ref().map(|it| it.epoch));
+            word.protection.unprotected > 0 && epoch < Some(self.view.epoch)
+        })
+    }
+
     /// Whether an idle volume has garbage that an owner would reclaim.
     #[must_use]
     pub fn needs_cleaning(&self, volume: &Volume) -> bool {

@@ -53,11 +53,12 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
             costs.push(format!("pool {}: disks of {nodes} have damaged shards and count as offline", pool.name));
         }
         let has_data = view.data_pool(pool.id).is_none();
+        let has_witness = view.witness().is_some_and(|node| survival.quorum.running.contains(&node.id));
         let waits = view.unprotected_writes(pool.id) == raft_meta::UnprotectedWrites::Wait;
-        if has_data && waits && view.witness().is_some() && pool.scheme.k() == 1 && verdict.spare == Some(0) {
+        if has_data && waits && has_witness && pool.scheme.k() == 1 && verdict.spare == Some(0) {
             costs.push(format!("pool {}: writes would stop once half of the witness's disk is used", pool.name));
         }
-        if has_data && xsan_cluster::witness::cleans_alone(view, pool, |device| !devices.contains(&device)) {
+        if has_data && has_witness && xsan_cluster::witness::cleans_alone(view, pool, |device| !devices.contains(&device)) {
             costs.push(format!(
                 "pool {}: writes would wait for the witness, and have one copy once half of its disk is used",
                 pool.name

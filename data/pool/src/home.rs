@@ -86,6 +86,12 @@ impl HomeStore {
         stand_ins::single_copy_bytes(&self.ledger, |pg| Arc::clone(self.of(pg).shared()))
     }
 
+    /// How many stand-ins of the volume are known.
+    #[must_use]
+    pub fn stand_in_count(&self) -> usize {
+        self.ledger.lock().stand_in_count()
+    }
+
     /// New data goes to this pool from now on, if the map that says so is no older than what is known. The volume is told.
     pub fn move_to(&self, pool: Arc<Pool>, since: Epoch) {
         {

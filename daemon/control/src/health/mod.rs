@@ -701,17 +701,24 @@ impl Found {
         };
         for volume in seen.volumes.iter().filter(waits) {
             let reason = volume.reason.as_deref().unwrap_or("too few nodes are online");
-            let lacks_room = reason == StoreError::NoSpace.to_string();
+            let lacks_room = reason.ends_with(&StoreError::NoSpace.to_string());
             let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
-            let effect = effect(volume, lacks_room && seen.pools.iter().any(refuses));
+            let effect = effect(volume, lacks_room && volume.engine.is_some() && seen.pools.iter().any(refuses));
             let waits_for_nodes = !away.is_empty() && !lacks_room;
             let text = match waits_for_nodes {
                 false => format!("volume {}: {effect}: {reason}", volume.name),
                 true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),
             };
             let view = &seen.facts.view;
+            let needs_stand_ins = |pool: &&raft_meta::Pool| {
+                view.unprotected_writes(pool.id) == raft_meta::UnprotectedWrites::Wait
+                    && seen.pools.iter().any(|status| status.name == volume.pool && status.positions_down > 0)
+            };
             let advice = match (lacks_room, waits_for_nodes) {
-                (true, _) => &more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
+                (true, _) => &match view.pool_named(&volume.pool).filter(needs_stand_ins) {
+                    Some(pool) => unprotected::advice_for_waiting(view, pool),
+                    None => more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
+                },
                 _ if view.pool_named(&volume.pool).is_some_and(|pool| give_up::cannot_store(view, pool)) => &format!(
                     "its pool has too few hosts with disks to store anything, and it may have lost data; add disks \
                      (`xsan device add PATH`) or hosts, then run `xsan volume lost {} --read`",

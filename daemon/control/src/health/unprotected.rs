@@ -1,6 +1,6 @@
 //! Writes during an outage that find no space for their redundancy (RFC 0035).
 
-use raft_meta::{UnprotectedWrites, Volume};
+use raft_meta::{MetaState, Pool, UnprotectedWrites, Volume};
 use std::collections::BTreeMap;
 use xsan_api::text::names;
 use xsan_api::{ObjectKind, Problem};
@@ -21,6 +21,17 @@ fn newest(facts: &Facts) -> BTreeMap<VolumeId, ((Generation, bool), Protection)>
     newest
 }
 
+fn remedy(view: &MetaState, pool: &Pool) -> String {
+    let place = view.witness().filter(|_| pool.scheme.k() == 1).map(|node| format!(" on the witness {}", node.name));
+    format!("bring offline hosts and disks back, or add space{} (`xsan device add PATH`)", place.unwrap_or_default())
+}
+
+/// For writes that wait for space for their stand-ins. Opening a volume writes too.
+pub(super) fn advice_for_waiting(view: &MetaState, pool: &Pool) -> String {
+    let (remedy, name) = (remedy(view, pool), &pool.name);
+    format!("{remedy}; `xsan pool set {name} --unprotected-writes allow` lets writes use the remaining space")
+}
+
 /// For each pool, an error if data lacks its stand-ins, and one if writes wait for them.
 pub fn problems(facts: &Facts) -> Vec<Problem> {
     let newest = newest(facts);
@@ -37,12 +48,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             let problem = Problem::new(code, "error", name.as_str(), message, advice);
             problem.about(ObjectKind::Pool, [name]).about(ObjectKind::Volume, affected)
         };
-        let place =
-            facts.view.witness().filter(|_| pool.scheme.k() == 1).map(|node| format!(" on the witness {}", node.name));
-        let remedy = format!(
-            "bring offline hosts and disks back, or add space{} (`xsan device add PATH`)",
-            place.unwrap_or_default()
-        );
+        let remedy = remedy(&facts.view, pool);
         if let Some((volumes, affected)) = volumes(|known| known.unprotected > 0) {
             let message = format!(
                 "pool {name} has no space for the extra copies that protect writes during an outage: \
@@ -52,7 +58,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                 UnprotectedWrites::Allow => {
                     format!("{remedy}; `xsan pool set {name} --unprotected-writes wait` stops further such writes")
                 }
-                UnprotectedWrites::Wait => remedy.clone(),
+                UnprotectedWrites::Wait => remedy,
             };
             problems.push(error("WRITES_UNPROTECTED", affected, message, advice));
         }
@@ -61,9 +67,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                 "pool {name} has no space for the extra copies that protect writes during an outage: \
                  writes to {volumes} are stopped"
             );
-            let advice = format!(
-                "{remedy}; `xsan pool set {name} --unprotected-writes allow` lets writes use the remaining space"
-            );
+            let advice = advice_for_waiting(&facts.view, pool);
             problems.push(error("WRITES_WAIT_FOR_REDUNDANCY", affected, message, advice));
         }
     }

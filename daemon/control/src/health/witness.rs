@@ -69,13 +69,19 @@ fn insufficient(name: &str, message: String, advice: String) -> Problem {
 }
 
 fn single_copies(seen: &Seen<'_>) -> Option<Problem> {
-    let volumes: Vec<&VolumeInfo> = seen.volumes.iter().filter(|it| it.single_copy_bytes > Some(0)).collect();
-    let amount = |it: &&VolumeInfo| format!("{} of {}", format_bytes(it.single_copy_bytes.unwrap_or(0)), it.name);
+    let view = &seen.facts.view;
+    let volumes: Vec<&VolumeInfo> =
+        seen.volumes.iter().chain(seen.trash).filter(|it| it.single_copy_bytes > Some(0)).collect();
+    let amount = |it: &&VolumeInfo| {
+        let clones = if view.readers_of(VolumeId(it.id)).is_empty() { "" } else { " (which its clones may share)" };
+        format!("{} of {}{clones}", format_bytes(it.single_copy_bytes.unwrap_or(0)), it.name)
+    };
     let amounts: Vec<String> = volumes.iter().map(amount).collect();
     let message =
         format!("some data has only one copy: {}", names(&amounts.iter().map(String::as_str).collect::<Vec<_>>()));
     let advice = "keep the online hosts running until the data is repaired; `xsan volume list` shows the amount of each \
          volume, and the host that lacks it";
     let problem = Problem::new("SINGLE_COPY", "warning", super::subject(&volumes), message, advice);
-    (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, volumes.iter().map(|volume| &volume.name)))
+    let listed = volumes.iter().filter(|volume| !view.is_trashed(VolumeId(volume.id)));
+    (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, listed.map(|volume| &volume.name)))
 }

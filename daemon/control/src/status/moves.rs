@@ -237,7 +237,12 @@ impl Moves<'_> {
         let (facts, view, name) = (self.facts, &self.facts.view, &volume.name);
         let wait = |reason, remedy| Some(Wait { reason, remedy });
         if view.is_held(volume.id) {
-            let remedy = "follow the advice for VOLUME_SUSPECT".to_owned();
+            let remedy = match view.is_trashed(volume.id) {
+                true => format!(
+                    "it is in the trash: run `xsan volume restore {name}`, and follow the advice for VOLUME_SUSPECT"
+                ),
+                false => "follow the advice for VOLUME_SUSPECT".to_owned(),
+            };
             return wait(format!("a cluster recovery keeps volume {name} closed"), Some(remedy));
         }
         if let Some(verdict) = self.survival.volumes.get(&volume.id).filter(|verdict| verdict.needed_back > 0) {

@@ -40,6 +40,9 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
             (_, Fate::Lost) if verdict.lacks_journal => {
                 ("the newest writes are on no other disk".to_owned(), true, false)
             }
+            (_, Fate::Lost) if view.is_clone(id) => {
+                ("too few shards are on other disks; a clone is intact if it uses none of them".to_owned(), true, false)
+            }
             (_, Fate::Lost) => ("too few shards are on other disks".to_owned(), true, false),
             _ if !damaged.is_empty() => (format!("shards on {damaged} are damaged and could not be repaired"), false, false),
             (_, Fate::Waits) if is_short && !others.is_empty() => {

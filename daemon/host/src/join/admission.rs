@@ -294,7 +294,8 @@ async fn authorize(consensus: &dyn Consensus, candidacy: &Candidacy, needs_newes
 fn refuse_left_out(view: &raft_meta::MetaState, name: &Name) -> Result<(), ClusterError> {
     let was_left_out = view.node_named(name.as_str()).is_some_and(|node| view.is_left_out(node.id));
     let suspects = view.volumes.values().filter(|volume| view.suspicion(volume.id).is_some());
-    let suspects: Vec<&str> = suspects.map(|volume| volume.name.as_str()).collect();
+    let place = |id| if view.is_trashed(id) { " (in the trash)" } else { "" };
+    let suspects: Vec<String> = suspects.map(|volume| format!("{}{}", volume.name, place(volume.id))).collect();
     if !was_left_out || suspects.is_empty() {
         return Ok(());
     }

@@ -222,10 +222,11 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
     }
     let (env, volumes) = (process.env(), process.volumes());
     let began = env.now();
+    let was_unprotected = volumes.findings().retained_of(&view, id).is_some_and(|it| it.protection.unprotected > 0);
     let attached = volumes.attach_for_repair(id).await?;
     // Freed space counts only from the next checkpoint on.
     let has_tier = view.volume(id).is_some_and(|volume| view.tiers.contains_key(&volume.pool));
-    let (mut copied, mut progress) = (0, RepairProgress::default());
+    let (mut copied, mut stand_ins, mut progress) = (0, 0, RepairProgress::default());
     let (mut least, mut since, mut filled) = (u64::MAX, began, has_tier || wants_owner(&view, id));
     while attached.is_for_repair() && !attached.volume.status().health.is_final() {
         let status = attached.volume.status();
@@ -246,11 +247,18 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         filled |= missing > 0;
         // What was copied counts only from the next checkpoint on.
         let now_copied = status.counters.copied_blocks + status.counters.packed_segments;
+        // Until the stand-ins are complete, or have run out of space again.
+        let tolerates = view.pools.get(&attached.pool()).map(|pool| pool.scheme.tolerates());
+        let is_exposed = status.segments_with_holes > 0 && finding.protection.survives < tolerates;
+        let protects = was_unprotected && is_exposed && finding.protection.unprotected == 0;
+        if protects && std::mem::replace(&mut stand_ins, attached.stand_in_count()) < stand_ins {
+            since = env.now();
+        }
         let repairs = progress.advances(finding.asked.is_some(), status.segments_with_holes);
         if repairs || missing < least || now_copied > copied {
             (least, copied, since) = (missing.min(least), now_copied, env.now());
         }
-        if (is_done(volumes, &attached, &finding) && !has_work) || env.now().since(since) > patience {
+        if (is_done(volumes, &attached, &finding) && !has_work && !protects) || env.now().since(since) > patience {
             // Otherwise the next owner would look for the missing shards again.
             if filled && let Err(error) = attached.volume.prepare_close().await {
                 tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");

@@ -92,6 +92,10 @@ impl Entries {
         protected.map(|(name, _)| *name).filter(|name| name.pg.pool == pool).collect()
     }
 
+    pub(crate) fn stand_in_count(&self) -> usize {
+        self.layouts.iter().map(|(layout, (segments, _))| segments * layout.stand_ins.len()).sum()
+    }
+
     pub(crate) fn unprotected(&self) -> usize {
         self.unprotected
     }

@@ -227,6 +227,9 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     let lacks_space =
         placing.lacks_space() || is_exposed && is_full || is_weaker_copy && shared.need().await.part > 0.0;
     let waits = lacks_space && is_required;
+    let is_too_weak = is_exposed && !lacks_space && !shared.allows_one_copy();
+    // After a refusal the source keeps the data, which therefore has no single copy.
+    let bytes = if waits || is_too_weak { 0 } else { bytes };
     let entry = Entry { layout: placing.layout, bytes, is_unprotected: lacks_space && !waits, tried: None };
     let previous = {
         let mut entries = ledger.lock();
@@ -241,7 +244,7 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     free(shared, segment, &stored);
     if waits {
         Err(StoreError::NoSpace)
-    } else if is_exposed && !lacks_space && !shared.allows_one_copy() {
+    } else if is_too_weak {
         Err(StoreError::TooFew { found: scheme.k(), needed: scheme.k() + 1 })
     } else {
         Ok(())

@@ -67,6 +67,14 @@ impl VolumeManager {
     }
 }
 
+impl Attached {
+    /// How many stand-ins of it are known.
+    #[must_use]
+    pub fn stand_in_count(&self) -> usize {
+        self.store.stand_in_count()
+    }
+}
+
 /// The fault of a volume that has segments which cannot be repaired.
 fn partial_loss(attached: &Attached, status: &VolumeStatus) -> Fault {
     let blocks = attached.blocks_in_lost_segments(status);
@@ -235,7 +243,8 @@ impl Findings {
     }
 
     /// As [`Findings::retained`], for one volume.
-    pub(crate) fn retained_of(&self, view: &MetaState, volume: VolumeId) -> Option<Finding> {
+    #[must_use]
+    pub fn retained_of(&self, view: &MetaState, volume: VolumeId) -> Option<Finding> {
         let finding = lock(&self.last).get(&volume).filter(|finding| !finding.is_outdated(view))?.clone();
         Some(if self.has_expired(&finding) { Finding { asked: None, silent: None, ..finding } } else { finding })
     }
