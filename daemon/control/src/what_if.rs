@@ -58,7 +58,10 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         if has_data && waits && has_witness && pool.scheme.k() == 1 && verdict.spare == Some(0) {
             costs.push(format!("pool {}: writes would stop once half of the witness's disk is used", pool.name));
         }
-        if has_data && has_witness && xsan_cluster::witness::cleans_alone(view, pool, |device| !devices.contains(&device)) {
+        if has_data
+            && has_witness
+            && xsan_cluster::witness::cleans_alone(view, pool, |device| !devices.contains(&device))
+        {
             costs.push(format!(
                 "pool {}: writes would wait for the witness, and have one copy once half of its disk is used",
                 pool.name

@@ -158,7 +158,7 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     Ok(Page {
         section: Section::Hosts,
         title: format!("Node {name}"),
-        tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) (drain.button(cx, subject)) },
+        tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) @if !node.witness { (drain.button(cx, subject)) } },
         body: html! {
             (problems::section(cx.status.problems.iter().filter(concerns_it).collect()))
             div #upper .split {
