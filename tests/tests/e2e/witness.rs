@@ -105,30 +105,6 @@ async fn a_host_outlasts_a_full_witness_and_its_stale_peer_waits_for_it() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_larger_witness_protects_the_single_copies_of_an_idle_volume() {
-    let (Some(mut hosts), mut random) = (cluster(), Random::of_test()) else { return };
-    ok(&hosts, 1, "pool create p --replicas 2");
-    let ledger = volume(&hosts, "vm1", 160);
-    wait_until_idle(&hosts);
-    hosts.kill(1);
-    write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 128 * MIB).await;
-    wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1");
-    ok(&hosts, 2, "volume delete vm1 --yes --force");
-    wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1 (in the trash)");
-    ok(&hosts, 2, "volume restore vm1");
-    let disk = hosts.dir(WITNESS).join("second.img");
-    std::fs::File::create(&disk).and_then(|file| file.set_len(512 * MIB)).expect("a sparse file");
-    hosts.ok(WITNESS, &["device", "add", &disk.to_string_lossy()]);
-    eventually(120, "the idle volume is protected", || match hosts.status(2)["volumes"][0].take() {
-        volume if volume["single_copy_bytes"] == 0 => Ok(()),
-        volume => Err(volume.to_string()),
-    });
-    hosts.kill(2);
-    let refused = run(&hosts, WITNESS, "node remove n1 --yes");
-    assert!(refused.code == 7 && format!("{refused:?}").contains("cluster recover"), "{refused:?}");
-}
-
 #[test]
 fn a_witness_takes_no_other_role_and_is_replaced_with_one_command() {
     let Some(mut hosts) = cluster() else { return };
@@ -163,4 +139,32 @@ fn a_witness_takes_no_other_role_and_is_replaced_with_one_command() {
     hosts.restart(SPARE);
     wait_until_idle(&hosts);
     assert_eq!(ok(&hosts, 1, "node show n3")["witness"], true);
+}
+
+mod soak {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_larger_witness_protects_the_single_copies_of_an_idle_volume() {
+        let (Some(mut hosts), mut random) = (cluster(), Random::of_test()) else { return };
+        ok(&hosts, 1, "pool create p --replicas 2");
+        let ledger = volume(&hosts, "vm1", 160);
+        wait_until_idle(&hosts);
+        hosts.kill(1);
+        write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 128 * MIB).await;
+        wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1");
+        ok(&hosts, 2, "volume delete vm1 --yes --force");
+        wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1 (in the trash)");
+        ok(&hosts, 2, "volume restore vm1");
+        let disk = hosts.dir(WITNESS).join("second.img");
+        std::fs::File::create(&disk).and_then(|file| file.set_len(512 * MIB)).expect("a sparse file");
+        hosts.ok(WITNESS, &["device", "add", &disk.to_string_lossy()]);
+        eventually(120, "the idle volume is protected", || match hosts.status(2)["volumes"][0].take() {
+            volume if volume["single_copy_bytes"] == 0 => Ok(()),
+            volume => Err(volume.to_string()),
+        });
+        hosts.kill(2);
+        let refused = run(&hosts, WITNESS, "node remove n1 --yes");
+        assert!(refused.code == 7 && format!("{refused:?}").contains("cluster recover"), "{refused:?}");
+    }
 }
