@@ -475,6 +475,10 @@ impl Hosts {
             let is_harmless = |problem: &Value| problem["severity"] == "info" || problem["code"] == "CLOCK_SKEW";
             let is_only_skewed = status["problems"].as_array().is_some_and(|problems| problems.iter().all(is_harmless));
             let is_ok = status["health"] == "ok" || (!self.machines.is_empty() && is_only_skewed);
+            // A restarted node reports before its first heartbeat, and may still be marked down.
+            if status["nodes"].as_array().into_iter().flatten().any(|node| node["state"] == "suspect") {
+                return Err("a node is suspect".to_owned());
+            }
             if is_ok && is_made { Ok(()) } else { Err(status["reasons"].to_string()) }
         });
     }
