@@ -45,6 +45,8 @@ pub trait Bucket: Send + Sync + 'static {
 pub(crate) struct Cold {
     setting: RwLock<(Cooling, Option<Arc<dyn Bucket>>)>,
     troubles: Mutex<Troubles>,
+    /// When an object was first missing after its upload, since the last one that was found.
+    missing_since: Mutex<Option<Moment>>,
 }
 
 /// Since when a bucket does not do what it is asked for, and what it said last.
@@ -80,6 +82,14 @@ impl Cold {
         self.troubles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether the object of an upload that `began` then may have been deleted with its volume. The bucket is blamed only if it
+    /// also loses a later upload.
+    fn may_be_deleted(&self, is_missing: bool, began: Moment, now: Moment) -> bool {
+        let mut since = self.missing_since.lock().unwrap_or_else(PoisonError::into_inner);
+        *since = is_missing.then(|| since.unwrap_or(now));
+        since.is_some_and(|since| began <= since)
+    }
+
     fn note<T>(&self, kind: Kind, now: Moment, answer: Result<T, String>) -> Result<T, StoreError> {
         let mut troubles = self.troubles();
         let trouble = match kind {
@@ -100,11 +110,15 @@ fn none<T: Send + 'static>() -> StoreResult<T> {
 pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
     let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
     Box::pin(async move {
-        shared.cold.note(Kind::Write, shared.env.now(), bucket.put(segment, body.clone()).await)?;
+        let began = shared.env.now();
+        shared.cold.note(Kind::Write, began, bucket.put(segment, body.clone()).await)?;
         let length = body.iter().map(|piece| piece.len() as u64).sum();
         let found = shared.cold.note(Kind::Write, shared.env.now(), bucket.get(segment, 0..length, true).await)?;
         if !shared.cold.bucket().is_some_and(|now| Arc::ptr_eq(&now, &bucket)) {
             return Err(StoreError::Bucket { reason: "the pool's bucket has changed".to_owned() });
+        }
+        if shared.cold.may_be_deleted(found.is_none(), began, shared.env.now()) {
+            return Err(StoreError::Bucket { reason: format!("{segment} is missing after its upload") });
         }
         if found.is_some_and(|found| is_same(&found, &body)) {
             return Ok(());
@@ -214,4 +228,18 @@ async fn remove_all(bucket: &dyn Bucket, volume: VolumeId) -> Result<usize, Stri
         bucket.delete(segments).await?;
     }
     Ok(count)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bucket_is_blamed_only_if_it_also_loses_a_later_upload() {
+        let cold = Cold::default();
+        let uploads = [(true, 1, 3), (true, 2, 4), (true, 5, 6), (false, 7, 8), (true, 9, 10)];
+        let excused =
+            uploads.map(|(is_missing, began, now)| cold.may_be_deleted(is_missing, Moment(began), Moment(now)));
+        assert_eq!(excused, [true, true, false, false, true]);
+    }
 }
