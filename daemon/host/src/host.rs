@@ -549,7 +549,17 @@ impl Host {
 
     /// The facts about the volume that `select` finds, or about all.
     async fn facts_on(&self, select: Option<SelectVolume<'_>>) -> Facts {
-        let metadata_answers = Cluster::catch_up(self).await;
+        let facts = self.collect_facts(select, Cluster::catch_up(self).await).await;
+        // An election can outlast one attempt, and is no loss of quorum.
+        let is_electing =
+            !facts.metadata_answers && xsan_control::survival::assess(&facts, &Default::default()).quorum.holds;
+        if is_electing && (Cluster::catch_up(self).await || Cluster::catch_up(self).await) {
+            return self.collect_facts(select, true).await;
+        }
+        facts
+    }
+
+    async fn collect_facts(&self, select: Option<SelectVolume<'_>>, metadata_answers: bool) -> Facts {
         let view = self.view();
         let view = select.map_or_else(|| Arc::clone(&view), |select| Arc::new(view.only(select(&view))));
         let request = &select.map(|_| PartialReport(view.volumes.keys().copied().collect()));
