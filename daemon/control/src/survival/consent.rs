@@ -41,7 +41,7 @@ pub fn data_loss(facts: &Facts, destroyed: &BTreeSet<DeviceId>) -> Vec<AtRisk> {
                 ("the newest writes are on no other disk".to_owned(), true, false)
             }
             (_, Fate::Lost) if view.is_clone(id) => {
-                ("too few shards are on other disks; a clone is intact if it uses none of them".to_owned(), true, false)
+                ("too few shards are on other disks, of the clone itself or of its parent".to_owned(), true, false)
             }
             (_, Fate::Lost) => ("too few shards are on other disks".to_owned(), true, false),
             _ if !damaged.is_empty() => (format!("shards on {damaged} are damaged and could not be repaired"), false, false),

@@ -249,7 +249,7 @@ impl Admitter {
             member.propose(raise).await?;
         }
         let node = propose_node(&member.group, &name, command).await?;
-        // Only now, because a refusal must change nothing. A repeated request completes this.
+        // Only now, because a refusal must change nothing.
         for device in surplus {
             member.propose(Command::LoseDevice { device }).await?;
             member.propose(Command::RemoveLostDevice { device }).await?;
