@@ -142,7 +142,7 @@ async fn no_host_takes_a_snapshot_from_its_device() {
     assert!(device.holds(0, 0).await);
     let wait_until_listed = |hosts: &Hosts| {
         eventually(30, "the device is listed", || {
-            match hosts.ok(1, &["volume", "stat", "data"])["mapped_devices"][0].take() {
+            match hosts.ok(1, &["volume", "stat", "data"])["mapped_devices"][0].clone() {
                 device if device["name"] == "data@mapped" && device["host"] == "n3" => Ok(()),
                 device => Err(device.to_string()),
             }

@@ -159,7 +159,7 @@ mod soak {
         let disk = hosts.dir(WITNESS).join("second.img");
         std::fs::File::create(&disk).and_then(|file| file.set_len(512 * MIB)).expect("a sparse file");
         hosts.ok(WITNESS, &["device", "add", &disk.to_string_lossy()]);
-        eventually(120, "the idle volume is protected", || match hosts.status(2)["volumes"][0].take() {
+        eventually(120, "the idle volume is protected", || match hosts.status(2)["volumes"][0].clone() {
             volume if volume["single_copy_bytes"] == 0 => Ok(()),
             volume => Err(volume.to_string()),
         });
