@@ -471,6 +471,16 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Whether journal members should leave a device if there are others: it is full or being emptied, or not of this pool any more.
     fn is_avoided(&self, device: DeviceId) -> bool;
 
+    /// Whether the node of a device responds now. The map still shows a failed node as online for some seconds.
+    fn responds(&self, _device: DeviceId) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(true))
+    }
+
+    /// The devices that may have failed together with this one: those of its failure domain, unless that is the owner's.
+    fn siblings(&self, _device: DeviceId) -> Vec<DeviceId> {
+        Vec::new()
+    }
+
     /// The sector size that a device last reported, if any. It can grow while the device is a journal member (RFC 0050).
     fn sector(&self, _device: DeviceId) -> Option<u32> {
         None

@@ -175,6 +175,8 @@ impl SegmentStore for HomeStore {
         fn is_full() -> bool;
         fn has_witness() -> bool;
         fn relies_on_witness() -> bool;
+        fn responds(device: DeviceId) -> BoxFuture<'static, bool>;
+        fn siblings(device: DeviceId) -> Vec<DeviceId>;
         fn is_full_witness(device: DeviceId) -> bool;
         fn makes_room() -> bool;
         fn make_room() -> Permit;

@@ -540,6 +540,18 @@ impl SegmentStore for Pool {
             })
     }
 
+    fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {
+        let answer = members::call(&self.shared.view(), device, |link| link.node.devices(), drop);
+        Box::pin(async move { answer.await.is_ok() })
+    }
+
+    fn siblings(&self, device: DeviceId) -> Vec<DeviceId> {
+        let view = self.shared.view();
+        let Some(link) = view.link(device).filter(|link| !link.is_local) else { return Vec::new() };
+        let siblings = view.links().iter().filter(|other| other.domain == link.domain && !other.is_local);
+        siblings.map(|other| other.device).collect()
+    }
+
     fn has_witness(&self) -> bool {
         self.shared.view().witness.is_some()
     }

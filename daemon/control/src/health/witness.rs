@@ -80,7 +80,7 @@ fn single_copies(seen: &Seen<'_>) -> Option<Problem> {
     let message =
         format!("some data has only one copy: {}", names(&amounts.iter().map(String::as_str).collect::<Vec<_>>()));
     let advice = "keep the online hosts running until the data is repaired; `xsan volume list` shows the amount of each \
-         volume, and the host that lacks it";
+         volume that is not in the trash, and the host that lacks it";
     let problem = Problem::new("SINGLE_COPY", "warning", super::subject(&volumes), message, advice);
     let listed = volumes.iter().filter(|volume| !view.is_trashed(VolumeId(volume.id)));
     (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, listed.map(|volume| &volume.name)))

@@ -143,6 +143,8 @@ async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result
     let status = unless_offline(shared, link.device, asked).await.ok().filter(|status| !status.failed);
     let status = status.ok_or(PutFailure::Away)?;
     let has_space = match space {
+        // Guests' writes are waiting by then, so journals do not grow, and the seals of a takeover free them.
+        Space::Free | Space::Reserve if link.is_witness() && *is_essential => status.takes(bytes),
         // The rest is for journals, without which no guest runs.
         _ if link.is_witness() => status.used + bytes <= status.capacity / 8 * if *is_essential { 5 } else { 4 },
         Space::Plenty => room_bytes(status.capacity, status.used) >= bytes + status.capacity / GUEST_SHARE_DIVISOR,

@@ -10,7 +10,7 @@ use crate::volume::context::{Context, Event};
 use crate::volume::register::{Purpose, RegisterClient};
 use crate::volume::segments::open::RecordMemory;
 use crate::volume::shared::{Health, Member, ServingSet, Shared, count};
-use futures::future::try_join_all;
+use futures::future::{join, join_all, try_join_all};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -96,8 +96,8 @@ pub enum SetEvent {
     Retry,
     /// It is time to check whether a better set is possible.
     RetryGrow,
-    /// Whether the register answered in time, before the set is grown.
-    RegisterProbed(bool),
+    /// Before the set is grown: whether the register answered in time, and the planned devices that did not.
+    Probed(bool, Vec<DeviceId>),
 }
 
 /// Receives the segments that become sealed because the new set has them in its manifests.
@@ -123,7 +123,9 @@ pub(super) struct SetChanges {
     failed: Vec<usize>,
     /// Devices that failed as members of the next set.
     tried: Vec<DeviceId>,
-    /// One of them had no space.
+    /// The siblings of devices that did not respond. If their host has failed, each would cost guests another timeout.
+    doubted: Vec<DeviceId>,
+    /// One of the tried devices had no space.
     is_full: bool,
     /// Devices that failed as members of a better set. The map shows a failed disk as online until it is rebuilt.
     refused: Vec<DeviceId>,
@@ -202,7 +204,7 @@ impl Writer {
                 self.grow_set();
             }
             // Guests would have to wait for a register write that is in progress.
-            SetEvent::RegisterProbed(answers) => self.register_probed(answers && !register.is_busy()),
+            SetEvent::Probed(answers, silent) => self.probed(answers && !register.is_busy(), &silent),
         }
     }
 
@@ -211,6 +213,13 @@ impl Writer {
         if !self.sets.failed.contains(&member) {
             tracing::warn!(volume = %self.shared.id, device = %self.set.members[member].at.device, %error, "journal member failed");
             self.sets.failed.push(member);
+            self.doubt_siblings(error);
+        }
+    }
+
+    fn doubt_siblings(&mut self, error: &StoreError) {
+        if let StoreError::Unavailable { device } = error {
+            self.sets.doubted.extend(self.shared.store.siblings(*device));
         }
     }
 
@@ -230,7 +239,8 @@ impl Writer {
         }
         if !self.sets.has_failed() {
             if std::mem::take(&mut self.sets.grow) {
-                self.fill_set();
+                // The map may have changed since the probe.
+                if self.can_grow_without(&self.sets.refused) { self.fill_set() } else { self.grow_set() }
             }
             return;
         }
@@ -250,10 +260,14 @@ impl Writer {
     fn fill_set(&mut self) {
         let failed = self.sets.failed.iter().map(|&member| self.set.members[member].at.device);
         let mut avoided: Vec<DeviceId> = failed.chain(self.sets.tried.iter().copied()).collect();
-        if self.sets.has_failed() || !self.can_grow_without(&self.sets.refused) {
+        if self.sets.has_failed() {
             self.sets.refused.clear();
         }
-        avoided.extend(&self.sets.refused);
+        let size = |avoided: &[DeviceId]| self.shared.store.plan_set(self.shared.id, avoided).map_or(0, |it| it.len());
+        let cautious = [&avoided[..], &self.sets.doubted, &self.sets.refused].concat();
+        if !self.sets.has_failed() || size(&cautious) == size(&avoided) {
+            avoided = cautious;
+        }
         // A number is used once, whatever becomes of the attempt: members of a failed one keep what they were given.
         self.sets.number += 1;
         let id = SetId { generation: self.set.id.generation, number: self.sets.number };
@@ -304,6 +318,7 @@ impl Writer {
                 tracing::warn!(volume = %self.shared.id, %device, %error, "new journal member failed");
                 self.sets.is_full |= error == StoreError::NoSpace;
                 self.sets.tried.push(device);
+                self.doubt_siblings(&error);
                 if self.sets.tried.len() < TRIED_MAX {
                     return;
                 }
@@ -323,6 +338,7 @@ impl Writer {
 
     fn look_for_set_later(&mut self) {
         self.sets.tried.clear();
+        self.sets.doubted.clear();
         self.sets.change = Change::Waiting;
         self.cx.after(RETRY_AFTER, Event::Set(SetEvent::Retry));
     }
@@ -352,22 +368,34 @@ impl Writer {
         self.grow_set();
     }
 
-    /// Grows a set that was made while domains were down, or leaves devices that are being emptied, if the register answers now:
-    /// without the metadata the set that serves goes on serving.
+    /// Grows a set that was made while domains were down, or leaves devices that are being emptied, if the register and the
+    /// new members answer now. Guests do not wait for that probe, but they do for the change.
     fn grow_set(&mut self) {
         if self.sets.asks_register || self.sets.has_failed() || !self.can_grow() {
             return;
         }
         self.sets.asks_register = true;
-        let (env, read) = (self.shared.env.clone(), self.shared.registers.read(self.shared.id));
+        if !self.can_grow_without(&self.sets.refused) {
+            self.sets.refused.clear();
+        }
+        let shared = Arc::clone(&self.shared);
+        let planned = shared.store.plan_set(shared.id, &self.sets.refused).unwrap_or_default();
+        let read = shared.registers.read(shared.id);
         self.cx.push(async move {
-            Event::Set(SetEvent::RegisterProbed(matches!(env.timeout(GROW_MAX, read).await, Some(Ok(_)))))
+            let probes = planned.iter().map(|device| shared.env.timeout(GROW_MAX, shared.store.responds(*device)));
+            let (read, answers) = join(shared.env.timeout(GROW_MAX, read), join_all(probes)).await;
+            let silent = planned.iter().zip(answers).filter(|(_, answer)| *answer != Some(true));
+            Event::Set(SetEvent::Probed(matches!(read, Some(Ok(_))), silent.map(|(device, _)| *device).collect()))
         });
     }
 
-    fn register_probed(&mut self, is_ready: bool) {
+    fn probed(&mut self, is_register_ready: bool, silent: &[DeviceId]) {
         self.sets.asks_register = false;
-        if is_ready {
+        for device in silent {
+            self.sets.refused.push(*device);
+            self.sets.refused.extend(self.shared.store.siblings(*device));
+        }
+        if is_register_ready && silent.is_empty() {
             self.sets.grow = !self.sets.has_failed() && self.can_grow();
         } else {
             // The probe costs guests nothing, so it is retried indefinitely.
@@ -427,6 +455,7 @@ impl Writer {
         self.sets.failed.clear();
         self.sets.refused.clear();
         self.sets.tried.clear();
+        self.sets.doubted.clear();
         (self.sets.grow, self.sets.is_full, self.sets.trouble) = (false, false, None);
         let set = Arc::new(set);
         self.set = Arc::clone(&set);
