@@ -57,6 +57,7 @@ impl MetaState {
             }
             Command::Class(command) => self.apply_class(command),
             Command::AdmitWitness(candidacy) => self.admit_witness(candidacy).map(Outcome::Node),
+            Command::Batch(batch) => self.apply_batch(batch),
             Command::Create(creation) => self.apply_creation(creation),
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             Command::SetVolumePolicy { volume, ack } => {
@@ -325,6 +326,7 @@ impl MetaState {
             self.tiers.remove(&id);
             self.policies.of_pools.remove(&id);
             self.remove_options(&Target::Pool(id));
+            self.remove_default_grants(&Target::Pool(id));
         }
         self.prune_classes();
         self.bump_epoch();

@@ -373,6 +373,8 @@ pub enum Command {
     Class(Box<crate::ClassCommand>),
     /// As [`Command::AdmitNode`], for the witness (RFC 0084).
     AdmitWitness(Candidacy),
+    /// Applies several commands together or not at all (RFC 0085).
+    Batch(Box<crate::Batch>),
 }
 
 impl Command {
@@ -388,6 +390,8 @@ impl Command {
             | Self::PauseJob { .. } => ABSENCE_SINCE,
             Self::RedirectMove { .. } => REDIRECT_SINCE,
             Self::Snapshot(SnapshotCommand::DeleteUnmapped { .. }) => crate::format::MAPPINGS_SINCE,
+            Self::Snapshot(SnapshotCommand::StopFlattening { .. }) => crate::format::AUTOMATION_SINCE,
+            Self::Batch(batch) => batch.version(),
             Self::ChangeRegister {
                 change: RegisterChange::Pin | RegisterChange::Unpin(_) | RegisterChange::RollBack { .. },
                 ..

@@ -45,6 +45,9 @@ pub struct Update {
 
 /// Whether a command carries or depends on what admits a host. Such a command is never stored on a data disk.
 fn has_secret(command: &Command) -> bool {
+    if let Command::Batch(batch) = command {
+        return batch.steps().any(has_secret);
+    }
     matches!(
         command,
         Command::SetAuthority(_)

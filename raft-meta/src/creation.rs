@@ -5,14 +5,16 @@ use crate::classes::{ClassCommand, Classes};
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::CREATION_SINCE;
+use crate::homes::HomeCommand;
 use crate::incomplete::{Incomplete, IncompleteCommand};
 use crate::name::Name;
 use crate::options::{Changes, Target};
 use crate::policies::{PolicyCommand, Terms};
+use crate::snapshots::SnapshotCommand;
 use crate::state::{AckPolicy, MetaState};
 use serde::{Deserialize, Serialize};
 use xsan_placement::FailureDomain;
-use xsan_types::{PoolId, Scheme};
+use xsan_types::{PoolId, Scheme, VolumeId};
 
 /// An object and its options. Its outcome is that of [`Creation::first_step`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +65,19 @@ pub enum NewObject {
         /// Its classes.
         classes: Classes,
     },
+    /// A clone. By default it has the size of its snapshot and the pool of its parent.
+    Clone {
+        /// The parent.
+        volume: VolumeId,
+        /// The snapshot.
+        snapshot: Name,
+        /// A larger size.
+        size: Option<u64>,
+        /// The pool of its own data.
+        pool: Option<PoolId>,
+        /// Its policy.
+        policy: Option<Name>,
+    },
 }
 
 impl From<Creation> for Command {
@@ -79,7 +94,12 @@ impl Creation {
     /// Whether [`Creation::first_step`] is all that it needs.
     #[must_use]
     pub fn is_one_step(&self) -> bool {
-        self.options.is_empty() && !matches!(self.object, NewObject::Volume { address: Some(_), .. })
+        self.options.is_empty()
+            && match &self.object {
+                NewObject::Volume { address, .. } => address.is_none(),
+                NewObject::Clone { size, pool, policy, .. } => size.is_none() && pool.is_none() && policy.is_none(),
+                _ => true,
+            }
     }
 
     /// The command that creates the object. Older hosts support it too.
@@ -100,6 +120,9 @@ impl Creation {
             NewObject::PoolWithClasses { scheme, failure_domain, classes } => {
                 ClassCommand::CreatePool { name, scheme, failure_domain, classes }.into()
             }
+            NewObject::Clone { volume, snapshot, .. } => {
+                Command::Snapshot(SnapshotCommand::Clone { volume, snapshot, name })
+            }
             NewObject::Policy(terms) => PolicyCommand::Create { name, terms }.into(),
         }
     }
@@ -116,6 +139,10 @@ impl Creation {
         if let (NewObject::Volume { address: place @ Some(_), .. }, Outcome::Volume(volume)) = (&self.object, created) {
             steps.push(Command::ServiceAddress(AddressCommand::Set { volume: *volume, place: place.clone() }));
         }
+        if let (NewObject::Clone { pool, policy, .. }, &Outcome::Volume(volume)) = (&self.object, created) {
+            steps.extend(policy.is_some().then(|| PolicyCommand::OfVolume { volume, policy: policy.clone() }.into()));
+            steps.extend(pool.map(|pool| HomeCommand::Change { volume, pool }.into()));
+        }
         steps
     }
 }
@@ -126,6 +153,9 @@ impl MetaState {
         let mut after = self.clone();
         after.apply(&Command::RaiseVersion { version: creation.version() })?;
         let created = after.apply(&creation.first_step())?;
+        if let (NewObject::Clone { size: Some(size), .. }, Outcome::Volume(clone)) = (&creation.object, &created) {
+            after.grow_new_clone(*clone, *size)?;
+        }
         for step in creation.further_steps(&after, &created) {
             after.apply(&step)?;
         }

@@ -175,6 +175,24 @@ pub enum MetaError {
     /// The `encrypt` option of a volume cannot be reset.
     #[error("the encryption of a volume cannot be turned off; copy its data to a new volume instead")]
     StaysEncrypted,
+    /// The receipt of a batch exists.
+    #[error("a request with this idempotency key has already been executed")]
+    Repeated,
+    /// A batch would exceed the bytes of its quota.
+    #[error(
+        "the tenant's volumes and snapshots would total {}, but its quota is {}",
+        xsan_types::format_bytes(*needed),
+        xsan_types::format_bytes(*limit)
+    )]
+    QuotaBytes {
+        /// The usage after the batch.
+        needed: u64,
+        /// The quota.
+        limit: u64,
+    },
+    /// A batch would exceed the volumes of its quota.
+    #[error("the tenant has reached its limit of volumes, which is {0}")]
+    QuotaVolumes(u64),
 }
 
 impl MetaError {
@@ -188,6 +206,7 @@ impl MetaError {
             | Self::DeviceLost(_)
             | Self::AuthorityKnown
             | Self::TokenKnown
+            | Self::Repeated
             | Self::AddressTaken(_) => ErrorKind::Exists,
             Self::TokenUnknown | Self::TokenExpired | Self::TokenUsedUp => ErrorKind::Fenced,
             Self::NoNode(_)
@@ -222,6 +241,8 @@ impl MetaError {
             | Self::TooManyOrigins
             | Self::RecordTooLarge { .. }
             | Self::StaysEncrypted
+            | Self::QuotaBytes { .. }
+            | Self::QuotaVolumes(_)
             | Self::TooLarge { .. } => ErrorKind::Invalid,
             Self::RecordChanged => ErrorKind::Fenced,
             Self::RecordInvalid(_) => ErrorKind::Corrupt,

@@ -91,6 +91,8 @@ pub const REBUILD_RESERVE_SINCE: u16 = 24;
 pub const CLASSES_SINCE: u16 = 24;
 /// The command that spares a mapped snapshot (RFC 0082).
 pub const MAPPINGS_SINCE: u16 = 24;
+/// Batches, labels, tenants and jobs (RFC 0085).
+pub const AUTOMATION_SINCE: u16 = 24;
 /// The witness.
 pub const WITNESS_SINCE: u16 = 24;
 /// The feature version from which a take that names a generation fences no newer owner (RFC 0067).

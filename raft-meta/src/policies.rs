@@ -223,6 +223,7 @@ impl MetaState {
                 self.policies.named.remove(name);
                 self.policies.of_volumes.retain(|_, used| used != name);
                 self.remove_options(&Target::Policy(name.clone()));
+                self.remove_default_grants(&Target::Policy(name.clone()));
             }
             PolicyCommand::OfPool { pool, policy } => {
                 if !self.pools.contains_key(pool) {

@@ -3,10 +3,12 @@
 //! A replica never decodes a value. It only applies a [`Transaction`] if every record still has the expected value, so the rules
 //! of a table are checked by the proposing host.
 
+use crate::batch::NEW_VOLUME;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{CLOCKS_SINCE, RECORDS_SINCE};
 use crate::hosts::TEXT_BYTES_MAX;
+use crate::options::Target;
 use crate::state::MetaState;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -56,6 +58,22 @@ pub enum Table {
     PoolClasses,
     /// The node that is the witness.
     Witness,
+    /// Labels and descriptions of volumes and snapshots.
+    Labels,
+    /// Requests that must have only one effect.
+    Receipts,
+    /// Tenants and their limits.
+    Tenants,
+    /// The tenants of API tokens.
+    TokenTenants,
+    /// Sizes that tenants have requested for their volumes.
+    ReservedSizes,
+    /// The grants that the new volumes of a pool or policy get.
+    DefaultGrants,
+    /// Backup repositories that an admin has configured.
+    Repositories,
+    /// Long operations.
+    Jobs,
 }
 
 impl Table {
@@ -131,6 +149,16 @@ impl Transaction {
         self.0.iter().map(|write| write.key.table.since()).fold(RECORDS_SINCE, u16::max)
     }
 
+    /// A copy in which [`NEW_VOLUME`] is `volume`. It replaces the records with which that was created.
+    pub(crate) fn of_new(&self, volume: VolumeId, state: &MetaState) -> Self {
+        let mut copy = self.clone();
+        for write in copy.0.iter_mut().filter(|write| write.key.volume == Some(NEW_VOLUME)) {
+            write.key.volume = Some(volume);
+            write.expected = state.records.get(&write.key).cloned();
+        }
+        copy
+    }
+
     fn write(&mut self, view: &MetaState, key: RecordKey, value: Option<Vec<u8>>) {
         self.0.push(Write { expected: view.records.get(&key).cloned(), key, value });
     }
@@ -139,6 +167,16 @@ impl Transaction {
 impl From<Transaction> for Command {
     fn from(transaction: Transaction) -> Self {
         Self::Records(transaction)
+    }
+}
+
+/// The name of a record of the cluster that describes an object.
+#[must_use]
+pub fn name_of(target: &Target) -> String {
+    match target {
+        Target::Volume(volume) => format!("volume/{}", volume.0),
+        Target::Pool(pool) => format!("pool/{}", pool.0),
+        Target::Policy(name) => format!("policy/{name}"),
     }
 }
 
@@ -165,7 +203,16 @@ impl MetaState {
 
     /// The records of a table that belong to a volume, or to the cluster, ordered by name.
     pub fn records<R: Record>(&self, volume: Option<VolumeId>) -> impl Iterator<Item = (&str, Result<R, MetaError>)> {
-        let records = self.records.range(key::<R>(volume, "")..);
+        self.records_from(volume, "")
+    }
+
+    /// As [`MetaState::records`], starting at the name `first`.
+    pub fn records_from<'a, R: Record>(
+        &'a self,
+        volume: Option<VolumeId>,
+        first: &str,
+    ) -> impl Iterator<Item = (&'a str, Result<R, MetaError>)> + use<'a, R> {
+        let records = self.records.range(key::<R>(volume, first)..);
         let records = records.take_while(move |(key, _)| key.volume == volume && key.table == R::TABLE);
         records.map(|(key, bytes)| (key.name.as_str(), decode(bytes)))
     }
@@ -214,6 +261,11 @@ impl MetaState {
         if self.records.contains_key(&grants(parent)) {
             self.records.insert(grants(clone), vec![0]);
         }
+    }
+
+    /// A later policy of the same name must not inherit them.
+    pub(crate) fn remove_default_grants(&mut self, target: &Target) {
+        self.records.remove(&RecordKey { volume: None, table: Table::DefaultGrants, name: name_of(target) });
     }
 
     pub(crate) fn remove_records(&mut self, volume: VolumeId) {

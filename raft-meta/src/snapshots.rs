@@ -5,6 +5,7 @@
 
 use crate::command::Outcome;
 use crate::error::MetaError;
+use crate::labels::Labels;
 use crate::name::Name;
 use crate::register::VolumeRegister;
 use crate::state::{MetaState, Volume};
@@ -123,6 +124,11 @@ pub enum SnapshotCommand {
         /// The proposer's time, for the lock.
         now_millis: u64,
     },
+    /// Cancels `Flatten`. The clone keeps what it has copied.
+    StopFlattening {
+        /// The clone.
+        volume: VolumeId,
+    },
 }
 
 impl MetaState {
@@ -186,7 +192,7 @@ impl MetaState {
         pins.iter().map(|pin| pin.segment.number).filter(|&root| !self.is_needed(PinId { volume, root })).collect()
     }
 
-    fn is_needed(&self, pin: PinId) -> bool {
+    pub(crate) fn is_needed(&self, pin: PinId) -> bool {
         let has_name = || self.pins.get(&pin.volume)?.get(&pin.root)?.snapshot.as_ref();
         has_name().is_some() || self.clones_of(pin).next().is_some()
     }
@@ -220,6 +226,9 @@ impl MetaState {
                 records.entry(pin.segment.number).or_insert(PinRecord { size, snapshot: None });
             }
             RegisterChange::Unpin(roots) => {
+                for root in roots {
+                    self.remove_record::<Labels>(Some(id), &Labels::name(Some(*root)));
+                }
                 if let Some(records) = self.pins.get_mut(&id) {
                     records.retain(|root, _| !roots.contains(root));
                     if records.is_empty() {
@@ -271,6 +280,10 @@ impl MetaState {
             SnapshotCommand::Flattened { volume } => {
                 self.volume(*volume).ok_or(MetaError::NoVolume(*volume))?;
                 self.remove_origins(*volume);
+                Ok(Outcome::Done)
+            }
+            SnapshotCommand::StopFlattening { volume } => {
+                self.flattening.put(*volume, false);
                 Ok(Outcome::Done)
             }
             SnapshotCommand::Flatten { volume } => {
@@ -325,6 +338,15 @@ impl MetaState {
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Gives a larger size to a clone that has never had an owner.
+    pub(crate) fn grow_new_clone(&mut self, id: VolumeId, size: u64) -> Result<(), MetaError> {
+        let volume = self.volumes.get_mut(&id).ok_or(MetaError::NoVolume(id))?;
+        let is_valid = crate::register::size_is_allowed(size) && size >= volume.register().size;
+        let checkpoint = volume.register().checkpoint.filter(|_| is_valid).ok_or(MetaError::VolumeBytes(size))?;
+        volume.register = VolumeRegister::of_clone(size, checkpoint);
+        Ok(())
     }
 
     fn make_clone(&mut self, parent: VolumeId, snapshot: &Name, name: &Name) -> Result<Outcome, MetaError> {

@@ -42,7 +42,7 @@ async fn is_atomic(cluster: &dyn Cluster, creation: &Creation) -> Result<bool, C
 /// The error of a step that follows the creation of the object.
 pub(super) fn unfinished(creation: &Creation, error: &ClusterError) -> ClusterError {
     let kind = match creation.object {
-        NewObject::Volume { .. } => "volume",
+        NewObject::Volume { .. } | NewObject::Clone { .. } => "volume",
         NewObject::Pool { .. } | NewObject::PoolWithClasses { .. } => "pool",
         NewObject::Policy(_) => "policy",
     };

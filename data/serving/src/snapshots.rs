@@ -234,9 +234,10 @@ async fn repeated(volumes: &VolumeManager, id: VolumeId, known: &[Snapshot]) -> 
 
 /// Flattens a clone if that was requested, and records when it no longer depends on its parent.
 fn follow_clone(env: &Env, attached: &Arc<Attached>, view: &MetaState, meta: &Arc<dyn Consensus>) {
-    if view.flattening.contains(&attached.id) && !attached.snapshot_tasks.is_flattening.swap(true, Ordering::Relaxed) {
-        // The call starts it.
-        drop(attached.volume.flatten());
+    let is_wanted = view.flattening.contains(&attached.id);
+    if attached.snapshot_tasks.is_flattening.swap(is_wanted, Ordering::Relaxed) != is_wanted {
+        // The call itself submits the request.
+        drop(if is_wanted { attached.volume.flatten() } else { attached.volume.stop_flattening() });
     }
     if !attached.snapshot_tasks.is_watched.swap(true, Ordering::Relaxed) {
         let (volume, flat, meta) = (attached.id, attached.volume.flattened(), Arc::clone(meta));

@@ -25,6 +25,10 @@ impl Index {
         self.state().flattens = true;
     }
 
+    pub(crate) fn stop_flattening(&self) {
+        self.state().flattens = false;
+    }
+
     /// New segments are in this pool.
     pub fn set_home(&self, home: PoolId) {
         self.set_pools(home, None);

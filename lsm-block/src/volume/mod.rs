@@ -403,7 +403,12 @@ impl Volume {
 
     /// Begins to copy all that a clone reads of other volumes; [`VolumeStatus::is_flat`] tells the end.
     pub fn flatten(&self) -> Outcome<()> {
-        self.shared.submit(Operation::Flatten)
+        self.shared.submit(Operation::Flatten(true))
+    }
+
+    /// Stops [`Volume::flatten`]. The volume keeps what it has copied.
+    pub fn stop_flattening(&self) -> Outcome<()> {
+        self.shared.submit(Operation::Flatten(false))
     }
 
     /// Completes when no segment of another volume is listed, nor read any more; not before the volume stops if that is never so.

@@ -38,7 +38,7 @@ pub(super) enum Operation {
     Pin(oneshot::Sender<CheckpointRef>),
     Hold(BarrierChannels, oneshot::Sender<CheckpointRef>),
     Unpin(Vec<u64>),
-    Flatten,
+    Flatten(bool),
     Close,
 }
 

@@ -257,7 +257,7 @@ fn renew_members(state: &mut MetaState, surveys: &[Survey], members: &[&Survey],
         .extend(known.flat_map(|metadata| metadata.state.hosts.nodes.values()).map(|record| record.replica));
     state.hosts.tokens.clear();
     // The metadata may lack the revocation of an API token, and an administrator can create join tokens.
-    state.records.retain(|key, _| key.table != Table::ApiTokens);
+    state.records.retain(|key, _| !matches!(key.table, Table::ApiTokens | Table::TokenTenants));
     state.hosts.served.clear();
     for survey in members {
         if let Some(record) = state.hosts.nodes.get_mut(&survey.node) {

@@ -251,8 +251,8 @@ impl Admitter {
         let node = propose_node(&member.group, &name, command).await?;
         // Only now, because a refusal must change nothing.
         for device in surplus {
-            member.propose(Command::LoseDevice { device }).await?;
-            member.propose(Command::RemoveLostDevice { device }).await?;
+            let steps = [Command::LoseDevice { device }, Command::RemoveLostDevice { device }];
+            member.propose(raft_meta::Batch::from_iter(steps).into()).await?;
         }
         Ok(Admission { node, blank_stamp, warnings })
     }

@@ -77,6 +77,7 @@ fn precedes_writes(command: &Command) -> bool {
         Command::ChangeRegister { change, .. } => {
             matches!(change, RegisterChange::Set(Some(_)) | RegisterChange::Commit { .. })
         }
+        Command::Batch(batch) => batch.steps().any(precedes_writes),
         Command::Records(transaction) => transaction.names(raft_meta::Table::VolumeKeys),
         _ => false,
     }
