@@ -84,12 +84,12 @@ pub const BEHIND: Fault = Fault::Value("extents beyond its end");
 pub type Piece = (usize, Result<Vec<u8>, Fault>);
 
 /// Reads the table of a pack and the `wanted` pieces, in order, and hands them to `each`.
-pub async fn read(
+pub async fn read<F: Future<Output = Result<(), Error>>>(
     repository: &Repository,
     listing: &Listing,
     (sender, number): (BackupId, u32),
     wanted: &[usize],
-    mut each: impl AsyncFnMut(Piece) -> Result<(), Error>,
+    mut each: impl FnMut(Piece) -> F,
 ) -> Result<(), Error> {
     let bytes = match listing.bytes(sender, number) {
         Ok(bytes) => bytes,
@@ -133,10 +133,10 @@ async fn fetch(repository: &Repository, name: &str, range: Range<u64>) -> Result
     Ok(repository.objects.get(name.to_owned(), Some(range), bytes).await?.unwrap_or_default())
 }
 
-async fn all_faulty(
+async fn all_faulty<F: Future<Output = Result<(), Error>>>(
     pieces: &[usize],
     fault: Fault,
-    mut each: impl AsyncFnMut(Piece) -> Result<(), Error>,
+    mut each: impl FnMut(Piece) -> F,
 ) -> Result<(), Error> {
     for &piece in pieces {
         each((piece, Err(fault))).await?;

@@ -90,10 +90,16 @@ impl Repository {
         let mut senders = Senders::default();
         let view = View::of(self, &record.runs, &mut senders, on_damage);
         let mut slices = Slices { view, blocks: record.backup.bytes / BLOCK_BYTES, rest: None, lost: Vec::new() };
-        let mut lost = Vec::new();
+        let (mut lost, mut start, total) = (Vec::new(), 0, record.backup.bytes);
         while let Some((window, end)) = slices.window().await? {
-            lost.extend(restore.window(window, &senders).await?);
-            on_progress(Progress { done: end * BLOCK_BYTES, total: record.backup.bytes });
+            // One window can be the entire volume. Its packs are not in the order of the blocks, so each counts as an equal part.
+            let (from, until) =
+                (std::mem::replace(&mut start, end), if window.len() < SLICES_MAX { slices.blocks } else { end });
+            let on_pack = |done: usize, packs: usize| {
+                let blocks = (until.saturating_sub(from) as f64 * done as f64 / packs as f64) as u64;
+                on_progress(Progress { done: ((from + blocks) * BLOCK_BYTES).min(total), total });
+            };
+            lost.extend(restore.window(window, &senders, on_pack).await?);
         }
         lost.append(&mut slices.lost);
         on_progress(Progress { done: record.backup.bytes, total: record.backup.bytes });
@@ -165,13 +171,23 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn window(&self, slices: Vec<Slice>, senders: &Senders) -> Result<Vec<BlockRange>, Error> {
+    async fn window(
+        &self,
+        slices: Vec<Slice>,
+        senders: &Senders,
+        on_pack: impl Fn(usize, usize),
+    ) -> Result<Vec<BlockRange>, Error> {
         let packs: Vec<Vec<Slice>> = slices
             .chunk_by(|one, next| (one.sender, one.pack) == (next.sender, next.pack))
             .map(<[_]>::to_vec)
             .collect();
+        let (count, mut lost) = (packs.len(), Vec::new());
         let packs = stream::iter(packs).map(|slices| self.pack(senders.id(slices[0].sender), slices));
-        let lost: Vec<Vec<BlockRange>> = packs.buffer_unordered(PACKS_AT_ONCE).try_collect().await?;
+        let mut packs = packs.buffer_unordered(PACKS_AT_ONCE);
+        while let Some(of_pack) = packs.try_next().await? {
+            lost.push(of_pack);
+            on_pack(lost.len(), count);
+        }
         Ok(lost.concat())
     }
 
@@ -179,15 +195,16 @@ impl Restore<'_> {
         let pack = slices[0].pack;
         let wanted = packs::pieces_of(slices.iter().map(|slice| slice.position..slice.position + slice.count));
         let mut lost = Vec::new();
-        let each = async |(piece, blocks): packs::Piece| {
+        // The compiler cannot prove that the future of an async closure is `Send`.
+        let each = |(piece, blocks): packs::Piece| {
             let slices = in_piece(&slices, piece as u64 * PIECE_BLOCKS);
-            match blocks {
-                Ok(blocks) => self.write(&slices, &blocks).await,
-                Err(_) if self.skip_damaged => {
-                    lost.extend(slices.iter().map(|(_, range)| *range));
-                    Ok(())
+            lost.extend(slices.iter().filter(|_| blocks.is_err()).map(|(_, range)| *range));
+            async move {
+                match blocks {
+                    Ok(blocks) => self.write(&slices, &blocks).await,
+                    Err(_) if self.skip_damaged => Ok(()),
+                    Err(fault) => Err(Error::Damaged { name: name::pack_stem(sender, pack), fault }),
                 }
-                Err(fault) => Err(Error::Damaged { name: name::pack_stem(sender, pack), fault }),
             }
         };
         packs::read(self.repository, &self.listing, (sender, pack), &wanted, each).await?;

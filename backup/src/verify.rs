@@ -232,10 +232,10 @@ impl Repository {
     /// Reads all of a pack; answers the pieces that are not what was written.
     async fn verify_pack(&self, listing: &Listing, pack: (BackupId, u32)) -> Result<Vec<(usize, Fault)>, Error> {
         let mut faults = Vec::new();
-        let each = async |(piece, blocks): packs::Piece| {
+        let each = |(piece, blocks): packs::Piece| {
             // Not every pack is full.
             faults.extend(blocks.err().filter(|&fault| fault != packs::BEHIND).map(|fault| (piece, fault)));
-            Ok(())
+            std::future::ready(Ok(()))
         };
         packs::read(self, listing, pack, &packs::pieces_of(std::iter::once(0..PACK_BLOCKS)), each).await?;
         Ok(faults)

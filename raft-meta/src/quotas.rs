@@ -49,6 +49,12 @@ impl Quota {
 }
 
 impl MetaState {
+    /// The ID that the next volume will get.
+    #[must_use]
+    pub fn next_volume_id(&self) -> VolumeId {
+        self.next_volume
+    }
+
     /// The volumes in the trash, by name.
     #[must_use]
     pub fn trash_names(&self) -> &SharedMap<Name, VolumeId> {

@@ -110,7 +110,7 @@ impl<'a> Run<'a> {
     pub async fn snapshot(&self) -> Result<String, Error> {
         let Store { place, env, .. } = &self.transfer.store;
         let name = snapshots::next_name(place, env.wall_millis(), &self.earlier);
-        let request = CreateSnapshot { volumes: self.volumes.clone(), name: Some(name), lock_seconds: 0 };
+        let request = CreateSnapshot { volumes: self.volumes.clone(), name: Some(name), ..CreateSnapshot::default() };
         let created: CreatedSnapshot = self.transfer.client.post("/v1/snapshots", &request).await?;
         Ok(created.name)
     }

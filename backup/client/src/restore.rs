@@ -42,6 +42,21 @@ impl Restore {
         Ok(Self { client: client.clone(), backup: backup.id, destination })
     }
 
+    /// Writes a backup to a volume that has the mark `token`, and is empty or has a part of that backup. The mark stays.
+    pub async fn into_marked(
+        client: &Client,
+        store: &Store,
+        backup: BackupId,
+        (name, token): (&str, u64),
+        observer: &Observer,
+    ) -> Result<(), Error> {
+        let destination = Destination::marked(client, name, token).await?;
+        let mut this = Self { client: client.clone(), backup, destination };
+        this.fill(store, false, observer).await?;
+        this.destination.close().await;
+        Ok(())
+    }
+
     /// Writes the data. With `skip_damaged`, damaged ranges read as zeroes.
     pub async fn fill(&mut self, store: &Store, skip_damaged: bool, observer: &Observer) -> Result<(), Error> {
         self.check_free_space(store, observer).await?;
@@ -76,10 +91,11 @@ impl Restore {
 
     /// Refuses a backup that cannot fit, because the guests of a full pool cannot write.
     async fn check_free_space(&self, store: &Store, observer: &Observer) -> Result<(), Error> {
-        let VolumeInfo { pool, policy, .. } = self.destination.volume();
+        let VolumeInfo { pool, policy, live_bytes, .. } = self.destination.volume();
         let data = store.repository.data_bytes(self.backup).await.map_err(|cause| store.error(&cause))?;
         let free = self.client.status().await.ok().and_then(|status| status.pool(pool).ok()?.room.free_bytes);
-        let Some(free) = free.filter(|free| *free < data) else { return Ok(()) };
+        // What an interrupted attempt has written is overwritten.
+        let Some(free) = free.filter(|free| free.saturating_add(live_bytes.unwrap_or(0)) < data) else { return Ok(()) };
         let (data, free) = (format_bytes(data), format_bytes(free));
         let text = format!("the backup has {data} of data, but pool {pool} has only {free} of free space");
         if let Some(policy) = policy

@@ -79,6 +79,8 @@ pub(crate) struct Check<'a> {
     pub member: &'a Member,
     pub runner: &'a dyn Runner,
     pub destination: Destination,
+    /// The caller could exclude a node that fails.
+    pub is_of_schedule: bool,
 }
 
 impl Check<'_> {
@@ -123,6 +125,10 @@ impl Check<'_> {
         let kind = kinds.into_iter().find(|kind| xsan_api::kind_name(*kind) == error.kind);
         let (message, next_step) = match self.member.own() {
             None => (error.message, error.next_step.unwrap_or_default()),
+            Some(_) if !self.is_of_schedule => (
+                format!("{} cannot use the repository: {}", names.join(", "), error.message),
+                error.next_step.unwrap_or_default(),
+            ),
             Some(_) => (
                 format!("cannot run backups on {}: {}", names.join(", "), error.message),
                 error.next_step.map_or_else(String::new, |advice| format!("{advice}; or "))

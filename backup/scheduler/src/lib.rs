@@ -3,6 +3,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `operations`, `check` | setting, running and removing a schedule, and the check of its repository on every host |
+//! | `named` | the repositories that jobs use |
 //! | `leader` | assigns attempts to nodes, and deletes the snapshots of removed schedules |
 //! | `worker`, `attempt` | runs the attempts of this process |
 //! | `pins`, `guests` | creates the snapshots of an attempt, with the guest frozen |
@@ -14,6 +15,7 @@ mod attempt;
 mod check;
 mod guests;
 mod leader;
+mod named;
 mod operations;
 mod pins;
 mod runner;
@@ -23,6 +25,7 @@ mod worker;
 
 pub use check::CheckBackup;
 pub use guests::{FindGuest, GuestState, SnapshotGuest};
+pub use named::NamedRepository;
 pub use operations::Scheduler;
 pub use runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
 pub use system::SystemRunner;

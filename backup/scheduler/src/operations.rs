@@ -9,7 +9,7 @@ use raft_meta::format::{BACKUP_SCHEDULES_SINCE, CLOCKS_SINCE};
 use raft_meta::{
     BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, NewSchedule, Node, ScheduleId, Transaction,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup};
@@ -25,11 +25,11 @@ use xsan_serving::Serving;
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
 /// How long a listing of a repository may take.
-const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The backup scheduler of a process.
 pub struct Scheduler {
-    member: Member,
+    pub(crate) member: Member,
     serving: Arc<Serving>,
     worker: Arc<Worker>,
     runner: OnceLock<Arc<dyn Runner>>,
@@ -80,7 +80,7 @@ impl Scheduler {
         Some(request.perform(&self.serving, &**self.runner.get()?).await)
     }
 
-    fn runner(&self) -> Result<&Arc<dyn Runner>, ClusterError> {
+    pub(crate) fn runner(&self) -> Result<&Arc<dyn Runner>, ClusterError> {
         self.runner.get().ok_or_else(|| unavailable("the daemon is still starting", "try again"))
     }
 
@@ -118,7 +118,8 @@ impl Scheduler {
         let zone = new_zone.clone().or_else(|| old.map(|old| Zone::of_backups(&view, old.id))).unwrap_or_default();
         let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, zone.local(now_millis))?;
         settings.volumes.extend(disks);
-        let (repository, unchecked_nodes) = self.check(&view, &settings, may_create).await?;
+        let (repository, unchecked_nodes) =
+            self.check(&view, Destination::of(&settings), Some(&settings.nodes), may_create).await?;
         let is_moved = old.is_some_and(|old| old.settings.repository != repository);
         if is_moved && !may_create {
             let message = format!("{} contains a different repository than this schedule has used", settings.place);
@@ -183,16 +184,18 @@ impl Scheduler {
         Ok((domain.map(|domain| ScheduledGuest { domain, freeze }), volumes.iter().map(|volume| volume.id).collect()))
     }
 
-    /// Returns the repository's identity, and the names of the nodes that are offline.
-    async fn check(
+    /// Returns the repository's identity, and the names of the nodes that are offline. `nodes` are those of a schedule.
+    pub(crate) async fn check(
         &self,
         view: &MetaState,
-        settings: &BackupSettings,
+        destination: Destination,
+        nodes: Option<&BTreeSet<NodeId>>,
         may_create: bool,
     ) -> Result<(String, Vec<String>), ClusterError> {
         let runner = self.runner()?;
-        settings.nodes.iter().try_for_each(|node| xsan_cluster::witness::refuse(view, Some(*node)))?;
-        let allowed = view.data_nodes().filter(|node| settings.nodes.is_empty() || settings.nodes.contains(&node.id));
+        nodes.into_iter().flatten().try_for_each(|node| xsan_cluster::witness::refuse(view, Some(*node)))?;
+        let allowed =
+            view.data_nodes().filter(|node| nodes.is_none_or(|nodes| nodes.is_empty() || nodes.contains(&node.id)));
         let (online, offline): (Vec<&Node>, Vec<&Node>) = allowed.partition(|node| answers(node.state));
         let mut online: Vec<NodeId> = online.iter().map(|node| node.id).collect();
         // The operator has probably prepared this host, so errors are reported against it.
@@ -203,7 +206,7 @@ impl Scheduler {
                 "start one, or choose others with --node",
             ));
         };
-        let check = Check { member: &self.member, runner: &**runner, destination: Destination::of(settings) };
+        let check = Check { member: &self.member, runner: &**runner, destination, is_of_schedule: nodes.is_some() };
         // One check covers all nodes of a process.
         let is_covered = |node: NodeId| self.member.is(*first) && self.member.is(node);
         let others: Vec<NodeId> = others.iter().copied().filter(|node| !is_covered(*node)).collect();

@@ -3,7 +3,7 @@
 use raft_meta::BackupSettings;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use xsan_api::ApiError;
+use xsan_api::{ApiError, SnapshotInfo};
 use xsan_backup::{Consistency, List, Objects};
 use xsan_backup_client::Guest;
 use xsan_cluster::backup_guests::ScheduledGuest;
@@ -57,6 +57,10 @@ fn without_guests<'a, T: Send + 'a>() -> Pending<'a, T> {
     Box::pin(std::future::ready(Err(ApiError::new(ErrorKind::NotFound, "this process knows no guests", ""))))
 }
 
+fn without_jobs<'a, T: Send + 'a>() -> Pending<'a, T> {
+    Box::pin(std::future::ready(Err(ApiError::new(ErrorKind::Invalid, "this repository supports only schedules", ""))))
+}
+
 /// Gives this host access to repositories, and to its guests.
 pub trait Runner: Send + Sync + 'static {
     /// The objects at a destination, with or without a repository. It fails if the key file cannot be read.
@@ -95,6 +99,14 @@ pub trait Repository: Send + Sync {
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool>;
     /// The backups of a series that a verification has marked as damaged.
     fn damage<'a>(&'a self, series: &'a str) -> Pending<'a, Option<Damage>>;
+    /// Backs up one snapshot outside any schedule, unless it already has such a backup. Returns the ID of the backup.
+    fn back_up(&self, _snapshot: SnapshotInfo, _on_progress: OnProgress) -> Pending<'_, String> {
+        without_jobs()
+    }
+    /// Writes a backup to the incomplete volume with this name and token.
+    fn restore(&self, _backup: &str, _volume: (String, u64), _on_progress: OnProgress) -> Pending<'_, ()> {
+        without_jobs()
+    }
     /// All its backups; `None` if it cannot list them.
     fn list(&self) -> Option<Pending<'_, List>> {
         None

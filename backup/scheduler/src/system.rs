@@ -11,8 +11,8 @@ use xsan_api::{ApiError, FreezeMode, SnapshotInfo};
 use xsan_backup::{Background, BackupId, Consistency, List, Objects, Place, Progress};
 use xsan_backup_client::freeze::Freezer;
 use xsan_backup_client::{
-    Freeze, Guest, GuestOptions, Location, Observer, Prune, PruneOptions, Store, back_up_snapshots, parse_place,
-    read_key, series, snapshot_guest,
+    Freeze, Guest, GuestOptions, Location, Observer, Prune, PruneOptions, Restore, Store, back_up_snapshots,
+    parse_place, read_key, series, snapshot_guest,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_guests::ScheduledGuest;
@@ -51,7 +51,11 @@ fn with_advice(error: ClientError, advice: &str) -> ApiError {
 }
 
 fn logger() -> Observer {
-    Observer::new(|notice| tracing::info!(notice, "notice from a scheduled backup"))
+    Observer::new(|notice| tracing::info!(notice, "notice from a backup or restore"))
+}
+
+fn meter(on_progress: OnProgress) -> Observer {
+    logger().with_progress(Arc::new(move |Progress { done, total }| on_progress(done, total)))
 }
 
 /// The [`Runner`] of a daemon.
@@ -196,6 +200,25 @@ impl Repository for Open {
                 sent_bytes += backups.iter().map(|backup| backup.sent_bytes).sum::<u64>();
             }
             Ok(sent_bytes)
+        }))
+    }
+
+    fn back_up(&self, snapshot: SnapshotInfo, on_progress: OnProgress) -> Pending<'_, String> {
+        let this = self.clone();
+        Box::pin(Background::run(&self.env, async move {
+            let backups = back_up_snapshots(&this.client, &this.store, &[snapshot], &meter(on_progress)).await;
+            Ok(backups.map_err(convert)?.iter().map(|backup| backup.id.to_string()).collect())
+        }))
+    }
+
+    fn restore(&self, backup: &str, (name, token): (String, u64), on_progress: OnProgress) -> Pending<'_, ()> {
+        let (this, backup) = (self.clone(), backup.parse().ok());
+        Box::pin(Background::run(&self.env, async move {
+            let backup =
+                backup.ok_or_else(|| ApiError::new(ErrorKind::Invalid, "the ID of the backup is invalid", ""))?;
+            Restore::into_marked(&this.client, &this.store, backup, (&name, token), &meter(on_progress))
+                .await
+                .map_err(convert)
         }))
     }
 

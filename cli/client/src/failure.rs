@@ -21,7 +21,7 @@ pub enum Failure {
 
 /// An error in the form of the admin API. `next_step` is empty if there is no advice.
 pub fn refused(kind: &str, message: String, next_step: &str) -> Failure {
-    Failure::Error(ApiError { kind: kind.to_owned(), ..ApiError::new(ErrorKind::Internal, message, next_step) })
+    Failure::Error(ApiError::of_kind(kind, message, next_step))
 }
 
 /// The error for a command that finds no daemon to call.

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
 use xsan_keys::source::TEXT_BYTES_MAX;
@@ -17,7 +17,7 @@ use xsan_terminal::{Failure, Output, output};
 pub enum KeyCommand {
     /// Add a new random key to a key file.
     ///
-    /// The file is created if necessary, readable only by its owner. Existing keys are kept. No daemon is needed.
+    /// The file and its directory are created if necessary. Only its owner can read the file. Existing keys are kept. No daemon is needed.
     #[command(after_help = "Example:
   xsan key generate /etc/xsan/cluster.key      # then copy it to all hosts, and set key_file in each xsan.toml")]
     Generate {
@@ -70,6 +70,7 @@ pub async fn run(client: Result<Client, Failure>, command: KeyCommand, output: O
 
 fn generate(path: &Path) -> io::Result<KeyId> {
     let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+    std::fs::DirBuilder::new().recursive(true).mode(0o755).create(path.parent().unwrap_or(Path::new("")))?;
     let mut file = File::options().read(true).append(true).create(true).mode(0o600).open(path)?;
     if !file.metadata()?.is_file() {
         return Err(invalid("it is not a regular file".into()));
@@ -83,6 +84,7 @@ fn generate(path: &Path) -> io::Result<KeyId> {
     }
     file.write_all(&addition)?;
     file.sync_all()?;
-    File::open(std::fs::canonicalize(path)?.parent().unwrap_or(Path::new("/")))?.sync_all()?;
+    // This covers the directories that were created too.
+    rustix::fs::syncfs(&file)?;
     Ok(key.id())
 }

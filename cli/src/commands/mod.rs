@@ -22,7 +22,7 @@ use xsan_cluster::schedule::kept_in_order;
 use xsan_env::os;
 use xsan_terminal::commands::{
     audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, mapping, node, option, output,
-    policy, pool, proxmox, snapshot, status, tier, token, top, virt, volume, warnings,
+    policy, pool, proxmox, snapshot, status, tenant, tier, token, top, virt, volume, warnings,
 };
 use xsan_terminal::endpoint::{Endpoint, GLOBAL};
 use xsan_terminal::{arguments, consent, failure, node_dir, stale};
@@ -170,6 +170,9 @@ enum Command {
     /// Create, list and revoke tokens for the console and the admin API over HTTPS.
     #[command(subcommand)]
     ApiToken(token::TokenCommand),
+    /// Limit API tokens to a set of volumes, with a quota.
+    #[command(subcommand)]
+    Tenant(tenant::TenantCommand),
     /// Add, inspect, maintain and remove nodes.
     #[command(subcommand)]
     Node(NodeCommand),
@@ -357,6 +360,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Client(command) => client::run(&client()?, command, cli.output).await,
         Command::Grant(command) => grant::run(&client()?, command, cli.output).await,
         Command::Virt(command) => virt::run(client(), command, cli.output).await,
+        Command::Tenant(command) => tenant::run(&client()?, command, cli.output).await,
         Command::ApiToken(command) => token::run(&client()?, command, cli.output).await,
         Command::Cluster(command @ (host::ClusterCommand::Token { .. } | host::ClusterCommand::Upgrade { .. })) => {
             host::cluster(command, Some(client()?), cli.output).await

@@ -111,7 +111,8 @@ impl Sockets {
             urls.push(url);
         }
         let runner = Arc::new(SystemRunner::new(env, cluster.view().cluster, admin_socket.clone()));
-        let backups = cluster.scheduler().map_or_else(Vec::new, |scheduler| scheduler.start(runner).into());
+        let mut backups = cluster.scheduler().map_or_else(Vec::new, |scheduler| scheduler.start(runner).into());
+        backups.push(env.spawn("jobs", xsan_admin::worker::run(admin.clone())));
         http.push(env.spawn("admin", serve(admin, listener)));
         Ok(Serving { http, _listening: listening, backups, admin_socket, urls, nbd })
     }

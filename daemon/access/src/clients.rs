@@ -17,8 +17,13 @@ pub(crate) const INVALID: &str = "invalid";
 
 pub(crate) fn find(view: &MetaState, name: &str) -> Result<Client, ClusterError> {
     let name: Name = name.parse()?;
-    let unknown = || refused(NotFound, format!("client {:?} does not exist", name.as_str()), "see `xsan client list`");
-    view.record(None, name.as_str())?.ok_or_else(unknown)
+    view.record(None, name.as_str())?.ok_or_else(|| unknown(name.as_str()))
+}
+
+/// The error for a client that does not exist.
+#[must_use]
+pub fn unknown(name: &str) -> ClusterError {
+    refused(NotFound, format!("client {name:?} does not exist"), "see `xsan client list`")
 }
 
 fn describe(view: &MetaState, name: &str, client: &Client) -> ClientInfo {

@@ -12,19 +12,21 @@ use xsan_types::VolumeId;
 /// Grants of a volume.
 pub const GRANTS_MAX: usize = 256;
 
-/// The names of the clients, by ID.
-struct Names<'a>(BTreeMap<u64, &'a str>);
+/// The name of each client and whether it has a valid certificate, by ID.
+pub(crate) struct Names<'a>(BTreeMap<u64, (&'a str, bool)>);
 
 impl<'a> Names<'a> {
-    fn of(view: &'a MetaState) -> Result<Self, ClusterError> {
-        let names = view.records::<Client>(None).map(|(name, client)| client.map(|client| (client.id, name)));
+    pub(crate) fn of(view: &'a MetaState) -> Result<Self, ClusterError> {
+        let names = view
+            .records::<Client>(None)
+            .map(|(name, client)| client.map(|client| (client.id, (name, client.valid(view).next().is_some()))));
         Ok(Self(names.collect::<Result<_, _>>()?))
     }
 
     /// `None` for the grant of a deleted client.
-    fn show(&self, grant: &Grant) -> Option<api::Grant> {
+    pub(crate) fn show(&self, grant: &Grant) -> Option<api::Grant> {
         let grantee = match &grant.grantee {
-            Grantee::Client(id) => api::Grantee::Client { name: (*self.0.get(id)?).to_owned() },
+            Grantee::Client(id) => api::Grantee::Client { name: self.0.get(id)?.0.to_owned() },
             Grantee::Network(network) => api::Grantee::Network { network: network.to_string() },
             Grantee::Local => api::Grantee::Local,
             Grantee::Socket(user) => api::Grantee::Socket { user: user.to_string() },
@@ -34,7 +36,13 @@ impl<'a> Names<'a> {
 
     fn describe(&self, volume: &str, grants: Option<&Grants>) -> VolumeAccess {
         let shown = grants.iter().flat_map(|grants| &grants.0).filter_map(|grant| self.show(grant)).collect();
-        VolumeAccess { volume: volume.to_owned(), restricted: grants.is_some(), grants: shown }
+        let clients = grants.iter().flat_map(|grants| &grants.0).filter_map(|grant| match &grant.grantee {
+            Grantee::Client(id) => self.0.get(id),
+            _ => None,
+        });
+        let inactive_clients =
+            clients.filter(|(_, is_active)| !is_active).map(|(name, _)| (*name).to_owned()).collect();
+        VolumeAccess { volume: volume.to_owned(), restricted: grants.is_some(), grants: shown, inactive_clients }
     }
 }
 
@@ -42,7 +50,7 @@ fn find_volume(view: &MetaState, name: &str) -> Result<VolumeId, ClusterError> {
     view.volume_named(name).map(|volume| volume.id).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
 }
 
-fn resolve(view: &MetaState, grantee: &api::Grantee) -> Result<Grantee, ClusterError> {
+pub(crate) fn resolve(view: &MetaState, grantee: &api::Grantee) -> Result<Grantee, ClusterError> {
     Ok(match grantee {
         api::Grantee::Client { name } => Grantee::Client(clients::find(view, name)?.id),
         api::Grantee::Network { network } => Grantee::Network(network.parse().map_err(ClusterError::Invalid)?),
@@ -64,11 +72,22 @@ pub fn describe(view: &MetaState, volume: &str) -> Result<VolumeAccess, ClusterE
 /// # Errors
 /// A record is damaged.
 pub fn describe_all(view: &MetaState) -> Result<ClusterAccess, ClusterError> {
+    describe_some(view, view.volume_names.iter().map(|(name, id)| (name.as_str(), *id)))
+}
+
+/// As [`describe_all`], for these volumes.
+///
+/// # Errors
+/// A record is damaged.
+pub fn describe_some<'a>(
+    view: &MetaState,
+    selected: impl Iterator<Item = (&'a str, VolumeId)>,
+) -> Result<ClusterAccess, ClusterError> {
     let names = Names::of(view)?;
     let default = if Settings::of(view)?.deny_by_default { DefaultAccess::Deny } else { DefaultAccess::Allow };
     let mut volumes = Vec::new();
-    for (name, id) in &view.volume_names {
-        volumes.push(names.describe(name.as_str(), Grants::in_force(view, *id)?.as_ref()));
+    for (name, id) in selected {
+        volumes.push(names.describe(name, Grants::in_force(view, id)?.as_ref()));
     }
     Ok(ClusterAccess { default, volumes })
 }
@@ -147,7 +166,11 @@ pub fn remove(
 /// The volume does not exist.
 pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Result<VolumeAccess, ClusterError> {
     changes.delete::<Grants>(view, Some(find_volume(view, volume)?), SINGLE);
-    Ok(VolumeAccess { volume: volume.to_owned(), restricted: Settings::of(view)?.deny_by_default, grants: Vec::new() })
+    Ok(VolumeAccess {
+        volume: volume.to_owned(),
+        restricted: Settings::of(view)?.deny_by_default,
+        ..VolumeAccess::default()
+    })
 }
 
 /// Restricts a volume that gets the data of a restricted one.

@@ -11,6 +11,7 @@
 
 mod authority;
 pub mod clients;
+pub mod defaults;
 mod enforce;
 mod gate;
 pub mod grants;
@@ -19,6 +20,7 @@ pub mod network;
 pub mod records;
 mod rules;
 mod sockets;
+pub mod tenants;
 #[cfg(test)]
 mod tests;
 

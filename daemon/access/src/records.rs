@@ -27,8 +27,20 @@ impl Record for Settings {
     const TABLE: Table = Table::AccessSettings;
 }
 
+/// The record of a tenant, without its fields.
+#[derive(Serialize, Deserialize)]
+struct AnyTenant;
+
+impl Record for AnyTenant {
+    const TABLE: Table = Table::Tenants;
+}
+
 impl Settings {
     pub(crate) fn of(view: &MetaState) -> Result<Self, MetaError> {
+        // Also if a change of the default has raced with the creation of the first tenant.
+        if view.records::<AnyTenant>(None).next().is_some() {
+            return Ok(Self { deny_by_default: true });
+        }
         Ok(view.record(None, SINGLE)?.unwrap_or_default())
     }
 }
@@ -113,4 +125,12 @@ pub enum Grantee {
     Local,
     /// Connections to the volume's own socket, which belongs to this user.
     Socket(Name),
+}
+
+/// The grants that the new volumes of a pool or a policy get, stored under [`raft_meta::records::name_of`] that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DefaultGrants(pub Vec<Grant>);
+
+impl Record for DefaultGrants {
+    const TABLE: Table = Table::DefaultGrants;
 }

@@ -1,14 +1,20 @@
 //! NBD clients and grants (RFC 0057).
 
 use crate::cluster::Cluster;
-use crate::handler::{Admin, Answer, Routes, done, invalid};
+use crate::commit::transact;
+use crate::handler::{Admin, Answer, Routes, done, found, invalid};
+use crate::pages::PageQuery;
+use crate::paths::Path;
+use crate::tenants;
 use axum::Json;
-use axum::extract::Path;
-use raft_meta::{MetaState, Transaction};
-use xsan_access::{clients, grants};
+use axum::extract::Query;
+use raft_meta::MetaState;
+use raft_meta::options::{Scope, Target};
+use xsan_access::tenants::Tenant;
+use xsan_access::{clients, defaults, grants};
 use xsan_api::{
-    ClientInfo, ClusterAccess, CreateClient, Done, Grant, Grantee, IssuedCertificate, Problem, Role, RotateClient,
-    SetDefaultAccess, VolumeAccess,
+    Caller, ClientInfo, ClusterAccess, CreateClient, DefaultAccess, DefaultGrants, Done, Grant, Grantee,
+    IssuedCertificate, Problem, Role, RotateClient, SetDefaultAccess, VolumeAccess,
 };
 use xsan_cluster::{ClusterError, Facts, Member};
 use xsan_types::VolumeId;
@@ -16,45 +22,66 @@ use xsan_types::VolumeId;
 pub(super) fn routes() -> Routes {
     Routes::new()
         .get("/v1/clients", Role::Admin, "List NBD clients", list_clients)
+        .for_tenants()
+        .get("/v1/clients/{name}", Role::Admin, "Show an NBD client", show_client)
+        .for_tenants()
         .post("/v1/clients", Role::Admin, "Create an NBD client", create_client)
+        .for_tenants()
         .delete("/v1/clients/{name}", Role::Admin, "Delete an NBD client and its grants", delete_client)
+        .for_tenants()
         .post("/v1/clients/{name}/rotate", Role::Admin, "Issue another certificate for a client", rotate)
+        .for_tenants()
         .post("/v1/clients/{name}/retire", Role::Admin, "Revoke all but the newest certificate of a client", retire)
+        .for_tenants()
         .post("/v1/clients/{name}/revoke", Role::Admin, "Revoke all certificates of a client", revoke)
+        .for_tenants()
         .get("/v1/access", Role::Admin, "List the grants of all volumes", list_all)
         .patch("/v1/access", Role::Admin, "Set the access to volumes without grants", set_default)
         // Operators need them for the definition of a guest's disk.
         .get("/v1/volumes/{name}/grants", Role::Operator, "List the grants of a volume", list)
+        .for_tenants()
         .post("/v1/volumes/{name}/grants", Role::Admin, "Add or change a grant", add)
+        .for_tenants()
         .delete("/v1/volumes/{name}/grants", Role::Admin, "Remove a grant", remove)
+        .for_tenants()
         .post("/v1/volumes/{name}/grants/reset", Role::Admin, "Return a volume to the default access", reset)
+        .get(
+            "/v1/default-grants/{scope}/{name}",
+            Role::Operator,
+            "List the default grants of a pool or policy",
+            list_defaults,
+        )
+        .post("/v1/default-grants/{scope}/{name}", Role::Admin, "Add or change a default grant", add_default)
+        .delete("/v1/default-grants/{scope}/{name}", Role::Admin, "Remove a default grant", remove_default)
 }
 
 fn member(cluster: &dyn Cluster) -> Result<&Member, ClusterError> {
     cluster.serving().map_or_else(|| invalid("this process does not serve volumes"), |serving| Ok(serving.member()))
 }
 
-async fn transact<T: Send>(
-    cluster: &dyn Cluster,
-    decide: impl FnMut(&MetaState, &mut Transaction) -> Result<T, ClusterError> + Send,
-) -> Result<T, ClusterError> {
-    member(cluster)?.transact(decide).await
+async fn list_clients(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<Vec<ClientInfo>> {
+    let clients = clients::list(&*admin.current_view().await)?.into_iter().filter(|client| caller.sees(&client.name));
+    Ok(Json(query.page()?.of(clients, |client| &client.name)))
 }
 
-async fn list_clients(admin: Admin) -> Answer<Vec<ClientInfo>> {
-    admin.cluster.catch_up().await;
-    Ok(Json(clients::list(&admin.cluster.view())?))
+async fn show_client(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
+    found(clients::list(&*admin.current_view().await)?.into_iter().find(|client| client.name == name), "client", &name)
 }
 
-async fn create_client(admin: Admin, Json(request): Json<CreateClient>) -> Answer<IssuedCertificate> {
+async fn create_client(admin: Admin, caller: Caller, Json(request): Json<CreateClient>) -> Answer<IssuedCertificate> {
     let cluster = &*admin.cluster;
+    tenants::check_name(&cluster.view(), &caller, &request.name, None)?;
     xsan_access::ensure_authority(member(cluster)?).await?;
     let (id, now) = (cluster.env().random(), cluster.time().millis);
-    Ok(Json(transact(cluster, |view, changes| clients::create(view, changes, &request, id, now)).await?))
+    let created = transact(cluster, |view, changes| {
+        tenants::of(view, &caller)?.iter().try_for_each(|tenant| tenant.admit_client(view, changes))?;
+        clients::create(view, changes, &request, id, now)
+    });
+    Ok(Json(created.await?))
 }
 
 async fn delete_client(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(transact(&*admin.cluster, |view, changes| clients::delete(view, changes, &name)).await)
+    done(transact(&*admin.cluster, |view, changes| clients::delete(view, changes, &name).map(|()| Done {})).await)
 }
 
 async fn rotate(
@@ -74,34 +101,92 @@ async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
     Ok(Json(transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 0)).await?))
 }
 
-async fn list_all(admin: Admin) -> Answer<ClusterAccess> {
-    admin.cluster.catch_up().await;
-    Ok(Json(grants::describe_all(&admin.cluster.view())?))
+async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<ClusterAccess> {
+    let (view, page) = (admin.current_view().await, query.page()?);
+    let volumes = page.volumes(&view.volume_names, &caller).filter(|(name, _)| page.contains(name));
+    Ok(Json(grants::describe_some(&view, volumes.take(page.limit))?))
 }
 
 async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Answer<Done> {
     let changed = transact(&*admin.cluster, |view, changes| {
+        if request.default == DefaultAccess::Allow && view.records::<Tenant>(None).next().is_some() {
+            return invalid(
+                "the default must stay deny while there are tenants, whose clients could open other volumes",
+            );
+        }
         grants::set_default(view, changes, request.default);
-        Ok(())
+        Ok(Done {})
     });
     done(changed.await)
 }
 
 async fn list(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
-    admin.cluster.catch_up().await;
-    Ok(Json(grants::describe(&admin.cluster.view(), &name)?))
+    Ok(Json(grants::describe(&*admin.current_view().await, &name)?))
 }
 
-async fn add(admin: Admin, Path(name): Path<String>, Json(grant): Json<Grant>) -> Answer<VolumeAccess> {
+/// A tenant knows only its own clients, and no user of the hosts.
+fn check_grantee(caller: &Caller, grantee: &Grantee) -> Result<(), ClusterError> {
+    match grantee {
+        Grantee::Client { name } if !caller.sees(name) => Err(clients::unknown(name)),
+        Grantee::Socket { .. } => Ok(xsan_https::guard::refuse_tenant(caller, "create a socket on the hosts")?),
+        _ => Ok(()),
+    }
+}
+
+async fn add(admin: Admin, caller: Caller, Path(name): Path<String>, Json(grant): Json<Grant>) -> Answer<VolumeAccess> {
+    check_grantee(&caller, &grant.grantee)?;
     Ok(Json(transact(&*admin.cluster, |view, changes| grants::add(view, changes, &name, &grant)).await?))
 }
 
-async fn remove(admin: Admin, Path(name): Path<String>, Json(grantee): Json<Grantee>) -> Answer<VolumeAccess> {
-    Ok(Json(transact(&*admin.cluster, |view, changes| grants::remove(view, changes, &name, &grantee)).await?))
+async fn remove(
+    admin: Admin,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(grantee): Json<Grantee>,
+) -> Answer<VolumeAccess> {
+    let removed = transact(&*admin.cluster, |view, changes| {
+        // A tenant may remove any grant of its volume, but must not learn which other clients exist.
+        grants::remove(view, changes, &name, &grantee).or_else(|error| check_grantee(&caller, &grantee).and(Err(error)))
+    });
+    Ok(Json(removed.await?))
 }
 
 async fn reset(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
     Ok(Json(transact(&*admin.cluster, |view, changes| grants::reset(view, changes, &name)).await?))
+}
+
+fn find_target(view: &MetaState, (scope, name): &(Scope, String)) -> Result<Target, ClusterError> {
+    if *scope == Scope::Volume {
+        return invalid("only a pool or a policy has default grants");
+    }
+    crate::options::find_target(view, *scope, name)
+}
+
+async fn list_defaults(admin: Admin, Path(path): Path<(Scope, String)>) -> Answer<DefaultGrants> {
+    let view = admin.current_view().await;
+    Ok(Json(defaults::describe(&view, &find_target(&view, &path)?)?))
+}
+
+async fn add_default(
+    admin: Admin,
+    Path(path): Path<(Scope, String)>,
+    Json(grant): Json<Grant>,
+) -> Answer<DefaultGrants> {
+    let added = transact(&*admin.cluster, |view, changes| {
+        defaults::set(view, changes, &find_target(view, &path)?, &grant.grantee, Some(grant.read_only))
+    });
+    Ok(Json(added.await?))
+}
+
+async fn remove_default(
+    admin: Admin,
+    Path(path): Path<(Scope, String)>,
+    Json(grantee): Json<Grantee>,
+) -> Answer<DefaultGrants> {
+    let removed = transact(&*admin.cluster, |view, changes| {
+        defaults::set(view, changes, &find_target(view, &path)?, &grantee, None)
+    });
+    Ok(Json(removed.await?))
 }
 
 /// Restricts the volume `copy` if `origin` has grants. Call it before `copy` gets any data.
@@ -109,7 +194,7 @@ pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy:
     if !grants::has_grants(&cluster.view(), origin) {
         return Ok(());
     }
-    transact(cluster, |view, changes| grants::restrict_copy(view, changes, copy)).await
+    member(cluster)?.transact(|view, changes| grants::restrict_copy(view, changes, copy)).await
 }
 
 /// Gives the grants of `old` to the volume that replaces it.
@@ -117,7 +202,7 @@ pub(crate) async fn copy_grants(cluster: &dyn Cluster, old: VolumeId, new: Volum
     if ![old, new].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
-    transact(cluster, |view, changes| grants::copy(view, changes, old, new)).await
+    member(cluster)?.transact(|view, changes| grants::copy(view, changes, old, new)).await
 }
 
 /// The notices of health. `own_uris` are the NBD listeners of this process, which in `xsan dev` belong to no node.

@@ -1,26 +1,29 @@
 //! API tokens (RFC 0058).
 
-use crate::handler::{Admin, Answer, Refusal, Routes, done, invalid};
+use crate::commit::{transact, transact_secret};
+use crate::handler::{Admin, Answer, Routes, done, found, invalid};
+use crate::pages::PageQuery;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::Query;
 use xsan_api::text::in_words;
 use xsan_api::{ApiTokenInfo, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done, Role};
+use xsan_cluster::ClusterError;
 use xsan_cluster::clock::ClusterTime;
-use xsan_cluster::{ClusterError, Member};
 use xsan_https::tokens;
 use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
         .get("/v1/whoami", Role::Viewer, "Show the caller's name and role", whoami)
+        .for_tenants()
         .get("/v1/ca", Role::Viewer, "Show the certificate of the cluster's CA", ca)
+        .for_tenants()
         .get("/v1/api-tokens", Role::Admin, "List API tokens", list)
+        .get("/v1/api-tokens/{name}", Role::Admin, "Show an API token", show)
+        .post(xsan_audit::entries::LOGIN_PATH, Role::Viewer, "Log in to the console", whoami)
         .post("/v1/api-tokens", Role::Admin, "Create an API token", create)
         .delete("/v1/api-tokens/{name}", Role::Admin, "Revoke an API token", revoke)
-}
-
-fn member(admin: &Admin) -> Result<&Member, Refusal> {
-    admin.cluster.serving().map_or_else(|| invalid("this process has no metadata"), |serving| Ok(serving.member()))
 }
 
 async fn whoami(caller: Caller) -> Answer<Caller> {
@@ -34,9 +37,16 @@ async fn ca(admin: Admin) -> Answer<ClusterCa> {
     }
 }
 
-async fn list(admin: Admin) -> Answer<Vec<ApiTokenInfo>> {
-    admin.cluster.catch_up().await;
-    Ok(Json(tokens::list(&admin.cluster.view(), admin.cluster.time().latest_millis)?))
+async fn all(admin: &Admin) -> Result<Vec<ApiTokenInfo>, ClusterError> {
+    tokens::list(&*admin.current_view().await, admin.cluster.time().latest_millis)
+}
+
+async fn list(admin: Admin, Query(query): Query<PageQuery>) -> Answer<Vec<ApiTokenInfo>> {
+    Ok(Json(query.page()?.of(all(&admin).await?, |token| &token.name)))
+}
+
+async fn show(admin: Admin, Path(name): Path<String>) -> Answer<ApiTokenInfo> {
+    found(all(&admin).await?.into_iter().find(|token| token.name == name), "api-token", &name)
 }
 
 /// A token starts by the earlier of two clocks and expires by the later one, so that neither can prolong it.
@@ -59,13 +69,17 @@ fn check_lifetime(time: &ClusterTime, seconds: u64) -> Result<(), ClusterError> 
 async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateApiToken>) -> Answer<CreatedApiToken> {
     let time = admin.cluster.time();
     check_lifetime(&time, request.seconds)?;
-    let created =
-        member(&admin)?.transact(|view, changes| tokens::create(view, changes, &request, &caller, time.millis));
+    let created = transact_secret(&*admin.cluster, |view, changes| {
+        if let Some(tenant) = &request.tenant {
+            xsan_access::tenants::find(view, tenant)?.touch(view, changes);
+        }
+        tokens::create(view, changes, &request, &caller, time.millis)
+    });
     Ok(Json(created.await?))
 }
 
 async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    let revoked = member(&admin)?.transact(|view, changes| tokens::revoke(view, changes, &name));
+    let revoked = transact(&*admin.cluster, |view, changes| tokens::revoke(view, changes, &name).map(|()| Done {}));
     done(revoked.await)
 }
 

@@ -14,7 +14,7 @@ use xsan_api::{
     ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin,
     PAGE_MAX, Role,
 };
-use xsan_audit::entries::PROTECTED_HOURS;
+use xsan_audit::entries::{LOGIN_PATH, PROTECTED_HOURS};
 use xsan_audit::{Attempt, history, redact};
 use xsan_cluster::ClusterError;
 use xsan_https::{Rule, Unauthenticated, response};
@@ -36,10 +36,18 @@ fn check_limit(limit: Option<usize>) -> Result<(), ClusterError> {
     }
 }
 
-async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {
+async fn audit(
+    admin: Admin,
+    axum::Extension(rules): axum::Extension<std::sync::Arc<[Rule]>>,
+    Query(query): Query<AuditQuery>,
+) -> Answer<AuditPage> {
     check_limit(query.limit)?;
     let Some(log) = admin.cluster.audit() else { return invalid("this process has no audit log") };
-    Ok(Json(log.page(&query).await))
+    let page = log.page(&query).await;
+    let summary =
+        |request: &String| Some((request.clone(), rules.iter().find(|rule| rule.matches(request))?.summary.to_owned()));
+    let summaries = page.entries.iter().filter_map(|entry| summary(&entry.request)).collect();
+    Ok(Json(AuditPage { summaries, ..page }))
 }
 
 async fn events(admin: Admin, Query(query): Query<EventQuery>) -> Answer<EventPage> {
@@ -52,7 +60,8 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
     let Some(log) = admin.cluster.audit() else { return next.run(request).await };
     let attempt = attempt(&request);
     let known = request.extensions().get::<Caller>().zip(request.extensions().get::<Rule>());
-    if !known.is_some_and(|(caller, rule)| rule.is_change() && caller.role >= rule.role) {
+    if !known.is_some_and(|(caller, rule)| (rule.is_change() || rule.path == LOGIN_PATH) && rule.admit(caller).is_ok())
+    {
         let response = next.run(request).await;
         if let result @ (AuditResult::Denied | AuditResult::Unauthenticated) = result_of(response.status()) {
             log.record_refusal(attempt, result, &error_of(&response, false));
@@ -96,21 +105,21 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
 }
 
 fn too_many_changes(actor: &str) -> ApiError {
-    ApiError {
-        kind: FORBIDDEN.into(),
-        message: format!(
-            "{actor} has used its share of the audit log, which keeps every change by an operator for {PROTECTED_HOURS} hours"
-        ),
-        next_step: Some(
-            "have an admin check its changes with `xsan audit`; then wait, or use another token".to_owned(),
-        ),
-    }
+    let message = format!(
+        "{actor} has used its share of the audit log, which keeps every change by an operator for {PROTECTED_HOURS} hours"
+    );
+    ApiError::of_kind(
+        FORBIDDEN,
+        message,
+        "have an admin check its changes with `xsan audit`; then wait, or use another token",
+    )
 }
 
 /// The volume that a path names. [`observe`] records it if the response carries it as an extension.
 pub(super) fn volume_of(view: &MetaState, path: &str) -> Option<VolumeId> {
     let rest = path.strip_prefix("/v1/volumes/").or_else(|| path.strip_prefix("/v1/options/volume/"))?;
     let name = percent_decode_str(rest.split('/').next()?).decode_utf8_lossy();
+    let name = crate::paths::volume(view, &Caller::local(None), &name).ok()?;
     Some(view.volume_named(&name)?.id)
 }
 

@@ -1,16 +1,21 @@
 //! Requests about backup schedules (RFC 0048).
 
-use super::handler::{Admin, Answer, Refusal, Routes, detached, done, require};
+use super::handler::{Admin, Answer, Refusal, Routes, detached, done, found, require};
+use crate::pages::PageQuery;
+use crate::paths::Path;
+use crate::{commit, jobs};
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::Query;
 use raft_meta::MetaState;
 use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Caller, Done, Role, SetBackupSchedule};
+use xsan_cluster::ClusterError;
 use xsan_scheduler::Scheduler;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
         .get("/v1/backup-schedules", Role::Viewer, "List backup schedules", list)
+        .get("/v1/backup-schedules/{name}", Role::Viewer, "Show a backup schedule", show)
         .post("/v1/backup-schedules/{name}", Role::Admin, "Create or change a backup schedule", set)
         .delete("/v1/backup-schedules/{name}", Role::Admin, "Delete a backup schedule", remove)
         // Every run prunes, so repeated runs would replace all older backups.
@@ -21,17 +26,28 @@ pub(super) fn routes() -> Routes {
 pub(super) fn check_rename(caller: &Caller, view: &MetaState, volume: VolumeId) -> Result<(), Refusal> {
     let is_read =
         view.backup_schedules.values().any(|it| it.running.is_some() && it.settings.volumes.contains(&volume));
-    let role = if is_read { Role::Admin } else { Role::Operator };
-    require(caller, role, "rename a volume while its scheduled backup is running")
+    let role = if is_read || jobs::running(view).any(|(_, job)| job.work.backs_up(volume)) {
+        Role::Admin
+    } else {
+        Role::Operator
+    };
+    require(caller, role, "rename a volume while its backup is running")
 }
 
-fn scheduler(admin: &Admin) -> Result<&Scheduler, Refusal> {
+pub(super) fn scheduler(admin: &Admin) -> Result<&Scheduler, ClusterError> {
     admin.cluster.scheduler().map_or_else(|| super::handler::invalid("this process does not run backups"), Ok)
 }
 
-async fn list(admin: Admin) -> Answer<Vec<BackupScheduleInfo>> {
-    admin.cluster.catch_up().await;
-    Ok(Json(xsan_control::backups::status::infos(&admin.cluster.view(), admin.cluster.time().millis)))
+async fn all(admin: &Admin) -> Vec<BackupScheduleInfo> {
+    xsan_control::backups::status::infos(&*admin.current_view().await, admin.cluster.time().millis)
+}
+
+async fn list(admin: Admin, Query(query): Query<PageQuery>) -> Answer<Vec<BackupScheduleInfo>> {
+    Ok(Json(query.page()?.of(all(&admin).await, |schedule| &schedule.name)))
+}
+
+async fn show(admin: Admin, Path(name): Path<String>) -> Answer<BackupScheduleInfo> {
+    found(all(&admin).await.into_iter().find(|schedule| schedule.name == name), "backup schedule", &name)
 }
 
 async fn set(admin: Admin, Path(name): Path<String>, Json(body): Json<SetBackupSchedule>) -> Answer<BackupScheduleSet> {
@@ -39,9 +55,11 @@ async fn set(admin: Admin, Path(name): Path<String>, Json(body): Json<SetBackupS
 }
 
 async fn run(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> {
+    commit::begin(&*admin.cluster).await?;
     Ok(Json(scheduler(&admin)?.request_run(&name).await?))
 }
 
 async fn remove(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    commit::begin(&*admin.cluster).await?;
     done(scheduler(&admin)?.remove(&name).await)
 }

@@ -85,6 +85,7 @@ async fn rotate(admin: Admin, Json(request): Json<RotateCertificates>) -> Answer
         return invalid("specify either the names of nodes or all nodes");
     }
     let Some(serving) = admin.cluster.serving() else { return invalid(NO_CERTIFICATES) };
+    crate::commit::begin(&*admin.cluster).await?;
     let nodes = serving.member().transact(|view, transaction| request_rotation(view, transaction, &request)).await?;
     describe(&*serving.member().newest_view().await?, nodes)
 }

@@ -2,8 +2,8 @@
 
 use super::handler::{Admin, Answer, Routes, find_device, find_pool, invalid};
 use crate::cluster::Cluster;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
 use raft_meta::format::CLASSES_SINCE;
 use raft_meta::{ClassCommand, Command, MetaState, Name, NodeState};
 use std::time::Duration;

@@ -2,8 +2,8 @@
 
 use super::handler::{Admin, Answer, detached, find_volume, invalid};
 use crate::cluster::Cluster;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
 use raft_meta::Volume;
 use xsan_api::text::counted;
 use xsan_api::{ClientState, FencedClients, ReleaseClients, ReleasedClients};
@@ -34,7 +34,10 @@ pub(super) async fn refuse_mapped_snapshots(
     name: Option<&str>,
 ) -> Result<(), ClusterError> {
     let Some(serving) = cluster.serving() else { return Ok(()) };
-    Box::pin(serving.refuse_mapped_snapshots(volume, name)).await
+    Box::pin(serving.refuse_mapped_snapshots(volume, name)).await.map_err(|error| match error.kind() {
+        xsan_types::ErrorKind::Invalid => error.with_code(xsan_api::ErrorCode::InUse),
+        _ => error,
+    })
 }
 
 /// Describes the connected and disconnected clients of a volume.

@@ -1,21 +1,24 @@
 //! Creates a volume, pool or policy with its settings: in one step if all hosts support that, otherwise in several.
 
 use crate::cluster::Cluster;
+use crate::commit::commit;
 use crate::keys;
 use raft_meta::format::CREATION_SINCE;
-use raft_meta::{Creation, NewObject, Outcome};
+use raft_meta::{Batch, Creation, NewObject, Outcome, Transaction};
+use serde::Serialize;
 use xsan_cluster::error::ClusterError;
 
-pub(super) async fn create(cluster: &dyn Cluster, creation: &Creation) -> Result<Outcome, ClusterError> {
-    if creation.is_one_step() {
-        return cluster.propose(creation.first_step()).await;
-    }
-    if is_atomic(cluster, creation).await? {
-        // The version is raised first, because a refused command stays in the log without raising it.
-        if let Some(raise) = cluster.view().raise_command(CREATION_SINCE) {
-            cluster.propose(raise).await?;
-        }
-        return cluster.propose(creation.clone().into()).await;
+/// Creates the object together with `records`. A repetition of the request gets `response`.
+pub(super) async fn create_with(
+    cluster: &dyn Cluster,
+    creation: &Creation,
+    records: Transaction,
+    response: &(impl Serialize + Sync),
+) -> Result<Outcome, ClusterError> {
+    let needs_batch = !records.is_empty() || matches!(creation.object, NewObject::Clone { .. });
+    if creation.is_one_step() || needs_batch || is_atomic(cluster, creation).await? {
+        let command = if creation.is_one_step() { creation.first_step() } else { creation.clone().into() };
+        return commit(cluster, Batch::from_iter([command, records.into()]), response).await;
     }
     let created = cluster.propose(creation.first_step()).await?;
     for step in creation.further_steps(&cluster.view(), &created) {

@@ -1,14 +1,17 @@
 //! Adding, replacing and removing devices.
 
-use super::classes;
-use super::give_up::{self, LossQuery, check_fit, check_version, give_up, is_unusable, remove_lost};
+use super::give_up::{self, LossQuery, check_fit, check_version, finish_removal, give_up, is_unusable};
 use super::handler::{Admin, Answer, Routes, detached, find_device, invalid};
+use super::{classes, commit, jobs};
+use crate::disks::AddDisk;
+use crate::nodes::find_node;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::{Path, Query};
+use axum::extract::Query;
 use raft_meta::{ClassCommand, Command, MetaError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_api::{AddDevice, AddedDevice, RemoveDevice, RemovedDevice, Role};
+use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, Role, Started};
 use xsan_cluster::error::ClusterError;
 use xsan_control::headroom;
 use xsan_control::survival::{AtRisk, failed_device};
@@ -16,15 +19,17 @@ use xsan_placement::DeviceState;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .post("/v1/devices", Role::Admin, "Add or replace a disk of this host", add_device)
+        .post("/v1/devices", Role::Admin, "Add or replace a disk", add_device)
         .delete("/v1/devices/{id}", Role::Admin, "Remove a device", remove_device)
+        .post("/v1/devices/{id}/removal", Role::Admin, "Start a job that evacuates and removes a device", start_removal)
         .get("/v1/devices/{id}/data-loss", Role::Viewer, "List the volumes that depend on a device", data_loss)
 }
 
 async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<AddedDevice> {
+    let node = request.node.as_deref().map(|name| find_node(&admin, name)).transpose()?.or(admin.cluster.own_node());
     let replaced = request.replaces.as_deref().map(|id| find_device(&admin, id)).transpose()?;
     if let Some(replaced) = replaced {
-        if let Some(node) = admin.cluster.own_node() {
+        if let Some(node) = node {
             headroom::check_replacement(&admin.cluster.view(), replaced, node)?;
         }
         // Before the new device changes the map, which has all volumes checked again.
@@ -33,7 +38,7 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
     let (cluster, before) = (Arc::clone(&admin.cluster), admin.cluster.view());
     let class = request.class.as_deref().map(classes::of_device).transpose()?;
     if class.is_some() {
-        if cluster.own_node().is_some_and(|node| before.is_witness(node)) {
+        if node.is_some_and(|node| before.is_witness(node)) {
             return invalid(raft_meta::WitnessError::HoldsNoData.to_string());
         }
         classes::enable(&*cluster).await?;
@@ -41,10 +46,8 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
     // Pools may depend on the class of the old disk.
     let class = class.or_else(|| before.class_of(replaced.filter(|_| before.uses_classes())?));
     let add = async move {
-        let device = match request.accept_data_loss {
-            true => cluster.add_device_or_copy(request.path).await?,
-            false => cluster.add_device(request.path).await?,
-        };
+        let disk = AddDisk { path: request.path, accepts_copy: request.accept_data_loss };
+        let device = disk.run_on(&*cluster, node).await?;
         if let Some(class) = class.filter(|class| !before.is_in_class(device, Some(class))) {
             // A known device has data, so a change of its class needs a plan.
             let command = ClassCommand::SetDevices([device].into(), class.clone());
@@ -59,6 +62,7 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
         }
         Ok(Json(device))
     };
+    commit::begin(&*admin.cluster).await?;
     let Json(device) = detached(admin.clone(), add).await?;
     if replaced == Some(device) {
         let text = format!("that disk is device {device} itself; it is back online and nothing was replaced");
@@ -140,11 +144,20 @@ async fn remove_device(
             admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
         }
     }
-    // A lost device stays listed only to show the progress of its rebuild.
-    let view = admin.cluster.view();
-    let is_rebuilt = |pool| view.is_on(pool, device) && headroom::misfit(&view, pool).is_none();
-    if view.is_given_up(device) && !view.pools.values().any(is_rebuilt) && remove_lost(&admin, device).await? {
-        return Ok(Json(RemovedDevice::Removed));
+    Ok(Json(if finish_removal(&admin, device).await? { RemovedDevice::Removed } else { RemovedDevice::Leaving }))
+}
+
+async fn start_removal(
+    admin: Admin,
+    caller: Caller,
+    Path(id): Path<String>,
+    query: Query<RemoveQuery>,
+    request: Json<RemoveDevice>,
+) -> Answer<Started> {
+    let device = find_device(&admin, &id)?;
+    if remove_device(admin.clone(), Path(id), query, request).await?.0 == RemovedDevice::Removed {
+        return Ok(Json(Started::default()));
     }
-    Ok(Json(RemovedDevice::Leaving))
+    let work = jobs::Work::RemoveDevice { device };
+    Ok(Json(jobs::track(&*admin.cluster, &caller, work, &device.to_string(), Vec::new()).await?))
 }

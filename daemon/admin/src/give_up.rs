@@ -80,6 +80,13 @@ pub(super) async fn give_up(
     Ok(())
 }
 
+/// Removes a device if it was given up and no rebuild of it is running. Until then it stays listed, to show the progress.
+pub(super) async fn finish_removal(admin: &Admin, device: DeviceId) -> Result<bool, ClusterError> {
+    let view = admin.cluster.view();
+    let is_rebuilt = |pool| view.is_on(pool, device) && headroom::misfit(&view, pool).is_none();
+    Ok(view.is_given_up(device) && !view.pools.values().any(is_rebuilt) && remove_lost(admin, device).await?)
+}
+
 /// Removes a device that was given up, whether or not tables and journal sets name it. Below [`GIVE_UP_SINCE`], it returns false
 /// until they no longer do.
 pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<bool, ClusterError> {

@@ -1,6 +1,7 @@
 //! What all request handlers share: responses, errors, and lookups by name.
 
 use crate::cluster::Cluster;
+use crate::commit::{Conditions, commit};
 use axum::Json;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -8,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use raft_meta::{MetaError, MetaState, Name, Pool, Volume};
 use std::convert::Infallible;
 use std::sync::Arc;
-use xsan_api::{ApiError, Caller, Done, Role, kind_name};
+use xsan_api::{ApiError, Caller, Done, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_https::routes::Argument;
 use xsan_https::{Unauthenticated, guard, response};
@@ -23,6 +24,19 @@ pub struct Admin {
     pub nbd: Arc<Vec<String>>,
 }
 
+impl Admin {
+    /// The metadata with every acknowledged change, if there is a quorum.
+    pub(super) async fn current_view(&self) -> Arc<MetaState> {
+        self.cluster.catch_up().await;
+        self.cluster.view()
+    }
+
+    /// Completes a request that is one command and returns no data.
+    pub(super) async fn apply(&self, command: raft_meta::Command) -> Answer<Done> {
+        done(commit(&*self.cluster, command, &Done {}).await)
+    }
+}
+
 /// The routes of a resource.
 pub(super) type Routes = xsan_https::Routes<Admin>;
 
@@ -34,12 +48,7 @@ pub(super) struct Refusal(ApiError);
 
 impl<E: Into<ClusterError>> From<E> for Refusal {
     fn from(error: E) -> Self {
-        let error: ClusterError = error.into();
-        Self(ApiError {
-            kind: kind_name(error.kind()).into(),
-            message: error.to_string(),
-            next_step: error.next_step(),
-        })
+        Self(ApiError::from(error.into()))
     }
 }
 
@@ -96,6 +105,7 @@ pub(super) async fn detached<T: Send + 'static>(
     change: impl Future<Output = Answer<T>> + Send + 'static,
 ) -> Answer<T> {
     let (sender, outcome) = tokio::sync::oneshot::channel();
+    let change = Conditions::current().apply_to(Box::pin(change));
     drop(admin.cluster.env().spawn("admin-change", async move {
         let _ = sender.send(change.await);
     }));
@@ -112,6 +122,17 @@ pub(super) fn find_pool<'a>(view: &'a MetaState, name: &str) -> Result<&'a Pool,
     let pool = view.pool_named(name).ok_or_else(|| ClusterError::NoPool(name.to_owned()))?;
     view.refuse_index_pool(pool.id)?;
     Ok(pool)
+}
+
+/// The pool named `default`, or else the oldest with redundancy, or else the oldest.
+pub(super) fn default_pool(view: &MetaState) -> Option<&Pool> {
+    let redundant = || view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
+    view.pool_named("default").or_else(redundant).or_else(|| view.pools.values().next())
+}
+
+/// The item of a list, or an error that names the `noun`.
+pub(super) fn found<T>(item: Option<T>, noun: &str, name: &str) -> Answer<T> {
+    Ok(Json(item.ok_or_else(|| ApiError::not_found(noun, name))?))
 }
 
 pub(super) fn find_device(admin: &Admin, id: &str) -> Result<xsan_types::DeviceId, ClusterError> {

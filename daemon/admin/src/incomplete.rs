@@ -1,8 +1,8 @@
 //! The mark of incomplete volumes (RFC 0049).
 
-use super::handler::{Admin, Answer, Routes, done, find_volume, invalid};
+use super::handler::{Admin, Answer, Routes, find_volume, invalid};
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
 use raft_meta::format::INCOMPLETE_SINCE;
 use raft_meta::{Incomplete, IncompleteCommand, MetaState};
 use xsan_api::{Done, MarkComplete, MarkIncomplete, Role};
@@ -52,18 +52,20 @@ fn expect_writer(admin: &Admin, token: u64, process: Option<&str>) {
 async fn mark(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkIncomplete>) -> Answer<Done> {
     let (volume, replaces) = (find_volume(&admin.cluster.view(), &name)?.id, request.replaces);
     let Some(mark) = supported(&admin, Some(request)).await? else { return Ok(Json(Done {})) };
-    done(admin.cluster.propose(IncompleteCommand::Mark { volume, mark, replaces }.into()).await)
+    admin.apply(IncompleteCommand::Mark { volume, mark, replaces }.into()).await
 }
 
 async fn clear(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkComplete>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     // A status that has read the metadata before this change may ask for the writer after it has exited.
     expect_writer(&admin, request.token, None);
-    done(admin.cluster.propose(IncompleteCommand::Clear { volume, token: request.token }.into()).await)
+    admin.apply(IncompleteCommand::Clear { volume, token: request.token }.into()).await
 }
 
 /// Refuses an operation on an incomplete volume.
 pub(super) fn refuse(view: &MetaState, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
     let Some(Incomplete { operation, .. }) = view.incomplete(volume) else { return Ok(()) };
-    invalid(format!("volume {name} is incomplete: its {operation} has not finished; see `xsan volume stat {name}`"))
+    let message =
+        format!("volume {name} is incomplete: its {operation} has not finished; see `xsan volume stat {name}`");
+    Err(ClusterError::Invalid(message).with_code(xsan_api::ErrorCode::Incomplete))
 }

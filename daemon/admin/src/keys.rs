@@ -2,8 +2,8 @@
 
 use crate::cluster::Cluster;
 use crate::handler::{Admin, Answer, Routes, done, find_volume};
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
 use raft_meta::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Volume};
 use std::sync::Arc;
@@ -37,6 +37,22 @@ async fn check(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
 async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
     let to = request.key_id.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
     Ok(Json(keyring(&*admin.cluster)?.rotate(to).await?))
+}
+
+/// The volumes whose own live data is encrypted, while plain data stays until somebody acts.
+pub(super) fn waiting_conversions(volumes: &[xsan_api::VolumeInfo]) -> Option<xsan_api::Problem> {
+    let waiting = volumes.iter().filter(|volume| volume.encryption.plain_bytes == Some(0));
+    let (names, reasons): (Vec<&str>, Vec<_>) =
+        waiting.filter_map(|it| Some((it.name.as_str(), it.encryption.waits_for.as_ref()?))).unzip();
+    let (first, message) =
+        (names.first()?, format!("encryption is required, but not complete for {}", xsan_api::text::names(&names)));
+    Some(xsan_api::Problem::new(
+        "ENCRYPTION_WAITS",
+        "info",
+        first,
+        message,
+        format!("volume {first}: {}", reasons.first()?),
+    ))
 }
 
 /// Whether changes turn encryption on.

@@ -2,20 +2,27 @@
 
 use super::give_up::{self, LossQuery, check_version, give_up, remove_lost};
 use super::handler::{Admin, Answer, Routes, detached, done, invalid, require};
+use crate::paths::Path;
+use crate::{commit, jobs};
 use axum::Json;
-use axum::extract::{Path, Query};
+use axum::extract::Query;
 use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{
-    Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, RemovedNode, RenameNode, Role, StopNode, TokenInfo,
+    ApiError, Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, RemovedNode, RenameNode, Role, Started,
+    StopNode, TokenInfo,
 };
+use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_control::headroom;
 use xsan_control::survival::{self, AtRisk, failed_device};
 use xsan_placement::DeviceState;
-use xsan_types::{DeviceId, NodeId};
+use xsan_types::{DeviceId, ErrorKind, NodeId};
+
+/// Maintenance suspends the rebuild of a node.
+const OPERATOR_MAINTENANCE_DAYS_MAX: u32 = 7;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -32,6 +39,7 @@ pub(super) fn routes() -> Routes {
 }
 
 async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<JoinToken> {
+    commit::begin(&*admin.cluster).await?;
     let token = admin.cluster.join_token(Duration::from_secs(request.seconds), request.uses).await?;
     Ok(Json(JoinToken { token }))
 }
@@ -47,8 +55,11 @@ async fn list_tokens(admin: Admin) -> Answer<Vec<TokenInfo>> {
     Ok(Json(tokens.collect()))
 }
 
-async fn revoke_token(admin: Admin, Path(number): Path<u64>) -> Answer<Done> {
-    done(admin.cluster.propose(Command::RevokeToken { number }).await)
+async fn revoke_token(admin: Admin, Path(text): Path<String>) -> Answer<Done> {
+    let number = text.parse().ok().filter(|number| admin.cluster.view().hosts.tokens.contains_key(number));
+    let message = format!("join token {text:?} is unknown or was revoked");
+    let number = number.ok_or_else(|| ApiError::new(ErrorKind::NotFound, message, "see `xsan cluster token list`"))?;
+    admin.apply(Command::RevokeToken { number }).await
 }
 
 pub(super) fn find_node(admin: &Admin, name: &str) -> Result<NodeId, ClusterError> {
@@ -58,7 +69,7 @@ pub(super) fn find_node(admin: &Admin, name: &str) -> Result<NodeId, ClusterErro
 async fn rename_node(admin: Admin, Path(name): Path<String>, Json(request): Json<RenameNode>) -> Answer<Done> {
     let node = find_node(&admin, &name)?;
     let name: Name = request.name.parse()?;
-    done(admin.cluster.propose(Command::RenameNode { node, name }).await)
+    admin.apply(Command::RenameNode { node, name }).await
 }
 
 /// The devices of a node that tables or journal sets name. Those of the witness may have stand-ins, which nothing names.
@@ -112,7 +123,7 @@ async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query
             };
         }
     }
-    admin.cluster.propose(Command::SetNodeState { node, state: NodeState::Removed }).await?;
+    commit::commit(&*admin.cluster, Command::SetNodeState { node, state: NodeState::Removed }, &Done {}).await?;
     Ok(Json(RemovedNode::default()))
 }
 
@@ -121,36 +132,53 @@ async fn drain_node(
     caller: Caller,
     Path(name): Path<String>,
     Json(request): Json<DrainNode>,
-) -> Answer<Done> {
+) -> Answer<Started> {
     // It also cancels the removal of the node's disks, which the metadata does not distinguish from a drain.
     if request.cancel {
         require(&caller, Role::Admin, "cancel a drain")?;
     }
     let node = find_node(&admin, &name)?;
-    let devices: BTreeSet<DeviceId> = admin.cluster.view().devices_of(node).map(|device| device.id).collect();
-    if !request.cancel {
-        if admin.cluster.view().is_witness(node) {
-            return invalid(format!(
-                "node {name} is a witness, which needs no drain: stop it while both hosts are healthy, and run `xsan node remove {name}`"
-            ));
+    let (view, state) = (admin.cluster.view(), if request.cancel { DeviceState::In } else { DeviceState::Out });
+    let commands: Vec<_> = view.devices_of(node).map(|it| Command::SetDeviceState { device: it.id, state }).collect();
+    if request.cancel {
+        for command in commands {
+            admin.cluster.propose(command).await?;
         }
-        let facts = admin.cluster.facts().await;
-        headroom::check_without(&facts, &devices)?;
-        failed_device::check_drain(&facts, &devices)?;
+        return Ok(Json(Started::default()));
     }
-    let state = if request.cancel { DeviceState::In } else { DeviceState::Out };
-    for device in devices {
-        admin.cluster.propose(Command::SetDeviceState { device, state }).await?;
-    }
-    Ok(Json(Done {}))
+    check_drain(&admin.cluster.facts().await, node, &name)?;
+    Ok(Json(jobs::track(&*admin.cluster, &caller, jobs::Work::Drain { node }, &name, commands).await?))
 }
 
-async fn set_maintenance(admin: Admin, Path(name): Path<String>, Json(request): Json<Maintenance>) -> Answer<Done> {
+pub(super) fn check_drain(facts: &Facts, node: NodeId, name: &str) -> Result<(), ClusterError> {
+    if facts.view.is_witness(node) {
+        return invalid(format!(
+            "node {name} is a witness, which needs no drain: stop it while both hosts are healthy, and run `xsan node remove {name}`"
+        ));
+    }
+    let devices = facts.view.devices_of(node).map(|device| device.id).collect();
+    headroom::check_without(facts, &devices)?;
+    failed_device::check_drain(facts, &devices)
+}
+
+async fn set_maintenance(
+    admin: Admin,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<Maintenance>,
+) -> Answer<Done> {
+    if request.seconds > OPERATOR_MAINTENANCE_DAYS_MAX * 86_400 {
+        require(
+            &caller,
+            Role::Admin,
+            &format!("begin maintenance for more than {OPERATOR_MAINTENANCE_DAYS_MAX} days"),
+        )?;
+    }
     let (node, seconds) = (find_node(&admin, &name)?, request.seconds);
     if seconds > 0 {
         await_restart_check(&admin, node).await;
     }
-    done(admin.cluster.propose(Command::SetMaintenance { node, seconds }).await)
+    admin.apply(Command::SetMaintenance { node, seconds }).await
 }
 
 /// Waits until the status has a restart check of `node` that began after this call, so that an old one cannot approve a restart.

@@ -2,8 +2,8 @@
 
 use super::handler::{Admin, Answer, Routes, find_policy, find_pool, find_volume, invalid, require};
 use crate::cluster::Cluster;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
 use raft_meta::options::{
     BURST, Changes, Definition, Kind, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, SHARED, Scope, Tag, Target,
 };
@@ -19,7 +19,7 @@ pub(super) fn routes() -> Routes {
         .patch("/v1/options/{scope}/{name}", Role::Operator, "Change the options of a volume, pool or policy", change)
 }
 
-fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<Target, ClusterError> {
+pub(super) fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<Target, ClusterError> {
     Ok(match scope {
         Scope::Volume => Target::Volume(find_volume(view, name)?.id),
         Scope::Pool => Target::Pool(find_pool(view, name)?.id),
@@ -55,7 +55,7 @@ async fn change(
     if scope != Scope::Volume {
         require(&caller, Role::Admin, "change a pool or a policy")?;
     }
-    let target = find_target(&view, scope, &path.1)?;
+    let target = find_target(&view, scope, &path.0.1)?;
     let mut changes = Changes::new();
     for (name, value) in request {
         let Some(tag) = scope.options().find(|option| option.name == name).map(|option| option.tag) else {

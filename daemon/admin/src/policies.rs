@@ -1,9 +1,11 @@
 //! Storage policies (RFC 0019) and IOPS reservations (RFC 0022).
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, invalid};
+use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, found, invalid};
 use super::{creation, options};
+use crate::pages::PageQuery;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::Query;
 use raft_meta::options::{
     ACK, BURST, COMPRESS, Changes, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, POLICY_ENCRYPT, POOL, Target, changed_terms,
 };
@@ -18,6 +20,7 @@ const RESERVABLE_MAX: u64 = 1_000_000_000;
 pub(super) fn routes() -> Routes {
     Routes::new()
         .get("/v1/policies", Role::Viewer, "List policies", list)
+        .get("/v1/policies/{name}", Role::Viewer, "Show a policy", show)
         .post("/v1/policies", Role::Admin, "Create a policy", create)
         .patch("/v1/policies/{name}", Role::Admin, "Change a policy", change)
         .delete("/v1/policies/{name}", Role::Admin, "Delete a policy", delete)
@@ -60,8 +63,16 @@ fn changes_of(view: &MetaState, request: PolicyTerms) -> Result<Changes, Cluster
     numbers.into_iter().filter_map(number).chain(words).collect()
 }
 
-async fn list(admin: Admin) -> Answer<Vec<PolicyInfo>> {
-    Ok(Json(infos(&admin.cluster.view())))
+async fn list(admin: Admin, Query(query): Query<PageQuery>) -> Answer<Vec<PolicyInfo>> {
+    Ok(Json(query.page()?.of(infos(&admin.cluster.view()), |policy| &policy.name)))
+}
+
+fn named(view: &MetaState, name: &str) -> Answer<PolicyInfo> {
+    found(infos(view).into_iter().find(|policy| policy.name == name), "policy", name)
+}
+
+async fn show(admin: Admin, Path(name): Path<String>) -> Answer<PolicyInfo> {
+    named(&*admin.current_view().await, &name)
 }
 
 pub(super) fn infos(view: &MetaState) -> Vec<PolicyInfo> {
@@ -79,7 +90,7 @@ pub(super) fn infos(view: &MetaState) -> Vec<PolicyInfo> {
     view.policies.named.keys().map(info).collect()
 }
 
-async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Done> {
+async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<PolicyInfo> {
     let (view, name) = (admin.cluster.view(), request.name.parse::<Name>()?);
     let mut changes = changes_of(&view, request.terms)?;
     options::complete_limits(&view, &Target::Policy(name.clone()), &mut changes)?;
@@ -88,7 +99,12 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Done>
     changes.retain(|tag, value| *tag == POLICY_ENCRYPT && value.is_some());
     options::check_supported(&*admin.cluster, &changes).await?;
     let new = Creation { name, object: NewObject::Policy(terms), options: changes };
-    detached(admin.clone(), async move { done(creation::create(&*admin.cluster, &new).await) }).await
+    let response = named(&crate::commit::preview(&view, &new.clone().into())?, &request.name)?;
+    detached(admin.clone(), async move {
+        creation::create_with(&*admin.cluster, &new, raft_meta::Transaction::default(), &response.0).await?;
+        Ok(response)
+    })
+    .await
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<PolicyTerms>) -> Answer<Done> {
@@ -98,7 +114,9 @@ async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<Poli
 }
 
 async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.propose(PolicyCommand::Delete { name: name.parse()? }.into()).await)
+    let uses = |tenant: &xsan_access::tenants::Tenant| tenant.policy.as_ref().is_some_and(|it| it.as_str() == name);
+    crate::tenants::refuse_used(&admin.cluster.view(), &format!("policy {name}"), uses)?;
+    admin.apply(PolicyCommand::Delete { name: name.parse()? }.into()).await
 }
 
 async fn reservable(admin: Admin) -> Answer<Reservable> {
@@ -109,7 +127,7 @@ async fn set_reservable(admin: Admin, Json(request): Json<SetReservable>) -> Ans
     if request.iops > RESERVABLE_MAX {
         return invalid(format!("the reservable IOPS must be at most {RESERVABLE_MAX}"));
     }
-    done(admin.cluster.propose(PolicyCommand::SetReservable { iops: request.iops }.into()).await)
+    admin.apply(PolicyCommand::SetReservable { iops: request.iops }.into()).await
 }
 
 async fn set_of_pool(admin: Admin, Path(name): Path<String>, Json(request): Json<SetPolicy>) -> Answer<Done> {
@@ -122,11 +140,11 @@ async fn set_of_pool(admin: Admin, Path(name): Path<String>, Json(request): Json
             "the policy places its volumes in pool {other}; assign it to individual volumes, not to pool {name}"
         ));
     }
-    done(admin.cluster.propose(PolicyCommand::OfPool { pool, policy }.into()).await)
+    admin.apply(PolicyCommand::OfPool { pool, policy }.into()).await
 }
 
 async fn set_of_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<SetPolicy>) -> Answer<Done> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     let policy = request.policy.as_deref().map(str::parse).transpose()?;
-    done(admin.cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await)
+    admin.apply(PolicyCommand::OfVolume { volume, policy }.into()).await
 }

@@ -3,14 +3,15 @@
 use super::handler::{Admin, Answer, Routes, detached, done, find_pool, invalid, unavailable};
 use super::{classes, creation, options, reserve};
 use crate::cluster::Cluster;
+use crate::commit::{commit, preview};
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
 use raft_meta::format::ABSENCE_SINCE;
 use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, REBUILD_RESERVE, Target, UNPROTECTED_WRITES};
 use raft_meta::{AckPolicy, Classes, Command, Creation, MetaError, MetaState, Name, NewObject, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{ChangePool, CreatePool, CreatedPool, Done, Role};
+use xsan_api::{ChangePool, CreatePool, Done, ErrorCode, PoolSummary, Role};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::member::supported_version;
 use xsan_placement::{FailureDomain, PlacementError};
@@ -38,7 +39,7 @@ fn changes_of(request: ChangePool) -> Result<Changes, ClusterError> {
     values.into_iter().filter(|(_, value)| value.is_some()).map(|(tag, value)| options::checked(tag, value)).collect()
 }
 
-async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<CreatedPool> {
+async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<PoolSummary> {
     let CreatePool { name, scheme, failure_domain, on_full, unprotected_writes, rebuild_after_seconds, .. } = request;
     if failure_domain == Some(FailureDomain::Device) {
         // A lost host would take several shards of a segment with it.
@@ -56,9 +57,13 @@ async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<Created
     changes.retain(|tag, value| value.is_some() || *tag == REBUILD_AFTER);
     detached(admin.clone(), async move {
         create_with_options(&*admin.cluster, &name, scheme, failure_domain, classes, changes).await?;
-        Ok(Json(CreatedPool { name }))
+        Ok(Json(summary(&admin.cluster.view(), &name)?))
     })
     .await
+}
+
+fn summary(view: &MetaState, name: &str) -> Result<PoolSummary, ClusterError> {
+    Ok(crate::objects::pool(view, find_pool(view, name)?))
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangePool>) -> Answer<Done> {
@@ -142,14 +147,19 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
     let (env, began) = (cluster.env(), cluster.env().now());
     loop {
         let joining = joining_nodes(&cluster.view());
-        let error = match creation::create(cluster, pool).await {
+        let created = async {
+            let response = summary(&preview(&cluster.view(), &pool.clone().into())?, pool.name.as_str())?;
+            creation::create_with(cluster, pool, raft_meta::Transaction::default(), &response).await
+        };
+        let error = match created.await {
             Err(error) if missing_domains(&error).is_some_and(|missing| missing <= joining.len()) => error,
             Err(error) if missing_domains(&error).is_some() && cluster.view().witness().is_some() => {
                 return Err(ClusterError::Refused {
                     kind: error.kind(),
                     message: format!("{error}; the witness does not count, because it holds no pool data"),
                     next_step: format!("run `{}`", first_pool_command(&cluster.view())),
-                });
+                }
+                .with_code(ErrorCode::DoesNotFit));
             }
             outcome => return outcome.map(drop),
         };
@@ -198,7 +208,7 @@ pub async fn delete_pool(cluster: &dyn Cluster, name: &str) -> Result<(), Cluste
     if let Some(volume) = view.volumes_in(pool).next() {
         return Err(ClusterError::PoolHasTrash { pool: name.to_owned(), volume: volume.name.to_string() });
     }
-    cluster.propose(Command::DeletePool { pool }).await?;
+    commit(cluster, Command::DeletePool { pool }, &Done {}).await?;
     cluster.follow_pools().await
 }
 

@@ -1,8 +1,9 @@
 //! Damaged volumes: lost ranges, the suspect mark, and salvage (RFC 0036).
 
-use super::handler::{Admin, Answer, Routes, done, find_volume, invalid, unavailable};
+use super::handler::{Admin, Answer, Routes, find_volume, invalid, unavailable};
 use crate::cluster::Cluster;
-use axum::extract::{Path, Query};
+use crate::paths::Path;
+use axum::extract::Query;
 use axum::{Extension, Json};
 use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
@@ -127,7 +128,7 @@ async fn clear_suspect(admin: Admin, Path(name): Path<String>, Query(query): Que
         let text = format!("this would discard the newer data of volume {name}: {}", salvage_first(&name));
         return invalid(text);
     }
-    done(admin.cluster.propose(Command::Safeguard(SafeguardCommand::ClearSuspect { volume })).await)
+    admin.apply(Command::Safeguard(SafeguardCommand::ClearSuspect { volume })).await
 }
 
 async fn status(admin: Admin, running: Extension<Running>, Path(name): Path<String>) -> Answer<SalvageStatus> {

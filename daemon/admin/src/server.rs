@@ -89,13 +89,22 @@ pub fn openapi() -> Value {
     xsan_https::openapi::document(&routes())
 }
 
-async fn serve_openapi(_: Admin) -> Answer<Value> {
-    Ok(Json(openapi()))
+async fn serve_openapi(_: Admin) -> Answer<serde_json::Map<String, Value>> {
+    Ok(Json(serde_json::from_value(openapi()).unwrap_or_default()))
 }
 
 fn routes() -> Routes {
     Routes::new()
         .get("/v1/openapi.json", Role::Viewer, "Show the OpenAPI document", serve_openapi)
+        .for_tenants()
+        .merge(crate::objects::routes())
+        .merge(crate::labels::routes())
+        .merge(crate::tenants::routes())
+        .merge(crate::repositories::routes())
+        .merge(crate::job_routes::routes())
+        .merge(crate::disks::routes())
+        .merge(crate::locations::routes())
+        .merge(crate::os::routes())
         .merge(status::routes())
         .merge(nodes::routes())
         .merge(devices::routes())
@@ -122,7 +131,11 @@ fn routes() -> Routes {
 
 fn router(admin: Admin) -> Router {
     let router = routes().into_router(
-        |permitted| permitted.route_layer(from_fn_with_state(admin.clone(), catch_up)),
+        |permitted| {
+            permitted
+                .route_layer(from_fn_with_state(admin.clone(), crate::idempotency::apply))
+                .route_layer(from_fn_with_state(admin.clone(), catch_up))
+        },
         |all| all.route_layer(from_fn_with_state(admin.clone(), audit::observe)),
     );
     router.with_state(admin)
@@ -133,12 +146,14 @@ fn router(admin: Admin) -> Router {
 async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
     let (rule, caller) = (request.extensions().get::<Rule>(), request.extensions().get::<Caller>());
     let is_change = rule.is_some_and(Rule::is_change);
+    // An ID is resolved before the handler runs.
+    let has_id = ["/id:", "/id%3"].iter().any(|start| request.uri().path().contains(start));
     let mut is_stale = false;
     if caller.is_some_and(|caller| caller.token.is_some()) && rule.is_some_and(|rule| rule.role > Role::Viewer) {
         if let Err(error) = confirm_token(&admin, request.headers()).await {
             return response::error(error);
         }
-    } else if request.method() != Method::GET || request.headers().contains_key(CONFIRM_HEADER) {
+    } else if request.method() != Method::GET || request.headers().contains_key(CONFIRM_HEADER) || has_id {
         is_stale = !admin.cluster.catch_up().await;
     }
     if !is_change {

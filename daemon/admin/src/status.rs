@@ -1,15 +1,19 @@
 //! Requests about the cluster as a whole: status, events, what-if and background jobs.
 
-use super::handler::{Admin, Answer, Routes, done};
+use super::handler::{Admin, Answer, Routes};
 use super::nodes::find_node;
 use crate::cluster::Cluster;
+use crate::commit::transact;
+use crate::jobs;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::{Path, Query};
+use axum::extract::Query;
 use raft_meta::{Command, Job};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, Role, ScrubStarted, WhatIf};
+use xsan_cluster::maps::node_name;
 use xsan_control::status::{self, Observation};
 use xsan_control::what_if::outlook;
 use xsan_env::blocking::Queue;
@@ -39,15 +43,18 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts,
     }
     let observation = Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) };
     let mut status = status::cluster_status(&observation);
+    status.jobs.extend(jobs::transfers(&facts.view));
+    status.problems.splice(..0, crate::keys::waiting_conversions(&status.volumes));
     status.problems.splice(..0, crate::access::notices(facts, nbd));
     status.problems.splice(..0, crate::snapshots::locks::prolonged(cluster));
     status.problems.splice(..0, xsan_control::health::clocks::retention(&facts.view, &time));
     status
 }
 
-async fn status(admin: Admin) -> Answer<ClusterStatus> {
+async fn status(admin: Admin, caller: xsan_api::Caller) -> Answer<ClusterStatus> {
     let mut status = cluster_status(&*admin.cluster, &admin.nbd).await;
     check_key_sources(&*admin.cluster, &mut status).await;
+    status.volumes.iter_mut().for_each(|volume| crate::visibility::volume(&caller, volume));
     Ok(Json(status))
 }
 
@@ -59,6 +66,8 @@ pub(super) async fn check_key_sources(cluster: &dyn Cluster, status: &mut Cluste
         return;
     }
     // The worst problems come last.
+    let (infos, warnings): (Vec<_>, Vec<_>) = warnings.into_iter().partition(|problem| problem.severity == "info");
+    status.problems.splice(..0, infos);
     let at = status.problems.iter().take_while(|problem| problem.severity != "error").count();
     status.problems.splice(at..at, warnings);
     status::apply_problems(status);
@@ -88,6 +97,7 @@ async fn what_if(admin: Admin, Json(request): Json<WhatIf>) -> Answer<Outlook> {
 }
 
 async fn start_scrub(admin: Admin, caller: xsan_api::Caller) -> Answer<ScrubStarted> {
+    let before = admin.cluster.facts_of(&|_| None).await;
     let silent = admin.cluster.scrub().await;
     // Reading a bucket can cost money.
     let reads_all = caller.role == Role::Admin;
@@ -97,9 +107,20 @@ async fn start_scrub(admin: Admin, caller: xsan_api::Caller) -> Answer<ScrubStar
     {
         tracing::warn!(%error, "cannot start the scrub of the cold tiers");
     }
-    Ok(Json(ScrubStarted { silent }))
+    let mut started = ScrubStarted { silent, job: None };
+    if before.metadata_answers && before.view.version() >= raft_meta::format::AUTOMATION_SINCE {
+        let nodes = before.nodes.iter().filter(|node| !started.silent.contains(&node_name(&before.view, node.id)));
+        let ends = nodes.filter_map(|node| Some((node.id, node.told()?.scrub.as_ref()?.ended_millis)));
+        let (cluster, work) = (&*admin.cluster, jobs::Work::Scrub { previous_ends: ends.collect() });
+        let recorded = transact(cluster, |view, records| {
+            let job = Some(jobs::add(cluster, view, records, &caller, work.clone(), "")?);
+            Ok(ScrubStarted { job, silent: started.silent.clone() })
+        });
+        started = recorded.await?;
+    }
+    Ok(Json(started))
 }
 
 async fn pause_job(admin: Admin, Path(job): Path<Job>, Json(request): Json<PauseJob>) -> Answer<Done> {
-    done(admin.cluster.propose(Command::PauseJob { job, paused: request.paused }).await)
+    admin.apply(Command::PauseJob { job, paused: request.paused }).await
 }

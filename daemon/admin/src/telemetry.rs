@@ -1,21 +1,22 @@
 //! The routes that consoles poll. Their requests share what is fetched from other hosts (RFC 0063).
 
-use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_volume, invalid};
+use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_device, find_pool, find_volume, invalid};
 use crate::nodes::find_node;
+use crate::paths::Path;
 use crate::{clients, policies, pools, snapshots, status, trash};
 use axum::Json;
-use axum::extract::{Path, Query};
+use axum::extract::Query;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::{
-    Explanation, FailureDomain, History, HistoryRange, LibvirtDisk, Outlook, Overview, Role, Schemes, TrashedVolume,
-    VolumeActivity, VolumeBackups,
+    Caller, Explanation, FailureDomain, Feasibility, History, HistoryRange, LibvirtDisk, NodeStatus, Outlook, Overview,
+    PoolStatus, Role, Schemes, TrashedVolume, VolumeActivity, VolumeBackups,
 };
-use xsan_cluster::ClusterError;
+use xsan_cluster::{ClusterError, Facts};
 use xsan_env::blocking::Queue;
-use xsan_telemetry::Telemetry;
 use xsan_telemetry::snapshot::Snapshot;
+use xsan_telemetry::{Subject, Telemetry};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -23,6 +24,19 @@ pub(super) fn routes() -> Routes {
         .get("/v1/overview/what-if", Role::Viewer, "Predict the loss of nodes from the shared status", what_if)
         .get("/v1/overview/trash", Role::Viewer, "List the trash from the shared status", list_trash)
         .get("/v1/history", Role::Viewer, "Show the guest I/O of the last hour or day", history)
+        .get("/v1/volumes/{name}/history", Role::Viewer, "Show the past I/O of a volume", volume_history)
+        .for_tenants()
+        .get("/v1/pools/{name}/history", Role::Viewer, "Show the past guest I/O of a pool", pool_history)
+        .get("/v1/nodes/{name}/history", Role::Viewer, "Show the past guest I/O of a node", node_history)
+        .get("/v1/pools/{name}/status", Role::Viewer, "Show the shared status of a pool", pool_status)
+        .get("/v1/nodes/{name}/status", Role::Viewer, "Show the shared status of a node", node_status)
+        .get("/v1/nodes/{name}/drain", Role::Viewer, "Check whether a node can be drained", can_drain)
+        .get(
+            "/v1/devices/{id}/removal",
+            Role::Viewer,
+            "Check whether the data of a device fits elsewhere",
+            can_evacuate,
+        )
         .get("/v1/schemes", Role::Viewer, "Compare redundancy schemes for a new pool", schemes)
         .get("/v1/volumes/{name}/activity", Role::Viewer, "Show the clients and the latency of a volume", activity)
         .get("/v1/volumes/{name}/backups", Role::Viewer, "List the scheduled backups of a volume", backups)
@@ -38,7 +52,7 @@ fn telemetry(admin: &Admin) -> Result<&Telemetry, Refusal> {
     admin.cluster.telemetry().map_or_else(|| invalid("this process records no telemetry"), Ok)
 }
 
-async fn snapshot(admin: &Admin) -> Arc<Snapshot> {
+pub(super) async fn snapshot(admin: &Admin) -> Arc<Snapshot> {
     let cluster = &*admin.cluster;
     let fetch = |previous: Option<Arc<Snapshot>>| async move {
         let taken = cluster.env().now();
@@ -58,10 +72,40 @@ fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
-async fn overview(admin: Admin) -> Answer<Overview> {
+async fn overview(admin: Admin, caller: Caller) -> Answer<Overview> {
     let snapshot = snapshot(&admin).await;
     let age_millis = millis(admin.cluster.env().now().since(snapshot.taken));
-    Ok(Json(Overview { age_millis, now_millis: Some(admin.cluster.time().millis), ..snapshot.overview.clone() }))
+    let mut overview =
+        Overview { age_millis, now_millis: Some(admin.cluster.time().millis), ..snapshot.overview.clone() };
+    overview.status.volumes.iter_mut().for_each(|volume| crate::visibility::volume(&caller, volume));
+    Ok(Json(overview))
+}
+
+async fn pool_status(admin: Admin, Path(name): Path<String>) -> Answer<PoolStatus> {
+    Ok(Json(snapshot(&admin).await.overview.status.pool(&name)?.clone()))
+}
+
+async fn node_status(admin: Admin, Path(name): Path<String>) -> Answer<NodeStatus> {
+    Ok(Json(snapshot(&admin).await.overview.status.node(&name)?.clone()))
+}
+
+async fn feasibility(
+    admin: &Admin,
+    check: impl FnOnce(&Facts) -> Result<(), ClusterError> + Send + 'static,
+) -> Answer<Feasibility> {
+    let snapshot = snapshot(admin).await;
+    let refusal = move || check(&snapshot.facts).err().map(Into::into);
+    Ok(Json(Feasibility { refusal: admin.cluster.env().blocking_in(&Queue::named("planning"), refusal).await }))
+}
+
+async fn can_drain(admin: Admin, Path(name): Path<String>) -> Answer<Feasibility> {
+    let node = find_node(&admin, &name)?;
+    feasibility(&admin, move |facts| crate::nodes::check_drain(facts, node, &name)).await
+}
+
+async fn can_evacuate(admin: Admin, Path(id): Path<String>) -> Answer<Feasibility> {
+    let device = find_device(&admin, &id)?;
+    feasibility(&admin, move |facts| crate::give_up::check_fit(facts, &[device].into())).await
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]
@@ -97,9 +141,24 @@ struct HistoryQuery {
     range: HistoryRange,
 }
 
+async fn history_of(admin: &Admin, subject: Option<Subject>, query: HistoryQuery) -> Answer<History> {
+    Ok(Json(History::clone(&*telemetry(admin)?.history_of(subject, query.range).await)))
+}
+
 async fn history(admin: Admin, Query(query): Query<HistoryQuery>) -> Answer<History> {
-    let history = telemetry(&admin)?.history(query.range).await;
-    Ok(Json(History::clone(&history)))
+    history_of(&admin, None, query).await
+}
+
+async fn volume_history(admin: Admin, Path(name): Path<String>, Query(query): Query<HistoryQuery>) -> Answer<History> {
+    history_of(&admin, Some(Subject::Volume(find_volume(&admin.cluster.view(), &name)?.id)), query).await
+}
+
+async fn pool_history(admin: Admin, Path(name): Path<String>, Query(query): Query<HistoryQuery>) -> Answer<History> {
+    history_of(&admin, Some(Subject::Pool(find_pool(&admin.cluster.view(), &name)?.id)), query).await
+}
+
+async fn node_history(admin: Admin, Path(name): Path<String>, Query(query): Query<HistoryQuery>) -> Answer<History> {
+    history_of(&admin, Some(Subject::Node(find_node(&admin, &name)?)), query).await
 }
 
 #[derive(serde::Deserialize, schemars::JsonSchema)]
@@ -135,7 +194,7 @@ async fn activity(admin: Admin, Path(name): Path<String>) -> Answer<VolumeActivi
     let volume = find_volume(&facts.view, &name)?;
     Ok(Json(VolumeActivity {
         clients: clients::of_volume(facts, volume.id),
-        snapshots: snapshots::routes::infos(&facts.view, volume, None),
+        snapshots: snapshots::list::infos(&facts.view, volume, None),
         latency: baseline.and_then(|(_, before)| Explanation::between(before, status, &name).ok()),
         measured_millis: baseline.map_or(0, |(time, _)| millis(time)),
     }))

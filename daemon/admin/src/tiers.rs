@@ -2,8 +2,8 @@
 
 use super::handler::{Admin, Answer, Routes, done, find_pool, invalid};
 use crate::cluster::Cluster;
+use crate::paths::Path;
 use axum::Json;
-use axum::extract::Path;
 use raft_meta::format::TRASH_SINCE;
 use raft_meta::{Command, Tier};
 use xsan_api::{Done, Role};

@@ -1,14 +1,18 @@
 //! Deleting volumes, and restoring them from the trash.
 
 use super::clients::{describe, refuse_mapped_snapshots, while_unused};
-use super::handler::{Admin, Answer, Routes, detached, done, require};
+use super::handler::{Admin, Answer, Routes, detached};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
+use crate::commit::{self, commit};
+use crate::pages::list_query;
+use crate::paths::Path;
+use crate::{tenants, visibility};
 use axum::Json;
-use axum::extract::{Path, Query};
+use axum::extract::Query;
 use raft_meta::format::TRASH_SINCE;
 use raft_meta::{MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
-use xsan_api::{Caller, Done, PurgeVolume, Role};
+use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -22,8 +26,13 @@ use xsan_types::VolumeId;
 pub(super) fn routes() -> Routes {
     Routes::new()
         .get("/v1/trash", Role::Viewer, "List deleted volumes", list)
+        .for_tenants()
+        .get("/v1/trash/{name}", Role::Viewer, "Show a deleted volume", show)
+        .for_tenants()
         .post("/v1/trash/{name}/restore", Role::Operator, "Restore a deleted volume", restore_volume)
+        .for_tenants()
         .post("/v1/trash/{name}/purge", Role::Admin, "Delete a volume in the trash permanently", purge_volume)
+        .for_tenants()
 }
 
 pub(super) async fn delete_volume(
@@ -34,16 +43,19 @@ pub(super) async fn delete_volume(
 ) -> Answer<DeletedVolume> {
     let DeleteVolume { force, with_snapshots, now } = request;
     if now {
-        require(&caller, Role::Admin, "purge a volume")?;
+        tenants::check_purge(&admin.cluster.view(), &caller)?;
     }
     detached(admin.clone(), async move {
         let clients = if force { describe(&*admin.cluster, &name).await } else { Vec::new() };
+        // A volume in the trash is given up with one command.
+        if now && admin.cluster.view().volume_named(&name).is_some() {
+            commit::begin(&*admin.cluster).await?;
+        }
         let deleted = delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await;
         let deleted = deleted.map_err(|error| {
-            match error.deletion_advice(request, admin.cluster.view().volume_named(&name).is_none()) {
-                Some(next_step) => ClusterError::Refused { kind: error.kind(), message: error.to_string(), next_step },
-                None => error,
-            }
+            let advice = error.deletion_advice(request, admin.cluster.view().volume_named(&name).is_none());
+            let error = ApiError::from(error);
+            visibility::deletion_error(&caller, ApiError { next_step: advice.or(error.next_step), ..error })
         })?;
         let (kept_seconds, older_hosts) = match deleted {
             Deleted::ForNow(seconds) => (Some(seconds), None),
@@ -73,42 +85,70 @@ async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
     is_short(admin.cluster.facts_of(&|_| None).await) && is_short(admin.cluster.facts().await)
 }
 
-fn info(view: &MetaState, known: &Known<'_>, volume: &Volume, trashed: &Trashed, now_millis: u64) -> TrashedVolume {
+fn info(
+    view: &MetaState,
+    known: Option<&Known<'_>>,
+    volume: &Volume,
+    trashed: &Trashed,
+    now_millis: u64,
+) -> TrashedVolume {
     let clones = view.readers_of(volume.id).into_iter().filter_map(|clone| view.volume(clone));
     TrashedVolume {
         name: volume.name.to_string(),
         id: volume.id.0,
         pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.to_string()),
         size: volume.register().size,
-        stored_bytes: known.space(volume).map(|space| space.stored_bytes),
+        stored_bytes: known.and_then(|known| known.space(volume)).map(|space| space.stored_bytes),
         snapshots: view.snapshots_of(volume.id).count(),
         deleted_millis: trashed.deleted_millis,
         seconds_left: trashed.left_seconds.into(),
         clones: clones.map(|clone| clone.name.to_string()).collect(),
         locked_until_millis: Some(view.locked_until(volume.id)).filter(|until| *until > now_millis),
-        condition: trash_condition(view, known, volume),
+        condition: known.and_then(|known| trash_condition(view, known, volume)),
     }
 }
 
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct TrashQuery {
+list_query!(TrashQuery {
     /// Only the volume with this name.
-    name: Option<String>,
+    name: String,
+});
+
+/// A page, and the list of a tenant, come from the metadata alone. They have neither stored bytes nor conditions.
+async fn list(admin: Admin, caller: Caller, Query(query): Query<TrashQuery>) -> Answer<Vec<TrashedVolume>> {
+    let (page, now_millis) = (query.page()?, admin.cluster.time().millis);
+    let volumes = match &query.name {
+        Some(name) => named(&admin, name).await.into_iter().collect(),
+        None if page.is_paged() || caller.tenant.is_some() => {
+            let view = admin.current_view().await;
+            let ids =
+                page.volumes(view.trash_names(), &caller).filter(|(name, _)| page.contains(name)).take(page.limit);
+            ids.filter_map(|(_, id)| Some(info(&view, None, view.volume(id)?, view.trash.get(&id)?, now_millis)))
+                .collect()
+        }
+        None => {
+            let facts = admin.cluster.facts().await;
+            infos(&admin.cluster.view(), &facts, None, now_millis)
+        }
+    };
+    let volumes = volumes.into_iter().filter(|volume| caller.sees(&volume.name) && page.contains(&volume.name));
+    Ok(Json(volumes.map(|volume| visibility::trashed(&caller, volume)).collect()))
 }
 
-async fn list(admin: Admin, Query(TrashQuery { name }): Query<TrashQuery>) -> Answer<Vec<TrashedVolume>> {
-    let facts = match &name {
-        Some(name) => admin.cluster.facts_of(&|view| Some(view.trashed_named(name)?.id)).await,
-        None => admin.cluster.facts().await,
-    };
-    Ok(Json(infos(&admin.cluster.view(), &facts, name.as_deref(), admin.cluster.time().millis)))
+async fn named(admin: &Admin, name: &str) -> Option<TrashedVolume> {
+    let facts = admin.cluster.facts_of(&|view| Some(view.trashed_named(name)?.id)).await;
+    infos(&admin.cluster.view(), &facts, Some(name), admin.cluster.time().millis).pop()
+}
+
+async fn show(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<TrashedVolume> {
+    let volume = named(&admin, &name).await.ok_or(ClusterError::NotInTrash(name))?;
+    Ok(Json(visibility::trashed(&caller, volume)))
 }
 
 /// The trashed volumes of `facts`, or the one with this name. `view` has all volumes.
 pub(super) fn infos(view: &MetaState, facts: &Facts, name: Option<&str>, now_millis: u64) -> Vec<TrashedVolume> {
     let known = Known::new(&facts.view, facts.reports());
     let volumes = facts.view.live_volumes().filter(|it| name.is_none_or(|name| it.name.as_str() == name));
-    let infos = volumes.filter_map(|it| Some(info(view, &known, it, facts.view.trash.get(&it.id)?, now_millis)));
+    let infos = volumes.filter_map(|it| Some(info(view, Some(&known), it, facts.view.trash.get(&it.id)?, now_millis)));
     let mut infos: Vec<TrashedVolume> = infos.collect();
     infos.sort_by_key(|volume| volume.deleted_millis);
     infos
@@ -124,8 +164,12 @@ async fn restore_volume(
     if let Some(volume) = view.trashed_named(&name).filter(|_| request.name.is_some()) {
         super::backup_schedules::check_rename(&caller, &view, volume.id)?;
     }
+    if let Some(new) = &request.name {
+        tenants::check_name(&view, &caller, new, Some(&name))?;
+    }
     let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
-    let warning = data_error(&admin, &name).await;
+    let mut warning = data_error(&admin, &name).await;
+    visibility::text(&caller, &mut warning);
     Ok(Json(RestoredVolume { name, lost_address, warning }))
 }
 
@@ -137,12 +181,20 @@ async fn data_error(admin: &Admin, name: &str) -> Option<String> {
     (condition.severity == "error").then_some(condition.message)
 }
 
-async fn purge_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<PurgeVolume>) -> Answer<Done> {
+async fn purge_volume(
+    admin: Admin,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<PurgeVolume>,
+) -> Answer<Done> {
+    tenants::check_purge(&admin.cluster.view(), &caller)?;
     detached(admin.clone(), async move {
         let view = admin.cluster.view();
         let volume = view.trashed_named(&name).filter(|volume| volume.id.0 == request.id);
         let volume = volume.ok_or_else(|| ClusterError::NotInTrash(name.clone()))?;
-        done(delete_trashed(&*admin.cluster, &view, volume).await.map(drop))
+        let deleted = delete_trashed(&*admin.cluster, &view, volume).await;
+        deleted.map_err(|error| visibility::deletion_error(&caller, error.into()))?;
+        Ok(Json(Done {}))
     })
     .await
 }
@@ -220,7 +272,7 @@ async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) 
 async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> Result<Deleted, ClusterError> {
     refuse_read(view, volume)?;
     let now_millis = cluster.time().confirmed_millis;
-    match cluster.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await {
+    match commit(cluster, TrashCommand::GiveUp { volume: volume.id, now_millis }, &Done {}).await {
         Ok(_) => {}
         Err(ClusterError::Meta(MetaError::SnapshotLocked(_))) => return Err(locked_snapshot(cluster, view, volume)),
         Err(error) => return Err(error),
@@ -242,7 +294,8 @@ async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Dele
     let kept_seconds = kept_seconds(view, id, now_millis);
     // Time that passed before it came may be counted for it as well, once.
     let seconds = u32::try_from(kept_seconds + u64::from(PASS_SECONDS)).unwrap_or(u32::MAX);
-    cluster.propose(TrashCommand::Put { volume: id, now_millis, seconds }.into()).await?;
+    let response = DeletedVolume { kept_seconds: Some(kept_seconds), ..DeletedVolume::default() };
+    commit(cluster, TrashCommand::Put { volume: id, now_millis, seconds }, &response).await?;
     cluster.close_trashed(id).await;
     Ok(kept_seconds)
 }
@@ -269,7 +322,8 @@ pub async fn restore(
     if view.volume_named(new_name.as_str()).is_some() {
         return Err(taken());
     }
-    match cluster.propose(TrashCommand::Restore { volume, name: new_name.clone() }.into()).await {
+    let response = RestoredVolume { name: new_name.to_string(), lost_address: None, warning: None };
+    match commit(cluster, TrashCommand::Restore { volume, name: new_name.clone() }, &response).await {
         Ok(_) => {}
         Err(ClusterError::Meta(MetaError::NameTaken)) => return Err(taken()),
         Err(ClusterError::Meta(MetaError::NoVolume(_))) => return Err(ClusterError::NotInTrash(name.to_owned())),

@@ -1,32 +1,39 @@
 //! Creating, changing and attaching volumes. Deleting is in `trash`.
 
-use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, invalid, require};
-use super::{clients, creation, options, pools, trash};
+use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
+use super::{clients, commit, creation, jobs, options, tenants, trash};
+use crate::paths::Path;
+use crate::provision::{self, NewVolume, volume_bytes};
 use axum::Json;
-use axum::extract::Path;
-use lsm_block::volume::SIZE_MAX;
 use raft_meta::format::{CREATION_SINCE, RESERVATIONS_SINCE};
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, Tag, Target};
 use raft_meta::{
-    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, Outcome,
-    PolicyCommand, ServiceAddress, Term,
+    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, PolicyCommand,
+    ServiceAddress, Term,
 };
 use std::sync::Arc;
+use xsan_access::defaults::Content;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{
-    Caller, ChangeVolume, CreateVolume, Done, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume, VolumeDetails,
+    Caller, ChangeVolume, CreateVolume, Done, ErrorCode, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume,
+    Started, VolumeDetails, VolumeSummary,
 };
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
 use xsan_control::status::volume_details;
-use xsan_types::{BLOCK_BYTES, format_bytes};
+use xsan_https::guard;
+use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
         .post("/v1/volumes", Role::Operator, "Create a volume", create_volume)
+        .for_tenants()
         .patch("/v1/volumes/{name}", Role::Operator, "Resize or rename a volume", change_volume)
+        .for_tenants()
         .delete("/v1/volumes/{name}", Role::Operator, "Delete a volume", trash::delete_volume)
+        .for_tenants()
         .get("/v1/volumes/{name}/status", Role::Viewer, "Show the status of a volume", volume_status)
+        .for_tenants()
         .post("/v1/volumes/{name}/attach", Role::Operator, "Move a volume to this host", attach_volume)
         .post("/v1/volumes/{name}/standby", Role::Operator, "Prepare this host for a live migration", stand_by)
         .post(
@@ -35,45 +42,46 @@ pub(super) fn routes() -> Routes {
             "Make the clients of a volume reconnect",
             reconnect_clients,
         )
+        .for_tenants()
         .post("/v1/volumes/{name}/release", Role::Operator, "Release disconnected clients", clients::release)
+        .for_tenants()
         .post("/v1/volumes/{name}/fence", Role::Operator, "Fence the clients of offline nodes", clients::fence)
         .get("/v1/volumes/{name}/fence", Role::Viewer, "List the fenced clients of a volume", clients::fenced)
         .post("/v1/volumes/{name}/address", Role::Admin, "Set or remove a service address", set_address)
         .post("/v1/volumes/{name}/shared", Role::Operator, "Allow or forbid multiple writers", set_shared)
+        .for_tenants()
         .post("/v1/volumes/{name}/quota", Role::Operator, "Set the quota of a volume", set_quota)
         .post("/v1/volumes/{name}/pool", Role::Operator, "Move a volume to another pool", set_pool)
+        .for_tenants()
         .post("/v1/volumes/{name}/ack", Role::Operator, "Set the ack mode of a volume", set_ack)
 }
 
-async fn volume_status(admin: Admin, Path(name): Path<String>) -> Answer<Option<VolumeDetails>> {
+async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Option<VolumeDetails>> {
     let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(&name)?.id)).await;
     let details = |facts: &Facts| volume_details(facts, &name, admin.cluster.time().millis, &nbd_socket(&facts.dir));
     let found = details(&facts);
     // The garbage of other volumes counts as free space.
     let seems_full = found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == "POOL_FULL");
-    Ok(Json(if seems_full { details(&admin.cluster.facts().await) } else { found }))
+    let mut found = if seems_full { details(&admin.cluster.facts().await) } else { found };
+    found.iter_mut().for_each(|found| crate::visibility::volume_details(&caller, found));
+    Ok(Json(found))
 }
 
-async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateVolume>) -> Answer<Done> {
+async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateVolume>) -> Answer<VolumeSummary> {
     if request.address.as_ref().is_some_and(|asked| asked.address.is_some()) {
         require(&caller, Role::Admin, "set a service address")?;
     }
     let view = admin.cluster.view();
-    let Some(first) = view.pools.values().next() else {
-        return Err(ClusterError::NoPoolYet(pools::first_pool_command(&view)).into());
-    };
-    let pool = match &request.pool {
-        Some(name) => find_pool(&view, name)?,
-        None => {
-            let redundant = || view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
-            view.pool_named("default").or_else(redundant).unwrap_or(first)
-        }
-    };
+    tenants::check_name(&view, &caller, &request.name, None)?;
+    if request.incomplete.is_some() {
+        guard::refuse_tenant(&caller, "create an incomplete volume")?;
+    }
+    let pool = provision::pool(&view, &caller, request.pool.as_deref(), None)?;
     let ack = request.ack.as_deref().map(parse_ack).transpose()?;
     let size = volume_bytes(request.size)?;
     let name: Name = request.name.parse()?;
-    refuse_known(&view, &name)?;
-    let mut policy = request.policy.as_deref().map(|policy| find_policy(&view, policy)).transpose()?;
+    let is_new = view.volume_named(name.as_str()).is_none();
+    let mut policy = provision::policy(&view, &caller, request.policy.as_deref())?;
     let mut changes = Changes::from([
         options::checked(SHARED, Some(request.shared.into()))?,
         options::checked(QUOTA, request.quota_bytes)?,
@@ -84,24 +92,27 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
         // A key would not help at a lower feature version, so the version is checked first.
         admin.cluster.check_all_know(CREATION_SINCE).await?;
     }
-    options::check_supported(&*admin.cluster, &changes).await?;
+    if is_new {
+        options::check_supported(&*admin.cluster, &changes).await?;
+    }
     let place = request.address.as_ref().and_then(|asked| service_address(asked).transpose()).transpose()?;
-    if let Some(place) = &place {
+    if let Some(place) = place.as_ref().filter(|_| is_new) {
         admin.cluster.check_address(request.name.clone(), place.clone()).await?;
         refuse_taken(&admin, place)?;
     }
-    let (pool, mark) = (pool.id, super::incomplete::supported(&admin, request.incomplete).await?);
+    let mark = super::incomplete::supported(&admin, request.incomplete).await?;
     // Older hosts do not support the command that creates a volume with its policy.
     let later_policy = policy.take_if(|_| view.version() < RESERVATIONS_SINCE);
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
-    let (cluster, new) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
+    let (cluster, creation) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
     detached(admin, async move {
-        let created = creation::create(&*cluster, &new).await?;
-        if let (Outcome::Volume(volume), policy @ Some(_)) = (created, later_policy) {
+        let new = NewVolume { caller: &caller, creation, content: Content::Empty, labels: request.labels };
+        let created = new.create(&*cluster).await?;
+        if let (volume, policy @ Some(_)) = (VolumeId(created.id), later_policy) {
             let assigned = cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await;
-            assigned.map_err(|error| creation::unfinished(&new, &error))?;
+            assigned.map_err(|error| creation::unfinished(&new.creation, &error))?;
         }
-        Ok(Json(Done {}))
+        Ok(Json(created))
     })
     .await
 }
@@ -110,15 +121,6 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
 fn refuse_known(view: &MetaState, name: &Name) -> Result<(), ClusterError> {
     let known = view.volume_named(name.as_str());
     known.map_or(Ok(()), |_| Err(ClusterError::VolumeExists(name.to_string())))
-}
-
-/// Rounds a size up to blocks. The metadata accepts larger sizes than a host can serve.
-fn volume_bytes(asked: u64) -> Result<u64, ClusterError> {
-    let sizes = BLOCK_BYTES..=SIZE_MAX;
-    let size = asked.checked_next_multiple_of(BLOCK_BYTES).filter(|size| sizes.contains(size));
-    let range =
-        || format!("the size of a volume must be between {} and {}", format_bytes(BLOCK_BYTES), format_bytes(SIZE_MAX));
-    size.ok_or_else(|| ClusterError::Invalid(range()))
 }
 
 /// Parses the address of a request.
@@ -148,7 +150,7 @@ async fn set_address(admin: Admin, Path(name): Path<String>, Json(request): Json
     if let Some(place) = &place {
         admin.cluster.check_address(name, place.clone()).await?;
     }
-    done(admin.cluster.propose(Command::ServiceAddress(AddressCommand::Set { volume, place })).await)
+    admin.apply(Command::ServiceAddress(AddressCommand::Set { volume, place })).await
 }
 
 async fn set_option(admin: &Admin, name: &str, tag: Tag, value: Option<u64>) -> Answer<Done> {
@@ -182,12 +184,17 @@ async fn set_ack(admin: Admin, Path(name): Path<String>, Json(request): Json<Set
         );
         return invalid(text);
     }
-    done(admin.cluster.propose(Command::SetVolumePolicy { volume, ack: parse_ack(&request.ack)? }).await)
+    admin.apply(Command::SetVolumePolicy { volume, ack: parse_ack(&request.ack)? }).await
 }
 
-async fn set_pool(admin: Admin, Path(name): Path<String>, Json(request): Json<SetPool>) -> Answer<Done> {
+async fn set_pool(
+    admin: Admin,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<SetPool>,
+) -> Answer<Started> {
     let view = admin.cluster.view();
-    let pool = find_pool(&view, &request.pool)?.id;
+    let pool = tenants::usable_pool(&view, &caller, &request.pool)?;
     let volume = find_volume(&view, &name)?;
     if let Some(wanted) = view.pool_of_policy(volume.id).filter(|wanted| *wanted != pool) {
         let (policy, _) = view.policy_of(volume.id).ok_or(MetaError::NoPolicy)?;
@@ -198,10 +205,12 @@ async fn set_pool(admin: Admin, Path(name): Path<String>, Json(request): Json<Se
             volume.name
         ));
     }
-    if volume.pool != pool {
-        admin.cluster.propose(HomeCommand::Change { volume: volume.id, pool }.into()).await?;
+    if volume.pool == pool {
+        return Ok(Json(Started::default()));
     }
-    Ok(Json(Done {}))
+    let work = jobs::Work::Move { volume: volume.id, from: volume.pool, to: pool };
+    let command = HomeCommand::Change { volume: volume.id, pool }.into();
+    Ok(Json(jobs::track(&*admin.cluster, &caller, work, &name, vec![command]).await?))
 }
 
 async fn change_volume(
@@ -224,9 +233,11 @@ async fn change_volume(
         if size < old {
             clients::refuse_disconnected(&*admin.cluster, volume).await?;
         }
+        provision::reserve(&*admin.cluster, &caller, &view, volume, size).await?;
         admin.cluster.resize(name.clone(), size).await
     };
     let Some(new) = request.name.as_ref().filter(|new| **new != name) else { return done(resize.await) };
+    tenants::check_name(&view, &caller, new, Some(&name))?;
     super::incomplete::refuse(&view, id, &name)?;
     super::backup_schedules::check_rename(&caller, &view, id)?;
     // After a reconnect, clients would find no disk or another one.
@@ -235,7 +246,7 @@ async fn change_volume(
             "volume {name} is in use under this name by {}; disconnect all clients before you rename it",
             xsan_api::text::counted(clients, "connected client")
         );
-        ClusterError::Invalid(text)
+        ClusterError::Invalid(text).with_code(ErrorCode::InUse)
     };
     let rename = async {
         // Older hosts report their clients only here.
@@ -246,7 +257,7 @@ async fn change_volume(
         let new_name: Name = new.parse()?;
         refuse_known(&view, &new_name)?;
         resize.await?;
-        admin.cluster.propose(Command::RenameVolume { volume: id, name: new_name }).await?;
+        commit::commit(&*admin.cluster, Command::RenameVolume { volume: id, name: new_name }, &Done {}).await?;
         admin.cluster.renamed(id, new);
         Ok(())
     };
@@ -264,19 +275,4 @@ async fn stand_by(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
 
 async fn reconnect_clients(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     done(admin.cluster.reconnect_all_clients(name).await)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::{SIZE_MAX, volume_bytes};
-
-    #[test]
-    fn a_volume_that_could_not_be_served_is_not_made() {
-        assert_eq!(volume_bytes(5000).expect("a size"), 8192);
-        assert_eq!(volume_bytes(SIZE_MAX).expect("a size"), SIZE_MAX);
-        for asked in [0, SIZE_MAX + 1, u64::MAX] {
-            let error = volume_bytes(asked).expect_err("refused").to_string();
-            assert_eq!(error, "the size of a volume must be between 4 KiB and 1048576 TiB");
-        }
-    }
 }

@@ -44,11 +44,15 @@ impl Class {
     }
 }
 
-/// Whether a request changes only where, or to which clients, a volume is served. The number of a part may follow its path.
+/// The route that records a login to the console.
+pub const LOGIN_PATH: &str = "/v1/login";
+
+/// Whether a request is a login, or changes only where, or to which clients, a volume is served. The number of a part may follow its path.
 pub(crate) fn is_handover(request: &str) -> bool {
     let action = request.strip_prefix("POST /v1/volumes/").and_then(|rest| rest.split_once('/'));
     let word = action.and_then(|(_, action)| action.split(|c: char| !c.is_ascii_lowercase()).next());
     matches!(word, Some("attach" | "standby" | "reconnect" | "release"))
+        || request.strip_prefix("POST ") == Some(LOGIN_PATH)
 }
 
 /// The size of a page for the `limit` of a query.
@@ -186,7 +190,12 @@ impl Entries {
         found.sort_by(|a, b| b.id.cmp(&a.id));
         let size = page_size(query.limit);
         let next = (found.len() > size).then(|| found[size - 1].id.clone());
-        AuditPage { entries: found.into_iter().take(size).cloned().collect(), next, warnings: Vec::new() }
+        AuditPage {
+            summaries: BTreeMap::new(),
+            entries: found.into_iter().take(size).cloned().collect(),
+            next,
+            warnings: Vec::new(),
+        }
     }
 }
 

@@ -37,6 +37,7 @@ pub fn page(events: &Events, query: &EventQuery) -> EventPage {
         query.before.is_none_or(|before| event.number < before)
             && query.since_millis.is_none_or(|since| event.at_millis >= since)
             && query.kind.as_ref().is_none_or(|kind| event.kind == *kind)
+            && query.severity.is_none_or(|lowest| event.severity() >= lowest)
             && query.search.as_ref().is_none_or(contains)
     };
     events.inspect(|all| {

@@ -1,5 +1,7 @@
 //! Errors of admin operations and of the daemon, each with advice for the operator.
 
+mod code;
+
 use lsm_block::{StoreError, VolumeError};
 use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
@@ -336,6 +338,9 @@ pub enum ClusterError {
         /// What to do.
         next_step: String,
     },
+    /// A refusal that already has the form of the API.
+    #[error("{}", .0.message)]
+    Api(ApiError),
     /// A request that makes no sense.
     #[error("{0}")]
     Invalid(String),
@@ -391,11 +396,27 @@ pub enum ClusterError {
 
 impl From<ClusterError> for ApiError {
     fn from(error: ClusterError) -> Self {
-        Self::new(error.kind(), error.to_string(), &error.next_step().unwrap_or_default())
+        if let ClusterError::Api(error) = error {
+            return error;
+        }
+        let general = Self::new(error.kind(), error.to_string(), &error.next_step().unwrap_or_default());
+        code::of(&error).into_iter().fold(general, Self::with_code)
+    }
+}
+
+impl From<ApiError> for ClusterError {
+    fn from(error: ApiError) -> Self {
+        Self::Api(error)
     }
 }
 
 impl ClusterError {
+    /// The same error with a code for programs.
+    #[must_use]
+    pub fn with_code(self, code: xsan_api::ErrorCode) -> Self {
+        ApiError::from(self).with_code(code).into()
+    }
+
     /// Wraps an answer of the operating system.
     pub fn io(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let what = what.into();
@@ -433,6 +454,7 @@ impl ClusterError {
             Self::OlderCopy { .. } | Self::HoldsCluster { .. } => ErrorKind::Exists,
             Self::Join(_) | Self::AddedAlready { .. } => ErrorKind::Invalid,
             Self::Refused { kind, .. } => *kind,
+            Self::Api(error) => error.error_kind(),
             Self::Closing | Self::Left => ErrorKind::Closed,
             Self::Busy(_) => ErrorKind::Unavailable,
             Self::Node { .. } => ErrorKind::Unavailable,
@@ -636,6 +658,11 @@ impl ClusterError {
                 "use a scheme with fewer shards, or add nodes: each shard needs its own failure domain".into()
             }
             Self::Refused { next_step, .. } => next_step.clone(),
+            Self::Api(error) => return error.next_step.clone(),
+            Self::Meta(MetaError::QuotaBytes { .. } | MetaError::QuotaVolumes(_)) => {
+                "each snapshot counts with its full size, and a deleted volume counts until it leaves the trash; an admin \
+                 can raise the limits with `xsan tenant set`".into()
+            }
             // An error of this host's operating system says nothing about the cluster.
             Self::Io { .. } if self.kind() == ErrorKind::Unavailable => return None,
             _ => match self.kind() {

@@ -49,6 +49,9 @@ pub enum Operation {
     Contacts = 47,
     IoHistory = 60,
     Audit = 59,
+    ObjectHistory = 61,
+    ScanDisks = 62,
+    AddDisk = 63,
 }
 
 /// The body of a request to another host.

@@ -2,7 +2,7 @@
 
 use crate::fields::Fields;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, Caller, DiskHealth, Overview, Role};
+use xsan_api::{ApiError, Caller, DiskHealth, FORBIDDEN, Overview, RepositoryInfo, Role};
 use xsan_env::Env;
 
 /// A request with its user, and the [`Overview`] that it dereferences to.
@@ -48,12 +48,15 @@ impl Context {
             return Ok(());
         }
         let message = format!("this needs the role {role}, and your token has the role {}", self.caller.role);
-        Err(ApiError { kind: "forbidden".to_owned(), message, next_step: Some("log in with another token".to_owned()) }
-            .into())
+        Err(ApiError::of_kind(FORBIDDEN, message, "log in with another token").into())
     }
 
     pub(crate) fn disk(&self, device: &str) -> Option<&DiskHealth> {
         self.disks.iter().find(|disk| disk.device == device)
+    }
+
+    pub(crate) async fn repositories(&self) -> Result<Vec<RepositoryInfo>, ClientError> {
+        self.client.get("/v1/repositories").await
     }
 
     pub(crate) fn pool_names(&self) -> Vec<String> {

@@ -29,6 +29,10 @@ impl Fields {
         Some(self.text(name)).filter(|text| !text.is_empty()).map(str::to_owned)
     }
 
+    pub(crate) fn list(&self, name: &str) -> Vec<String> {
+        self.all(name).filter(|value| !value.is_empty()).map(str::to_owned).collect()
+    }
+
     pub(crate) fn is_set(&self, name: &str) -> bool {
         !self.text(name).is_empty()
     }
@@ -46,6 +50,20 @@ pub(crate) fn size(label: &str, text: &str) -> Result<u64, ClientError> {
         return Err(invalid(format!("the {label} has no unit"), "add a unit, for example 100GiB"));
     }
     Ok(bytes)
+}
+
+/// A size, or a change of `current` such as `+10GiB`.
+pub(crate) fn new_size(text: &str, current: u64) -> Result<u64, ClientError> {
+    match text.split_at_checked(1) {
+        Some(("+", more)) => Ok(current.saturating_add(size("size", more)?)),
+        Some(("-", less)) => Ok(current.saturating_sub(size("size", less)?)),
+        _ => size("size", text),
+    }
+}
+
+/// The items of a list with commas.
+pub(crate) fn items(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
 /// A duration of at least one second.

@@ -53,7 +53,7 @@ pub(crate) async fn apply(request: Request, next: Next) -> Response {
 /// Templates escape every quotation mark in text and in values, so only real attributes match.
 fn with_prefix(page: &str, prefix: &str) -> String {
     let add = |page: String, name: &str| page.replace(&format!(" {name}=\"/"), &format!(" {name}=\"{prefix}/"));
-    ["href", "action", "src"].into_iter().fold(page.to_owned(), add)
+    ["href", "action", "formaction", "src"].into_iter().fold(page.to_owned(), add)
 }
 
 #[cfg(test)]

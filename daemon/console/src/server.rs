@@ -1,5 +1,6 @@
 //! Routing, logging in and out, and the headers of every response.
 
+use crate::actions::Outcome;
 use crate::context::Context;
 use crate::fields::Fields;
 use crate::session::{self, Jar, Slot};
@@ -77,7 +78,7 @@ async fn serve(
     let (jar, is_foreign) = (Jar::new(&headers, origin.is_tls), session::is_foreign(&headers));
     let is_refresh = headers.contains_key("x-refresh");
     let visit = Visit { env, client, jar, is_post: method == Method::POST, is_foreign, is_refresh };
-    let response = visit.respond(uri.path(), Fields(fields));
+    let response = visit.respond(&uri, Fields(fields));
     // An action is not abandoned halfway.
     let response = if visit.is_post { Some(response.await) } else { visit.env.timeout(PAGE_TIMEOUT, response).await };
     let late =
@@ -93,7 +94,8 @@ async fn serve(
 }
 
 impl Visit {
-    async fn respond(&self, path: &str, fields: Fields) -> Result<Response, ClientError> {
+    async fn respond(&self, uri: &Uri, fields: Fields) -> Result<Response, ClientError> {
+        let path = uri.path();
         if self.is_post && self.is_foreign {
             return Err(forged());
         }
@@ -101,10 +103,22 @@ impl Visit {
             return self.log_in(&fields).await;
         }
         if path == ENTRY {
-            let page = layout::plain("Logging in", html! { a.button href="/" { "Continue" } });
-            return Ok(([(header::REFRESH, "0; url=/")], Html(page.into_string())).into_response());
+            let target = self.jar.get(Slot::Target).filter(|target| is_page(target)).unwrap_or_else(|| "/".to_owned());
+            let page = layout::plain("Logging in", html! { a.button href=(target) { "Continue" } });
+            let cookie = [(header::SET_COOKIE, self.jar.set(Slot::Target, ""))];
+            return Ok(
+                (cookie, [(header::REFRESH, format!("0; url={target}"))], Html(page.into_string())).into_response()
+            );
         }
-        let Some(token) = self.jar.get(Slot::Session) else { return Ok(self.refuse("/login")) };
+        let Some(token) = self.jar.get(Slot::Session) else {
+            let target = uri
+                .path_and_query()
+                .map(|it| it.as_str())
+                .filter(|it| !self.is_post && !self.is_refresh && is_page(it));
+            return Ok(
+                target.map_or_else(|| self.refuse("/login"), |target| self.redirect("/login", Slot::Target, target))
+            );
+        };
         let csrf = session::csrf_token(&token);
         if self.is_post && !session::is_csrf_token(&csrf, fields.text("csrf")) {
             return Err(forged());
@@ -115,8 +129,8 @@ impl Visit {
         let cx = Context::load(&self.env, self.client.with_token(&token), csrf, fields, self.is_refresh).await?;
         let (page, mut notice) = match path.strip_prefix("/actions/") {
             Some(name) => match actions::serve(&cx, name, self.is_post).await {
-                Ok(actions::Step::Done { message, command, next }) => {
-                    return Ok(self.redirect(&next, Slot::Notice, &format!("{message}\n{command}")));
+                Ok(actions::Step::Done { outcome, command, back }) => {
+                    return Ok(self.conclude(outcome, &command, &back));
                 }
                 Ok(actions::Step::Form(page, error)) => (Ok(page), error.map(Notice::Failed)),
                 Err(error) => (Err(error), None),
@@ -147,6 +161,18 @@ impl Visit {
         Ok(response)
     }
 
+    fn conclude(&self, outcome: Outcome, command: &str, back: &str) -> Response {
+        match outcome {
+            Outcome::Done { message, next } => self.redirect(&next, Slot::Notice, &format!("{message}\n{command}")),
+            Outcome::Secret { title, body } => {
+                respond(StatusCode::OK, layout::plain(&title, html! { (body) a.button.primary href=(back) { "Done" } }))
+            }
+            Outcome::File { name, bytes } => {
+                ([(header::CONTENT_DISPOSITION, format!("attachment; filename={name}"))], bytes).into_response()
+            }
+        }
+    }
+
     /// Every request with a token is redirected, so that the token does not stay in the address bar.
     async fn log_in(&self, fields: &Fields) -> Result<Response, ClientError> {
         let token = &xsan_env::input::token(fields.text("token"));
@@ -156,10 +182,13 @@ impl Visit {
         if self.is_foreign {
             return Ok(Redirect::to("/login?reason=foreign").into_response());
         }
-        Ok(match self.client.with_token(token).get::<Caller>("/v1/whoami").await {
+        Ok(match self.client.with_token(token).post::<Caller>("/v1/login", &xsan_api::Done {}).await {
             Ok(_) => self.redirect(ENTRY, Slot::Session, token),
             Err(error) if status_of(&error) == StatusCode::SERVICE_UNAVAILABLE => {
                 Redirect::to("/login?reason=unavailable").into_response()
+            }
+            Err(error) if status_of(&error) == StatusCode::FORBIDDEN => {
+                Redirect::to("/login?reason=tenant").into_response()
             }
             Err(_) => Redirect::to("/login?reason=invalid").into_response(),
         })
@@ -179,9 +208,16 @@ impl Visit {
     }
 }
 
+/// Whether a login may lead to this address: it is of this console, and is neither the overview nor a browser's request for an icon.
+fn is_page(address: &str) -> bool {
+    let is_plain = address.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-?=&%+".contains(&byte));
+    let first = address.strip_prefix('/').and_then(|rest| rest.split(['/', '?']).next()).unwrap_or_default();
+    is_plain && !first.is_empty() && first != "login" && first.bytes().all(|byte| byte.is_ascii_lowercase())
+}
+
 fn forged() -> ClientError {
     let message = "the form does not belong to this session; nothing was changed".to_owned();
-    ApiError { kind: "forbidden".to_owned(), message, next_step: Some("open the form again".to_owned()) }.into()
+    ApiError::of_kind(xsan_api::FORBIDDEN, message, "open the form again").into()
 }
 
 fn respond(status: StatusCode, page: Markup) -> Response {
@@ -203,6 +239,7 @@ fn login_page(reason: &str) -> Markup {
     let reason = match reason {
         "invalid" => Some("This token is unknown, expired or revoked."),
         "expired" => Some("Your session has ended: its token has expired or was revoked."),
+        "tenant" => Some("This token belongs to a tenant. It works with the API and the command line, but not here."),
         "foreign" => Some("A link on another site cannot log you in. Paste it into the address bar."),
         "unavailable" => Some("This host cannot check the token now. Try again, or use another host."),
         _ => None,

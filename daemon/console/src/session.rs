@@ -14,6 +14,8 @@ const VALUE_BYTES_MAX: usize = 1300;
 /// The cookies of the console.
 #[derive(Clone, Copy)]
 pub(crate) enum Slot {
+    /// The page that was requested before a login.
+    Target,
     /// The API token.
     Session,
     /// The result of an action, for the page that follows it.
@@ -38,6 +40,7 @@ impl Jar {
         let slot = match slot {
             Slot::Session => "session",
             Slot::Notice => "notice",
+            Slot::Target => "target",
         };
         // Browsers accept `__Host-` only for the root.
         let scope = if self.path() == "/" { "__Host-" } else { "__Secure-" };

@@ -152,6 +152,7 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
     volumes(before, now, &changed, &mut told);
     suspicions(before, now, &changed, &mut told);
     clones(before, now, &mut told);
+    cluster_key(before, now, &mut told);
     if !is_same_cluster {
         crate::backups::status::events(before, now, &mut told);
     }
@@ -397,6 +398,21 @@ fn snapshots(before: &MetaState, now: &MetaState, volume: VolumeId, name: &str, 
             let scheduled = if snapshot.is_scheduled { "scheduled " } else { "" };
             told.push((kind, name.to_owned(), format!("{scheduled}snapshot {name}@{} was {what}", snapshot.name)));
         }
+    }
+}
+
+/// The first field of the record of the cluster keys (docs/format/keys.md).
+#[derive(PartialEq, serde::Serialize, serde::Deserialize)]
+struct CurrentKey([u8; 8]);
+
+impl raft_meta::Record for CurrentKey {
+    const TABLE: raft_meta::Table = raft_meta::Table::ClusterKeys;
+}
+
+fn cluster_key(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+    let current = |view: &MetaState| view.records::<CurrentKey>(None).next()?.1.ok();
+    if current(before).zip(current(now)).is_some_and(|(old, new)| old != new) {
+        told.push(("key_rotated", "cluster".to_owned(), "the cluster key was rotated".to_owned()));
     }
 }
 

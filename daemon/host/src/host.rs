@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_admin::cluster::SelectVolume;
+use xsan_admin::disks::{AddDisk, ScanDisks};
 use xsan_audit::{AuditLog, Logs, Stored};
 use xsan_cluster::connectivity::LinkProber;
 use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
@@ -785,6 +786,11 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
         Some(host.upgrade()?.telemetry.serve(&request))
     });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.logs.audit.serve(request).await });
+    handlers.on(&host, |host, _, request: xsan_telemetry::ObjectHistory| async move {
+        Some(host.upgrade()?.telemetry.serve_object(&request))
+    });
+    handlers.on(&host, |host, _, request: ScanDisks| async move { Some(request.serve(&*host.upgrade()?).await) });
+    handlers.on(&host, |host, _, request: AddDisk| async move { request.serve(host.upgrade()?).await });
     handlers.on(&host, |host, _, Scrub| async move {
         host.upgrade()?.scrubber.hurry();
         Some(Reply::Done)

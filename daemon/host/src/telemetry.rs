@@ -9,6 +9,10 @@ impl Source for Host {
         self.volumes().qos().totals().get()
     }
 
+    fn take_volume_io(&self) -> Vec<(xsan_types::VolumeId, IoCounts)> {
+        self.volumes().qos().totals().take_changes()
+    }
+
     fn open_devices(&self) -> Vec<Device> {
         let device = |(path, id)| Device { id, path, io: IoCounts::of_device(self.node(), id) };
         let embedded = self.embedded.iter().flat_map(|nodes| nodes.open_devices());

@@ -25,7 +25,7 @@ impl From<&Unauthenticated> for ApiError {
             CLOCKS_DIFFER => "run `xsan health` on a host, and correct the clocks that it reports",
             _ => "an admin can create a token with `xsan api-token create`",
         };
-        Self { kind: UNAUTHENTICATED.into(), message: refusal.message.into(), next_step: Some(next_step.into()) }
+        Self::of_kind(UNAUTHENTICATED, refusal.message, next_step)
     }
 }
 
@@ -37,9 +37,19 @@ pub fn require(caller: &Caller, role: Role, action: &str) -> Result<(), ApiError
     if caller.role >= role {
         return Ok(());
     }
-    Err(ApiError {
-        kind: FORBIDDEN.into(),
-        message: format!("{caller} has the role {}, which may not {action}", caller.role),
-        next_step: Some(format!("use a token with the role {role}")),
-    })
+    if role == Role::Admin {
+        refuse_tenant(caller, action)?;
+    }
+    let message = format!("{caller} has the role {}, which may not {action}", caller.role);
+    Err(ApiError::of_kind(FORBIDDEN, message, &format!("use a token with the role {role}")))
+}
+
+/// Checks that the caller is not limited to a tenant.
+///
+/// # Errors
+/// It is.
+pub fn refuse_tenant(caller: &Caller, action: &str) -> Result<(), ApiError> {
+    let Some(tenant) = &caller.tenant else { return Ok(()) };
+    let message = format!("{caller} belongs to tenant {tenant}, which may not {action}");
+    Err(ApiError::of_kind(FORBIDDEN, message, "ask an admin of the cluster"))
 }

@@ -373,7 +373,7 @@ impl Shared {
         );
         self.limits.refusals.record(&message);
         let error = ApiError::new(ErrorKind::Unavailable, message, "retry in a second");
-        let mut response = refusal(StatusCode::TOO_MANY_REQUESTS, error);
+        let mut response = refusal(StatusCode::TOO_MANY_REQUESTS, error.with_code(xsan_api::ErrorCode::Busy));
         response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
         response
     }

@@ -16,6 +16,8 @@ pub fn error(error: ApiError) -> Response {
         "not_found" => StatusCode::NOT_FOUND,
         "exists" | "fenced" => StatusCode::CONFLICT,
         "no_space" => StatusCode::INSUFFICIENT_STORAGE,
+        // HTTP clients repeat a 503 by themselves.
+        "unavailable" if !error.retry => StatusCode::CONFLICT,
         "unavailable" | "closed" => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };

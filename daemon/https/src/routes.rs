@@ -14,9 +14,10 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Extension, Json, Router};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use std::sync::Arc;
-use xsan_api::{Caller, Role};
+use xsan_api::{ApiError, Caller, ErrorCode, Role};
+use xsan_types::ErrorKind;
 
-/// Who may use a route. A request for the route carries it as an extension.
+/// Who may use a route. A request for the route carries it as an extension, and all rules as another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     /// The method.
@@ -27,9 +28,36 @@ pub struct Rule {
     pub role: Role,
     /// What it does: one imperative line without a period.
     pub summary: &'static str,
+    /// The lowest role with which a tenant may use it for its own objects; `None`: tenants may not.
+    pub tenant_role: Option<Role>,
 }
 
 impl Rule {
+    /// Checks that a caller may use the route.
+    ///
+    /// # Errors
+    /// Its role is too low, or the route is closed to tenants.
+    pub fn admit(&self, caller: &Caller) -> Result<(), ApiError> {
+        let (first, rest) = self.summary.split_at_checked(1).unwrap_or_default();
+        let action = first.to_lowercase() + rest;
+        match (&caller.tenant, self.tenant_role) {
+            (None, _) => guard::require(caller, self.role, &action),
+            (Some(_), Some(role)) => guard::require(caller, role, &action),
+            (Some(_), None) => guard::refuse_tenant(caller, &action),
+        }
+    }
+
+    /// Whether a request such as `POST /v1/volumes/a/attach` is for this route.
+    #[must_use]
+    pub fn matches(&self, request: &str) -> bool {
+        let Some((_, path)) = request.split_once(' ').filter(|(method, _)| self.method == *method) else {
+            return false;
+        };
+        let (patterns, segments) = (self.path.split('/'), path.split('/'));
+        patterns.clone().count() == segments.clone().count()
+            && patterns.zip(segments).all(|(pattern, segment)| pattern == segment || pattern.starts_with('{'))
+    }
+
     /// Whether the route changes something. Viewers never can.
     #[must_use]
     pub fn is_change(&self) -> bool {
@@ -46,6 +74,8 @@ pub struct Types {
     pub(crate) request: Option<MakeSchema>,
     /// `None`: plain text.
     pub(crate) response: Option<MakeSchema>,
+    /// The response is a file instead.
+    pub(crate) is_file: bool,
 }
 
 /// An argument of a handler.
@@ -78,6 +108,12 @@ pub trait Output {
 
 /// Headers and plain text.
 impl<Headers> Output for (Headers, String) {}
+
+impl<E> Output for Result<axum::body::Bytes, E> {
+    fn describe(types: &mut Types) {
+        types.is_file = true;
+    }
+}
 
 impl<T: JsonSchema, E> Output for Result<Json<T>, E> {
     fn describe(types: &mut Types) {
@@ -127,7 +163,7 @@ macro_rules! methods {
         where
             H: Handler<T, S> + Described<A>,
         {
-            let rule = Rule { method: Method::$method, path, role, summary };
+            let rule = Rule { method: Method::$method, path, role, summary, tenant_role: None };
             self.declared.push((rule, H::types(), on(MethodFilter::$method, handler)));
             self
         }
@@ -148,6 +184,15 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     }
 
     methods!(get GET, post POST, patch PATCH, delete DELETE);
+
+    /// Opens the last route to tenants: for reading to all their tokens, and for changes to their operators.
+    #[must_use]
+    pub fn for_tenants(mut self) -> Self {
+        if let Some((rule, ..)) = self.declared.last_mut() {
+            rule.tenant_role = Some(if rule.is_change() { Role::Operator } else { Role::Viewer });
+        }
+        self
+    }
 
     /// Adds the routes of `other`.
     #[must_use]
@@ -184,8 +229,16 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         let router = routes.fold(Router::new(), |router, (rule, types, route)| {
             router.route(rule.path, route.route_layer(from_fn_with_state(types, request::check)))
         });
-        outer(inner(router).route_layer(from_fn(enforce))).route_layer(from_fn_with_state(rules, attach_rule))
+        outer(inner(router).route_layer(from_fn(enforce)))
+            .route_layer(from_fn_with_state(rules, attach_rule))
+            .fallback(async || unknown_route(StatusCode::NOT_FOUND))
     }
+}
+
+fn unknown_route(status: StatusCode) -> Response {
+    let error =
+        ApiError::new(ErrorKind::NotFound, "the API has no such route", "GET /v1/openapi.json lists the routes");
+    (status, response::error(error.with_code(ErrorCode::UnknownRoute))).into_response()
 }
 
 async fn attach_rule(
@@ -198,6 +251,7 @@ async fn attach_rule(
     if let Some(rule) = rules.iter().find(|rule| rule.path == path.as_str() && rule.method == method) {
         request.extensions_mut().insert(rule.clone());
     }
+    request.extensions_mut().insert(rules);
     next.run(request).await
 }
 
@@ -206,9 +260,8 @@ async fn enforce(request: Request, next: Next) -> Response {
     let Some(caller) = extensions.get::<Caller>() else {
         return response::error(extensions.get().unwrap_or(&Unauthenticated::MISSING).into());
     };
-    let Some(rule) = extensions.get::<Rule>() else { return StatusCode::METHOD_NOT_ALLOWED.into_response() };
-    let (first, rest) = rule.summary.split_at_checked(1).unwrap_or_default();
-    match guard::require(caller, rule.role, &(first.to_lowercase() + rest)) {
+    let Some(rule) = extensions.get::<Rule>() else { return unknown_route(StatusCode::METHOD_NOT_ALLOWED) };
+    match rule.admit(caller) {
         Ok(()) => next.run(request).await,
         Err(error) => response::error(error),
     }

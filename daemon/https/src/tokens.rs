@@ -35,6 +35,27 @@ impl Record for Token {
     const TABLE: Table = Table::ApiTokens;
 }
 
+/// The tenant of the token with the same name. It is a separate record, because that of tokens is a released format.
+#[derive(Serialize, Deserialize)]
+struct TokenTenant(String);
+
+impl Record for TokenTenant {
+    const TABLE: Table = Table::TokenTenants;
+}
+
+fn tenant_of(view: &MetaState, name: &str) -> Result<Option<String>, ClusterError> {
+    Ok(view.record(None, name)?.map(|TokenTenant(tenant)| tenant))
+}
+
+/// Without a tenant, the transaction does not name the table, which older hosts lack.
+fn set_tenant(view: &MetaState, transaction: &mut Transaction, name: &str, tenant: Option<&String>) {
+    match tenant {
+        Some(tenant) => transaction.put(view, None, name, &TokenTenant(tenant.clone())),
+        None if matches!(tenant_of(view, name), Ok(None)) => {}
+        None => transaction.delete::<TokenTenant>(view, None, name),
+    }
+}
+
 impl Token {
     fn state(&self, now_millis: u64) -> ApiTokenState {
         match (self.is_revoked, now_millis < self.expires_millis) {
@@ -44,10 +65,11 @@ impl Token {
         }
     }
 
-    fn info(&self, name: &str, now_millis: u64) -> ApiTokenInfo {
+    fn info(&self, name: &str, tenant: Option<String>, now_millis: u64) -> ApiTokenInfo {
         ApiTokenInfo {
             name: name.to_owned(),
             role: self.role,
+            tenant,
             state: self.state(now_millis),
             created_by: self.created_by.clone(),
             created_millis: self.created_millis,
@@ -77,9 +99,10 @@ pub fn authenticate(view: &MetaState, headers: &HeaderMap, now_millis: u64) -> R
     let token = view.record::<Token>(None, name).ok().flatten();
     let token =
         token.filter(|token| token.hash == presented && scheme.eq_ignore_ascii_case("bearer")).ok_or(UNKNOWN)?;
+    let tenant = tenant_of(view, name).map_err(|_| UNKNOWN)?;
     let (name, expires_millis) = (Some(name.to_owned()), Some(token.expires_millis));
     match token.state(now_millis) {
-        ApiTokenState::Valid => Ok(Caller { role: token.role, token: name, uid: None, expires_millis }),
+        ApiTokenState::Valid => Ok(Caller { role: token.role, token: name, uid: None, expires_millis, tenant }),
         ApiTokenState::Expired => Err(Unauthenticated { token: name, message: "the API token has expired" }),
         ApiTokenState::Revoked => Err(Unauthenticated { token: name, message: "the API token was revoked" }),
     }
@@ -90,7 +113,7 @@ pub fn authenticate(view: &MetaState, headers: &HeaderMap, now_millis: u64) -> R
 /// # Errors
 /// A record cannot be decoded.
 pub fn list(view: &MetaState, now_millis: u64) -> Result<Vec<ApiTokenInfo>, ClusterError> {
-    view.records::<Token>(None).map(|(name, token)| Ok(token?.info(name, now_millis))).collect()
+    view.records::<Token>(None).map(|(name, token)| Ok(token?.info(name, tenant_of(view, name)?, now_millis))).collect()
 }
 
 /// Adds a token to `transaction`. It may replace an expired or revoked one.
@@ -109,6 +132,9 @@ pub fn create(
     if !(1..=DAYS_MAX * 86_400).contains(&request.seconds) {
         return Err(ClusterError::Invalid(format!("an API token must be valid for 1 second to {DAYS_MAX} days")));
     }
+    if request.tenant.is_some() && request.role == Role::Admin {
+        return Err(ClusterError::Invalid("the token of a tenant must have the role viewer or operator".into()));
+    }
     let tokens = list(view, now_millis)?;
     match tokens.iter().find(|token| token.name == name) {
         Some(token) if token.state == ApiTokenState::Valid => {
@@ -122,6 +148,7 @@ pub fn create(
                 refused(ErrorKind::Invalid, message, "revoke one: see `xsan api-token list`")
             })?;
             transaction.delete::<Token>(view, None, &oldest.name);
+            set_tenant(view, transaction, &oldest.name, None);
         }
         _ => {}
     }
@@ -138,7 +165,8 @@ pub fn create(
         is_revoked: false,
     };
     transaction.put(view, None, name, &token);
-    Ok(CreatedApiToken { token: text, info: token.info(name, now_millis) })
+    set_tenant(view, transaction, name, request.tenant.as_ref());
+    Ok(CreatedApiToken { token: text, info: token.info(name, request.tenant.clone(), now_millis) })
 }
 
 /// Adds the revocation of a token to `transaction`. Its record stays, so that its further use is recognized.
@@ -161,7 +189,7 @@ mod tests {
 
     fn add(state: &mut MetaState, name: &str, seconds: u64, now_millis: u64) -> Result<String, ErrorKind> {
         let (mut transaction, request) =
-            (Transaction::default(), CreateApiToken { name: name.into(), role: Role::Viewer, seconds });
+            (Transaction::default(), CreateApiToken { tenant: None, name: name.into(), role: Role::Viewer, seconds });
         let created = create(state, &mut transaction, &request, &Caller::local(None), now_millis);
         let created = created.map_err(|error| error.kind())?;
         state.apply(&transaction.into()).expect("applied");

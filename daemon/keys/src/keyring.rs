@@ -33,7 +33,7 @@ pub(crate) type Loaded = Result<Vec<KeyId>, String>;
 pub struct Keyring {
     pub(crate) member: Member,
     pub(crate) host: OnceLock<Arc<dyn KeyHost>>,
-    reader: Reader,
+    pub(crate) reader: Reader,
     keys: Mutex<BTreeMap<KeyId, Arc<ClusterKey>>>,
     /// The last read of the source, and when it ended. It is locked during a read.
     last: Arc<AsyncMutex<Option<(Moment, Loaded)>>>,

@@ -11,6 +11,7 @@
 
 pub mod key;
 mod keyring;
+mod os;
 pub mod records;
 mod rotation;
 pub mod source;

@@ -38,6 +38,8 @@ pub struct Checked {
     loaded: Loaded,
     /// Its devices whose metadata copy has every change that preceded the request.
     current_copies: Vec<DeviceId>,
+    /// Its key file, if all users can read it.
+    exposed: Option<std::path::PathBuf>,
 }
 
 /// One host in a survey.
@@ -51,6 +53,13 @@ struct Host {
 }
 
 impl Host {
+    fn exposure(&self) -> Option<Problem> {
+        let (name, file) = (&self.name, xsan_env::quote::shell(self.checked.as_ref()?.exposed.as_ref()?));
+        let (message, advice) =
+            (format!("all users of {name} can read its key file"), format!("run `chmod 600 {file}` there"));
+        Some(Problem::new("KEY_EXPOSED", "info", name, message, advice))
+    }
+
     /// Why its source lacks one of `needed`. `None` also if it did not respond.
     fn lacks(&self, needed: &BTreeSet<KeyId>) -> Option<String> {
         let loaded = &self.checked.as_ref()?.loaded;
@@ -111,7 +120,7 @@ impl Keyring {
             Some(host) if request.copies && self.member.newest_view().await.is_ok() => host.current_copies().await,
             _ => Vec::new(),
         };
-        Checked { loaded, current_copies }
+        Checked { loaded, current_copies, exposed: self.reader.exposed() }
     }
 
     async fn survey(self: &Arc<Self>, copies: bool) -> Vec<Host> {
@@ -146,7 +155,9 @@ impl Keyring {
             // It outlives the request, so that a slow key command does not delay health.
             drop(env.spawn("check key sources", async move {
                 let hosts = this.survey(false).await;
-                let lacking = hosts.iter().filter_map(|host| Some((host.id, source_problem(host, &needed)?)));
+                let lacking = hosts
+                    .iter()
+                    .filter_map(|host| Some((host.id, source_problem(host, &needed).or_else(|| host.exposure())?)));
                 this.sources().lacking = lacking.collect();
                 let _ = sender.send(());
             }));
@@ -179,11 +190,14 @@ impl Keyring {
         let view = self.member.view();
         let in_use = KeysInUse::of(&view)?;
         let needed = in_use.as_ref().map(|keys| keys.needed(&view)).unwrap_or_default();
-        let host = |Host { name, checked, .. }: Host| {
+        let host = |host: Host| {
+            let warning = host.exposure().map(|problem| format!("{}; {}", problem.message, problem.advice));
+            let Host { name, checked, .. } = host;
             let loaded = checked.map_or_else(|| Err("it does not respond".to_owned()), |checked| checked.loaded);
             let missing = loaded.as_ref().ok().and_then(|ids| needed.iter().find(|id| !ids.contains(id)));
             HostKeys {
                 node: name,
+                warning,
                 keys: texts(loaded.iter().flatten()),
                 problem: missing.map(|id| format!("it lacks key {id}")).or(loaded.err()),
             }

@@ -89,9 +89,15 @@ fn kill(running: &Running) {
 pub(crate) struct Reader {
     /// Each thread that reads holds a reference.
     threads: Arc<()>,
+    /// The key file of the last read, if all users could read it.
+    exposed: Arc<Mutex<Option<PathBuf>>>,
 }
 
 impl Reader {
+    pub(crate) fn exposed(&self) -> Option<PathBuf> {
+        self.exposed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// `find` may block too. It returns `None` if the host has no source.
     pub(crate) async fn read(
         &self,
@@ -103,10 +109,13 @@ impl Reader {
             return Err("earlier reads of the key file or key command still hang".to_owned());
         }
         let (thread, running) = (Arc::clone(&self.threads), Arc::new(Running::default()));
-        let of_thread = Arc::clone(&running);
+        let (of_thread, exposed) = (Arc::clone(&running), Arc::clone(&self.exposed));
         let reading = env.blocking(move || {
             let _thread = thread;
-            find().ok_or("neither key_file nor key_command is set")?.read(&of_thread)
+            let source = find();
+            let file = if let Some(Source::File(path)) = &source { crate::os::if_readable_by_all(path) } else { None };
+            *exposed.lock().unwrap_or_else(PoisonError::into_inner) = file;
+            source.ok_or("neither key_file nor key_command is set")?.read(&of_thread)
         });
         env.timeout(limit, reading).await.unwrap_or_else(|| {
             kill(&running);

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use xsan_api::{History, HistoryPoint, HistoryRange};
 use xsan_cluster::report::IoCounts;
+use xsan_types::{NodeId, PoolId, VolumeId};
 
 /// The time between two samples. *Tick* N is the N-th such period since 1970, so that all hosts agree on it.
 pub(crate) const TICK_MILLIS: u64 = 10_000;
@@ -73,6 +74,44 @@ impl Log {
             HistoryRange::Hour => self.hour.clone().into(),
             HistoryRange::Day => self.day.clone().into(),
         }
+    }
+}
+
+/// A part of the cluster that has its own history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Subject {
+    /// A volume, on whichever hosts it was served.
+    Volume(VolumeId),
+    /// The volumes that were in a pool.
+    Pool(PoolId),
+    /// The volumes that a node served.
+    Node(NodeId),
+}
+
+/// The I/O of the volumes and pools of one process. Only steps with requests are stored, so idle volumes cost nothing.
+#[derive(Default)]
+pub(crate) struct SubjectLogs(BTreeMap<Subject, Log>);
+
+impl SubjectLogs {
+    /// Records the requests of the tick with this number.
+    pub fn add(&mut self, number: u64, requests: impl Iterator<Item = (Subject, IoCounts)>) {
+        for (subject, io) in requests {
+            self.0.entry(subject).or_default().add(Step { number, io, ..Step::default() });
+        }
+        let (ticks, count) = shape(HistoryRange::Day);
+        self.0.retain(|_, log| log.day.back().is_some_and(|last| last.number.abs_diff(number / ticks) <= count));
+    }
+
+    /// The steps of the process, with only the requests of `subject`.
+    pub fn select(&self, subject: Subject, range: HistoryRange, mut steps: Vec<Step>) -> Vec<Step> {
+        let own = self.0.get(&subject).map(|log| log.steps(range)).unwrap_or_default();
+        for step in &mut steps {
+            match (subject, own.binary_search_by_key(&step.number, |own| own.number)) {
+                (Subject::Node(_), _) => step.processes = 1,
+                (_, found) => step.io = found.map(|at| own[at].io).unwrap_or_default(),
+            }
+        }
+        steps
     }
 }
 

@@ -16,8 +16,8 @@ pub mod shared;
 pub mod smart;
 pub mod snapshot;
 
-pub use history::Step;
-pub use recorder::{Device, IoHistory, Listing, Source, Telemetry};
+pub use history::{Step, Subject};
+pub use recorder::{Device, IoHistory, Listing, ObjectHistory, Source, Telemetry};
 
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)

@@ -1,7 +1,7 @@
 //! The telemetry of one process. It records locally, and calls other hosts only when a request needs their data.
 
 use crate::disks::DiskLog;
-use crate::history::{self, Log, Step, TICK_MILLIS};
+use crate::history::{self, Log, Step, Subject, SubjectLogs, TICK_MILLIS};
 use crate::lock;
 use crate::os::Smartctl;
 use crate::shared::Shared;
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_api::{ApiError, History, HistoryRange, SmartState, VolumeBackup};
+use xsan_api::{ApiError, BackupInfo, History, HistoryRange, SmartState, VolumeBackup};
 use xsan_cluster::Member;
 use xsan_cluster::report::{IoCounts, NodeReport};
 use xsan_env::Moment;
@@ -41,6 +41,26 @@ pub type Listing = Result<BTreeMap<VolumeId, Vec<VolumeBackup>>, ApiError>;
 pub struct IoHistory(HistoryRange);
 xsan_cluster::request!(IoHistory -> Vec<Step>);
 
+/// As [`IoHistory`], for one volume, pool or node.
+#[derive(Serialize, Deserialize)]
+pub struct ObjectHistory(HistoryRange, Subject);
+xsan_cluster::request!(ObjectHistory -> Vec<Step>);
+
+/// Results that requests share, by key.
+struct SharedByKey<K, T>(Mutex<BTreeMap<K, Arc<Shared<T>>>>);
+
+impl<K: Ord, T> SharedByKey<K, T> {
+    const KEYS_MAX: usize = 64;
+
+    fn of(&self, key: K) -> Arc<Shared<T>> {
+        let mut all = lock(&self.0);
+        if all.len() > Self::KEYS_MAX {
+            all.clear();
+        }
+        Arc::clone(all.entry(key).or_default())
+    }
+}
+
 /// An open device.
 pub struct Device {
     /// Its ID.
@@ -55,6 +75,10 @@ pub struct Device {
 pub trait Source: Send + Sync + 'static {
     /// The requests that it has completed for guests since it started.
     fn guest_io(&self) -> IoCounts;
+    /// The requests of each volume since the previous call.
+    fn take_volume_io(&self) -> Vec<(VolumeId, IoCounts)> {
+        Vec::new()
+    }
     /// Its devices.
     fn open_devices(&self) -> Vec<Device>;
 }
@@ -62,6 +86,8 @@ pub trait Source: Send + Sync + 'static {
 /// The counters at one moment.
 struct Reading {
     at: Moment,
+    /// Since the previous reading.
+    volumes: Vec<(VolumeId, IoCounts)>,
     guests: IoCounts,
     devices: BTreeMap<DeviceId, IoCounts>,
 }
@@ -74,8 +100,11 @@ pub struct Telemetry {
     /// Counts the changes that were requested through this process.
     changes: AtomicU64,
     snapshot: Shared<Snapshot>,
-    hour: Shared<History>,
-    day: Shared<History>,
+    subjects: Mutex<SubjectLogs>,
+    /// By subject, and by whether the range is a day.
+    histories: SharedByKey<(Option<Subject>, bool), History>,
+    /// By the identity of the repository, and a version.
+    repositories: SharedByKey<(String, u64), Result<Vec<BackupInfo>, ApiError>>,
     /// By the ID of the schedule.
     listings: Mutex<BTreeMap<u32, Arc<Shared<Listing>>>>,
 }
@@ -84,14 +113,32 @@ impl Telemetry {
     /// Has recorded nothing yet.
     #[must_use]
     pub fn new(member: &Member) -> Arc<Self> {
-        let (log, disks, changes, snapshot, hour, day, listings) = Default::default();
-        Arc::new(Self { member: member.clone(), log, disks, changes, snapshot, hour, day, listings })
+        let (log, disks, changes, snapshot, subjects, listings) = Default::default();
+        let (histories, repositories) = (SharedByKey(Mutex::default()), SharedByKey(Mutex::default()));
+        Arc::new(Self {
+            member: member.clone(),
+            log,
+            disks,
+            changes,
+            snapshot,
+            subjects,
+            histories,
+            repositories,
+            listings,
+        })
     }
 
     /// Serves the request of another host.
     #[must_use]
     pub fn serve(&self, request: &IoHistory) -> Vec<Step> {
         lock(&self.log).steps(request.0)
+    }
+
+    /// As [`Telemetry::serve`].
+    #[must_use]
+    pub fn serve_object(&self, &ObjectHistory(range, subject): &ObjectHistory) -> Vec<Step> {
+        let steps = self.serve(&IoHistory(range));
+        lock(&self.subjects).select(subject, range, steps)
     }
 
     /// Waits for the end of the current tick.
@@ -107,6 +154,7 @@ impl Telemetry {
         let env = &self.member.env;
         let read = || Reading {
             at: env.now(),
+            volumes: source.take_volume_io(),
             guests: source.guest_io(),
             devices: source.open_devices().into_iter().map(|device| (device.id, device.io)).collect(),
         };
@@ -128,6 +176,10 @@ impl Telemetry {
         let number = self.member.env.wall_millis().saturating_sub(millis / 2) / TICK_MILLIS;
         let processes = 1 + members(&self.member.view()).filter(|node| !self.member.is(node.id)).count() as u64;
         lock(&self.log).add(Step { number, ticks: 1, millis, processes, io: now.guests.since(before.guests) });
+        let view = self.member.view();
+        let volumes = now.volumes.iter().filter_map(|(id, io)| Some((view.volume(*id)?, *io)));
+        let requests = volumes.flat_map(|(it, io)| [(Subject::Volume(it.id), io), (Subject::Pool(it.pool), io)]);
+        lock(&self.subjects).add(number, requests);
         let mut disks = lock(&self.disks);
         disks.retain(|id, _| now.devices.contains_key(id));
         for (id, io) in &now.devices {
@@ -204,10 +256,25 @@ impl Telemetry {
 
     /// The history of the cluster, which is fetched from all hosts once for each step.
     pub async fn history(&self, range: HistoryRange) -> Arc<History> {
+        self.history_of(None, range).await
+    }
+
+    /// The shared listing of a repository. `list` is run if that is too old, or `version` has changed.
+    pub async fn repository(
+        &self,
+        identity: &str,
+        version: u64,
+        list: impl Future<Output = Result<Vec<BackupInfo>, ApiError>>,
+    ) -> Arc<Result<Vec<BackupInfo>, ApiError>> {
+        self.repositories.of((identity.to_owned(), version)).get(&self.member.env, 0, LISTING_MAX_AGE, |_| list).await
+    }
+
+    /// As [`Telemetry::history`], for a part of the cluster if one is given.
+    pub async fn history_of(&self, subject: Option<Subject>, range: HistoryRange) -> Arc<History> {
         let env = &self.member.env;
         let end = history::end_step(range, env.wall_millis());
-        let shared = if range == HistoryRange::Hour { &self.hour } else { &self.day };
-        shared.get(env, end, HISTORY_MAX_AGE, |_| self.collect(range, end)).await
+        let shared = self.histories.of((subject, range == HistoryRange::Day));
+        shared.get(env, end, HISTORY_MAX_AGE, |_| self.collect(subject, range, end)).await
     }
 
     /// The shared listing of a schedule's repository. `list` is run if that is too old, or a backup has finished since.
@@ -221,14 +288,23 @@ impl Telemetry {
         shared.get(&self.member.env, version, LISTING_MAX_AGE, |_| list).await
     }
 
-    async fn collect(&self, range: HistoryRange, end: u64) -> History {
-        let (view, request) = (self.member.view(), IoHistory(range));
+    async fn collect(&self, subject: Option<Subject>, range: HistoryRange, end: u64) -> History {
+        let (view, all, one) = (self.member.view(), &IoHistory(range), &subject.map(|it| ObjectHistory(range, it)));
+        let only = if let Some(Subject::Node(node)) = subject { Some(node) } else { None };
         let mut calls = Vec::new();
-        for node in members(&view).filter(|node| !self.member.is(node.id)) {
-            let call = self.member.call(node.id, &request, CALL_TIMEOUT);
-            calls.push(async move { call.await.ok_or_else(|| node.name.to_string()) });
+        for node in members(&view).filter(|node| !self.member.is(node.id) && only.is_none_or(|only| only == node.id)) {
+            calls.push(async move {
+                let steps = match one {
+                    Some(one) => self.member.call(node.id, one, CALL_TIMEOUT).await,
+                    None => self.member.call(node.id, all, CALL_TIMEOUT).await,
+                };
+                steps.ok_or_else(|| node.name.to_string())
+            });
         }
-        let (mut logs, mut silent_nodes) = (vec![self.serve(&request)], Vec::new());
+        let (mut logs, mut silent_nodes) = (Vec::new(), Vec::new());
+        if only.is_none_or(|node| self.member.is(node)) {
+            logs.push(one.as_ref().map_or_else(|| self.serve(all), |one| self.serve_object(one)));
+        }
         for response in futures::future::join_all(calls).await {
             match response {
                 Ok(steps) => logs.push(steps),

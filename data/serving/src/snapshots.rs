@@ -26,9 +26,9 @@ const ATTEMPTS: u32 = 4;
 ///
 /// # Errors
 /// Those of `attempt`.
-pub async fn until_named<F: Future<Output = Result<(), ClusterError>>>(
+pub async fn until_named<T, F: Future<Output = Result<T, ClusterError>>>(
     attempt: impl Fn() -> F,
-) -> Result<(), ClusterError> {
+) -> Result<T, ClusterError> {
     for _ in 0..ATTEMPTS {
         match attempt().await {
             Err(ClusterError::Meta(MetaError::NoSnapshot)) => {}

@@ -17,6 +17,7 @@ pub fn volume_socket(dir: &std::path::Path, volume: &str) -> std::path::PathBuf 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreateClient {
     /// Its name.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: String,
     /// Its ECDSA P-256 public key, in PEM (`PUBLIC KEY`).
     pub public_key: String,
@@ -112,6 +113,16 @@ pub struct VolumeAccess {
     /// Whether only the grants give access. Otherwise everyone who reaches a socket or port may read and write.
     pub restricted: bool,
     /// Its grants.
+    pub grants: Vec<Grant>,
+    /// The granted clients that have no valid certificate, and therefore no access.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub inactive_clients: Vec<String>,
+}
+
+/// The grants that the new volumes of a pool or a policy get. Existing volumes are not affected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct DefaultGrants {
+    /// The grants.
     pub grants: Vec<Grant>,
 }
 

@@ -98,6 +98,9 @@ pub struct AuditQuery {
 /// A page of the audit log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
+    /// What the requests of the entries do, in words, by request.
+    #[serde(default)]
+    pub summaries: std::collections::BTreeMap<String, String>,
     /// The newest first.
     pub entries: Vec<AuditEntry>,
     /// The value of `before` for the next page, if there are older entries.
@@ -117,6 +120,8 @@ pub struct EventQuery {
     pub since_millis: Option<u64>,
     /// The kind of event.
     pub kind: Option<String>,
+    /// The lowest severity.
+    pub severity: Option<crate::EventSeverity>,
     /// Text in the subject or the message.
     pub search: Option<String>,
 }
@@ -128,6 +133,18 @@ pub struct EventPage {
     pub events: Vec<Event>,
     /// The value of `before` for the next page, if there are older events.
     pub next: Option<u64>,
+}
+
+impl AuditEntry {
+    /// Its parameters as a list for people. Those that are null are left out.
+    #[must_use]
+    pub fn parameters_in_text(&self) -> String {
+        let Ok(serde_json::Value::Object(fields)) = serde_json::from_str(&self.parameters) else {
+            return self.parameters.clone();
+        };
+        let given = fields.iter().filter(|(_, value)| !value.is_null());
+        given.map(|(name, value)| format!("{}: {value}", name.replace('_', " "))).collect::<Vec<_>>().join(", ")
+    }
 }
 
 impl AuditQuery {

@@ -63,13 +63,22 @@ pub struct Caller {
     pub uid: Option<u32>,
     /// When its token expires, in milliseconds since 1970.
     pub expires_millis: Option<u64>,
+    /// The tenant to which it is limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 impl Caller {
+    /// Whether it may know of the volume or the client with this name.
+    #[must_use]
+    pub fn sees(&self, name: &str) -> bool {
+        self.tenant.as_deref().is_none_or(|tenant| name.split_once('_').is_some_and(|(owner, _)| owner == tenant))
+    }
+
     /// A user of the admin socket.
     #[must_use]
     pub fn local(uid: Option<u32>) -> Self {
-        Self { role: Role::Admin, token: None, uid, expires_millis: None }
+        Self { role: Role::Admin, token: None, uid, expires_millis: None, tenant: None }
     }
 }
 
@@ -98,11 +107,16 @@ pub struct Origin {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreateApiToken {
     /// Its name, which identifies its user in the audit log.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: String,
     /// Its role.
     pub role: Role,
     /// How long it is valid.
+    #[schemars(range(min = 1, max = 157_680_000))]
     pub seconds: u64,
+    /// The tenant to which it is limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 /// The response to [`CreateApiToken`].
@@ -130,6 +144,9 @@ pub struct ApiTokenInfo {
     pub created_millis: u64,
     /// When it expires, in milliseconds since 1970.
     pub expires_millis: u64,
+    /// The tenant to which it is limited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 /// Whether an API token is accepted.

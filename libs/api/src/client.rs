@@ -26,6 +26,11 @@ pub const CONFIRM_HEADER: &str = "xsan-confirm";
 /// The header of a response for which that has failed.
 pub const STALE_HEADER: &str = "xsan-stale";
 
+/// The header whose value identifies a request, so that its repetition has no further effect.
+pub const KEY_HEADER: &str = "idempotency-key";
+/// The header of the response to such a repetition.
+pub const REPLAYED_HEADER: &str = "idempotent-replayed";
+
 /// A response that takes longer counts as slow.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Far more than the status of the largest cluster. It protects against a socket that belongs to another program.
@@ -155,6 +160,7 @@ pub struct Client {
     socket: PathBuf,
     transport: Arc<dyn Transport>,
     token: Option<Arc<str>>,
+    key: Option<Arc<str>>,
     on_slow_response: fn(),
     on_stale_response: Option<fn()>,
 }
@@ -170,19 +176,38 @@ impl Client {
     #[must_use]
     pub fn new(env: Env, socket: PathBuf) -> Self {
         let transport = Arc::new(Socket { env: env.clone(), path: socket.clone() });
-        Self { env, socket, transport, token: None, on_slow_response: || {}, on_stale_response: None }
+        Self { env, socket, transport, token: None, key: None, on_slow_response: || {}, on_stale_response: None }
     }
 
     /// Creates a client of another endpoint, which messages call `name`.
     #[must_use]
     pub fn with_transport(env: Env, name: &str, transport: Arc<dyn Transport>) -> Self {
-        Self { env, socket: name.into(), transport, token: None, on_slow_response: || {}, on_stale_response: None }
+        Self {
+            env,
+            socket: name.into(),
+            transport,
+            token: None,
+            key: None,
+            on_slow_response: || {},
+            on_stale_response: None,
+        }
     }
 
     /// A client of the same daemon that sends an API token.
     #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
         Self { token: Some(token.into()), ..self.clone() }
+    }
+
+    /// A client that sends an idempotency key. Use it for one change and its repetitions.
+    #[must_use]
+    pub fn with_idempotency_key(&self, key: &str) -> Self {
+        Self { key: Some(key.into()), ..self.clone() }
+    }
+
+    /// Sends a POST request whose response is a file.
+    pub async fn download(&self, path: &str) -> Result<Bytes, ClientError> {
+        self.send(Method::POST, path, Vec::new()).await
     }
 
     /// Calls `notify` once for each request whose response is slow.
@@ -226,6 +251,19 @@ impl Client {
     /// The status of the cluster.
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
         self.get("/v1/status").await
+    }
+
+    /// The status of the volumes that the caller may see. For a tenant, that takes a request for each.
+    pub async fn volumes(&self) -> Result<Vec<VolumeInfo>, ClientError> {
+        if self.token.is_none() || self.get::<crate::Caller>("/v1/whoami").await?.tenant.is_none() {
+            return Ok(self.status().await?.volumes);
+        }
+        let mut volumes = Vec::new();
+        for volume in self.get::<Vec<crate::VolumeSummary>>("/v1/volumes").await? {
+            let details: Option<VolumeDetails> = self.get(&crate::route!("/v1/volumes/{}/status", volume.name)).await?;
+            volumes.extend(details.map(|details| details.volume));
+        }
+        Ok(volumes)
     }
 
     /// The status of one volume.
@@ -303,6 +341,9 @@ impl Client {
             // Valid tokens need no escaping; others are refused by the daemon like any unknown token.
             request = request.header(AUTHORIZATION, format!("Bearer {}", escape(token)));
         }
+        if let Some(key) = &self.key {
+            request = request.header(KEY_HEADER, escape(key));
+        }
         if self.on_stale_response.is_some() {
             request = request.header(CONFIRM_HEADER, "1");
         }
@@ -322,8 +363,13 @@ impl Client {
             return Ok(bytes);
         }
         match serde_json::from_slice::<ApiError>(&bytes) {
+            Ok(error) if error.code == crate::ErrorCode::UnknownRoute.name() => Err(ClientError::Older),
+            // Older releases send only the kind.
+            Ok(error) if error.code.is_empty() => {
+                Err(ApiError::of_kind(&error.kind, error.message, &error.next_step.unwrap_or_default()).into())
+            }
             Ok(error) => Err(ClientError::Refused(error)),
-            Err(_) if status == hyper::StatusCode::NOT_FOUND => Err(ClientError::Older),
+            Err(_) if matches!(status.as_u16(), 404 | 405) => Err(ClientError::Older),
             Err(_) => Err(ClientError::Answer(format!("{status}: {}", String::from_utf8_lossy(&bytes)))),
         }
     }

@@ -13,19 +13,119 @@ pub const AVOID_DATA_LOSS: &str =
 /// The body of an error response (docs/errors.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ApiError {
-    /// The [`kind_name`] of the error, for programs.
+    /// The class of the error, which determines the exit code of a command.
+    #[schemars(extend("enum" = [
+        "invalid", "not_found", "exists", "no_space", "unavailable", "fenced", "corrupt", "closed", "internal",
+        "unauthenticated", "forbidden"
+    ]))]
     pub kind: String,
+    /// Its cause, such as `has_snapshots`, or else its kind. Later releases may add codes.
+    #[serde(default)]
+    pub code: String,
+    /// Whether the same request may succeed later, without a change by the caller.
+    #[serde(default)]
+    pub retry: bool,
     /// What went wrong.
     pub message: String,
     /// What the user can do about it.
     pub next_step: Option<String>,
 }
 
+/// The causes that are more specific than the kind of an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorCode {
+    /// A volume has this name, but another size, pool, policy, source, option or label.
+    ExistsWithOtherParameters,
+    /// The volume has snapshots, and `with_snapshots` is not set.
+    HasSnapshots,
+    /// Clones depend on the volume.
+    HasClones,
+    /// The volume or snapshot has clients, or other objects depend on this one.
+    InUse,
+    /// A snapshot is locked.
+    Locked,
+    /// An import or a restore of the volume has not finished.
+    Incomplete,
+    /// The new size is smaller, and `shrink` is not set.
+    WouldShrink,
+    /// The request needs `accept_data_loss`.
+    WouldLoseData,
+    /// The request would exceed a limit of the tenant.
+    QuotaExceeded,
+    /// The cluster has too few failure domains for the scheme.
+    DoesNotFit,
+    /// A host runs an older release, or the feature version is held.
+    UpgradeRequired,
+    /// Another request changed the same object at the same time.
+    Conflict,
+    /// There are too many requests or running jobs.
+    Busy,
+    /// The idempotency key was used for a different request.
+    KeyReused,
+    /// The request with this idempotency key has not ended yet.
+    InProgress,
+    /// The request with this idempotency key has not reported its end. Check the object.
+    OutcomeUnknown,
+    /// The request with this idempotency key succeeded, but its response was secret or too large to store.
+    ResponseWithheld,
+    /// This daemon has no such path or method.
+    UnknownRoute,
+}
+
+impl ErrorCode {
+    /// The value of [`ApiError::code`].
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::ExistsWithOtherParameters => "exists_with_other_parameters",
+            Self::HasSnapshots => "has_snapshots",
+            Self::HasClones => "has_clones",
+            Self::InUse => "in_use",
+            Self::Locked => "locked",
+            Self::Incomplete => "incomplete",
+            Self::WouldShrink => "would_shrink",
+            Self::WouldLoseData => "would_lose_data",
+            Self::QuotaExceeded => "quota_exceeded",
+            Self::DoesNotFit => "does_not_fit",
+            Self::UpgradeRequired => "upgrade_required",
+            Self::Conflict => "conflict",
+            Self::Busy => "busy",
+            Self::KeyReused => "key_reused",
+            Self::InProgress => "in_progress",
+            Self::OutcomeUnknown => "outcome_unknown",
+            Self::ResponseWithheld => "response_withheld",
+            Self::UnknownRoute => "unknown_route",
+        }
+    }
+}
+
 impl ApiError {
     /// `next_step` is empty if there is no advice.
     pub fn new(kind: ErrorKind, message: impl Into<String>, next_step: &str) -> Self {
+        Self::of_kind(kind_name(kind), message, next_step)
+    }
+
+    /// As [`ApiError::new`], with the name of the kind.
+    pub fn of_kind(kind: &str, message: impl Into<String>, next_step: &str) -> Self {
         let next_step = Some(next_step.to_owned()).filter(|next| !next.is_empty());
-        Self { kind: kind_name(kind).to_owned(), message: message.into(), next_step }
+        let retry = matches!(kind, "unavailable" | "closed" | "fenced");
+        Self { kind: kind.to_owned(), code: kind.to_owned(), retry, message: message.into(), next_step }
+    }
+
+    /// Names the cause.
+    #[must_use]
+    pub fn with_code(self, code: ErrorCode) -> Self {
+        let retry = matches!(code, ErrorCode::Conflict | ErrorCode::Busy | ErrorCode::InProgress);
+        Self { code: code.name().to_owned(), retry, ..self }
+    }
+
+    /// Its kind. Those of authorization count as invalid.
+    #[must_use]
+    pub fn error_kind(&self) -> ErrorKind {
+        use ErrorKind::{Closed, Corrupt, Exists, Fenced, Internal, Invalid, NoSpace, NotFound, Unavailable};
+        let kinds = [NotFound, Exists, NoSpace, Unavailable, Fenced, Corrupt, Closed, Internal];
+        kinds.into_iter().find(|kind| kind_name(*kind) == self.kind).unwrap_or(Invalid)
     }
 
     /// The `volume`, `pool`, `node` or `device` with this name does not exist.

@@ -188,6 +188,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "recover/disk.md",
     },
     HealthCode {
+        code: "ENCRYPTION_WAITS",
+        severities: &["info"],
+        stalls: false,
+        meaning: "A volume must be encrypted, but older snapshots, its parent or a clone keep plain data.",
+        action: "Follow the advice, which names what to delete or to flatten.",
+        page: "use/encryption.md",
+    },
+    HealthCode {
         code: "FAILURE_DOMAIN_SHARED",
         severities: &["warning"],
         stalls: false,
@@ -236,6 +244,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         meaning: "The newest writes of a volume have fewer journal copies than its scheme requires.",
         action: "Bring the offline hosts back.",
         page: "recover/host.md",
+    },
+    HealthCode {
+        code: "KEY_EXPOSED",
+        severities: &["info"],
+        stalls: false,
+        meaning: "All users of a host can read its key file.",
+        action: "Run `chmod 600` on the file. If somebody may have copied it, rotate the key.",
+        page: "use/encryption.md",
     },
     HealthCode {
         code: "KEY_MISSING",

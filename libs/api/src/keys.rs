@@ -37,6 +37,16 @@ pub struct Encryption {
 }
 
 impl Encryption {
+    /// The answer to "encrypted?" in a list.
+    #[must_use]
+    pub fn in_column(&self) -> &'static str {
+        match self.state {
+            EncryptionState::Off => "no",
+            EncryptionState::Encrypting => "partly",
+            EncryptionState::Encrypted => "yes",
+        }
+    }
+
     /// Whether new data must be encrypted.
     #[must_use]
     pub fn is_on(&self) -> bool {
@@ -81,6 +91,8 @@ pub struct HostKeys {
     pub keys: Vec<String>,
     /// Why it is not known to provide all keys that are needed.
     pub problem: Option<String>,
+    /// A risk that does not keep it from using its keys.
+    pub warning: Option<String>,
 }
 
 /// Rotates the cluster key, or continues a rotation.

@@ -96,6 +96,7 @@ pub struct ObjectCondition {
     /// The code of that problem.
     pub code: String,
     /// Its severity.
+    #[schemars(extend("enum" = ["info", "notice", "warning", "error"]))]
     pub severity: String,
     /// What it means for this object, in a few words.
     pub label: String,
@@ -109,10 +110,11 @@ pub(crate) const POSSIBLE_LOSS: &str = "data possibly lost";
 /// A problem that `xsan health` reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
-    /// A code such as `NODE_DOWN`. All are listed in [`crate::health_codes`].
+    /// A code such as `NODE_DOWN`. All are listed in the manual.
     pub code: String,
     /// `info` (a permanent limit of the configuration; the cluster is still `ok`), `notice` (a temporary state that needs no action),
     /// `warning` (redundancy is reduced, or I/O may soon fail) or `error` (some I/O waits or fails, or data is at risk).
+    #[schemars(extend("enum" = ["info", "notice", "warning", "error"]))]
     pub severity: String,
     /// What it concerns, for example a node, pool or volume.
     pub subject: String,

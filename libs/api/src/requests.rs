@@ -18,15 +18,19 @@ pub struct PauseJob {
 pub struct ScrubStarted {
     /// The names of the nodes that did not start one.
     pub silent: Vec<String>,
+    /// Its job; absent below feature version 24, and without quorum.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<crate::JobInfo>,
 }
 
 /// Creates a pool.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct CreatePool {
     /// Its name; `None`: one is derived from the scheme.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: Option<String>,
-    /// Redundancy.
-    #[schemars(with = "String")]
+    /// Redundancy: `replica(N)`, or `K+M` or `rs(K,M)` for erasure coding.
+    #[schemars(with = "String", regex(pattern = r"^(replica\([0-9]+\)|rs\([0-9]+,[0-9]+\)|[0-9]+[+:][0-9]+)$"))]
     pub scheme: Scheme,
     /// The shards of a segment are placed in different ones. `None`: the host, or the node if all are on one host.
     #[schemars(with = "Option<crate::schema::FailureDomain>")]
@@ -110,12 +114,15 @@ pub struct CreatedPool {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CreateVolume {
     /// Its name.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: String,
     /// Bytes; rounded up to 4096.
+    #[schemars(range(min = 1, max = 1_u64 << 60))]
     pub size: u64,
     /// Its pool; `None`: the one called `default`, else the oldest with redundancy, else the oldest.
     pub pool: Option<String>,
     /// `replicated` or `persisted`; `None`: the pool's.
+    #[schemars(regex(pattern = "^(replicated|persisted)$"))]
     pub ack: Option<String>,
     /// Its service address.
     pub address: Option<SetAddress>,
@@ -131,6 +138,9 @@ pub struct CreateVolume {
     /// Encrypt it. A pool or a policy can require that regardless.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypt: bool,
+    /// Its labels and its description.
+    #[serde(flatten)]
+    pub labels: crate::Labels,
 }
 
 /// Limits the live data of a volume.
@@ -166,6 +176,7 @@ pub struct ChangeVolume {
     #[serde(default)]
     pub shrink: bool,
     /// A new name.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: Option<String>,
 }
 
@@ -200,6 +211,7 @@ pub struct JoinToken {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RenameNode {
     /// The new name.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: String,
 }
 
@@ -211,9 +223,12 @@ pub struct DrainNode {
     pub cancel: bool,
 }
 
-/// Adds a disk of the host that receives the request.
+/// Adds a disk.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct AddDevice {
+    /// The node that has the disk. By default it is the one that receives the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
     /// Its path on that host.
     pub path: std::path::PathBuf,
     /// A device whose data it takes over.
@@ -290,5 +305,6 @@ pub struct SetPool {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SetAck {
     /// `replicated` or `persisted`.
+    #[schemars(extend("enum" = ["replicated", "persisted"]))]
     pub ack: String,
 }

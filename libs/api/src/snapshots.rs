@@ -25,18 +25,26 @@ pub struct SnapshotInfo {
     pub is_scheduled: bool,
     /// The volumes that share its data.
     pub clones: Vec<String>,
+    /// Its labels and its description.
+    #[serde(flatten)]
+    pub labels: crate::Labels,
 }
 
 /// Creates a snapshot.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CreateSnapshot {
     /// The volumes to snapshot at the same instant.
+    #[schemars(length(min = 1))]
     pub volumes: Vec<String>,
     /// Its name; `None`: the current time.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: Option<String>,
     /// How long it cannot be deleted; 0: it is not locked.
     #[serde(default)]
     pub lock_seconds: u64,
+    /// Its labels and its description.
+    #[serde(flatten)]
+    pub labels: crate::Labels,
 }
 
 /// The response to [`CreateSnapshot`].
@@ -44,6 +52,9 @@ pub struct CreateSnapshot {
 pub struct CreatedSnapshot {
     /// Its name.
     pub name: String,
+    /// The snapshot of each volume.
+    #[serde(default)]
+    pub snapshots: Vec<SnapshotInfo>,
 }
 
 /// Locks a snapshot.
@@ -54,10 +65,23 @@ pub struct LockSnapshot {
 }
 
 /// Creates a volume from a snapshot.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CloneSnapshot {
     /// The new volume's name.
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
     pub name: String,
+    /// Its size in bytes, if it is to be larger than the snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<u64>,
+    /// The pool of the data that it writes. By default it is that of the parent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<String>,
+    /// Its policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy: Option<String>,
+    /// Its labels and its description.
+    #[serde(flatten)]
+    pub labels: crate::Labels,
 }
 
 /// The snapshot schedule of a volume. In a request, all zeroes remove the schedule.

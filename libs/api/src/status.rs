@@ -13,6 +13,7 @@ use xsan_types::format_bytes;
 pub struct ClusterStatus {
     /// `ok`, `settling` (nothing is wrong; something is being checked or moved), `degraded` (served, with less redundancy than wanted) or
     /// `stalled` (some I/O waits, or data is lost).
+    #[schemars(extend("enum" = ["ok", "settling", "degraded", "stalled"]))]
     pub health: String,
     /// Why it is not `ok`, one sentence each.
     pub reasons: Vec<String>,

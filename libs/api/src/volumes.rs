@@ -67,8 +67,10 @@ pub struct VolumeInfo {
     /// The policy that applies to it, if any.
     pub policy: Option<String>,
     /// `replicated` or `persisted`.
+    #[schemars(extend("enum" = ["replicated", "persisted"]))]
     pub ack: String,
     /// `idle` (no client yet), `serving`, `waiting` or `closed`.
+    #[schemars(extend("enum" = ["idle", "serving", "waiting", "closed"]))]
     pub state: String,
     /// Why it waits, or cannot be served. A volume whose condition is an error always has one.
     pub reason: Option<String>,

@@ -182,7 +182,7 @@ impl Storage {
         }
         let disk = Disk { template: snapshot.is_none().then(|| source.name()), ..self.new_disk(guest, None).await? };
         let (volume, snapshot) = (source.volume(&self.prefix)?, snapshot_name(snapshot.unwrap_or(TEMPLATE_SNAPSHOT))?);
-        let request = CloneSnapshot { name: disk.volume(&self.prefix)? };
+        let request = CloneSnapshot { name: disk.volume(&self.prefix)?, ..CloneSnapshot::default() };
         let _: Done =
             self.client.post(&route!("/v1/volumes/{}/snapshots/{}/clone", volume, snapshot), &request).await?;
         Ok(disk)
@@ -281,7 +281,7 @@ impl Storage {
     pub async fn snapshot(&self, disk: &Disk, snapshot: &str) -> Result<(), ApiError> {
         let (volumes, name) = (vec![disk.volume(&self.prefix)?], Some(snapshot_name(snapshot)?));
         let _: CreatedSnapshot =
-            self.client.post("/v1/snapshots", &CreateSnapshot { volumes, name, lock_seconds: 0 }).await?;
+            self.client.post("/v1/snapshots", &CreateSnapshot { volumes, name, ..CreateSnapshot::default() }).await?;
         Ok(())
     }
 

@@ -82,6 +82,19 @@ impl Destination {
         Ok(this)
     }
 
+    /// Continues with a volume that was created with the mark `token`. What it already holds is kept.
+    pub async fn marked(client: &Client, name: &str, token: u64) -> Result<Self, Error> {
+        let this = Self { token: Some(token), ..retry(|| Self::of(client, name, token, true)).await? };
+        check_key(client, &retry(|| this.look_up()).await?).await?;
+        Ok(this)
+    }
+
+    /// Disconnects, and leaves the mark to the caller.
+    pub async fn close(mut self) {
+        self.disconnect().await;
+        let _ = settled(&self.client, &self.volume.name).await;
+    }
+
     /// Takes an unused volume of at least `size` bytes that is empty, or was abandoned by another operation.
     pub(super) async fn claim(client: &Client, name: &str, size: u64, operation: &str) -> Result<Self, Error> {
         let volume = settled(client, name).await?;

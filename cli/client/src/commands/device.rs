@@ -39,6 +39,9 @@ pub enum DeviceCommand {
         /// Class of a blank disk: nvme, ssd, hdd or any other name. Default: detected.
         #[arg(long)]
         class: Option<String>,
+        /// The node that has the disk, if it is not this host. The path must then be absolute.
+        #[arg(long, value_name = "NAME")]
+        node: Option<String>,
     },
     /// Change the class of devices.
     ///
@@ -84,6 +87,9 @@ pub enum DeviceCommand {
         /// Return without waiting for the data to move. Finish later with `xsan device remove`.
         #[arg(long)]
         no_wait: bool,
+        /// The node that has the disk, if it is not this host. The path must then be absolute.
+        #[arg(long, value_name = "NAME")]
+        node: Option<String>,
     },
 }
 
@@ -122,9 +128,9 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
             let devices = xsan_api::text::counted(devices.len(), "device");
             output::done(output, &plan, &format!("the class of {devices} is {class}{}", classes::progress_note(&plan)));
         }
-        DeviceCommand::Add { path, accept_data_loss, class } => {
+        DeviceCommand::Add { path, accept_data_loss, class, node } => {
             classes::check_supported(client, class.is_some()).await?;
-            let added = add(client, AddDevice { path, replaces: None, class, accept_data_loss }).await?;
+            let added = add(client, AddDevice { node, path, replaces: None, class, accept_data_loss }).await?;
             let found = find(client, &added.device).await.ok();
             let is_witness = found.as_ref().is_some_and(|(node, _)| node.witness);
             let class = found
@@ -160,13 +166,13 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
             };
             output::done(output, &outcome, &text);
         }
-        DeviceCommand::Replace { device, path, consent, no_wait } => {
+        DeviceCommand::Replace { node, device, path, consent, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
             let (request, old) = (removal_request(client, &old_node, &found, consent, false, "").await?, found.id);
             // In this request the flag would also accept an older copy, so consent for a failed disk goes with its removal.
             let replaces = (!(found.failed && request.accept_data_loss)).then(|| old.clone());
             let class = if replaces.is_none() && uses_classes(client).await { found.class } else { None };
-            let added = add(client, AddDevice { path, replaces, class, accept_data_loss: false }).await?;
+            let added = add(client, AddDevice { node, path, replaces, class, accept_data_loss: false }).await?;
             let outcome = remove(client, &old, request, consent.copy_first, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
@@ -192,6 +198,11 @@ async fn uses_classes(client: &Client) -> bool {
 }
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
+    if request.node.is_some() {
+        // An older daemon would take its own disk of that name.
+        client.require_field("AddDevice", "node").await?;
+        return Ok(client.post("/v1/devices", &request).await?);
+    }
     // The daemon has another working directory.
     let path = std::path::absolute(&request.path).map_err(Failure::io("cannot resolve the device path"))?;
     Ok(client.post("/v1/devices", &AddDevice { path, ..request }).await?)

@@ -59,6 +59,9 @@ pub enum GrantCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Manage the grants that the new volumes of a pool or a policy get.
+    #[command(subcommand)]
+    Defaults(super::default_grants::DefaultsCommand),
     /// Show or set the access to volumes that have never had a grant.
     Default {
         /// The new default.
@@ -135,6 +138,7 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
                 output::remark(&format!("a host creates the socket only once it has that user; here: {error}"));
             }
         }
+        GrantCommand::Defaults(command) => super::default_grants::run(client, command, output).await?,
         GrantCommand::Remove { volume, who } => {
             let grantee = Grantee::from(who);
             let access: VolumeAccess = client.delete(&path(&volume), &grantee).await?;
@@ -201,7 +205,7 @@ fn describe(default: DefaultAccess) -> &'static str {
     }
 }
 
-fn mode(grant: &Grant) -> &'static str {
+pub(super) fn mode(grant: &Grant) -> &'static str {
     if grant.read_only { "read-only" } else { "read-write" }
 }
 
@@ -212,7 +216,11 @@ fn table(volumes: &[VolumeAccess]) {
         match (access.restricted, access.grants.as_slice()) {
             (false, _) => row("everyone".to_owned(), "read-write"),
             (true, []) => row("nobody".to_owned(), "-"),
-            (true, grants) => grants.iter().for_each(|grant| row(grant.grantee.to_string(), mode(grant))),
+            (true, grants) => grants.iter().for_each(|grant| {
+                let is_inactive =
+                    matches!(&grant.grantee, Grantee::Client { name } if access.inactive_clients.contains(name));
+                row(grant.grantee.to_string(), if is_inactive { "none: no valid certificate" } else { mode(grant) });
+            }),
         }
     }
     output::table(&["volume", "granted to", "access"], &[], rows);

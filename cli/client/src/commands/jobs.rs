@@ -35,6 +35,8 @@ pub enum JobCommand {
         #[arg(value_parser = job_name())]
         job: Job,
     },
+    #[command(flatten)]
+    Requested(super::requested_jobs::RequestedCommand),
 }
 
 #[derive(Debug, Subcommand)]
@@ -63,6 +65,7 @@ pub async fn job(client: &Client, command: JobCommand, output: Output) -> Result
             }
             os::OsRuntime::current().sleep(POLL_EVERY).await;
         },
+        JobCommand::Requested(command) => super::requested_jobs::run(client, command, output).await?,
         JobCommand::Pause { job } => pause(client, job, true, output).await?,
         JobCommand::Resume { job } => pause(client, job, false, output).await?,
     }

@@ -29,7 +29,7 @@ fn print_status(status: &KeyStatus) {
     }
     let row = |host: &HostKeys| {
         let keys = if host.keys.is_empty() { "-".to_owned() } else { host.keys.join(", ") };
-        vec![host.node.clone(), keys, host.problem.clone().unwrap_or_default()]
+        vec![host.node.clone(), keys, host.problem.clone().or_else(|| host.warning.clone()).unwrap_or_default()]
     };
     output::table(&["node", "keys", "problem"], &[], status.hosts.iter().map(row).collect());
 }

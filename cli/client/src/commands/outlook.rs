@@ -86,8 +86,15 @@ fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
 }
 
 /// Warns if a volume for which no pool was named has landed in one without redundancy.
-pub(super) async fn warn_of_one_copy(client: &Client, volume: &VolumeInfo) -> Result<(), Failure> {
+pub(super) async fn warn_of_default_pool(client: &Client, volume: &VolumeInfo) -> Result<(), Failure> {
     let details = client.volume_details(&volume.name).await?;
+    let pools: Vec<xsan_api::PoolSummary> = client.get("/v1/pools").await.unwrap_or_default();
+    if let Some(other) = pools.iter().find(|pool| pool.encrypt && !volume.encryption.is_on()) {
+        let (name, pool, other) = (&volume.name, &volume.pool, &other.name);
+        output::remark(&format!(
+            "warning: volume {name} is not encrypted, because the default pool is {pool}; to change that, run `xsan volume set {name} --pool {other}`"
+        ));
+    }
     if details.pool_tolerates == 0 && details.nodes > 1 {
         let advice = match details.redundant_pool {
             Some(pool) => format!("move the volume with `xsan volume set {} --pool {pool}`", volume.name),

@@ -478,9 +478,10 @@ pub(super) fn volumes(volumes: &[VolumeInfo]) {
                 count => format!("{} + {count} disconnected", volume.clients),
             },
             volume.address.as_ref().map_or_else(|| "-".to_owned(), |info| info.address.clone()),
+            volume.encryption.in_column().to_owned(),
         ]
     };
-    let header = ["volume", "size", "live", "stored", "pool", "state", "served by", "clients", "address"];
+    let header = ["volume", "size", "live", "stored", "pool", "state", "served by", "clients", "address", "encrypted"];
     table(&header, &[1, 2, 3, 7], volumes.iter().map(row).collect());
 }
 

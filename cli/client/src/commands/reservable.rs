@@ -152,7 +152,7 @@ async fn take_snapshot(client: &Client, name: &str, token: Option<u64>) -> Resul
     if let Some(token) = token {
         let _: Done = client.delete(&route!("/v1/volumes/{}/incomplete", name), &MarkComplete { token }).await?;
     }
-    let request = CreateSnapshot { volumes: vec![name.to_owned()], name: None, lock_seconds: 0 };
+    let request = CreateSnapshot { volumes: vec![name.to_owned()], name: None, ..CreateSnapshot::default() };
     let snapshot: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
     set_mark(client, name, token).await?;
     Ok(snapshot.name)

@@ -36,6 +36,8 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
         /// Prevent deletion of the snapshot for this long, for example 30d or 1w. A lock cannot be removed early.
         #[arg(long, value_parser = seconds, value_name = "TIME")]
         lock: Option<u32>,
+        #[command(flatten)]
+        labels: super::labels::NewLabels,
     },
     /// List snapshots.
     List {
@@ -135,7 +137,7 @@ async fn planned_resize(client: &Client, which: &SnapshotName) -> Result<Option<
 
 pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> Result<(), Failure> {
     match command {
-        SnapshotCommand::Create { volume, others, name, lock } => {
+        SnapshotCommand::Create { volume, others, name, lock, labels } => {
             let (volume, name) = match (volume.split_once('@'), name) {
                 (None, name) => (volume, name),
                 (Some((volume, name)), None) => (volume.to_owned(), Some(name.to_owned())),
@@ -145,7 +147,12 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
                 }
             };
             let volumes: Vec<String> = std::iter::once(volume).chain(others).collect();
-            let request = CreateSnapshot { volumes: volumes.clone(), name, lock_seconds: lock.unwrap_or(0).into() };
+            let request = CreateSnapshot {
+                volumes: volumes.clone(),
+                name,
+                lock_seconds: lock.unwrap_or(0).into(),
+                labels: labels.checked(client).await?,
+            };
             let created: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
             let of: Vec<String> = volumes.iter().map(|volume| format!("{volume}@{}", created.name)).collect();
             output::done(output, &created, &format!("snapshot {} created", of.join(", ")));
@@ -246,19 +253,22 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
 pub(super) async fn make_clone(
     client: &Client,
     which: &SnapshotName,
-    name: String,
+    request: CloneSnapshot,
     output: Output,
 ) -> Result<(), Failure> {
-    let text = format!("volume {name} created as a clone of {which}");
-    let done: Done = client.post(&path(which, "/clone"), &CloneSnapshot { name }).await?;
+    if request.size.is_some() || request.pool.is_some() || request.policy.is_some() {
+        client.require_field("CloneSnapshot", "size").await?;
+    }
+    let text = format!("volume {} created as a clone of {which}", request.name);
+    let done: serde_json::Value = client.post(&path(which, "/clone"), &request).await?;
     output::done(output, &done, &text);
     Ok(())
 }
 
 /// `xsan volume flatten`.
 pub(super) async fn flatten(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let done: Done = client.post(&route!("/v1/volumes/{}/flatten", name), &Done {}).await?;
-    let left = client.status().await?.volume(name).ok().and_then(|volume| volume.borrowed_bytes);
+    let done: xsan_api::Started = client.post(&route!("/v1/volumes/{}/flatten", name), &Done {}).await?;
+    let left = client.volume(name).await.ok().and_then(|volume| volume.borrowed_bytes);
     let left = left.map_or_else(String::new, |left| format!(" ({} to copy)", format_bytes(left)));
     let text = format!("flattening volume {name}{left}; `xsan job list` shows the progress");
     output::done(output, &done, &text);

@@ -26,6 +26,9 @@ pub enum TokenCommand {
         /// How long it is valid, at most 1825d.
         #[arg(long = "for", value_name = "DURATION", default_value = "30d", value_parser = seconds)]
         seconds: u32,
+        /// Limit it to the volumes and the clients of a tenant (see `xsan tenant`).
+        #[arg(long, value_name = "NAME", value_parser = name)]
+        tenant: Option<String>,
     },
     /// List tokens, including expired and revoked ones.
     List,
@@ -53,8 +56,11 @@ fn token_name(text: &str) -> Result<String, String> {
 /// Runs a subcommand.
 pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Result<(), Failure> {
     match command {
-        TokenCommand::Create { name, role, seconds } => {
-            let request = CreateApiToken { name, role, seconds: seconds.into() };
+        TokenCommand::Create { name, role, seconds, tenant } => {
+            if tenant.is_some() {
+                client.require_field("CreateApiToken", "tenant").await?;
+            }
+            let request = CreateApiToken { name, role, seconds: seconds.into(), tenant };
             let created: CreatedApiToken = client.post("/v1/api-tokens", &request).await?;
             output::show(output, &created, || {
                 let (name, expiry) = (&request.name, time_of(created.info.expires_millis));
@@ -64,7 +70,7 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
         }
         TokenCommand::List => {
             let tokens: Vec<ApiTokenInfo> = client.get("/v1/api-tokens").await?;
-            let header = ["name", "role", "state", "expires", "created", "created by"];
+            let header = ["name", "role", "state", "expires", "created", "created by", "tenant"];
             output::list(output, &tokens, "no API tokens; see `xsan api-token create`", &header, &[], row);
         }
         TokenCommand::Revoke { name } => {
@@ -74,7 +80,12 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
         TokenCommand::Whoami => {
             let caller: Caller = client.get("/v1/whoami").await?;
             let expiry = caller.expires_millis.map(|millis| format!(", expires {}", time_of(millis)));
-            output::done(output, &caller, &format!("{caller}, role {}{}", caller.role, expiry.unwrap_or_default()));
+            let tenant = caller.tenant.as_ref().map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default();
+            output::done(
+                output,
+                &caller,
+                &format!("{caller}, role {}{tenant}{}", caller.role, expiry.unwrap_or_default()),
+            );
         }
         TokenCommand::Ca => {
             let ca: ClusterCa = client.get("/v1/ca").await?;
@@ -91,5 +102,13 @@ fn row(token: &ApiTokenInfo) -> Vec<String> {
         ApiTokenState::Revoked => "revoked",
     };
     let (expires, created) = (time_of(token.expires_millis), time_of(token.created_millis));
-    vec![token.name.clone(), token.role.to_string(), state.into(), expires, created, token.created_by.clone()]
+    vec![
+        token.name.clone(),
+        token.role.to_string(),
+        state.into(),
+        expires,
+        created,
+        token.created_by.clone(),
+        token.tenant.clone().unwrap_or_else(|| "-".to_owned()),
+    ]
 }

@@ -50,6 +50,8 @@ pub enum VolumeCommand {
         /// Encrypt the volume. This cannot be turned off. Default: only if its pool or its policy requires it.
         #[arg(long)]
         encrypt: bool,
+        #[command(flatten)]
+        labels: super::labels::NewLabels,
     },
     /// Create a volume from a disk image (qcow2, vmdk, vhdx, raw and others), or volumes from an OVA.
     #[command(after_help = "Examples:
@@ -69,6 +71,19 @@ The volume is not served to guests until the import has finished.")]
     Export(image::ExportArgs),
     /// List volumes with their state and space usage.
     List,
+    /// List the volumes that have certain labels.
+    #[command(after_help = "Example:
+  xsan volume find team=db backup")]
+    Find {
+        /// A label that they must have, with any value or with this one. Default: all volumes.
+        #[arg(value_name = "KEY[=VALUE]")]
+        labels: Vec<String>,
+    },
+    /// Show or change the labels and the description of a volume or a snapshot.
+    #[command(after_help = "Examples:
+  xsan volume label vm1 team=db --description 'Billing database'
+  xsan volume label vm1@monday --remove team")]
+    Label(super::labels::LabelArgs),
     /// Show the settings, state and space usage of a volume.
     #[command(visible_alias = "show")]
     Stat {
@@ -304,6 +319,17 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Name of the new volume.
         #[arg(value_parser = name)]
         name: String,
+        /// A larger size than that of the snapshot.
+        #[arg(long, value_parser = size)]
+        size: Option<u64>,
+        /// Pool for the data that the clone writes. Default: that of its parent.
+        #[arg(long, value_name = "NAME", value_parser = name)]
+        pool: Option<String>,
+        /// Storage policy. Default: the pool's policy.
+        #[arg(long, value_name = "NAME", value_parser = name)]
+        policy: Option<String>,
+        #[command(flatten)]
+        labels: super::labels::NewLabels,
     },
     /// Make a clone independent of its parent by copying the data that they share.
     Flatten {
@@ -347,6 +373,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             quota: quota_bytes,
             policy,
             encrypt,
+            labels,
         } => {
             if encrypt {
                 client.require_field("CreateVolume", "encrypt").await?;
@@ -364,11 +391,12 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 policy,
                 incomplete: None,
                 encrypt,
+                labels: labels.checked(client).await?,
             };
             let _: Done = client.post("/v1/volumes", &request).await?;
             let volume = warnings::find_and_warn(client, &name).await?;
             if is_default_pool {
-                super::outlook::warn_of_one_copy(client, &volume).await?;
+                super::outlook::warn_of_default_pool(client, &volume).await?;
             }
             let (size, pool) = (format_bytes(volume.size), &volume.pool);
             let told = format!("volume {name} of {size} created in pool {pool}: {}", volume.uri);
@@ -377,13 +405,20 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Accept { name } => image::accept(client, &name, output).await?,
         VolumeCommand::Import(args) => image::import(client, args, output).await?,
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
+        VolumeCommand::Find { labels } => super::labels::find(client, &labels, output).await?,
+        VolumeCommand::Label(args) => super::labels::change(client, args, output).await?,
         VolumeCommand::List => {
-            let volumes = client.status().await?.volumes;
+            let volumes = client.volumes().await?;
             output::show(output, &volumes, || output::volumes(&volumes));
         }
         VolumeCommand::Stat { name } => {
             let volume = client.volume(&name).await?;
             output::show(output, &volume, || output::volume(&volume));
+            if output == Output::Text
+                && let Ok(labels) = client.get(&route!("/v1/volumes/{}", name)).await
+            {
+                super::labels::print(&labels);
+            }
         }
         VolumeCommand::ClearSuspect { name, accept_data_loss } => {
             let path = route!("/v1/volumes/{}/suspect?accept_data_loss={}", name, accept_data_loss);
@@ -465,7 +500,10 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         }
         VolumeCommand::Release { name, client: id } => release(client, &name, id, output).await?,
         VolumeCommand::Fence { name, yes } => fence(client, &name, yes, output).await?,
-        VolumeCommand::Clone { which, name } => super::snapshot::make_clone(client, &which, name, output).await?,
+        VolumeCommand::Clone { which, name, size, pool, policy, labels } => {
+            let request = xsan_api::CloneSnapshot { name, size, pool, policy, labels: labels.checked(client).await? };
+            super::snapshot::make_clone(client, &which, request, output).await?;
+        }
         VolumeCommand::Flatten { name } => super::snapshot::flatten(client, &name, output).await?,
         VolumeCommand::Delete { name, yes, force, with_snapshots, now } => {
             trash::delete(client, &name, yes, DeleteVolume { force, with_snapshots, now }, output).await?;

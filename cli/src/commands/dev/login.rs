@@ -17,7 +17,7 @@ pub(super) async fn link(env: &Env, admin_socket: PathBuf, url: &str) -> String 
     let create = async {
         // If this fails for an existing token, so does the creation.
         let _: Result<Done, ClientError> = client.delete(&route!("/v1/api-tokens/{}", NAME), &Done {}).await;
-        let request = CreateApiToken { name: NAME.into(), role: Role::Admin, seconds: VALID_SECONDS };
+        let request = CreateApiToken { name: NAME.into(), role: Role::Admin, seconds: VALID_SECONDS, tenant: None };
         client.post::<CreatedApiToken>("/v1/api-tokens", &request).await.map_err(|error| error.to_string())
     };
     match env.timeout(TIMEOUT, create).await.unwrap_or_else(|| Err("the request timed out".into())) {

@@ -105,7 +105,7 @@ impl Host {
 
     /// A token that is valid for a day from `now_millis`.
     async fn token(&self, name: &str, role: Role, now_millis: u64) -> String {
-        let request = CreateApiToken { name: name.into(), role, seconds: 86_400 };
+        let request = CreateApiToken { name: name.into(), role, seconds: 86_400, tenant: None };
         let created =
             self.commit(|view, changes| tokens::create(view, changes, &request, &Caller::local(None), now_millis));
         self.catch_up().await;

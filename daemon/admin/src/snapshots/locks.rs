@@ -29,7 +29,7 @@ pub(super) fn locked(cluster: &dyn Cluster, which: &Which, until_millis: u64) ->
     }
     let (cause, next_step) = cause(cluster, until_millis);
     let message = format!("snapshot {volume}@{snapshot} is locked until {until}; {cause}");
-    ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step }
+    ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step }.with_code(xsan_api::ErrorCode::Locked)
 }
 
 /// Reports the locks that hold although their dates have passed by the cluster's time, or by the later of two clocks.

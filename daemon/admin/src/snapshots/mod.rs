@@ -1,5 +1,6 @@
 //! Operations on snapshots and clones (RFC 0016).
 
+pub(crate) mod list;
 pub(crate) mod locks;
 mod replace;
 pub(super) mod routes;
@@ -7,11 +8,12 @@ pub(super) mod routes;
 use super::clients::{refuse_mapped_snapshots, while_unused};
 use super::handler::{find_volume, invalid};
 use crate::cluster::Cluster;
+use crate::commit::{commit, preview};
 use locks::locked;
 use raft_meta::format::SNAPSHOTS_SINCE;
 use raft_meta::register::PINS_MAX;
 use raft_meta::{
-    Command, MetaError, MetaState, Name, NewSchedule, Outcome, Schedule, ScheduleId, Snapshot, SnapshotCommand,
+    Batch, Command, MetaError, MetaState, Name, NewSchedule, Outcome, Schedule, ScheduleId, Snapshot, SnapshotCommand,
     Transaction, Volume,
 };
 use std::collections::BTreeSet;
@@ -20,6 +22,7 @@ pub use xsan_api::text::name_of_time;
 pub use xsan_api::{
     CloneSnapshot, CreateSnapshot, CreatedSnapshot, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
 };
+use xsan_api::{Done, Labels};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::zone::Zone;
 use xsan_types::{ErrorKind, VolumeId};
@@ -63,6 +66,16 @@ pub struct Wanted {
 /// # Errors
 /// A volume is not there, or cannot be asked; the name is taken. None is made then.
 pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -> Result<String, ClusterError> {
+    Ok(create_labeled(cluster, volumes, wanted, &Labels::default()).await?.name)
+}
+
+async fn create_labeled(
+    cluster: &dyn Cluster,
+    volumes: &[String],
+    wanted: Wanted,
+    labels: &Labels,
+) -> Result<CreatedSnapshot, ClusterError> {
+    crate::labels::check(labels)?;
     cluster.check_all_know(SNAPSHOTS_SINCE).await?;
     let (view, now) = (cluster.view(), cluster.time().millis);
     let known: BTreeSet<&String> = volumes.iter().collect();
@@ -96,10 +109,19 @@ pub async fn create(cluster: &dyn Cluster, volumes: &[String], wanted: Wanted) -
         // What it holds is no newer.
         let created_millis = cluster.time().millis;
         let snapshot = Snapshot { name: name.clone(), created_millis, locked_until_millis, is_scheduled };
-        propose(cluster, SnapshotCommand::Name { pins, snapshot }).await.map(drop)
+        // Another host may have made the pins.
+        cluster.catch_up().await;
+        let (view, mut records) = (cluster.view(), Transaction::default());
+        pins.iter().for_each(|pin| crate::labels::put(&view, &mut records, pin.volume, Some(pin.root), labels.clone()));
+        let naming = Command::Snapshot(SnapshotCommand::Name { pins: pins.clone(), snapshot });
+        let command = Batch::from_iter([naming, records.into()]).into();
+        let after = preview(&view, &command)?;
+        let infos = pins.iter().filter_map(|pin| after.volume(pin.volume)).flat_map(|it| list::infos(&after, it, None));
+        let snapshots = infos.filter(|info| info.name == name.as_str()).collect();
+        let response = CreatedSnapshot { name: name.to_string(), snapshots };
+        commit(cluster, command, &response).await.map(|_| response)
     };
-    xsan_serving::snapshots::until_named(attempt).await?;
-    Ok(name.to_string())
+    xsan_serving::snapshots::until_named(attempt).await
 }
 
 /// The name, or the first one with a number behind it that is free.
@@ -109,7 +131,7 @@ fn free_name(name: String, is_taken: impl Fn(&String) -> bool) -> String {
 }
 
 async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outcome, ClusterError> {
-    cluster.propose(Command::Snapshot(command)).await
+    commit(cluster, Command::Snapshot(command), &Done {}).await
 }
 
 /// Deletes a snapshot. What it alone held is freed when no clone needs it.
@@ -268,11 +290,7 @@ async fn set_schedule_in(
     let mut records = Transaction::default();
     records.set_time_zone(&cluster.view(), ScheduleId::Snapshots(volume), zone.name());
     let command = NewSchedule::Snapshots { volume, schedule }.with(records);
-    // The version is raised first, because a refused command stays in the log without raising it.
-    if let Some(raise) = cluster.view().raise_command(command.version()) {
-        cluster.propose(raise).await?;
-    }
-    cluster.propose(command).await.map(drop)
+    commit(cluster, command, &Done {}).await.map(drop)
 }
 
 /// Refuses to have a volume deleted for good while others read its data.

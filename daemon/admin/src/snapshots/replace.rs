@@ -88,6 +88,9 @@ fn move_settings(view: &MetaState, old: VolumeId, new: VolumeId) -> Vec<Command>
         commands.extend((!zone.is_empty()).then_some(Command::Records(zone)));
     }
     commands.extend(xsan_control::backups::settings::replace_volume(view, old, new));
+    let mut labels = raft_meta::Transaction::default();
+    crate::labels::put(view, &mut labels, new, None, view.labels(old, None).into());
+    commands.extend((!labels.is_empty()).then_some(Command::Records(labels)));
     // Two volumes can share neither a reservation nor an address.
     if let Some(policy) = view.policies.of_volumes.get(&old) {
         commands.push(PolicyCommand::OfVolume { volume: old, policy: None }.into());

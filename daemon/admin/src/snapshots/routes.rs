@@ -1,14 +1,16 @@
 //! The routes of snapshots and clones.
 
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, done, find_volume, invalid, require};
-use crate::snapshots::{self, Kept, Wanted, Which};
+use crate::paths::Path;
+use crate::provision::{self, NewVolume};
+use crate::snapshots::{self, Kept, Wanted, Which, list};
+use crate::{commit, jobs, paths, tenants};
 use axum::Json;
-use axum::extract::Path;
-use raft_meta::{MetaState, PinId, Schedule, Volume};
-use std::collections::BTreeMap;
+use raft_meta::{Command, Creation, NewObject, Schedule, SnapshotCommand};
+use xsan_access::defaults::Content;
 use xsan_api::{
     Caller, ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack,
-    SetSchedule, SnapshotInfo,
+    SetSchedule, Started, VolumeSummary,
 };
 use xsan_cluster::zone::Zone;
 
@@ -16,57 +18,25 @@ const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/snapshots", Role::Viewer, "List all snapshots", list_all)
+        .get("/v1/snapshots", Role::Viewer, "List all snapshots", list::all)
+        .for_tenants()
         .post("/v1/snapshots", Role::Operator, "Create a snapshot", create)
-        .get("/v1/volumes/{name}/snapshots", Role::Viewer, "List the snapshots of a volume", list)
+        .for_tenants()
+        .get("/v1/volumes/{name}/snapshots", Role::Viewer, "List the snapshots of a volume", list::of_volume)
+        .for_tenants()
+        .get("/v1/volumes/{name}/snapshots/{snapshot}", Role::Viewer, "Show a snapshot", list::show)
+        .for_tenants()
         .delete("/v1/volumes/{name}/snapshots/{snapshot}", Role::Operator, "Delete a snapshot", remove)
+        .for_tenants()
         .post("/v1/volumes/{name}/snapshots/{snapshot}/lock", Role::Operator, "Lock a snapshot", lock)
+        .for_tenants()
         .post("/v1/volumes/{name}/snapshots/{snapshot}/rollback", Role::Operator, "Roll back a volume", roll_back)
+        .for_tenants()
         .post("/v1/volumes/{name}/snapshots/{snapshot}/clone", Role::Operator, "Clone a snapshot", make_clone)
+        .for_tenants()
         .post("/v1/volumes/{name}/flatten", Role::Operator, "Flatten a clone", flatten)
+        .for_tenants()
         .post("/v1/volumes/{name}/schedule", Role::Operator, "Set the snapshot schedule of a volume", set_schedule)
-}
-
-/// `held`: the bytes that only each snapshot holds, if known.
-pub(crate) fn infos(view: &MetaState, volume: &Volume, held: Option<&BTreeMap<u64, u64>>) -> Vec<SnapshotInfo> {
-    let info = |(root, record, snapshot): (u64, &raft_meta::PinRecord, &raft_meta::Snapshot)| {
-        let clones = view.clones_of(PinId { volume: volume.id, root }).filter_map(|clone| view.volume(clone));
-        let clones: Vec<String> = clones.map(|clone| clone.name.to_string()).collect();
-        // What clones need stays.
-        let frees =
-            |held: &BTreeMap<u64, u64>| if clones.is_empty() { held.get(&root).copied().unwrap_or(0) } else { 0 };
-        SnapshotInfo {
-            volume: volume.name.to_string(),
-            name: snapshot.name.to_string(),
-            id: format!("{}@{root}", volume.id),
-            created_millis: snapshot.created_millis,
-            size: record.size,
-            frees_bytes: held.map(frees),
-            locked_until_millis: (snapshot.locked_until_millis > 0).then_some(snapshot.locked_until_millis),
-            is_scheduled: snapshot.is_scheduled,
-            clones,
-        }
-    };
-    view.snapshots_of(volume.id).map(info).collect()
-}
-
-async fn list_all(admin: Admin) -> Answer<Vec<SnapshotInfo>> {
-    admin.cluster.catch_up().await;
-    let view = admin.cluster.view();
-    let volumes = view.volume_names.values().filter_map(|&id| view.volume(id));
-    Ok(Json(volumes.flat_map(|volume| infos(&view, volume, None)).collect()))
-}
-
-async fn list(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Vec<SnapshotInfo>> {
-    admin.cluster.catch_up().await;
-    let view = admin.cluster.view();
-    let volume = find_volume(&view, &name)?;
-    if view.snapshots_of(volume.id).next().is_none() {
-        return Ok(Json(Vec::new()));
-    }
-    // The list is correct without these sizes if the owner is offline. Computing them may take the volume over.
-    let held = if caller.role > Role::Viewer { admin.cluster.held(name).await.ok() } else { None };
-    Ok(Json(infos(&view, volume, held.as_ref())))
 }
 
 /// Nobody can shorten a lock.
@@ -76,7 +46,9 @@ fn check_lock(caller: &Caller, seconds: u64) -> Result<(), Refusal> {
 }
 
 async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateSnapshot>) -> Answer<CreatedSnapshot> {
-    let CreateSnapshot { volumes, name, lock_seconds } = request;
+    let CreateSnapshot { volumes, name, lock_seconds, labels } = request;
+    let view = admin.cluster.view();
+    let volumes: Vec<String> = volumes.iter().map(|it| paths::volume(&view, &caller, it)).collect::<Result<_, _>>()?;
     check_lock(&caller, lock_seconds)?;
     if name.as_deref().is_some_and(xsan_api::is_backup_snapshot) {
         require(&caller, Role::Admin, "give a snapshot a name that is reserved for backups")?;
@@ -86,8 +58,7 @@ async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateSnapshot
     }
     detached(admin.clone(), async move {
         let wanted = Wanted { name, locked_for_millis: lock_seconds.saturating_mul(1000), is_scheduled: false };
-        let name = snapshots::create(&*admin.cluster, &volumes, wanted).await?;
-        Ok(Json(CreatedSnapshot { name }))
+        Ok(Json(snapshots::create_labeled(&*admin.cluster, &volumes, wanted, &labels).await?))
     })
     .await
 }
@@ -117,6 +88,10 @@ async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> An
         }
         let previous_size = volume.map(|volume| volume.register().size);
         let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
+        if let Some((volume, size)) = volume.zip(size) {
+            provision::reserve(&*admin.cluster, &caller, &view, volume, size).await?;
+        }
+        commit::begin(&*admin.cluster).await?;
         let (before, kept_volume) = match snapshots::roll_back_or_replace(&*admin.cluster, &view, &which).await? {
             Kept::Snapshot(before) => (before, None),
             Kept::Volume(kept) => (String::new(), Some(kept)),
@@ -126,8 +101,30 @@ async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> An
     .await
 }
 
-async fn make_clone(admin: Admin, Path(which): Path<Which>, Json(request): Json<CloneSnapshot>) -> Answer<Done> {
-    done(snapshots::make_clone(&*admin.cluster, &which, &request.name).await)
+async fn make_clone(
+    admin: Admin,
+    caller: Caller,
+    Path(which): Path<Which>,
+    Json(request): Json<CloneSnapshot>,
+) -> Answer<VolumeSummary> {
+    let view = admin.cluster.view();
+    let ((volume, snapshot), inherited) = (which.find(&view)?, find_volume(&view, &which.volume)?.pool);
+    tenants::check_name(&view, &caller, &request.name, Some(&which.volume))?;
+    let least = view.snapshot_named(volume, snapshot.as_str()).map_or(0, |(_, record)| record.size);
+    let size = request.size.map(provision::volume_bytes).transpose()?.filter(|size| *size != least);
+    if size.is_some_and(|size| size < least) {
+        return invalid(format!(
+            "a clone cannot be smaller than its snapshot, which has {}",
+            xsan_types::format_bytes(least)
+        ));
+    }
+    let pool =
+        Some(provision::pool(&view, &caller, request.pool.as_deref(), Some(inherited))?).filter(|it| *it != inherited);
+    let policy = provision::policy(&view, &caller, request.policy.as_deref())?;
+    let object = NewObject::Clone { volume, snapshot, size, pool, policy };
+    let creation = Creation { name: request.name.parse()?, object, options: [].into() };
+    let new = NewVolume { caller: &caller, creation, content: Content::Clone(volume), labels: request.labels };
+    Ok(Json(new.create(&*admin.cluster).await?))
 }
 
 async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeSchedule>) -> Answer<Done> {
@@ -144,6 +141,8 @@ async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Jso
     done(snapshots::set_schedule_in(&*admin.cluster, &name, schedule, zone).await)
 }
 
-async fn flatten(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(snapshots::flatten(&*admin.cluster, &name).await)
+async fn flatten(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Started> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    let commands = vec![Command::Snapshot(SnapshotCommand::Flatten { volume })];
+    Ok(Json(jobs::track(&*admin.cluster, &caller, jobs::Work::Flatten { volume }, &name, commands).await?))
 }

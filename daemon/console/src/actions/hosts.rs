@@ -5,15 +5,15 @@ use crate::context::Context;
 use crate::fields::{self, invalid};
 use crate::view::form::{Input, checkbox};
 use crate::view::layout::Section;
-use crate::view::widgets::{Tone, callout, loaded};
+use crate::view::widgets::{Tone, callout, kept, loaded, table};
 use crate::view::{outlook, words};
 use maud::{Markup, html};
 use std::path::PathBuf;
 use xsan_api::client::ClientError;
 use xsan_api::text::names;
 use xsan_api::{
-    AddDevice, AddedDevice, ApiError, AtRisk, DeviceInfo, Done, DrainNode, Maintenance, NodeStatus, Outlook,
-    RemoveDevice, RemovedDevice, Role, route,
+    AddDevice, AddedDevice, ApiError, AtRisk, DeviceInfo, Done, DrainNode, Feasibility, HostDisk, Maintenance,
+    NodeStatus, Outlook, RemoveDevice, Role, Started, route,
 };
 
 pub(crate) const BEGIN_MAINTENANCE: Action = Action {
@@ -92,6 +92,9 @@ async fn end_maintenance(cx: &Context) -> Planned<'_> {
 
 async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
     let name = &cx.status.node(cx.fields.text("node"))?.name;
+    if !cancel {
+        check(cx, &route!("/v1/nodes/{}/drain", name)).await?;
+    }
     let stranded = outlook::stranded(&cx.status, &[name]);
     let offline = cx.status.nodes.iter().filter(|node| !node.answers && node.name != *name);
     let offline: Vec<&str> = offline.map(|node| node.name.as_str()).collect();
@@ -120,51 +123,77 @@ async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
     })
 }
 
-/// The API adds a disk only to the host that receives the request.
-fn require_local(cx: &Context, node: &str, command: &str) -> Result<(), ClientError> {
-    match &cx.node {
-        Some(own) if own == node => Ok(()),
-        _ if cx.status.node(node).is_ok_and(|node| !node.answers) => Err(invalid(
-            format!("node {node} is offline, and only it can open its disks"),
-            "start the node first, or follow the remedy on the overview to replace the host",
-        )),
-        Some(own) => Err(invalid(
-            format!("this console runs on node {own}, and can open only the disks of that host"),
-            &format!("use the console of node {node}, or run `{command}` there"),
-        )),
-        None => {
-            Err(invalid("the nodes of this cluster share one process", "to change disks, use `xsan dev --processes`"))
-        }
+/// The controls that choose a new disk of a node.
+async fn disk_fields(cx: &Context, node: &NodeStatus) -> Result<Markup, ClientError> {
+    if cx.node.is_none() {
+        return Err(invalid(
+            "the nodes of this cluster share one process",
+            "to change disks, use `xsan dev --processes`",
+        ));
     }
+    if !node.answers {
+        let message = format!("node {} is offline, and only it can open its disks", node.name);
+        return Err(invalid(message, "start the node first, or follow the remedy on the overview to replace the host"));
+    }
+    let inventory = kept(cx.is_refresh, async {
+        loaded(&cx.client.get(&route!("/v1/nodes/{}/disks", node.name)).await, |disks: &Vec<HostDisk>| {
+            let rows = html! {
+                @for disk in disks { tr class=[(!disk.usable).then_some("muted")] {
+                    td { label.check {
+                        input type="radio" name="disk" value=(disk.stable_path) checked[cx.fields.text("disk") == disk.stable_path] disabled[!disk.usable];
+                        span.code { (disk.path) }
+                    } }
+                    td.number { (words::bytes(Some(disk.size))) }
+                    td.wide { (disk.model.as_deref().unwrap_or("–")) }
+                    td { (words::capitalized(disk.reason.as_deref().unwrap_or("blank"))) }
+                } }
+            };
+            table("Block devices", &[("Disk", ""), ("Size", "number"), ("Model", "wide"), ("State", "")], rows)
+        })
+    });
+    let inventory = inventory.await;
+    Ok(html! {
+        fieldset #inventory { legend { "Disks of " (node.name) } (inventory) }
+        (Input::optional("path", "Another path", "A blank block device or file on that host. It overrides the selection.").render(&cx.fields))
+    })
 }
 
-fn path_field(cx: &Context) -> Markup {
-    let hint = "A blank block device or file on this host. To list the usable disks, run xsan device scan.";
-    Input::required("path", "Path of the new disk", hint).render(&cx.fields)
+fn chosen_disk(cx: &Context) -> &str {
+    cx.fields.text(if cx.fields.is_set("path") { "path" } else { "disk" })
 }
 
-async fn add(cx: &Context, replaces: Option<String>) -> Result<String, ClientError> {
-    let path = PathBuf::from(cx.fields.text("path"));
+async fn add(cx: &Context, node: &str, replaces: Option<String>, class: Option<String>) -> Result<String, ClientError> {
+    let path = PathBuf::from(chosen_disk(cx));
     if !path.is_absolute() {
-        return Err(invalid("the path is not absolute", "use a path such as /dev/nvme1n1"));
+        return Err(invalid(
+            "no disk is selected, or the path is not absolute",
+            "select a disk, or use a path such as /dev/nvme1n1",
+        ));
     }
-    let added: AddedDevice =
-        cx.client.post("/v1/devices", &AddDevice { path, replaces, class: None, accept_data_loss: false }).await?;
-    Ok(added.device)
+    let request = AddDevice { node: Some(node.to_owned()), path, replaces, class, accept_data_loss: false };
+    Ok(cx.client.post::<AddedDevice>("/v1/devices", &request).await?.device)
+}
+
+/// Fails with the error that the request for this path would get.
+async fn check(cx: &Context, path: &str) -> Result<(), ClientError> {
+    cx.client
+        .get::<Feasibility>(path)
+        .await?
+        .refusal
+        .map_or(Ok(()), |refusal| Err(invalid(refusal.message, refusal.next_step.as_deref().unwrap_or_default())))
 }
 
 async fn add_disk(cx: &Context) -> Planned<'_> {
     let name = &cx.status.node(cx.fields.text("node"))?.name;
-    require_local(cx, name, "xsan device add PATH")?;
     Ok(Plan {
         title: format!("Add a disk to {name}"),
-        form: path_field(cx),
+        form: disk_fields(cx, cx.status.node(name)?).await?,
         loss: None,
-        command: Command::new("device add").input(cx.fields.text("path"), "PATH"),
+        command: Command::new("device add").input(chosen_disk(cx), "PATH").option("node", name),
         back: page_of(name),
         run: Box::pin(async move {
             done(
-                format!("device {} added; the cluster is rebalancing data onto it", add(cx, None).await?),
+                format!("device {} added; the cluster is rebalancing data onto it", add(cx, name, None, None).await?),
                 page_of(name),
             )
         }),
@@ -213,17 +242,23 @@ impl<'a> Removal<'a> {
 }
 
 async fn remove(cx: &Context, id: &str, request: RemoveDevice) -> Result<String, ClientError> {
-    let removed: RemovedDevice = cx.client.delete(&route!("/v1/devices/{}", id), &request).await?;
-    Ok(match removed {
-        RemovedDevice::Removed => format!("device {} removed", words::device(id)),
-        RemovedDevice::Leaving => {
-            format!("device {} is being evacuated; when it is, select Remove to finish", words::device(id))
+    let started: Started = cx.client.post(&route!("/v1/devices/{}/removal", id), &request).await?;
+    let state = match started.job {
+        Some(_) => "is being evacuated, and is removed afterwards",
+        // During an upgrade there are no jobs.
+        None if cx.client.get::<Done>(&route!("/v1/devices/{}", id)).await.is_ok() => {
+            "is being evacuated; when it is, select Remove to finish"
         }
-    })
+        None => "removed",
+    };
+    Ok(format!("device {} {state}", words::device(id)))
 }
 
 async fn remove_disk(cx: &Context) -> Planned<'_> {
     let Removal { node, device, request, form, loss } = Removal::of(cx).await?;
+    if loss.is_none() && device.state == "in" {
+        check(cx, &route!("/v1/devices/{}/removal", device.id)).await?;
+    }
     let command = Command::new("device remove").argument(&device.id).flag("no-wait", true);
     Ok(Plan {
         title: format!("Remove disk {} from {}", words::device(&device.id), node.name),
@@ -237,17 +272,21 @@ async fn remove_disk(cx: &Context) -> Planned<'_> {
 
 async fn replace_disk(cx: &Context) -> Planned<'_> {
     let Removal { node, device, request, form, loss } = Removal::of(cx).await?;
-    require_local(cx, &node.name, &format!("xsan device replace {} PATH", device.id))?;
-    let command = Command::new("device replace").argument(&device.id).input(cx.fields.text("path"), "PATH");
+    let disks = disk_fields(cx, node).await?;
+    let command =
+        Command::new("device replace").argument(&device.id).input(chosen_disk(cx), "PATH").option("node", &node.name);
     Ok(Plan {
         title: format!("Replace disk {} of {}", words::device(&device.id), node.name),
-        form: html! { (path_field(cx)) (form) },
+        form: html! { (disks) (form) },
         loss,
         command: command.flag("no-wait", true).flag("accept-data-loss", request.accept_data_loss),
         back: page_of(&node.name),
         run: Box::pin(async move {
             // Consent to the loss of a failed disk's data can be given only with its removal.
-            let added = add(cx, (!(device.failed && request.accept_data_loss)).then(|| device.id.clone())).await?;
+            let replaces = (!(device.failed && request.accept_data_loss)).then(|| device.id.clone());
+            let uses_classes = cx.status.pools.iter().any(|pool| pool.class.is_some());
+            let class = device.class.clone().filter(|_| replaces.is_none() && uses_classes);
+            let added = add(cx, &node.name, replaces, class).await?;
             let removed = remove(cx, &device.id, request).await.unwrap_or_else(|error| {
                 format!("the old device is not removed yet ({error}); select Remove to finish")
             });

@@ -3,10 +3,19 @@
 //! One function describes an action for the current input: its form, its consequences, its command and its requests. The form
 //! and its submission both call it, so what runs is what was shown.
 
+pub(crate) mod backups;
+pub(crate) mod grants;
 pub(crate) mod hosts;
+pub(crate) mod identities;
+pub(crate) mod jobs;
+pub(crate) mod membership;
 mod plan;
 pub(crate) mod pools;
+mod retention;
+pub(crate) mod selection;
+pub(crate) mod settings;
 pub(crate) mod snapshots;
+pub(crate) mod volume_settings;
 pub(crate) mod volumes;
 
 use crate::context::Context;
@@ -14,8 +23,8 @@ use crate::fields::invalid;
 use crate::view::layout::Page;
 use crate::view::widgets::{Tone, callout, command};
 use maud::html;
-pub(crate) use plan::Action;
-use plan::{Outcome, Plan};
+use plan::Plan;
+pub(crate) use plan::{Action, Outcome};
 use xsan_api::ApiError;
 use xsan_api::client::ClientError;
 use xsan_types::ErrorKind;
@@ -44,19 +53,67 @@ const ALL: &[Action] = &[
     pools::CREATE_POLICY,
     pools::CHANGE_POLICY,
     pools::DELETE_POLICY,
+    selection::SNAPSHOT,
+    selection::SET_POLICY,
+    selection::DELETE,
+    volume_settings::RENAME,
+    volume_settings::LABEL,
+    volume_settings::MOVE,
+    volume_settings::FLATTEN,
+    volume_settings::LOCK,
+    volume_settings::SCHEDULE,
+    volume_settings::RELEASE,
+    grants::ADD,
+    grants::REMOVE,
+    grants::ADD_DEFAULT,
+    grants::REMOVE_DEFAULT,
+    grants::SET_DEFAULT,
+    identities::CREATE_CLIENT,
+    identities::ROTATE_CLIENT,
+    identities::RETIRE_CLIENT,
+    identities::REVOKE_CLIENT,
+    identities::DELETE_CLIENT,
+    identities::CREATE_TOKEN,
+    identities::REVOKE_TOKEN,
+    identities::CREATE_TENANT,
+    identities::CHANGE_TENANT,
+    identities::DELETE_TENANT,
+    backups::ADD_REPOSITORY,
+    backups::REMOVE_REPOSITORY,
+    backups::BACK_UP,
+    backups::RESTORE,
+    backups::CREATE_SCHEDULE,
+    backups::CHANGE_SCHEDULE,
+    backups::RUN_SCHEDULE,
+    backups::DELETE_SCHEDULE,
+    jobs::SCRUB,
+    jobs::PAUSE,
+    jobs::RESUME,
+    jobs::CANCEL,
+    settings::OF_VOLUME,
+    settings::OF_POOL,
+    settings::RESERVABLE,
+    settings::ROTATE_KEY,
+    settings::HOLD,
+    settings::FINALIZE,
+    settings::SUPPORT_BUNDLE,
+    membership::ADD,
+    membership::REMOVE,
+    membership::SET_CLASS,
 ];
 
 /// The fields that name the object of an action. A form passes them on.
-const SUBJECTS: [&str; 7] = ["id", "volume", "snapshot", "node", "device", "of-pool", "of-policy"];
+const SUBJECTS: [&str; 9] =
+    ["grantee", "of-repository", "id", "volume", "snapshot", "node", "device", "of-pool", "of-policy"];
 
 /// What a request for an action leads to.
 pub(crate) enum Step {
     /// The form, and why its submission failed.
     Form(Page, Option<ClientError>),
     Done {
-        message: String,
+        outcome: Outcome,
         command: String,
-        next: String,
+        back: String,
     },
 }
 
@@ -74,17 +131,19 @@ pub(crate) async fn serve(cx: &Context, name: &str, is_submitted: bool) -> Resul
         return Ok(Step::Form(page, Some(error)));
     }
     Ok(match plan.run.await {
-        Ok(Outcome { message, next }) => Step::Done { message, command: plan.command.text(), next },
+        Ok(outcome) => Step::Done { outcome, command: plan.command.text(), back: plan.back },
         Err(error) => Step::Form(page, Some(error)),
     })
 }
 
 fn form(cx: &Context, action: &Action, plan: &Plan<'_>) -> Page {
+    // Every page says so above the form.
+    let is_blocked = !cx.has_quorum;
     let body = html! {
         form.card.action method="post" action={ "/actions/" (action.name) } data-live {
             input type="hidden" name="csrf" value=(cx.csrf);
             @for name in SUBJECTS {
-                @if cx.fields.is_set(name) { input type="hidden" name=(name) value=(cx.fields.text(name)); }
+                @for value in cx.fields.all(name) { input type="hidden" name=(name) value=(value) data-key=(value); }
             }
             div #inputs { (plan.form) }
             @if let Some(loss) = &plan.loss {
@@ -98,7 +157,7 @@ fn form(cx: &Context, action: &Action, plan: &Plan<'_>) -> Page {
             }
             div #command { h2 { "Equivalent command" } (command(&plan.command.text())) }
             div #buttons .tools {
-                button #submit class=(if plan.loss.is_some() { "danger" } else { "primary" }) { (action.label) }
+                button #submit class=(if plan.loss.is_some() { "danger" } else { "primary" }) disabled[is_blocked] { (action.label) }
                 a.button href=(plan.back) { "Cancel" }
             }
         }

@@ -24,6 +24,29 @@ pub(crate) struct Action {
 }
 
 impl Action {
+    pub(super) const fn new(
+        name: &'static str,
+        label: &'static str,
+        role: Role,
+        section: Section,
+        plan: for<'a> fn(&'a Context) -> BoxFuture<'a, Planned<'a>>,
+    ) -> Self {
+        Self { name, label, role, section, plan }
+    }
+
+    /// A button that opens the form for the objects that are selected in the surrounding form.
+    pub(crate) fn for_selection(&self, cx: &Context) -> Markup {
+        html! { @if cx.caller.role >= self.role { button formaction={ "/actions/" (self.name) } { (self.label) } } }
+    }
+
+    /// As [`Action::button`], or a disabled button with the reason.
+    pub(crate) fn unless(&self, cx: &Context, obstacle: Option<&str>, subjects: &[(&str, &str)]) -> Markup {
+        match obstacle.filter(|_| cx.caller.role >= self.role) {
+            Some(reason) => html! { span.muted.small { (reason) } button disabled { (self.label) } },
+            None => self.button(cx, subjects),
+        }
+    }
+
     /// A button that opens the form, if the user's role permits the action.
     pub(crate) fn button(&self, cx: &Context, subjects: &[(&str, &str)]) -> Markup {
         self.link(cx, "button", self.label, subjects)
@@ -64,6 +87,25 @@ pub(super) struct Plan<'a> {
     pub run: BoxFuture<'a, Result<Outcome, ClientError>>,
 }
 
+impl<'a> Plan<'a> {
+    /// An action that destroys nothing, and whose `run` returns its message. It leads back to where it came from.
+    pub fn new(
+        title: impl Into<String>,
+        form: Markup,
+        command: Command,
+        back: impl Into<String>,
+        run: impl Future<Output = Result<String, ClientError>> + Send + 'a,
+    ) -> Self {
+        let back = back.into();
+        let next = back.clone();
+        Self { title: title.into(), form, loss: None, command, back, run: Box::pin(async { done(run.await?, next) }) }
+    }
+
+    pub fn losing(self, name: &str, text: String) -> Self {
+        Self { loss: Some(Loss::new(name, text)), ..self }
+    }
+}
+
 /// What a destructive action destroys, and the name that confirms it.
 pub(super) struct Loss {
     pub text: String,
@@ -76,14 +118,18 @@ impl Loss {
     }
 }
 
-/// What was done, and the page that shows it.
-pub(super) struct Outcome {
-    pub message: String,
-    pub next: String,
+/// The result of an action.
+pub(crate) enum Outcome {
+    /// What was done, and the page that shows it.
+    Done { message: String, next: String },
+    /// A secret. It is in this response only, and in no cookie or address.
+    Secret { title: String, body: Markup },
+    /// A download.
+    File { name: &'static str, bytes: axum::body::Bytes },
 }
 
 pub(super) fn done(message: String, next: impl Into<String>) -> Result<Outcome, ClientError> {
-    Ok(Outcome { message, next: next.into() })
+    Ok(Outcome::Done { message, next: next.into() })
 }
 
 /// A command line of `xsan`, quoted for a shell.
@@ -92,6 +138,16 @@ pub(super) struct Command(String);
 impl Command {
     pub(super) fn new(subcommand: &str) -> Self {
         Self(format!("xsan {subcommand}"))
+    }
+
+    /// Several commands, each on its own line.
+    pub(super) fn all(commands: impl Iterator<Item = Self>) -> Self {
+        Self(commands.map(|command| command.0).collect::<Vec<_>>().join("\n"))
+    }
+
+    /// The option once for each value.
+    pub(super) fn options<'a>(self, name: &str, values: impl IntoIterator<Item = &'a str>) -> Self {
+        values.into_iter().fold(self, |command, value| command.option(name, value))
     }
 
     pub(super) fn argument(self, value: &str) -> Self {

@@ -66,7 +66,7 @@ async fn create(cx: &Context) -> Planned<'_> {
                 (select_name("class", "Disk class", class, "All disks", &classes))
                 (select_name("journal-class", "Class for journals and the index", journal_class, "The same", &classes))
             }
-            (comparison(&schemes, scheme))
+            (comparison(cx, &schemes, scheme))
             (checkbox(input, "reserve", "Reserve the space that a rebuild needs. Guests can then use less."))
             (checkbox(input, "encrypt", "Encrypt all its volumes. Every host needs the cluster key."))
         },
@@ -99,7 +99,10 @@ async fn create(cx: &Context) -> Planned<'_> {
     })
 }
 
-fn comparison(schemes: &Schemes, chosen: Option<Scheme>) -> Markup {
+fn comparison(cx: &Context, schemes: &Schemes, chosen: Option<Scheme>) -> Markup {
+    let votes = |role: xsan_api::MetadataRole| role != xsan_api::MetadataRole::Learner;
+    let voters = cx.status.nodes.iter().filter(|node| node.metadata.is_some_and(votes)).count();
+    let of_quorum = voters.checked_sub(1).map(|others| others / 2);
     let rows = html! {
         @for one in &schemes.schemes {
             @let value = one.scheme.to_string();
@@ -119,6 +122,7 @@ fn comparison(schemes: &Schemes, chosen: Option<Scheme>) -> Markup {
                     @else if one.tolerates == 0 { (badge((Tone::Warning, "No redundancy"))) }
                     @else {
                         @if one.recommended { (badge((Tone::Good, "Recommended"))) " " }
+                        @if let Some(most) = of_quorum.filter(|most| *most < one.tolerates) { p.muted { "Guests can stop after more than " (counted(most, "host failure")) " (quorum)" } }
                         @if !one.can_rebuild { span.muted { "No spare " (schemes.failure_domain.to_string()) " to rebuild on" } }
                     }
                 }
@@ -126,7 +130,7 @@ fn comparison(schemes: &Schemes, chosen: Option<Scheme>) -> Markup {
         }
     };
     let columns =
-        [("Scheme", ""), ("Survives", ""), ("Usable", "number"), ("Raw per byte", "number wide"), ("Notes", "")];
+        [("Scheme", ""), ("Data survives", ""), ("Usable", "number"), ("Raw per byte", "number wide"), ("Notes", "")];
     html! {
         fieldset #schemes {
             legend { "Redundancy on " (counted(schemes.domains, schemes.failure_domain)) }
@@ -179,7 +183,8 @@ const LIMITS: [(&str, &str, &str); 4] = [
 ];
 
 /// The settings of a policy that are on or off, with their labels.
-const SWITCHES: [(&str, &str); 2] = [("compress", "Compression"), ("encrypt", "Encryption")];
+const SWITCHES: [(&str, &str); 2] =
+    [("compress", "Compression"), ("encrypt", "Encryption (volumes stay encrypted if you turn it off)")];
 
 /// The controls for a policy's settings, and `command` with their options. An empty control sends nothing.
 fn terms_form(cx: &Context, unset: &str, command: Command) -> (Markup, Command) {

@@ -4,7 +4,7 @@ use super::plan::{Action, Command, Loss, Plan, Planned, done};
 use super::volumes::{self, NAME_HINT, page_of};
 use crate::context::Context;
 use crate::fields::invalid;
-use crate::view::form::{Input, select};
+use crate::view::form::{Input, select, select_name};
 use crate::view::words;
 use maud::html;
 use xsan_api::client::ClientError;
@@ -34,8 +34,11 @@ async fn create(cx: &Context) -> Planned<'_> {
         command: Command::new("snapshot create").argument(volume).option("name", cx.fields.text("name")),
         back: page_of(volume),
         run: Box::pin(async move {
-            let request =
-                CreateSnapshot { volumes: vec![volume.clone()], name: cx.fields.optional("name"), lock_seconds: 0 };
+            let request = CreateSnapshot {
+                volumes: vec![volume.clone()],
+                name: cx.fields.optional("name"),
+                ..CreateSnapshot::default()
+            };
             let created: CreatedSnapshot = cx.client.post("/v1/snapshots", &request).await?;
             done(format!("snapshot {volume}@{} created", created.name), page_of(volume))
         }),
@@ -66,15 +69,24 @@ async fn make_clone(cx: &Context) -> Planned<'_> {
         form: html! {
             (select("source", "Snapshot", &source, &options))
             (Input::required("name", "Name of the clone", NAME_HINT).render(&cx.fields))
+            (Input::optional("size", "Size", "If it is to be larger than the snapshot.").render(&cx.fields))
+            (select_name("pool", "Pool", cx.fields.text("pool"), "That of its parent", &cx.pool_names()))
+            (select_name("policy", "Policy", cx.fields.text("policy"), "The pool's policy", &cx.policy_names()))
             p.muted { "The clone is writable at once, and shares unchanged data with the snapshot." }
         },
         loss: None,
         command: Command::new("volume clone")
             .argument(&format!("{volume}@{source}"))
-            .input(cx.fields.text("name"), "NAME"),
+            .input(cx.fields.text("name"), "NAME")
+            .option("size", cx.fields.text("size"))
+            .option("pool", cx.fields.text("pool"))
+            .option("policy", cx.fields.text("policy")),
         back: page_of(volume),
         run: Box::pin(async move {
-            let request = CloneSnapshot { name: cx.fields.name("name")? };
+            let size = cx.fields.optional("size").map(|text| crate::fields::size("size", &text)).transpose()?;
+            let (pool, policy) = (cx.fields.optional("pool"), cx.fields.optional("policy"));
+            let request =
+                CloneSnapshot { name: cx.fields.name("name")?, size, pool, policy, ..CloneSnapshot::default() };
             let _: Done =
                 cx.client.post(&route!("/v1/volumes/{}/snapshots/{}/clone", volume, source), &request).await?;
             done(format!("volume {} cloned from {volume}@{source}", request.name), page_of(&request.name))
@@ -84,6 +96,7 @@ async fn make_clone(cx: &Context) -> Planned<'_> {
 
 async fn roll_back(cx: &Context) -> Planned<'_> {
     let SnapshotInfo { volume, name, created_millis, size, .. } = selected(cx).await?;
+    volumes::refuse_in_use(cx.status.volume(&volume)?)?;
     let text = format!(
         "Volume {volume} returns to its content and size ({}) of {}. Later writes remain only in a new snapshot of its current content.",
         format_bytes(size),

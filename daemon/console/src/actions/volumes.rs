@@ -12,7 +12,7 @@ use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{
     ApiError, ChangeVolume, CreateVolume, DeleteVolume, DeletedVolume, Done, PurgeVolume, RestoreVolume,
-    RestoredVolume, Role, SetPolicy, TrashedVolume, route,
+    RestoredVolume, Role, SetPolicy, TrashedVolume, VolumeInfo, route,
 };
 use xsan_types::{BLOCK_BYTES, ErrorKind, format_bytes};
 
@@ -43,6 +43,17 @@ pub(crate) const PURGE: Action = Action {
 
 pub(super) fn page_of(volume: &str) -> String {
     route!("/volumes/{}", volume)
+}
+
+pub(crate) fn is_in_use(volume: &VolumeInfo) -> bool {
+    volume.clients > 0 || !volume.disconnected_clients.is_empty()
+}
+
+pub(super) fn refuse_in_use(volume: &VolumeInfo) -> Result<(), ClientError> {
+    if volume.clients > 0 {
+        return Err(invalid(format!("volume {} is in use", volume.name), "shut down its guest first"));
+    }
+    Ok(volume.refuse_disconnected()?)
 }
 
 async fn create(cx: &Context) -> Planned<'_> {
@@ -77,7 +88,7 @@ async fn create(cx: &Context) -> Planned<'_> {
 async fn resize(cx: &Context) -> Planned<'_> {
     let volume = cx.status.volume(cx.fields.text("volume"))?;
     let (name, text) = (volume.name.clone(), cx.fields.text("size"));
-    let size = fields::size("size", text);
+    let size = fields::new_size(text, volume.size);
     let rounded = size.as_ref().ok().and_then(|size| size.checked_next_multiple_of(BLOCK_BYTES));
     let loss = rounded.filter(|size| *size < volume.size).map(|size| {
         let (cut, size) = (format_bytes(volume.size - size), format_bytes(size));
@@ -86,7 +97,10 @@ async fn resize(cx: &Context) -> Planned<'_> {
             format!("The last {cut} of {name} are discarded. A file system larger than {size} is damaged."),
         )
     });
-    let (shrink, hint) = (loss.is_some(), format!("The current size is {}.", format_bytes(volume.size)));
+    let (shrink, hint) = (
+        loss.is_some(),
+        format!("The current size is {}. You can also enter a change, such as +10GiB.", format_bytes(volume.size)),
+    );
     Ok(Plan {
         title: format!("Resize volume {name}"),
         form: html! {

@@ -9,6 +9,29 @@ use xsan_api::text::in_words;
 use xsan_api::{ObjectKind, PoolStatus, Problem};
 use xsan_types::format_bytes;
 
+/// The raw space of all disks.
+pub(super) fn total(cx: &Context) -> Markup {
+    let (mut used, mut online, mut offline) = (0, 0, 0);
+    for (node, device) in cx.status.devices().filter(|(node, device)| !node.witness && !device.given_up) {
+        if node.answers && !device.missing && !device.failed {
+            (used, online) = (used + device.used, online + device.capacity);
+        } else {
+            offline += device.capacity;
+        }
+    }
+    html! {
+        div.line { h3 { "All disks" } span.muted { "Raw space, including redundancy" } }
+        p.usage {
+            span {
+                strong { (format_bytes(online.saturating_sub(used))) } " free of " (format_bytes(online))
+                @if offline > 0 { " online; " (format_bytes(offline)) " are offline" }
+            }
+            span.muted { (percent(used, online)) " % used" }
+        }
+        (bar(&[("live", used)], online))
+    }
+}
+
 pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
     let room = &pool.room;
     let elsewhere = room.saved_bytes.unwrap_or(0).saturating_add(room.cold_bytes.unwrap_or(0));
@@ -26,6 +49,10 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
     };
     let shortage =
         cx.status.problems.iter().filter(is_of_space).map(|problem| states::severity(&problem.severity).0).max();
+    let shares = |other: &&PoolStatus| {
+        other.name != pool.name && other.class.as_ref().zip(pool.class.as_ref()).is_none_or(|(a, b)| a == b)
+    };
+    let others: Vec<&str> = cx.status.pools.iter().filter(shares).map(|other| other.name.as_str()).collect();
     html! {
         p.usage {
             @match (capacity, room.free_bytes) {
@@ -49,6 +76,7 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
                 },
                 None => "No growth measured, so there is no forecast.",
             }
+            @if !others.is_empty() { " It shares its disks, and so its free space, with " (xsan_api::text::names(&others)) "." }
             @if elsewhere > 0 { " Compression and the cold tier save " (format_bytes(elsewhere)) " of live data." }
         }
         @if let Some(unit) = room.rebuildable_loss() {

@@ -1,10 +1,11 @@
 //! The map of racks, hosts and disks, and the page of one node.
 
-use crate::actions::hosts as actions;
+use super::{history, problems};
+use crate::actions::{hosts as actions, membership};
 use crate::context::Context;
 use crate::view::layout::{Page, Section};
 use crate::view::widgets::{badge, bar, card, command, empty, facts, loaded, table};
-use crate::view::{outlook, problems, states, words};
+use crate::view::{outlook, states, words};
 use maud::{Markup, html};
 use std::collections::BTreeMap;
 use xsan_api::client::ClientError;
@@ -12,6 +13,8 @@ use xsan_api::text::{counted, in_words};
 use xsan_api::{DeviceInfo, DiskHealth, NodeStatus, ObjectKind, Outlook, Problem, Rebuild, route};
 use xsan_env::quote::shell;
 use xsan_types::format_bytes;
+
+const NO_RACK: &str = "Without a rack";
 
 /// The effect of losing nodes, with the command that predicts it.
 async fn what_if(cx: &Context, nodes: &[&str]) -> Markup {
@@ -40,7 +43,7 @@ pub(super) async fn map(cx: &Context) -> Page {
         form #map method="get" action="/hosts" data-live {
             div #racks { @for (rack, nodes) in &racks {
                 section.rack data-key=(rack) {
-                    h2 { (rack) " " span.muted { (counted(nodes.len(), "node")) } }
+                    h2 { @if racks.len() == 1 && rack == NO_RACK { "All hosts" } @else { (rack) } " " span.muted { (counted(nodes.len(), "node")) } }
                     div.hosts { @for node in nodes { (tile(cx, node, selected.contains(&node.name.as_str()))) } }
                 }
             } }
@@ -49,7 +52,7 @@ pub(super) async fn map(cx: &Context) -> Page {
             }
         }
     };
-    Page { section: Section::Hosts, title: "Hosts and disks".to_owned(), tools: html! {}, body }
+    Page { section: Section::Hosts, title: "Hosts and disks".to_owned(), tools: membership::ADD.primary(cx, &[]), body }
 }
 
 fn rack_of(cx: &Context, node: &NodeStatus) -> String {
@@ -58,7 +61,7 @@ fn rack_of(cx: &Context, node: &NodeStatus) -> String {
         (Some(zone), Some(rack)) => format!("Zone {zone}, rack {rack}"),
         (Some(zone), None) => format!("Zone {zone}"),
         (None, Some(rack)) => format!("Rack {rack}"),
-        (None, None) => "Without a rack".to_owned(),
+        (None, None) => NO_RACK.to_owned(),
     }
 }
 
@@ -155,17 +158,28 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
             || node.devices.iter().any(|device| problem.concerns(ObjectKind::Device, &device.id))
     };
     let drain = if node.state == "draining" { actions::CANCEL_DRAIN } else { actions::DRAIN };
+    let mapped =
+        cx.status.volumes.iter().flat_map(|volume| volume.mapped_devices.iter().map(move |device| (volume, device)));
+    let mapped: Vec<_> = mapped.filter(|(_, device)| device.host.as_deref() == Some(name)).collect();
+    let links = html! { @for (volume, device) in &mapped { p { a href=(route!("/volumes/{}", volume.name)) { "/dev/xsan/" (device.name) } } } };
+    details.extend((!mapped.is_empty()).then_some(("Mapped devices", links)));
+    // The nodes of `xsan dev` share their counters.
+    let io = match !node.witness && cx.node.is_some() {
+        true => history::section(cx, &route!("/hosts/{}", name), &route!("/v1/nodes/{}/history", name)).await,
+        false => html! {},
+    };
     Ok(Page {
         section: Section::Hosts,
         title: format!("Node {name}"),
-        tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) @if !node.witness { (drain.button(cx, subject)) } },
+        tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) @if !node.witness { (drain.button(cx, subject)) } (membership::REMOVE.button(cx, subject)) },
         body: html! {
-            (problems::section(cx.status.problems.iter().filter(concerns_it).collect()))
+            (problems::section(cx, cx.status.problems.iter().filter(concerns_it).collect()))
             div #upper .split {
                 (card("details", "Details", html! {}, facts(&details)))
                 (card("what-if", if node.answers { "What if it stops?" } else { "What if it stays offline?" }, html! {}, effect))
             }
-            (card("disks", "Disks", actions::ADD_DISK.button(cx, subject), disks(cx, node)))
+            (card("disks", "Disks", actions::ADD_DISK.unless(cx, (!node.answers).then_some("The node is offline"), subject), disks(cx, node)))
+            (io)
         },
     })
 }
@@ -176,7 +190,7 @@ fn disks(cx: &Context, node: &NodeStatus) -> Markup {
             @let (health, subject) = (cx.disk(&device.id), &[("device", device.id.as_str())]);
             tr data-key=(device.id) {
                 td {
-                    p.code.path { (device.path.as_deref().unwrap_or("unknown path")) }
+                    p.code.path { (device.path.as_deref().unwrap_or(words::device(&device.id))) }
                     p.muted.small {
                         (words::device(&device.id))
                         @if let Some(health) = health { " · " (health.kind.in_text()) }
@@ -202,7 +216,11 @@ fn disks(cx: &Context, node: &NodeStatus) -> Markup {
                     (health.map_or("not checked", |health| health.smart.state.in_text()))
                     @if let Some(reason) = health.and_then(|health| health.smart.reason.as_deref()) { p.muted { (words::sentence(reason)) } }
                 }
-                td.actions { (actions::REPLACE_DISK.in_row(cx, "Replace", subject)) (actions::REMOVE_DISK.in_row(cx, "Remove", subject)) }
+                td.actions {
+                    @if !node.witness { (membership::SET_CLASS.in_row(cx, "Class", subject)) }
+                    @if node.answers { (actions::REPLACE_DISK.in_row(cx, "Replace", subject)) }
+                    (actions::REMOVE_DISK.in_row(cx, "Remove", subject))
+                }
             }
         }
     };

@@ -7,7 +7,7 @@ use crate::view::widgets::{Tone, badge, callout, empty, table, tabs};
 use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
-use xsan_api::{AuditPage, AuditQuery, AuditResult, EventPage, EventQuery, Role};
+use xsan_api::{AuditPage, AuditQuery, AuditResult, EventPage, EventQuery, EventSeverity, Role};
 
 const PAGE_ROWS: usize = 50;
 
@@ -27,7 +27,15 @@ fn frame(cx: &Context, is_audit: bool, tools: Markup, content: Markup) -> Page {
 
 fn pager(cx: &Context, path: &str, next: Option<String>) -> Markup {
     let link = |before: &str| {
-        address(path, &[("q", cx.fields.text("q")), ("result", cx.fields.text("result")), ("before", before)])
+        address(
+            path,
+            &[
+                ("q", cx.fields.text("q")),
+                ("result", cx.fields.text("result")),
+                ("severity", cx.fields.text("severity")),
+                ("before", before),
+            ],
+        )
     };
     html! {
         @if next.is_some() || cx.fields.is_set("before") {
@@ -41,19 +49,34 @@ fn pager(cx: &Context, path: &str, next: Option<String>) -> Markup {
 
 pub(super) async fn events(cx: &Context) -> Result<Page, ClientError> {
     let (search, before) = (cx.fields.optional("q"), cx.fields.text("before").parse().ok());
-    let query = EventQuery { before, limit: Some(PAGE_ROWS), search, ..EventQuery::default() };
+    let levels = [
+        ("changes", "Changes and problems", EventSeverity::Info),
+        ("warnings", "Warnings and errors", EventSeverity::Warning),
+        ("errors", "Errors", EventSeverity::Error),
+        ("all", "All, with opened volumes", EventSeverity::Routine),
+    ];
+    let lowest = levels.iter().find(|level| level.0 == cx.fields.text("severity")).unwrap_or(&levels[0]).2;
+    let query = EventQuery { before, limit: Some(PAGE_ROWS), severity: Some(lowest), search, ..EventQuery::default() };
     let page: EventPage = cx.client.get(&query.path()).await?;
     let rows = html! {
         @for event in &page.events {
             tr data-key=(event.number) {
                 td.time.muted { (words::date(event.at_millis)) }
-                td { (words::sentence(&event.message)) }
+                td {
+                    @match event.severity() {
+                        EventSeverity::Error => { (badge((Tone::Bad, "Error"))) " " },
+                        EventSeverity::Warning => { (badge((Tone::Warning, "Warning"))) " " },
+                        EventSeverity::Info | EventSeverity::Routine => {},
+                    }
+                    (words::sentence(&event.message))
+                }
                 td.wide.code.muted { (event.kind) }
             }
         }
     };
     let form = html! {
         form.search method="get" action="/events" role="search" data-live {
+            select name="severity" aria-label="Severity" { @for (value, text, level) in levels { option value=(value) selected[level == lowest] { (text) } } }
             input type="search" name="q" value=(cx.fields.text("q")) placeholder="Search" aria-label="Search events";
         }
     };
@@ -97,8 +120,9 @@ pub(super) async fn audit(cx: &Context) -> Result<Page, ClientError> {
                     }
                 }
                 td.request {
-                    p.code { (entry.request) @if let Some(id) = entry.volume_id { span.muted { " (volume ID " (id) ")" } } }
-                    @if !matches!(entry.parameters.as_str(), "" | "{}") { p.code.muted { (entry.parameters) } }
+                    @if let Some(summary) = page.summaries.get(&entry.request) { p { strong { (summary) } } }
+                    p.code.muted { (entry.request) @if let Some(id) = entry.volume_id { span.muted { " (volume ID " (id) ")" } } }
+                    p.small { (entry.parameters_in_text()) }
                     @if let Some(error) = &entry.error { p.small { (words::sentence(error)) } }
                 }
                 td { (badge(outcome(entry.result))) }

@@ -1,10 +1,18 @@
 //! The pages that show the cluster. They change nothing.
 
+mod access;
+mod backups;
 mod capacity;
+mod history;
 mod hosts;
+mod jobs;
 mod logs;
 mod overview;
+mod placement;
 mod pools;
+mod problems;
+mod settings;
+mod timeline;
 mod volume;
 mod volumes;
 
@@ -25,6 +33,12 @@ pub(crate) async fn serve(cx: &Context, path: &str) -> Result<Page, ClientError>
         ["volumes", name] => volume::page(cx, name).await,
         ["trash"] => volumes::trash(cx).await,
         ["pools"] => Ok(pools::page(cx)),
+        ["pools", name] => pools::one(cx, name).await,
+        ["backups"] => backups::page(cx).await,
+        ["backups", name] => backups::repository(cx, name).await,
+        ["jobs"] => Ok(jobs::page(cx).await),
+        ["access"] => access::page(cx).await,
+        ["settings"] => Ok(settings::page(cx).await),
         ["events"] => logs::events(cx).await,
         ["audit"] => logs::audit(cx).await,
         _ => Err(ApiError::new(ErrorKind::NotFound, "this page does not exist", "").into()),

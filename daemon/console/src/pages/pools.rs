@@ -1,11 +1,11 @@
 //! Pools, policies and compliance.
 
-use super::capacity;
+use super::{capacity, history, problems};
 use crate::actions::pools as actions;
 use crate::context::Context;
 use crate::view::layout::{Page, Section};
 use crate::view::widgets::{Tone, badge, card, empty, facts, paged, table};
-use crate::view::{problems, states, words};
+use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::text::{counted, exact_duration, in_words};
 use xsan_api::{ClassStatus, Compliance, ComplianceState, ObjectKind, PoolStatus, route};
@@ -15,7 +15,7 @@ pub(super) fn page(cx: &Context) -> Page {
         @if cx.status.pools.is_empty() {
             section #none .card { (empty("No pools yet", "A pool sets how many failures its volumes survive.", actions::CREATE.button(cx, &[]))) }
         }
-        @for one in &cx.status.pools { (pool(cx, one)) }
+        @for one in &cx.status.pools { (pool(cx, one, true)) }
         @if let Some(all) = cx.status.classes.as_deref().filter(|all| all.len() > 1) { (classes(all)) }
         (card("policies", "Policies", actions::CREATE_POLICY.button(cx, &[]), policies(cx)))
         (compliance(cx))
@@ -28,11 +28,27 @@ pub(super) fn page(cx: &Context) -> Page {
     }
 }
 
-fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
+pub(super) async fn one(cx: &Context, name: &str) -> Result<Page, xsan_api::client::ClientError> {
+    let status = cx.status.pool(name)?;
+    let io = match status.index_of {
+        None => history::section(cx, &route!("/pools/{}", name), &route!("/v1/pools/{}/history", name)).await,
+        Some(_) => html! {},
+    };
+    Ok(Page {
+        section: Section::Pools,
+        title: format!("Pool {name}"),
+        tools: html! {},
+        body: html! { (pool(cx, status, false)) (io) },
+    })
+}
+
+fn pool(cx: &Context, pool: &PoolStatus, is_in_list: bool) -> Markup {
     let subject = &[("of-pool", pool.name.as_str())];
     let tools = html! {
         span.grow { (badge(states::pool(pool))) }
         @if pool.index_of.is_none() {
+            @if is_in_list { a.button.small href=(route!("/pools/{}", pool.name)) { "Charts" } }
+            (crate::actions::settings::OF_POOL.in_row(cx, "Settings", subject))
             (actions::SET_POLICY.in_row(cx, "Set policy", subject))
             @if pool.volumes == 0 { (actions::DELETE.in_row(cx, "Delete", subject)) }
         }
@@ -64,9 +80,14 @@ fn pool(cx: &Context, pool: &PoolStatus) -> Markup {
     let own = problems::of(&cx.status, ObjectKind::Pool, &pool.name);
     let body = html! {
         div.halves { (facts(&all)) div.pad { (capacity::render(cx, pool)) } }
-        @if !own.is_empty() { div.below { (problems::list(own)) } }
+        @if !own.is_empty() { div.below { (problems::list(cx, own)) } }
     };
-    card(&format!("pool-{}", pool.name), &format!("Pool {}", pool.name), tools, body)
+    card(
+        &format!("pool-{}", pool.name),
+        &if is_in_list { format!("Pool {}", pool.name) } else { "Details".to_owned() },
+        tools,
+        body,
+    )
 }
 
 fn classes(all: &[ClassStatus]) -> Markup {

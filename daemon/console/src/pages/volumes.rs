@@ -1,6 +1,6 @@
 //! The list of volumes, and the trash.
 
-use crate::actions::{self, volumes};
+use crate::actions::{self, selection, volumes};
 use crate::context::Context;
 use crate::fields::address;
 use crate::view::layout::{Page, Section};
@@ -16,7 +16,7 @@ use xsan_types::format_bytes;
 /// The key in the address, the heading, the classes, and the order that the first click selects.
 type Column = (&'static str, &'static str, &'static str, fn(&VolumeInfo, &VolumeInfo) -> Ordering);
 
-const COLUMNS: [Column; 8] = [
+const COLUMNS: [Column; 9] = [
     ("name", "Name", "", |a, b| a.name.cmp(&b.name)),
     ("state", "State", "", |a, b| states::volume(b).cmp(&states::volume(a))),
     ("size", "Size", "number", |a, b| b.size.cmp(&a.size)),
@@ -24,6 +24,7 @@ const COLUMNS: [Column; 8] = [
     ("snapshots", "Snapshots", "number wide", |a, b| b.snapshots.cmp(&a.snapshots)),
     ("pool", "Pool", "wide", |a, b| a.pool.cmp(&b.pool)),
     ("policy", "Policy", "wide", |a, b| a.policy.cmp(&b.policy)),
+    ("encryption", "Encrypted", "wide", |a, b| a.encryption.is_on().cmp(&b.encryption.is_on())),
     ("node", "In use on", "wide", |a, b| (a.clients == 0, &a.node).cmp(&(b.clients == 0, &b.node))),
 ];
 
@@ -79,22 +80,40 @@ pub(super) fn list(cx: &Context) -> Page {
     } else if shown.is_empty() {
         empty("No volume matches", "The search covers names, pools, policies and states.", html! {})
     } else {
-        html! { (table_with("Volumes", head, html! { @for volume in page { (row(volume)) } })) (pager) }
+        let actions = [
+            selection::SNAPSHOT,
+            actions::backups::BACK_UP,
+            actions::grants::ADD,
+            selection::SET_POLICY,
+            selection::DELETE,
+        ];
+        let may_select = cx.caller.role >= xsan_api::Role::Operator;
+        html! {
+            form #selection method="get" action="/volumes" {
+                (table_with("Volumes", head, html! { @for volume in page { (row(volume, may_select)) } }))
+                div.foot.line.for-selection { span.muted { "Selected volumes:" } @for action in actions { (action.for_selection(cx)) } }
+            }
+            (pager)
+        }
     };
     frame(cx, false, form, content)
 }
 
-fn row(volume: &VolumeInfo) -> Markup {
+fn row(volume: &VolumeInfo, may_select: bool) -> Markup {
     html! {
         tr data-key=(volume.name) {
-            th scope="row" { a href=(route!("/volumes/{}", volume.name)) { (volume.name) } }
+            th scope="row" { div.line {
+                @if may_select { input type="checkbox" name="volume" value=(volume.name) aria-label={ "Select " (volume.name) }; }
+                a href=(route!("/volumes/{}", volume.name)) { (volume.name) }
+            } }
             td { (badge(states::volume(volume))) }
             td.number { (format_bytes(volume.size)) }
             td.number.wide { (words::bytes(volume.live_bytes)) }
             td.number.wide { (volume.snapshots) }
             td.wide { (volume.pool) }
             td.wide { (volume.policy.as_deref().unwrap_or("–")) }
-            td.wide { @if volume.clients == 0 { "–" } @else { (volume.node.as_deref().unwrap_or("this host")) } }
+            td.wide { (volume.encryption.in_column()) }
+            td.wide { @if volume.clients == 0 { "–" } @else { (volume.node.as_deref().unwrap_or("this host")) } @if !volume.mapped_devices.is_empty() { " " span.muted { "(mapped)" } } }
         }
     }
 }

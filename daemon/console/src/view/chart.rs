@@ -43,7 +43,7 @@ impl Chart<'_> {
                 }
                 div.plot role="img" aria-label={ (self.title) " over time; the peak is " (format(peak)) } {
                     @if peak == 0 {
-                        span.quiet { @if self.samples.is_empty() { "No samples yet" } @else { "Little or no I/O" } }
+                        span.quiet { @if self.samples.is_empty() { "No samples yet" } @else if self.title == "IOPS" { "Less than 1 per second" } @else { "No I/O" } }
                     } @else {
                         span.top { (format(top)) }
                         span.middle { (format(top / 2)) }

@@ -60,3 +60,31 @@ pub(crate) fn select_name(name: &str, label: &str, chosen: &str, none: &str, nam
 pub(crate) fn checkbox(fields: &Fields, name: &str, label: &str) -> Markup {
     html! { label.check data-key=(name) { input type="checkbox" name=(name) checked[fields.is_set(name)]; span { (label) } } }
 }
+
+/// A choice of one name, and the one that is chosen; `None` if there are no names.
+pub(crate) fn choice(fields: &Fields, name: &str, label: &str, names: &[String]) -> Option<(Markup, String)> {
+    let chosen = fields.or(name, names.first()?);
+    let options: Vec<_> = names.iter().map(|name| (name.as_str(), name.as_str())).collect();
+    Some((select(name, label, chosen, &options), chosen.to_owned()))
+}
+
+/// A choice of any names, and those that are chosen. Those of `old` keep their order.
+pub(crate) fn checkboxes(
+    fields: &Fields,
+    name: &str,
+    label: &str,
+    names: &[String],
+    old: &[String],
+) -> (Markup, Vec<String>) {
+    // The hidden field tells an empty choice from a form that was not sent yet.
+    let mut chosen = if fields.all(name).next().is_some() { fields.list(name) } else { old.to_vec() };
+    chosen.sort_by_key(|one| old.iter().position(|known| known == one).unwrap_or(usize::MAX));
+    let controls = html! {
+        @if !names.is_empty() { fieldset data-key=(name) {
+            legend { (label) }
+            input type="hidden" name=(name) value="";
+            @for one in names { label.check data-key=(one) { input type="checkbox" name=(name) value=(one) checked[chosen.contains(one)]; span { (one) } } }
+        } }
+    };
+    (controls, chosen)
+}

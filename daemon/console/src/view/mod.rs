@@ -4,7 +4,6 @@ pub(crate) mod chart;
 pub(crate) mod form;
 pub(crate) mod layout;
 pub(crate) mod outlook;
-pub(crate) mod problems;
 pub(crate) mod states;
 pub(crate) mod widgets;
 pub(crate) mod words;

@@ -73,6 +73,21 @@ pub(crate) fn card(id: &str, title: &str, aside: Markup, body: Markup) -> Markup
     html! { section.card id=(id) { div.card-head { h2 { (title) } div.tools { (aside) } } (body) } }
 }
 
+/// A part of a page that is too costly to load on every refresh. It keeps its content, so `content` is not polled then.
+pub(crate) async fn kept(is_refresh: bool, content: impl Future<Output = Markup>) -> Markup {
+    let content = if is_refresh {
+        html! { p.pad.muted { "Reload the page to see this." } }
+    } else {
+        content.await
+    };
+    html! { div data-key="kept" data-keep { (content) } }
+}
+
+/// The columns of a table whose last one has buttons.
+pub(crate) fn with_actions<'a>(headings: &[&'a str]) -> Vec<(&'a str, &'a str)> {
+    headings.iter().map(|heading| (*heading, "")).chain([("Actions", "actions")]).collect()
+}
+
 /// What a list shows while it has no entries.
 pub(crate) fn empty(title: &str, text: &str, action: Markup) -> Markup {
     html! { div.empty { p { strong { (title) } } p.muted { (super::words::prose(text)) } (action) } }

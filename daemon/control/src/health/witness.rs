@@ -9,6 +9,8 @@ use xsan_types::{NodeId, VolumeId, format_bytes};
 
 /// Three eighths of the witness are reserved for journals, and a busy volume has one or two segments there.
 const BYTES_PER_VOLUME: u64 = 4 * lsm_block::segment::SEGMENT_BYTES;
+/// A volume whose writes wait for space has a full journal, and a takeover stores all of that a second time before it is freed.
+const BYTES_PER_WAITING_VOLUME: u64 = 8 * BYTES_PER_VOLUME;
 
 pub(super) fn problems(seen: &Seen<'_>) -> Vec<Problem> {
     let Some(witness) = seen.nodes.iter().find(|node| node.witness) else { return Vec::new() };
@@ -34,9 +36,16 @@ fn in_use(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
 
 fn too_small(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
     let name = witness.name.as_str();
-    let open = seen.volumes.iter().filter(|volume| volume.node.is_some()).count().max(1);
+    let view = &seen.facts.view;
+    let bytes_in = |pool| match view.unprotected_writes(pool) {
+        raft_meta::UnprotectedWrites::Wait => BYTES_PER_WAITING_VOLUME,
+        _ => BYTES_PER_VOLUME,
+    };
+    let volumes = seen.volumes.iter().filter(|volume| volume.node.is_some());
+    let shares: Vec<u64> =
+        volumes.filter_map(|volume| Some(bytes_in(view.volume(VolumeId(volume.id))?.pool))).collect();
+    let (open, needed) = (shares.len().max(1), shares.iter().sum::<u64>().max(BYTES_PER_VOLUME));
     let capacity: u64 = witness.devices.iter().filter(|it| it.state == "in").map(|it| it.capacity).sum();
-    let needed = BYTES_PER_VOLUME * open as u64;
     let message = format!(
         "the witness {name} has {} of disk space, but needs {} for {}: guests may be blocked if a host fails",
         format_bytes(capacity),

@@ -31,8 +31,27 @@ impl DeviceSettings for SettingsFile {
     fn set_paths(&self, paths: Option<Vec<PathBuf>>) -> Result<Option<Vec<PathBuf>>, ClusterError> {
         let mut settings = Settings::read(&self.file())?;
         let before = std::mem::replace(&mut settings.devices, paths);
-        settings.write(&self.file()).map(|()| before)
+        let text = xsan_env::input::read_text(self.file(), FILE_BYTES_MAX).ok();
+        match text.and_then(|text| with_devices(&text, settings.devices.as_deref()?)) {
+            Some(text) => xsan_storage::files::replace(&self.file(), text.as_bytes(), FILE_MODE)?,
+            None => settings.write(&self.file())?,
+        }
+        Ok(before)
     }
+}
+
+/// The text of valid settings with another list of devices, so that comments outside that list are kept.
+fn with_devices(text: &str, paths: &[PathBuf]) -> Option<String> {
+    #[derive(serde::Deserialize)]
+    struct Listed {
+        devices: Option<toml::Spanned<Vec<PathBuf>>>,
+    }
+    let list = toml::Value::try_from(paths).ok()?;
+    let edited = match toml::from_str::<Listed>(text).ok()?.devices.map(|devices| devices.span()) {
+        Some(span) => format!("{}{list}{}", text.get(..span.start)?, text.get(span.end..)?),
+        None => format!("devices = {list}\n{text}"),
+    };
+    Settings::parse(&edited).is_ok().then_some(edited)
 }
 
 /// Replaces the paths of disks in the settings of `dir`. It edits the text, so that comments are kept.

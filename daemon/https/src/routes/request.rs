@@ -8,7 +8,8 @@ use super::{MakeSchema, Types};
 use crate::response;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Query, Request, State};
-use axum::http::Uri;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderValue, Method, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
 use schemars::generate::SchemaSettings;
@@ -18,9 +19,14 @@ use xsan_types::ErrorKind;
 
 /// The middleware of a route with these types.
 pub(super) async fn check(State(types): State<Types>, request: Request, next: Next) -> Response {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
     // The listener has already read and limited the body.
-    let Ok(body) = to_bytes(body, usize::MAX).await else { return refusal("cannot read the request") };
+    let Ok(mut body) = to_bytes(body, usize::MAX).await else { return refusal("cannot read the request") };
+    // Many clients cannot send a body with DELETE. Elsewhere an empty object can remove a setting, so it must be explicit.
+    if body.is_empty() && head.method == Method::DELETE {
+        body = "{}".into();
+        head.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    }
     if let Err(message) = check_query(types.query, &head.uri).and_then(|()| check_body(types.request, &body)) {
         return refusal(&message);
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use xsan_api::GuestLatency;
 use xsan_cluster::report::IoCounts;
 use xsan_env::{Env, Histogram};
+use xsan_types::VolumeId;
 
 /// The completed requests of one volume.
 #[derive(Default)]
@@ -39,16 +40,17 @@ pub struct Totals(Mutex<Volumes>);
 
 #[derive(Default)]
 struct Volumes {
-    attached: Vec<Arc<Completed>>,
+    /// With their counts at the last [`Totals::take_changes`].
+    attached: Vec<(VolumeId, Arc<Completed>, IoCounts)>,
     /// The sum of the volumes that were detached, so that the totals never decrease.
     detached: IoCounts,
 }
 
 impl Totals {
     /// Creates the counters of a volume.
-    pub(crate) fn add_volume(&self, env: &Env) -> Latency {
+    pub(crate) fn add_volume(&self, env: &Env, id: VolumeId) -> Latency {
         let latency = Latency::new(env);
-        lock(&self.0).attached.push(Arc::clone(&latency.completed));
+        lock(&self.0).attached.push((id, Arc::clone(&latency.completed), IoCounts::default()));
         latency
     }
 
@@ -57,10 +59,21 @@ impl Totals {
     pub fn get(&self) -> IoCounts {
         let mut volumes = lock(&self.0);
         let Volumes { attached, detached } = &mut *volumes;
-        for completed in attached.extract_if(.., |completed| Arc::strong_count(completed) == 1) {
+        for (_, completed, _) in attached.extract_if(.., |(_, completed, _)| Arc::strong_count(completed) == 1) {
             *detached = detached.plus(completed.counts());
         }
-        attached.iter().fold(*detached, |sum, completed| sum.plus(completed.counts()))
+        attached.iter().fold(*detached, |sum, (_, completed, _)| sum.plus(completed.counts()))
+    }
+
+    /// The requests of each volume that has had any since the previous call.
+    #[must_use]
+    pub fn take_changes(&self) -> Vec<(VolumeId, IoCounts)> {
+        let mut volumes = lock(&self.0);
+        let changes = volumes.attached.iter_mut().map(|(id, completed, before)| {
+            let now = completed.counts();
+            (*id, now.since(std::mem::replace(before, now)))
+        });
+        changes.filter(|(_, io)| *io != IoCounts::default()).collect()
     }
 }
 

@@ -83,7 +83,7 @@ impl Attached {
             is_active: Arc::clone(&manager.changes.is_active),
             id: record.id,
             volume,
-            latency: manager.qos.totals().add_volume(&manager.env),
+            latency: manager.qos.totals().add_volume(&manager.env, record.id),
             qos: manager.qos.add_volume(),
             pins: Arc::default(),
             snapshot_tasks: SnapshotTasks::default(),

@@ -16,7 +16,7 @@ pub const TARGET: Target = Target { name: "admin_site", sample, repair: admin_ap
 /// It has a token whose name the stranger knows.
 static WITH_TOKEN: LazyLock<MetaState> = LazyLock::new(|| {
     let (mut state, mut transaction) = (STATE.clone(), Transaction::default());
-    let request = CreateApiToken { name: "alice".into(), role: Role::Admin, seconds: 1 };
+    let request = CreateApiToken { name: "alice".into(), role: Role::Admin, seconds: 1, tenant: None };
     tokens::create(&state, &mut transaction, &request, &Caller::local(None), u64::MAX).expect("a token");
     state.apply(&transaction.into()).expect("applied");
     state

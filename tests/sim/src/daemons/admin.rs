@@ -18,8 +18,7 @@ impl Daemon {
     /// `route` is a method and a path, such as `POST /v1/volumes`.
     pub(super) async fn call<A: DeserializeOwned>(&self, route: &str, body: &impl Serialize) -> Result<A, ApiError> {
         let body = serde_json::to_string(body).expect("every request can be encoded");
-        let unanswered =
-            || ApiError { kind: "unavailable".into(), message: format!("{route} is not answered"), next_step: None };
+        let unanswered = || ApiError::of_kind("unavailable", format!("{route} is not answered"), "");
         let response = self.env.timeout(ANSWERS_WITHIN, self.exchange(route, &body)).await.flatten();
         let (head, body) = response.as_deref().and_then(|text| text.split_once("\r\n\r\n")).ok_or_else(unanswered)?;
         let answer = match head.split(' ').nth(1) {

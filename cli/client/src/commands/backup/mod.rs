@@ -55,6 +55,9 @@ For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, or use an A
 
 The newest backup of each volume and guest is kept unless you specify its ID.")]
     Prune(prune::PruneArgs),
+    /// Name the repositories that the console, the API and `xsan job backup` can use.
+    #[command(subcommand)]
+    Repository(super::repository::RepositoryCommand),
     /// Manage the backups that the cluster runs on a schedule.
     #[command(subcommand)]
     Schedule(super::backup_schedule::ScheduleCommand),
@@ -74,6 +77,7 @@ pub async fn run(
         BackupCommand::Restore(args) => restore::restore(&client?, args, output).await,
         BackupCommand::Definition(args) => guest::definition(args, output).await,
         BackupCommand::Prune(args) => prune::prune(args, retention, output).await,
+        BackupCommand::Repository(command) => super::repository::run(&client?, command, output).await,
         BackupCommand::Schedule(command) => super::backup_schedule::run(&client?, command, output).await,
     }
 }

@@ -1,0 +1,102 @@
+//! Repositories that an admin has named, so that jobs can use them without a path (RFC 0085).
+
+use crate::operations::{LIST_TIMEOUT, Scheduler};
+use crate::runner::{Destination, Repository};
+use raft_meta::{MetaState, Record, Table};
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use xsan_api::{ApiError, BackupInfo};
+use xsan_cluster::ClusterError;
+use xsan_types::ErrorKind::{NotFound, Unavailable};
+
+/// The record of a repository, under its name (docs/format/automation.md).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedRepository {
+    /// Its location.
+    pub place: String,
+    /// The path of its key file on every host.
+    pub key_file: Option<String>,
+    /// A host that finds another repository at the location does not use it.
+    pub identity: String,
+}
+
+impl Record for NamedRepository {
+    const TABLE: Table = Table::Repositories;
+}
+
+impl NamedRepository {
+    /// The repository with this name.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn find(view: &MetaState, name: &str) -> Result<Self, ClusterError> {
+        view.record(None, name)?.ok_or_else(|| Self::unknown(name).into())
+    }
+
+    /// The error for a name that no repository has.
+    #[must_use]
+    pub fn unknown(name: &str) -> ApiError {
+        ApiError::new(NotFound, format!("repository {name:?} does not exist"), "see `xsan backup repository list`")
+    }
+
+    fn unusable(&self, why: &str) -> ApiError {
+        ApiError::new(Unavailable, format!("{} {why}", self.place), "check the mount or the network on every host")
+    }
+}
+
+impl Scheduler {
+    /// Checks that all online hosts reach the same repository, and creates it if there is none.
+    ///
+    /// # Errors
+    /// A path is invalid, or a host cannot use the repository.
+    pub async fn prepare(&self, place: &str, key_file: Option<String>) -> Result<NamedRepository, ClusterError> {
+        if key_file.as_ref().is_some_and(|path| Path::new(path).is_relative()) {
+            return Err(ClusterError::Invalid("the key file must be an absolute path".into()));
+        }
+        let place = crate::system::normalize(place)?;
+        let destination = Destination { place: place.clone(), key_file: key_file.clone() };
+        let (identity, _) = self.check(&self.member.view(), destination, None, true).await?;
+        Ok(NamedRepository { place, key_file, identity })
+    }
+
+    /// Opens a repository on this host.
+    ///
+    /// # Errors
+    /// It cannot be reached, or another one has its location.
+    pub async fn open(&self, named: &NamedRepository) -> Result<Box<dyn Repository>, ApiError> {
+        let destination = Destination { place: named.place.clone(), key_file: named.key_file.clone() };
+        match self.member.env.timeout(LIST_TIMEOUT, self.runner()?.open(&destination, false)).await {
+            None => Err(named.unusable("does not respond")),
+            Some(Ok(repository)) if repository.id() != named.identity => Err(named.unusable("has another repository")),
+            // The runner's advice is for a schedule.
+            Some(Err(error)) if error.error_kind() == NotFound => {
+                Err(ApiError::new(Unavailable, error.message, "check the mount and the key file on every host"))
+            }
+            Some(opened) => opened,
+        }
+    }
+
+    /// The backups in a repository, by ID.
+    ///
+    /// # Errors
+    /// This host cannot read it.
+    pub async fn backups(&self, named: &NamedRepository) -> Result<Vec<BackupInfo>, ApiError> {
+        let (repository, cluster) = (self.open(named).await?, self.member.view().cluster);
+        let list = repository.list().ok_or_else(|| named.unusable("cannot be listed"))?;
+        let list =
+            self.member.env.timeout(LIST_TIMEOUT, list).await.ok_or_else(|| named.unusable("does not respond"))??;
+        let backups = list.backups.iter().map(|backup| BackupInfo {
+            id: backup.id.to_string(),
+            volume: backup.name.clone(),
+            volume_id: (backup.cluster == cluster).then_some(backup.volume.0),
+            made_at_millis: backup.made_at,
+            size: backup.bytes,
+            sent_bytes: backup.sent_bytes,
+            was_encrypted: backup.provenance.was_encrypted == Some(true),
+            damaged: list.marked.contains_key(&backup.id),
+        });
+        let mut backups: Vec<BackupInfo> = backups.collect();
+        backups.sort_by(|one, other| one.id.cmp(&other.id));
+        Ok(backups)
+    }
+}

@@ -1,0 +1,66 @@
+//! `xsan grant defaults`: the grants that new volumes get.
+
+use super::grant::{Who, mode};
+use crate::arguments::name;
+use crate::{Failure, Output, output};
+use clap::{Args, Subcommand};
+use xsan_api::client::Client;
+use xsan_api::{DefaultGrants, Grant, Grantee, route};
+
+#[derive(Debug, Subcommand)]
+pub enum DefaultsCommand {
+    /// Add a default grant. Existing volumes are not changed.
+    ///
+    /// If the policy of a new volume has default grants, those of its pool do not apply.
+    #[command(after_help = "Example:
+  xsan grant defaults add --pool default --client hv1")]
+    Add {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        who: Who,
+        /// Refuse writes.
+        #[arg(long)]
+        read_only: bool,
+    },
+    /// Remove a default grant. Existing volumes keep it.
+    Remove {
+        #[command(flatten)]
+        target: Target,
+        #[command(flatten)]
+        who: Who,
+    },
+    /// List default grants.
+    List(Target),
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+pub struct Target {
+    /// The pool.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    pool: Option<String>,
+    /// The policy.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    policy: Option<String>,
+}
+
+impl Target {
+    fn path(self) -> String {
+        let scope = if self.pool.is_some() { "pool" } else { "policy" };
+        route!("/v1/default-grants/{}/{}", scope, self.pool.or(self.policy).unwrap_or_default())
+    }
+}
+
+pub(super) async fn run(client: &Client, command: DefaultsCommand, output: Output) -> Result<(), Failure> {
+    let defaults: DefaultGrants = match command {
+        DefaultsCommand::Add { target, who, read_only } => {
+            client.post(&target.path(), &Grant { grantee: who.into(), read_only }).await?
+        }
+        DefaultsCommand::Remove { target, who } => client.delete(&target.path(), &Grantee::from(who)).await?,
+        DefaultsCommand::List(target) => client.get(&target.path()).await?,
+    };
+    let row = |grant: &Grant| vec![grant.grantee.to_string(), mode(grant).to_owned()];
+    output::list(output, &defaults.grants, "no default grants", &["new volumes are granted to", "access"], &[], row);
+    Ok(())
+}

@@ -1,0 +1,96 @@
+//! Labels and descriptions of volumes and snapshots.
+
+use super::output::{self, line};
+use crate::{Failure, Output};
+use clap::Args;
+use xsan_api::client::Client;
+use xsan_api::{ChangeLabels, Labels, VolumeSummary, route};
+use xsan_types::format_bytes;
+
+fn pair(text: &str) -> Result<(String, String), &'static str> {
+    text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("a label has the form KEY=VALUE")
+}
+
+#[derive(Debug, Default, Args)]
+pub struct NewLabels {
+    /// Attach a label. Can be repeated.
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
+    labels: Vec<(String, String)>,
+    /// Attach a description.
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+}
+
+impl NewLabels {
+    /// Older daemons would ignore them.
+    pub(super) async fn checked(self, client: &Client) -> Result<Labels, Failure> {
+        let labels =
+            Labels { description: self.description.unwrap_or_default(), labels: self.labels.into_iter().collect() };
+        if !labels.is_empty() {
+            client.require_field("CreateVolume", "labels").await?;
+        }
+        Ok(labels)
+    }
+}
+
+#[derive(Debug, Args)]
+pub struct LabelArgs {
+    /// The volume, or VOLUME@SNAPSHOT.
+    #[arg(value_parser = crate::arguments::name_or_snapshot)]
+    name: String,
+    /// Labels to set.
+    #[arg(value_name = "KEY=VALUE", value_parser = pair)]
+    labels: Vec<(String, String)>,
+    /// Remove a label. Can be repeated.
+    #[arg(long, value_name = "KEY")]
+    remove: Vec<String>,
+    /// Set the description. An empty text removes it.
+    #[arg(long, value_name = "TEXT")]
+    description: Option<String>,
+}
+
+pub(super) fn print(labels: &Labels) {
+    if !labels.description.is_empty() {
+        line!("description {}", labels.description);
+    }
+    labels.pairs().for_each(|pair| line!("label       {pair}"));
+}
+
+pub(super) async fn change(client: &Client, args: LabelArgs, output: Output) -> Result<(), Failure> {
+    let path = match args.name.split_once('@') {
+        Some((volume, snapshot)) => route!("/v1/volumes/{}/snapshots/{}", volume, snapshot),
+        None => route!("/v1/volumes/{}", args.name),
+    };
+    let (removed, set) = (args.remove.into_iter().map(|key| (key, None)), args.labels.into_iter());
+    let labels = removed.chain(set.map(|(key, value)| (key, Some(value)))).collect();
+    let labels: Labels = match (ChangeLabels { description: args.description, labels }) {
+        request if request == ChangeLabels::default() => client.get(&path).await?,
+        request => client.patch(&format!("{path}/labels"), &request).await?,
+    };
+    output::show(output, &labels, || if labels.is_empty() { line!("no labels") } else { print(&labels) });
+    Ok(())
+}
+
+/// Lists the volumes that match, without their status.
+pub(super) async fn find(client: &Client, selector: &[String], output: Output) -> Result<(), Failure> {
+    let volumes: Vec<VolumeSummary> = client.get(&route!("/v1/volumes?label={}", selector.join(","))).await?;
+    output::list(
+        output,
+        &volumes,
+        "no volumes",
+        &["volume", "id", "size", "pool", "labels", "description"],
+        &[1, 2],
+        |it| {
+            let labels = it.labels.pairs().collect::<Vec<_>>().join(",");
+            vec![
+                it.name.clone(),
+                it.id.to_string(),
+                format_bytes(it.size),
+                it.pool.clone(),
+                labels,
+                it.labels.description.clone(),
+            ]
+        },
+    );
+    Ok(())
+}

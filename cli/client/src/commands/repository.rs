@@ -1,0 +1,85 @@
+//! `xsan backup repository`: the repositories that jobs and the console use.
+
+use crate::arguments::name;
+use crate::{Failure, Output, output};
+use clap::Subcommand;
+use xsan_api::client::Client;
+use xsan_api::text::time_of;
+use xsan_api::{BackupInfo, CreateRepository, Done, RepositoryInfo, route};
+use xsan_types::format_bytes;
+
+#[derive(Debug, Subcommand)]
+pub enum RepositoryCommand {
+    /// Give a name to a repository, and create it if necessary. Every host must be able to use it.
+    #[command(after_help = "Example:
+  xsan backup repository add nas /mnt/nas/xsan --key-file /etc/xsan/backup.key")]
+    Add {
+        /// Its name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// `s3://BUCKET/PREFIX`, or the absolute path of a directory that all hosts have mounted.
+        place: String,
+        /// Absolute path of the file with its encryption key, on every host.
+        #[arg(long, value_name = "FILE")]
+        key_file: Option<String>,
+    },
+    /// List repositories.
+    List,
+    /// List the backups in a repository.
+    Show {
+        /// Name of the repository.
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// Remove the name of a repository. Its backups stay.
+    Remove {
+        /// Name of the repository.
+        #[arg(value_parser = name)]
+        name: String,
+    },
+}
+
+pub(super) async fn run(client: &Client, command: RepositoryCommand, output: Output) -> Result<(), Failure> {
+    let yes_or_no = |is: bool| if is { "yes" } else { "no" }.to_owned();
+    match command {
+        RepositoryCommand::Add { name, place, key_file } => {
+            let text = format!("repository {name} added; use it with `xsan job backup VOLUME --to {name}`");
+            let added: RepositoryInfo =
+                client.post("/v1/repositories", &CreateRepository { name, place, key_file }).await?;
+            output::done(output, &added, &text);
+        }
+        RepositoryCommand::List => {
+            let all: Vec<RepositoryInfo> = client.get("/v1/repositories").await?;
+            output::list(output, &all, "no repositories", &["repository", "location", "encrypted"], &[], |it| {
+                vec![it.name.clone(), it.place.clone().unwrap_or_else(|| "-".to_owned()), yes_or_no(it.encrypted)]
+            });
+        }
+        RepositoryCommand::Show { name } => {
+            let mut all: Vec<BackupInfo> = client.get(&route!("/v1/repositories/{}/backups", name)).await?;
+            all.sort_by_key(|backup| backup.made_at_millis);
+            output::list(
+                output,
+                &all,
+                "no backups",
+                &["backup", "volume", "content of", "size", "sent", "damaged"],
+                &[3, 4],
+                |it| {
+                    let (size, sent) = (format_bytes(it.size), format_bytes(it.sent_bytes));
+                    vec![
+                        it.id.clone(),
+                        it.volume.clone(),
+                        time_of(it.made_at_millis),
+                        size,
+                        sent,
+                        yes_or_no(it.damaged),
+                    ]
+                },
+            );
+        }
+        RepositoryCommand::Remove { name } => {
+            let done: Done = client.delete(&route!("/v1/repositories/{}", name), &Done {}).await?;
+            output::done(output, &done, &format!("repository {name} removed; its backups stay"));
+        }
+    }
+    Ok(())
+}

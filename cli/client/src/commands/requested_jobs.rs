@@ -1,0 +1,123 @@
+//! The subcommands of `xsan job` for jobs that a caller starts, and that have an ID.
+
+use crate::arguments::{name, name_or_snapshot};
+use crate::{Failure, Output, output, refused};
+use clap::Subcommand;
+use xsan_api::client::Client;
+use xsan_api::text::time_of;
+use xsan_api::{CreateBackup, Done, JobInfo, JobKind, JobState, RestoreBackup, route};
+use xsan_types::format_bytes;
+
+#[derive(Debug, Subcommand)]
+pub enum RequestedCommand {
+    /// Have the cluster back up a volume to a named repository.
+    ///
+    /// The job continues if this command is interrupted, and on another host if this one fails.
+    Backup {
+        /// The volume, or VOLUME@SNAPSHOT.
+        #[arg(value_parser = name_or_snapshot)]
+        volume: String,
+        /// Name of the repository (see `xsan backup repository`).
+        #[arg(long, value_name = "REPOSITORY", value_parser = name)]
+        to: String,
+        /// Return when the job has started.
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// Have the cluster restore a backup from a named repository to a new volume.
+    Restore {
+        /// ID of the backup (see `xsan backup repository show`).
+        backup: String,
+        /// Name of the new volume.
+        #[arg(value_parser = name)]
+        name: String,
+        /// Name of the repository.
+        #[arg(long, value_name = "REPOSITORY", value_parser = name)]
+        from: String,
+        /// Pool for the volume.
+        #[arg(long, value_name = "NAME", value_parser = name)]
+        pool: Option<String>,
+        /// Storage policy.
+        #[arg(long, value_name = "NAME", value_parser = name)]
+        policy: Option<String>,
+        /// Encrypt the volume even if the original was not encrypted.
+        #[arg(long)]
+        encrypt: bool,
+        /// Return when the job has started.
+        #[arg(long)]
+        no_wait: bool,
+    },
+    /// List the jobs that users have started, running or of the last week, with their IDs and results.
+    History,
+    /// Wait for the end of a job. Fails unless the job succeeds.
+    Wait {
+        /// ID of the job.
+        #[arg(value_parser = name)]
+        id: String,
+    },
+    /// Cancel a job.
+    Cancel {
+        /// ID of the job.
+        #[arg(value_parser = name)]
+        id: String,
+    },
+}
+
+pub(super) async fn run(client: &Client, command: RequestedCommand, output: Output) -> Result<(), Failure> {
+    let (mut job, no_wait): (JobInfo, _) = match command {
+        RequestedCommand::Backup { volume, to, no_wait } => {
+            let (name, snapshot) =
+                volume.split_once('@').map_or((&*volume, None), |(name, it)| (name, Some(it.to_owned())));
+            (
+                client
+                    .post(&route!("/v1/volumes/{}/backups", name), &CreateBackup { repository: to, snapshot })
+                    .await?,
+                no_wait,
+            )
+        }
+        RequestedCommand::Restore { backup, name, from, pool, policy, encrypt, no_wait } => {
+            let request = RestoreBackup { name, pool, policy, encrypt, ..RestoreBackup::default() };
+            (client.post(&route!("/v1/repositories/{}/backups/{}/restore", from, backup), &request).await?, no_wait)
+        }
+        RequestedCommand::Wait { id } => (client.get(&route!("/v1/jobs/{}", id)).await?, false),
+        RequestedCommand::Cancel { id } => (client.post(&route!("/v1/jobs/{}/cancel", id), &Done {}).await?, true),
+        RequestedCommand::History => {
+            let jobs: Vec<JobInfo> = client.get("/v1/jobs").await?;
+            output::list(output, &jobs, "no jobs", &["id", "job", "subject", "started", "by", "state"], &[], |it| {
+                let (kind, started) = (it.kind.in_text().to_owned(), time_of(it.created_millis));
+                vec![it.id.clone(), kind, it.subject.clone(), started, it.created_by.clone(), state(it)]
+            });
+            return Ok(());
+        }
+    };
+    let mut shown = String::new();
+    while !no_wait && job.ended_millis.is_none() {
+        if output == Output::Text && std::mem::replace(&mut shown, state(&job)) != shown {
+            output::remark(&format!("job {}: {shown}", job.id));
+        }
+        let rest = format!("the job continues; follow it on any host with `xsan job wait {}`", job.id);
+        job =
+            client.get(&route!("/v1/jobs/{}?wait=3", job.id)).await.map_err(|error| Failure::from(error).and(&rest))?;
+    }
+    match job.error.clone() {
+        Some(error) => return Err(Failure::Error(error)),
+        None if job.state == JobState::Canceled && !no_wait => {
+            return Err(refused("closed", format!("job {} was canceled", job.id), ""));
+        }
+        None => output::done(output, &job, &format!("job {}: {}", job.id, state(&job))),
+    }
+    Ok(())
+}
+
+fn state(job: &JobInfo) -> String {
+    let progress = job.done_bytes.zip(job.total_bytes).filter(|_| job.state == JobState::Running);
+    let parts = [
+        Some(job.state.in_text().to_owned()),
+        progress.map(|(done, total)| format!("{} of {}", format_bytes(done), format_bytes(total))),
+        job.eta_seconds.map(|seconds| format!("{} left", output::duration(seconds))),
+        job.waits_for.clone(),
+        job.result.as_ref().filter(|_| job.kind == JobKind::Backup).map(|id| format!("backup {id}")),
+        job.error.as_ref().map(|error| error.message.clone()),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,163 @@
+//! Tenants (RFC 0085). A tenant owns the volumes and the clients whose names start with its name and an underscore.
+
+use crate::records::{Client, SINGLE, Settings};
+use crate::refused;
+use raft_meta::{MetaState, Name, Quota, Record, Table, Transaction, Usage};
+use serde::{Deserialize, Serialize};
+use xsan_api::text::counted;
+use xsan_api::{ErrorCode, TenantInfo};
+use xsan_cluster::ClusterError;
+use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
+use xsan_types::{PoolId, VolumeId};
+
+/// It leaves 42 characters of a name, which is enough for `pvc-` and a UUID.
+const NAME_BYTES_MAX: usize = 20;
+const TENANTS_MAX: usize = 1000;
+/// The clients of one tenant.
+const CLIENTS_MAX: usize = 128;
+
+/// The record of a tenant, under its name (docs/format/automation.md).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenant {
+    /// The prefix of its names, and its limits.
+    pub quota: Quota,
+    /// Random. A later tenant of the same name has another one.
+    pub id: u64,
+    /// The ID of the first volume that was created after it. Backups of older volumes are not its own, unless these are.
+    pub first_volume: VolumeId,
+    /// The pools that it may use, the default first.
+    pub pools: Vec<PoolId>,
+    /// The policy of its new volumes.
+    pub policy: Option<Name>,
+    /// The repositories that it may use.
+    pub repositories: Vec<String>,
+    /// Whether it may bypass the trash.
+    pub may_purge: bool,
+    /// Counts the tokens and clients that were created for it, so that these transactions conflict with its deletion.
+    pub revision: u64,
+}
+
+impl Record for Tenant {
+    const TABLE: Table = Table::Tenants;
+}
+
+impl Tenant {
+    /// Its name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.quota.prefix.as_str().trim_end_matches('_')
+    }
+
+    /// Its limits and its usage.
+    #[must_use]
+    pub fn describe(&self, view: &MetaState) -> TenantInfo {
+        let (Quota { prefix, limit }, used) = (&self.quota, view.usage(&self.quota.prefix));
+        TenantInfo {
+            name: self.name().to_owned(),
+            prefix: prefix.to_string(),
+            used_bytes: used.bytes,
+            volumes: used.volumes,
+            quota_bytes: limit.bytes,
+            max_volumes: limit.volumes,
+            pools: self.pools.iter().filter_map(|pool| Some(view.pools.get(pool)?.name.to_string())).collect(),
+            policy: self.policy.as_ref().map(Name::to_string),
+            repositories: self.repositories.clone(),
+            may_purge: self.may_purge,
+        }
+    }
+
+    fn clients(&self, view: &MetaState) -> usize {
+        let prefix = self.quota.prefix.as_str();
+        view.records_from::<Client>(None, prefix).take_while(|(name, _)| name.starts_with(prefix)).count()
+    }
+
+    /// What it owns, in words; `None` if that is nothing.
+    #[must_use]
+    pub fn property(&self, view: &MetaState) -> Option<String> {
+        let (volumes, clients) = (view.usage(&self.quota.prefix).volumes as usize, self.clients(view));
+        (volumes + clients > 0)
+            .then(|| format!("{} (including the trash) and {}", counted(volumes, "volume"), counted(clients, "client")))
+    }
+
+    /// Makes a transaction conflict with every other one that does this, and with the tenant's deletion.
+    pub fn touch(&self, view: &MetaState, changes: &mut Transaction) {
+        changes.put(view, None, self.name(), &Self { revision: self.revision.wrapping_add(1), ..self.clone() });
+    }
+
+    /// Checks the limit before a client is added to `changes`.
+    ///
+    /// # Errors
+    /// It has too many.
+    pub fn admit_client(&self, view: &MetaState, changes: &mut Transaction) -> Result<(), ClusterError> {
+        if self.clients(view) >= CLIENTS_MAX {
+            let message = format!("a tenant can have at most {CLIENTS_MAX} clients");
+            return Err(refused(Invalid, message, "delete unused ones").with_code(ErrorCode::QuotaExceeded));
+        }
+        self.touch(view, changes);
+        Ok(())
+    }
+}
+
+/// The tenant with this name.
+///
+/// # Errors
+/// There is none.
+pub fn find(view: &MetaState, name: &str) -> Result<Tenant, ClusterError> {
+    view.record(None, name)?.ok_or_else(|| unknown(name))
+}
+
+/// The error for a tenant that does not exist.
+#[must_use]
+pub fn unknown(name: &str) -> ClusterError {
+    refused(NotFound, format!("tenant {name:?} does not exist"), "see `xsan tenant list`")
+}
+
+/// The name of the tenant that owns the volume or the client with this name.
+#[must_use]
+pub fn owner<'a>(view: &MetaState, name: &'a str) -> Option<&'a str> {
+    let (tenant, _) = name.split_once('_')?;
+    (view.record::<Tenant>(None, tenant) != Ok(None)).then_some(tenant)
+}
+
+/// A new tenant without a quota or a pool. The caller stores it.
+///
+/// # Errors
+/// The name is invalid or taken; volumes without grants are open; objects have its prefix, and `adopt` is not set.
+pub fn create(
+    view: &MetaState,
+    changes: &mut Transaction,
+    name: &str,
+    adopt: bool,
+    id: u64,
+) -> Result<Tenant, ClusterError> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+        let message =
+            format!("the name of a tenant must have 1 to {NAME_BYTES_MAX} lowercase letters, digits and hyphens");
+        return Err(ClusterError::Invalid(message));
+    }
+    if view.record::<Tenant>(None, name)?.is_some() {
+        let next = format!("to change it, run `xsan tenant set {name}`");
+        return Err(refused(Exists, format!("tenant {name} already exists"), &next));
+    }
+    if view.records::<Tenant>(None).count() >= TENANTS_MAX {
+        return Err(ClusterError::Invalid(format!("a cluster can have at most {TENANTS_MAX} tenants")));
+    }
+    if !Settings::of(view)?.deny_by_default {
+        let message = "the clients of a tenant could open every volume that has no grants".to_owned();
+        return Err(refused(Invalid, message, "grant the volumes that are in use, then run `xsan grant default deny`"));
+    }
+    changes.require::<Settings>(view, None, SINGLE);
+    let quota = Quota { prefix: format!("{name}_").parse()?, limit: Usage { bytes: 0, volumes: 100 } };
+    let (pools, policy, repositories, may_purge, revision) = Default::default();
+    let tenant =
+        Tenant { quota, id, first_volume: view.next_volume_id(), pools, policy, repositories, may_purge, revision };
+    match tenant.property(view).filter(|_| !adopt) {
+        Some(property) => {
+            let message =
+                format!("{property} already have names that start with {name}_, and would belong to the tenant");
+            Err(refused(Invalid, message, "choose another name, or pass --adopt"))
+        }
+        None => Ok(tenant),
+    }
+}

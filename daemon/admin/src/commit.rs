@@ -1,0 +1,146 @@
+//! Proposes the commands of a request together with its conditions: its tenant's quota, and its receipt (RFC 0085).
+//!
+//! The conditions belong to the task, so operations that background work also uses need not pass them on.
+
+use crate::cluster::Cluster;
+use raft_meta::format::AUTOMATION_SINCE;
+use raft_meta::receipts::{NewReceipt, StoredResponse};
+use raft_meta::{Batch, Command, MetaError, MetaState, Outcome, Quota, Transaction};
+use serde::Serialize;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use xsan_cluster::ClusterError;
+
+/// How often a transaction is decided again because another one has interfered.
+const ATTEMPTS: usize = 32;
+
+tokio::task_local! {
+    static CONDITIONS: Arc<Conditions>;
+}
+
+/// What applies to all commands of a request.
+#[derive(Default)]
+pub(crate) struct Conditions {
+    quota: Option<Quota>,
+    receipt: Option<NewReceipt>,
+    has_receipt: AtomicBool,
+}
+
+impl Conditions {
+    pub fn new(quota: Option<Quota>, receipt: Option<NewReceipt>) -> Arc<Self> {
+        Arc::new(Self { quota, receipt, has_receipt: AtomicBool::new(false) })
+    }
+
+    pub fn current() -> Arc<Self> {
+        CONDITIONS.try_with(Arc::clone).unwrap_or_default()
+    }
+
+    pub fn apply_to<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
+        CONDITIONS.scope(self, work)
+    }
+
+    /// Whether this execution of the request has stored its receipt.
+    pub fn has_receipt(&self) -> bool {
+        self.has_receipt.load(Ordering::Relaxed)
+    }
+}
+
+fn json(response: &impl Serialize) -> StoredResponse {
+    serde_json::to_string(response).map_or(StoredResponse::Withheld, StoredResponse::Json)
+}
+
+/// Proposes the command that makes a request take effect. A repetition of the request gets `response`.
+pub(crate) fn commit<'a, C: Into<Command>, R: Serialize>(
+    cluster: &'a dyn Cluster,
+    command: C,
+    response: &R,
+) -> impl Future<Output = Result<Outcome, ClusterError>> + use<'a, C, R> {
+    propose(cluster, command.into(), Some(json(response)))
+}
+
+/// Proposes a command that only prepares the effect, and may be repeated.
+pub(crate) async fn prepare(cluster: &dyn Cluster, command: Command) -> Result<Outcome, ClusterError> {
+    propose(cluster, command, None).await
+}
+
+/// Marks the start of an effect that has several steps and must not be repeated.
+pub(crate) async fn begin(cluster: &dyn Cluster) -> Result<(), ClusterError> {
+    propose(cluster, Batch::default().into(), Some(StoredResponse::Pending)).await.map(drop)
+}
+
+async fn propose(
+    cluster: &dyn Cluster,
+    command: Command,
+    response: Option<StoredResponse>,
+) -> Result<Outcome, ClusterError> {
+    let (conditions, mut batch) = (Conditions::current(), Batch::from_iter([command]));
+    let receipt = conditions.receipt.clone().filter(|_| !conditions.has_receipt());
+    batch.receipt = receipt.zip(response).map(|(receipt, response)| NewReceipt { response, ..receipt });
+    batch.quota.clone_from(&conditions.quota);
+    let has_receipt = batch.receipt.is_some();
+    if batch.steps().next().is_none() && !has_receipt {
+        return Ok(Outcome::Done);
+    }
+    let command = Command::from(batch);
+    // The version is raised first, because a refused command stays in the log without raising it.
+    let raise = cluster.view().raise_command(command.version()).filter(|_| command.version() >= AUTOMATION_SINCE);
+    if let Some(raise) = raise {
+        cluster.propose(raise).await?;
+    }
+    let outcome = cluster.propose(command).await?;
+    conditions.has_receipt.fetch_or(has_receipt, Ordering::Relaxed);
+    Ok(outcome)
+}
+
+/// Commits the records that `decide` changes for the newest metadata. It returns the response.
+pub(crate) async fn transact<T: Serialize>(
+    cluster: &dyn Cluster,
+    mut decide: impl FnMut(&MetaState, &mut Transaction) -> Result<T, ClusterError>,
+) -> Result<T, ClusterError> {
+    transact_with(cluster, |view, records, _| decide(view, records), json).await
+}
+
+/// As [`transact`], with further commands, which are applied before the records.
+pub(crate) async fn transact_batch<T: Serialize>(
+    cluster: &dyn Cluster,
+    decide: impl FnMut(&MetaState, &mut Transaction, &mut Batch) -> Result<T, ClusterError>,
+) -> Result<T, ClusterError> {
+    transact_with(cluster, decide, json).await
+}
+
+/// As [`transact`], for a response that must not be stored.
+pub(crate) async fn transact_secret<T>(
+    cluster: &dyn Cluster,
+    mut decide: impl FnMut(&MetaState, &mut Transaction) -> Result<T, ClusterError>,
+) -> Result<T, ClusterError> {
+    transact_with(cluster, |view, records, _| decide(view, records), |_| StoredResponse::Withheld).await
+}
+
+async fn transact_with<T>(
+    cluster: &dyn Cluster,
+    mut decide: impl FnMut(&MetaState, &mut Transaction, &mut Batch) -> Result<T, ClusterError>,
+    stored: impl Fn(&T) -> StoredResponse,
+) -> Result<T, ClusterError> {
+    for _ in 0..ATTEMPTS {
+        let view = match cluster.serving() {
+            Some(serving) => serving.member().newest_view().await?,
+            None => cluster.view(),
+        };
+        let (mut records, mut batch) = Default::default();
+        let response = decide(&view, &mut records, &mut batch)?;
+        batch.push(records);
+        let stored = stored(&response);
+        match propose(cluster, batch.into(), Some(stored)).await {
+            Err(ClusterError::Meta(MetaError::RecordChanged)) => {}
+            outcome => return outcome.map(|_| response),
+        }
+    }
+    Err(MetaError::RecordChanged.into())
+}
+
+/// The metadata as it would be after `command`, from which the response can be made before it is committed.
+pub(crate) fn preview(view: &MetaState, command: &Command) -> Result<MetaState, ClusterError> {
+    let mut after = view.clone();
+    after.apply(command)?;
+    Ok(after)
+}

@@ -1,0 +1,291 @@
+//! The records of jobs (RFC 0085, docs/format/automation.md). `worker` runs them, and `job_routes` shows them.
+
+use crate::cluster::Cluster;
+use crate::commit::transact_batch;
+use raft_meta::format::AUTOMATION_SINCE;
+use raft_meta::{Command, MetaState, Record, Table, Transaction};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, JobStatus, Started};
+use xsan_cluster::ClusterError;
+use xsan_types::{DeviceId, ErrorKind, NodeId, PoolId, VolumeId};
+
+/// The starts of the records' names. Hosts find the running jobs without reading the others.
+const RUNNING: &str = "running/";
+const ENDED: &str = "ended/";
+/// The ended jobs that are kept of each tenant, and of all other callers together.
+const KEPT_MAX: usize = 500;
+/// The backups and restores that may be running or queued, counted in the same way.
+const TRANSFERS_MAX: usize = 100;
+/// How long an ended job is kept.
+const KEPT_MILLIS: u64 = 7 * 24 * 3_600_000;
+
+/// What a job does. New variants go to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Work {
+    /// With `is_own`, the job takes the snapshot.
+    Backup {
+        volume: VolumeId,
+        repository: String,
+        snapshot: String,
+        is_own: bool,
+    },
+    /// Fills the incomplete volume that has this token.
+    Restore {
+        repository: String,
+        backup: String,
+        token: u64,
+    },
+    Flatten {
+        volume: VolumeId,
+    },
+    Move {
+        volume: VolumeId,
+        from: PoolId,
+        to: PoolId,
+    },
+    Drain {
+        node: NodeId,
+    },
+    RemoveDevice {
+        device: DeviceId,
+    },
+    /// A node has finished when the end of its last scrub differs, whatever its clock does.
+    Scrub {
+        previous_ends: BTreeMap<NodeId, Option<u64>>,
+    },
+}
+
+impl Work {
+    fn kind(&self) -> JobKind {
+        match self {
+            Self::Backup { .. } => JobKind::Backup,
+            Self::Restore { .. } => JobKind::Restore,
+            Self::Flatten { .. } => JobKind::Flatten,
+            Self::Move { .. } => JobKind::Move,
+            Self::Drain { .. } => JobKind::Drain,
+            Self::RemoveDevice { .. } => JobKind::RemoveDevice,
+            Self::Scrub { .. } => JobKind::Scrub,
+        }
+    }
+
+    /// The repository of a backup or a restore. The other kinds only follow work that the cluster does by itself.
+    pub fn repository(&self) -> Option<&str> {
+        match self {
+            Self::Backup { repository, .. } | Self::Restore { repository, .. } => Some(repository),
+            _ => None,
+        }
+    }
+
+    pub fn backs_up(&self, id: VolumeId) -> bool {
+        matches!(self, Self::Backup { volume, .. } if *volume == id)
+    }
+
+    /// Why it cannot be canceled.
+    pub fn irreversible(&self, view: &MetaState) -> Option<&'static str> {
+        match self {
+            Self::Scrub { .. } => Some("a scrub cannot be canceled; `xsan job pause scrub` pauses it"),
+            Self::RemoveDevice { device } if view.is_given_up(*device) => Some("the device is marked as lost"),
+            _ => None,
+        }
+    }
+}
+
+/// How a job ends. It is decided before the job has cleaned up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Verdict {
+    Succeeded(Option<String>),
+    /// An [`ApiError`] in JSON, which can gain fields.
+    Failed(String),
+    Canceled,
+}
+
+impl Verdict {
+    pub fn failed(mut error: ApiError) -> Self {
+        error.message = error.message.chars().take(1000).collect();
+        Self::Failed(serde_json::to_string(&error).unwrap_or_default())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    pub done_bytes: u64,
+    pub total_bytes: u64,
+    pub eta_seconds: Option<u64>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Job {
+    pub work: Work,
+    pub subject: String,
+    pub tenant: Option<String>,
+    /// Tells that tenant from a later one of the same name.
+    pub tenant_id: u64,
+    pub created_by: String,
+    pub created_millis: u64,
+    /// The node that runs it. Any other one takes it if that is down.
+    pub node: Option<NodeId>,
+    /// How often a backup or restore has started.
+    pub attempts: u32,
+    pub progress: Option<Progress>,
+    /// Why its last attempt has failed.
+    pub waits_for: Option<String>,
+    pub verdict: Option<Verdict>,
+    pub ended_millis: Option<u64>,
+}
+
+impl Record for Job {
+    const TABLE: Table = Table::Jobs;
+}
+
+impl Job {
+    pub fn info(&self, view: &MetaState, id: &str) -> JobInfo {
+        let (state, result, error) = match &self.verdict {
+            None => (JobState::Running, None, None),
+            Some(Verdict::Succeeded(result)) => (JobState::Succeeded, result.clone(), None),
+            Some(Verdict::Failed(error)) => (JobState::Failed, None, serde_json::from_str(error).ok()),
+            Some(Verdict::Canceled) => (JobState::Canceled, None, None),
+        };
+        let is_running = self.verdict.is_none();
+        JobInfo {
+            id: id.to_owned(),
+            kind: self.work.kind(),
+            subject: self.subject.clone(),
+            state: if !is_running && self.ended_millis.is_none() { JobState::Stopping } else { state },
+            cancelable: is_running && self.work.irreversible(view).is_none(),
+            created_by: self.created_by.clone(),
+            created_millis: self.created_millis,
+            ended_millis: self.ended_millis,
+            done_bytes: self.progress.map(|it| it.done_bytes),
+            total_bytes: self.progress.map(|it| it.total_bytes),
+            eta_seconds: self.progress.and_then(|it| it.eta_seconds).filter(|_| is_running && self.waits_for.is_none()),
+            waits_for: self.waits_for.clone().filter(|_| is_running),
+            result,
+            error,
+        }
+    }
+
+    /// Stores it. An ended job replaces the oldest one of its tenant if there are too many.
+    pub fn put(&self, view: &MetaState, records: &mut Transaction, id: &str) {
+        if self.ended_millis.is_none() {
+            return records.put(view, None, &format!("{RUNNING}{id}"), self);
+        }
+        records.delete::<Self>(view, None, &format!("{RUNNING}{id}"));
+        records.put(view, None, &format!("{ENDED}{id}"), self);
+        let others: Vec<_> = ended(view).filter(|(_, job)| job.tenant == self.tenant).collect();
+        if let Some((oldest, _)) =
+            others.iter().min_by_key(|(_, job)| job.ended_millis).filter(|_| others.len() >= KEPT_MAX)
+        {
+            records.delete::<Self>(view, None, &format!("{ENDED}{oldest}"));
+        }
+    }
+}
+
+fn named<'a>(view: &'a MetaState, start: &'static str) -> impl Iterator<Item = (&'a str, Job)> {
+    let records =
+        view.records_from::<Job>(None, start).map_while(move |(name, job)| Some((name.strip_prefix(start)?, job)));
+    records.filter_map(|(id, job)| Some((id, job.ok()?)))
+}
+
+/// The jobs that have not ended, by ID.
+pub(crate) fn running(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
+    named(view, RUNNING)
+}
+
+/// The backups and restores as the status lists them. It already has the work that other jobs follow.
+pub(crate) fn transfers(view: &MetaState) -> impl Iterator<Item = JobStatus> {
+    running(view).filter(|(_, job)| job.work.repository().is_some()).map(|(id, job)| {
+        let JobInfo { kind, subject, done_bytes, total_bytes, eta_seconds, waits_for: reason, .. } = job.info(view, id);
+        let state = if reason.is_some() || job.attempts == 0 { "waits" } else { "runs" }.to_owned();
+        let (job, subject) = (kind.in_text().to_owned(), format!("volume {subject} (job {id})"));
+        JobStatus { job, subject, state, done_bytes, total_bytes, rate: None, eta_seconds, reason }
+    })
+}
+
+pub(crate) fn ended(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
+    named(view, ENDED)
+}
+
+pub(crate) fn find(view: &MetaState, id: &str) -> Option<Job> {
+    [RUNNING, ENDED].into_iter().find_map(|start| view.record(None, &format!("{start}{id}")).ok()?)
+}
+
+/// Deletes some of the jobs that have expired.
+pub(crate) fn expire(view: &MetaState, records: &mut Transaction, now_millis: u64) {
+    let is_old = |job: &Job| job.ended_millis.is_some_and(|end| now_millis.saturating_sub(end) > KEPT_MILLIS);
+    for (id, _) in ended(view).filter(|(_, job)| is_old(job)).take(32) {
+        records.delete::<Job>(view, None, &format!("{ENDED}{id}"));
+    }
+}
+
+/// Adds a job to `records`, unless the same work is already running.
+pub(crate) fn add(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    records: &mut Transaction,
+    caller: &Caller,
+    work: Work,
+    subject: &str,
+) -> Result<JobInfo, ClusterError> {
+    let own: Vec<_> = running(view).filter(|(_, job)| job.tenant == caller.tenant).collect();
+    match own.iter().find(|(_, job)| job.work == work) {
+        Some((id, job)) if job.verdict.is_none() => return Ok(job.info(view, id)),
+        // Its cleanup would undo this request.
+        Some((id, _)) => return Err(busy(format!("job {id} is still stopping"))),
+        None => {}
+    }
+    if work.repository().is_some()
+        && own.iter().filter(|(_, job)| job.work.repository().is_some()).count() >= TRANSFERS_MAX
+    {
+        return Err(busy(format!("{TRANSFERS_MAX} backups and restores are already running or queued")));
+    }
+    let created_millis = cluster.time().millis;
+    let id = format!("{created_millis:011x}{:09x}", cluster.env().random() >> 28);
+    let (subject, tenant, created_by) = (subject.to_owned(), caller.tenant.clone(), caller.to_string());
+    let tenant_id = crate::tenants::of(view, caller)?.map_or(0, |tenant| tenant.id);
+    let node = cluster.own_node().filter(|node| !view.is_witness(*node));
+    let (attempts, progress, waits_for, verdict, ended_millis) = Default::default();
+    let job = Job {
+        work,
+        subject,
+        tenant,
+        tenant_id,
+        created_by,
+        created_millis,
+        node,
+        attempts,
+        progress,
+        waits_for,
+        verdict,
+        ended_millis,
+    };
+    job.put(view, records, &id);
+    Ok(job.info(view, &id))
+}
+
+pub(crate) fn busy(message: String) -> ClusterError {
+    ApiError::new(ErrorKind::Unavailable, message, "see `xsan job history`, and try again later")
+        .with_code(ErrorCode::Busy)
+        .into()
+}
+
+/// Commits `commands` with the job that follows their work. While older hosts may run, there is no job.
+pub(crate) async fn track(
+    cluster: &dyn Cluster,
+    caller: &Caller,
+    work: Work,
+    subject: &str,
+    commands: Vec<Command>,
+) -> Result<Started, ClusterError> {
+    if cluster.view().version() < AUTOMATION_SINCE {
+        for command in commands {
+            cluster.propose(command).await?;
+        }
+        return Ok(Started::default());
+    }
+    let started = transact_batch(cluster, |view, records, batch| {
+        commands.iter().for_each(|command| batch.push(command.clone()));
+        Ok(Started { job: Some(add(cluster, view, records, caller, work.clone(), subject)?) })
+    });
+    started.await
+}

@@ -1,0 +1,162 @@
+//! Lists and shows volumes, pools, nodes and devices from this host's metadata, without asking other hosts.
+
+use crate::handler::{Admin, Answer, Routes, find_device, find_pool, find_volume};
+use crate::pages::{PageQuery, list_query, passes};
+use crate::paths::Path;
+use crate::tenants;
+use axum::Json;
+use axum::extract::Query;
+use raft_meta::options::{POOL_ENCRYPT, Target};
+use raft_meta::{DeviceRecord, MetaState, Name, Node, Pool, Volume};
+use xsan_api::{Caller, DeviceSummary, Labels, NodeSummary, PoolSummary, Role, VolumeSummary};
+use xsan_cluster::ClusterError;
+use xsan_cluster::maps::node_name;
+use xsan_placement::DeviceState;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/volumes", Role::Viewer, "List volumes", list_volumes)
+        .for_tenants()
+        .get("/v1/volumes/{name}", Role::Viewer, "Show a volume", show_volume)
+        .for_tenants()
+        .get("/v1/pools", Role::Viewer, "List pools", list_pools)
+        .for_tenants()
+        .get("/v1/pools/{name}", Role::Viewer, "Show a pool", show_pool)
+        .get("/v1/nodes", Role::Viewer, "List nodes", list_nodes)
+        .get("/v1/nodes/{name}", Role::Viewer, "Show a node", show_node)
+        .get("/v1/devices", Role::Viewer, "List devices", list_devices)
+        .get("/v1/devices/{id}", Role::Viewer, "Show a device", show_device)
+}
+
+pub(crate) fn volume(view: &MetaState, volume: &Volume) -> VolumeSummary {
+    let id = volume.id;
+    VolumeSummary {
+        id: id.0,
+        name: volume.name.to_string(),
+        size: volume.register().size,
+        pool: view.pools.get(&volume.pool).map(|pool| pool.name.to_string()).unwrap_or_default(),
+        policy: view.policy_of(id).map(|(name, _)| name.to_string()),
+        shared: view.is_shared(id),
+        encrypted: view.encrypts(id),
+        quota_bytes: view.quota(id),
+        address: view.addresses.get(&id).map(|record| format!("{}/{}", record.place.address, record.place.prefix)),
+        snapshots: view.snapshots_of(id).count(),
+        is_clone: view.is_clone(id),
+        incomplete: view.incomplete(id).is_some(),
+        tenant: xsan_access::tenants::owner(view, volume.name.as_str()).map(str::to_owned),
+        labels: view.labels(id, None).into(),
+    }
+}
+
+list_query!(VolumeQuery {
+    /// Only the volumes of this pool.
+    pool: String,
+    /// Only the volumes with this policy.
+    policy: String,
+    /// Only the volumes with all of these labels: `KEY=VALUE` or `KEY`, separated by commas.
+    label: String,
+});
+
+async fn list_volumes(admin: Admin, caller: Caller, Query(query): Query<VolumeQuery>) -> Answer<Vec<VolumeSummary>> {
+    let (view, page) = (admin.current_view().await, query.page()?);
+    let is_selected = |volume: &&Volume| {
+        page.contains(volume.name.as_str())
+            && passes(query.pool.as_ref(), view.pools.get(&volume.pool).map(|pool| pool.name.as_str()))
+            && passes(query.policy.as_ref(), view.policy_of(volume.id).map(|(name, _)| name.as_str()))
+            && query.label.as_ref().is_none_or(|selector| Labels::from(view.labels(volume.id, None)).matches(selector))
+    };
+    let volumes = page.volumes(&view.volume_names, &caller).filter_map(|(_, id)| view.volume(id)).filter(is_selected);
+    Ok(Json(volumes.take(page.limit).map(|one| volume(&view, one)).collect()))
+}
+
+async fn show_volume(admin: Admin, Path(name): Path<String>) -> Answer<VolumeSummary> {
+    let view = admin.current_view().await;
+    Ok(Json(volume(&view, find_volume(&view, &name)?)))
+}
+
+pub(crate) fn pool(view: &MetaState, pool: &Pool) -> PoolSummary {
+    PoolSummary {
+        id: pool.id.0.into(),
+        name: pool.name.to_string(),
+        scheme: pool.scheme.to_string(),
+        failure_domain: pool.failure_domain.to_string(),
+        encrypt: view.option(Target::Pool(pool.id), POOL_ENCRYPT) == Some(1),
+        policy: view.policies.of_pools.get(&pool.id).map(Name::to_string),
+    }
+}
+
+async fn list_pools(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<Vec<PoolSummary>> {
+    let view = admin.current_view().await;
+    let tenant = tenants::of(&view, &caller)?;
+    let pools = view.pools.values().filter(|pool| view.data_pool(pool.id).is_none());
+    let pools = pools.filter(|pool| tenant.as_ref().is_none_or(|tenant| tenant.pools.contains(&pool.id)));
+    Ok(Json(query.page()?.of(pools.map(|one| pool(&view, one)), |pool| &pool.name)))
+}
+
+async fn show_pool(admin: Admin, Path(name): Path<String>) -> Answer<PoolSummary> {
+    let view = admin.current_view().await;
+    Ok(Json(pool(&view, find_pool(&view, &name)?)))
+}
+
+fn node(view: &MetaState, node: &Node) -> NodeSummary {
+    NodeSummary {
+        id: node.id.0,
+        name: node.name.to_string(),
+        host: node.host.to_string(),
+        rack: node.rack.as_ref().map(Name::to_string),
+        zone: node.zone.as_ref().map(Name::to_string),
+        witness: view.is_witness(node.id),
+        state: node.state.to_string(),
+    }
+}
+
+list_query!(NodeQuery {
+    /// Only the nodes in this state.
+    state: String,
+    /// Only the nodes of this rack.
+    rack: String,
+});
+
+async fn list_nodes(admin: Admin, Query(query): Query<NodeQuery>) -> Answer<Vec<NodeSummary>> {
+    let view = admin.current_view().await;
+    let nodes = view.nodes.keys().filter_map(|id| view.node(*id)).map(|one| node(&view, one));
+    let nodes = nodes
+        .filter(|it| passes(query.state.as_ref(), Some(&it.state)) && passes(query.rack.as_ref(), it.rack.as_deref()));
+    Ok(Json(query.page()?.of(nodes, |node| &node.name)))
+}
+
+async fn show_node(admin: Admin, Path(name): Path<String>) -> Answer<NodeSummary> {
+    let view = admin.current_view().await;
+    Ok(Json(node(&view, view.node_named(&name).ok_or(ClusterError::NoNode(name))?)))
+}
+
+fn device(view: &MetaState, device: &DeviceRecord) -> DeviceSummary {
+    DeviceSummary {
+        id: device.id.to_string(),
+        node: node_name(view, device.node),
+        class: view.class_of(device.id).map(String::from),
+        capacity: device.capacity,
+        takes_data: device.state == DeviceState::In,
+        given_up: view.is_given_up(device.id),
+    }
+}
+
+list_query!(DeviceQuery {
+    /// Only the devices of this node.
+    node: String,
+    /// Only the devices of this class.
+    class: String,
+});
+
+async fn list_devices(admin: Admin, Query(query): Query<DeviceQuery>) -> Answer<Vec<DeviceSummary>> {
+    let view = admin.current_view().await;
+    let devices = view.devices.values().map(|one| device(&view, one));
+    let devices = devices
+        .filter(|it| passes(query.node.as_ref(), Some(&it.node)) && passes(query.class.as_ref(), it.class.as_deref()));
+    Ok(Json(query.page()?.of(devices, |device| &device.id)))
+}
+
+async fn show_device(admin: Admin, Path(id): Path<String>) -> Answer<DeviceSummary> {
+    let view = admin.current_view().await;
+    Ok(Json(device(&view, view.devices.get(&find_device(&admin, &id)?).ok_or(ClusterError::NoDevice(id))?)))
+}

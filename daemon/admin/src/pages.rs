@@ -1,0 +1,88 @@
+//! Pages of lists. A list is an array in the order of a key, and the key of a page's last item selects the next page.
+
+use raft_meta::{Name, SharedMap};
+use std::ops::Bound::{Included, Unbounded};
+use xsan_api::{Caller, PAGE_MAX};
+use xsan_cluster::ClusterError;
+use xsan_types::VolumeId;
+
+/// Declares the query of a list: that of a [`Page`], and its own filters.
+macro_rules! list_query {
+    ($name:ident { $($(#[$meta:meta])* $field:ident: $kind:ty,)* }) => {
+        #[derive(serde::Deserialize, schemars::JsonSchema)]
+        pub(crate) struct $name {
+            /// The most items to return. A shorter page is the last one. Without a limit, all are returned.
+            #[schemars(range(min = 1, max = 1000))]
+            limit: Option<usize>,
+            /// The key of the last item of the previous page: its name, or its ID if it has none. For a snapshot, `VOLUME@NAME`.
+            after: Option<String>,
+            /// Only items whose keys start with this text.
+            prefix: Option<String>,
+            $($(#[$meta])* $field: Option<$kind>,)*
+        }
+
+        impl $name {
+            pub(crate) fn page(&self) -> Result<$crate::pages::Page, xsan_cluster::ClusterError> {
+                $crate::pages::Page::new(self.limit, self.after.clone(), self.prefix.clone())
+            }
+        }
+    };
+}
+pub(crate) use list_query;
+
+list_query!(PageQuery {});
+
+/// The part of a list that a request selects.
+#[derive(Clone)]
+pub(crate) struct Page {
+    pub limit: usize,
+    pub after: String,
+    pub prefix: String,
+}
+
+impl Page {
+    pub fn new(limit: Option<usize>, after: Option<String>, prefix: Option<String>) -> Result<Self, ClusterError> {
+        if limit.is_some_and(|limit| !(1..=PAGE_MAX).contains(&limit)) {
+            return Err(ClusterError::Invalid(format!("the limit must be from 1 to {PAGE_MAX}")));
+        }
+        let (after, prefix) = (after.unwrap_or_default(), prefix.unwrap_or_default());
+        Ok(Self { limit: limit.unwrap_or(usize::MAX), after, prefix })
+    }
+
+    /// Whether the request asks for pages. Older lists keep their own order otherwise.
+    pub fn is_paged(&self) -> bool {
+        self.limit < usize::MAX || !self.after.is_empty()
+    }
+
+    pub fn contains(&self, key: &str) -> bool {
+        key > self.after.as_str() && key.starts_with(&self.prefix)
+    }
+
+    /// The page of a list whose length does not depend on the number of volumes.
+    pub fn of<T>(&self, items: impl IntoIterator<Item = T>, key: impl Fn(&T) -> &String) -> Vec<T> {
+        let mut items: Vec<T> = items.into_iter().filter(|item| self.contains(key(item))).collect();
+        items.sort_by(|one, other| key(one).cmp(key(other)));
+        items.truncate(self.limit);
+        items
+    }
+
+    /// The volumes with the prefix that the caller may see, from `after` on and including it. It visits no others.
+    pub fn volumes<'a>(
+        &'a self,
+        names: &'a SharedMap<Name, VolumeId>,
+        caller: &'a Caller,
+    ) -> impl Iterator<Item = (&'a str, VolumeId)> {
+        let own = caller.tenant.as_ref().map(|tenant| format!("{tenant}_")).unwrap_or_default();
+        let first = own.max(self.after.clone()).max(self.prefix.clone());
+        let range = names.range((first.parse::<Name>().map_or(Unbounded, Included), Unbounded));
+        range
+            .map(|(name, id)| (name.as_str(), *id))
+            .skip_while(move |(name, _)| *name < first.as_str())
+            .take_while(|(name, _)| name.starts_with(&self.prefix) && caller.sees(name))
+    }
+}
+
+/// Whether a value passes an optional filter.
+pub(crate) fn passes(filter: Option<&String>, value: Option<&str>) -> bool {
+    filter.is_none_or(|wanted| Some(wanted.as_str()) == value)
+}

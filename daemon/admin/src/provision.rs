@@ -1,0 +1,162 @@
+//! What every new volume gets, whether it is empty, a clone or restored: its pool, policy, labels and default grants.
+
+use crate::cluster::Cluster;
+use crate::commit::{prepare, preview};
+use crate::handler::{default_pool, find_policy, find_volume};
+use crate::{creation, labels, objects, pools, tenants};
+use lsm_block::volume::SIZE_MAX;
+use raft_meta::options::Target;
+use raft_meta::{
+    Batch, Command, Creation, MetaError, MetaState, NEW_VOLUME, Name, NewObject, Outcome, ReservedSize, Transaction,
+    Volume,
+};
+use xsan_access::defaults::{self, Content};
+use xsan_api::{ApiError, Caller, ErrorCode, Labels, Role, VolumeSummary};
+use xsan_cluster::ClusterError;
+use xsan_https::guard;
+use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId, format_bytes};
+
+/// Rounds a size up to blocks. The metadata accepts larger sizes than a host can serve.
+pub(crate) fn volume_bytes(asked: u64) -> Result<u64, ClusterError> {
+    let sizes = BLOCK_BYTES..=SIZE_MAX;
+    let size = asked.checked_next_multiple_of(BLOCK_BYTES).filter(|size| sizes.contains(size));
+    let range =
+        || format!("the size of a volume must be between {} and {}", format_bytes(BLOCK_BYTES), format_bytes(SIZE_MAX));
+    size.ok_or_else(|| ClusterError::Invalid(range()))
+}
+
+/// The pool of a new volume. `inherited` is that of a clone's parent.
+pub(crate) fn pool(
+    view: &MetaState,
+    caller: &Caller,
+    asked: Option<&str>,
+    inherited: Option<PoolId>,
+) -> Result<PoolId, ClusterError> {
+    let default = default_pool(view).ok_or_else(|| ClusterError::NoPoolYet(pools::first_pool_command(view)))?;
+    match (asked, tenants::of(view, caller)?) {
+        (Some(name), _) => tenants::usable_pool(view, caller, name),
+        (None, None) => Ok(inherited.unwrap_or(default.id)),
+        (None, Some(tenant)) => {
+            let mut pools = inherited.iter().chain(&tenant.pools).copied();
+            let usable = pools.find(|pool| tenant.pools.contains(pool) && view.pools.contains_key(pool));
+            let next_step = format!("an admin can run `xsan tenant set {} --pool POOL`", tenant.name());
+            Ok(usable.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "the tenant has no pool", &next_step))?)
+        }
+    }
+}
+
+/// The policy of a new volume. A tenant cannot choose one, because policies hold its I/O limits and reservations.
+pub(crate) fn policy(view: &MetaState, caller: &Caller, asked: Option<&str>) -> Result<Option<Name>, ClusterError> {
+    let own = tenants::of(view, caller)?.and_then(|tenant| tenant.policy);
+    match asked.filter(|asked| own.as_ref().is_none_or(|own| own.as_str() != *asked)) {
+        None => Ok(own),
+        Some(asked) => {
+            guard::refuse_tenant(caller, "choose a policy")?;
+            find_policy(view, asked).map(Some)
+        }
+    }
+}
+
+/// Counts a new size against the quota of a tenant before the volume's owner applies it.
+pub(crate) async fn reserve(
+    cluster: &dyn Cluster,
+    caller: &Caller,
+    view: &MetaState,
+    volume: &Volume,
+    size: u64,
+) -> Result<(), ClusterError> {
+    let (mut records, id) = (Transaction::default(), Some(volume.id));
+    if caller.tenant.is_some() && size > view.reserved_size(volume) {
+        records.put(view, id, "", &ReservedSize(size));
+    } else if caller.tenant.is_none() && view.record::<ReservedSize>(id, "")?.is_some() {
+        records.delete::<ReservedSize>(view, id, "");
+    }
+    prepare(cluster, records.into()).await.map(drop)
+}
+
+/// A volume that is to be created.
+pub(crate) struct NewVolume<'a> {
+    pub caller: &'a Caller,
+    pub creation: Creation,
+    pub content: Content,
+    pub labels: Labels,
+}
+
+impl NewVolume<'_> {
+    /// The volume as it would be, and the records to create with it.
+    pub fn plan(&self, view: &MetaState) -> Result<(VolumeSummary, Transaction), ClusterError> {
+        labels::check(&self.labels)?;
+        let name = self.creation.name.as_str();
+        if let Some(existing) = view.volume_named(name) {
+            let error = ClusterError::VolumeExists(name.to_owned());
+            let is_same = self.describes(view, existing.id).unwrap_or(false);
+            return Err(if is_same { error } else { error.with_code(ErrorCode::ExistsWithOtherParameters) });
+        }
+        let (after, mut records) = (preview(view, &self.creation.clone().into())?, Transaction::default());
+        let volume = find_volume(&after, name)?;
+        let policy = after.policy_of(volume.id).map(|(policy, _)| Target::Policy(policy.clone()));
+        let pool = Target::Pool(after.pool_of_policy(volume.id).unwrap_or(volume.pool));
+        let targets: Vec<Target> = policy.into_iter().chain([pool]).collect();
+        let may_grant = self.caller.role == Role::Admin || self.caller.tenant.is_some();
+        defaults::apply(view, &mut records, &targets, self.content, may_grant)?;
+        labels::put(view, &mut records, NEW_VOLUME, None, self.labels.clone());
+        Ok((VolumeSummary { labels: self.labels.clone(), ..objects::volume(&after, volume) }, records))
+    }
+
+    /// Whether creating it in place of `existing` would give the same volume. Nothing shows what a restored volume came from.
+    fn describes(&self, view: &MetaState, existing: VolumeId) -> Option<bool> {
+        // The trash frees its name, its address and its reservation.
+        let removal = raft_meta::TrashCommand::Put { volume: existing, now_millis: 0, seconds: 0 };
+        let steps: [Command; 2] = [removal.into(), self.creation.clone().into()];
+        let after = preview(view, &Batch::from_iter(steps).into()).ok()?;
+        let (old, new) = (view.volume(existing)?, after.volume_named(self.creation.name.as_str())?);
+        let settings = |view: &MetaState, volume: &Volume| {
+            let summary = objects::volume(view, volume);
+            let pool = view.pool_of_policy(volume.id).unwrap_or(volume.pool);
+            (
+                VolumeSummary { id: 0, snapshots: 0, pool: String::new(), labels: Labels::default(), ..summary },
+                pool,
+                volume.ack,
+            )
+        };
+        let has_source = match (&self.creation.object, self.content) {
+            (NewObject::Clone { volume, snapshot, .. }, _) => {
+                let root = view.snapshot_named(*volume, snapshot.as_str())?.0.segment.number;
+                view.clones_of(raft_meta::PinId { volume: *volume, root }).any(|clone| clone == existing)
+                    && view.parents_of(existing).eq(after.parents_of(new.id))
+            }
+            (_, content) => matches!(content, Content::Empty),
+        };
+        Some(
+            has_source
+                && settings(view, old) == settings(&after, new)
+                && self.labels == view.labels(existing, None).into(),
+        )
+    }
+
+    pub async fn create(&self, cluster: &dyn Cluster) -> Result<VolumeSummary, ClusterError> {
+        let (summary, records) = self.plan(&cluster.view())?;
+        match creation::create_with(cluster, &self.creation, records, &summary).await {
+            Ok(Outcome::Volume(id)) => Ok(VolumeSummary { id: id.0, ..summary }),
+            Ok(_) => Ok(summary),
+            // A concurrent request came first.
+            Err(error @ ClusterError::Meta(MetaError::NameTaken)) => self.plan(&cluster.view()).and(Err(error)),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SIZE_MAX, volume_bytes};
+
+    #[test]
+    fn a_volume_that_could_not_be_served_is_not_made() {
+        assert_eq!(volume_bytes(5000).expect("a size"), 8192);
+        assert_eq!(volume_bytes(SIZE_MAX).expect("a size"), SIZE_MAX);
+        for asked in [0, SIZE_MAX + 1, u64::MAX] {
+            let error = volume_bytes(asked).expect_err("refused").to_string();
+            assert_eq!(error, "the size of a volume must be between 4 KiB and 1048576 TiB");
+        }
+    }
+}

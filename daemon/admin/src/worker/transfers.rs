@@ -1,0 +1,191 @@
+//! Backups and restores. An attempt can be interrupted anywhere, and repeated on any node.
+
+use super::Assignment;
+use crate::backup_schedules::scheduler;
+use crate::commit::Conditions;
+use crate::jobs::{self, Progress, Verdict, Work};
+use crate::repositories::snapshot_prefix;
+use crate::snapshots::{self, Wanted, Which};
+use raft_meta::{IncompleteCommand, MetaState, Volume};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use xsan_api::ApiError;
+use xsan_cluster::ClusterError;
+use xsan_scheduler::{NamedRepository, OnProgress};
+use xsan_types::{ErrorKind, VolumeId};
+
+/// Starts of a job, including those after a crash, which the job itself may have caused.
+const ATTEMPTS_MAX: u32 = 8;
+/// Each report is a change of the metadata.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+
+/// The volume that a restore is writing.
+fn target(view: &MetaState, token: u64) -> Option<&Volume> {
+    view.incomplete.iter().find(|(_, mark)| mark.token == token).and_then(|(id, _)| view.volume(*id))
+}
+
+fn gone(what: &str) -> ApiError {
+    ApiError::new(ErrorKind::NotFound, format!("another request has deleted or changed the {what} of this job"), "")
+}
+
+pub(super) async fn run(task: &Assignment) -> Result<(), ClusterError> {
+    tokio::select! {
+        biased;
+        never = announce(task) => match never {},
+        result = attempt(task) => result,
+    }
+}
+
+/// Keeps health from reporting a restore as abandoned while it is queued or between attempts.
+async fn announce(task: &Assignment) -> Infallible {
+    let cluster = &*task.admin.cluster;
+    while let (Work::Restore { token, .. }, Some(serving)) = (&task.job.work, cluster.serving()) {
+        serving.expect_writer(*token, None);
+        cluster.env().sleep(super::RETRY_AFTER).await;
+    }
+    std::future::pending().await
+}
+
+async fn attempt(task: &Assignment) -> Result<(), ClusterError> {
+    let (cluster, slot) = (&*task.admin.cluster, task.slots.acquire().await);
+    task.update(|_, job, _| (job.attempts, job.waits_for) = (job.attempts + 1, None)).await?;
+    let attempts = jobs::find(&cluster.view(), &task.id).map_or(0, |job| job.attempts);
+    let (sender, progress) = watch::channel((0, 0));
+    let on_progress: OnProgress = Arc::new(move |done, total| sender.send_modify(|it| *it = (done, total)));
+    let result = match attempts > ATTEMPTS_MAX {
+        true => Err(ApiError::new(ErrorKind::Unavailable, "the job was interrupted too often", "see `xsan health`")),
+        false => tokio::select! {
+            biased;
+            result = Box::pin(transfer(task, on_progress)) => result,
+            never = report(task, &progress) => match never {},
+        },
+    };
+    drop(slot);
+    let total_bytes = progress.borrow().1;
+    match result {
+        Ok(backup) => succeed(task, backup, total_bytes).await,
+        Err(error) if error.retry && attempts < ATTEMPTS_MAX => {
+            let reason = format!("attempt {attempts} of {ATTEMPTS_MAX} failed: {:.1000}", error.message);
+            task.update(|_, job, _| job.waits_for = Some(reason.clone())).await?;
+            cluster.env().sleep(Duration::from_secs(1 << attempts)).await;
+            Ok(())
+        }
+        Err(error) => {
+            tracing::warn!(job = task.id, error = error.message, "a job failed");
+            task.update(|_, job, _| job.verdict = Some(Verdict::failed(error.clone()))).await
+        }
+    }
+}
+
+/// A restored volume becomes usable with the same command, so a cancellation never deletes one that a guest could open.
+async fn succeed(task: &Assignment, backup: Option<String>, total_bytes: u64) -> Result<(), ClusterError> {
+    let ended = task.update(|view, job, batch| {
+        let mut result = backup.clone();
+        if let Work::Restore { token, .. } = job.work {
+            let Some(volume) = target(view, token) else { return task.end(job, Verdict::failed(gone("volume"))) };
+            batch.push(IncompleteCommand::Clear { volume: volume.id, token });
+            result = Some(volume.id.0.to_string());
+        }
+        job.progress = Some(Progress { done_bytes: total_bytes, total_bytes, eta_seconds: None });
+        task.end(job, Verdict::Succeeded(result));
+    });
+    ended.await
+}
+
+async fn report(task: &Assignment, progress: &watch::Receiver<(u64, u64)>) -> Infallible {
+    let env = task.admin.cluster.env();
+    let (began, mut last) = (env.now(), None);
+    loop {
+        env.sleep(REPORT_EVERY).await;
+        let (done_bytes, total_bytes) = *progress.borrow();
+        let has_advanced = last.is_none_or(|last: Progress| last.done_bytes != done_bytes);
+        let rate = done_bytes / env.now().since(began).as_secs().max(1);
+        let eta_seconds = total_bytes.saturating_sub(done_bytes).checked_div(rate).filter(|_| has_advanced);
+        let now = (total_bytes > 0).then_some(Progress { done_bytes, total_bytes, eta_seconds });
+        if now != last && task.update(|_, job, _| job.progress = now).await.is_ok() {
+            last = now;
+        }
+    }
+}
+
+/// Returns the ID of a new backup.
+async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<String>, ApiError> {
+    let cluster = &*task.admin.cluster;
+    let named = NamedRepository::find(&cluster.view(), task.job.work.repository().unwrap_or_default())?;
+    let repository = scheduler(&task.admin)?.open(&named).await?;
+    let view = cluster.view();
+    let name_of = |volume: Option<&Volume>| {
+        volume.filter(|it| !view.is_trashed(it.id)).map(|it| it.name.to_string()).ok_or_else(|| gone("volume"))
+    };
+    match &task.job.work {
+        Work::Restore { backup, token, .. } => {
+            repository.restore(backup, (name_of(target(&view, *token))?, *token), on_progress).await.map(|()| None)
+        }
+        Work::Backup { volume, snapshot, is_own, .. } => {
+            let names = [name_of(view.volume(*volume))?];
+            if *is_own && view.snapshot_named(*volume, snapshot).is_none() {
+                let tenant =
+                    task.job.tenant.as_ref().map(|name| xsan_access::tenants::find(&view, name)).transpose()?;
+                let created =
+                    snapshots::create(cluster, &names, Wanted { name: Some(snapshot.clone()), ..Wanted::default() });
+                Conditions::new(tenant.map(|tenant| tenant.quota), None).apply_to(Box::pin(created)).await?;
+            }
+            let view = cluster.view();
+            let mut infos = view.volume(*volume).map(|it| snapshots::list::infos(&view, it, None)).unwrap_or_default();
+            let position = infos.iter().position(|info| info.name == *snapshot).ok_or_else(|| gone("snapshot"))?;
+            let backup = repository.back_up(infos.remove(position), on_progress).await?;
+            // This snapshot replaces the older ones as the base of the next backup, which deletes those that remain.
+            for older in &infos[..position] {
+                if *is_own
+                    && older.name.starts_with(&snapshot_prefix(&named))
+                    && xsan_api::is_backup_snapshot(&older.name)
+                {
+                    let _ = delete_snapshot(task, *volume, &older.name).await;
+                }
+            }
+            Ok(Some(backup))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// It fails only if another try may help.
+async fn delete_snapshot(task: &Assignment, volume: VolumeId, snapshot: &str) -> Result<(), ClusterError> {
+    let view = task.admin.cluster.view();
+    let Some(volume) = view.volume(volume).filter(|it| !view.is_trashed(it.id)) else { return Ok(()) };
+    let which = Which { volume: volume.name.to_string(), snapshot: snapshot.to_owned() };
+    match snapshots::delete(&*task.admin.cluster, &which).await {
+        Err(error) if error.kind() == ErrorKind::Unavailable => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Deletes what a job has created that has failed or was canceled.
+pub(super) async fn clean_up(task: &Assignment) -> Result<(), ClusterError> {
+    let cluster = &*task.admin.cluster;
+    match &task.job.work {
+        Work::Backup { volume, snapshot, is_own: true, .. } => delete_snapshot(task, *volume, snapshot).await?,
+        &Work::Restore { token, .. } => {
+            // The mark is checked by the same command: an operator may have accepted the partial volume meanwhile.
+            let discarded = task.update(|view, _, batch| {
+                let Some(volume) = target(view, token).map(|volume| volume.id) else { return };
+                let mark = raft_meta::Incomplete { token, operation: "restore".to_owned() };
+                let now_millis = cluster.time().millis;
+                batch.push(IncompleteCommand::Mark { volume, mark, replaces: Some(token) });
+                batch.push(raft_meta::TrashCommand::Put { volume, now_millis, seconds: 0 });
+                batch.push(raft_meta::TrashCommand::GiveUp { volume, now_millis });
+            });
+            discarded.await?;
+            let view = cluster.view();
+            if let Some(volume) = target(&view, token).filter(|volume| view.is_trashed(volume.id)) {
+                cluster.close_trashed(volume.id).await;
+                // If this fails, the leader deletes what was given up.
+                let _ = cluster.retire(volume.id).await;
+            }
+        }
+        _ => {}
+    }
+    task.update(|_, job, _| task.end(job, Verdict::Canceled)).await
+}

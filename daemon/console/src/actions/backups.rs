@@ -1,0 +1,265 @@
+//! Repositories, backups, restores and backup schedules.
+
+use super::plan::{Action, Command, Plan, Planned, done};
+use super::retention::Retention;
+use super::selection::Selection;
+use super::volumes::NAME_HINT;
+use crate::context::Context;
+use crate::fields::{self, invalid};
+use crate::view::form::{Input, checkbox, choice, select_name};
+use crate::view::layout::Section;
+use crate::view::widgets::{Tone, callout};
+use crate::view::words;
+use maud::html;
+use xsan_api::client::ClientError;
+use xsan_api::text::exact_duration;
+use xsan_api::{
+    ApiError, BackupInfo, BackupScheduleInfo, CreateBackup, CreateRepository, Done, RestoreBackup, Role,
+    SetBackupSchedule, route,
+};
+
+pub(crate) const ADD_REPOSITORY: Action =
+    Action::new("add-repository", "Add repository", Role::Admin, Section::Backups, |cx| Box::pin(add_repository(cx)));
+pub(crate) const REMOVE_REPOSITORY: Action =
+    Action::new("remove-repository", "Remove repository", Role::Admin, Section::Backups, |cx| {
+        Box::pin(remove_repository(cx))
+    });
+pub(crate) const BACK_UP: Action =
+    Action::new("back-up", "Back up", Role::Operator, Section::Backups, |cx| Box::pin(back_up(cx)));
+pub(crate) const RESTORE: Action =
+    Action::new("restore-backup", "Restore", Role::Operator, Section::Backups, |cx| Box::pin(restore(cx)));
+pub(crate) const CREATE_SCHEDULE: Action =
+    Action::new("create-schedule", "Create schedule", Role::Admin, Section::Backups, |cx| Box::pin(set_schedule(cx)));
+pub(crate) const CHANGE_SCHEDULE: Action =
+    Action::new("change-schedule", "Change schedule", Role::Admin, Section::Backups, |cx| Box::pin(set_schedule(cx)));
+pub(crate) const RUN_SCHEDULE: Action =
+    Action::new("run-schedule", "Run now", Role::Admin, Section::Backups, |cx| Box::pin(run_schedule(cx)));
+pub(crate) const DELETE_SCHEDULE: Action =
+    Action::new("delete-schedule", "Delete schedule", Role::Admin, Section::Backups, |cx| {
+        Box::pin(delete_schedule(cx))
+    });
+
+const BACKUPS: &str = "/backups";
+
+async fn add_repository(cx: &Context) -> Planned<'_> {
+    let input = &cx.fields;
+    let key_hint = "A file with a passphrase or random text, at this path on every host. Encrypted volumes need one. Keep a copy elsewhere.";
+    let form = html! {
+        (Input::required("name", "Name", NAME_HINT).render(input))
+        (Input::required("place", "Location", "A directory that every host has mounted, or s3://BUCKET/PREFIX. It may already have backups.").render(input))
+        (Input::optional("key-file", "Key file", key_hint).render(input))
+    };
+    let command =
+        Command::new("backup repository add").input(input.text("name"), "NAME").input(input.text("place"), "PLACE");
+    Ok(Plan::new(
+        "Add a backup repository",
+        form,
+        command.option("key-file", input.text("key-file")),
+        BACKUPS,
+        async move {
+            let request = CreateRepository {
+                name: input.name("name")?,
+                place: input.text("place").to_owned(),
+                key_file: input.optional("key-file"),
+            };
+            let _: Done = cx.client.post("/v1/repositories", &request).await?;
+            Ok(format!("repository {} added", request.name))
+        },
+    ))
+}
+
+async fn remove_repository(cx: &Context) -> Planned<'_> {
+    let name = cx.fields.text("of-repository");
+    let form = html! { p { "Only the name is removed. The backups stay, and schedules continue." } };
+    Ok(Plan::new(
+        format!("Remove repository {name}"),
+        form,
+        Command::new("backup repository remove").argument(name),
+        BACKUPS,
+        async move {
+            let _: Done = cx.client.delete(&route!("/v1/repositories/{}", name), &Done {}).await?;
+            Ok(format!("repository {name} removed"))
+        },
+    ))
+}
+
+fn no_repository(needs_key: bool) -> ClientError {
+    let message = if needs_key {
+        "an encrypted volume needs a repository with a key file, and there is none"
+    } else {
+        "there is no backup repository"
+    };
+    invalid(message, "an admin can add one on the page Backups")
+}
+
+async fn back_up(cx: &Context) -> Planned<'_> {
+    let volumes = Selection::of(cx)?;
+    volumes.0.iter().try_for_each(|name| cx.status.volume(name)?.check_complete())?;
+    let needs_key = volumes.0.iter().any(|name| cx.status.volume(name).is_ok_and(|it| it.encryption.is_on()));
+    let usable: Vec<String> =
+        cx.repositories().await?.into_iter().filter(|it| it.encrypted || !needs_key).map(|it| it.name).collect();
+    let (control, repository) =
+        choice(&cx.fields, "repository", "Repository", &usable).ok_or_else(|| no_repository(needs_key))?;
+    let form = html! {
+        (control)
+        p.muted { "The guest keeps running. The job keeps one snapshot, so that the next backup sends only the changes." }
+        @if volumes.0.len() > 1 { p.muted { "Each volume has its own job. For backups of one instant, create a schedule." } }
+    };
+    let command = volumes.command(|name| Command::new("job backup").argument(name).option("to", &repository));
+    let back = if volumes.0.len() > 1 { "/jobs".to_owned() } else { volumes.back() };
+    Ok(Plan::new(format!("Back up {volumes}"), form, command, back, async move {
+        let request = &CreateBackup { repository, snapshot: None };
+        volumes
+            .each(|name| async move { cx.client.post(&route!("/v1/volumes/{}/backups", name), request).await })
+            .await?;
+        Ok(format!("the backup of {volumes} has started"))
+    }))
+}
+
+async fn restore(cx: &Context) -> Planned<'_> {
+    let (input, repository) = (&cx.fields, cx.fields.text("of-repository"));
+    let path = route!("/v1/repositories/{}/backups/{}", repository, input.text("id"));
+    let backup: BackupInfo = cx.client.get(&path).await?;
+    let command =
+        Command::new("job restore").argument(&backup.id).input(input.text("name"), "NAME").option("from", repository);
+    Ok(Plan {
+        title: format!("Restore a backup of {}", backup.volume),
+        form: html! {
+            p { "The content of " (words::date(backup.made_at_millis)) " becomes a new volume of " (words::bytes(Some(backup.size))) ". No existing volume is changed." }
+            @if backup.damaged { (callout(Tone::Bad, html! { p { "A verification has found this backup damaged, so the restore will probably fail." } })) }
+            (Input::required("name", "Name of the new volume", NAME_HINT).render(input))
+            (select_name("pool", "Pool", input.text("pool"), "Default", &cx.pool_names()))
+            (select_name("policy", "Policy", input.text("policy"), "The pool's policy", &cx.policy_names()))
+            @if backup.was_encrypted { p.muted { "It is encrypted, as the original was." } } @else { (checkbox(input, "encrypt", "Encrypt it. This cannot be turned off.")) }
+        },
+        loss: None,
+        command: command
+            .option("pool", input.text("pool"))
+            .option("policy", input.text("policy"))
+            .flag("encrypt", input.is_set("encrypt")),
+        back: route!("/backups/{}", repository),
+        run: Box::pin(async move {
+            let (name, pool, policy) = (input.name("name")?, input.optional("pool"), input.optional("policy"));
+            let request =
+                RestoreBackup { name, pool, policy, encrypt: input.is_set("encrypt"), ..RestoreBackup::default() };
+            let _: Done = cx.client.post(&format!("{path}/restore"), &request).await?;
+            // The page of the volume would vanish if the job fails.
+            done(format!("the restore to volume {} has started", request.name), "/jobs")
+        }),
+    })
+}
+
+fn selected(cx: &Context) -> Result<&BackupScheduleInfo, ApiError> {
+    let name = cx.fields.text("id");
+    cx.status
+        .backup_schedules
+        .iter()
+        .find(|it| it.name == name)
+        .ok_or_else(|| ApiError::not_found("backup schedule", name))
+}
+
+fn time_of_day(text: &str) -> Result<u32, ClientError> {
+    let numbers =
+        text.split_once(':').and_then(|(hour, minute)| hour.parse::<u32>().ok().zip(minute.parse::<u32>().ok()));
+    let valid = numbers.filter(|(hour, minute)| *hour < 24 && *minute < 60);
+    valid
+        .map(|(hour, minute)| hour * 3600 + minute * 60)
+        .ok_or_else(|| invalid("invalid time of day", "use a time such as 02:30"))
+}
+
+async fn set_schedule(cx: &Context) -> Planned<'_> {
+    let (input, repositories) = (&cx.fields, cx.repositories().await?);
+    let old = input.is_set("id").then(|| selected(cx)).transpose()?;
+    let names: Vec<String> = repositories.iter().map(|it| it.name.clone()).collect();
+    let (control, chosen) = match old {
+        Some(old) => (
+            select_name("repository", "Repository", input.text("repository"), &old.place, &names),
+            input.text("repository").to_owned(),
+        ),
+        None => choice(input, "repository", "Repository", &names).ok_or_else(|| no_repository(false))?,
+    };
+    let repository = repositories.into_iter().find(|it| it.name == chosen);
+    let (place, key_file) =
+        repository.map(|it| (it.place.unwrap_or_default(), it.key_file.unwrap_or_default())).unzip();
+    let name = old.map_or(input.text("name"), |old| &old.name);
+    let listed = old.map(|old| old.volumes.join(", ")).unwrap_or_default();
+    let volumes = input.or("volumes", &listed).to_owned();
+    let every =
+        input.or("every", &old.map_or("1d".to_owned(), |old| exact_duration(old.every_seconds.into()))).to_owned();
+    let retention = Retention::new(
+        input,
+        old.map_or([3, 7, 4], |it| [it.keep, it.daily, it.weekly]),
+        old.and_then(|it| it.time_zone.as_deref()),
+    );
+    let form = html! {
+        @if old.is_none() { (Input::required("name", "Name", NAME_HINT).render(input)) }
+        (Input::required("volumes", "Volumes", "Their names, separated by commas. They are backed up from one instant.").or(&volumes).render(input))
+        (control)
+        div.columns {
+            (Input::required("every", "Interval", "For example 1h, 1d or 1w.").or(&every).render(input))
+            (Input::optional("at", "Time of day", "For example 02:30.").render(input))
+        }
+        (retention.form())
+        p.muted { "Each run deletes the schedule's older backups beyond these numbers. If all three are 0, it deletes none." }
+    };
+    let command =
+        fields::items(&volumes).fold(Command::new("backup schedule set").input(name, "NAME"), Command::argument);
+    let command = command
+        .option("to", place.as_deref().unwrap_or_default())
+        .option("key-file", key_file.as_deref().unwrap_or_default())
+        .flag("no-key-file", old.is_some() && key_file.as_deref() == Some(""))
+        .option("every", &every)
+        .option("at", input.text("at"));
+    let title = if old.is_some() { format!("Change schedule {name}") } else { "Create a backup schedule".to_owned() };
+    Ok(Plan::new(title, form, retention.options(command), BACKUPS, async move {
+        if old.is_none() && cx.status.backup_schedules.iter().any(|it| it.name == name) {
+            return Err(invalid(format!("schedule {name} already exists"), "choose another name"));
+        }
+        let [keep, daily, weekly] = retention.counts()?;
+        let request = SetBackupSchedule {
+            // An unchanged list keeps the volumes that are in the trash.
+            volumes: (volumes != listed).then(|| fields::items(&volumes).map(str::to_owned).collect()),
+            every_seconds: Some(fields::seconds("interval", &every)?),
+            at_seconds: input.optional("at").as_deref().map(time_of_day).transpose()?,
+            time_zone: retention.time_zone(),
+            place,
+            key_file,
+            keep,
+            daily,
+            weekly,
+            ..SetBackupSchedule::default()
+        };
+        let _: Done = cx.client.post(&route!("/v1/backup-schedules/{}", name), &request).await?;
+        Ok(format!("backup schedule {name} is set"))
+    }))
+}
+
+async fn run_schedule(cx: &Context) -> Planned<'_> {
+    let name = &selected(cx)?.name;
+    let form = html! { p { "Like every run, it also deletes the backups that the schedule no longer keeps." } };
+    Ok(Plan::new(
+        format!("Run schedule {name}"),
+        form,
+        Command::new("backup schedule run").argument(name),
+        BACKUPS,
+        async move {
+            let _: Done = cx.client.post(&route!("/v1/backup-schedules/{}/run", name), &Done {}).await?;
+            Ok(format!("a run of schedule {name} is requested"))
+        },
+    ))
+}
+
+async fn delete_schedule(cx: &Context) -> Planned<'_> {
+    let name = &selected(cx)?.name;
+    let plan = Plan::new(
+        format!("Delete schedule {name}"),
+        html! {},
+        Command::new("backup schedule remove").argument(name),
+        BACKUPS,
+        async move {
+            let _: Done = cx.client.delete(&route!("/v1/backup-schedules/{}", name), &Done {}).await?;
+            Ok(format!("schedule {name} deleted"))
+        },
+    );
+    Ok(plan.losing(name, "Its volumes are no longer backed up. Existing backups stay.".to_owned()))
+}

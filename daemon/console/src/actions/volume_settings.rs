@@ -1,0 +1,198 @@
+//! The name, the labels, the pool and the protection of a volume.
+
+use super::plan::{Action, Command, Plan, Planned, done};
+use super::volumes::{NAME_HINT, page_of, refuse_in_use};
+use crate::context::Context;
+use crate::fields::{self, invalid};
+use crate::view::form::{Input, choice};
+use crate::view::layout::Section;
+use crate::view::words;
+use maud::html;
+use std::collections::BTreeMap;
+use xsan_api::text::exact_duration;
+use xsan_api::{
+    ChangeLabels, ChangeSchedule, ChangeVolume, Done, LockSnapshot, ReleaseClients, Role, SetPool, VolumeSummary, route,
+};
+
+pub(crate) const RENAME: Action =
+    Action::new("rename-volume", "Rename", Role::Operator, Section::Volumes, |cx| Box::pin(rename(cx)));
+pub(crate) const LABEL: Action =
+    Action::new("label-volume", "Set labels", Role::Operator, Section::Volumes, |cx| Box::pin(label(cx)));
+pub(crate) const MOVE: Action =
+    Action::new("move-volume", "Move", Role::Operator, Section::Volumes, |cx| Box::pin(move_to_pool(cx)));
+pub(crate) const FLATTEN: Action =
+    Action::new("flatten-volume", "Flatten", Role::Operator, Section::Volumes, |cx| Box::pin(flatten(cx)));
+pub(crate) const LOCK: Action =
+    Action::new("lock-snapshot", "Lock snapshot", Role::Operator, Section::Volumes, |cx| Box::pin(lock(cx)));
+pub(crate) const SCHEDULE: Action =
+    Action::new("schedule-snapshots", "Schedule snapshots", Role::Operator, Section::Volumes, |cx| {
+        Box::pin(schedule(cx))
+    });
+pub(crate) const RELEASE: Action =
+    Action::new("release-clients", "Release clients", Role::Operator, Section::Volumes, |cx| Box::pin(release(cx)));
+
+async fn rename(cx: &Context) -> Planned<'_> {
+    let volume = cx.status.volume(cx.fields.text("volume"))?;
+    let name = &volume.name;
+    refuse_in_use(volume)?;
+    Ok(Plan {
+        title: format!("Rename volume {name}"),
+        form: html! {
+            (Input::required("name", "New name", NAME_HINT).render(&cx.fields))
+            p.muted { "Guests find a volume by its name, so change their definitions too." }
+        },
+        loss: None,
+        command: Command::new("volume rename").argument(name).input(cx.fields.text("name"), "NAME"),
+        back: page_of(name),
+        run: Box::pin(async move {
+            let new = cx.fields.name("name")?;
+            let request = ChangeVolume { name: Some(new.clone()), ..ChangeVolume::default() };
+            let _: Done = cx.client.patch(&route!("/v1/volumes/{}", name), &request).await?;
+            done(format!("volume {name} renamed to {new}"), page_of(&new))
+        }),
+    })
+}
+
+async fn label(cx: &Context) -> Planned<'_> {
+    let name = cx.fields.name("volume")?;
+    let old = cx.client.get::<VolumeSummary>(&route!("/v1/volumes/{}", name)).await?.labels;
+    let pairs = old.pairs().collect::<Vec<_>>().join(", ");
+    let (description, text) = (cx.fields.or("description", &old.description), cx.fields.or("labels", &pairs));
+    let mut labels: BTreeMap<_, _> = old.labels.keys().map(|key| (key.clone(), None)).collect();
+    for pair in fields::items(text) {
+        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        labels.insert(key.trim().to_owned(), Some(value.trim().to_owned()));
+    }
+    let command =
+        labels.iter().fold(Command::new("volume label").argument(&name), |command, (key, value)| match value {
+            Some(value) => command.argument(&format!("{key}={value}")),
+            None => command.option("remove", key),
+        });
+    let form = html! {
+        (Input::optional("description", "Description", "Every viewer can read it.").or(description).render(&cx.fields))
+        (Input::optional("labels", "Labels", "For example team=db, guest=web1.").or(text).render(&cx.fields))
+    };
+    let request = ChangeLabels { description: Some(description.to_owned()), labels };
+    Ok(Plan::new(
+        format!("Set the labels of {name}"),
+        form,
+        command.flag("description", true).argument(description),
+        page_of(&name),
+        async move {
+            let _: Done = cx.client.patch(&route!("/v1/volumes/{}/labels", name), &request).await?;
+            Ok(format!("the labels of volume {name} are set"))
+        },
+    ))
+}
+
+async fn move_to_pool(cx: &Context) -> Planned<'_> {
+    let volume = cx.status.volume(cx.fields.text("volume"))?;
+    let (name, mut pools) = (&volume.name, cx.pool_names());
+    if let Some(policy) =
+        cx.policies.iter().find(|it| volume.policy.as_ref() == Some(&it.name) && it.terms.pool.is_some())
+    {
+        return Err(invalid(format!("policy {} chooses the pool of volume {name}", policy.name), "set another policy"));
+    }
+    pools.retain(|pool| *pool != volume.pool);
+    let (control, pool) = choice(&cx.fields, "pool", "Pool", &pools)
+        .ok_or_else(|| invalid("there is no other pool", "create one first"))?;
+    let form = html! {
+        (control)
+        p.muted { "Its " (words::bytes(volume.live_bytes)) " of data move while the guest keeps running." }
+        @if cx.status.pool(&pool).is_ok_and(|pool| pool.encrypt) && !volume.encryption.is_on() { p { "That pool encrypts the volume, which cannot be undone." } }
+    };
+    Ok(Plan::new(
+        format!("Move {name} to another pool"),
+        form,
+        Command::new("volume set").argument(name).option("pool", &pool),
+        page_of(name),
+        async move {
+            let _: Done = cx.client.post(&route!("/v1/volumes/{}/pool", name), &SetPool { pool: pool.clone() }).await?;
+            Ok(format!("volume {name} is moving to pool {pool}"))
+        },
+    ))
+}
+
+async fn flatten(cx: &Context) -> Planned<'_> {
+    let volume = cx.status.volume(cx.fields.text("volume"))?;
+    let name = &volume.name;
+    let form = html! { p { "The clone copies the data that it shares with its parent (" (words::bytes(volume.borrowed_bytes)) "). The guest keeps running." } };
+    Ok(Plan::new(
+        format!("Flatten volume {name}"),
+        form,
+        Command::new("volume flatten").argument(name),
+        page_of(name),
+        async move {
+            let _: Done = cx.client.post(&route!("/v1/volumes/{}/flatten", name), &Done {}).await?;
+            Ok(format!("volume {name} is being flattened"))
+        },
+    ))
+}
+
+async fn lock(cx: &Context) -> Planned<'_> {
+    let (volume, snapshot, time) = (cx.fields.name("volume")?, cx.fields.name("snapshot")?, cx.fields.text("time"));
+    let which = format!("{volume}@{snapshot}");
+    let hint = "For example 30d. Nobody can shorten a lock, or delete the snapshot before it ends.";
+    let command = Command::new("snapshot lock").argument(&which).flag("for", true).input(time, "TIME");
+    Ok(Plan::new(
+        format!("Lock snapshot {which}"),
+        Input::required("time", "Duration", hint).render(&cx.fields),
+        command,
+        page_of(&volume),
+        async move {
+            let request = LockSnapshot { seconds: fields::seconds("duration", time)?.into() };
+            let _: Done =
+                cx.client.post(&route!("/v1/volumes/{}/snapshots/{}/lock", volume, snapshot), &request).await?;
+            Ok(format!("snapshot {which} locked"))
+        },
+    ))
+}
+
+async fn schedule(cx: &Context) -> Planned<'_> {
+    let volume = cx.status.volume(cx.fields.text("volume"))?;
+    let (name, old, input) = (&volume.name, volume.schedule, &cx.fields);
+    let every =
+        input.or("every", &old.map_or("1h".to_owned(), |old| exact_duration(old.every_seconds.into()))).to_owned();
+    let retention = super::retention::Retention::new(
+        input,
+        old.map_or([24, 0, 0], |old| [old.keep, old.daily, old.weekly]),
+        volume.schedule_time_zone.as_deref(),
+    );
+    let form = html! {
+        (Input::optional("every", "Interval", "Leave it empty to remove the schedule. Existing snapshots stay.").or(&every).render(input))
+        (retention.form())
+    };
+    let command = Command::new("snapshot schedule").argument(name);
+    let command =
+        if every.is_empty() { command.flag("none", true) } else { retention.options(command.option("every", &every)) };
+    Ok(Plan::new(format!("Schedule snapshots of {name}"), form, command, page_of(name), async move {
+        let mut request = ChangeSchedule { every_seconds: Some(0), ..ChangeSchedule::default() };
+        if !every.is_empty() {
+            let ([keep, daily, weekly], every_seconds) =
+                (retention.counts()?, Some(fields::seconds("interval", &every)?));
+            request = ChangeSchedule { every_seconds, keep, daily, weekly, time_zone: retention.time_zone() };
+        }
+        let _: Done = cx.client.post(&route!("/v1/volumes/{}/schedule", name), &request).await?;
+        Ok(format!("the snapshot schedule of {name} is {}", if every.is_empty() { "removed" } else { "set" }))
+    }))
+}
+
+async fn release(cx: &Context) -> Planned<'_> {
+    let volume = cx.status.volume(cx.fields.text("volume"))?;
+    let name = &volume.name;
+    let form = html! {
+        p { "These clients lost their connection, and still count as using the volume. Release them only if they are gone." }
+        ul { @for client in &volume.disconnected_clients { li { (client.description) } } }
+    };
+    Ok(Plan::new(
+        format!("Release the clients of {name}"),
+        form,
+        Command::new("volume release").argument(name),
+        page_of(name),
+        async move {
+            let _: Done =
+                cx.client.post(&route!("/v1/volumes/{}/release", name), &ReleaseClients { client: None }).await?;
+            Ok(format!("the disconnected clients of {name} are released"))
+        },
+    ))
+}

@@ -1,0 +1,125 @@
+//! Repositories, their backups, and backup schedules.
+
+use crate::actions::backups as actions;
+use crate::context::Context;
+use crate::view::layout::{Page, Section};
+use crate::view::widgets::{Tone, badge, card, empty, loaded, paged, table, with_actions};
+use crate::view::words;
+use maud::{Markup, html};
+use std::cmp::Reverse;
+use std::time::Duration;
+use xsan_api::client::ClientError;
+use xsan_api::text::{exact_duration, names};
+use xsan_api::{BackupInfo, RepositoryInfo, route};
+
+/// A slow repository must not make the page stale. A later refresh shows its backups.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
+    let all = cx.repositories().await?;
+    let obstacle = all.is_empty().then_some("Needs a repository");
+    let body = html! {
+        (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.starts_with("BACKUP_")).collect()))
+        (card("repositories", "Repositories", html! {}, repositories(cx, &all)))
+        (card("schedules", "Schedules", actions::CREATE_SCHEDULE.unless(cx, obstacle, &[]), schedules(cx, &all)))
+    };
+    Ok(Page {
+        section: Section::Backups,
+        title: "Backups".to_owned(),
+        tools: actions::ADD_REPOSITORY.primary(cx, &[]),
+        body,
+    })
+}
+
+fn repositories(cx: &Context, all: &[RepositoryInfo]) -> Markup {
+    if all.is_empty() {
+        return empty(
+            "No repositories",
+            "A repository is a shared directory or an S3 bucket that holds backups.",
+            html! {},
+        );
+    }
+    let rows = html! {
+        @for one in all { tr data-key=(one.name) {
+            th scope="row" { a href=(route!("/backups/{}", one.name)) { (one.name) } }
+            td.code { (one.place.as_deref().unwrap_or_default()) }
+            td { @if one.encrypted { "encrypted" } @else { "not encrypted" } }
+            td.actions {
+                a.button.small href=(route!("/backups/{}", one.name)) { "Show backups" }
+                (actions::REMOVE_REPOSITORY.in_row(cx, "Remove", &[("of-repository", &one.name)]))
+            }
+        } }
+    };
+    table("Repositories", &with_actions(&["Name", "Location", "Encryption"]), rows)
+}
+
+fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
+    if cx.status.backup_schedules.is_empty() {
+        return empty("No schedules", "For a single backup, select Back up on the page of a volume.", html! {});
+    }
+    let rows = html! {
+        @for one in &cx.status.backup_schedules { tr data-key=(one.name) {
+            @let subject = &[("id", one.name.as_str())];
+            th scope="row" { (one.name) }
+            td { (names(&one.volumes.iter().map(String::as_str).collect::<Vec<_>>())) }
+            td { @match repositories.iter().find(|it| it.place.as_ref() == Some(&one.place)) {
+                Some(repository) => a href=(route!("/backups/{}", repository.name)) { (repository.name) },
+                None => {
+                    p.code { (one.place) }
+                    (actions::ADD_REPOSITORY.in_row(cx, "Add it, to restore", &[("key-file", one.key_file.as_deref().unwrap_or_default()), ("place", &one.place)]))
+                },
+            } }
+            td {
+                "every " (exact_duration(one.every_seconds.into()))
+                @if let Some(next) = one.next_millis { p.muted.small { "next " (words::relative(next, cx.now_millis)) } }
+            }
+            td {
+                @match &one.last_success { Some(run) => (words::relative(run.started_millis, cx.now_millis)), None => "never" }
+                @if one.running.is_some() { " " (badge((Tone::Busy, "Running"))) } @else if one.failures > 0 { " " (badge((Tone::Warning, "Failing"))) }
+            }
+            td.actions {
+                (actions::RUN_SCHEDULE.in_row(cx, "Run now", subject))
+                (actions::CHANGE_SCHEDULE.in_row(cx, "Change", subject))
+                (actions::DELETE_SCHEDULE.in_row(cx, "Delete", subject))
+            }
+        } }
+    };
+    table("Schedules", &with_actions(&["Name", "Volumes", "Repository", "Interval", "Last success"]), rows)
+}
+
+pub(super) async fn repository(cx: &Context, name: &str) -> Result<Page, ClientError> {
+    let repository: RepositoryInfo = cx.client.get(&route!("/v1/repositories/{}", name)).await?;
+    let (path, search) = (route!("/backups/{}", name), cx.fields.text("q"));
+    let list = |all: &Vec<BackupInfo>| {
+        let mut backups: Vec<&BackupInfo> = all.iter().filter(|backup| backup.volume.contains(search)).collect();
+        backups.sort_by_key(|backup| Reverse(backup.made_at_millis));
+        let (page, pager) = paged(&backups, cx.fields.text("page"), &path, &[("q", search)]);
+        let rows = html! {
+            @for backup in page { tr data-key=(backup.id) {
+                th scope="row" { (backup.volume) @if backup.volume_id.is_none() { " " span.muted { "(another cluster)" } } }
+                td.nowrap { (words::date(backup.made_at_millis)) }
+                td { (words::bytes(Some(backup.size))) }
+                td { (words::bytes(Some(backup.sent_bytes))) }
+                td { span.code { (backup.id) } @if backup.damaged { " " (badge((Tone::Bad, "Damaged"))) } }
+                td.actions { (actions::RESTORE.in_row(cx, "Restore", &[("of-repository", name), ("id", &backup.id)])) }
+            } }
+        };
+        html! {
+            @if backups.is_empty() { (empty("No backups found", "Select Back up on the page of a volume, or create a schedule.", html! {})) }
+            @else { (table("Backups", &with_actions(&["Volume", "Content of", "Size", "Sent", "ID"]), rows)) (pager) }
+        }
+    };
+    let content = match cx.env.timeout(LIST_TIMEOUT, cx.client.get(&route!("/v1/repositories/{}/backups", name))).await
+    {
+        Some(backups) => loaded(&backups, list),
+        None => empty("Still listing", "The repository is slow to respond.", html! {}),
+    };
+    let form = html! { form.search method="get" action=(path) role="search" { input type="search" name="q" value=(search) placeholder="Volume" aria-label="Search backups"; } };
+    let tools = html! { span.grow.code.muted { (repository.place.unwrap_or_default()) } };
+    Ok(Page {
+        section: Section::Backups,
+        title: format!("Repository {name}"),
+        tools,
+        body: card("backups", "Backups", form, content),
+    })
+}

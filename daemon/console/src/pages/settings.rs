@@ -1,0 +1,103 @@
+//! What concerns the entire cluster: its key, its upgrade and its limits.
+
+use crate::actions::settings as actions;
+use crate::context::Context;
+use crate::view::layout::{Page, Section};
+use crate::view::widgets::{Tone, badge, card, facts, kept, loaded, table};
+use crate::view::words;
+use maud::{Markup, html};
+use xsan_api::{KeyStatus, Reservable, Role, UpgradeStatus};
+
+pub(super) async fn page(cx: &Context) -> Page {
+    // It makes every host read its key file or run its key command.
+    let keys = match cx.caller.role == Role::Admin && cx.has_quorum {
+        true => {
+            kept(cx.is_refresh, async { loaded(&cx.client.get("/v1/keys").await, |status| keys(cx, status)) }).await
+        }
+        false => html! { p.pad.muted { "Checking the keys needs an admin and a quorum." } },
+    };
+    let upgrade = loaded(&cx.client.get("/v1/upgrade").await, |status| upgrade(cx, status));
+    let general = loaded(&cx.client.reservable().await, |Reservable { iops, reserved_iops }| {
+        facts(&[
+            ("Cluster ID", html! { code { (cx.status.cluster) } }),
+            (
+                "Reservable IOPS",
+                html! { (words::count(*iops)) "; policies reserve " (words::count(*reserved_iops)) " " (actions::RESERVABLE.in_row(cx, "Change", &[])) },
+            ),
+            (
+                "Other settings",
+                html! { "See " a href="/pools" { "pools and policies" } ". Those of a host are in its " code { "xsan.toml" } "." },
+            ),
+        ])
+    });
+    let body = html! {
+        (card("general", "Cluster", html! {}, general))
+        (card("keys", "Encryption key", html! {}, keys))
+        (card("upgrade", "Releases and upgrade", html! {}, upgrade))
+    };
+    Page {
+        section: Section::Settings,
+        title: "Settings".to_owned(),
+        tools: actions::SUPPORT_BUNDLE.button(cx, &[]),
+        body,
+    }
+}
+
+fn keys(cx: &Context, status: &KeyStatus) -> Markup {
+    let current = html! { @match &status.current {
+        Some(key) => { code { (key) } " " (actions::ROTATE_KEY.in_row(cx, "Rotate", &[])) },
+        None => "none yet; it is chosen when encryption is first used",
+    } };
+    let mut all = vec![
+        ("Cluster key", current),
+        ("Encrypted", html! { (xsan_api::text::counted(status.encrypted_volumes, "volume")) }),
+    ];
+    all.extend(
+        (!status.retiring.is_empty()).then(|| ("Still needed", html! { code { (status.retiring.join(", ")) } })),
+    );
+    let rows = html! {
+        @for host in &status.hosts { tr {
+            th scope="row" { (host.node) }
+            td.code { (host.keys.join(", ")) }
+            td { @match host.problem.as_ref().or(host.warning.as_ref()) {
+                Some(problem) => (words::sentence(problem)),
+                None => (badge((Tone::Good, "OK"))),
+            } }
+        } }
+    };
+    html! {
+        (facts(&all))
+        (table("Keys", &[("Node", ""), ("Keys", ""), ("State", "")], rows))
+        p.foot.muted.small { "As of " (words::date(cx.now_millis)) ". Reload the page to check again." }
+    }
+}
+
+fn upgrade(cx: &Context, status: &UpgradeStatus) -> Markup {
+    let state = match status.state.as_str() {
+        "complete" => "No upgrade is in progress.",
+        "mixed" => "Some hosts are not upgraded yet.",
+        "ready" => "All hosts are upgraded.",
+        "raising" => "The feature version is being raised.",
+        _ => "Unknown: a node does not respond.",
+    };
+    let rows = html! {
+        @for node in &status.nodes { tr data-key=(node.name) {
+            th scope="row" { (node.name) }
+            td { (node.version.as_deref().unwrap_or("unknown")) }
+            td { @match node.supported_feature_version { Some(version) => (version), None => "unknown" } }
+        } }
+    };
+    let action = match status.held {
+        true => actions::FINALIZE.unless(
+            cx,
+            matches!(status.state.as_str(), "mixed" | "unknown").then_some("Needs all hosts upgraded and online"),
+            &[],
+        ),
+        false => actions::HOLD.button(cx, &[]),
+    };
+    html! {
+        (facts(&[("State", html! { (state) }), ("Feature version", html! { (status.feature_version) @if status.held { ", held so that hosts can be downgraded" } })]))
+        (table("Releases", &[("Node", ""), ("Release", ""), ("Supports feature version", "")], rows))
+        div.foot.tools { (action) }
+    }
+}
