@@ -77,6 +77,23 @@ pub struct Resize {
 }
 request!(Resize -> Reply);
 
+/// [`Resize`] with a condition, which older hosts ignore.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct ChangeSize {
+    /// The volume.
+    pub volume: VolumeId,
+    /// The new size in bytes.
+    pub size: u64,
+    /// A larger volume keeps its size. A later request may have overtaken this one.
+    #[serde(default)]
+    pub only_grows: bool,
+}
+
+impl Request for ChangeSize {
+    const OPERATION: Operation = Operation::Resize;
+    type Response = Reply;
+}
+
 /// Closes the connections of the volume's clients, so that they reconnect.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Reconnect {

@@ -357,10 +357,19 @@ impl Volume {
 
     /// Changes the size (a positive multiple of 4096). A shrink discards the tail first, flushed, so that a later grow shows zeroes (P2).
     pub fn resize(&self, size: u64) -> Outcome<()> {
+        self.change_size(size, false)
+    }
+
+    /// As [`Volume::resize`], but a volume that is larger by now keeps its size.
+    pub fn grow(&self, size: u64) -> Outcome<()> {
+        self.change_size(size, true)
+    }
+
+    fn change_size(&self, size: u64, only_grows: bool) -> Outcome<()> {
         if size == 0 || !size.is_multiple_of(BLOCK_BYTES) || size > SIZE_MAX {
             return Box::pin(async { Err(VolumeError::Invalid) });
         }
-        self.shared.submit(Operation::Resize(size))
+        self.shared.submit(Operation::Resize { size, only_grows })
     }
 
     /// Writes a checkpoint now; for tests and operators.

@@ -266,8 +266,8 @@ impl Owner {
     /// Executes a request that is not guest I/O, between two batches.
     fn control(&mut self, Request { operation, done }: Request) {
         match operation {
-            Operation::Resize(size) => {
-                self.resizer.enqueue(size, done);
+            Operation::Resize { size, only_grows } => {
+                self.resizer.enqueue(size, only_grows, done);
                 self.begin_resize();
             }
             Operation::Checkpoint(upkeep) => {

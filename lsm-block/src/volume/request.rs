@@ -33,7 +33,7 @@ pub(super) enum Operation {
     Write { offset: u64, data: Buf, fua: bool },
     Zero { offset: u64, length: u64, fua: bool },
     Flush,
-    Resize(u64),
+    Resize { size: u64, only_grows: bool },
     Checkpoint(Upkeep),
     Pin(oneshot::Sender<CheckpointRef>),
     Hold(BarrierChannels, oneshot::Sender<CheckpointRef>),

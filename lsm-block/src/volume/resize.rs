@@ -18,7 +18,7 @@ pub(super) struct TailDiscarded {
 
 #[derive(Default)]
 pub(super) struct Resizer {
-    waiting: VecDeque<(u64, Done)>,
+    waiting: VecDeque<(u64, bool, Done)>,
     is_running: bool,
     /// The running request, once its size can be registered.
     ready: Option<(u64, Done)>,
@@ -30,11 +30,11 @@ impl Resizer {
     }
 
     pub(super) fn take_waiters(&mut self) -> impl Iterator<Item = Done> {
-        self.waiting.drain(..).chain(self.ready.take()).map(|(_, done)| done)
+        self.waiting.drain(..).map(|(.., done)| done).chain(self.ready.take().map(|(_, done)| done))
     }
 
-    pub(super) fn enqueue(&mut self, size: u64, done: Done) {
-        self.waiting.push_back((size, done));
+    pub(super) fn enqueue(&mut self, size: u64, only_grows: bool, done: Done) {
+        self.waiting.push_back((size, only_grows, done));
     }
 
     /// Begins the next resize unless one is running. For a shrink, returns the request that discards the tail.
@@ -42,11 +42,11 @@ impl Resizer {
         if self.is_running {
             return None;
         }
-        let (size, done) = self.waiting.pop_front()?;
+        let (size, only_grows, done) = self.waiting.pop_front()?;
         self.is_running = true;
         let old = cx.shared.size();
-        if size >= old {
-            self.ready = Some((size, done));
+        if size >= old || only_grows {
+            self.ready = Some((size.max(old), done));
             return None;
         }
         // First refuse I/O above the new end, then discard the tail durably, then change the register.

@@ -152,3 +152,15 @@ fn a_write_that_waits_for_room_shows_before_it_is_refused() {
         assert!(matches!(&volume.status().health, Health::Waiting { reason, .. } if reason.contains("is full")));
     });
 }
+
+#[test]
+fn a_delayed_request_to_grow_never_shrinks_a_volume() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let volume = rig.open().await;
+        volume.grow(SIZE + 2 * MIB).await.expect("a larger size");
+        write(&volume, SIZE + MIB, 9).await.expect("a write");
+        volume.grow(SIZE + MIB).await.expect("the earlier request");
+        reads(&volume, SIZE + MIB, 9).await;
+    });
+}

@@ -6,8 +6,8 @@ use crate::data_loss::{KnownLoss, find_unreadable};
 use crate::export::{ANSWERED_WITHIN, export_key, reconnect_clients};
 use crate::ownership::Demand;
 use crate::protocol::{
-    FindUnreadable, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Resize, Serve, SnapshotSpace, failure,
-    moved,
+    ChangeSize, FindUnreadable, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Serve, SnapshotSpace,
+    failure, moved,
 };
 use crate::routine::{self, follow, unless_waiting};
 use crate::volumes::Attached;
@@ -53,7 +53,7 @@ impl Serving {
     pub fn register(self: &Arc<Self>, handlers: &mut Handlers) {
         handlers.on(self, |this, _, Prepare { volume }| async move { Some(this.prepare_here(volume).await) });
         handlers.on(self, |this, _, request| async move { Some(this.release_here(request).await) });
-        handlers.on(self, |this, _, Resize { volume, size }| async move { Some(this.resize_here(volume, size).await) });
+        handlers.on(self, |this, _, request| async move { Some(this.change_size_here(request).await) });
         handlers.on(self, |this, _, Reconnect { volume }| async move { Some(this.reconnect_here(volume).await) });
         handlers.on(self, |this, _, Serve { volume }| async move { Some(this.addresses.serve(volume).await) });
         handlers.on(self, |this, _, Pin { volume }| async move { Some(this.pin_here(volume).await) });
@@ -139,10 +139,17 @@ impl Serving {
 
     /// Changes the size of a volume.
     pub async fn resize(&self, name: &str, size: u64) -> Result<(), ClusterError> {
+        let (volume, _) = follow(&self.member().env, || self.ownership.locate(name)).await?;
+        self.change_size(name, ChangeSize { volume, size, only_grows: false }).await
+    }
+
+    /// Changes the size of a volume, if it still has this name.
+    pub async fn change_size(&self, name: &str, request: ChangeSize) -> Result<(), ClusterError> {
         let attempt = || async {
             match self.ownership.locate(name).await? {
-                (volume, None) => self.resize_attached(&*self.open_for_routine(volume).await?, size).await,
-                (volume, Some(owner)) => match self.call(volume, owner, Resize { volume, size }, RESIZE_FOR).await? {
+                (volume, _) if volume != request.volume => Err(ClusterError::NoVolume(name.to_owned())),
+                (volume, None) => self.resize_attached(&*self.open_for_routine(volume).await?, request).await,
+                (volume, Some(owner)) => match self.call(volume, owner, request, RESIZE_FOR).await? {
                     Reply::Done => Ok(()),
                     Reply::Failed { message, kind } => Err(failure(message, kind.as_deref())),
                     Reply::InUse { .. } | Reply::Busy => Err(moved()),
@@ -152,16 +159,22 @@ impl Serving {
         follow(&self.member().env, attempt).await
     }
 
-    /// Handles [`Resize`].
+    /// Handles [`Resize`](crate::protocol::Resize).
     pub async fn resize_here(&self, volume: VolumeId, size: u64) -> Reply {
-        Reply::of(match self.ownership.open_for_peer(volume).await {
-            Some(attached) => self.resize_attached(&attached, size).await,
+        self.change_size_here(ChangeSize { volume, size, only_grows: false }).await
+    }
+
+    async fn change_size_here(&self, request: ChangeSize) -> Reply {
+        Reply::of(match self.ownership.open_for_peer(request.volume).await {
+            Some(attached) => self.resize_attached(&attached, request).await,
             None => Err(moved()),
         })
     }
 
-    async fn resize_attached(&self, attached: &Attached, size: u64) -> Result<(), ClusterError> {
-        attached.volume.resize(size).await?;
+    async fn resize_attached(&self, attached: &Attached, request: ChangeSize) -> Result<(), ClusterError> {
+        let (volume, size) = (&attached.volume, request.size);
+        let resized = if request.only_grows { volume.grow(size) } else { volume.resize(size) };
+        resized.await?;
         if let Some(gateway) = self.ownership.gateway.get() {
             gateway.resized(&export_key(attached.id));
         }
