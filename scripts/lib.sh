@@ -5,6 +5,7 @@
 CARGO_TOOLS=(deny==0.20.2 nextest==0.9.148)
 # What checks the web console. These versions run on Node.js 18, which Debian 12 and Ubuntu 24.04 have.
 WEB_TOOLS=(axe-core@4.14.1 eslint@9.39.1 typescript@5.9.3)
+PYTHON_TOOLS=(openapi-python-client==0.29.1 ruff==0.17.8 mypy==2.5.0)
 PLAYWRIGHT=playwright-core@1.56.1
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Where cargo puts what it builds.
@@ -102,6 +103,17 @@ ensure_cargo_tools() {
   ensure_packages python3:ensurepip:python3-venv
   { /usr/bin/python3 -m venv "$tools" && "$tools/bin/pip" install --quiet --disable-pip-version-check "${missing[@]}"; } ||
     note "not all of them could be installed"
+}
+
+# ensure_python_tools NAME==VERSION...: programs from PyPI, below the target folder.
+ensure_python_tools() {
+  local dir=$BUILT/python
+  PATH=$dir/bin:$PATH
+  ! grep -qsxF "$*" "$dir/installed" || return 0
+  say "installing $* (pip, into $dir)"
+  ensure_packages python3:ensurepip:python3-venv
+  { /usr/bin/python3 -m venv "$dir" && "$dir/bin/pip" install --quiet --disable-pip-version-check "$@"; } || die "cannot install $*"
+  echo "$*" >>"$dir/installed"
 }
 
 # ensure_garage: an S3 server for the tests, named by XSAN_GARAGE: the one on PATH, else that of conda-forge, below the target folder.
@@ -216,6 +228,8 @@ ensure_what_tests_need() {
   ensure_device_test_tools
   ensure_garage
   ensure_web_tools
+  # In a subshell, so that the tests keep the system's Python.
+  (ensure_python_tools "${PYTHON_TOOLS[@]}")
   ensure_browser
   ensure_rust -- rustfmt clippy
   ensure_cargo_tools

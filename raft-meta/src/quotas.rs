@@ -76,8 +76,8 @@ impl MetaState {
     /// The size with which a volume counts, without its snapshots.
     #[must_use]
     pub fn reserved_size(&self, volume: &Volume) -> u64 {
-        let reserved = self.record(Some(volume.id), "").ok().flatten();
-        reserved.map_or(0, |ReservedSize(bytes)| bytes).max(volume.register().size)
+        let reserved = self.records(Some(volume.id)).filter_map(|(_, size)| size.ok());
+        reserved.map(|ReservedSize(bytes)| bytes).fold(volume.register().size, u64::max)
     }
 
     /// A deleted snapshot counts while a clone needs it.

@@ -275,7 +275,8 @@ mod tests {
     fn a_disk_uses_a_grant_that_can_write_before_a_stricter_one_that_cannot() {
         let grant = |grantee, read_only| xsan_api::Grant { grantee, read_only };
         let backup = grant(Grantee::Client { name: "backup".into() }, true);
-        let mut access = VolumeAccess { inactive_clients: Vec::new(), volume: "vm1".into(), restricted: true, grants: vec![backup] };
+        let mut access =
+            VolumeAccess { inactive_clients: Vec::new(), volume: "vm1".into(), restricted: true, grants: vec![backup] };
         assert_eq!(choose(&access, |_| true).ok(), Some((Way::AddressWithTls, true)));
         assert!(choose(&access, |way| way == Way::SharedSocket).is_err());
         access.grants.push(grant(Grantee::Local, false));

@@ -112,7 +112,7 @@ impl Sockets {
         }
         let runner = Arc::new(SystemRunner::new(env, cluster.view().cluster, admin_socket.clone()));
         let mut backups = cluster.scheduler().map_or_else(Vec::new, |scheduler| scheduler.start(runner).into());
-        backups.push(env.spawn("jobs", xsan_admin::worker::run(admin.clone())));
+        backups.push(env.spawn("jobs", xsan_host::admin::worker::run(admin.clone())));
         http.push(env.spawn("admin", serve(admin, listener)));
         Ok(Serving { http, _listening: listening, backups, admin_socket, urls, nbd })
     }

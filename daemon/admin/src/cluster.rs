@@ -121,6 +121,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn resize(&self, name: String, size: u64) -> Done<'_, ()> {
         Box::pin(async move { serving(self)?.resize(&name, size).await })
     }
+    /// See [`Serving::change_size`].
+    fn change_size(&self, name: String, request: xsan_serving::protocol::ChangeSize) -> Done<'_, ()> {
+        Box::pin(async move { serving(self)?.change_size(&name, request).await })
+    }
     /// See [`Serving::reconnect_clients`].
     fn reconnect_clients(&self, name: String) -> Done<'_, ()> {
         Box::pin(async move { serving(self)?.reconnect_clients(&name).await })

@@ -5,11 +5,12 @@
 use crate::cluster::Cluster;
 use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::receipts::{NewReceipt, StoredResponse};
-use raft_meta::{Batch, Command, MetaError, MetaState, Outcome, Quota, Transaction};
+use raft_meta::{Batch, Command, MetaError, MetaState, Outcome, Quota, Transaction, Volume};
 use serde::Serialize;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use xsan_cluster::ClusterError;
+use xsan_types::VolumeId;
 
 /// How often a transaction is decided again because another one has interfered.
 const ATTEMPTS: usize = 32;
@@ -24,11 +25,13 @@ pub(crate) struct Conditions {
     quota: Option<Quota>,
     receipt: Option<NewReceipt>,
     has_receipt: AtomicBool,
+    /// The volume that the path has given by its ID, and the name that it had then.
+    subject: OnceLock<(String, VolumeId)>,
 }
 
 impl Conditions {
     pub fn new(quota: Option<Quota>, receipt: Option<NewReceipt>) -> Arc<Self> {
-        Arc::new(Self { quota, receipt, has_receipt: AtomicBool::new(false) })
+        Arc::new(Self { quota, receipt, ..Self::default() })
     }
 
     pub fn current() -> Arc<Self> {
@@ -43,6 +46,16 @@ impl Conditions {
     pub fn has_receipt(&self) -> bool {
         self.has_receipt.load(Ordering::Relaxed)
     }
+}
+
+/// Makes the name of `volume` stand for no other volume for the rest of the request.
+pub(crate) fn bind_name(volume: &Volume) {
+    Conditions::current().subject.get_or_init(|| (volume.name.to_string(), volume.id));
+}
+
+/// Whether the request may mean `volume` by its name. See [`bind_name`].
+pub(crate) fn may_mean(volume: &Volume) -> bool {
+    Conditions::current().subject.get().is_none_or(|(name, id)| *id == volume.id || name != volume.name.as_str())
 }
 
 fn json(response: &impl Serialize) -> StoredResponse {

@@ -11,7 +11,7 @@ use axum::extract::Query;
 use raft_meta::{ClassCommand, Command, MetaError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, Role, Started};
+use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, Role, StartedRemoval};
 use xsan_cluster::error::ClusterError;
 use xsan_control::headroom;
 use xsan_control::survival::{AtRisk, failed_device};
@@ -62,6 +62,9 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
         }
         Ok(Json(device))
     };
+    if let Some(node) = node.filter(|node| admin.cluster.own_node().is_some_and(|own| own != *node)) {
+        crate::disks::check_online(&admin.cluster.view(), node)?;
+    }
     commit::begin(&*admin.cluster).await?;
     let Json(device) = detached(admin.clone(), add).await?;
     if replaced == Some(device) {
@@ -153,11 +156,12 @@ async fn start_removal(
     Path(id): Path<String>,
     query: Query<RemoveQuery>,
     request: Json<RemoveDevice>,
-) -> Answer<Started> {
+) -> Answer<StartedRemoval> {
     let device = find_device(&admin, &id)?;
     if remove_device(admin.clone(), Path(id), query, request).await?.0 == RemovedDevice::Removed {
-        return Ok(Json(Started::default()));
+        return Ok(Json(StartedRemoval { removed: true, job: None }));
     }
     let work = jobs::Work::RemoveDevice { device };
-    Ok(Json(jobs::track(&*admin.cluster, &caller, work, &device.to_string(), Vec::new()).await?))
+    let started = jobs::track(&*admin.cluster, &caller, work, &device.to_string(), Vec::new()).await?;
+    Ok(Json(StartedRemoval { removed: false, job: started.job }))
 }

@@ -5,6 +5,7 @@ use crate::handler::{Admin, Answer, Routes, invalid};
 use crate::nodes::find_node;
 use crate::paths::Path;
 use axum::Json;
+use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -79,17 +80,19 @@ async fn call<R: Request>(
     request: &R,
     timeout: Duration,
 ) -> Result<R::Response, ApiError> {
-    let view = cluster.view();
-    if let Some(serving) = cluster.serving().filter(|_| view.node(node).is_some_and(|node| answers(node.state)))
-        && let Some(response) = serving.member().call(node, request, timeout).await
-    {
-        return Ok(response);
-    }
-    let message = format!(
-        "node {} does not respond or runs an older release, and only it can open its disks",
-        node_name(&view, node)
-    );
-    Err(ApiError::new(ErrorKind::Unavailable, message, "check `xsan device list`, and try again when the node is up"))
+    check_online(&cluster.view(), node)?;
+    let response = async { cluster.serving()?.member().call(node, request, timeout).await };
+    response.await.ok_or_else(|| no_response(&cluster.view(), node))
+}
+
+pub(crate) fn check_online(view: &MetaState, node: NodeId) -> Result<(), ApiError> {
+    view.node(node).filter(|node| answers(node.state)).map(drop).ok_or_else(|| no_response(view, node))
+}
+
+fn no_response(view: &MetaState, node: NodeId) -> ApiError {
+    let name = node_name(view, node);
+    let message = format!("node {name} does not respond or runs an older release, and only it can open its disks");
+    ApiError::new(ErrorKind::Unavailable, message, "check `xsan device list`, and try again when the node is up")
 }
 
 async fn scan(admin: Admin, Path(name): Path<String>) -> Answer<Vec<HostDisk>> {

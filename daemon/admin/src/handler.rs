@@ -115,7 +115,9 @@ pub(super) async fn detached<T: Send + 'static>(
 }
 
 pub(super) fn find_volume<'a>(view: &'a MetaState, name: &str) -> Result<&'a Volume, ClusterError> {
-    view.volume_named(name).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
+    view.volume_named(name)
+        .filter(|it| crate::commit::may_mean(it))
+        .ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
 }
 
 pub(super) fn find_pool<'a>(view: &'a MetaState, name: &str) -> Result<&'a Pool, ClusterError> {

@@ -37,7 +37,8 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     let (head, body) = request.into_parts();
     // The listener has already read and limited the body.
     let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    let receipt = receipt_of(&caller, &head, &body, admin.cluster.time().millis)?;
+    let receipt =
+        receipt_of(&caller, tenant.as_ref().map_or(0, |it| it.id), &head, &body, admin.cluster.time().millis)?;
     let conditions = Conditions::new(tenant.map(|tenant| tenant.quota), receipt.clone());
     let execution = Arc::clone(&conditions).apply_to(next.run(Request::from_parts(head, Body::from(body))));
     let Some(receipt) = receipt else { return Ok(execution.await) };
@@ -56,7 +57,13 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     Ok(detached(admin, finished).await?.0)
 }
 
-fn receipt_of(caller: &Caller, head: &Parts, body: &[u8], at_millis: u64) -> Result<Option<NewReceipt>, ApiError> {
+fn receipt_of(
+    caller: &Caller,
+    tenant: u64,
+    head: &Parts,
+    body: &[u8],
+    at_millis: u64,
+) -> Result<Option<NewReceipt>, ApiError> {
     let Some(key) = head.headers.get(KEY_HEADER) else { return Ok(None) };
     let is_valid = |key: &&str| (1..=KEY_BYTES_MAX).contains(&key.len()) && key.bytes().all(|it| it.is_ascii_graphic());
     let message = format!("an idempotency key must have 1 to {KEY_BYTES_MAX} visible ASCII characters");
@@ -65,7 +72,6 @@ fn receipt_of(caller: &Caller, head: &Parts, body: &[u8], at_millis: u64) -> Res
     let mut fields: Value = serde_json::from_slice(body).unwrap_or_default();
     fields.sort_all_objects();
     // A later token of the same name may have other rights.
-    let tenant = caller.tenant.as_deref().unwrap_or_default();
     let content = format!("{} {tenant} {} {} {fields}", caller.role, head.method, head.uri);
     let mut digest = [0; 16];
     blake3::Hasher::new().update(content.as_bytes()).finalize_xof().fill(&mut digest);
@@ -83,10 +89,7 @@ fn replay(view: &MetaState, new: &NewReceipt) -> Result<Option<Response>, Cluste
             "use a new key for each request",
         ),
         StoredResponse::Json(text) => {
-            let mut response: Value = serde_json::from_str(&text).unwrap_or_default();
-            if let Some((id, created)) = response.get_mut("id").filter(|id| id.is_number()).zip(receipt.created) {
-                *id = created.into();
-            }
+            let response = stored_value(&text, receipt.created);
             return Ok(Some(([(REPLAYED_HEADER, "true")], Json(response)).into_response()));
         }
         StoredResponse::Withheld => (
@@ -104,6 +107,15 @@ fn replay(view: &MetaState, new: &NewReceipt) -> Result<Option<Response>, Cluste
         ),
     };
     Err(ApiError::new(Exists, message, next_step).with_code(code).into())
+}
+
+/// A response is stored before the ID of its new object is known.
+fn stored_value(text: &str, created: Option<u64>) -> Value {
+    let mut response: Value = serde_json::from_str(text).unwrap_or_default();
+    if let Some((id, created)) = response.get_mut("id").filter(|id| id.is_number()).zip(created) {
+        *id = created.into();
+    }
+    response
 }
 
 /// Stores the response, unless the handler has done so with its effect.
@@ -130,6 +142,14 @@ async fn finish(
                 records.put(&view, None, &name, &Receipt { response, ..receipt });
             } else if head.status.is_client_error() {
                 records.delete::<Receipt>(&view, None, &name);
+            }
+        }
+        // The handler may have added warnings after its commit.
+        Some(receipt) if head.status.is_success() && conditions.has_receipt() => {
+            if let (StoredResponse::Json(stored), Some(text)) = (&receipt.response, text)
+                && stored_value(stored, receipt.created) != stored_value(text, None)
+            {
+                records.put(&view, None, &name, &Receipt { response, ..receipt });
             }
         }
         _ => {}

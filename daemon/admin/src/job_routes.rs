@@ -1,6 +1,6 @@
 //! Lists, shows and cancels jobs.
 
-use crate::commit::transact;
+use crate::commit::{preview, transact};
 use crate::handler::{Admin, Answer, Routes, invalid};
 use crate::jobs::{self, Job, Verdict, Work};
 use crate::pages::{list_query, passes};
@@ -131,6 +131,21 @@ async fn show(admin: Admin, caller: Caller, Path(id): Path<String>, Query(query)
     Ok(Json(describe(&admin, &view, &caller, &id, &find(&view, &caller, &id)?).await))
 }
 
+/// A tenant may have lost the volume or its former pool since the job began.
+fn check_reversal(view: &MetaState, caller: &Caller, work: &Work) -> Result<(), ClusterError> {
+    if let Work::Flatten { volume } | Work::Move { volume, .. } = work
+        && view.volume(*volume).is_some_and(|volume| !caller.sees(volume.name.as_str()))
+    {
+        return invalid("the volume of this job no longer belongs to the tenant");
+    }
+    if let Work::Move { from, .. } = work
+        && let Some(pool) = view.pools.get(from)
+    {
+        tenants::usable_pool(view, caller, pool.name.as_str())?;
+    }
+    preview(view, &work.reversal(view)).map(drop)
+}
+
 async fn cancel(admin: Admin, caller: Caller, Path(id): Path<String>) -> Answer<JobInfo> {
     let canceled = transact(&*admin.cluster, |view, records| {
         let mut job = find(view, &caller, &id)?;
@@ -143,6 +158,7 @@ async fn cancel(admin: Admin, caller: Caller, Path(id): Path<String>) -> Answer<
             (Some(Verdict::Failed(_)), _) => return invalid(format!("job {id} has already failed")),
             (None, Some(reason)) => return invalid(reason),
             (None, None) => {
+                check_reversal(view, &caller, &job.work)?;
                 job.verdict = Some(Verdict::Canceled);
                 job.put(view, records, &id);
             }

@@ -3,11 +3,12 @@
 use crate::cluster::Cluster;
 use crate::commit::transact_batch;
 use raft_meta::format::AUTOMATION_SINCE;
-use raft_meta::{Command, MetaState, Record, Table, Transaction};
+use raft_meta::{Batch, Command, HomeCommand, MetaState, Record, SnapshotCommand, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, JobStatus, Started};
+use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, Started};
 use xsan_cluster::ClusterError;
+use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, ErrorKind, NodeId, PoolId, VolumeId};
 
 /// The starts of the records' names. Hosts find the running jobs without reading the others.
@@ -23,12 +24,12 @@ const KEPT_MILLIS: u64 = 7 * 24 * 3_600_000;
 /// What a job does. New variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Work {
-    /// With `is_own`, the job takes the snapshot.
+    /// `root` identifies an existing snapshot. Without it, the job takes the snapshot.
     Backup {
         volume: VolumeId,
         repository: String,
         snapshot: String,
-        is_own: bool,
+        root: Option<u64>,
     },
     /// Fills the incomplete volume that has this token.
     Restore {
@@ -79,6 +80,19 @@ impl Work {
 
     pub fn backs_up(&self, id: VolumeId) -> bool {
         matches!(self, Self::Backup { volume, .. } if *volume == id)
+    }
+
+    /// The command that cancels the work of the cluster.
+    pub fn reversal(&self, view: &MetaState) -> Command {
+        let devices = match *self {
+            Self::Flatten { volume } => return Command::Snapshot(SnapshotCommand::StopFlattening { volume }),
+            Self::Move { volume, from, .. } => return HomeCommand::Change { volume, pool: from }.into(),
+            Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
+            Self::RemoveDevice { device } => vec![device],
+            Self::Backup { .. } | Self::Restore { .. } | Self::Scrub { .. } => Vec::new(),
+        };
+        let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
+        usable.map(|device| Command::SetDeviceState { device, state: DeviceState::In }).collect::<Batch>().into()
     }
 
     /// Why it cannot be canceled.
@@ -138,6 +152,14 @@ impl Record for Job {
     const TABLE: Table = Table::Jobs;
 }
 
+/// The ID of the newest backup or restore of a volume. Concurrent requests conflict on it, and a restore writes to no other volume.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct LastTransfer(pub String);
+
+impl Record for LastTransfer {
+    const TABLE: Table = Table::Jobs;
+}
+
 impl Job {
     pub fn info(&self, view: &MetaState, id: &str) -> JobInfo {
         let (state, result, error) = match &self.verdict {
@@ -190,16 +212,6 @@ fn named<'a>(view: &'a MetaState, start: &'static str) -> impl Iterator<Item = (
 /// The jobs that have not ended, by ID.
 pub(crate) fn running(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
     named(view, RUNNING)
-}
-
-/// The backups and restores as the status lists them. It already has the work that other jobs follow.
-pub(crate) fn transfers(view: &MetaState) -> impl Iterator<Item = JobStatus> {
-    running(view).filter(|(_, job)| job.work.repository().is_some()).map(|(id, job)| {
-        let JobInfo { kind, subject, done_bytes, total_bytes, eta_seconds, waits_for: reason, .. } = job.info(view, id);
-        let state = if reason.is_some() || job.attempts == 0 { "waits" } else { "runs" }.to_owned();
-        let (job, subject) = (kind.in_text().to_owned(), format!("volume {subject} (job {id})"));
-        JobStatus { job, subject, state, done_bytes, total_bytes, rate: None, eta_seconds, reason }
-    })
 }
 
 pub(crate) fn ended(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
@@ -288,4 +300,68 @@ pub(crate) async fn track(
         Ok(Started { job: Some(add(cluster, view, records, caller, work.clone(), subject)?) })
     });
     started.await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raft_meta::{Quota, Usage};
+    use xsan_access::tenants::Tenant;
+
+    #[test]
+    fn jobs_tenants_and_repositories_keep_their_format() {
+        let (view, mut records) = (MetaState::new(xsan_types::ClusterId(1), false), Transaction::default());
+        let (volume, text) = (VolumeId(1), str::to_owned);
+        let all = [
+            (
+                Work::Backup { volume, repository: text("r"), snapshot: text("s"), root: Some(3) },
+                Some(Verdict::Succeeded(Some(text("b")))),
+            ),
+            (Work::Restore { repository: text("r"), backup: text("b"), token: 2 }, Some(Verdict::Failed(text("{}")))),
+            (Work::Flatten { volume }, Some(Verdict::Canceled)),
+            (Work::Move { volume, from: PoolId(2), to: PoolId(3) }, None),
+            (Work::Drain { node: NodeId(4) }, None),
+            (Work::RemoveDevice { device: DeviceId(5) }, None),
+            (Work::Scrub { previous_ends: [(NodeId(4), Some(6))].into() }, None),
+        ];
+        for (work, verdict) in all {
+            let (subject, tenant, created_by, waits_for) = (text("v"), Some(text("t")), text("c"), Some(text("w")));
+            let (progress, ended_millis) =
+                (Some(Progress { done_bytes: 1, total_bytes: 2, eta_seconds: Some(3) }), verdict.as_ref().map(|_| 9));
+            let (tenant_id, created_millis, node, attempts) = (7, 8, Some(NodeId(4)), 1);
+            Job {
+                work,
+                subject,
+                tenant,
+                tenant_id,
+                created_by,
+                created_millis,
+                node,
+                attempts,
+                progress,
+                waits_for,
+                verdict,
+                ended_millis,
+            }
+            .put(&view, &mut records, "1");
+        }
+        records.put(&view, Some(volume), "", &LastTransfer(text("1")));
+        let quota = Quota { prefix: "t_".parse().expect("a name"), limit: Usage { bytes: 5, volumes: 6 } };
+        let (pools, policy, repositories) = (vec![PoolId(2)], "p".parse().ok(), vec![text("r")]);
+        records.put(
+            &view,
+            None,
+            "t",
+            &Tenant { quota, id: 7, first_volume: volume, pools, policy, repositories, may_purge: true, revision: 3 },
+        );
+        records.put(
+            &view,
+            None,
+            "r",
+            &xsan_scheduler::NamedRepository { place: text("/p"), key_file: Some(text("/k")), identity: text("i") },
+        );
+        let hex: String =
+            raft_meta::format::encode_command(&records.into()).iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(hex, include_str!("records-v24.hex").replace('\n', ""));
+    }
 }

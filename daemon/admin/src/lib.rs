@@ -19,6 +19,7 @@ mod handler;
 mod idempotency;
 mod incomplete;
 mod job_routes;
+mod job_status;
 mod jobs;
 pub mod keys;
 mod labels;

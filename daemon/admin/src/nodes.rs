@@ -141,7 +141,9 @@ async fn drain_node(
     let (view, state) = (admin.cluster.view(), if request.cancel { DeviceState::In } else { DeviceState::Out });
     let commands: Vec<_> = view.devices_of(node).map(|it| Command::SetDeviceState { device: it.id, state }).collect();
     if request.cancel {
-        for command in commands {
+        // The job must not see only some of the devices return.
+        let has_jobs = view.version() >= raft_meta::format::AUTOMATION_SINCE;
+        for command in if has_jobs { vec![raft_meta::Batch::from_iter(commands).into()] } else { commands } {
             admin.cluster.propose(command).await?;
         }
         return Ok(Json(Started::default()));

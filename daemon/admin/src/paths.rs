@@ -66,7 +66,12 @@ pub(crate) fn volume(view: &MetaState, caller: &Caller, text: &str) -> Result<St
 
 fn volume_name(view: &MetaState, caller: &Caller, text: &str, is_trashed: bool) -> Option<String> {
     let name = match id(text).map(VolumeId) {
-        Some(id) => view.volume(id).filter(|_| view.is_trashed(id) == is_trashed)?.name.as_str(),
+        Some(id) => view
+            .volume(id)
+            .filter(|_| view.is_trashed(id) == is_trashed)
+            .inspect(|it| crate::commit::bind_name(it))?
+            .name
+            .as_str(),
         None => text,
     };
     caller.sees(name).then(|| name.to_owned())

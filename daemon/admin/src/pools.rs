@@ -148,7 +148,10 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
     loop {
         let joining = joining_nodes(&cluster.view());
         let created = async {
-            let response = summary(&preview(&cluster.view(), &pool.clone().into())?, pool.name.as_str())?;
+            // The leader decides whether it fits: this view may not show a node that has just joined.
+            let response = preview(&cluster.view(), &pool.clone().into())
+                .and_then(|after| summary(&after, pool.name.as_str()))
+                .ok();
             creation::create_with(cluster, pool, raft_meta::Transaction::default(), &response).await
         };
         let error = match created.await {

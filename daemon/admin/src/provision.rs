@@ -57,21 +57,39 @@ pub(crate) fn policy(view: &MetaState, caller: &Caller, asked: Option<&str>) -> 
     }
 }
 
-/// Counts a new size against the quota of a tenant before the volume's owner applies it.
-pub(crate) async fn reserve(
+/// Counts a new size against the quota of a tenant while `change` has the volume's owner apply it.
+pub(crate) async fn with_reserved_size<T>(
     cluster: &dyn Cluster,
     caller: &Caller,
-    view: &MetaState,
-    volume: &Volume,
+    volume: VolumeId,
     size: u64,
-) -> Result<(), ClusterError> {
-    let (mut records, id) = (Transaction::default(), Some(volume.id));
-    if caller.tenant.is_some() && size > view.reserved_size(volume) {
-        records.put(view, id, "", &ReservedSize(size));
-    } else if caller.tenant.is_none() && view.record::<ReservedSize>(id, "")?.is_some() {
-        records.delete::<ReservedSize>(view, id, "");
+    change: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, ClusterError> {
+    let (view, mut records, volume) = (cluster.view(), Transaction::default(), Some(volume));
+    if caller.tenant.is_none() {
+        view.records::<ReservedSize>(volume).for_each(|(name, _)| records.delete::<ReservedSize>(&view, volume, name));
+        prepare(cluster, records.into()).await?;
+        return change.await;
     }
-    prepare(cluster, records.into()).await.map(drop)
+    // Each request has its own record, so that it cannot release the size of a concurrent one.
+    let name = format!("{:x}", cluster.env().random());
+    records.put(&view, volume, &name, &ReservedSize(size));
+    prepare(cluster, records.into()).await?;
+    let result = change.await;
+    let (view, mut records) = (cluster.view(), Transaction::default());
+    records.delete::<ReservedSize>(&view, volume, &name);
+    // The unnamed record has the largest size that an owner may still apply after its request has failed.
+    if view.record(volume, "")?.is_none_or(|ReservedSize(unsettled)| unsettled <= size) {
+        match &result {
+            Ok(_) => records.delete::<ReservedSize>(&view, volume, ""),
+            Err(error) if error.kind() == ErrorKind::Unavailable => records.put(&view, volume, "", &ReservedSize(size)),
+            Err(_) => {}
+        }
+    }
+    if let Err(error) = prepare(cluster, records.into()).await {
+        tracing::info!(%error, "cannot release a size that a tenant has reserved");
+    }
+    result
 }
 
 /// A volume that is to be created.

@@ -3,7 +3,7 @@
 use crate::backup_schedules::scheduler;
 use crate::commit::{transact, transact_batch};
 use crate::handler::{Admin, Answer, Routes, detached, find_volume, invalid};
-use crate::jobs::{self, Work};
+use crate::jobs::{self, LastTransfer, Work};
 use crate::pages::{PageQuery, list_query, passes};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
@@ -12,7 +12,7 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::options::{Changes, ENCRYPT};
-use raft_meta::{Creation, Incomplete, MetaState, Name, NewObject};
+use raft_meta::{Creation, Incomplete, MetaState, NEW_VOLUME, Name, NewObject};
 use xsan_access::defaults::Content;
 use xsan_api::text::name_of_time;
 use xsan_api::{
@@ -202,13 +202,11 @@ async fn back_up(
             }
             given => given.or_else(|| names.find(|name| !exists(name))).unwrap_or_default(),
         };
-        let work = Work::Backup {
-            volume,
-            repository: request.repository.clone(),
-            snapshot,
-            is_own: request.snapshot.is_none(),
-        };
-        jobs::add(cluster, view, records, &caller, work, &name)
+        let root = view.snapshot_named(volume, &snapshot).map(|(pin, _)| pin.segment.number);
+        let work = Work::Backup { volume, repository: request.repository.clone(), snapshot, root };
+        let job = jobs::add(cluster, view, records, &caller, work, &name)?;
+        records.put(view, Some(volume), "", &LastTransfer(job.id.clone()));
+        Ok(job)
     });
     Ok(Json(started.await?))
 }
@@ -222,9 +220,11 @@ async fn restore(
     let Json(backup) = show_backup(admin.clone(), caller.clone(), Path((repository.clone(), id))).await?;
     let (cluster, view, name) = (&*admin.cluster, admin.cluster.view(), request.name.parse::<Name>()?);
     let source = backup.volume_id.and_then(|id| view.volume(VolumeId(id)));
+    tenants::check_name(&view, &caller, name.as_str(), Some(source.map_or(&backup.volume, |it| it.name.as_str())))?;
     // Only the tenant's own listing shows that a backup of a deleted volume is its own.
-    let former = if caller.tenant.is_some() { backup.volume.as_str() } else { "" };
-    tenants::check_name(&view, &caller, name.as_str(), Some(source.map_or(former, |it| it.name.as_str())))?;
+    if source.is_none() && caller.tenant.is_none() {
+        tenants::check_name(&view, &caller, name.as_str(), Some(""))?;
+    }
     let pool = provision::pool(&view, &caller, request.pool.as_deref(), None)?;
     let (policy, size) =
         (provision::policy(&view, &caller, request.policy.as_deref())?, provision::volume_bytes(backup.size)?);
@@ -248,7 +248,9 @@ async fn restore(
     let started = transact_batch(cluster, |view, records, batch| {
         *records = new.plan(view)?.1;
         batch.push(new.creation.clone());
-        jobs::add(cluster, view, records, &caller, work.clone(), &request.name)
+        let job = jobs::add(cluster, view, records, &caller, work.clone(), &request.name)?;
+        records.put(view, Some(NEW_VOLUME), "", &LastTransfer(job.id.clone()));
+        Ok(job)
     });
     Ok(Json(started.await?))
 }

@@ -1,7 +1,7 @@
 //! Deleting volumes, and restoring them from the trash.
 
 use super::clients::{describe, refuse_mapped_snapshots, while_unused};
-use super::handler::{Admin, Answer, Routes, detached};
+use super::handler::{Admin, Answer, Routes, detached, find_volume};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
 use crate::commit::{self, commit};
@@ -230,11 +230,12 @@ pub enum Deleted {
 /// It is not there; it has clients or snapshots, and nobody said that they do not matter; for good: others need it.
 pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<Deleted, ClusterError> {
     let view = cluster.view();
-    let Some(volume) = view.volume_named(name) else {
-        let trashed = view.trashed_named(name).filter(|_| how.now);
+    let Ok(volume) = find_volume(&view, name) else {
+        let trashed = view.trashed_named(name).filter(|it| how.now && commit::may_mean(it));
         let trashed = trashed.ok_or_else(|| ClusterError::NoVolume(name.to_owned()))?;
         return delete_trashed(cluster, &view, trashed).await;
     };
+    commit::bind_name(volume);
     let deletion = trash_or_retire(cluster, &view, volume, how);
     if how.force {
         return deletion.await;
@@ -316,7 +317,11 @@ pub async fn restore(
     new_name: Option<String>,
 ) -> Result<(String, Option<String>), ClusterError> {
     let view = cluster.view();
-    let volume = view.trashed_named(name).ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?.id;
+    let volume = view
+        .trashed_named(name)
+        .filter(|it| commit::may_mean(it))
+        .ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?
+        .id;
     let new_name: Name = new_name.unwrap_or_else(|| name.to_owned()).parse()?;
     let taken = || ClusterError::RestoreExists { name: name.to_owned(), taken: new_name.to_string() };
     if view.volume_named(new_name.as_str()).is_some() {

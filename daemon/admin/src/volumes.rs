@@ -22,6 +22,7 @@ use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
 use xsan_control::status::volume_details;
 use xsan_https::guard;
+use xsan_serving::protocol::ChangeSize;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
@@ -222,6 +223,10 @@ async fn change_volume(
     if request.shrink {
         require(&caller, Role::Admin, "shrink a volume")?;
     }
+    detached(admin.clone(), resize_and_rename(admin, caller, name, request)).await
+}
+
+async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: ChangeVolume) -> Answer<Done> {
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?;
     let (id, old) = (volume.id, volume.register().size);
@@ -233,8 +238,8 @@ async fn change_volume(
         if size < old {
             clients::refuse_disconnected(&*admin.cluster, volume).await?;
         }
-        provision::reserve(&*admin.cluster, &caller, &view, volume, size).await?;
-        admin.cluster.resize(name.clone(), size).await
+        let resized = admin.cluster.change_size(name.clone(), ChangeSize { volume: id, size, only_grows: size >= old });
+        provision::with_reserved_size(&*admin.cluster, &caller, id, size, resized).await
     };
     let Some(new) = request.name.as_ref().filter(|new| **new != name) else { return done(resize.await) };
     tenants::check_name(&view, &caller, new, Some(&name))?;

@@ -25,7 +25,7 @@ mod compat {
 }
 /// The admin API.
 pub mod admin {
-    pub use xsan_admin::{metrics, policies, pools, salvage, server, snapshots, status, tiers, trash};
+    pub use xsan_admin::{metrics, policies, pools, salvage, server, snapshots, status, tiers, trash, worker};
     // Paths of earlier releases.
     #[doc(hidden)]
     pub use {

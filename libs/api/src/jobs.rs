@@ -109,3 +109,13 @@ pub struct Started {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<JobInfo>,
 }
+
+/// The response to the start of a device's removal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct StartedRemoval {
+    /// Whether the device is already removed. Until then, the disk must stay connected.
+    pub removed: bool,
+    /// The job that removes it. Below feature version 24 there is none, and the request must be repeated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobInfo>,
+}

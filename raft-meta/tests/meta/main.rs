@@ -1,5 +1,6 @@
 //! Promises of the metadata: registers, state machine, durability, stored formats, who is up.
 
+mod batches;
 mod classes;
 mod creation;
 mod detector;

@@ -55,6 +55,8 @@ const BANNED_CALLS_IN: &[&str] = &[
     "daemon/access/src/sockets.rs",
     "libs/objects/src/os/",
     "backup/client/src/os",
+    "daemon/admin/src/os.rs",
+    "daemon/keys/src/os.rs",
     "daemon/telemetry/src/os.rs",
     "data/serving/src/volumes/findings.rs",
     "tests/sim/src/main.rs",

@@ -70,8 +70,8 @@ fn the_console_follows_a_failure_and_is_never_green_when_stale() {
     browser.open("/hosts/n1");
     act(browser, "begin-maintenance", &[("time", "1h")], "xsan node maintenance n1 --for 1h");
     act(browser, "end-maintenance", &[], "xsan node maintenance n1 --end");
-    submit(browser, "drain", &[], "xsan node drain n1 --no-wait");
-    assert!(!browser.text("#notice[role=alert]").is_empty(), "two nodes cannot hold a pool of 2+1");
+    browser.press("a[href^='/actions/drain']");
+    assert_eq!(browser.text("h1"), "Not possible", "two nodes cannot hold a pool of 2+1");
     browser.open("/hosts");
     browser.evaluate("['n2', 'n3'].forEach(node => document.querySelector(`[value=${node}]`).click())");
     browser.wait_for("#what-if", "Without n2, n3, the cluster is not fully available");
@@ -79,7 +79,7 @@ fn the_console_follows_a_failure_and_is_never_green_when_stale() {
     // A loaded machine may miss the limit once, but a console that is too slow misses it every time.
     browser.open("/");
     let is_quick = (0..3).any(|_| {
-        browser.wait_for("#summary", "The data survives 1 more node failure");
+        browser.wait_for("#summary", "The data survives 1 node failure");
         browser.wait_for("#health", "Healthy");
         hosts.kill(3);
         let killed = Instant::now();
@@ -190,8 +190,8 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     let viewer = cluster.ok(&["api-token", "create", "guest", "--role", "viewer"]);
     browser.fill("token", viewer["token"].as_str().expect("a token"));
     browser.press("button");
-    browser.wait_for("h1", "Overview");
-    for page in pages {
+    browser.wait_for("h1", "Volumes");
+    for page in pages.into_iter().chain(["/backups", "/jobs", "/settings"]) {
         browser.open(page);
         assert_eq!(browser.text(".role"), "viewer");
         assert_eq!(browser.evaluate("document.querySelectorAll('[href^=\"/actions\"], #notice').length"), 0, "{page}");
@@ -200,5 +200,61 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     assert_eq!(volumes(), 2);
     cluster.ok(&["api-token", "revoke", "guest"]);
     browser.wait_for("main", "Your session has ended");
+    assert_eq!(browser.errors, [""; 0]);
+}
+
+#[test]
+fn an_admin_secures_backs_up_and_restores_a_volume_and_replaces_another_hosts_disk() {
+    let hosts = Hosts::started(3);
+    let Some(mut browser) = Browser::start(hosts.dir(1).parent().expect("the cluster's directory")) else { return };
+    let browser = &mut browser;
+    let [key, nas, disk] =
+        ["keys/cluster", "nas", "disk"].map(|name| hosts.dir(1).with_file_name(name).display().to_string());
+    hosts.ok(1, &["key", "generate", &key]);
+    (1..=3)
+        .for_each(|node| crate::encryption::add_setting(&hosts.dir(node), &format!("key_file = {key:?} # a comment")));
+    std::fs::create_dir(&nas).expect("created");
+    let capacity = hosts.status(1)["nodes"][1]["capacity"].as_u64().expect("a size");
+    std::fs::File::create(&disk).and_then(|file| file.set_len(capacity)).expect("created");
+    log_in(browser, || hosts.log());
+
+    browser.open("/access");
+    act(browser, "set-default-access", &[], "xsan grant default deny");
+    act(browser, "create-tenant", &[("name", "acme"), ("quota", "1T")], "xsan tenant create acme --quota 1T");
+    browser.assert_accessible();
+    browser.press("a[href^='/actions/create-client']");
+    browser.fill("name", "hv1");
+    browser.press("#submit");
+    browser.wait_for("main", "client-key.pem");
+    browser.open("/backups");
+    act(
+        browser,
+        "add-repository",
+        &[("name", "nas"), ("place", &nas), ("key-file", &key)],
+        &format!("--key-file {key}"),
+    );
+
+    hosts.ok(1, &["volume", "create", "db", "--size", "16MiB", "--encrypt", "--description", HOSTILE]);
+    browser.open("/volumes");
+    browser.wait_for("#list", "db");
+    browser.evaluate("document.querySelector('[value=db]').click()");
+    browser.press("[formaction='/actions/add-grant']");
+    browser.press("#submit");
+    browser.wait_for("#access", "Client hv1");
+    browser.wait_for("#details", HOSTILE);
+    act(browser, "back-up", &[], "xsan job backup db --to nas");
+    browser.wait_for("#timeline", "sent to nas");
+    act(browser, "restore-backup", &[("name", "again")], "again --from nas");
+    browser.wait_for("#requested tbody tr", "Succeeded");
+    browser.assert_accessible();
+    assert_eq!(hosts.ok(1, &["volume", "stat", "again"])["encryption"]["state"], "encrypted");
+
+    browser.open("/hosts/n2");
+    act(browser, "replace-disk", &[("path", &disk)], &format!("{disk} --node n2"));
+    eventually(180, "only the new disk is left", || match &hosts.status(1)["nodes"][1]["devices"] {
+        devices if devices[0]["path"] == disk && devices[1].is_null() => Ok(()),
+        devices => Err(devices.to_string()),
+    });
+    assert!(std::fs::read_to_string(hosts.dir(2).join("xsan.toml")).expect("read").contains("# a comment"));
     assert_eq!(browser.errors, [""; 0]);
 }

@@ -15,6 +15,7 @@ mod access;
 mod addresses;
 mod attachments;
 mod audit;
+mod automation;
 mod backup_schedules;
 mod backups;
 mod bench;

@@ -9,7 +9,6 @@ pub mod certificate;
 mod classes;
 pub mod client;
 pub mod compliance;
-mod default_grants;
 pub mod device;
 pub mod explain;
 pub mod grant;

@@ -2,8 +2,11 @@
 #![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
 
 mod changes;
+mod objects;
 mod operations;
+mod repeats;
 mod requests;
+mod tenants;
 
 use super::*;
 use crate::cluster::{Cluster, Done};
@@ -20,7 +23,7 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime, Registry};
 use xsan_types::ClusterId;
 
-/// The lowest role of each route, written independently of the declarations.
+/// The lowest role of each route and whether tenants may use it, written independently of the declarations.
 const EXPECTED: &str = include_str!("roles.txt");
 const ROLES: [Role; 3] = [Role::Viewer, Role::Operator, Role::Admin];
 
@@ -34,6 +37,8 @@ struct Host {
     quorum: Mutex<Option<Arc<MetaState>>>,
     /// How many more commands it can commit.
     proposals: Mutex<usize>,
+    /// The next command is committed, but then the host loses its quorum before it learns that.
+    fails_after_commit: Mutex<bool>,
 }
 
 impl Cluster for Host {
@@ -63,7 +68,9 @@ impl Cluster for Host {
         Box::pin(async { Vec::new() })
     }
     fn catch_up(&self) -> BoxFuture<'_, bool> {
-        let newest = self.quorum.lock().expect("locked").clone();
+        let has_failed =
+            *self.fails_after_commit.lock().expect("locked") && *self.proposals.lock().expect("locked") == 0;
+        let newest = self.quorum.lock().expect("locked").clone().filter(|_| !has_failed);
         let is_current = newest.map(|newest| *self.replica.lock().expect("locked") = newest).is_some();
         Box::pin(async move { is_current })
     }
@@ -73,10 +80,25 @@ impl Cluster for Host {
             *left = left.checked_sub(1).ok_or(MetaError::NoAnswer)?;
             let state = quorum.as_mut().ok_or(MetaError::NoAnswer)?;
             let outcome = Arc::make_mut(state).apply(&command);
+            if *self.fails_after_commit.lock().expect("locked") {
+                *left = 0;
+                return Err(MetaError::NoAnswer);
+            }
             *self.replica.lock().expect("locked") = Arc::clone(state);
             outcome
         };
         Box::pin(std::future::ready(apply().map_err(ClusterError::from)))
+    }
+    fn vacate(&self, _: xsan_types::VolumeId, _: bool) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    fn follow_pools(&self) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+    fn pin(&self, names: Vec<String>) -> Done<'_, Vec<raft_meta::PinId>> {
+        let mut quorum = self.quorum.lock().expect("locked");
+        let state = Arc::make_mut(quorum.as_mut().expect("a quorum"));
+        Box::pin(std::future::ready(Ok(names.iter().map(|name| objects::pin(state, name)).collect())))
     }
     fn check_address(&self, _: String, _: ServiceAddress) -> Done<'_, ()> {
         Box::pin(async { Ok(()) })
@@ -89,7 +111,15 @@ impl Host {
         let state = Arc::new(MetaState::new(ClusterId(1), false));
         let (replica, quorum) = (Mutex::new(Arc::clone(&state)), Mutex::new(Some(state)));
         let (env, registry, events) = (OsRuntime::current(), Registry::new(), Events::default());
-        let host = Arc::new(Self { env, registry, events, replica, quorum, proposals: Mutex::new(0) });
+        let host = Arc::new(Self {
+            env,
+            registry,
+            events,
+            replica,
+            quorum,
+            proposals: Mutex::new(0),
+            fails_after_commit: Mutex::new(false),
+        });
         let client = site(Admin { cluster: host.clone(), nbd: Arc::default() }).client(Origin::default());
         (host, client)
     }
@@ -126,7 +156,7 @@ async fn outcome(client: &Client, route: &str, body: &Value) -> String {
 
 fn expected() -> impl Iterator<Item = (Role, &'static str)> {
     let rows = EXPECTED.lines().filter(|line| !line.is_empty()).map(|line| line.split_once(' ').expect("a row"));
-    rows.map(|(role, route)| (role.parse().expect("a role"), route))
+    rows.map(|(role, route)| (role.parse().expect("a role"), route.trim_end_matches(" tenants")))
 }
 
 #[tokio::test]
@@ -166,6 +196,7 @@ async fn some_requests_to_operator_routes_need_an_admin() {
         ("POST /v1/volumes/a/snapshots/s/lock", json!({ "seconds": 91 * 86_400 })),
         ("POST /v1/snapshots", json!({ "volumes": [], "name": "backup-schedule-0000002a-7" })),
         ("POST /v1/snapshots", json!({ "volumes": [], "name": "backup-1f2e3d4c-2026-01-31T23.59.00Z" })),
+        ("POST /v1/nodes/a/maintenance", json!({ "seconds": 8 * 86_400 })),
         ("POST /v1/nodes/a/drain", json!({ "cancel": true })),
         ("PATCH /v1/options/pool/a", json!({})),
         ("PATCH /v1/options/policy/a", json!({})),
@@ -241,6 +272,9 @@ fn the_openapi_document_has_every_route_and_type() {
     }
     for reference in document.to_string().split(r##""$ref":"#"##).skip(1).filter_map(|rest| rest.split('"').next()) {
         assert!(document.pointer(reference).is_some(), "{reference}");
+    }
+    for rust in ["`None`", "[`", "::", "\"uint", "\"schema\":true"] {
+        assert!(!document.to_string().contains(rust), "{rust}");
     }
     let body = &document["paths"]["/v1/volumes"]["post"]["requestBody"]["content"]["application/json"];
     assert_eq!(body["schema"]["$ref"], "#/components/schemas/CreateVolume");

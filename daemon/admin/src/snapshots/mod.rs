@@ -139,9 +139,15 @@ async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outc
 /// # Errors
 /// It is not there; it is locked or mapped.
 pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
-    refuse_mapped_snapshots(cluster, find_volume(&cluster.view(), &which.volume)?, Some(&which.snapshot)).await?;
+    let before = cluster.view();
+    refuse_mapped_snapshots(cluster, find_volume(&before, &which.volume)?, Some(&which.snapshot)).await?;
     let view = cluster.view();
     let (volume, name) = which.find(&view)?;
+    // Another snapshot may have taken the name meanwhile.
+    let pin = |view: &MetaState| view.snapshot_named(volume, name.as_str()).map(|(pin, _)| pin);
+    if pin(&before).is_some() && pin(&before) != pin(&view) {
+        return Err(which.unknown());
+    }
     propose_unless_locked(cluster, which, view.delete_snapshot_command(volume, name, cluster.time().confirmed_millis))
         .await
 }

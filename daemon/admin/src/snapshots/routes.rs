@@ -88,11 +88,17 @@ async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> An
         }
         let previous_size = volume.map(|volume| volume.register().size);
         let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
-        if let Some((volume, size)) = volume.zip(size) {
-            provision::reserve(&*admin.cluster, &caller, &view, volume, size).await?;
-        }
-        commit::begin(&*admin.cluster).await?;
-        let (before, kept_volume) = match snapshots::roll_back_or_replace(&*admin.cluster, &view, &which).await? {
+        let rollback = Box::pin(async {
+            commit::begin(&*admin.cluster).await?;
+            snapshots::roll_back_or_replace(&*admin.cluster, &view, &which).await
+        });
+        let kept = match volume.zip(size) {
+            Some((volume, size)) => {
+                provision::with_reserved_size(&*admin.cluster, &caller, volume.id, size, rollback).await
+            }
+            None => rollback.await,
+        };
+        let (before, kept_volume) = match kept? {
             Kept::Snapshot(before) => (before, None),
             Kept::Volume(kept) => (String::new(), Some(kept)),
         };

@@ -3,7 +3,7 @@
 use super::Assignment;
 use crate::give_up::finish_removal;
 use crate::jobs::{Verdict, Work};
-use raft_meta::{Command, HomeCommand, MetaState, NodeState, SnapshotCommand};
+use raft_meta::{Command, MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_api::ApiError;
@@ -29,6 +29,10 @@ fn verdict(view: &MetaState, work: &Work) -> Option<Verdict> {
         }
         Work::Drain { node } => {
             let is_wanted = view.devices_of(node).all(|device| is_leaving(view, device.id));
+            if !is_wanted && view.devices_of(node).any(|device| is_leaving(view, device.id)) {
+                let message = "a disk of the node was added or put back into use; the others are still being evacuated";
+                return Some(Verdict::failed(ApiError::new(ErrorKind::Invalid, message, "drain the node again")));
+            }
             (is_wanted, is_wanted && view.devices_of(node).all(|device| !view.is_in_use(device.id)))
         }
         Work::RemoveDevice { device } => (is_leaving(view, device), !view.devices.contains_key(&device)),
@@ -40,12 +44,12 @@ fn verdict(view: &MetaState, work: &Work) -> Option<Verdict> {
 pub(super) async fn run(task: &Assignment) -> Result<(), ClusterError> {
     let (cluster, work) = (&*task.admin.cluster, &task.job.work);
     let mut changes = cluster.changes();
-    let verdict = loop {
+    let of_scrub = loop {
         changes.borrow_and_update();
         let view = cluster.view();
         match (verdict(&view, work), work) {
-            (Some(verdict), _) => break verdict,
-            (None, Work::Scrub { previous_ends }) => break scrub(task, previous_ends.clone()).await,
+            (Some(_), _) => break None,
+            (None, Work::Scrub { previous_ends }) => break Some(scrub(task, previous_ends.clone()).await),
             (None, &Work::RemoveDevice { device }) if !view.is_in_use(device) => {
                 cluster.propose(Command::RemoveDevice { device }).await?;
             }
@@ -54,7 +58,13 @@ pub(super) async fn run(task: &Assignment) -> Result<(), ClusterError> {
         }
         changes.changed().await.map_err(|_| ClusterError::Closing)?;
     };
-    task.update(|_, job, _| task.end(job, verdict.clone())).await
+    // A new request may have resumed the work meanwhile.
+    let ended = task.update(|view, job, _| {
+        if let Some(verdict) = of_scrub.clone().or_else(|| verdict(view, work)) {
+            task.end(job, verdict);
+        }
+    });
+    ended.await
 }
 
 async fn scrub(task: &Assignment, mut pending: BTreeMap<NodeId, Option<u64>>) -> Verdict {
@@ -83,25 +93,12 @@ async fn scrub(task: &Assignment, mut pending: BTreeMap<NodeId, Option<u64>>) ->
     }
 }
 
-/// The commands that cancel the work.
-fn reversal(view: &MetaState, work: &Work) -> Vec<Command> {
-    let devices = match *work {
-        Work::Flatten { volume } => return vec![Command::Snapshot(SnapshotCommand::StopFlattening { volume })],
-        Work::Move { volume, from, .. } => return vec![HomeCommand::Change { volume, pool: from }.into()],
-        Work::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
-        Work::RemoveDevice { device } => vec![device],
-        Work::Backup { .. } | Work::Restore { .. } | Work::Scrub { .. } => Vec::new(),
-    };
-    let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
-    usable.map(|device| Command::SetDeviceState { device, state: DeviceState::In }).collect()
-}
-
 /// Ends a job that was canceled. If its work has ended meanwhile, the job says so instead.
 pub(super) async fn reverse(task: &Assignment) -> Result<(), ClusterError> {
     let ended = task.update(|view, job, batch| {
         job.verdict = verdict(view, &job.work);
         if job.verdict.is_none() {
-            let command = raft_meta::Batch::from_iter(reversal(view, &job.work)).into();
+            let command = job.work.reversal(view);
             match crate::commit::preview(view, &command) {
                 Ok(_) => batch.push(command),
                 // For example, the former pool would overbook the reservations. The job continues then.

@@ -3,7 +3,7 @@
 use super::Assignment;
 use crate::backup_schedules::scheduler;
 use crate::commit::Conditions;
-use crate::jobs::{self, Progress, Verdict, Work};
+use crate::jobs::{self, LastTransfer, Progress, Verdict, Work};
 use crate::repositories::snapshot_prefix;
 use crate::snapshots::{self, Wanted, Which};
 use raft_meta::{IncompleteCommand, MetaState, Volume};
@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::ApiError;
 use xsan_cluster::ClusterError;
+use xsan_cluster::maps::node_name;
 use xsan_scheduler::{NamedRepository, OnProgress};
 use xsan_types::{ErrorKind, VolumeId};
 
@@ -21,9 +22,10 @@ const ATTEMPTS_MAX: u32 = 8;
 /// Each report is a change of the metadata.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
-/// The volume that a restore is writing.
-fn target(view: &MetaState, token: u64) -> Option<&Volume> {
-    view.incomplete.iter().find(|(_, mark)| mark.token == token).and_then(|(id, _)| view.volume(*id))
+/// The volume that a restore is writing. The token alone does not identify it, because operators can choose tokens.
+fn target<'a>(task: &Assignment, view: &'a MetaState, token: u64) -> Option<&'a Volume> {
+    let is_own = |id| matches!(view.record(Some(id), ""), Ok(Some(LastTransfer(job))) if job == task.id);
+    view.incomplete.iter().find(|(id, mark)| mark.token == token && is_own(**id)).and_then(|(id, _)| view.volume(*id))
 }
 
 fn gone(what: &str) -> ApiError {
@@ -65,9 +67,18 @@ async fn attempt(task: &Assignment) -> Result<(), ClusterError> {
     drop(slot);
     let total_bytes = progress.borrow().1;
     match result {
-        Ok(backup) => succeed(task, backup, total_bytes).await,
+        Ok(backup) => {
+            while succeed(task, backup.clone(), total_bytes).await.is_err() {
+                cluster.env().sleep(super::RETRY_AFTER).await;
+            }
+            Ok(())
+        }
         Err(error) if error.retry && attempts < ATTEMPTS_MAX => {
-            let reason = format!("attempt {attempts} of {ATTEMPTS_MAX} failed: {:.1000}", error.message);
+            let node = cluster
+                .own_node()
+                .map(|node| format!(" on node {}", node_name(&cluster.view(), node)))
+                .unwrap_or_default();
+            let reason = format!("attempt {attempts} of {ATTEMPTS_MAX} failed{node}: {:.1000}", error.message);
             task.update(|_, job, _| job.waits_for = Some(reason.clone())).await?;
             cluster.env().sleep(Duration::from_secs(1 << attempts)).await;
             Ok(())
@@ -84,7 +95,9 @@ async fn succeed(task: &Assignment, backup: Option<String>, total_bytes: u64) ->
     let ended = task.update(|view, job, batch| {
         let mut result = backup.clone();
         if let Work::Restore { token, .. } = job.work {
-            let Some(volume) = target(view, token) else { return task.end(job, Verdict::failed(gone("volume"))) };
+            let Some(volume) = target(task, view, token).filter(|it| !view.is_trashed(it.id)) else {
+                return task.end(job, Verdict::failed(gone("volume")));
+            };
             batch.push(IncompleteCommand::Clear { volume: volume.id, token });
             result = Some(volume.id.0.to_string());
         }
@@ -120,12 +133,13 @@ async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<S
         volume.filter(|it| !view.is_trashed(it.id)).map(|it| it.name.to_string()).ok_or_else(|| gone("volume"))
     };
     match &task.job.work {
-        Work::Restore { backup, token, .. } => {
-            repository.restore(backup, (name_of(target(&view, *token))?, *token), on_progress).await.map(|()| None)
-        }
-        Work::Backup { volume, snapshot, is_own, .. } => {
+        Work::Restore { backup, token, .. } => repository
+            .restore(backup, (name_of(target(task, &view, *token))?, *token), on_progress)
+            .await
+            .map(|()| None),
+        Work::Backup { volume, snapshot, root, .. } => {
             let names = [name_of(view.volume(*volume))?];
-            if *is_own && view.snapshot_named(*volume, snapshot).is_none() {
+            if root.is_none() && view.snapshot_named(*volume, snapshot).is_none() {
                 let tenant =
                     task.job.tenant.as_ref().map(|name| xsan_access::tenants::find(&view, name)).transpose()?;
                 let created =
@@ -134,11 +148,16 @@ async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<S
             }
             let view = cluster.view();
             let mut infos = view.volume(*volume).map(|it| snapshots::list::infos(&view, it, None)).unwrap_or_default();
-            let position = infos.iter().position(|info| info.name == *snapshot).ok_or_else(|| gone("snapshot"))?;
+            let position = infos
+                .iter()
+                .position(|info| {
+                    info.name == *snapshot && root.is_none_or(|root| info.id == format!("{volume}@{root}"))
+                })
+                .ok_or_else(|| gone("snapshot"))?;
             let backup = repository.back_up(infos.remove(position), on_progress).await?;
             // This snapshot replaces the older ones as the base of the next backup, which deletes those that remain.
             for older in &infos[..position] {
-                if *is_own
+                if root.is_none()
                     && older.name.starts_with(&snapshot_prefix(&named))
                     && xsan_api::is_backup_snapshot(&older.name)
                 {
@@ -166,11 +185,16 @@ async fn delete_snapshot(task: &Assignment, volume: VolumeId, snapshot: &str) ->
 pub(super) async fn clean_up(task: &Assignment) -> Result<(), ClusterError> {
     let cluster = &*task.admin.cluster;
     match &task.job.work {
-        Work::Backup { volume, snapshot, is_own: true, .. } => delete_snapshot(task, *volume, snapshot).await?,
-        &Work::Restore { token, .. } => {
+        Work::Backup { volume, snapshot, root: None, .. } => delete_snapshot(task, *volume, snapshot).await?,
+        // A volume that the user has deleted stays in the trash.
+        &Work::Restore { token, .. }
+            if target(task, &cluster.view(), token).is_some_and(|it| !cluster.view().is_trashed(it.id)) =>
+        {
             // The mark is checked by the same command: an operator may have accepted the partial volume meanwhile.
             let discarded = task.update(|view, _, batch| {
-                let Some(volume) = target(view, token).map(|volume| volume.id) else { return };
+                let Some(volume) = target(task, view, token).map(|it| it.id).filter(|id| !view.is_trashed(*id)) else {
+                    return;
+                };
                 let mark = raft_meta::Incomplete { token, operation: "restore".to_owned() };
                 let now_millis = cluster.time().millis;
                 batch.push(IncompleteCommand::Mark { volume, mark, replaces: Some(token) });
@@ -179,7 +203,7 @@ pub(super) async fn clean_up(task: &Assignment) -> Result<(), ClusterError> {
             });
             discarded.await?;
             let view = cluster.view();
-            if let Some(volume) = target(&view, token).filter(|volume| view.is_trashed(volume.id)) {
+            if let Some(volume) = target(task, &view, token).filter(|volume| view.is_trashed(volume.id)) {
                 cluster.close_trashed(volume.id).await;
                 // If this fails, the leader deletes what was given up.
                 let _ = cluster.retire(volume.id).await;

@@ -128,7 +128,7 @@ async fn restore(cx: &Context) -> Planned<'_> {
             p { "The content of " (words::date(backup.made_at_millis)) " becomes a new volume of " (words::bytes(Some(backup.size))) ". No existing volume is changed." }
             @if backup.damaged { (callout(Tone::Bad, html! { p { "A verification has found this backup damaged, so the restore will probably fail." } })) }
             (Input::required("name", "Name of the new volume", NAME_HINT).render(input))
-            (select_name("pool", "Pool", input.text("pool"), "Default", &cx.pool_names()))
+            (select_name("pool", "Pool", input.text("pool"), "(The default pool)", &cx.pool_names()))
             (select_name("policy", "Policy", input.text("policy"), "The pool's policy", &cx.policy_names()))
             @if backup.was_encrypted { p.muted { "It is encrypted, as the original was." } } @else { (checkbox(input, "encrypt", "Encrypt it. This cannot be turned off.")) }
         },
@@ -173,7 +173,13 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
     let names: Vec<String> = repositories.iter().map(|it| it.name.clone()).collect();
     let (control, chosen) = match old {
         Some(old) => (
-            select_name("repository", "Repository", input.text("repository"), &old.place, &names),
+            select_name(
+                "repository",
+                "Repository",
+                input.text("repository"),
+                &format!("Unchanged: {}", old.place),
+                &names,
+            ),
             input.text("repository").to_owned(),
         ),
         None => choice(input, "repository", "Repository", &names).ok_or_else(|| no_repository(false))?,
@@ -186,6 +192,10 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
     let volumes = input.or("volumes", &listed).to_owned();
     let every =
         input.or("every", &old.map_or("1d".to_owned(), |old| exact_duration(old.every_seconds.into()))).to_owned();
+    let at_hint = match old.and_then(|old| old.at_seconds) {
+        Some(at) => format!("Leave it empty to keep {}.", words::time_of_day(at)),
+        None => "For example 02:30.".to_owned(),
+    };
     let retention = Retention::new(
         input,
         old.map_or([3, 7, 4], |it| [it.keep, it.daily, it.weekly]),
@@ -197,7 +207,7 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         (control)
         div.columns {
             (Input::required("every", "Interval", "For example 1h, 1d or 1w.").or(&every).render(input))
-            (Input::optional("at", "Time of day", "For example 02:30.").render(input))
+            (Input::optional("at", "Time of day", &at_hint).render(input))
         }
         (retention.form())
         p.muted { "Each run deletes the schedule's older backups beyond these numbers. If all three are 0, it deletes none." }

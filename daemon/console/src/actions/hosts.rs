@@ -13,7 +13,7 @@ use xsan_api::client::ClientError;
 use xsan_api::text::names;
 use xsan_api::{
     AddDevice, AddedDevice, ApiError, AtRisk, DeviceInfo, Done, DrainNode, Feasibility, HostDisk, Maintenance,
-    NodeStatus, Outlook, RemoveDevice, Role, Started, route,
+    NodeStatus, Outlook, RemoveDevice, Role, StartedRemoval, route,
 };
 
 pub(crate) const BEGIN_MAINTENANCE: Action = Action {
@@ -153,7 +153,7 @@ async fn disk_fields(cx: &Context, node: &NodeStatus) -> Result<Markup, ClientEr
     });
     let inventory = inventory.await;
     Ok(html! {
-        fieldset #inventory { legend { "Disks of " (node.name) } (inventory) }
+        fieldset #inventory { legend { "The new disk on " (node.name) } (inventory) }
         (Input::optional("path", "Another path", "A blank block device or file on that host. It overrides the selection.").render(&cx.fields))
     })
 }
@@ -230,6 +230,8 @@ impl<'a> Removal<'a> {
         let form = html! {
             @if !node.answers {
                 (callout(Tone::Warning, html! { p { "Node " (node.name) " is offline. Its data must be rebuilt from the other disks, and the removal waits if they have too few shards. Do not wipe or disconnect the disk until it is removed." } }))
+            } @else if loss.is_none() && device.failed {
+                p { "It has failed, so its data is rebuilt from the other disks." }
             } @else if loss.is_none() { p { "Its data moves to other disks first. Keep the disk connected until it is removed." } }
             @if is_pending { (callout(Tone::Busy, html! { p { "Volumes are being checked for data that only this disk holds." } })) }
             @if risk.is_some() && device.failed { p { "If the disk can still be read, copy its data first: " code { "xsan device remove " (device.id) " --copy-first" } } }
@@ -242,13 +244,11 @@ impl<'a> Removal<'a> {
 }
 
 async fn remove(cx: &Context, id: &str, request: RemoveDevice) -> Result<String, ClientError> {
-    let started: Started = cx.client.post(&route!("/v1/devices/{}/removal", id), &request).await?;
+    let started: StartedRemoval = cx.client.post(&route!("/v1/devices/{}/removal", id), &request).await?;
     let state = match started.job {
         Some(_) => "is being evacuated, and is removed afterwards",
         // During an upgrade there are no jobs.
-        None if cx.client.get::<Done>(&route!("/v1/devices/{}", id)).await.is_ok() => {
-            "is being evacuated; when it is, select Remove to finish"
-        }
+        None if !started.removed => "is being evacuated; when it is, select Remove to finish",
         None => "removed",
     };
     Ok(format!("device {} {state}", words::device(id)))
@@ -259,7 +259,7 @@ async fn remove_disk(cx: &Context) -> Planned<'_> {
     if loss.is_none() && device.state == "in" {
         check(cx, &route!("/v1/devices/{}/removal", device.id)).await?;
     }
-    let command = Command::new("device remove").argument(&device.id).flag("no-wait", true);
+    let command = Command::new("device remove").argument(&device.id);
     Ok(Plan {
         title: format!("Remove disk {} from {}", words::device(&device.id), node.name),
         form,
@@ -277,9 +277,9 @@ async fn replace_disk(cx: &Context) -> Planned<'_> {
         Command::new("device replace").argument(&device.id).input(chosen_disk(cx), "PATH").option("node", &node.name);
     Ok(Plan {
         title: format!("Replace disk {} of {}", words::device(&device.id), node.name),
-        form: html! { (disks) (form) },
+        form: html! { p { "The old disk is " code { (device.path.as_deref().unwrap_or(&device.id)) } "." } (form) (disks) },
         loss,
-        command: command.flag("no-wait", true).flag("accept-data-loss", request.accept_data_loss),
+        command: command.flag("accept-data-loss", request.accept_data_loss),
         back: page_of(&node.name),
         run: Box::pin(async move {
             // Consent to the loss of a failed disk's data can be given only with its removal.

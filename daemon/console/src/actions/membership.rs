@@ -24,7 +24,7 @@ async fn add(cx: &Context) -> Planned<'_> {
     Ok(Plan {
         title: "Add a host".to_owned(),
         form: html! {
-            p { "Install XSAN on the new host first. The next page shows the one command to run there." }
+            p { "Install XSAN on the new host first. The next page shows the command to run there." }
             (Input::required("disk", "Its first disk", "A blank disk of the new host, for example /dev/sdb. You can add others here later.").render(input))
             (Input::optional("rack", "Rack", "For pools that keep their shards in different racks.").render(input))
             @if cx.status.nodes.iter().all(|node| !node.witness) { (checkbox(input, "witness", "It is the witness of two hosts: it votes, but serves no volumes")) }
@@ -39,7 +39,14 @@ async fn add(cx: &Context) -> Planned<'_> {
                 .option("peer", peer)
                 .option("device", input.text("disk"));
             let join = join.option("rack", input.text("rack")).flag("witness", input.is_set("witness"));
-            let body = html! { p { "Run this as root on the new host within one hour. Keep it secret: it admits any one machine." } (command(&join.text())) };
+            let body = html! {
+                p { "Run this as root on the new host within one hour. Keep it secret: it admits any one machine." }
+                (command(&join.text()))
+                @if !input.is_set("witness") {
+                    p { "If the cluster has a key, copy it there and set " code { "key_file" } " in its " code { "xsan.toml" } ". Until then, no encrypted volume can be created or restored." }
+                    p { "It also needs the mounts, key files and S3 credentials of backups and cold tiers." }
+                }
+            };
             Ok(Outcome::Secret { title: "Join the new host".to_owned(), body })
         }),
     })

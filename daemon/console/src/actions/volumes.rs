@@ -65,7 +65,7 @@ async fn create(cx: &Context) -> Planned<'_> {
         form: html! {
             (Input::required("name", "Name", NAME_HINT).render(input))
             (Input::required("size", "Size", "For example 100GiB. Only written data takes space.").render(input))
-            (select_name("pool", "Pool", input.text("pool"), "Default", &cx.pool_names()))
+            (select_name("pool", "Pool", input.text("pool"), "(The default pool)", &cx.pool_names()))
             (select_name("policy", "Policy", input.text("policy"), "The pool's policy", &policies))
             (checkbox(input, "encrypt", "Encrypt it even if its pool and policy do not. This cannot be turned off."))
         },

@@ -71,6 +71,7 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
             } }
             td {
                 "every " (exact_duration(one.every_seconds.into()))
+                @if let Some(at) = one.at_seconds { ", from " (words::time_of_day(at)) " " (one.time_zone.as_deref().unwrap_or("UTC")) }
                 @if let Some(next) = one.next_millis { p.muted.small { "next " (words::relative(next, cx.now_millis)) } }
             }
             td {

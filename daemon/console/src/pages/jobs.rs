@@ -71,7 +71,7 @@ fn list(cx: &Context, jobs: &[&JobInfo]) -> Markup {
                 JobKind::Drain => (job.subject),
                 _ => { @if cx.status.volume(&job.subject).is_ok() { a href=(route!("/volumes/{}", job.subject)) { (job.subject) } } @else { (job.subject) } },
             } }
-            td { (badge((tone, words::capitalized(job.state.in_text())))) }
+            td { @if job.waits_for.is_some() { (badge((Tone::Warning, "Waiting"))) } @else { (badge((tone, words::capitalized(job.state.in_text())))) } }
             td.meter.small {
                 @if let Some(end) = job.ended_millis { p.muted { "Ended " (words::relative(end, cx.now_millis)) } }
                 @else if let Some((done, total)) = job.done_bytes.zip(job.total_bytes) {

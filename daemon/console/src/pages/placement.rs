@@ -76,7 +76,10 @@ pub(super) async fn connection(cx: &Context, volume: &VolumeInfo, access: Option
             h3 { "libvirt XML, for a guest on the host of this console" }
             @match &libvirt {
                 Ok(disk) => (command(disk.xml.trim_end())),
-                Err(error) => p.muted { (words::sentence(&error.to_string())) },
+                Err(error) => p.muted {
+                    (words::sentence(&error.to_string()))
+                    @if let xsan_api::client::ClientError::Refused(error) = error { @if let Some(next) = &error.next_step { " " (words::sentence(next)) } }
+                },
             }
             @if is_open || has(|it| *it == Grantee::Local) { p { "NBD URI on that host: " code { (volume.uri) } } }
         }

@@ -72,7 +72,11 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
     let id = [("id", problem.subject.as_str())];
     Some(match problem.code.as_str() {
         "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING" => {
-            hosts::REPLACE_DISK.in_row(cx, "Replace disk", &first("device", ObjectKind::Device)?)
+            let device = first("device", ObjectKind::Device)?;
+            match problem.advice.contains("`xsan job wait") {
+                true => html! { a.button.small href="/jobs" { "Show the job" } },
+                false => hosts::REPLACE_DISK.in_row(cx, "Replace disk", &device),
+            }
         }
         "NEARFULL"
         | "POOL_FULL"

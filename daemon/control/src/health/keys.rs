@@ -34,7 +34,7 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
     }
     let effect = match is_everywhere {
         true => "like every online node, so encrypted volumes cannot be opened",
-        false => "and cannot serve encrypted volumes",
+        false => "and cannot serve encrypted volumes; no host can create or restore one meanwhile",
     };
     let of_node = |node: &raft_meta::Node| {
         let (name, why) = (node.name.as_str(), view.missing_key(Some(node.id))?);

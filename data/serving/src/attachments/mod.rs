@@ -270,7 +270,8 @@ impl Attachments {
         if let Some((device, process)) = device.and_then(|device| Some((device, process_of(peer)?))) {
             return Some((Identity::Process(process.to_string()), device.to_owned()));
         }
-        peer.strip_prefix("unix:")?;
+        // Jobs connect to their own daemon's socket.
+        peer.strip_prefix("unix:").filter(|_| pid_of(peer) != i32::try_from(std::process::id()).ok())?;
         Some(match process_of(peer).zip(pid_of(peer)) {
             Some((process, pid)) => {
                 let (env, key) = (&self.member.env, process.to_string());

@@ -5,6 +5,7 @@
 //! Only at the end more is lost than the pool survives. With `beyond` that happens from the start.
 
 mod admin;
+mod automation;
 mod backups;
 mod beyond;
 mod classes;
@@ -59,6 +60,8 @@ const DEVICES_EVERY: u64 = 16;
 const CLASSES_EVERY: u64 = 16;
 /// With one seed in so many, the cluster is two hosts and a witness.
 const WITNESS_EVERY: u64 = 16;
+/// One seed in so many has a program that repeats its requests.
+const AUTOMATION_EVERY: u64 = 16;
 /// With one seed in so many, volumes keep changing their worker.
 const MOVES_EVERY: u64 = 3;
 
@@ -145,6 +148,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
             };
             clocks::during(&fleet, Dice::new(dice.word()), with_backups).await;
         }
+        Canary::Off if seed % AUTOMATION_EVERY == AUTOMATION_EVERY - 6 => automation::run(story, options.faults).await,
         _ if has_witness => story.tell_with_witness(options.faults).await,
         _ => {
             story.tell(options.faults).await;

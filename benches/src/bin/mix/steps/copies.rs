@@ -5,6 +5,7 @@ use crate::client::{Backup, Client};
 use crate::image::Image;
 use crate::word;
 use crate::world::POOLS;
+use xsan_benches::cluster::items;
 use xsan_benches::process::Result;
 
 /// The place of one of the client's two repositories, with its options.
@@ -72,6 +73,28 @@ fn restore_from(client: &mut Client<'_>, backup: &str, image: Image) -> Result<(
         .xsan(format!("backup restore {backup} {name} --pool {pool} --allow-plain --from {from}"))
         .filling(&name)
         .run()?;
+    client.adopt(name, image, 0)
+}
+
+/// The cluster backs up and restores by itself, so its jobs must survive the failures of their hosts.
+pub fn with_jobs(client: &mut Client<'_>) -> Result<()> {
+    let (repository, place) = (client.name.to_string(), repository(client, true)?);
+    if items(&client.world.ask("backup repository list")?).iter().all(|known| known["name"] != repository) {
+        client.xsan(format!("backup repository add {repository} {place}")).done_if("exists").run()?;
+    }
+    let volume = client.pick_volume();
+    let (source, image) = (client.volumes[volume].name.clone(), client.volumes[volume].image.clone());
+    let job = client.xsan(format!("job backup {source} --to {repository}")).run()?.json();
+    let backup = job["result"].as_str().ok_or("the job has no result")?;
+    let (name, pool) = (client.new_name("restored"), pool_for(client, &image));
+    client
+        .xsan(format!("job restore {backup} {name} --from {repository} --pool {pool} --no-wait"))
+        .done_if("exists")
+        .run()?;
+    let jobs = client.world.ask("job history")?;
+    let job = items(&jobs).iter().find(|job| job["subject"] == name).and_then(|job| job["id"].as_str());
+    client.xsan(format!("job wait {}", job.ok_or("the restore has no job")?)).run()?;
+    client.xsan(format!("backup prune {place} {backup} --yes")).run()?;
     client.adopt(name, image, 0)
 }
 

@@ -47,6 +47,7 @@ pub const STEPS: &[Step] = &[
     step("backup", 3, copies::backup),
     step("restore", 1, copies::restore),
     step("restore-newest", 1, copies::restore_newest),
+    step("jobs", 2, copies::with_jobs),
     step("export-import", 1, copies::export_and_import),
     step("read-only-client", 2, access::read_only_client),
 ];

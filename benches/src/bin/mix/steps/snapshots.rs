@@ -123,8 +123,17 @@ pub fn clone(client: &mut Client<'_>) -> Result<()> {
     if depth > DEPTH_MAX {
         return Ok(());
     }
-    client.xsan(format!("volume clone {export} {name}")).done_if("exists").run()?;
-    client.adopt(name, snapshot.image, depth)
+    let (mut image, mut words) = (snapshot.image, format!("volume clone {export} {name}"));
+    if client.random.one_in(2) {
+        image.bytes.resize(image.bytes.len() + (64 << 10), 0);
+        words += &format!(
+            " --size {} --pool {} --label of={export}",
+            image.bytes.len(),
+            client.random.pick(&crate::world::POOLS)
+        );
+    }
+    client.xsan(words).done_if("exists").run()?;
+    client.adopt(name, image, depth)
 }
 
 /// Flattens a new clone while its guest writes.

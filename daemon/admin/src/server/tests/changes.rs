@@ -11,7 +11,7 @@ fn name(text: &str) -> Name {
 }
 
 /// A host with a pool, which loses its quorum after this many further commands.
-async fn host_with_pool(proposals: usize) -> (Arc<Host>, Client) {
+pub(super) async fn host_with_pool(proposals: usize) -> (Arc<Host>, Client) {
     let (host, anonymous) = Host::start();
     let client = anonymous.with_token(&host.token("a", Role::Admin, host.env.wall_millis()).await);
     let (node, scheme, ack) = (NodeId(1), Scheme::replica(1).expect("a scheme"), AckPolicy::Replicated);

@@ -1,5 +1,7 @@
 //! `xsan grant …`: who may open a volume.
 
+mod defaults;
+
 use crate::arguments::name;
 use crate::consent::confirm;
 use crate::{Failure, Output, output};
@@ -61,7 +63,7 @@ pub enum GrantCommand {
     },
     /// Manage the grants that the new volumes of a pool or a policy get.
     #[command(subcommand)]
-    Defaults(super::default_grants::DefaultsCommand),
+    Defaults(defaults::DefaultsCommand),
     /// Show or set the access to volumes that have never had a grant.
     Default {
         /// The new default.
@@ -138,7 +140,7 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
                 output::remark(&format!("a host creates the socket only once it has that user; here: {error}"));
             }
         }
-        GrantCommand::Defaults(command) => super::default_grants::run(client, command, output).await?,
+        GrantCommand::Defaults(command) => defaults::run(client, command, output).await?,
         GrantCommand::Remove { volume, who } => {
             let grantee = Grantee::from(who);
             let access: VolumeAccess = client.delete(&path(&volume), &grantee).await?;

@@ -1,6 +1,6 @@
 //! `xsan grant defaults`: the grants that new volumes get.
 
-use super::grant::{Who, mode};
+use super::{Who, mode};
 use crate::arguments::name;
 use crate::{Failure, Output, output};
 use clap::{Args, Subcommand};

@@ -1,0 +1,53 @@
+//! A request with an idempotency key has one effect.
+
+use super::objects::{call, cluster, code, ok, volume};
+use super::*;
+
+#[tokio::test]
+async fn a_request_whose_host_fails_after_the_commit_is_not_executed_again() {
+    let (host, admin) = cluster().await;
+    let requests = [
+        ("POST /v1/pools", json!({ "name": "q", "scheme": "replica(1)" }), "name"),
+        ("POST /v1/policies", json!({ "name": "gold", "max_iops": 1000 }), "name"),
+        ("POST /v1/volumes", json!({ "name": "a", "size": 1, "shared": true, "labels": { "a": "b" } }), "id"),
+        ("POST /v1/snapshots", json!({ "volumes": ["a"] }), "snapshots"),
+        ("POST /v1/snapshots", json!({ "volumes": ["a"], "name": "s" }), "snapshots"),
+        ("POST /v1/volumes/a/snapshots/s/clone", json!({ "name": "b", "pool": "q", "policy": "gold" }), "id"),
+        ("POST /v1/volumes/b/flatten", json!({}), "job"),
+        ("POST /v1/volumes/a/pool", json!({ "pool": "q" }), "job"),
+        ("DELETE /v1/volumes/a/snapshots/s", json!({}), ""),
+        ("POST /v1/volumes/b/grants", json!({ "grantee": { "kind": "local" } }), "grants"),
+        ("DELETE /v1/volumes/b/grants", json!({ "kind": "local" }), "grants"),
+        ("PATCH /v1/volumes/b", json!({ "name": "c" }), ""),
+        ("DELETE /v1/volumes/c", json!({}), "kept_seconds"),
+        ("POST /v1/trash/c/restore", json!({}), "name"),
+    ];
+    for (key, (route, body, field)) in requests.into_iter().enumerate() {
+        let (client, before) = (admin.with_idempotency_key(&key.to_string()), host.view());
+        *host.fails_after_commit.lock().expect("locked") = true;
+        assert!(call(&client, route, body.clone()).await.expect_err("no quorum").retry, "{route}");
+        (*host.fails_after_commit.lock().expect("locked"), *host.proposals.lock().expect("locked")) = (false, 100);
+        host.catch_up().await;
+        let (after, response) = (host.view(), ok(&client, route, body).await);
+        assert!(before != after && host.view() == after, "{route}");
+        assert!(field.is_empty() || !response[field].is_null(), "{route}: {response}");
+    }
+}
+
+#[tokio::test]
+async fn a_key_belongs_to_one_request_of_one_token_and_stores_no_secret() {
+    let (host, admin) = cluster().await;
+    let keyed = admin.with_idempotency_key("k");
+    assert_eq!(code(&keyed, "POST /v1/volumes", volume("-")).await, "invalid");
+    ok(&keyed, "POST /v1/volumes", volume("a")).await;
+    assert_eq!(code(&keyed, "POST /v1/volumes", volume("b")).await, "key_reused");
+    let other = keyed.with_token(&host.token("other", Role::Admin, host.env.wall_millis()).await);
+    let request = json!({ "name": "t", "role": "viewer", "seconds": 60 });
+    ok(&other, "POST /v1/api-tokens", request.clone()).await;
+    assert_eq!(code(&other, "POST /v1/api-tokens", request).await, "response_withheld");
+
+    let expired = |hours: u64| crate::idempotency::expired(&host.view(), host.env.wall_millis() + hours * 3_600_000);
+    assert!(expired(23).is_empty());
+    host.propose(expired(25).into()).await.expect("deleted");
+    ok(&keyed, "POST /v1/volumes", volume("b")).await;
+}
