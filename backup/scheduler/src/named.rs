@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use xsan_api::{ApiError, BackupInfo};
 use xsan_cluster::ClusterError;
-use xsan_types::ErrorKind::{NotFound, Unavailable};
+use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 
 /// The record of a repository, under its name (docs/format/automation.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,8 +68,8 @@ impl Scheduler {
         match self.member.env.timeout(LIST_TIMEOUT, self.runner()?.open(&destination, false)).await {
             None => Err(named.unusable("does not respond")),
             Some(Ok(repository)) if repository.id() != named.identity => Err(named.unusable("has another repository")),
-            // The runner's advice is for a schedule.
-            Some(Err(error)) if error.error_kind() == NotFound => {
+            // It was valid when it was added, so a mount or a file is missing. The runner's advice is for a new one.
+            Some(Err(error)) if matches!(error.error_kind(), NotFound | Invalid) => {
                 Err(ApiError::new(Unavailable, error.message, "check the mount and the key file on every host"))
             }
             Some(opened) => opened,

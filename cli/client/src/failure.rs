@@ -71,7 +71,9 @@ impl Failure {
 
     /// The error with which the daemon refuses the data loss that `message` describes.
     pub fn would_lose_data(message: &str) -> Self {
-        Self::Error(ApiError::new(ErrorKind::Invalid, message, AVOID_DATA_LOSS))
+        Self::Error(
+            ApiError::new(ErrorKind::Invalid, message, AVOID_DATA_LOSS).with_code(xsan_api::ErrorCode::WouldLoseData),
+        )
     }
 
     /// The error to print; `None` for [`Self::Unhealthy`].

@@ -137,7 +137,10 @@ impl Pool {
         let view = View::resolve(shared.config.id, shared.config.scheme.width(), &map, &shared.config.loads)?;
         let is_change = map.differs(&current);
         // Another process may have met them first.
-        shared.full.devices().extend(map.devices.iter().filter(|(_, device)| device.is_full).map(|(id, _)| *id));
+        let full = map.devices.iter().filter(|(_, device)| device.is_full).map(|(id, _)| *id);
+        let newly_full: Vec<DeviceId> = full.filter(|id| shared.full.devices().insert(*id)).collect();
+        // Another pool has filled a disk of the journal class. Appends use its reserve from now on, so no refusal would move them.
+        let is_change = is_change || newly_full.iter().any(|id| view.link(*id).is_some_and(|link| !link.is_eligible));
         *current = map;
         shared.judge_room(&view);
         *shared.view.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(view);

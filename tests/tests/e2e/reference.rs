@@ -121,6 +121,7 @@ fn daemon_lines() -> Vec<String> {
         "data/serving",
         "data/storage",
         "daemon/host",
+        "daemon/keys",
     ];
     crates.into_iter().flat_map(|name| source_lines(&repository(name).join("src"))).collect()
 }

@@ -149,7 +149,7 @@ async fn a_token_that_has_expired_was_revoked_or_was_made_up_lets_nobody_in() {
     hosts.ok(1, &["cluster", "token", "revoke", &number]);
     assert!(!numbers().contains(&number));
     let again = hosts.run(1, &["cluster", "token", "revoke", &revoked]);
-    assert!(again.code == 8 && again.stderr.contains("revoked"), "{again:?}");
+    assert!(again.code == 4 && again.stderr.contains("revoked"), "{again:?}");
     let expired = hosts.ok(1, &["cluster", "token", "--minutes", "0"])["token"].as_str().expect("a token").to_owned();
     let dir = beside(&hosts, "new");
     let path = dir.to_string_lossy();
