@@ -212,7 +212,7 @@ impl Story {
     /// Whoever reads that a host serves nothing any more may switch it off.
     async fn all_are_said_to_be_served(&self) {
         let Some(daemon) = self.fleet.any() else { return };
-        let are_served = |facts: Facts| facts.view.live_volumes().all(|volume| facts.volume(volume.id).is_some());
+        let are_served = |facts: Facts| self.fleet.seats().iter().all(|seat| facts.volume(seat.volume.id).is_some());
         let waiting = async {
             while !are_served(daemon.host.facts().await) {
                 self.fleet.env.sleep(LOOK_EVERY).await;
