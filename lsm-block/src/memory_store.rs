@@ -128,6 +128,7 @@ impl MemoryStore {
             incarnations: u64::from(config.devices),
             random: Random::new(config.seed),
             leaving: BTreeSet::new(),
+            unresponsive: BTreeSet::new(),
             write_through: BTreeSet::new(),
             group_loss: GroupLoss::Tolerated,
             home: Home { pool: PoolId(1), ..Home::default() },
@@ -218,6 +219,11 @@ impl MemoryStore {
     pub fn set_write_through(&self, device: DeviceId, is_so: bool) {
         let devices = &mut self.state().write_through;
         _ = if is_so { devices.insert(device) } else { devices.remove(&device) };
+    }
+
+    /// Makes a device fail probes. Other requests still succeed.
+    pub fn fail_probes(&self, device: DeviceId) {
+        self.state().unresponsive.insert(device);
     }
 
     /// Whether a device is being emptied: it carries no new members.
@@ -793,6 +799,10 @@ impl SegmentStore for MemoryStore {
 
     fn is_avoided(&self, device: DeviceId) -> bool {
         self.state().leaving.contains(&device)
+    }
+
+    fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(!self.state().unresponsive.contains(&device)))
     }
 
     fn map_epoch(&self) -> Epoch {

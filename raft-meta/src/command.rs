@@ -390,7 +390,9 @@ impl Command {
             | Self::PauseJob { .. } => ABSENCE_SINCE,
             Self::RedirectMove { .. } => REDIRECT_SINCE,
             Self::Snapshot(SnapshotCommand::DeleteUnmapped { .. }) => crate::format::MAPPINGS_SINCE,
-            Self::Snapshot(SnapshotCommand::StopFlattening { .. }) => crate::format::AUTOMATION_SINCE,
+            Self::Snapshot(SnapshotCommand::StopFlattening { .. } | SnapshotCommand::Expect { .. }) => {
+                crate::format::AUTOMATION_SINCE
+            }
             Self::Batch(batch) => batch.version(),
             Self::ChangeRegister {
                 change: RegisterChange::Pin | RegisterChange::Unpin(_) | RegisterChange::RollBack { .. },

@@ -129,6 +129,13 @@ pub enum SnapshotCommand {
         /// The clone.
         volume: VolumeId,
     },
+    /// Changes nothing, but refuses its batch unless the name still means this snapshot (RFC 0085).
+    Expect {
+        /// The snapshot's ID.
+        pin: PinId,
+        /// Its name.
+        name: Name,
+    },
 }
 
 impl MetaState {
@@ -282,6 +289,10 @@ impl MetaState {
                 self.remove_origins(*volume);
                 Ok(Outcome::Done)
             }
+            SnapshotCommand::Expect { pin, name } => match self.snapshot_named(pin.volume, name.as_str()) {
+                Some((found, _)) if found.segment.number == pin.root => Ok(Outcome::Done),
+                _ => Err(MetaError::NoSnapshot),
+            },
             SnapshotCommand::StopFlattening { volume } => {
                 self.flattening.put(*volume, false);
                 Ok(Outcome::Done)

@@ -109,6 +109,20 @@ impl S3Server {
         ]
     }
 
+    /// Restarts all hosts with settings for this server, and returns their file.
+    ///
+    /// # Panics
+    /// The file cannot be written.
+    pub fn configure(&self, proxy: &Proxy, hosts: &mut crate::Hosts) -> PathBuf {
+        let settings = hosts.dir(1).with_file_name("s3.env");
+        let lines = self.variables(proxy).map(|(name, value)| format!("{name}={value}\n"));
+        std::fs::write(&settings, lines.concat()).expect("written");
+        hosts.stop();
+        (1..=hosts.count()).for_each(|node| hosts.restart_with(node, "XSAN_S3_ENV_FILE", &settings));
+        hosts.wait_until_whole(1, 120);
+        settings
+    }
+
     /// Runs `xsan` against a cluster, with this server in its environment.
     #[must_use]
     pub fn run(&self, proxy: &Proxy, cluster: &Cluster, arguments: &[&str]) -> Outcome {

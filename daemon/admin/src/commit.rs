@@ -5,7 +5,9 @@
 use crate::cluster::Cluster;
 use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::receipts::{NewReceipt, StoredResponse};
-use raft_meta::{Batch, Command, MetaError, MetaState, Outcome, Quota, Transaction, Volume};
+use raft_meta::{
+    Batch, Command, MetaError, MetaState, Name, Outcome, PinId, Quota, SnapshotCommand, Transaction, Volume,
+};
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -27,6 +29,8 @@ pub(crate) struct Conditions {
     has_receipt: AtomicBool,
     /// The volume that the path has given by its ID, and the name that it had then.
     subject: OnceLock<(String, VolumeId)>,
+    /// The same for a snapshot.
+    snapshot: OnceLock<(Name, PinId)>,
 }
 
 impl Conditions {
@@ -40,6 +44,14 @@ impl Conditions {
 
     pub fn apply_to<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
         CONDITIONS.scope(self, work)
+    }
+
+    /// The step that keeps `batch` from reaching a later snapshot of the bound name. Records never refer to one by name.
+    fn expectation(&self, view: &MetaState, batch: &Batch) -> Option<Command> {
+        let (name, pin) = self.snapshot.get()?.clone();
+        let may_use_name = batch.steps().any(|step| !matches!(step, Command::Records(_)));
+        (may_use_name && view.version() >= AUTOMATION_SINCE)
+            .then_some(Command::Snapshot(SnapshotCommand::Expect { pin, name }))
     }
 
     /// Whether this execution of the request has stored its receipt.
@@ -56,6 +68,16 @@ pub(crate) fn bind_name(volume: &Volume) {
 /// Whether the request may mean `volume` by its name. See [`bind_name`].
 pub(crate) fn may_mean(volume: &Volume) -> bool {
     Conditions::current().subject.get().is_none_or(|(name, id)| *id == volume.id || name != volume.name.as_str())
+}
+
+/// As [`bind_name`], for a snapshot.
+pub(crate) fn bind_snapshot(name: &Name, pin: PinId) {
+    Conditions::current().snapshot.get_or_init(|| (name.clone(), pin));
+}
+
+/// As [`may_mean`], for a snapshot.
+pub(crate) fn may_mean_snapshot(name: &str, pin: PinId) -> bool {
+    Conditions::current().snapshot.get().is_none_or(|(bound, id)| *id == pin || bound.as_str() != name)
 }
 
 fn json(response: &impl Serialize) -> StoredResponse {
@@ -94,7 +116,8 @@ async fn propose(
     if batch.steps().next().is_none() && !has_receipt {
         return Ok(Outcome::Done);
     }
-    let command = Command::from(batch);
+    let expectation = conditions.expectation(&cluster.view(), &batch);
+    let command = Command::from(expectation.into_iter().chain([batch.into()]).collect::<Batch>());
     // The version is raised first, because a refused command stays in the log without raising it.
     let raise = cluster.view().raise_command(command.version()).filter(|_| command.version() >= AUTOMATION_SINCE);
     if let Some(raise) = raise {

@@ -154,3 +154,11 @@ pub(super) fn find_policy(view: &MetaState, name: &str) -> Result<Name, ClusterE
     let name = name.parse()?;
     if view.policies.named.contains_key(&name) { Ok(name) } else { Err(MetaError::NoPolicy.into()) }
 }
+
+pub(crate) fn find_snapshot(view: &MetaState, volume: &str, snapshot: &str) -> Result<raft_meta::PinId, ClusterError> {
+    let id = find_volume(view, volume)?.id;
+    view.snapshot_named(id, snapshot)
+        .map(|(pin, _)| raft_meta::PinId { volume: id, root: pin.segment.number })
+        .filter(|pin| crate::commit::may_mean_snapshot(snapshot, *pin))
+        .ok_or_else(|| ClusterError::NoSnapshot { volume: volume.to_owned(), snapshot: snapshot.to_owned() })
+}

@@ -1,28 +1,21 @@
 //! What running jobs add to the status of the cluster.
 
-use crate::jobs::{self, Work};
+use crate::jobs::{self, Job, Work};
 use raft_meta::MetaState;
 use xsan_api::{ClusterStatus, JobInfo, JobStatus, ObjectKind, Problem};
+use xsan_cluster::Facts;
+use xsan_control::survival::data_loss;
 
 /// Lists backups and restores, and corrects advice that a job makes wrong. The status already has the work that other jobs follow.
-pub(crate) fn add_to(status: &mut ClusterStatus, view: &MetaState) {
+pub(crate) fn add_to(status: &mut ClusterStatus, facts: &Facts) {
+    let view = &facts.view;
     for (id, job) in jobs::running(view) {
         let JobInfo { kind, subject, done_bytes, total_bytes, eta_seconds, waits_for: reason, .. } = job.info(view, id);
         let kind = kind.in_text().to_owned();
-        for problem in &mut status.problems {
-            let is_about = |kind| problem.objects.of(kind) == std::slice::from_ref(&subject);
-            match (&job.work, problem.code.as_str(), &reason) {
-                (Work::RemoveDevice { .. }, ..)
-                    if is_about(ObjectKind::Device) && is_manual_removal(problem, &subject) =>
-                {
-                    problem.advice = format!(
-                        "job {id} is removing it; `xsan job wait {id}` shows its progress, or what it waits for"
-                    );
-                }
-                (Work::Restore { .. }, "VOLUME_IMPORTING", Some(reason)) if problem.subject == subject => {
-                    problem.advice = format!("{reason}; correct the cause, or run `xsan job cancel {id}`");
-                }
-                _ => {}
+        for problem in status.problems.iter_mut().filter(|problem| resolves(view, id, &job.work, problem)) {
+            problem.job = Some(id.to_owned());
+            if let Some(advice) = advice(facts, id, &job) {
+                problem.advice = advice;
             }
         }
         if job.work.repository().is_some() {
@@ -43,6 +36,31 @@ pub(crate) fn add_to(status: &mut ClusterStatus, view: &MetaState) {
     }
 }
 
-fn is_manual_removal(problem: &Problem, device: &str) -> bool {
-    problem.advice.starts_with(&format!("run `xsan device remove {device}`"))
+fn resolves(view: &MetaState, id: &str, work: &Work, problem: &Problem) -> bool {
+    let is_about = |kind, name: &str| problem.objects.of(kind) == [name];
+    match (work, problem.code.as_str()) {
+        (
+            Work::RemoveDevice { device },
+            "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING",
+        ) => is_about(ObjectKind::Device, &device.to_string()),
+        (Work::Restore { token, .. }, "VOLUME_IMPORTING" | "VOLUME_INCOMPLETE") => {
+            jobs::restore_target(view, id, *token)
+                .is_some_and(|volume| is_about(ObjectKind::Volume, volume.name.as_str()))
+        }
+        _ => false,
+    }
+}
+
+/// The advice to keep a disk whose data may be needed is never replaced.
+fn advice(facts: &Facts, id: &str, job: &Job) -> Option<String> {
+    let follow = |task| format!("job {id} is {task} it; `xsan job wait {id}` shows its progress, or what it waits for");
+    match (&job.work, &job.waits_for) {
+        (&Work::RemoveDevice { device }, _) => {
+            let is_unneeded = facts.view.is_given_up(device) || data_loss(facts, &[device].into()).is_empty();
+            (is_unneeded && job.verdict.is_none()).then(|| follow("removing"))
+        }
+        _ if job.verdict.is_some() => Some(follow("deleting")),
+        (_, Some(reason)) => Some(format!("{reason}; correct the cause, or run `xsan job cancel {id}`")),
+        (_, None) => Some(follow("restoring")),
+    }
 }

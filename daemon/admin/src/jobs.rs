@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::commit::transact_batch;
 use raft_meta::format::AUTOMATION_SINCE;
-use raft_meta::{Batch, Command, HomeCommand, MetaState, Record, SnapshotCommand, Table, Transaction};
+use raft_meta::{Batch, Command, HomeCommand, MetaState, Record, SnapshotCommand, Table, Transaction, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, Started};
@@ -220,6 +220,17 @@ pub(crate) fn ended(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
 
 pub(crate) fn find(view: &MetaState, id: &str) -> Option<Job> {
     [RUNNING, ENDED].into_iter().find_map(|start| view.record(None, &format!("{start}{id}")).ok()?)
+}
+
+/// The volume that a restore is writing. The token alone does not identify it, because an admin can give it to another volume.
+pub(crate) fn restore_target<'a>(view: &'a MetaState, job: &str, token: u64) -> Option<&'a Volume> {
+    let is_own = |id| matches!(view.record(Some(id), ""), Ok(Some(LastTransfer(last))) if last == job);
+    view.incomplete.iter().find(|(id, mark)| mark.token == token && is_own(**id)).and_then(|(id, _)| view.volume(*id))
+}
+
+/// Ended restores count too, because a host that was frozen may still run one.
+pub(crate) fn has_token(view: &MetaState, wanted: u64) -> bool {
+    running(view).chain(ended(view)).any(|(_, job)| matches!(job.work, Work::Restore { token, .. } if token == wanted))
 }
 
 /// Deletes some of the jobs that have expired.

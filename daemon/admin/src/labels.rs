@@ -1,7 +1,7 @@
 //! Labels and descriptions of volumes and snapshots.
 
 use crate::commit::transact;
-use crate::handler::{Admin, Answer, Routes, find_volume, invalid};
+use crate::handler::{Admin, Answer, Routes, find_snapshot, find_volume, invalid};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{MetaState, Transaction};
@@ -70,10 +70,7 @@ pub(crate) fn put(view: &MetaState, records: &mut Transaction, volume: VolumeId,
 async fn change(admin: Admin, name: String, snapshot: Option<String>, request: ChangeLabels) -> Answer<Labels> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     let changed = transact(&*admin.cluster, |view, records| {
-        let root = snapshot.as_ref().map(|snapshot| {
-            let unknown = || ClusterError::NoSnapshot { volume: name.clone(), snapshot: snapshot.clone() };
-            view.snapshot_named(volume, snapshot).map(|(pin, _)| pin.segment.number).ok_or_else(unknown)
-        });
+        let root = snapshot.as_ref().map(|snapshot| find_snapshot(view, &name, snapshot).map(|pin| pin.root));
         let root = root.transpose()?;
         let mut new = Labels::from(view.labels(volume, root));
         new.description = request.description.clone().unwrap_or(new.description);

@@ -3,7 +3,7 @@
 use crate::handler::{Admin, Refusal};
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
-use raft_meta::MetaState;
+use raft_meta::{MetaState, PinId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use xsan_api::{Caller, ID_PREFIX};
@@ -83,5 +83,8 @@ fn snapshot(view: &MetaState, volume: &str, text: &str) -> Result<String, Cluste
     };
     let found = view.snapshots_of(owner.id).find(|(root, ..)| format!("{}@{root}", owner.id) == id);
     let unknown = || ClusterError::NoSnapshot { volume: volume.to_owned(), snapshot: text.to_owned() };
-    found.map(|(_, _, snapshot)| snapshot.name.to_string()).ok_or_else(unknown)
+    let (root, _, snapshot) = found.ok_or_else(unknown)?;
+    crate::commit::bind_name(owner);
+    crate::commit::bind_snapshot(&snapshot.name, PinId { volume: owner.id, root });
+    Ok(snapshot.name.to_string())
 }

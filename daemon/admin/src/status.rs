@@ -43,7 +43,7 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts,
     }
     let observation = Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) };
     let mut status = status::cluster_status(&observation);
-    crate::job_status::add_to(&mut status, &facts.view);
+    crate::job_status::add_to(&mut status, facts);
     status.problems.splice(..0, crate::keys::waiting_conversions(&status.volumes));
     status.problems.splice(..0, crate::access::notices(facts, nbd));
     status.problems.splice(..0, crate::snapshots::locks::prolonged(cluster));

@@ -101,6 +101,10 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
         admin.cluster.check_address(request.name.clone(), place.clone()).await?;
         refuse_taken(&admin, place)?;
     }
+    // A restore connects by name and token, so it would write its backup to a volume that has taken both.
+    if request.incomplete.as_ref().is_some_and(|mark| crate::jobs::has_token(&view, mark.token)) {
+        return invalid("this token belongs to a restore job; choose a random one");
+    }
     let mark = super::incomplete::supported(&admin, request.incomplete).await?;
     // Older hosts do not support the command that creates a volume with its policy.
     let later_policy = policy.take_if(|_| view.version() < RESERVATIONS_SINCE);

@@ -139,12 +139,12 @@ impl Pool {
         // Another process may have met them first.
         let full = map.devices.iter().filter(|(_, device)| device.is_full).map(|(id, _)| *id);
         let newly_full: Vec<DeviceId> = full.filter(|id| shared.full.devices().insert(*id)).collect();
-        // Another pool has filled a disk of the journal class. Appends use its reserve from now on, so no refusal would move them.
-        let is_change = is_change || newly_full.iter().any(|id| view.link(*id).is_some_and(|link| !link.is_eligible));
         *current = map;
         shared.judge_room(&view);
+        // Appends use the reserve of a disk that is known to be full, so no refusal would move their journals.
+        let can_move = newly_full.iter().any(|id| view.link(*id).is_some()) && !shared.full.is_everywhere();
         *shared.view.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(view);
-        if is_change {
+        if is_change || can_move {
             shared.tell_changes();
         }
         if !shared.full.devices().is_empty() {

@@ -128,6 +128,9 @@ pub struct Problem {
     /// It reports a loss of data, but no block that is in use is known to be unreadable.
     #[serde(default)]
     pub unconfirmed: bool,
+    /// The ID of a running job that resolves it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
 }
 
 impl Problem {
@@ -137,7 +140,7 @@ impl Problem {
     pub fn new(code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) -> Self {
         let objects = ProblemObjects::implied_by(code, subject);
         let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
-        Self { code, severity, subject, message, advice: advice.into(), objects, unconfirmed: false }
+        Self { code, severity, subject, message, advice: advice.into(), objects, unconfirmed: false, job: None }
     }
 
     /// Whether it keeps the daemon of this node from starting again.

@@ -153,6 +153,8 @@ pub(super) struct State {
     pub(super) random: Random,
     /// Devices that are being emptied.
     pub(super) leaving: BTreeSet<DeviceId>,
+    /// Devices that fail a probe, although they are online.
+    pub(super) unresponsive: BTreeSet<DeviceId>,
     pub(super) write_through: BTreeSet<DeviceId>,
     pub(super) group_loss: GroupLoss,
     pub(super) home: Home,

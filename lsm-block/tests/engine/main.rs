@@ -513,17 +513,27 @@ fn a_set_with_fewer_members_grows_though_an_attempt_fails() {
 
 #[tokio::test]
 async fn a_set_moves_to_another_device_if_the_best_one_has_failed() {
+    // Other calls may precede the first attempt.
+    assert_planned_set_is_avoided(|rig, _| (0..3).for_each(|after| rig.store.plan(after, Fault::Refuse))).await;
+}
+
+#[tokio::test]
+async fn a_set_does_not_move_to_a_device_that_fails_its_probe() {
+    assert_planned_set_is_avoided(|rig, device| rig.store.fail_probes(device)).await;
+}
+
+/// `fail` gets the device that would replace a member.
+async fn assert_planned_set_is_avoided(fail: impl FnOnce(&Rig, xsan_types::DeviceId)) {
     use lsm_block::SegmentStore;
     let env = OsRuntime::current();
-    let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+    let rig = Rig::new(&env, 1, Scheme::rs(4, 2).expect("a scheme"), false, AckPolicy::Replicated);
     let volume = rig.open().await;
     rig.until_whole(&volume).await;
     let members = || volume.status().members.iter().map(|member| member.device).collect::<Vec<_>>();
     let leaving = members()[0];
     rig.store.set_leaving(leaving, true);
-    let planned = rig.store.plan_set(rig::VOLUME, &[]).unwrap();
-    // Other calls may precede the first attempt.
-    (0..3).for_each(|after| rig.store.plan(after, Fault::Refuse));
+    let planned = rig.store.plan_set(rig::VOLUME, &[]).expect("a set");
+    fail(&rig, *planned.iter().find(|device| !members().contains(device)).expect("a new member"));
     let moved = async {
         while members().contains(&leaving) {
             env.sleep(Duration::from_millis(20)).await;

@@ -77,3 +77,11 @@ fn a_batch_keeps_its_format_and_cannot_be_nested() {
     let empty = format::encode_command(&Batch::default().into());
     assert!(format::decode_command(&[&empty[..3], &[1, 4], &empty[2..], &[0, 0]].concat(), 0).is_err());
 }
+
+#[test]
+fn the_expectation_of_a_snapshot_keeps_its_format() {
+    let pin = raft_meta::PinId { volume: VOLUME, root: 300 };
+    let command = Command::Snapshot(SnapshotCommand::Expect { pin, name: name("s") });
+    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
+    assert_eq!((command.version(), golden("expect-snapshot-v1.bin", written)), (24, written()));
+}

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use xsan_api::client::Client;
 use xsan_env::OsRuntime;
-use xsan_tests::{Hosts, eventually, tools};
+use xsan_tests::{Hosts, S3Server, eventually, tools};
 
 fn run(hosts: &Hosts, node: usize, words: &str) -> Value {
     hosts.ok(node, &words.split(' ').collect::<Vec<_>>())
@@ -35,6 +35,15 @@ fn start_without(hosts: &Hosts, node: usize, repository: &Path, words: &str) -> 
     text(&id).to_owned()
 }
 
+fn wait_for_advice(hosts: &Hosts, code: &str, job: &str, advice: &str) {
+    eventually(60, "health refers to the job", || {
+        let problems = hosts.status(1)["problems"].clone();
+        let mut all = problems.as_array().into_iter().flatten();
+        let is_shown = all.any(|it| it["code"] == code && it["job"] == job && text(&it["advice"]).contains(advice));
+        is_shown.then_some(()).ok_or_else(|| problems.to_string())
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
     if !tools::installed(&["qemu-io"]) {
@@ -46,6 +55,7 @@ async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
     std::fs::create_dir(&nas).expect("created");
     run(&hosts, 1, &format!("backup repository add nas {}", nas.display()));
     run(&hosts, 1, "volume create db --size 16MiB");
+    run(&hosts, 1, "volume create decoy --size 16MiB");
     io(&hosts, "db", &["write -P 1 0 4M"]);
     run(&hosts, 2, "job backup db --to nas");
     io(&hosts, "db", &["write -P 2 1M 64k"]);
@@ -53,9 +63,17 @@ async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
     let restore = format!("job restore {} again --from nas", text(&backup));
 
     let job = start_without(&hosts, 2, &nas, &restore);
+    wait_for_advice(&hosts, "VOLUME_IMPORTING", &job, &format!("`xsan job cancel {job}`"));
+    // The job does not mistake another volume with the same token for its own.
+    let mark = json!({ "token": run(&hosts, 1, "volume stat again")["incomplete"]["token"], "operation": "restore" });
+    let client = Client::new(OsRuntime::current(), hosts.dir(1).join("admin.sock"));
+    client.post::<Value>("/v1/volumes/decoy/incomplete", &mark).await.expect("marked");
+    let copy = client.post::<Value>("/v1/volumes", &json!({ "name": "copy", "size": 1, "incomplete": mark })).await;
+    assert!(copy.is_err_and(|error| error.to_string().contains("belongs to a restore")));
     run(&hosts, 1, &format!("job cancel {job}"));
     assert!(hosts.run(3, &["job", "wait", &job]).stderr.contains("was canceled"));
     assert_eq!(hosts.run(3, &["volume", "stat", "again"]).code, 4);
+    run(&hosts, 3, "volume stat decoy");
     mount();
 
     let clients = [3, 1]
@@ -75,14 +93,11 @@ async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
 }
 
 #[test]
-fn a_restore_whose_host_dies_while_it_writes_leaves_no_client_behind() {
-    if !tools::installed(&["qemu-io"]) {
-        return;
-    }
-    let mut hosts = Hosts::started(3);
-    let nas = hosts.dir(1).with_file_name("nas");
-    std::fs::create_dir(&nas).expect("created");
-    run(&hosts, 1, &format!("backup repository add nas {}", nas.display()));
+fn a_host_that_freezes_during_a_restore_from_s3_neither_blocks_nor_overwrites_a_guest() {
+    let Some(server) = S3Server::start().filter(|_| tools::installed(&["qemu-io"])) else { return };
+    let (mut hosts, proxy) = (Hosts::started(3), server.proxy());
+    server.configure(&proxy, &mut hosts);
+    run(&hosts, 1, &format!("backup repository add nas {}", server.place("jobs")));
     run(&hosts, 1, "volume create db --size 16MiB");
     io(&hosts, "db", &["write -P 1 0 16M"]);
     let backup = run(&hosts, 1, "job backup db --to nas")["result"].clone();
@@ -92,7 +107,7 @@ fn a_restore_whose_host_dies_while_it_writes_leaves_no_client_behind() {
         volume if volume["clients"].as_u64() > Some(0) || volume["incomplete"].is_null() => Ok(()),
         volume => Err(volume.to_string()),
     });
-    hosts.kill(3);
+    hosts.signal(3, "STOP");
     eventually(60, "a leader lifts the limit", || match hosts.run(1, &["volume", "set", "again", "--no-policy"]) {
         outcome if outcome.code == 0 => Ok(()),
         outcome => Err(outcome.stderr),
@@ -100,7 +115,10 @@ fn a_restore_whose_host_dies_while_it_writes_leaves_no_client_behind() {
     assert_eq!(run(&hosts, 1, &format!("job wait {}", text(&job["id"])))["state"], "succeeded");
     let volume = run(&hosts, 1, "volume stat again").to_string();
     assert!(!volume.contains("(pid "), "{volume}");
-    io(&hosts, "again", &["read -P 1 0 16M"]);
+    io(&hosts, "again", &["read -P 1 0 16M", "write -P 2 0 16M"]);
+    hosts.signal(3, "CONT");
+    hosts.wait_until_whole(3, 120);
+    io(&hosts, "again", &["read -P 2 0 16M"]);
 }
 
 #[test]

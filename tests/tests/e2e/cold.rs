@@ -339,13 +339,8 @@ mod soak {
         let (proxy, place) = (server.proxy(), server.place("cold"));
         let mut hosts = Hosts::started(3);
         let url = format!("https://{}", crate::remote::enable_https(&mut hosts));
-        let [settings, ca] = ["s3.env", "ca.pem"].map(|name| hosts.dir(1).with_file_name(name));
-        let lines = server.variables(&proxy).map(|(name, value)| format!("{name}={value}\n"));
-        std::fs::write(&settings, lines.concat()).expect("written");
+        let (settings, ca) = (server.configure(&proxy, &mut hosts), hosts.dir(1).with_file_name("ca.pem"));
         let restart = |hosts: &mut Hosts, node| hosts.restart_with(node, "XSAN_S3_ENV_FILE", &settings);
-        hosts.stop();
-        (1..=3).for_each(|node| restart(&mut hosts, node));
-        hosts.wait_until_whole(1, 120);
         std::fs::write(&ca, hosts.ok(1, &["api-token", "ca"])["certificate"].as_str().expect("PEM")).expect("written");
         let token = hosts.ok(2, &["api-token", "create", "operator", "--role", "operator"])["token"].clone();
         let as_operator = || {

@@ -128,6 +128,7 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     act(browser, "delete-pool?of-pool=second", &[("confirm", "second")], "xsan pool delete second");
     browser.open("/volumes");
     act(browser, "create-volume", &[("name", "vm1"), ("size", "2G")], "xsan volume create vm1 --size 2G");
+    act(browser, "set-address", &[], "xsan volume set-address vm1 --none");
     act(browser, "set-volume-policy", &[("policy", "gold")], "xsan volume set vm1 --policy gold");
     act(browser, "create-snapshot", &[("name", "first")], "xsan snapshot create vm1 --name first");
     act(browser, "resize-volume", &[("size", "1G"), ("confirm", "vm1")], "xsan volume resize vm1 --size 1G --shrink");

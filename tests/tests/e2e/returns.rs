@@ -217,8 +217,8 @@ fn a_disk_without_superblocks_is_counted_on_when_they_are_back_and_not_when_they
     assert!(has_failed());
 }
 
-#[test]
-fn a_disk_that_was_given_up_is_told_of_as_such() {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_was_given_up_is_told_of_as_such() {
     let mut hosts = hosts_with_volume("256MiB");
     hosts.ok(1, &["job", "pause", "moves"]);
     let (device, aside) = (n4(&hosts)["device"].clone(), hosts.dir(4).join("aside"));
@@ -236,6 +236,11 @@ fn a_disk_that_was_given_up_is_told_of_as_such() {
     health_says("cannot be added again");
     let refused = hosts.run(4, &["device", "add", &aside.to_string_lossy()]);
     assert!(refused.code != 0 && refused.stderr.contains("was marked lost"), "{refused:?}");
+
+    let client = xsan_api::client::Client::new(xsan_env::OsRuntime::current(), hosts.dir(1).join("admin.sock"));
+    let route = format!("/v1/devices/{}/removal", device.as_str().expect("an id"));
+    let started: xsan_api::StartedRemoval = client.post(&route, &serde_json::json!({})).await.expect("started");
+    health_says(&format!("job {} is removing it", started.job.expect("moves are paused").id));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

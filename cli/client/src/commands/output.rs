@@ -503,7 +503,7 @@ pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
 pub(super) fn volume(volume: &VolumeInfo) {
     line!("volume      {} (id {})", volume.name, volume.id);
     line!("size        {} ({} bytes)", format_bytes(volume.size), volume.size);
-    line!("live        {}", known(volume.live_bytes));
+    line!("live        {}{}", known(volume.live_bytes), if volume.live_bytes > Some(0) { " (at most)" } else { "" });
     line!("stored      {}", known(volume.stored_bytes));
     if let Some(bytes) = volume.saved_bytes.filter(|bytes| *bytes > 0) {
         line!("saved       {} by compression", format_bytes(bytes));

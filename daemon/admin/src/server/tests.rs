@@ -39,6 +39,8 @@ struct Host {
     proposals: Mutex<usize>,
     /// The next command is committed, but then the host loses its quorum before it learns that.
     fails_after_commit: Mutex<bool>,
+    /// What other hosts commit before the next command arrives.
+    overtaking: Mutex<Vec<Command>>,
 }
 
 impl Cluster for Host {
@@ -79,6 +81,9 @@ impl Cluster for Host {
             let (mut left, mut quorum) = (self.proposals.lock().expect("locked"), self.quorum.lock().expect("locked"));
             *left = left.checked_sub(1).ok_or(MetaError::NoAnswer)?;
             let state = quorum.as_mut().ok_or(MetaError::NoAnswer)?;
+            for other in self.overtaking.lock().expect("locked").drain(..) {
+                Arc::make_mut(state).apply(&other).expect("applied");
+            }
             let outcome = Arc::make_mut(state).apply(&command);
             if *self.fails_after_commit.lock().expect("locked") {
                 *left = 0;
@@ -119,6 +124,7 @@ impl Host {
             quorum,
             proposals: Mutex::new(0),
             fails_after_commit: Mutex::new(false),
+            overtaking: Mutex::default(),
         });
         let client = site(Admin { cluster: host.clone(), nbd: Arc::default() }).client(Origin::default());
         (host, client)

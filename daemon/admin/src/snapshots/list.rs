@@ -81,6 +81,7 @@ pub(super) async fn of_volume(
 
 pub(super) async fn show(admin: Admin, caller: Caller, Path(which): Path<Which>) -> Answer<SnapshotInfo> {
     let view = admin.current_view().await;
+    crate::handler::find_snapshot(&view, &which.volume, &which.snapshot)?;
     let found = infos(&view, find_volume(&view, &which.volume)?, None).into_iter().find(|it| it.name == which.snapshot);
     Ok(Json(visibility::snapshot(&caller, found.ok_or_else(|| which.unknown())?)))
 }

@@ -6,7 +6,7 @@ mod replace;
 pub(super) mod routes;
 
 use super::clients::{refuse_mapped_snapshots, while_unused};
-use super::handler::{find_volume, invalid};
+use super::handler::{find_snapshot, find_volume, invalid};
 use crate::cluster::Cluster;
 use crate::commit::{commit, preview};
 use locks::locked;
@@ -39,10 +39,8 @@ pub struct Which {
 
 impl Which {
     fn find(&self, view: &MetaState) -> Result<(VolumeId, Name), ClusterError> {
-        let volume = find_volume(view, &self.volume)?.id;
-        let name: Name = self.snapshot.parse()?;
-        view.snapshot_named(volume, name.as_str()).ok_or_else(|| self.unknown())?;
-        Ok((volume, name))
+        let found = (find_volume(view, &self.volume)?.id, self.snapshot.parse()?);
+        find_snapshot(view, &self.volume, &self.snapshot).map(|_| found)
     }
 
     fn unknown(&self) -> ClusterError {
@@ -139,15 +137,10 @@ async fn propose(cluster: &dyn Cluster, command: SnapshotCommand) -> Result<Outc
 /// # Errors
 /// It is not there; it is locked or mapped.
 pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
-    let before = cluster.view();
-    refuse_mapped_snapshots(cluster, find_volume(&before, &which.volume)?, Some(&which.snapshot)).await?;
+    let view = cluster.view();
+    refuse_mapped_snapshots(cluster, find_volume(&view, &which.volume)?, Some(&which.snapshot)).await?;
     let view = cluster.view();
     let (volume, name) = which.find(&view)?;
-    // Another snapshot may have taken the name meanwhile.
-    let pin = |view: &MetaState| view.snapshot_named(volume, name.as_str()).map(|(pin, _)| pin);
-    if pin(&before).is_some() && pin(&before) != pin(&view) {
-        return Err(which.unknown());
-    }
     propose_unless_locked(cluster, which, view.delete_snapshot_command(volume, name, cluster.time().confirmed_millis))
         .await
 }
@@ -194,10 +187,13 @@ pub async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, C
         return Err(ClusterError::RollbackInUse { name: which.volume.clone(), clients });
     }
     let view = cluster.view();
+    which.find(&view)?;
     let taken = |name: &String| view.snapshot_named(volume, name).is_some();
     let before = (1..).map(|number| format!("before-rollback-{number}")).find(|name| !taken(name));
     let wanted = Wanted { name: before, ..Wanted::default() };
-    let before = create(cluster, std::slice::from_ref(&which.volume), wanted).await?;
+    let before = create(cluster, std::slice::from_ref(&which.volume), wanted).await;
+    // It also fails if the snapshot that the request gave by its ID is gone.
+    let before = before.or_else(|error| which.find(&cluster.view()).and(Err(error)))?;
     // By its pin: the snapshot itself may be deleted meanwhile.
     let (pin, record) = view.snapshot_named(volume, name.as_str()).ok_or_else(|| which.unknown())?;
     cluster.catch_up().await;

@@ -3,10 +3,10 @@
 use super::Assignment;
 use crate::backup_schedules::scheduler;
 use crate::commit::Conditions;
-use crate::jobs::{self, LastTransfer, Progress, Verdict, Work};
+use crate::jobs::{self, Progress, Verdict, Work, restore_target};
 use crate::repositories::snapshot_prefix;
 use crate::snapshots::{self, Wanted, Which};
-use raft_meta::{IncompleteCommand, MetaState, Volume};
+use raft_meta::{IncompleteCommand, Volume};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,12 +21,6 @@ use xsan_types::{ErrorKind, VolumeId};
 const ATTEMPTS_MAX: u32 = 8;
 /// Each report is a change of the metadata.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
-
-/// The volume that a restore is writing. The token alone does not identify it, because operators can choose tokens.
-fn target<'a>(task: &Assignment, view: &'a MetaState, token: u64) -> Option<&'a Volume> {
-    let is_own = |id| matches!(view.record(Some(id), ""), Ok(Some(LastTransfer(job))) if job == task.id);
-    view.incomplete.iter().find(|(id, mark)| mark.token == token && is_own(**id)).and_then(|(id, _)| view.volume(*id))
-}
 
 fn gone(what: &str) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("another request has deleted or changed the {what} of this job"), "")
@@ -95,7 +89,7 @@ async fn succeed(task: &Assignment, backup: Option<String>, total_bytes: u64) ->
     let ended = task.update(|view, job, batch| {
         let mut result = backup.clone();
         if let Work::Restore { token, .. } = job.work {
-            let Some(volume) = target(task, view, token).filter(|it| !view.is_trashed(it.id)) else {
+            let Some(volume) = restore_target(view, &task.id, token).filter(|it| !view.is_trashed(it.id)) else {
                 return task.end(job, Verdict::failed(gone("volume")));
             };
             batch.push(IncompleteCommand::Clear { volume: volume.id, token });
@@ -134,7 +128,7 @@ async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<S
     };
     match &task.job.work {
         Work::Restore { backup, token, .. } => repository
-            .restore(backup, (name_of(target(task, &view, *token))?, *token), on_progress)
+            .restore(backup, (name_of(restore_target(&view, &task.id, *token))?, *token), on_progress)
             .await
             .map(|()| None),
         Work::Backup { volume, snapshot, root, .. } => {
@@ -188,11 +182,13 @@ pub(super) async fn clean_up(task: &Assignment) -> Result<(), ClusterError> {
         Work::Backup { volume, snapshot, root: None, .. } => delete_snapshot(task, *volume, snapshot).await?,
         // A volume that the user has deleted stays in the trash.
         &Work::Restore { token, .. }
-            if target(task, &cluster.view(), token).is_some_and(|it| !cluster.view().is_trashed(it.id)) =>
+            if restore_target(&cluster.view(), &task.id, token).is_some_and(|it| !cluster.view().is_trashed(it.id)) =>
         {
             // The mark is checked by the same command: an operator may have accepted the partial volume meanwhile.
             let discarded = task.update(|view, _, batch| {
-                let Some(volume) = target(task, view, token).map(|it| it.id).filter(|id| !view.is_trashed(*id)) else {
+                let Some(volume) =
+                    restore_target(view, &task.id, token).map(|it| it.id).filter(|id| !view.is_trashed(*id))
+                else {
                     return;
                 };
                 let mark = raft_meta::Incomplete { token, operation: "restore".to_owned() };
@@ -203,7 +199,7 @@ pub(super) async fn clean_up(task: &Assignment) -> Result<(), ClusterError> {
             });
             discarded.await?;
             let view = cluster.view();
-            if let Some(volume) = target(task, &view, token).filter(|volume| view.is_trashed(volume.id)) {
+            if let Some(volume) = restore_target(&view, &task.id, token).filter(|volume| view.is_trashed(volume.id)) {
                 cluster.close_trashed(volume.id).await;
                 // If this fails, the leader deletes what was given up.
                 let _ = cluster.retire(volume.id).await;

@@ -59,6 +59,7 @@ const ALL: &[Action] = &[
     volume_settings::RENAME,
     volume_settings::LABEL,
     volume_settings::MOVE,
+    volume_settings::SET_ADDRESS,
     volume_settings::FLATTEN,
     volume_settings::LOCK,
     volume_settings::SCHEDULE,

@@ -1,6 +1,6 @@
-//! The name, the labels, the pool and the protection of a volume.
+//! The name, the labels, the pool, the address and the protection of a volume.
 
-use super::plan::{Action, Command, Plan, Planned, done};
+use super::plan::{Action, Command, Loss, Plan, Planned, done};
 use super::volumes::{NAME_HINT, page_of, refuse_in_use};
 use crate::context::Context;
 use crate::fields::{self, invalid};
@@ -11,7 +11,8 @@ use maud::html;
 use std::collections::BTreeMap;
 use xsan_api::text::exact_duration;
 use xsan_api::{
-    ChangeLabels, ChangeSchedule, ChangeVolume, Done, LockSnapshot, ReleaseClients, Role, SetPool, VolumeSummary, route,
+    ChangeLabels, ChangeSchedule, ChangeVolume, Done, LockSnapshot, ReleaseClients, Role, SetAddress, SetPool,
+    VolumeSummary, route,
 };
 
 pub(crate) const RENAME: Action =
@@ -20,6 +21,8 @@ pub(crate) const LABEL: Action =
     Action::new("label-volume", "Set labels", Role::Operator, Section::Volumes, |cx| Box::pin(label(cx)));
 pub(crate) const MOVE: Action =
     Action::new("move-volume", "Move", Role::Operator, Section::Volumes, |cx| Box::pin(move_to_pool(cx)));
+pub(crate) const SET_ADDRESS: Action =
+    Action::new("set-address", "Set address", Role::Admin, Section::Volumes, |cx| Box::pin(set_address(cx)));
 pub(crate) const FLATTEN: Action =
     Action::new("flatten-volume", "Flatten", Role::Operator, Section::Volumes, |cx| Box::pin(flatten(cx)));
 pub(crate) const LOCK: Action =
@@ -111,6 +114,39 @@ async fn move_to_pool(cx: &Context) -> Planned<'_> {
             Ok(format!("volume {name} is moving to pool {pool}"))
         },
     ))
+}
+
+async fn set_address(cx: &Context) -> Planned<'_> {
+    let volume = cx.status.volume(cx.fields.text("volume"))?;
+    let (name, old) = (&volume.name, volume.address.as_ref());
+    let address = cx.fields.or("address", old.map_or("", |it| &it.address));
+    let interface = cx.fields.or("interface", old.and_then(|it| it.interface.as_deref()).unwrap_or_default());
+    let hint = "An unused IP address with its prefix length, for example 10.0.0.50/24. Leave it empty for none.";
+    let form = html! {
+        p { "NBD clients on the network connect to this address. It follows the volume when a host fails." }
+        (Input::optional("address", "Address", hint).or(address).render(&cx.fields))
+        (Input::optional("interface", "Interface", "It must have this name on every host. By default, the one in the address's subnet.").or(interface).render(&cx.fields))
+    };
+    let command = Command::new("volume set-address").argument(name);
+    let (command, request, outcome) = match address {
+        "" => {
+            (command.flag("none", true), SetAddress { address: None, interface: None }, "no service address".to_owned())
+        }
+        _ => (
+            command
+                .argument(address)
+                .option("interface", interface)
+                .flag("no-interface", interface.is_empty() && old.is_some()),
+            SetAddress { address: Some(address.to_owned()), interface: Some(interface.to_owned()) },
+            format!("the service address {address}"),
+        ),
+    };
+    let run = async move {
+        let _: Done = cx.client.post(&route!("/v1/volumes/{}/address", name), &request).await?;
+        Ok(format!("volume {name} has {outcome}"))
+    };
+    let loss = old.map(|old| Loss::new(name, format!("A change disconnects the guests that use {}.", old.address)));
+    Ok(Plan { loss, ..Plan::new(format!("Set the service address of {name}"), form, command, page_of(name), run) })
 }
 
 async fn flatten(cx: &Context) -> Planned<'_> {

@@ -1,4 +1,4 @@
-//! Charts of guest I/O.
+//! Charts of the I/O of clients: guests, but also imports and restores.
 
 use crate::context::Context;
 use crate::view::chart::Chart;
@@ -15,7 +15,7 @@ pub(super) async fn section(cx: &Context, page: &str, route: &str) -> Markup {
     let is_day = cx.fields.text("range") == "day";
     let history = cx.client.get(&format!("{route}?range={}", if is_day { "day" } else { "hour" })).await;
     let ranges = tabs("Period", &[("Last hour", page, !is_day), ("Last day", &format!("{page}?range=day"), is_day)]);
-    card("performance", "Guest I/O", ranges, loaded(&history, charts))
+    card("performance", "Client I/O", ranges, loaded(&history, charts))
 }
 
 fn charts(history: &History) -> Markup {

@@ -1,6 +1,6 @@
 //! Lists of problems with their remedies.
 
-use crate::actions::{backups, grants, hosts, jobs, membership, settings, volumes};
+use crate::actions::{backups, grants, hosts, jobs, membership, settings, volume_settings, volumes};
 use crate::context::Context;
 use crate::view::widgets::{badge, card};
 use crate::view::{states, words};
@@ -71,12 +71,12 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
     let first = |field, kind| Some([(field, problem.objects.of(kind).first()?.as_str())]);
     let id = [("id", problem.subject.as_str())];
     Some(match problem.code.as_str() {
+        _ if problem.job.is_some() => html! { a.button.small href="/jobs" { "Show the job" } },
         "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING" => {
-            let device = first("device", ObjectKind::Device)?;
-            match problem.advice.contains("`xsan job wait") {
-                true => html! { a.button.small href="/jobs" { "Show the job" } },
-                false => hosts::REPLACE_DISK.in_row(cx, "Replace disk", &device),
-            }
+            hosts::REPLACE_DISK.in_row(cx, "Replace disk", &first("device", ObjectKind::Device)?)
+        }
+        "ADDRESS_FAULT" => {
+            volume_settings::SET_ADDRESS.in_row(cx, "Change address", &first("volume", ObjectKind::Volume)?)
         }
         "NEARFULL"
         | "POOL_FULL"

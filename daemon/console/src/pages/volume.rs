@@ -5,7 +5,7 @@ use super::{access, history, jobs, placement, problems};
 use crate::actions::{self, settings, snapshots, volume_settings, volumes};
 use crate::context::Context;
 use crate::view::layout::{Page, Section};
-use crate::view::widgets::{badge, bar, card, empty, facts};
+use crate::view::widgets::{Tone, badge, bar, card, empty, facts};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
@@ -64,7 +64,7 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
         (card("timeline", "Snapshots and backups", protection, timeline(cx, volume, &activity.snapshots, &backups)))
         div #places .split {
             (card("locations", "Where its data lies", html! {}, locations))
-            (card("libvirt", "How to connect", html! {}, connection))
+            (card("libvirt", "How to connect", volume_settings::SET_ADDRESS.in_row(cx, "Service address", subject), connection))
         }
     };
     Ok(Page { section: Section::Volumes, title: name.to_owned(), tools, body })
@@ -73,16 +73,11 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
 fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity: &VolumeActivity) -> Markup {
     let compliance = Compliance::of(volume, &cx.status, &cx.policies);
     let scheme = cx.status.pool(&volume.pool).map(|pool| words::scheme(pool.scheme)).unwrap_or_default();
-    let clients = match (&activity.clients[..], volume.clients) {
-        ([], 0) => html! { "none" },
-        ([], count) => html! { (counted(count, "connection")) },
-        (clients, _) => html! { @for client in clients { p { (client) } } },
-    };
     let mut all = vec![
         ("Size", html! { (format_bytes(volume.size)) }),
         (
             "Live data",
-            html! { (words::bytes(volume.live_bytes)) @if let Some(quota) = volume.quota_bytes { " of a quota of " (format_bytes(quota)) } },
+            html! { @if volume.live_bytes > Some(0) { "at most " } (words::bytes(volume.live_bytes)) @if let Some(quota) = volume.quota_bytes { " of a quota of " (format_bytes(quota)) } },
         ),
         ("Pool", html! { a href={ "/pools/" (volume.pool) } { (volume.pool) } " " span.muted { (scheme) } }),
         ("Policy", html! { (volume.policy.as_deref().unwrap_or("none")) }),
@@ -94,7 +89,7 @@ fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity:
             },
         ),
         ("Encryption", html! { (words::prose(&volume.encryption.to_string())) }),
-        ("Clients", clients),
+        ("Clients", clients(volume, activity)),
     ];
     if let Some(bytes) = volume.single_copy_bytes.filter(|bytes| *bytes > 0) {
         all.push(("Without redundancy", html! { (xsan_types::format_bytes(bytes)) }));
@@ -109,6 +104,10 @@ fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity:
             html! { a href=(route!("/hosts/{}", node.name)) { (node.name) } @if node.host != node.name { " " span.muted { "on " (node.host) } } },
         )
     }));
+    all.extend(volume.address.as_ref().map(|it| {
+        let place = it.node.as_ref().map_or_else(|| "not active".to_owned(), |node| format!("on {node}"));
+        ("Service address", html! { (it.address) " " span.muted { (place) } })
+    }));
     let labels = &summary.labels;
     all.extend(summary.tenant.as_ref().map(|tenant| ("Tenant", html! { (tenant) })));
     all.extend((!labels.description.is_empty()).then(|| ("Description", html! { (labels.description) })));
@@ -117,6 +116,22 @@ fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity:
             .then(|| ("Labels", html! { @for pair in labels.pairs() { p { code { (pair) } } } })),
     );
     facts(&all)
+}
+
+fn clients(volume: &VolumeInfo, activity: &VolumeActivity) -> Markup {
+    // The activity lists the disconnected clients too, and several clients can have one description.
+    let mut connected = activity.clients.clone();
+    for client in &volume.disconnected_clients {
+        if let Some(index) = connected.iter().position(|it| *it == client.description) {
+            connected.remove(index);
+        }
+    }
+    html! {
+        @for client in &connected { p { (client) } }
+        @if connected.is_empty() && volume.clients > 0 { p { (counted(volume.clients, "connection")) } }
+        @else if connected.is_empty() && volume.disconnected_clients.is_empty() { "none" }
+        @for client in &volume.disconnected_clients { p { (badge((Tone::Warning, "Disconnected"))) " " (client) } }
+    }
 }
 
 fn latency(activity: &VolumeActivity) -> Markup {

@@ -632,7 +632,9 @@ impl Found {
         let mut groups: BTreeMap<(&str, bool), Vec<&VolumeInfo>> = BTreeMap::new();
         for volume in seen.volumes.iter().filter(|volume| volume.state == "idle" && volume.redundancy == "unchecked") {
             if let Some(reason) = volume.reason.as_ref().filter(|_| !incomplete::is_benchmarks(volume)) {
-                groups.entry((reason, !volume.disconnected_clients.is_empty())).or_default().push(volume);
+                // The only client of an incomplete volume is the program that fills it.
+                let has_guests = !volume.disconnected_clients.is_empty() && volume.incomplete.is_none();
+                groups.entry((reason, has_guests)).or_default().push(volume);
             }
         }
         for ((reason, has_guests), group) in groups {

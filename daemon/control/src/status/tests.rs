@@ -224,6 +224,29 @@ fn an_unanswered_request_does_not_prove_that_guests_are_blocked() {
 }
 
 #[test]
+fn the_writer_of_an_incomplete_volume_is_not_called_a_guest() {
+    let mut cluster = Cluster::new(3, "2+1");
+    let advice = |cluster: &Cluster| {
+        let (mut facts, state) = (cluster.facts(), xsan_api::ClientState::Unknown);
+        let client = xsan_api::DisconnectedClient {
+            id: "1".into(),
+            description: "c".into(),
+            node: None,
+            since_millis: 0,
+            state,
+        };
+        report(&mut facts, 1).volumes.clear();
+        report(&mut facts, 1).disconnected.insert(cluster.volume, vec![client]);
+        status(&facts).problems.into_iter().find(|it| it.code == "VOLUME_UNSERVED").expect("reported").advice
+    };
+    assert!(advice(&cluster).contains("restart them"));
+    let mark = raft_meta::Incomplete { token: 1, operation: "restore".into() };
+    let command = raft_meta::IncompleteCommand::Mark { volume: cluster.volume, mark, replaces: None };
+    cluster.state.apply(&command.into()).expect("marked");
+    assert!(advice(&cluster).starts_with("no guest"));
+}
+
+#[test]
 fn a_clean_handover_is_not_reported_as_a_failure() {
     let cluster = Cluster::new(3, "2+1");
     let mut facts = cluster.facts();

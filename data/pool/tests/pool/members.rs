@@ -115,6 +115,18 @@ async fn groups_are_spread_evenly_and_whole_ones_come_first() {
     assert!(!cluster.pool.rows_possible());
 }
 
+#[tokio::test]
+async fn journals_learn_once_of_a_disk_that_another_process_found_full() {
+    let mut cluster = Cluster::new(Scheme::rs(2, 1).unwrap(), 3);
+    let mut changes = cluster.pool.changes();
+    for is_announced in [true, false] {
+        changes.mark_unchanged();
+        cluster.view.devices.values_mut().next().unwrap().is_full = true;
+        cluster.pool.set_view(cluster.view.clone().into()).unwrap();
+        assert_eq!(changes.has_changed().unwrap(), is_announced);
+    }
+}
+
 /// Found by trying: a pool of large and small devices could not be cleaned any more, since one of them had used up its reserve.
 #[tokio::test]
 async fn in_a_full_pool_copies_go_where_most_room_is_left() {

@@ -73,6 +73,9 @@ pub struct DeviceLatency {
     pub node: String,
     /// Its ID.
     pub device: String,
+    /// Its class, if any pool is limited to one. Only devices of one class are compared.
+    #[serde(default)]
+    pub class: Option<String>,
     /// Of a read.
     pub read_us: u64,
     /// Of a write.
@@ -88,7 +91,10 @@ impl DeviceLatency {
     fn usual(&self, all: &[DeviceLatency]) -> Option<u64> {
         let is_alike = |other: &&DeviceLatency| {
             let (least, most) = (self.write_bytes / 2, self.write_bytes.saturating_mul(2));
-            other.device != self.device && other.write_us > 0 && (least..=most).contains(&other.write_bytes)
+            other.device != self.device
+                && other.class == self.class
+                && other.write_us > 0
+                && (least..=most).contains(&other.write_bytes)
         };
         let mut others: Vec<u64> = all.iter().filter(is_alike).map(|other| other.write_us).collect();
         others.sort_unstable();
@@ -132,6 +138,7 @@ fn of_volume(before: Option<&VolumeInfo>, now: &VolumeInfo) -> Explanation {
 
 fn devices(before: &ClusterStatus, after: &ClusterStatus) -> Vec<DeviceLatency> {
     let old = |id: &str| before.devices().find(|(_, old)| old.id == id).map(|(_, old)| old.io).unwrap_or_default();
+    let uses_classes = after.pools.iter().any(|pool| pool.class.is_some());
     let mut found: Vec<DeviceLatency> = after
         .devices()
         .map(|(node, device)| {
@@ -144,6 +151,7 @@ fn devices(before: &ClusterStatus, after: &ClusterStatus) -> Vec<DeviceLatency> 
             DeviceLatency {
                 node: node.name.clone(),
                 device: device.id.clone(),
+                class: device.class.clone().filter(|_| uses_classes),
                 read_us: each(|io| io.read_micros, |io| io.reads),
                 write_us: each(|io| io.write_micros, |io| io.writes),
                 write_bytes: each(|io| io.write_bytes, |io| io.writes),
@@ -208,12 +216,13 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
     if let Some((_, why)) = parts.into_iter().filter(|(micros, _)| *micros * 2 > found.write_us).max() {
         lines.push(why.to_owned());
     }
-    for slow in found.devices.iter().filter(|device| device.write_us > SLOW_MICROS) {
+    // Without requests there is no latency to explain. Health reports a disk that stays slow.
+    for slow in found.devices.iter().filter(|device| found.reads + found.writes > 0 && device.write_us > SLOW_MICROS) {
         let usual = slow.usual(&found.devices).filter(|usual| slow.write_us > usual.saturating_mul(SLOW_TIMES));
         let Some(usual) = usual else { continue };
         let (took, others) = (latency_in_words(slow.write_us), latency_in_words(usual));
         lines.push(format!(
-            "device {} on {} is slow: a write takes {took}, against {others} on other devices",
+            "device {} on {} was slow during this measurement: a write took {took}, against {others} on other devices",
             slow.device.get(..8).unwrap_or(&slow.device),
             slow.node
         ));
@@ -251,6 +260,13 @@ mod tests {
             |devices| Explanation { writes: 10, write_us: 9000, journal_us: 8000, devices, ..Explanation::default() };
         let lines = findings(&with(vec![device("n3", 9000), device("n1", 500), device("n2", 400)]), &volume);
         assert!(lines.len() == 2 && lines[0].contains("journal") && lines[1].contains("n3"), "{lines:?}");
+        let idle = Explanation {
+            devices: vec![device("n3", 9000), device("n1", 500), device("n2", 400)],
+            ..Explanation::default()
+        };
+        assert_eq!(findings(&idle, &volume), ["no read or write completed during the measurement"]);
+        let hdd = DeviceLatency { class: Some("hdd".into()), ..device("n3", 9000) };
+        assert_eq!(findings(&with(vec![hdd, device("n1", 500), device("n2", 400)]), &volume).len(), 1);
         // Larger writes take longer.
         let large = DeviceLatency { write_bytes: 1 << 20, ..device("n3", 9000) };
         assert_eq!(findings(&with(vec![large, device("n1", 500), device("n2", 400)]), &volume).len(), 1);

@@ -171,3 +171,30 @@ async fn a_delayed_deletion_by_id_spares_other_volumes_of_that_name() {
     });
     delayed.await;
 }
+
+#[tokio::test]
+async fn a_delayed_request_by_id_spares_a_later_snapshot_of_that_name() {
+    use raft_meta::{Snapshot, SnapshotCommand};
+    let (host, client) = cluster().await;
+    ok(&client, "POST /v1/volumes", volume("a")).await;
+    ok(&client, "POST /v1/snapshots", json!({ "volumes": ["a"], "name": "s" })).await;
+    let snapshot =
+        Snapshot { name: "s".parse().expect("a name"), created_millis: 0, locked_until_millis: 0, is_scheduled: false };
+    for (method, action, body) in [
+        ("DELETE", "", json!({})),
+        ("POST", "/lock", json!({ "seconds": 600 })),
+        ("POST", "/clone", json!({ "name": "b" })),
+        ("POST", "/rollback", json!({})),
+    ] {
+        let id = ok(&client, "GET /v1/volumes/a/snapshots/s", json!({})).await["id"].clone();
+        let pins = host.pin(vec!["a".into()]).await.expect("pinned");
+        let delete = SnapshotCommand::Delete { volume: pins[0].volume, name: snapshot.name.clone(), now_millis: 0 };
+        let replace = [delete, SnapshotCommand::Name { pins, snapshot: snapshot.clone() }];
+        *host.overtaking.lock().expect("locked") = replace.map(Command::Snapshot).into();
+        let route = format!("{method} /v1/volumes/a/snapshots/id:{}{action}", id.as_str().expect("an ID"));
+        assert_eq!(code(&client, &route, body).await, "not_found", "{route}");
+        let view = host.view();
+        let all = view.live_volumes().map(|volume| view.snapshots_of(volume.id).map(|(.., it)| it).collect());
+        assert_eq!(all.collect::<Vec<Vec<_>>>(), [[&snapshot]], "{route}");
+    }
+}

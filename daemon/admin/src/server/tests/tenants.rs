@@ -147,3 +147,19 @@ async fn the_quota_counts_snapshots_clones_and_the_trash() {
     assert_eq!(code(&tenant, "DELETE /v1/volumes/acme_b", json!({ "now": true })).await, FORBIDDEN);
     ok(&tenant, "POST /v1/trash/acme_b/restore", json!({})).await;
 }
+
+#[tokio::test]
+async fn a_new_size_counts_until_its_request_is_known_to_have_failed() {
+    let (host, [admin, ..]) = two_tenants().await;
+    let caller = Caller { tenant: Some("acme".into()), ..Caller::local(None) };
+    let id = host.view().volume_named("acme_a").expect("a volume").id;
+    let used = async || ok(&admin, "GET /v1/tenants/acme", json!({})).await["used_bytes"].clone();
+    for (error, blocks) in [(ClusterError::Invalid(String::new()), 2), (MetaError::NoAnswer.into(), 4)] {
+        let resize = async {
+            assert_eq!(used().await, 4 * 4096);
+            Err::<(), _>(error)
+        };
+        crate::provision::with_reserved_size(&*host, &caller, id, 3 * 4096, resize).await.expect_err("it fails");
+        assert_eq!(used().await, blocks * 4096);
+    }
+}

@@ -46,14 +46,14 @@ pub(super) fn unknown(what: &str, name: &str, schema: &Value) -> String {
 }
 
 /// The alternatives of an enum or an option; otherwise the schema itself.
-fn forms(schema: &Value) -> Vec<&Value> {
+pub(super) fn forms(schema: &Value) -> Vec<&Value> {
     match schema["oneOf"].as_array().or(schema["anyOf"].as_array()) {
         Some(alternatives) => alternatives.iter().flat_map(forms).collect(),
         None => vec![schema],
     }
 }
 
-fn admits(form: &Value, kind: &str) -> bool {
+pub(super) fn admits(form: &Value, kind: &str) -> bool {
     match &form["type"] {
         Value::Array(kinds) => kinds.iter().any(|other| other == kind),
         Value::String(other) => other == kind,
@@ -62,10 +62,10 @@ fn admits(form: &Value, kind: &str) -> bool {
 }
 
 /// The field and the value that select this variant of an enum.
-fn tag(form: &Value) -> Option<(&str, &Value)> {
+pub(super) fn tag(form: &Value) -> Option<(&str, &Value)> {
     form["properties"].as_object()?.iter().find_map(|(name, schema)| Some((name.as_str(), schema.get("const")?)))
 }
 
-fn join(path: &str, name: &str) -> String {
+pub(super) fn join(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
