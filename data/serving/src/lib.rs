@@ -33,6 +33,7 @@ pub mod data_loss;
 pub mod export;
 pub mod group_snapshot;
 mod incomplete;
+pub mod lease;
 mod ownership;
 pub mod pools;
 pub mod power_cut;

@@ -221,7 +221,7 @@ impl Ownership {
                 tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
             }
         }
-        self.take(id, generation).await
+        self.take(id, generation, None).await
     }
 
     /// Serves a volume that is asked for here. Fails if it stays with another node.
@@ -332,7 +332,12 @@ impl Ownership {
         if !self.record_first(id, generation, known, demand).await {
             return Ok(None);
         }
-        self.take(id, generation).await.map(Some)
+        // If this host stalls now, a guest may take the volume before it continues.
+        let only_from = view.volume(id).filter(|_| demand != Demand::Writer).map(|volume| volume.register().generation);
+        match self.take(id, generation, only_from).await {
+            Err(error) if only_from.is_some() && error.kind() == ErrorKind::Fenced => Ok(None),
+            attached => attached.map(Some),
+        }
     }
 
     /// Records this node as the owner before a takeover, so that others do not start one too. Returns false if another node was
@@ -435,8 +440,13 @@ impl Ownership {
     }
 
     /// Attaches a volume. The caller holds its [`Takeover`].
-    async fn take(&self, id: VolumeId, generation: Generation) -> Result<Arc<Attached>, ClusterError> {
-        let attached = self.volumes.attach(id).await;
+    async fn take(
+        &self,
+        id: VolumeId,
+        generation: Generation,
+        only_from: Option<Generation>,
+    ) -> Result<Arc<Attached>, ClusterError> {
+        let attached = self.volumes.attach_as(id, false, only_from).await;
         match &attached {
             Ok(attached) => self.announce(attached),
             // Only this node's own record: a faster node may have taken the very generation that was expected here.

@@ -2,6 +2,7 @@
 
 use super::Serving;
 use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
+use crate::lease::while_renewed;
 use crate::protocol::{Clients, ClientsAction, KnownClients};
 use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
 use std::collections::BTreeSet;
@@ -21,6 +22,8 @@ const DOWN_RESPOND_WITHIN: Duration = Duration::from_millis(500);
 /// For how long, and how often, a failed request to a node that is up is repeated.
 const RETRY_FOR: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
+/// A command stops this long before other hosts admit clients again. It covers clock drift, and requests in flight.
+const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 /// How long a release waits for the metadata.
 const RELEASE_FOR: Duration = Duration::from_secs(10);
 
@@ -110,7 +113,8 @@ impl Serving {
         Ok(Responses { known, unreported: unreported.map(|(client, shown)| (client.clone(), shown)).collect() })
     }
 
-    /// Runs `operation` if a volume has no clients, and makes new ones wait until it has finished.
+    /// Runs `operation` if a volume has no clients, and makes new ones wait until it has finished. It is dropped if they can
+    /// no longer be kept out.
     ///
     /// # Errors
     /// `in_use` of the number of connected clients; `Disconnected`; there is no quorum; those of `operation`.
@@ -130,17 +134,8 @@ impl Serving {
             responses.refuse_disconnected(&self.member().view(), volume)?;
             operation.await
         };
-        let renew = async {
-            loop {
-                env.sleep(EXCLUDE_FOR / 3).await;
-                let _ = exclude().await;
-            }
-        };
-        let outcome = tokio::select! {
-            biased;
-            outcome = checked => outcome,
-            never = renew => never,
-        };
+        let renew = || async { exclude().await.is_ok() };
+        let outcome = while_renewed(env, env.now(), EXCLUDE_FOR.saturating_sub(EXPIRY_MARGIN), renew, checked).await;
         // An exclusion expires if this fails.
         let _ = self.ask_all(volume.id, ClientsAction::Admit { ticket }).await;
         outcome

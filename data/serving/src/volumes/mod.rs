@@ -291,7 +291,7 @@ impl VolumeManager {
     /// # Errors
     /// `NotFound`, or why the takeover failed.
     pub async fn attach(&self, id: VolumeId) -> Result<Arc<Attached>, ClusterError> {
-        self.attach_as(id, false).await
+        self.attach_as(id, false, None).await
     }
 
     /// Attaches an idle volume in order to check and repair it. If a client claims it, it stays; otherwise
@@ -300,12 +300,17 @@ impl VolumeManager {
     /// # Errors
     /// As [`VolumeManager::attach`].
     pub async fn attach_for_repair(&self, id: VolumeId) -> Result<Arc<Attached>, ClusterError> {
-        self.attach_as(id, true).await
+        self.attach_as(id, true, self.view().volume(id).map(|volume| volume.register().generation)).await
     }
 
-    async fn attach_as(&self, id: VolumeId, for_repair: bool) -> Result<Arc<Attached>, ClusterError> {
+    /// It fences no owner that is newer than `take_only_from`.
+    pub(crate) async fn attach_as(
+        &self,
+        id: VolumeId,
+        for_repair: bool,
+        take_only_from: Option<Generation>,
+    ) -> Result<Arc<Attached>, ClusterError> {
         self.refuse_on_witness()?;
-        let take_only_from = self.view().volume(id).filter(|_| for_repair).map(|volume| volume.register().generation);
         let _busy = self.0.busy.read().await;
         let mut closing = self.0.closing.subscribe();
         if *closing.borrow() {
