@@ -180,9 +180,9 @@ pub enum MetaError {
     Repeated,
     /// A batch would exceed the bytes of its quota.
     #[error(
-        "the tenant's volumes and snapshots would total {}, but its quota is {}",
-        xsan_types::format_bytes(*needed),
-        xsan_types::format_bytes(*limit)
+        "the tenant's volumes and snapshots would exceed its quota of {} by {}",
+        xsan_types::format_bytes(*limit),
+        xsan_types::format_bytes(needed.saturating_sub(*limit))
     )]
     QuotaBytes {
         /// The usage after the batch.

@@ -4,18 +4,23 @@
 
 use crate::cluster::Cluster;
 use raft_meta::format::AUTOMATION_SINCE;
-use raft_meta::receipts::{NewReceipt, StoredResponse};
+use raft_meta::receipts::{NewReceipt, Receipt, StoredResponse};
 use raft_meta::{
     Batch, Command, MetaError, MetaState, Name, Outcome, PinId, Quota, SnapshotCommand, Transaction, Volume,
 };
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use xsan_cluster::ClusterError;
+use xsan_env::Moment;
+use xsan_serving::lease::while_renewed;
 use xsan_types::VolumeId;
 
 /// How often a transaction is decided again because another one has interfered.
 const ATTEMPTS: usize = 32;
+/// A request counts as running for so long after its start or its last renewal.
+pub(crate) const RUNNING_MILLIS: u64 = 60_000;
 
 tokio::task_local! {
     static CONDITIONS: Arc<Conditions>;
@@ -27,6 +32,7 @@ pub(crate) struct Conditions {
     quota: Option<Quota>,
     receipt: Option<NewReceipt>,
     has_receipt: AtomicBool,
+    arrival: Option<Moment>,
     /// The volume that the path has given by its ID, and the name that it had then.
     subject: OnceLock<(String, VolumeId)>,
     /// The same for a snapshot.
@@ -34,8 +40,8 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    pub fn new(quota: Option<Quota>, receipt: Option<NewReceipt>) -> Arc<Self> {
-        Arc::new(Self { quota, receipt, ..Self::default() })
+    pub fn new(quota: Option<Quota>, receipt: Option<NewReceipt>, arrival: Option<Moment>) -> Arc<Self> {
+        Arc::new(Self { quota, receipt, arrival, ..Self::default() })
     }
 
     pub fn current() -> Arc<Self> {
@@ -103,6 +109,46 @@ pub(crate) async fn begin(cluster: &dyn Cluster) -> Result<(), ClusterError> {
     propose(cluster, Batch::default().into(), Some(StoredResponse::Pending)).await.map(drop)
 }
 
+/// Runs an effect that a host must not resume after a freeze, because the caller may have continued to use the volume.
+pub(crate) fn leased<T>(
+    cluster: &dyn Cluster,
+    effect: impl Future<Output = Result<T, ClusterError>>,
+) -> impl Future<Output = Result<T, ClusterError>> {
+    let start = Conditions::current().arrival.unwrap_or_else(|| cluster.env().now());
+    while_renewed(cluster.env(), start, Duration::from_millis(RUNNING_MILLIS / 2), || renew(cluster), Box::pin(effect))
+}
+
+/// As [`leased`], after [`begin`].
+pub(crate) fn destructive<T>(
+    cluster: &dyn Cluster,
+    effect: impl Future<Output = Result<T, ClusterError>>,
+) -> impl Future<Output = Result<T, ClusterError>> {
+    let effect = Box::pin(effect);
+    leased(cluster, async {
+        begin(cluster).await?;
+        effect.await
+    })
+}
+
+/// Confirms the quorum, and keeps the repetitions of a running request from getting `outcome_unknown`.
+async fn renew(cluster: &dyn Cluster) -> bool {
+    let Ok(view) = newest_view(cluster).await else { return false };
+    let (conditions, mut records) = (Conditions::current(), Transaction::default());
+    if let Some(name) = conditions.receipt.as_ref().filter(|_| conditions.has_receipt()).map(NewReceipt::name)
+        && let Ok(Some(receipt @ Receipt { response: StoredResponse::Pending, .. })) = view.record(None, &name)
+    {
+        records.put(&view, None, &name, &Receipt { at_millis: cluster.time().millis, ..receipt });
+    }
+    records.is_empty() || cluster.propose(records.into()).await.is_ok()
+}
+
+async fn newest_view(cluster: &dyn Cluster) -> Result<Arc<MetaState>, ClusterError> {
+    match cluster.serving() {
+        Some(serving) => serving.member().newest_view().await,
+        None => Ok(cluster.view()),
+    }
+}
+
 async fn propose(
     cluster: &dyn Cluster,
     command: Command,
@@ -158,10 +204,7 @@ async fn transact_with<T>(
     stored: impl Fn(&T) -> StoredResponse,
 ) -> Result<T, ClusterError> {
     for _ in 0..ATTEMPTS {
-        let view = match cluster.serving() {
-            Some(serving) => serving.member().newest_view().await?,
-            None => cluster.view(),
-        };
+        let view = newest_view(cluster).await?;
         let (mut records, mut batch) = Default::default();
         let response = decide(&view, &mut records, &mut batch)?;
         batch.push(records);

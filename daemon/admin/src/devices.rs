@@ -1,6 +1,6 @@
 //! Adding, replacing and removing devices.
 
-use super::give_up::{self, LossQuery, check_fit, check_version, finish_removal, give_up, is_unusable};
+use super::give_up::{self, LossQuery, check_fit, check_version, finish_removal, give_up, is_unusable, unless_pending};
 use super::handler::{Admin, Answer, Routes, detached, find_device, invalid};
 use super::{classes, commit, jobs};
 use crate::disks::AddDisk;
@@ -13,9 +13,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, Role, StartedRemoval};
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::report::Facts;
 use xsan_control::headroom;
 use xsan_control::survival::{AtRisk, failed_device};
 use xsan_placement::DeviceState;
+use xsan_types::DeviceId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -33,7 +35,7 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
             headroom::check_replacement(&admin.cluster.view(), replaced, node)?;
         }
         // Before the new device changes the map, which has all volumes checked again.
-        failed_device::check_removal(&admin.cluster.facts().await, replaced, request.accept_data_loss)?;
+        check_failed(&admin.cluster.facts().await, replaced, request.accept_data_loss)?;
     }
     let (cluster, before) = (Arc::clone(&admin.cluster), admin.cluster.view());
     let class = request.class.as_deref().map(classes::of_device).transpose()?;
@@ -94,11 +96,12 @@ struct RemoveQuery {
     copy_first: bool,
 }
 
-fn check_witness_removal(
-    facts: &xsan_cluster::report::Facts,
-    device: xsan_types::DeviceId,
-    accept_data_loss: bool,
-) -> Result<(), ClusterError> {
+fn check_failed(facts: &Facts, device: DeviceId, accept_data_loss: bool) -> Result<(), ClusterError> {
+    failed_device::check_removal(facts, device, accept_data_loss)
+        .map_err(|error| unless_pending(facts, &[device].into(), error))
+}
+
+fn check_witness_removal(facts: &Facts, device: DeviceId, accept_data_loss: bool) -> Result<(), ClusterError> {
     let view = &facts.view;
     let mut others = view.devices.values().filter(|it| it.id != device && view.is_witness(it.node));
     if !is_unusable(facts, device) && !others.any(|it| it.state == DeviceState::In && !is_unusable(facts, it.id)) {
@@ -108,6 +111,7 @@ fn check_witness_removal(
     }
     // No table names its stand-ins.
     xsan_control::survival::check_consent(facts, &[device].into(), accept_data_loss)
+        .map_err(|error| unless_pending(facts, &[device].into(), error))
 }
 
 async fn remove_device(
@@ -142,7 +146,7 @@ async fn remove_device(
             give_up(&admin, &facts, &devices, accept_data_loss).await?;
         } else if !is_draining {
             check_version(&facts, &devices)?;
-            failed_device::check_removal(&facts, device, accept_data_loss)?;
+            check_failed(&facts, device, accept_data_loss)?;
             check_fit(&facts, &devices)?;
             admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
         }

@@ -4,6 +4,7 @@ use super::handler::Admin;
 use raft_meta::format::GIVE_UP_SINCE;
 use raft_meta::{Command, NodeState};
 use std::collections::BTreeSet;
+use xsan_api::{ApiError, ErrorCode};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
 use xsan_control::headroom;
@@ -60,6 +61,17 @@ pub(super) fn check_version(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Resu
     }
 }
 
+/// The refusal to lose the data of `devices`. It tells the caller to retry if volumes only have to be checked first.
+pub(super) fn unless_pending(facts: &Facts, devices: &BTreeSet<DeviceId>, refusal: ClusterError) -> ClusterError {
+    if !survival::data_loss(facts, devices).iter().all(|volume| volume.is_pending) {
+        return refusal;
+    }
+    let error = ApiError::from(refusal).with_code(ErrorCode::Busy);
+    let wait =
+        |otherwise| format!("try again when the volumes have been checked; if that does not happen, {otherwise}");
+    ApiError { next_step: error.next_step.map(wait), ..error }.into()
+}
+
 /// Marks devices as lost. Without consent, their data must be readable from the others, and fit there.
 pub(super) async fn give_up(
     admin: &Admin,
@@ -69,7 +81,7 @@ pub(super) async fn give_up(
 ) -> Result<(), ClusterError> {
     check_quorum(facts)?;
     check_version(facts, devices)?;
-    survival::check_consent(facts, devices, accept_data_loss)?;
+    survival::check_consent(facts, devices, accept_data_loss).map_err(|error| unless_pending(facts, devices, error))?;
     if !accept_data_loss {
         check_fit(facts, devices)?;
     }

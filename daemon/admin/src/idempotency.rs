@@ -1,7 +1,7 @@
 //! Gives a request with an idempotency key one effect, on whichever hosts it is repeated (RFC 0085).
 
 use crate::cluster::Cluster;
-use crate::commit::Conditions;
+use crate::commit::{Conditions, RUNNING_MILLIS};
 use crate::handler::{Admin, Refusal, detached};
 use axum::Json;
 use axum::body::{Body, to_bytes};
@@ -25,8 +25,6 @@ use xsan_types::ErrorKind::{Exists, Invalid};
 const KEY_BYTES_MAX: usize = 128;
 /// How long a receipt is kept.
 const KEPT_MILLIS: u64 = 24 * 3_600_000;
-/// For so long, a request that has not ended is expected to.
-const RUNNING_MILLIS: u64 = 60_000;
 
 /// Runs a change under its [`Conditions`].
 pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: Next) -> Result<Response, Refusal> {
@@ -39,7 +37,8 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let receipt =
         receipt_of(&caller, tenant.as_ref().map_or(0, |it| it.id), &head, &body, admin.cluster.time().millis)?;
-    let conditions = Conditions::new(tenant.map(|tenant| tenant.quota), receipt.clone());
+    let conditions =
+        Conditions::new(tenant.map(|tenant| tenant.quota), receipt.clone(), head.extensions.get().copied());
     let execution = Arc::clone(&conditions).apply_to(next.run(Request::from_parts(head, Body::from(body))));
     let Some(receipt) = receipt else { return Ok(execution.await) };
     let cluster = Arc::clone(&admin.cluster);
@@ -103,7 +102,7 @@ fn replay(view: &MetaState, new: &NewReceipt) -> Result<Option<Response>, Cluste
         StoredResponse::Pending => (
             ErrorCode::OutcomeUnknown,
             "this request has begun, but has not reported its end",
-            "check the object; to execute the request again, use a new key",
+            "it may or may not have taken effect; check the object, or execute the request again with a new key",
         ),
     };
     Err(ApiError::new(Exists, message, next_step).with_code(code).into())

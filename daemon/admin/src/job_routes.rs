@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::MetaState;
 use std::time::Duration;
-use xsan_api::{ApiError, Caller, ClusterStatus, JobInfo, JobKind, JobState, JobStatus, MoveStatus, Role};
+use xsan_api::{ApiError, Caller, ClusterStatus, JobInfo, JobKind, JobState, JobStatus, MoveStatus, Problem, Role};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_types::ErrorKind;
@@ -74,6 +74,17 @@ fn parts(view: &MetaState, status: &ClusterStatus, work: &Work) -> Vec<JobStatus
     }
 }
 
+/// The problem that keeps a job from making progress.
+fn obstacle(status: &ClusterStatus, job: &Job) -> Option<String> {
+    let is_pause = |problem: &Problem, of: &str| problem.code == "JOB_PAUSED" && problem.subject == of;
+    let stops = |problem: &&Problem| match job.work {
+        Work::Drain { .. } | Work::RemoveDevice { .. } => is_pause(problem, "moves"),
+        Work::Scrub { .. } => is_pause(problem, "scrub"),
+        _ => status.volume(&job.subject).is_ok_and(|volume| problem.stops(volume)),
+    };
+    status.problems.iter().find(stops).map(|problem| format!("{}; see `xsan health`", problem.message))
+}
+
 async fn describe(admin: &Admin, view: &MetaState, caller: &Caller, id: &str, job: &Job) -> JobInfo {
     let mut info = job.info(view, id);
     if job.verdict.is_none() && job.work.repository().is_none() {
@@ -83,6 +94,9 @@ async fn describe(admin: &Admin, view: &MetaState, caller: &Caller, id: &str, jo
             parts.iter().filter_map(|it| it.total_bytes).reduce(u64::saturating_add).filter(|it| *it > 0);
         info.eta_seconds = parts.iter().map(|it| it.eta_seconds).reduce(|one, other| Some(one?.max(other?))).flatten();
         info.waits_for = parts.into_iter().filter(|it| it.state != "runs").find_map(|it| it.reason);
+    }
+    if job.verdict.is_none() && info.waits_for.is_none() && info.eta_seconds.is_none() {
+        info.waits_for = obstacle(&telemetry::snapshot(admin).await.overview.status, job);
     }
     visibility::text(caller, &mut info.waits_for);
     JobInfo { error: info.error.map(|error| visibility::repository_error(caller, error)), ..info }

@@ -228,6 +228,25 @@ pub(crate) fn restore_target<'a>(view: &'a MetaState, job: &str, token: u64) -> 
     view.incomplete.iter().find(|(id, mark)| mark.token == token && is_own(**id)).and_then(|(id, _)| view.volume(*id))
 }
 
+/// The backup that a volume is or was restored from, while that job is its last one and is still kept.
+pub(crate) fn restored_backup(view: &MetaState, volume: VolumeId) -> Option<String> {
+    let LastTransfer(id) = view.record(Some(volume), "").ok()??;
+    match find(view, &id)? {
+        Job { work: Work::Restore { backup, .. }, verdict: None | Some(Verdict::Succeeded(_)), .. } => Some(backup),
+        _ => None,
+    }
+}
+
+/// Refuses to delete a volume that a job is backing up or restoring.
+pub(crate) fn refuse_transfer(view: &MetaState, volume: &Volume) -> Result<(), ClusterError> {
+    let Some(LastTransfer(id)) = view.record(Some(volume.id), "")? else { return Ok(()) };
+    let Some(job) = find(view, &id).filter(|job| job.verdict.is_none()) else { return Ok(()) };
+    let message = format!("volume {} is in use by {} job {id}", volume.name, job.work.kind().in_text());
+    let effect = if job.work.backs_up(volume.id) { "" } else { ", which deletes the volume" };
+    let next_step = format!("wait for the job, or run `xsan job cancel {id}`{effect}");
+    Err(ApiError::new(ErrorKind::Invalid, message, &next_step).with_code(ErrorCode::InUse).into())
+}
+
 /// Ended restores count too, because a host that was frozen may still run one.
 pub(crate) fn has_token(view: &MetaState, wanted: u64) -> bool {
     running(view).chain(ended(view)).any(|(_, job)| matches!(job.work, Work::Restore { token, .. } if token == wanted))

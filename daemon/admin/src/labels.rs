@@ -2,6 +2,7 @@
 
 use crate::commit::transact;
 use crate::handler::{Admin, Answer, Routes, find_snapshot, find_volume, invalid};
+use crate::pages::is_label_byte;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{MetaState, Transaction};
@@ -30,8 +31,8 @@ pub(super) fn routes() -> Routes {
 }
 
 pub(crate) fn check(Labels { description, labels }: &Labels) -> Result<(), ClusterError> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/".contains(&byte);
-    if let Some(key) = labels.keys().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len()) || !key.bytes().all(is_plain))
+    if let Some(key) =
+        labels.keys().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len()) || !key.bytes().all(is_label_byte))
     {
         let key: String = key.chars().take(KEY_BYTES_MAX).collect();
         return invalid(format!(

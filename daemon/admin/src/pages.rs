@@ -2,7 +2,7 @@
 
 use raft_meta::{Name, SharedMap};
 use std::ops::Bound::{Included, Unbounded};
-use xsan_api::{Caller, PAGE_MAX};
+use xsan_api::{Caller, ID_PREFIX, PAGE_MAX};
 use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
 
@@ -23,6 +23,7 @@ macro_rules! list_query {
 
         impl $name {
             pub(crate) fn page(&self) -> Result<$crate::pages::Page, xsan_cluster::ClusterError> {
+                $($crate::pages::check_filter(stringify!($field), &serde_json::json!(self.$field))?;)*
                 $crate::pages::Page::new(self.limit, self.after.clone(), self.prefix.clone())
             }
         }
@@ -79,6 +80,28 @@ impl Page {
             .map(|(name, id)| (name.as_str(), *id))
             .skip_while(move |(name, _)| *name < first.as_str())
             .take_while(|(name, _)| name.starts_with(&self.prefix) && caller.sees(name))
+    }
+}
+
+/// Refuses a filter that could never match, because an empty list would suggest that the objects are gone.
+pub(crate) fn check_filter(name: &str, value: &serde_json::Value) -> Result<(), ClusterError> {
+    let Some(text) = value.as_str() else { return Ok(()) };
+    let mut keys = text.split(',').map(|term| term.split_once('=').map_or(term, |(key, _)| key));
+    if name == "label" && !keys.all(|key| key.bytes().all(is_label_byte)) {
+        return Err(ClusterError::Invalid("`label` must be a list of KEY or KEY=VALUE, separated by commas".into()));
+    }
+    refuse_id(name, text)
+}
+
+/// Whether the key of a label can contain it.
+pub(crate) fn is_label_byte(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"._-/".contains(&byte)
+}
+
+pub(crate) fn refuse_id(field: &str, text: &str) -> Result<(), ClusterError> {
+    match text.starts_with(ID_PREFIX) {
+        true => Err(ClusterError::Invalid(format!("`{field}` takes a name, not `{ID_PREFIX}` and an ID"))),
+        false => Ok(()),
     }
 }
 

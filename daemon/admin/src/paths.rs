@@ -2,6 +2,7 @@
 
 use crate::handler::{Admin, Refusal};
 use axum::extract::{FromRequestParts, RawPathParams};
+use axum::http::Method;
 use axum::http::request::Parts;
 use raft_meta::{MetaState, PinId};
 use serde::de::DeserializeOwned;
@@ -27,11 +28,15 @@ impl<T: DeserializeOwned> FromRequestParts<Admin> for Path<T> {
         let (rule, caller) = known.ok_or_else(|| invalid(&"it has no route"))?;
         let (view, mut values) = (admin.cluster.view(), Vec::<String>::new());
         let mut collection = rule.path.split('/').nth(2).unwrap_or_default();
+        let reaches_trash = parts.method == Method::DELETE && rule.path == "/v1/volumes/{name}";
         for (parameter, text) in &raw {
             if parameter == "scope" {
                 collection = text;
             }
             values.push(match (parameter, values.last()) {
+                ("name", _) if reaches_trash => {
+                    volume_name(&view, caller, text, true).map_or_else(|| volume(&view, caller, text), Ok)?
+                }
                 ("name", _) => resolve(&view, caller, collection, text)?,
                 ("snapshot", Some(volume)) => snapshot(&view, volume, text)?,
                 _ => text.to_owned(),
@@ -77,14 +82,21 @@ fn volume_name(view: &MetaState, caller: &Caller, text: &str, is_trashed: bool) 
     caller.sees(name).then(|| name.to_owned())
 }
 
-fn snapshot(view: &MetaState, volume: &str, text: &str) -> Result<String, ClusterError> {
-    let (Some(id), Some(owner)) = (text.strip_prefix(ID_PREFIX), view.volume_named(volume)) else {
-        return Ok(text.to_owned());
-    };
-    let found = view.snapshots_of(owner.id).find(|(root, ..)| format!("{}@{root}", owner.id) == id);
-    let unknown = || ClusterError::NoSnapshot { volume: volume.to_owned(), snapshot: text.to_owned() };
-    let (root, _, snapshot) = found.ok_or_else(unknown)?;
-    crate::commit::bind_name(owner);
-    crate::commit::bind_snapshot(&snapshot.name, PinId { volume: owner.id, root });
-    Ok(snapshot.name.to_string())
+/// The name of a snapshot that is given by its name or its ID.
+pub(crate) fn snapshot(view: &MetaState, volume: &str, text: &str) -> Result<String, ClusterError> {
+    let Some(owner) = view.volume_named(volume) else { return Ok(text.to_owned()) };
+    let id = text.strip_prefix(ID_PREFIX);
+    let found = view.snapshots_of(owner.id).find(|(root, _, snapshot)| match id {
+        Some(id) => format!("{}@{root}", owner.id) == id,
+        None => snapshot.name.as_str() == text,
+    });
+    match found {
+        Some((root, _, snapshot)) => {
+            crate::commit::bind_name(owner);
+            crate::commit::bind_snapshot(&snapshot.name, PinId { volume: owner.id, root });
+            Ok(snapshot.name.to_string())
+        }
+        None if id.is_some() => Err(ClusterError::NoSnapshot { volume: volume.to_owned(), snapshot: text.to_owned() }),
+        None => Ok(text.to_owned()),
+    }
 }

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::commit::{prepare, preview};
 use crate::handler::{default_pool, find_policy, find_volume};
-use crate::{creation, labels, objects, pools, tenants};
+use crate::{creation, jobs, labels, objects, pools, tenants};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::options::Target;
 use raft_meta::{
@@ -98,6 +98,8 @@ pub(crate) struct NewVolume<'a> {
     pub creation: Creation,
     pub content: Content,
     pub labels: Labels,
+    /// The ID of the backup that is restored to it.
+    pub backup: Option<String>,
 }
 
 impl NewVolume<'_> {
@@ -121,7 +123,7 @@ impl NewVolume<'_> {
         Ok((VolumeSummary { labels: self.labels.clone(), ..objects::volume(&after, volume) }, records))
     }
 
-    /// Whether creating it in place of `existing` would give the same volume. Nothing shows what a restored volume came from.
+    /// Whether creating it in place of `existing` would give the same volume.
     fn describes(&self, view: &MetaState, existing: VolumeId) -> Option<bool> {
         // The trash frees its name, its address and its reservation.
         let removal = raft_meta::TrashCommand::Put { volume: existing, now_millis: 0, seconds: 0 };
@@ -131,8 +133,17 @@ impl NewVolume<'_> {
         let settings = |view: &MetaState, volume: &Volume| {
             let summary = objects::volume(view, volume);
             let pool = view.pool_of_policy(volume.id).unwrap_or(volume.pool);
+            // The earlier restore may have finished.
+            let incomplete = summary.incomplete && self.backup.is_none();
             (
-                VolumeSummary { id: 0, snapshots: 0, pool: String::new(), labels: Labels::default(), ..summary },
+                VolumeSummary {
+                    id: 0,
+                    incomplete,
+                    snapshots: 0,
+                    pool: String::new(),
+                    labels: Labels::default(),
+                    ..summary
+                },
                 pool,
                 volume.ack,
             )
@@ -143,7 +154,7 @@ impl NewVolume<'_> {
                 view.clones_of(raft_meta::PinId { volume: *volume, root }).any(|clone| clone == existing)
                     && view.parents_of(existing).eq(after.parents_of(new.id))
             }
-            (_, content) => matches!(content, Content::Empty),
+            _ => self.backup == jobs::restored_backup(view, existing),
         };
         Some(
             has_source

@@ -7,7 +7,7 @@ use crate::jobs::{self, LastTransfer, Work};
 use crate::pages::{PageQuery, list_query, passes};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
-use crate::{incomplete, options, tenants, visibility};
+use crate::{incomplete, options, paths, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::format::AUTOMATION_SINCE;
@@ -196,7 +196,7 @@ async fn back_up(
         let exists = |snapshot: &String| view.snapshot_named(volume, snapshot).is_some();
         let mut names =
             (cluster.time().millis..).step_by(1000).map(|at| snapshot_prefix(&repository) + &name_of_time(at));
-        let snapshot = match request.snapshot.clone() {
+        let snapshot = match request.snapshot.as_ref().map(|it| paths::snapshot(view, &name, it)).transpose()? {
             Some(snapshot) if !exists(&snapshot) => {
                 return Err(ClusterError::NoSnapshot { volume: name.clone(), snapshot });
             }
@@ -240,6 +240,7 @@ async fn restore(
         creation,
         content: Content::Backup(source.map(|it| it.id)),
         labels: request.labels,
+        backup: Some(backup.id.clone()),
     };
     new.plan(&view)?;
     options::check_supported(cluster, &new.creation.options).await?;

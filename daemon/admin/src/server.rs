@@ -136,9 +136,18 @@ fn router(admin: Admin) -> Router {
                 .route_layer(from_fn_with_state(admin.clone(), crate::idempotency::apply))
                 .route_layer(from_fn_with_state(admin.clone(), catch_up))
         },
-        |all| all.route_layer(from_fn_with_state(admin.clone(), audit::observe)),
+        |all| {
+            all.route_layer(from_fn_with_state(admin.clone(), audit::observe))
+                .route_layer(from_fn_with_state(admin.clone(), note_arrival))
+        },
     );
     router.with_state(admin)
+}
+
+/// The lease of a request starts before it waits for anything.
+async fn note_arrival(admin: Admin, mut request: Request, next: Next) -> Response {
+    request.extensions_mut().insert(admin.cluster.env().now());
+    next.run(request).await
 }
 
 /// Lets a change see the earlier changes that were made through other nodes. Without quorum, the change itself fails.

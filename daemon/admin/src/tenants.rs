@@ -46,6 +46,7 @@ pub(crate) fn check_name(view: &MetaState, caller: &Caller, name: &str, source: 
 
 /// A pool that the caller may use.
 pub(crate) fn usable_pool(view: &MetaState, caller: &Caller, name: &str) -> Result<PoolId, ClusterError> {
+    crate::pages::refuse_id("pool", name)?;
     let is_allowed = |tenant: Tenant| view.pool_named(name).is_some_and(|pool| tenant.pools.contains(&pool.id));
     if !of(view, caller)?.is_none_or(is_allowed) {
         let message = format!("the tenant has no pool {name:?}");

@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 use crate::commit::{self, commit};
 use crate::pages::list_query;
 use crate::paths::Path;
-use crate::{tenants, visibility};
+use crate::{incomplete, jobs, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::format::TRASH_SINCE;
@@ -46,14 +46,22 @@ pub(super) async fn delete_volume(
         tenants::check_purge(&admin.cluster.view(), &caller)?;
     }
     detached(admin.clone(), async move {
-        let clients = if force { describe(&*admin.cluster, &name).await } else { Vec::new() };
+        let (cluster, view) = (&*admin.cluster, admin.cluster.view());
+        let live = find_volume(&view, &name).inspect(|volume| commit::bind_name(volume)).ok();
+        let clients = match live {
+            Some(_) if force => describe(cluster, &name).await,
+            Some(volume) => jobs::refuse_transfer(&view, volume).map(|()| Vec::new())?,
+            None => Vec::new(),
+        };
+        let deletion = delete(cluster, &name, Deletion { force, with_snapshots, now });
         // A volume in the trash is given up with one command.
-        if now && admin.cluster.view().volume_named(&name).is_some() {
-            commit::begin(&*admin.cluster).await?;
-        }
-        let deleted = delete(&*admin.cluster, &name, Deletion { force, with_snapshots, now }).await;
+        let deleted = if now && live.is_some() {
+            commit::destructive(cluster, deletion).await
+        } else {
+            commit::leased(cluster, deletion).await
+        };
         let deleted = deleted.map_err(|error| {
-            let advice = error.deletion_advice(request, admin.cluster.view().volume_named(&name).is_none());
+            let advice = error.deletion_advice(request, live.is_none());
             let error = ApiError::from(error);
             visibility::deletion_error(&caller, ApiError { next_step: advice.or(error.next_step), ..error })
         })?;
@@ -170,6 +178,9 @@ async fn restore_volume(
     let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
     let mut warning = data_error(&admin, &name).await;
     visibility::text(&caller, &mut warning);
+    let view = admin.cluster.view();
+    let warning =
+        warning.or_else(|| Some(incomplete::refuse(&view, view.volume_named(&name)?.id, &name).err()?.to_string()));
     Ok(Json(RestoredVolume { name, lost_address, warning }))
 }
 

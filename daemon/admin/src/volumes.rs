@@ -111,7 +111,8 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
     let (cluster, creation) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
     detached(admin, async move {
-        let new = NewVolume { caller: &caller, creation, content: Content::Empty, labels: request.labels };
+        let new =
+            NewVolume { caller: &caller, creation, content: Content::Empty, backup: None, labels: request.labels };
         let created = new.create(&*cluster).await?;
         if let (volume, policy @ Some(_)) = (VolumeId(created.id), later_policy) {
             let assigned = cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await;
@@ -237,12 +238,18 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
     let resize = async {
         let Some(size) = request.size.map(volume_bytes).transpose()? else { return Ok(()) };
         if size < old && !request.shrink {
-            return Err(ClusterError::Shrinks { name: name.clone(), old, new: size });
+            let mut error = xsan_api::ApiError::from(ClusterError::Shrinks { name: name.clone(), old, new: size });
+            if caller.role < Role::Admin {
+                error.next_step = Some("only an admin can shrink a volume".to_owned());
+            }
+            return Err(error.into());
         }
         if size < old {
             clients::refuse_disconnected(&*admin.cluster, volume).await?;
         }
         let resized = admin.cluster.change_size(name.clone(), ChangeSize { volume: id, size, only_grows: size >= old });
+        let resized =
+            async { if size < old { commit::destructive(&*admin.cluster, resized).await } else { resized.await } };
         provision::with_reserved_size(&*admin.cluster, &caller, id, size, resized).await
     };
     let Some(new) = request.name.as_ref().filter(|new| **new != name) else { return done(resize.await) };
@@ -271,7 +278,7 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
         Ok(())
     };
     clients::refuse_mapped_snapshots(&*admin.cluster, volume, None).await?;
-    done(clients::while_unused(&*admin.cluster, volume, in_use, rename).await)
+    done(commit::leased(&*admin.cluster, clients::while_unused(&*admin.cluster, volume, in_use, rename)).await)
 }
 
 async fn attach_volume(admin: Admin, Path(name): Path<String>) -> Answer<Done> {

@@ -59,7 +59,7 @@ pub enum ErrorCode {
     UpgradeRequired,
     /// Another request changed the same object at the same time.
     Conflict,
-    /// There are too many requests or running jobs.
+    /// There are too many requests or running jobs, or volumes must be checked first.
     Busy,
     /// The idempotency key was used for a different request.
     KeyReused,

@@ -64,6 +64,7 @@ async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
 
     let job = start_without(&hosts, 2, &nas, &restore);
     wait_for_advice(&hosts, "VOLUME_IMPORTING", &job, &format!("`xsan job cancel {job}`"));
+    assert!(hosts.run(1, &["volume", "delete", "again", "--yes"]).stderr.contains(&format!("job cancel {job}")));
     // The job does not mistake another volume with the same token for its own.
     let mark = json!({ "token": run(&hosts, 1, "volume stat again")["incomplete"]["token"], "operation": "restore" });
     let client = Client::new(OsRuntime::current(), hosts.dir(1).join("admin.sock"));
@@ -152,7 +153,9 @@ fn a_tenant_finds_only_its_own_backups_in_a_shared_repository() {
     for other in &others {
         tenant(&format!("job restore {} acme_stolen --from nas", text(other)), 4);
     }
-    tenant(&format!("job restore {} acme_again --from nas", text(&own)), 0);
+    let restore = format!("job restore {} acme_again --from nas", text(&own));
+    tenant(&restore, 0);
+    assert!(!tenant(&restore, 5).stderr.contains("exists_with_other_parameters"));
     assert!(tenant("job backup acme_db --to nas", 2).stderr.contains("quota_exceeded"));
     tenant("grant add acme_again --local", 0);
     tenant("volume delete acme_again --yes", 0);

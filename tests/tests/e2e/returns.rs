@@ -241,6 +241,10 @@ async fn a_disk_that_was_given_up_is_told_of_as_such() {
     let route = format!("/v1/devices/{}/removal", device.as_str().expect("an id"));
     let started: xsan_api::StartedRemoval = client.post(&route, &serde_json::json!({})).await.expect("started");
     health_says(&format!("job {} is removing it", started.job.expect("moves are paused").id));
+    eventually(60, "the job says why it waits", || match hosts.ok(1, &["job", "history"]).to_string() {
+        jobs if jobs.contains("is paused") => Ok(()),
+        jobs => Err(jobs),
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,7 +10,7 @@ use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
 pub enum RepositoryCommand {
-    /// Give a name to a repository, and create it if necessary. Every host must be able to use it.
+    /// Give a name to a repository, and initialize it if its location is empty. Every host must be able to use it.
     #[command(after_help = "Example:
   xsan backup repository add nas /mnt/nas/xsan --key-file /etc/xsan/backup.key")]
     Add {

@@ -94,6 +94,12 @@ impl Cluster for Host {
         };
         Box::pin(std::future::ready(apply().map_err(ClusterError::from)))
     }
+    fn start_lock(&self, for_millis: u64) -> Done<'_, u64> {
+        Box::pin(async move { Ok(self.env.wall_millis() + for_millis) })
+    }
+    fn retire(&self, _: xsan_types::VolumeId) -> Done<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
     fn vacate(&self, _: xsan_types::VolumeId, _: bool) -> Done<'_, ()> {
         Box::pin(async { Ok(()) })
     }

@@ -192,7 +192,7 @@ pub async fn roll_back(cluster: &dyn Cluster, which: &Which) -> Result<String, C
     let before = (1..).map(|number| format!("before-rollback-{number}")).find(|name| !taken(name));
     let wanted = Wanted { name: before, ..Wanted::default() };
     let before = create(cluster, std::slice::from_ref(&which.volume), wanted).await;
-    // It also fails if the snapshot that the request gave by its ID is gone.
+    // It also fails if the snapshot of the request is gone.
     let before = before.or_else(|error| which.find(&cluster.view()).and(Err(error)))?;
     // By its pin: the snapshot itself may be deleted meanwhile.
     let (pin, record) = view.snapshot_named(volume, name.as_str()).ok_or_else(|| which.unknown())?;

@@ -39,7 +39,12 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
         cluster.catch_up().await;
     }
     let new = find_volume(&cluster.view(), &name)?.id;
-    for command in move_settings(&view, old, new) {
+    let mut commands = move_settings(&view, old, new);
+    if view.version() >= raft_meta::format::AUTOMATION_SINCE {
+        // A repetition would not find a setting that has left the old volume.
+        commands = vec![raft_meta::Batch::from_iter(commands).into()];
+    }
+    for command in commands {
         cluster.propose(command).await?;
     }
     let kept = kept_names(which).find(|name| view.volume_named(name).is_none()).unwrap_or_default();

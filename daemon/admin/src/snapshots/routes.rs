@@ -81,17 +81,15 @@ async fn lock(
 async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> Answer<RolledBack> {
     detached(admin.clone(), async move {
         let view = admin.cluster.view();
-        let volume = view.volume_named(&which.volume);
+        let volume = view.volume_named(&which.volume).inspect(|volume| commit::bind_name(volume));
         // Only their names identify its two volumes, and it gives the grants of one to the other.
         if volume.is_none() && view.volume_named(&snapshots::replace::clone_name(&which)).is_some() {
             require(&caller, Role::Admin, "complete an interrupted rollback")?;
         }
         let previous_size = volume.map(|volume| volume.register().size);
         let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
-        let rollback = Box::pin(async {
-            commit::begin(&*admin.cluster).await?;
-            snapshots::roll_back_or_replace(&*admin.cluster, &view, &which).await
-        });
+        let rollback =
+            commit::destructive(&*admin.cluster, snapshots::roll_back_or_replace(&*admin.cluster, &view, &which));
         let kept = match volume.zip(size) {
             Some((volume, size)) => {
                 provision::with_reserved_size(&*admin.cluster, &caller, volume.id, size, rollback).await
@@ -129,7 +127,8 @@ async fn make_clone(
     let policy = provision::policy(&view, &caller, request.policy.as_deref())?;
     let object = NewObject::Clone { volume, snapshot, size, pool, policy };
     let creation = Creation { name: request.name.parse()?, object, options: [].into() };
-    let new = NewVolume { caller: &caller, creation, content: Content::Clone(volume), labels: request.labels };
+    let new =
+        NewVolume { caller: &caller, creation, content: Content::Clone(volume), labels: request.labels, backup: None };
     Ok(Json(new.create(&*admin.cluster).await?))
 }
 

@@ -138,7 +138,7 @@ async fn transfer(task: &Assignment, on_progress: OnProgress) -> Result<Option<S
                     task.job.tenant.as_ref().map(|name| xsan_access::tenants::find(&view, name)).transpose()?;
                 let created =
                     snapshots::create(cluster, &names, Wanted { name: Some(snapshot.clone()), ..Wanted::default() });
-                Conditions::new(tenant.map(|tenant| tenant.quota), None).apply_to(Box::pin(created)).await?;
+                Conditions::new(tenant.map(|tenant| tenant.quota), None, None).apply_to(Box::pin(created)).await?;
             }
             let view = cluster.view();
             let mut infos = view.volume(*volume).map(|it| snapshots::list::infos(&view, it, None)).unwrap_or_default();

@@ -148,7 +148,7 @@ pub(super) fn of_volume(cx: &Context, name: &str, access: &Result<VolumeAccess, 
                 html! { p.pad { "It is open to everyone who reaches an NBD port or socket, until its first grant." } }
             }
             (true, true) => {
-                html! { div.pad { (callout(Tone::Warning, html! { p { "No guest can open this volume yet. " (next) } })) } }
+                html! { div.pad { (callout(Tone::Warning, html! { p { "A guest needs a grant to open this volume. " (next) } })) } }
             }
             (true, false) => table("Grants", &with_actions(&["Granted to", "Access"]), rows),
         }

@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use std::collections::BTreeMap;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{DeviceInfo, DiskHealth, NodeStatus, ObjectKind, Outlook, Problem, Rebuild, route};
+use xsan_api::{DeviceInfo, DiskHealth, JobInfo, NodeStatus, ObjectKind, Outlook, Problem, Rebuild, route};
 use xsan_env::quote::shell;
 use xsan_types::format_bytes;
 
@@ -157,6 +157,11 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
         problem.concerns(ObjectKind::Node, name)
             || node.devices.iter().any(|device| problem.concerns(ObjectKind::Device, &device.id))
     };
+    let mut removals: Vec<JobInfo> =
+        cx.client.get("/v1/jobs?state=running&kind=remove_device").await.unwrap_or_default();
+    removals.retain(|job| node.devices.iter().any(|device| device.id == job.subject));
+    // A node is also draining while all its disks are being removed.
+    let can_drain = !node.witness && (removals.is_empty() || removals.len() < node.devices.len());
     let drain = if node.state == "draining" { actions::CANCEL_DRAIN } else { actions::DRAIN };
     let mapped =
         cx.status.volumes.iter().flat_map(|volume| volume.mapped_devices.iter().map(move |device| (volume, device)));
@@ -171,20 +176,20 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     Ok(Page {
         section: Section::Hosts,
         title: format!("Node {name}"),
-        tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) @if !node.witness { (drain.button(cx, subject)) } (membership::REMOVE.button(cx, subject)) },
+        tools: html! { span.grow { (badge(states::node(node))) } (maintenance.button(cx, subject)) @if can_drain { (drain.button(cx, subject)) } (membership::REMOVE.button(cx, subject)) },
         body: html! {
             (problems::section(cx, cx.status.problems.iter().filter(concerns_it).collect()))
             div #upper .split {
                 (card("details", "Details", html! {}, facts(&details)))
                 (card("what-if", if node.answers { "What if it stops?" } else { "What if it stays offline?" }, html! {}, effect))
             }
-            (card("disks", "Disks", actions::ADD_DISK.unless(cx, (!node.answers).then_some("The node is offline"), subject), disks(cx, node)))
+            (card("disks", "Disks", actions::ADD_DISK.unless(cx, (!node.answers).then_some("The node is offline"), subject), disks(cx, node, &removals)))
             (io)
         },
     })
 }
 
-fn disks(cx: &Context, node: &NodeStatus) -> Markup {
+fn disks(cx: &Context, node: &NodeStatus, removals: &[JobInfo]) -> Markup {
     let rows = html! {
         @for device in &node.devices {
             @let (health, subject) = (cx.disk(&device.id), &[("device", device.id.as_str())]);
@@ -217,9 +222,13 @@ fn disks(cx: &Context, node: &NodeStatus) -> Markup {
                     @if let Some(reason) = health.and_then(|health| health.smart.reason.as_deref()) { p.muted { (words::sentence(reason)) } }
                 }
                 td.actions {
-                    @if !node.witness { (membership::SET_CLASS.in_row(cx, "Class", subject)) }
-                    @if node.answers { (actions::REPLACE_DISK.in_row(cx, "Replace", subject)) }
-                    (actions::REMOVE_DISK.in_row(cx, "Remove", subject))
+                    @let is_removing = removals.iter().any(|job| job.subject == device.id);
+                    @if is_removing { a.small href="/jobs" { "A job is removing it" } " " } @else {
+                        @if !node.witness { (membership::SET_CLASS.in_row(cx, "Class", subject)) }
+                        @if node.answers { (actions::REPLACE_DISK.in_row(cx, "Replace", subject)) }
+                    }
+                    // A disk that has vanished during its removal must be marked as lost.
+                    @if !is_removing || !device.given_up && !is_measured(node, device) { (actions::REMOVE_DISK.in_row(cx, "Remove", subject)) }
                 }
             }
         }

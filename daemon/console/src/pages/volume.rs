@@ -35,11 +35,13 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
         (volumes::SET_POLICY.button(cx, subject))
         @if volume.snapshots > 0 { (snapshots::CLONE.button(cx, subject)) }
         (volumes::DELETE.button(cx, subject))
-        (actions::backups::BACK_UP.button(cx, subject))
-        (snapshots::CREATE.primary(cx, subject))
+        @if volume.incomplete.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is incomplete"), subject)) } @else {
+            (actions::backups::BACK_UP.button(cx, subject))
+            (snapshots::CREATE.primary(cx, subject))
+        }
     };
     let changes = html! {
-        (volume_settings::RENAME.in_row(cx, "Rename", subject))
+        @if volume.incomplete.is_none() { (volume_settings::RENAME.in_row(cx, "Rename", subject)) }
         (volume_settings::LABEL.in_row(cx, "Labels", subject))
         (settings::OF_VOLUME.in_row(cx, "Quota and settings", subject))
         @if cx.pool_names().len() > 1 { (volume_settings::MOVE.in_row(cx, "Move", subject)) }

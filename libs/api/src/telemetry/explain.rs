@@ -50,7 +50,9 @@ impl Explanation {
         let earlier = before.volumes.iter().find(|one| one.id == volume.id && one.generation == volume.generation);
         let mut found = of_volume(earlier, volume);
         found.devices = devices(before, after);
-        found.findings = stops(&after.problems, volume).chain(findings(&found, volume)).collect();
+        let stops =
+            after.problems.iter().filter(|problem| problem.stops(volume)).map(|problem| problem.message.clone());
+        found.findings = stops.chain(findings(&found, volume)).collect();
         Ok(found)
     }
 
@@ -163,18 +165,20 @@ fn devices(before: &ClusterStatus, after: &ClusterStatus) -> Vec<DeviceLatency> 
     found
 }
 
-/// What keeps the guests of a volume from being served, in the words of `xsan health`.
-fn stops<'a>(problems: &'a [Problem], volume: &'a VolumeInfo) -> impl Iterator<Item = String> {
-    let concerns_it = |problem: &&Problem| match problem.code.as_str() {
-        "METADATA_SILENT" => true,
-        "POOL_STALLED" | "TIER_SILENT" => volume.has_data_in(&problem.subject),
-        "VOLUME_WAITS" | "VOLUME_LOST" | "QUOTA_REACHED" => problem.subject == volume.name,
-        "VOLUME_UNAVAILABLE" => {
-            volume.redundancy == "waiting" && (problem.subject == volume.name || problem.subject == volume.pool)
+impl Problem {
+    /// Whether it keeps the clients of a volume from being served.
+    #[must_use]
+    pub fn stops(&self, volume: &VolumeInfo) -> bool {
+        match self.code.as_str() {
+            "METADATA_SILENT" => true,
+            "POOL_STALLED" | "TIER_SILENT" => volume.has_data_in(&self.subject),
+            "VOLUME_WAITS" | "VOLUME_LOST" | "QUOTA_REACHED" => self.subject == volume.name,
+            "VOLUME_UNAVAILABLE" => {
+                volume.redundancy == "waiting" && (self.subject == volume.name || self.subject == volume.pool)
+            }
+            _ => self.stalls() && self.concerns(crate::ObjectKind::Volume, &volume.name),
         }
-        _ => problem.stalls() && problem.concerns(crate::ObjectKind::Volume, &volume.name),
-    };
-    problems.iter().filter(concerns_it).map(|problem| problem.message.clone())
+    }
 }
 
 fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {

@@ -45,11 +45,12 @@ impl Program<'_> {
             self.change("POST /v1/volumes", json!({ "name": name, "size": 4096, "labels": { "a": "b" } })).await;
         // Without a name, a second execution would create a second snapshot.
         let snapshot = self.change("POST /v1/snapshots", json!({ "volumes": [format!("id:{}", volume["id"])] })).await;
-        let route = format!("POST {path}/snapshots/{}/clone", snapshot["name"].as_str().expect("a name"));
-        self.change(&route, json!({ "name": clone, "size": 8192 })).await;
+        let snapshot = format!("{path}/snapshots/id:{}", snapshot["snapshots"][0]["id"].as_str().expect("an ID"));
+        self.change(&format!("POST {snapshot}/clone"), json!({ "name": clone, "size": 8192 })).await;
         let job = self.change(&format!("POST /v1/volumes/{clone}/flatten"), json!({})).await["job"]["id"].clone();
         self.wait_for(&format!("GET /v1/jobs/{}", job.as_str().expect("an ID")), "state", json!("succeeded")).await;
         self.wait_for(&format!("GET {path}"), "snapshots", json!(1)).await;
+        self.change(&format!("POST {snapshot}/rollback"), json!({})).await;
         self.change(&format!("DELETE {path}"), json!({ "with_snapshots": true })).await;
     }
 
@@ -78,6 +79,9 @@ impl Program<'_> {
             match self.attempt(route, &headers, &body).await {
                 Some(Ok(response)) => return response,
                 Some(Err(error)) if error.retry => self.fleet.env.sleep(PAUSE).await,
+                Some(Err(error)) if error.code == "outcome_unknown" && route.ends_with("/rollback") => {
+                    return Value::Null;
+                }
                 Some(Err(error)) => panic!("{route} was refused: {error:?}"),
                 None => {}
             }

@@ -126,6 +126,8 @@ async fn errors_name_their_causes_and_an_id_never_reaches_a_later_volume() {
         (&clone, json!({ "name": "a" }), "exists_with_other_parameters"),
         ("PATCH /v1/volumes/a", json!({ "size": 1 }), "would_shrink"),
         ("PATCH /v1/volumes/a/labels", json!({ "description": "\u{1b}[2J" }), "invalid"),
+        ("GET /v1/volumes?pool=id:1", json!({}), "invalid"),
+        ("GET /v1/snapshots?label=a!=b", json!({}), "invalid"),
         ("POST /v1/pools", json!({ "scheme": "4+2" }), "does_not_fit"),
         ("DELETE /v1/pools/id:1", json!({}), "in_use"),
         (&delete, json!({}), "has_snapshots"),
@@ -160,7 +162,7 @@ async fn default_grants_never_give_an_operator_the_data_of_another_volume() {
 async fn a_delayed_deletion_by_id_spares_other_volumes_of_that_name() {
     let (host, client) = cluster().await;
     let id = ok(&client, "POST /v1/volumes", volume("a")).await["id"].clone();
-    let delayed = crate::commit::Conditions::new(None, None).apply_to(async {
+    let delayed = crate::commit::Conditions::new(None, None, None).apply_to(async {
         crate::commit::bind_name(host.view().volume_named("a").expect("a volume"));
         ok(&client, &format!("PATCH /v1/volumes/id:{id}"), json!({ "name": "b" })).await;
         for (route, body) in [("POST /v1/volumes", volume("a")), ("DELETE /v1/volumes/a", json!({}))] {
@@ -197,4 +199,16 @@ async fn a_delayed_request_by_id_spares_a_later_snapshot_of_that_name() {
         let all = view.live_volumes().map(|volume| view.snapshots_of(volume.id).map(|(.., it)| it).collect());
         assert_eq!(all.collect::<Vec<Vec<_>>>(), [[&snapshot]], "{route}");
     }
+}
+
+#[tokio::test]
+async fn a_permanent_deletion_by_id_reaches_the_trash_and_spares_a_namesake() {
+    let (_host, client) = cluster().await;
+    let delete = format!("DELETE /v1/volumes/id:{}", ok(&client, "POST /v1/volumes", volume("a")).await["id"]);
+    ok(&client, &delete, json!({})).await;
+    ok(&client, "POST /v1/volumes", volume("a")).await;
+    // A deletion of this volume would be refused.
+    ok(&client, "POST /v1/snapshots", json!({ "volumes": ["a"] })).await;
+    ok(&client, &delete, json!({ "now": true })).await;
+    assert_eq!(code(&client, "POST /v1/trash/a/restore", json!({ "name": "b" })).await, "not_found");
 }

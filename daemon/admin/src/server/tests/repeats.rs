@@ -51,3 +51,21 @@ async fn a_key_belongs_to_one_request_of_one_token_and_stores_no_secret() {
     host.propose(expired(25).into()).await.expect("deleted");
     ok(&keyed, "POST /v1/volumes", volume("b")).await;
 }
+
+#[tokio::test]
+async fn a_destructive_request_is_not_executed_again_while_its_first_host_may_run_it() {
+    let (host, admin) = cluster().await;
+    ok(&admin, "POST /v1/volumes", json!({ "name": "a", "size": 8192 })).await;
+    ok(&admin, "POST /v1/snapshots", json!({ "volumes": ["a"], "name": "s" })).await;
+    for (key, route, body) in [
+        ("1", "POST /v1/volumes/a/snapshots/s/rollback", json!({})),
+        ("2", "PATCH /v1/volumes/a", json!({ "size": 4096, "shrink": true })),
+        ("3", "DELETE /v1/volumes/a", json!({ "now": true, "with_snapshots": true })),
+    ] {
+        let client = admin.with_idempotency_key(key);
+        *host.fails_after_commit.lock().expect("locked") = true;
+        call(&client, route, body.clone()).await.expect_err("no quorum");
+        (*host.fails_after_commit.lock().expect("locked"), *host.proposals.lock().expect("locked")) = (false, 100);
+        assert_eq!(code(&client, route, body).await, "in_progress", "{route}");
+    }
+}
