@@ -713,4 +713,5 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
     ("POSITIONS_UNCHECKED", "not checked"),
     ("MOVE_WAITS", "move waiting"),
     ("SMART_WARNING", "SMART warning"),
+    ("VOLUME_IMPORTING", "being written"),
 ];
