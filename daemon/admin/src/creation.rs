@@ -4,9 +4,13 @@ use crate::cluster::Cluster;
 use crate::commit::commit;
 use crate::keys;
 use raft_meta::format::CREATION_SINCE;
-use raft_meta::{Batch, Creation, NewObject, Outcome, Transaction};
+use raft_meta::{Batch, Command, Creation, NewObject, Outcome, Transaction};
 use serde::Serialize;
+use std::time::Duration;
 use xsan_cluster::error::ClusterError;
+
+const STEP_RETRIES: usize = 10;
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// Creates the object together with `records`. A repetition of the request gets `response`.
 pub(super) async fn create_with(
@@ -22,9 +26,20 @@ pub(super) async fn create_with(
     }
     let created = cluster.propose(creation.first_step()).await?;
     for step in creation.further_steps(&cluster.view(), &created) {
-        cluster.propose(step).await.map_err(|error| unfinished(creation, &error))?;
+        propose_step(cluster, step).await.map_err(|error| unfinished(creation, &error))?;
     }
     Ok(created)
+}
+
+/// A step may ask all hosts for their versions again. One slow response must not leave the object without its settings.
+async fn propose_step(cluster: &dyn Cluster, step: Command) -> Result<Outcome, ClusterError> {
+    for _ in 0..STEP_RETRIES {
+        match cluster.propose(step.clone()).await {
+            Err(ClusterError::SilentHosts(_)) => cluster.env().sleep(RETRY_AFTER).await,
+            outcome => return outcome,
+        }
+    }
+    cluster.propose(step).await
 }
 
 /// Only encryption justifies raising the feature version early, which rules out a downgrade.

@@ -41,6 +41,8 @@ struct Host {
     fails_after_commit: Mutex<bool>,
     /// What other hosts commit before the next command arrives.
     overtaking: Mutex<Vec<Command>>,
+    /// Another host misses the version check of the next change of options.
+    has_slow_peer: Mutex<bool>,
 }
 
 impl Cluster for Host {
@@ -77,6 +79,11 @@ impl Cluster for Host {
         Box::pin(async move { is_current })
     }
     fn propose(&self, command: Command) -> Done<'_, Outcome> {
+        if matches!(command, Command::SetOptions { .. })
+            && std::mem::take(&mut *self.has_slow_peer.lock().expect("locked"))
+        {
+            return Box::pin(async { Err(ClusterError::SilentHosts("n2".into())) });
+        }
         let apply = || -> Result<Outcome, MetaError> {
             let (mut left, mut quorum) = (self.proposals.lock().expect("locked"), self.quorum.lock().expect("locked"));
             *left = left.checked_sub(1).ok_or(MetaError::NoAnswer)?;
@@ -131,6 +138,7 @@ impl Host {
             proposals: Mutex::new(0),
             fails_after_commit: Mutex::new(false),
             overtaking: Mutex::default(),
+            has_slow_peer: Mutex::default(),
         });
         let client = site(Admin { cluster: host.clone(), nbd: Arc::default() }).client(Origin::default());
         (host, client)

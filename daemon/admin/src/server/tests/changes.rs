@@ -65,3 +65,11 @@ async fn a_new_service_address_keeps_the_interface_unless_it_names_one() {
         assert_eq!(interface().as_deref(), expected, "{body}");
     }
 }
+
+#[tokio::test]
+async fn a_creation_in_several_steps_outlasts_a_slow_host() {
+    let (host, client) = host_with_pool(10).await;
+    *host.has_slow_peer.lock().expect("locked") = true;
+    assert_eq!(outcome(&client, "POST /v1/volumes", &json!({ "name": "v", "size": 1, "shared": true })).await, "");
+    assert!(host.view().is_shared(VolumeId(1)) && !*host.has_slow_peer.lock().expect("locked"));
+}
