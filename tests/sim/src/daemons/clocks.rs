@@ -171,6 +171,8 @@ async fn no_clock_ends_the_lock(fleet: &Fleet, volume: &str) {
 
 /// The lock holds even before that daemon has read another clock.
 async fn a_daemon_starts_with_a_wrong_clock(fleet: &Fleet, machine: &Machine, volume: &str) {
+    // A reading of the previous wrong clock would give this one a majority.
+    expect_skew(fleet, &[]).await;
     machine.kill(&fleet.executor);
     set(fleet, machine, YEAR_MILLIS);
     fleet.start(machine).await;
