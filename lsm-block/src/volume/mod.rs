@@ -53,7 +53,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, Volume
 
 pub use recover::WaitReason;
 pub use segments::memory::SegmentMemory;
-pub use shared::{Health, Piece, VolumeCounters, VolumeStatus};
+pub use shared::{Health, Piece, STRANDED, VolumeCounters, VolumeStatus};
 pub use snapshot::Snapshot;
 pub use snapshot::barrier::Hold;
 pub use tier::scrub::ColdSegments;

@@ -33,6 +33,8 @@ use xsan_types::{
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why writes wait that were not refused yet.
 const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
+/// Why a volume with stranded rows waits (RFC 0032). Status recognizes this text, also from older hosts.
+pub const STRANDED: &str = "its newest writes cannot be read back";
 /// How long a write that found no space is reported as waiting. A guest that still needs it retries.
 const SHORTAGE_REPORTED_FOR: Duration = Duration::from_secs(10);
 
@@ -602,7 +604,7 @@ impl Shared {
             return Health::Waiting { since: at, reason };
         }
         if let (Health::Serving, Some(&(_, since))) = (&health, self.open.stranded().first()) {
-            return Health::Waiting { since, reason: "its newest writes cannot be read back".to_owned() };
+            return Health::Waiting { since, reason: STRANDED.to_owned() };
         }
         let waiting = self.waiting_reads.lock().expect("waiting reads lock");
         if health != Health::Serving || waiting.count == 0 {

@@ -726,6 +726,14 @@ impl Found {
                      (`xsan device add PATH`) or hosts, then run `xsan volume lost {} --read`",
                     volume.name
                 ),
+                _ if crate::survival::offline::needs_new_owner(seen.facts, xsan_types::VolumeId(volume.id)) => {
+                    &format!(
+                        "if this lasts for a minute after several hosts have lost power, writes that were not flushed are gone: \
+                     power off the guest, run `xsan volume attach {}` on a host that does not serve the volume, and start \
+                     the guest again",
+                        volume.name
+                    )
+                }
                 (false, true) => &format!(
                     "bring the offline nodes back; I/O then resumes automatically{}",
                     seen.or_give_up(|_| true)

@@ -1,7 +1,10 @@
 //! The status of moves and rebuilds: how far they are, what they wait for, and what unblocks them.
 
 use crate::survival::Survival;
-use crate::survival::offline::{has_too_few_shards, is_away, names_of_away, names_of_nodes, offline_devices};
+use crate::survival::offline::{
+    has_too_few_shards, is_away, is_stranded, names_of_away, names_of_nodes, offline_devices,
+};
+use lsm_block::volume::STRANDED;
 use raft_meta::{Job, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::{EngineStatus, MoveStatus};
@@ -248,6 +251,9 @@ impl Moves<'_> {
         if let Some(verdict) = self.survival.volumes.get(&volume.id).filter(|verdict| verdict.needed_back > 0) {
             let names = names_of_away(facts, &verdict.waits_for).join(", ");
             return wait(format!("volume {name} needs {names}"), self.bring_back(&verdict.waits_for));
+        }
+        if is_stranded(facts, volume.id) {
+            return wait(format!("volume {name}: {STRANDED}"), Some("follow the advice for VOLUME_WAITS".to_owned()));
         }
         if self.known.is_served(volume) {
             return None;

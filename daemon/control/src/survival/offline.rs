@@ -1,6 +1,7 @@
 //! Which devices are offline or lost. The statuses of pools, volumes and moves share these judgements.
 
 use super::{Survival, Verdict};
+use lsm_block::volume::STRANDED;
 use raft_meta::MetaState;
 use std::collections::BTreeSet;
 use xsan_cluster::redundancy::{Condition, Known};
@@ -39,6 +40,9 @@ pub(crate) fn check_blocked_by(facts: &Facts, present: &Survival, volume: Volume
     }
     if let Some(why) = facts.reports().find_map(|report| report.take_overs_waiting.get(&volume)) {
         return Some(format!("opening is delayed: {why}"));
+    }
+    if is_stranded(facts, volume) {
+        return Some(STRANDED.to_owned());
     }
     if facts.view.is_held(volume) {
         return Some("kept closed after a cluster recovery".to_owned());
@@ -102,4 +106,17 @@ pub(crate) fn names_of_away(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Vec<
 /// One name for those of these devices that were removed, and so have no node.
 pub(crate) fn name_of_removed(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Option<String> {
     devices.iter().any(|device| facts.view.removed_devices.contains(device)).then(|| "a removed disk".to_owned())
+}
+
+/// Whether the owner of a volume cannot read back rows that it has not sealed yet.
+pub(crate) fn is_stranded(facts: &Facts, volume: VolumeId) -> bool {
+    facts.volume(volume).and_then(|report| report.reason.as_ref()).is_some_and(|reason| reason.ends_with(STRANDED))
+}
+
+/// The same while no disk that could have them can return. Only a new owner continues without them (RFC 0032).
+pub(crate) fn needs_new_owner(facts: &Facts, volume: VolumeId) -> bool {
+    let view = &facts.view;
+    let pools = view.volume(volume).into_iter().flat_map(|volume| view.pools_of(volume));
+    let mut offline = pools.filter_map(|pool| view.pools.get(&pool)).flat_map(|pool| offline_devices(facts, pool));
+    is_stranded(facts, volume) && offline.all(|device| view.is_given_up(device))
 }

@@ -152,3 +152,18 @@ fn a_rebuild_keeps_its_progress_while_the_devices_are_checked_again() {
         assert_eq!(done(holes, true, map_epoch - 1), 0, "a count from before the plan says nothing");
     }
 }
+
+#[test]
+fn a_rebuild_waits_for_stranded_rows_and_a_takeover_is_advised_only_if_no_disk_can_return() {
+    let (mut facts, volume) = rebuilding();
+    let served = report(&mut facts, 1).volumes.get_mut(&volume).expect("served");
+    (served.state, served.reason, served.engine.repair_rate) =
+        ("waiting".into(), Some(lsm_block::volume::STRANDED.into()), 0);
+    assert_eq!(blocked(&facts).1, "follow the advice for VOLUME_WAITS");
+    let is_advised =
+        |facts: &Facts| status(facts).problems.iter().any(|it| it.advice.contains("`xsan volume attach v`"));
+    assert!(!is_advised(&facts));
+    let device = facts.view.devices_of(facts.nodes[4].id).next().expect("a disk").id;
+    std::sync::Arc::make_mut(&mut facts.view).apply(&raft_meta::Command::LoseDevice { device }).expect("given up");
+    assert!(is_advised(&facts));
+}

@@ -285,6 +285,16 @@ impl Operator {
             ("VOLUME_LOST", _) if self.goal == Goal::Healthy => return delete(daemon, &problem.subject).await,
             ("VOLUME_LOST", _) if self.has_spares() => return self.salvage(daemon, problem).await,
             ("VOLUME_SUSPECT", _) => return self.clear_suspect(daemon, problem).await,
+            ("VOLUME_WAITS", _)
+                if suggests(problem, "xsan volume attach") && self.has_waited(Duration::from_secs(60)) =>
+            {
+                let view = daemon.host.view();
+                let owner = view.volume_named(&problem.subject).and_then(|volume| view.hosts.served.get(&volume.id));
+                if owner.is_some_and(|owner| daemon.host.member().is(owner.node)) {
+                    return Ok(false);
+                }
+                return request(daemon, format!("POST /v1/volumes/{}/attach", problem.subject), json!({})).await;
+            }
             ("MOVE_WAITS", _) if suggests(problem, "xsan volume delete") && self.has_waited(RETIRED_WITHIN) => {
                 return self.delete_blocking(daemon, problem).await;
             }
