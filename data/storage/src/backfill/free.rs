@@ -22,6 +22,8 @@ use xsan_wire::node::{NodeApi, NodeError, ShardInfo};
 const BATCH_MAX: usize = 256;
 /// The pause after a smaller batch, because each batch flushes the disk.
 const BATCH_PAUSE: Duration = Duration::from_millis(500);
+/// The deletion of a segment is sent to all nodes at once, and usually reaches the last one within this time.
+const DELETION_SKEW: Duration = Duration::from_millis(250);
 /// How long the newest map is waited for.
 const NEWEST_FOR: Duration = Duration::from_secs(5);
 
@@ -91,6 +93,8 @@ pub(super) async fn try_verify(pass: &Pass, lane: LaneId, info: ShardInfo) -> Re
     if transfer.is_verified().await? {
         return Ok(true);
     }
+    // The target may have deleted it first. A copy would then stay there as garbage until the weekly reconciliation.
+    pass.backfill.env.sleep(DELETION_SKEW).await;
     if transfer.send().await? != Outcome::Sent {
         return Ok(false);
     }

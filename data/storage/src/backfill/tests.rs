@@ -156,6 +156,18 @@ async fn a_shard_that_is_deleted_no_longer_waits_for_its_target() {
     assert_eq!(copy::try_copy(&pass, lane, info).await, Ok(progress::Outcome::Gone));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_shard_that_its_target_has_deleted_first_is_not_copied_back() {
+    let bench = Bench::new(1).await;
+    let (pass, (lane, info)) = (bench.pass(Kind::Free), bench.first().await);
+    let deletion = async {
+        bench.env.sleep(Duration::from_millis(100)).await;
+        bench.source.node.delete_segments(vec![info.shard.segment]).await
+    };
+    assert_eq!(futures::future::join(free::try_verify(&pass, lane, info), deletion).await, (Ok(false), Ok(())));
+    assert!(!bench.target.has(info.shard).await);
+}
+
 #[tokio::test]
 async fn a_shard_that_is_sealed_after_the_listing_is_copied_too() {
     let bench = Bench::new(1).await;
