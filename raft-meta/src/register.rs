@@ -151,7 +151,8 @@ impl VolumeRegister {
     /// Refuses a take that names a generation, if the volume has been taken since. A repeated request passes.
     pub(crate) fn check_take(&self, writer: Writer) -> Result<(), RegisterError> {
         let current = self.register.generation;
-        let is_outdated = (1..current.0).contains(&writer.generation.0);
+        // Generation 0 is that of a new volume, so a take without a condition has version 0 as well.
+        let is_outdated = (writer.generation, writer.version) != (Generation(0), 0) && writer.generation < current;
         if is_outdated && self.last != Some((writer.token, writer.digest)) {
             return Err(RegisterError::NewerOwner { current, writer: writer.generation });
         }

@@ -100,7 +100,20 @@ impl Scheduler {
     ///
     /// # Errors
     /// The request is invalid, or a node cannot use the repository.
-    pub async fn set(&self, name: &str, mut request: SetBackupSchedule) -> Result<BackupScheduleSet, ClusterError> {
+    pub async fn set(&self, name: &str, request: SetBackupSchedule) -> Result<BackupScheduleSet, ClusterError> {
+        self.set_if(name, request, Transaction::default()).await
+    }
+
+    /// As [`Self::set`], together with `condition`.
+    ///
+    /// # Errors
+    /// Those of [`Self::set`]; the condition does not hold.
+    pub async fn set_if(
+        &self,
+        name: &str,
+        mut request: SetBackupSchedule,
+        condition: Transaction,
+    ) -> Result<BackupScheduleSet, ClusterError> {
         let (name, env): (Name, _) = (name.parse()?, &self.member.env);
         self.member.check_all_know(BACKUP_SCHEDULES_SINCE).await?;
         let view = self.member.newest_view().await?;
@@ -138,7 +151,8 @@ impl Scheduler {
         if !is_unchanged {
             ScheduledGuest::set(&view, &mut records, id, guest.as_ref());
             let schedule = NewSchedule::Backups { name: name.clone(), id, settings, now_millis };
-            let command = schedule.with(records);
+            let command =
+                raft_meta::Command::from(raft_meta::Batch::from_iter([condition.into(), schedule.with(records)]));
             // The version is raised first, because a refused command stays in the log without raising it.
             for command in view.raise_command(command.version()).into_iter().chain([command]) {
                 self.member.propose(command).await?;

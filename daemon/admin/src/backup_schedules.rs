@@ -51,7 +51,8 @@ async fn show(admin: Admin, Path(name): Path<String>) -> Answer<BackupScheduleIn
 }
 
 async fn set(admin: Admin, Path(name): Path<String>, Json(body): Json<SetBackupSchedule>) -> Answer<BackupScheduleSet> {
-    detached(admin.clone(), async move { Ok(Json(scheduler(&admin)?.set(&name, body).await?)) }).await
+    let condition = commit::Conditions::current().not_superseded(&admin.cluster.view())?;
+    detached(admin.clone(), async move { Ok(Json(scheduler(&admin)?.set_if(&name, body, condition).await?)) }).await
 }
 
 async fn run(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> {
@@ -60,6 +61,5 @@ async fn run(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> 
 }
 
 async fn remove(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    commit::begin(&*admin.cluster).await?;
-    done(scheduler(&admin)?.remove(&name).await)
+    done(crate::lease::destructive(&*admin.cluster, scheduler(&admin)?.remove(&name)).await)
 }

@@ -2,6 +2,7 @@
 
 use super::handler::{Admin, Answer, Routes, find_device, find_pool, invalid};
 use crate::cluster::Cluster;
+use crate::commit;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::format::CLASSES_SINCE;
@@ -69,7 +70,7 @@ async fn change(cluster: &dyn Cluster, command: Command, is_dry_run: bool) -> An
     };
     let plan = cluster.env().blocking_in(&Queue::named("planning"), plan).await?;
     if !is_dry_run {
-        cluster.propose(command).await?;
+        commit::set(cluster, command).await?;
         cluster.follow_pools().await?;
     }
     Ok(Json(plan))

@@ -2,6 +2,7 @@
 
 use super::handler::{Admin, Answer, detached, find_volume, invalid};
 use crate::cluster::Cluster;
+use crate::lease;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::Volume;
@@ -18,7 +19,13 @@ pub(super) async fn while_unused<T>(
     operation: impl Future<Output = Result<T, ClusterError>>,
 ) -> Result<T, ClusterError> {
     let Some(serving) = cluster.serving() else { return operation.await };
-    serving.while_unused(volume, in_use, Box::pin(operation)).await
+    let operation = Box::pin(operation);
+    // A caller that has left earlier may have used the volume since. One that leaves later is kept out.
+    let if_awaited = async {
+        lease::check_awaited(cluster)?;
+        operation.await
+    };
+    serving.while_unused(volume, in_use, if_awaited).await
 }
 
 /// See [`Serving::refuse_disconnected`](xsan_serving::Serving::refuse_disconnected).
@@ -70,7 +77,9 @@ pub(super) async fn release(
 ) -> Answer<ReleasedClients> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-    Ok(Json(ReleasedClients { released: serving.release_clients(volume, request.client).await? }))
+    Ok(Json(ReleasedClients {
+        released: lease::leased(&*admin.cluster, serving.release_clients(volume, request.client)).await?,
+    }))
 }
 
 pub(super) async fn fence(admin: Admin, Path(name): Path<String>) -> Answer<ReleasedClients> {
@@ -81,7 +90,7 @@ pub(super) async fn fence(admin: Admin, Path(name): Path<String>) -> Answer<Rele
     }
     detached(admin.clone(), async move {
         let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-        Ok(Json(ReleasedClients { released: Box::pin(serving.fence_clients(volume)).await? }))
+        Ok(Json(ReleasedClients { released: lease::leased(&*admin.cluster, serving.fence_clients(volume)).await? }))
     })
     .await
 }

@@ -11,10 +11,8 @@ use raft_meta::{
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_env::Moment;
-use xsan_serving::lease::while_renewed;
 use xsan_types::VolumeId;
 
 /// How often a transaction is decided again because another one has interfered.
@@ -32,7 +30,11 @@ pub(crate) struct Conditions {
     quota: Option<Quota>,
     receipt: Option<NewReceipt>,
     has_receipt: AtomicBool,
-    arrival: Option<Moment>,
+    /// A receipt that appears now may be its own.
+    is_storing_receipt: AtomicBool,
+    pub arrival: Option<Moment>,
+    /// The connection was closed before the response.
+    has_caller_left: AtomicBool,
     /// The volume that the path has given by its ID, and the name that it had then.
     subject: OnceLock<(String, VolumeId)>,
     /// The same for a snapshot.
@@ -63,6 +65,38 @@ impl Conditions {
     /// Whether this execution of the request has stored its receipt.
     pub fn has_receipt(&self) -> bool {
         self.has_receipt.load(Ordering::Relaxed)
+    }
+
+    /// The condition that no other execution of the request has stored its receipt. It is empty for a request without a key.
+    pub fn not_superseded(&self, view: &MetaState) -> Result<Transaction, MetaError> {
+        let mut condition = Transaction::default();
+        if let Some(name) = self.receipt.as_ref().filter(|_| !self.has_receipt()).map(NewReceipt::name) {
+            view.record::<Receipt>(None, &name)?.map_or(Ok(()), |_| Err(MetaError::Repeated))?;
+            condition.require::<Receipt>(view, None, &name);
+        }
+        Ok(condition)
+    }
+
+    /// Whether the caller still waits for this execution.
+    pub fn is_awaited(&self, view: &MetaState) -> bool {
+        !self.has_caller_left.load(Ordering::Relaxed)
+            && (self.is_storing_receipt.load(Ordering::Relaxed) || self.not_superseded(view).is_ok())
+    }
+
+    /// Waits for the response in the task of the connection, which drops it if the caller leaves.
+    pub async fn respond<T>(&self, response: impl Future<Output = T>) -> T {
+        let mut departure = Departure(Some(self));
+        let response = response.await;
+        departure.0.take();
+        response
+    }
+}
+
+struct Departure<'a>(Option<&'a Conditions>);
+
+impl Drop for Departure<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|conditions| conditions.has_caller_left.store(true, Ordering::Relaxed));
     }
 }
 
@@ -109,29 +143,14 @@ pub(crate) async fn begin(cluster: &dyn Cluster) -> Result<(), ClusterError> {
     propose(cluster, Batch::default().into(), Some(StoredResponse::Pending)).await.map(drop)
 }
 
-/// Runs an effect that a host must not resume after a freeze, because the caller may have continued to use the volume.
-pub(crate) fn leased<T>(
-    cluster: &dyn Cluster,
-    effect: impl Future<Output = Result<T, ClusterError>>,
-) -> impl Future<Output = Result<T, ClusterError>> {
-    let start = Conditions::current().arrival.unwrap_or_else(|| cluster.env().now());
-    while_renewed(cluster.env(), start, Duration::from_millis(RUNNING_MILLIS / 2), || renew(cluster), Box::pin(effect))
-}
-
-/// As [`leased`], after [`begin`].
-pub(crate) fn destructive<T>(
-    cluster: &dyn Cluster,
-    effect: impl Future<Output = Result<T, ClusterError>>,
-) -> impl Future<Output = Result<T, ClusterError>> {
-    let effect = Box::pin(effect);
-    leased(cluster, async {
-        begin(cluster).await?;
-        effect.await
-    })
+/// Proposes a command that sets a state, in a request whose receipt is stored afterwards.
+pub(crate) async fn set(cluster: &dyn Cluster, command: Command) -> Result<Outcome, ClusterError> {
+    let condition = Conditions::current().not_superseded(&cluster.view())?;
+    cluster.propose(Batch::from_iter([condition.into(), command]).into()).await
 }
 
 /// Confirms the quorum, and keeps the repetitions of a running request from getting `outcome_unknown`.
-async fn renew(cluster: &dyn Cluster) -> bool {
+pub(crate) async fn renew(cluster: &dyn Cluster) -> bool {
     let Ok(view) = newest_view(cluster).await else { return false };
     let (conditions, mut records) = (Conditions::current(), Transaction::default());
     if let Some(name) = conditions.receipt.as_ref().filter(|_| conditions.has_receipt()).map(NewReceipt::name)
@@ -169,9 +188,11 @@ async fn propose(
     if let Some(raise) = raise {
         cluster.propose(raise).await?;
     }
-    let outcome = cluster.propose(command).await?;
-    conditions.has_receipt.fetch_or(has_receipt, Ordering::Relaxed);
-    Ok(outcome)
+    conditions.is_storing_receipt.store(has_receipt, Ordering::Relaxed);
+    let outcome = cluster.propose(command).await;
+    conditions.has_receipt.fetch_or(has_receipt && outcome.is_ok(), Ordering::Relaxed);
+    conditions.is_storing_receipt.store(false, Ordering::Relaxed);
+    outcome
 }
 
 /// Commits the records that `decide` changes for the newest metadata. It returns the response.

@@ -79,7 +79,7 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
                 "the new disk was added as device {device}, but device {replaced} stays in use: {error}"
             ))
         })?;
-        admin.cluster.propose(Command::SetDeviceState { device: replaced, state: DeviceState::Out }).await?;
+        commit::set(&*admin.cluster, Command::SetDeviceState { device: replaced, state: DeviceState::Out }).await?;
     }
     Ok(Json(AddedDevice { device: device.to_string() }))
 }
@@ -126,7 +126,7 @@ async fn remove_device(
     }
     // A client repeats this request until the data has moved, so only changes are proposed.
     if !admin.cluster.view().is_in_use(device) {
-        match admin.cluster.propose(Command::RemoveDevice { device }).await {
+        match commit::set(&*admin.cluster, Command::RemoveDevice { device }).await {
             Ok(_) => return Ok(Json(RemovedDevice::Removed)),
             Err(ClusterError::Meta(MetaError::DeviceInUse(_))) => {}
             Err(error) => return Err(error.into()),
@@ -148,7 +148,7 @@ async fn remove_device(
             check_version(&facts, &devices)?;
             check_failed(&facts, device, accept_data_loss)?;
             check_fit(&facts, &devices)?;
-            admin.cluster.propose(Command::SetDeviceState { device, state: DeviceState::Out }).await?;
+            commit::set(&*admin.cluster, Command::SetDeviceState { device, state: DeviceState::Out }).await?;
         }
     }
     Ok(Json(if finish_removal(&admin, device).await? { RemovedDevice::Removed } else { RemovedDevice::Leaving }))

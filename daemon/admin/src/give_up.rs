@@ -1,6 +1,7 @@
 //! Giving up devices (RFC 0065): the one rule by which disks and hosts are discarded with their contents.
 
 use super::handler::Admin;
+use crate::commit;
 use raft_meta::format::GIVE_UP_SINCE;
 use raft_meta::{Command, NodeState};
 use std::collections::BTreeSet;
@@ -87,7 +88,7 @@ pub(super) async fn give_up(
     }
     // A client repeats its request during the rebuild, so only changes are proposed.
     for &device in devices.iter().filter(|device| !facts.view.is_given_up(**device)) {
-        admin.cluster.propose(Command::LoseDevice { device }).await?;
+        commit::set(&*admin.cluster, Command::LoseDevice { device }).await?;
     }
     Ok(())
 }
@@ -115,7 +116,7 @@ pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<bool,
             )));
         }
     };
-    admin.cluster.propose(command).await.map(|_| true)
+    commit::set(&*admin.cluster, command).await.map(|_| true)
 }
 
 /// Checks that the data of `devices` fits on the others. The refusal names the option that continues regardless.

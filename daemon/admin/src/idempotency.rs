@@ -40,7 +40,7 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     let conditions =
         Conditions::new(tenant.map(|tenant| tenant.quota), receipt.clone(), head.extensions.get().copied());
     let execution = Arc::clone(&conditions).apply_to(next.run(Request::from_parts(head, Body::from(body))));
-    let Some(receipt) = receipt else { return Ok(execution.await) };
+    let Some(receipt) = receipt else { return Ok(conditions.respond(execution).await) };
     let cluster = Arc::clone(&admin.cluster);
     // A stale view could lack the receipt.
     if !cluster.catch_up().await {
@@ -52,8 +52,9 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     if let Some(raise) = cluster.view().raise_command(AUTOMATION_SINCE) {
         cluster.propose(raise).await?;
     }
-    let finished = async move { Ok(Json(finish(&*cluster, execution.await, &conditions, receipt).await?)) };
-    Ok(detached(admin, finished).await?.0)
+    let shared = Arc::clone(&conditions);
+    let finished = async move { Ok(Json(finish(&*cluster, execution.await, &shared, receipt).await?)) };
+    Ok(conditions.respond(detached(admin, finished)).await?.0)
 }
 
 fn receipt_of(
@@ -157,6 +158,10 @@ async fn finish(
     if batch != Batch::default()
         && let Err(error) = cluster.propose(batch.into()).await
     {
+        // Without a receipt, a delayed execution could undo what the caller changes next.
+        if !conditions.has_receipt() && !matches!(error, ClusterError::Meta(raft_meta::MetaError::Repeated)) {
+            return Err(error);
+        }
         tracing::info!(%error, "cannot store the response of a request with an idempotency key");
     }
     Ok(Response::from_parts(head, Body::from(body)))

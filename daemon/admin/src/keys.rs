@@ -36,7 +36,7 @@ async fn check(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
 
 async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
     let to = request.key_id.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
-    Ok(Json(keyring(&*admin.cluster)?.rotate(to).await?))
+    Ok(Json(crate::lease::leased(&*admin.cluster, keyring(&*admin.cluster)?.rotate(to)).await?))
 }
 
 /// The volumes whose own live data is encrypted, while plain data stays until somebody acts.

@@ -23,6 +23,7 @@ mod job_status;
 mod jobs;
 pub mod keys;
 mod labels;
+mod lease;
 mod locations;
 pub mod metrics;
 mod nodes;

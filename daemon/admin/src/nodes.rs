@@ -144,7 +144,7 @@ async fn drain_node(
         // The job must not see only some of the devices return.
         let has_jobs = view.version() >= raft_meta::format::AUTOMATION_SINCE;
         for command in if has_jobs { vec![raft_meta::Batch::from_iter(commands).into()] } else { commands } {
-            admin.cluster.propose(command).await?;
+            commit::set(&*admin.cluster, command).await?;
         }
         return Ok(Json(Started::default()));
     }

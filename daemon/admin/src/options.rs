@@ -2,6 +2,7 @@
 
 use super::handler::{Admin, Answer, Routes, find_policy, find_pool, find_volume, invalid, require};
 use crate::cluster::Cluster;
+use crate::commit;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::options::{
@@ -109,7 +110,7 @@ pub(super) async fn set(cluster: &dyn Cluster, target: Target, mut changes: Chan
     cluster.check_all_know(commands.iter().map(Command::version).max().unwrap_or(0)).await?;
     crate::keys::check_changes(cluster, &changes).await?;
     for command in commands {
-        cluster.propose(command).await?;
+        commit::set(cluster, command).await?;
     }
     if let Some(volume) = unshared {
         // A client keeps its right to write until its connection ends.

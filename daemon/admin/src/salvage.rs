@@ -154,7 +154,7 @@ async fn salvage(
     }
     let progress = running.begin(target)?;
     let salvage = prepare(cluster, &view, source, target).await?;
-    cluster.attach(name.clone()).await?;
+    crate::lease::leased(cluster, cluster.attach(name.clone())).await?;
     let attached = cluster.volume_manager().and_then(|volumes| volumes.serving(target.id));
     let attached = attached.ok_or(VolumeError::Closed)?;
     if attached.volume.live_bytes() > 0 {

@@ -2,6 +2,7 @@
 
 use super::handler::{Admin, Answer, Routes, done, find_pool, invalid};
 use crate::cluster::Cluster;
+use crate::commit;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::format::TRASH_SINCE;
@@ -66,7 +67,7 @@ pub async fn set(
     let is_new = view.tiers.values().all(|tier| tier.place != place);
     cluster.mark_bucket(place.clone(), is_new).await?;
     let tier = Some(Tier { place, cold_after_seconds });
-    cluster.propose(Command::SetTier { pool, tier }).await?;
+    commit::set(cluster, Command::SetTier { pool, tier }).await?;
     cluster.follow_pools().await
 }
 
@@ -89,13 +90,13 @@ pub async fn leave(cluster: &dyn Cluster, name: &str) -> Result<Held, ClusterErr
     let tier = view.tiers.get(&pool).ok_or_else(|| ClusterError::Invalid(format!("pool {name} has no bucket")))?;
     // First nothing more goes there.
     let back = Some(Tier { cold_after_seconds: 0, ..tier.clone() });
-    cluster.propose(Command::SetTier { pool, tier: back }).await?;
+    commit::set(cluster, Command::SetTier { pool, tier: back }).await?;
     cluster.follow_pools().await?;
     let facts = cluster.facts().await;
     let held = held(&facts, name)?;
     let was_left = tier.cold_after_seconds == 0;
     if was_left && held.is_nothing() && is_heard(&facts, pool) {
-        cluster.propose(Command::SetTier { pool, tier: None }).await?;
+        commit::set(cluster, Command::SetTier { pool, tier: None }).await?;
         cluster.follow_pools().await?;
     }
     Ok(held)

@@ -5,6 +5,7 @@ use super::handler::{Admin, Answer, Routes, detached, find_volume};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
 use crate::commit::{self, commit};
+use crate::lease;
 use crate::pages::list_query;
 use crate::paths::Path;
 use crate::{incomplete, jobs, tenants, visibility};
@@ -56,9 +57,9 @@ pub(super) async fn delete_volume(
         let deletion = delete(cluster, &name, Deletion { force, with_snapshots, now });
         // A volume in the trash is given up with one command.
         let deleted = if now && live.is_some() {
-            commit::destructive(cluster, deletion).await
+            lease::destructive(cluster, deletion).await
         } else {
-            commit::leased(cluster, deletion).await
+            lease::leased(cluster, deletion).await
         };
         let deleted = deleted.map_err(|error| {
             let advice = error.deletion_advice(request, live.is_none());

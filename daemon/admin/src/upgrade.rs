@@ -1,6 +1,7 @@
 //! Shows the progress of an upgrade, holds the feature version, and finalizes (RFC 0071).
 
 use crate::handler::{Admin, Answer, Routes, invalid};
+use crate::lease::leased;
 use axum::Json;
 use xsan_api::{FinalizeUpgrade, Role, UpgradeStatus};
 use xsan_cluster::{ClusterError, Member};
@@ -21,11 +22,11 @@ async fn show(admin: Admin) -> Answer<UpgradeStatus> {
 }
 
 async fn hold(admin: Admin) -> Answer<UpgradeStatus> {
-    member(&admin)?.hold_feature_version().await?;
+    leased(&*admin.cluster, member(&admin)?.hold_feature_version()).await?;
     show(admin).await
 }
 
 async fn finalize(admin: Admin, Json(request): Json<FinalizeUpgrade>) -> Answer<UpgradeStatus> {
-    member(&admin)?.finalize_upgrade(&request.without).await?;
+    leased(&*admin.cluster, member(&admin)?.finalize_upgrade(&request.without)).await?;
     show(admin).await
 }

@@ -2,6 +2,7 @@
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
 use super::{clients, commit, creation, jobs, options, tenants, trash};
+use crate::lease;
 use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
 use axum::Json;
@@ -248,8 +249,13 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
             clients::refuse_disconnected(&*admin.cluster, volume).await?;
         }
         let resized = admin.cluster.change_size(name.clone(), ChangeSize { volume: id, size, only_grows: size >= old });
-        let resized =
-            async { if size < old { commit::destructive(&*admin.cluster, resized).await } else { resized.await } };
+        let resized = async {
+            if size < old {
+                lease::destructive(&*admin.cluster, resized).await
+            } else {
+                lease::leased(&*admin.cluster, resized).await
+            }
+        };
         provision::with_reserved_size(&*admin.cluster, &caller, id, size, resized).await
     };
     let Some(new) = request.name.as_ref().filter(|new| **new != name) else { return done(resize.await) };
@@ -278,17 +284,22 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
         Ok(())
     };
     clients::refuse_mapped_snapshots(&*admin.cluster, volume, None).await?;
-    done(commit::leased(&*admin.cluster, clients::while_unused(&*admin.cluster, volume, in_use, rename)).await)
+    done(lease::leased(&*admin.cluster, clients::while_unused(&*admin.cluster, volume, in_use, rename)).await)
 }
 
 async fn attach_volume(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    detached(admin.clone(), async move { done(admin.cluster.attach(name).await) }).await
+    detached(admin.clone(), async move {
+        let cluster = &*admin.cluster;
+        let Some(serving) = cluster.serving() else { return done(cluster.attach(name).await) };
+        done(lease::leased(cluster, serving.attach_if(&name, || lease::check_awaited(cluster).is_ok())).await)
+    })
+    .await
 }
 
 async fn stand_by(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.stand_by(name).await)
+    done(lease::leased(&*admin.cluster, admin.cluster.stand_by(name)).await)
 }
 
 async fn reconnect_clients(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(admin.cluster.reconnect_all_clients(name).await)
+    done(lease::leased(&*admin.cluster, admin.cluster.reconnect_all_clients(name)).await)
 }

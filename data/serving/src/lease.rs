@@ -1,5 +1,6 @@
 //! Stops an operation whose host has been frozen or cut off for so long that the others no longer expect it to act.
 
+use futures::FutureExt;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
@@ -9,6 +10,10 @@ use xsan_types::ErrorKind;
 
 /// Several renewals can fail, or be slow, before a lease expires.
 const RENEWALS_PER_TERM: u32 = 6;
+/// A host that needs longer for one check of its quorum has been stalled.
+const STALL_MIN: Duration = Duration::from_secs(1);
+/// The pause before each such check. A host that resumes notices its closed connections meanwhile.
+const CHECK_AFTER: Duration = Duration::from_millis(100);
 
 /// Runs `operation` until `term` after `start`, or after the start of the last `renew` that returned true in time.
 ///
@@ -29,10 +34,7 @@ pub async fn while_renewed<T, R: Future<Output = bool>>(
             env.timeout(expiry.since(attempted), renew()).await == Some(true)
         };
         // The clock is read before every step. After a freeze, a response could wake the operation before a timer fires.
-        let step = poll_fn(|cx| match env.now() < expiry {
-            true => operation.as_mut().poll(cx),
-            false => Poll::Ready(Err(expired(term))),
-        });
+        let step = unless(|| (env.now() >= expiry).then(|| expired(term)), &mut operation);
         let is_renewed = tokio::select! {
             biased;
             outcome = step => return outcome,
@@ -44,13 +46,60 @@ pub async fn while_renewed<T, R: Future<Output = bool>>(
     }
 }
 
+/// Runs `operation`, which was requested at `start`. Once this host has been stalled or without a quorum, the operation continues
+/// only as long as `is_awaited`.
+///
+/// # Errors
+/// The operation was dropped; those of `operation`.
+pub async fn while_awaited<T, Q: Future<Output = bool>>(
+    env: &Env,
+    start: Moment,
+    is_awaited: impl Fn() -> bool,
+    has_quorum: impl Fn() -> Q,
+    operation: impl Future<Output = Result<T, ClusterError>>,
+) -> Result<T, ClusterError> {
+    let (mut operation, mut checked, mut is_late) = (Box::pin(operation), env.now(), false);
+    // The time until now may have been a stall, or ordinary work.
+    let mut is_stalled = checked.since(start) >= STALL_MIN;
+    loop {
+        let is_overdue = || env.now().since(checked) >= STALL_MIN;
+        let step = poll_fn(|cx| match () {
+            () if is_late && !is_awaited() => Poll::Ready(Err(stopped("it was delayed, and its caller has left"))),
+            // The caller may have left without this host knowing yet.
+            () if is_stalled || is_overdue() => Poll::Pending,
+            () => operation.as_mut().poll(cx),
+        });
+        let check = async {
+            env.sleep(CHECK_AFTER).await;
+            env.timeout(STALL_MIN / 2, has_quorum()).await == Some(true)
+        };
+        let is_confirmed = tokio::select! {
+            biased;
+            outcome = step => return outcome,
+            is_confirmed = check => is_confirmed,
+        };
+        let now = env.now();
+        (is_stalled, checked) = (now.since(checked) >= STALL_MIN, now);
+        is_late |= is_stalled || !is_confirmed;
+    }
+}
+
+/// Runs `operation`, and checks before every step that there is no `obstacle`.
+pub(crate) fn unless<T>(
+    obstacle: impl Fn() -> Option<ClusterError>,
+    mut operation: impl Future<Output = Result<T, ClusterError>> + Unpin,
+) -> impl Future<Output = Result<T, ClusterError>> {
+    poll_fn(move |cx| obstacle().map_or_else(|| operation.poll_unpin(cx), |error| Poll::Ready(Err(error))))
+}
+
 fn expired(term: Duration) -> ClusterError {
-    let seconds = term.as_secs();
+    stopped(&format!("this host was stalled or had no quorum for {} s", term.as_secs()))
+}
+
+pub(crate) fn stopped(reason: &str) -> ClusterError {
     ClusterError::Refused {
         kind: ErrorKind::Unavailable,
-        message: format!(
-            "the operation was stopped, because this host was stalled or had no quorum for {seconds} s; its last step may still take effect"
-        ),
+        message: format!("the operation was stopped, because {reason}; its last step may still take effect"),
         next_step: "check `xsan health` and the volume, and repeat the command if it is still needed".to_owned(),
     }
 }

@@ -9,6 +9,7 @@ use crate::export::export_key;
 use crate::lock;
 use crate::protocol::{Prepare, Release, Reply};
 use crate::volumes::{Attached, VolumeCursor, VolumeManager};
+use futures::future::OptionFuture;
 use raft_meta::{Command, Consensus, MetaError, MetaState, Outcome, Served};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -163,8 +164,8 @@ impl Ownership {
     }
 
     /// Moves a volume here and disconnects its clients elsewhere. It stays for a while without clients, so that the expected one
-    /// can connect.
-    pub async fn attach(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
+    /// can connect. See [`Self::move_here`] for `is_wanted`.
+    pub async fn attach(&self, name: &str, is_wanted: impl Fn() -> bool) -> Result<Arc<Attached>, ClusterError> {
         let (id, owner) = self.locate(name).await?;
         // Its owner must not release it to a host that cannot serve it.
         self.volumes.check_may_serve(id).await?;
@@ -172,7 +173,7 @@ impl Ownership {
             let answer = self.call_owner(id, owner, &Prepare { volume: id }, PREPARE_FOR).await;
             tracing::info!(volume = %id, %owner, ?answer, "asked the current owner to prepare the handover");
         }
-        let attached = self.move_here(id, || true).await?;
+        let attached = self.move_here(id, is_wanted).await?;
         attached.keep_until(self.env().now().after(KEPT_FOR));
         Ok(attached)
     }
@@ -221,7 +222,7 @@ impl Ownership {
                 tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
             }
         }
-        self.take(id, generation, None).await
+        self.take(id, generation).await
     }
 
     /// Serves a volume that is asked for here. Fails if it stays with another node.
@@ -332,10 +333,8 @@ impl Ownership {
         if !self.record_first(id, generation, known, demand).await {
             return Ok(None);
         }
-        // If this host stalls now, a guest may take the volume before it continues.
-        let only_from = view.volume(id).filter(|_| demand != Demand::Writer).map(|volume| volume.register().generation);
-        match self.take(id, generation, only_from).await {
-            Err(error) if only_from.is_some() && error.kind() == ErrorKind::Fenced => Ok(None),
+        match self.take(id, generation).await {
+            Err(error) if demand != Demand::Writer && error.kind() == ErrorKind::Fenced => Ok(None),
             attached => attached.map(Some),
         }
     }
@@ -439,14 +438,9 @@ impl Ownership {
         self.changed.notify_one();
     }
 
-    /// Attaches a volume. The caller holds its [`Takeover`].
-    async fn take(
-        &self,
-        id: VolumeId,
-        generation: Generation,
-        only_from: Option<Generation>,
-    ) -> Result<Arc<Attached>, ClusterError> {
-        let attached = self.volumes.attach_as(id, false, only_from).await;
+    /// Attaches a volume, unless another node has taken `generation` meanwhile. The caller holds its [`Takeover`].
+    async fn take(&self, id: VolumeId, generation: Generation) -> Result<Arc<Attached>, ClusterError> {
+        let attached = self.volumes.attach_as(id, false, generation.0.checked_sub(1).map(Generation)).await;
         match &attached {
             Ok(attached) => self.announce(attached),
             // Only this node's own record: a faster node may have taken the very generation that was expected here.
@@ -591,12 +585,9 @@ impl Ownership {
                 if let Some(volume) = view.volume(id) {
                     self.volumes.renamed(id, volume.name.as_str());
                 }
-                // A takeover records the next generation, so this record is left from one that has lost.
-                let is_false = |served: &Served| !self.member.is(served.node) && served.generation == status.generation;
-                if view.hosts.served.get(&id).is_some_and(is_false)
-                    && let Some(attached) = self.volumes.serving(id).filter(|attached| !attached.is_for_repair())
-                {
-                    self.announce(&attached);
+                if self.member.own().is_some() && !self.is_recorded(view, id) {
+                    let served = view.hosts.served.get(&id).copied();
+                    drop(self.env().spawn("correct owner", this.correct_record(id, served, status.generation)));
                 }
                 continue;
             }
@@ -609,6 +600,24 @@ impl Ownership {
                 // Read-only clients follow a volume that has moved.
                 if deleted { this.disconnect(id).await } else { this.disconnect_writers(id, Duration::ZERO).await }
             }));
+        }
+    }
+
+    /// Restores this node's record after a takeover by another one has lost or was abandoned, if it still serves `generation`.
+    async fn correct_record(self: Arc<Self>, id: VolumeId, served: Option<Served>, generation: Generation) {
+        let recorded = served.map_or(generation, |served| served.generation.max(generation));
+        if recorded > generation {
+            self.env().sleep(RECORD_FOR + RELEASE_FOR).await;
+        }
+        let view = self.member.view();
+        if view.hosts.served.get(&id).copied() == served
+            && view.volume(id).is_some_and(|volume| volume.register().generation == generation)
+            && self.volumes.serving(id).is_some_and(|attached| !attached.is_for_repair() && !self.is_handing_over(id))
+        {
+            // A record is never replaced by one of an older generation. Both proposals are sent at once.
+            let removal = OptionFuture::from((recorded > generation).then(|| self.record(id, recorded, false)));
+            futures::future::join(removal, self.record(id, generation, true)).await;
+            self.changed.notify_one();
         }
     }
 

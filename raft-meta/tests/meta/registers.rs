@@ -379,10 +379,12 @@ fn a_take_that_names_a_generation_fences_no_newer_owner() {
     let mut state = state_after(&whole_cluster());
     state.apply(&Command::RaiseVersion { version: raft_meta::format::CONDITIONAL_TAKE_SINCE }).unwrap();
     let take = |seen, token| change(seen, 0, token, RegisterChange::Take);
-    ask(&mut state, &take(0, 1));
+    let take_new = |token| change(0, 1, token, RegisterChange::Take);
+    ask(&mut state, &take_new(1));
+    assert!(matches!(refused(state.apply(&take_new(9))), RegisterError::NewerOwner { .. }));
     assert_eq!(ask(&mut state, &take(1, 2)).generation, Generation(2));
     assert_eq!(ask(&mut state, &take(1, 2)).generation, Generation(2), "a repeated request");
-    assert_eq!(ask(&mut state, &take(0, 3)).generation, Generation(3), "a client's take has no condition");
+    assert_eq!(ask(&mut state, &take(0, 3)).generation, Generation(3), "an older host sets no condition");
     assert!(matches!(refused(state.apply(&take(1, 2))), RegisterError::NewerOwner { .. }));
 }
 

@@ -145,6 +145,8 @@ struct State {
     failed: Option<String>,
     /// The processes whose wall clocks were set, and how far they are ahead of the true time.
     wall_clocks: BTreeMap<Owner, i64>,
+    /// The frozen processes, and their tasks that are ready.
+    frozen: BTreeMap<Owner, BTreeSet<u64>>,
 }
 
 /// The executor; clones share it.
@@ -173,6 +175,7 @@ impl Executor {
             moves_volumes: false,
             failed: None,
             wall_clocks: BTreeMap::new(),
+            frozen: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)), ready: Arc::default() }
     }
@@ -271,6 +274,16 @@ impl Executor {
         };
         // Outside of the lock: what is dropped may wake, spawn or abort.
         drop(killed);
+    }
+
+    /// Suspends a process, as SIGSTOP does. Its clock continues.
+    pub(crate) fn freeze(&self, owner: Owner) {
+        self.state().frozen.entry(owner).or_default();
+    }
+
+    pub(crate) fn thaw(&self, owner: Owner) {
+        let ready = self.state().frozen.remove(&owner);
+        self.ready.set().extend(ready.unwrap_or_default());
     }
 
     /// Ends everything, the world included.
@@ -372,9 +385,9 @@ impl Executor {
                 false => ready.range(state.dice.between(*ready.first()?, *ready.last()?)..).next()?,
             };
             ready.remove(&id);
-            if state.tasks.contains_key(&id) {
-                return Some(id);
-            }
+            let Some(task) = state.tasks.get(&id) else { continue };
+            let Some(suspended) = state.frozen.get_mut(&task.owner) else { return Some(id) };
+            suspended.insert(id);
         }
     }
 

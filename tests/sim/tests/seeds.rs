@@ -147,6 +147,13 @@ fn a_backup_schedule_survives_the_faults_of_daemons() {
 }
 
 #[test]
+fn a_delayed_request_does_not_disturb_a_later_guest() {
+    if let Err(failure) = xsan_sim::daemons::simulate_delayed_requests(1) {
+        panic!("{failure}");
+    }
+}
+
+#[test]
 fn open_rows_on_a_failed_disk_do_not_block_its_drain() {
     if let Err(failure) = simulate_failed_disk(1) {
         panic!("{failure}");

@@ -1,6 +1,7 @@
 //! The routes of snapshots and clones.
 
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, done, find_volume, invalid, require};
+use crate::lease;
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
 use crate::snapshots::{self, Kept, Wanted, Which, list};
@@ -89,7 +90,7 @@ async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> An
         let previous_size = volume.map(|volume| volume.register().size);
         let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
         let rollback =
-            commit::destructive(&*admin.cluster, snapshots::roll_back_or_replace(&*admin.cluster, &view, &which));
+            lease::destructive(&*admin.cluster, snapshots::roll_back_or_replace(&*admin.cluster, &view, &which));
         let kept = match volume.zip(size) {
             Some((volume, size)) => {
                 provision::with_reserved_size(&*admin.cluster, &caller, volume.id, size, rollback).await

@@ -416,7 +416,8 @@ impl Leases {
             tracing::info!(volume = name, "now serving the volume for its service address");
             let known = this.member().view().hosts.served.get(&id).copied();
             let taken = if leaves {
-                this.ownership.attach(&name).await.map(Some)
+                let is_needed = |view: &MetaState| leaves_its_server(view, id) || needs_server(view, id, own);
+                this.ownership.attach(&name, || is_needed(&this.member().view())).await.map(Some)
             } else {
                 this.ownership.take_unserved(id, known, Demand::Writer).await
             };

@@ -2,10 +2,11 @@
 
 use super::Serving;
 use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
-use crate::lease::while_renewed;
+use crate::lease::{stopped, unless, while_renewed};
 use crate::protocol::{Clients, ClientsAction, KnownClients};
 use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use xsan_api::{DisconnectedClient, FencedClients};
 use xsan_cluster::ClusterError;
@@ -49,6 +50,35 @@ impl Responses {
     }
 }
 
+fn has_new_client(before: &MetaState, view: &MetaState, volume: VolumeId) -> bool {
+    let is_known = |client| before.attachments.get(&volume).is_some_and(|known| known.contains_key(client));
+    view.attachments
+        .get(&volume)
+        .is_some_and(|clients| clients.keys().any(|it| it.snapshot().is_none() && !is_known(it)))
+}
+
+/// Ends the exclusion of a command that is dropped, so that clients need not wait until it expires.
+struct Exclusion<'a> {
+    serving: &'a Serving,
+    volume: VolumeId,
+    ticket: Option<u64>,
+}
+
+impl Drop for Exclusion<'_> {
+    fn drop(&mut self) {
+        let Some(ticket) = self.ticket else { return };
+        let (volume, member, attachments) =
+            (self.volume, self.serving.member().clone(), self.serving.attachments.clone());
+        drop(self.serving.member().env.spawn("admit clients", async move {
+            let Ok(view) = member.newest_view().await else { return };
+            attachments.end_exclusion(volume, ticket);
+            let request = Clients { volume, action: ClientsAction::Admit { ticket } };
+            let others: Vec<_> = view.nodes.keys().copied().filter(|node| !member.is(*node)).collect();
+            futures::future::join_all(others.into_iter().map(|node| member.call(node, &request, RESPOND_WITHIN))).await;
+        }));
+    }
+}
+
 impl Serving {
     /// Handles [`Clients`]. Returns `None` without a quorum, because this node may not know all its clients then.
     pub(super) async fn clients_here(&self, Clients { volume, action }: Clients) -> Option<KnownClients> {
@@ -89,15 +119,18 @@ impl Serving {
         let is_other = |node: &&Node| node.state != NodeState::Removed && !member.is(node.id);
         let calls = view.nodes.values().filter(is_other).map(|node| async {
             let timeout = if answers(node.state) { RESPOND_WITHIN } else { DOWN_RESPOND_WITHIN };
-            let began = member.env.now();
-            // A short stall of a node breaks its connection, and its former clients would then seem to be connected.
+            let mut first_failure = None;
+            // A stall of either node breaks their connection, and former clients would then seem to be connected.
             let is_up = || member.view().node(node.id).is_some_and(|node| node.state == NodeState::Up);
             loop {
-                match member.call(node.id, request, timeout).await {
-                    Some(known) => return Some((node.id, known)),
-                    None if is_up() && member.env.now().since(began) < RETRY_FOR => member.env.sleep(RETRY_AFTER).await,
-                    None => return None,
+                if let Some(known) = member.call(node.id, request, timeout).await {
+                    return Some((node.id, known));
                 }
+                let now = member.env.now();
+                if !is_up() || now.since(*first_failure.get_or_insert(now)) >= RETRY_FOR {
+                    return None;
+                }
+                member.env.sleep(RETRY_AFTER).await;
             }
         });
         let calls = futures::future::join_all(calls);
@@ -126,18 +159,28 @@ impl Serving {
     ) -> Result<T, ClusterError> {
         let (env, ticket) = (&self.member().env, self.member().env.random());
         let exclude = || self.ask_all(volume.id, ClientsAction::Exclude { ticket });
+        let mut exclusion = Exclusion { serving: self, volume: volume.id, ticket: Some(ticket) };
+        let has_clients = AtomicBool::new(false);
         let checked = async {
             let responses = exclude().await?;
             if responses.known.connected > 0 {
                 return Err(in_use(responses.known.connected));
             }
-            responses.refuse_disconnected(&self.member().view(), volume)?;
-            operation.await
+            let before = self.member().view();
+            responses.refuse_disconnected(&before, volume)?;
+            // A node that has restarted, or has missed the request, admits clients.
+            let is_used = || has_clients.load(Relaxed) || has_new_client(&before, &self.member().view(), volume.id);
+            unless(|| is_used().then(|| stopped("a client has opened the volume")), Box::pin(operation)).await
         };
-        let renew = || async { exclude().await.is_ok() };
+        let renew = || async {
+            let Ok(responses) = exclude().await else { return false };
+            has_clients.fetch_or(responses.known.connected > 0, Relaxed);
+            true
+        };
         let outcome = while_renewed(env, env.now(), EXCLUDE_FOR.saturating_sub(EXPIRY_MARGIN), renew, checked).await;
         // An exclusion expires if this fails.
         let _ = self.ask_all(volume.id, ClientsAction::Admit { ticket }).await;
+        exclusion.ticket = None;
         outcome
     }
 

@@ -103,7 +103,12 @@ impl Serving {
 
     /// Moves a volume to this process, and disconnects its clients elsewhere.
     pub async fn attach(&self, name: &str) -> Result<Arc<Attached>, ClusterError> {
-        self.ownership.attach(name).await
+        self.attach_if(name, || true).await
+    }
+
+    /// As [`Serving::attach`], unless `is_wanted` has become false by the time that the clients would be disconnected.
+    pub async fn attach_if(&self, name: &str, is_wanted: impl Fn() -> bool) -> Result<Arc<Attached>, ClusterError> {
+        self.ownership.attach(name, is_wanted).await
     }
 
     /// Serves a volume for a client that connects here, unless another node serves it to other clients.

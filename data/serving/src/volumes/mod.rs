@@ -470,7 +470,8 @@ impl VolumeManager {
         }
         let view = self.view();
         let record = view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?;
-        Ok(Volume::roll_back(self.config_of(record)?, to, size, kept).await?)
+        let config = self.config(record, self.store(record)?, &self.keys_of(id), Some(record.register().generation));
+        Ok(Volume::roll_back(config, to, size, kept).await?)
     }
 
     /// Records why a volume could not be opened, for the status.

@@ -51,7 +51,8 @@ impl Registers for MetaRegisters {
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let takes = matches!(change, RegisterChange::Take);
-        let generation = self.take_only_from.filter(|_| takes).unwrap_or(generation);
+        let (generation, version) =
+            self.take_only_from.filter(|_| takes).map_or((generation, version), |seen| (seen, 1));
         let client = RegisterClient::new(Arc::clone(&self.meta));
         let answer = client.change(volume, generation, version, token, change);
         let (meta, pools, store) = (Arc::clone(&self.meta), self.pools.clone(), Arc::clone(&self.store));

@@ -3,6 +3,7 @@
 
 pub mod bits;
 pub mod check;
+pub mod delays;
 mod fingerprint;
 pub mod holders;
 pub mod moves;

@@ -5,6 +5,7 @@
 use std::process::ExitCode;
 use std::time::Instant;
 use xsan_model::check::{Outcome, Report, Walks, search, walk};
+use xsan_model::delays::Delays;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
 use xsan_model::packs::Packs;
@@ -58,6 +59,7 @@ fn main() -> ExitCode {
         Reconnect::NAME => run::<Reconnect>(&request),
         Witness::NAME => run::<Witness>(&request),
         StandIns::NAME => run::<StandIns>(&request),
+        Delays::NAME => run::<Delays>(&request),
         Recovery::NAME => run::<Recovery>(&request),
         Tier::NAME => run::<Tier>(&request),
         "help" | "--help" | "-h" => {
@@ -114,6 +116,7 @@ fn help() {
     help_for::<StandIns>();
     help_for::<Witness>();
     help_for::<Recovery>();
+    help_for::<Delays>();
     help_for::<Tier>();
 }
 

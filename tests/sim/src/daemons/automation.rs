@@ -36,6 +36,7 @@ pub(super) async fn run(mut story: Story, faults: u64) {
         }
     };
     futures::future::join(faults, rounds).await;
+    story.requests_are_delayed().await;
 }
 
 impl Program<'_> {

@@ -82,7 +82,12 @@ impl Daemon {
 
     /// Opens an export as a guest of this host.
     pub(super) async fn open(&self, export: &str) -> Result<Client<Stream>, String> {
-        Client::connect(self.connect(export), &Connect::to(export)).await.map_err(|error| error.to_string())
+        self.open_as(export, export).await
+    }
+
+    /// The metadata records a client whose address begins with `unix:`.
+    pub(super) async fn open_as(&self, address: &str, export: &str) -> Result<Client<Stream>, String> {
+        Client::connect(self.connect(address), &Connect::to(export)).await.map_err(|error| error.to_string())
     }
 }
 

@@ -10,6 +10,7 @@ mod backups;
 mod beyond;
 mod classes;
 mod clocks;
+mod delays;
 mod devices;
 mod fleet;
 mod guest;
@@ -28,6 +29,7 @@ mod traffic;
 mod upgrade;
 mod witness;
 
+pub use delays::simulate_delayed_requests;
 pub use jobs::{simulate_drain_after_changes, simulate_missed_report};
 pub use scale::{Cost, simulate_scale};
 pub use stalls::simulate_stalled_disk;

@@ -2,6 +2,8 @@
 
 use super::objects::{call, cluster, code, ok, volume};
 use super::*;
+use crate::commit;
+use raft_meta::receipts::{NewReceipt, Receipt, StoredResponse};
 
 #[tokio::test]
 async fn a_request_whose_host_fails_after_the_commit_is_not_executed_again() {
@@ -68,4 +70,39 @@ async fn a_destructive_request_is_not_executed_again_while_its_first_host_may_ru
         (*host.fails_after_commit.lock().expect("locked"), *host.proposals.lock().expect("locked")) = (false, 100);
         assert_eq!(code(&client, route, body).await, "in_progress", "{route}");
     }
+}
+
+fn receipt(key: &str) -> NewReceipt {
+    let (caller, key) = ("token a".to_owned(), key.to_owned());
+    NewReceipt { caller, key, digest: [0; 16], at_millis: 0, response: StoredResponse::Pending }
+}
+
+#[tokio::test]
+async fn a_delayed_execution_sets_nothing_after_its_repetition() {
+    let (host, admin) = cluster().await;
+    ok(&admin.with_idempotency_key("first"), "POST /v1/volumes", volume("a")).await;
+    for (key, route, body) in [
+        ("1", "POST /v1/volumes/a/shared", json!({ "shared": true })),
+        ("2", "PATCH /v1/options/volume/a", json!({ "quota": 1 << 30 })),
+    ] {
+        let (mut repetition, mut expected) = (raft_meta::Batch::default(), MetaState::clone(&host.view()));
+        repetition.receipt = Some(receipt(key));
+        expected.apply(&repetition.clone().into()).expect("applied");
+        host.overtaking.lock().expect("locked").push(repetition.into());
+        // The digest of that receipt is made up.
+        assert_eq!(code(&admin.with_idempotency_key(key), route, body).await, "key_reused");
+        assert!(*host.view() == expected, "{route}");
+    }
+}
+
+#[tokio::test]
+async fn a_renewal_keeps_a_request_in_progress() {
+    let (host, _) = cluster().await;
+    let request = async {
+        commit::begin(&*host).await.expect("begun");
+        assert!(commit::renew(&*host).await);
+    };
+    commit::Conditions::new(None, Some(receipt("k")), None).apply_to(request).await;
+    let stored = host.view().record::<Receipt>(None, &receipt("k").name()).expect("decoded");
+    assert!(stored.is_some_and(|it| it.at_millis > 0 && it.response == StoredResponse::Pending));
 }

@@ -2,6 +2,7 @@
 //! the bounds. Larger bounds: `cargo run --release -p xsan-model -- --help`.
 
 use xsan_model::check::search;
+use xsan_model::delays::Delays;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
 use xsan_model::packs::Packs;
@@ -60,6 +61,11 @@ fn found_a_restarted_source_trusts_an_incomplete_shard_in_a_rebuilt_index() {
 #[test]
 fn every_rule_of_rows_is_needed() {
     every_rule_is_needed::<Rows>();
+}
+
+#[test]
+fn every_rule_of_delayed_requests_is_needed() {
+    every_rule_is_needed::<Delays>();
 }
 
 #[test]

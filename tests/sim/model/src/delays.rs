@@ -1,0 +1,188 @@
+//! Delayed requests (RFCs 0047, 0067 and 0085): a rollback or an attachment disturbs no guest that starts after its caller has left,
+//! and a rollback disturbs no connected guest.
+//!
+//! The coordinator can freeze between any two steps, and the caller leaves only while it is frozen or waits for another host. Its
+//! *take* can arrive at any later time. The guest runs on another host, which can restart. The last step of a rollback is atomic.
+
+use crate::check::{Model, Steps};
+use crate::rules::{Ruled, Rules, read_words, rules};
+
+rules! {
+    /// Rules of delayed requests.
+    DelayRule {
+        CheckCaller = "check-caller", "the effect begins only if the caller still waits after its guard is in place";
+        PauseAfterStall = "pause-after-stall", "a coordinator that resumes first learns whether the caller has left";
+        StopAfterStall = "stop-after-stall", "it then stops if the caller has left";
+        Lease = "lease", "it stops before its exclusion expires";
+        WatchClients = "watch-clients", "it stops when a client is recorded";
+        ConditionalTake = "conditional-take", "a take names the generation that it saw";
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Step {
+    #[default]
+    Guard,
+    Check,
+    Effect,
+    Done,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Coordinator {
+    #[default]
+    Punctual,
+    Frozen,
+    Late,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Caller {
+    #[default]
+    Waits,
+    LeftUnnoticed,
+    Left,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Guest {
+    #[default]
+    NotStarted,
+    Connected,
+    Finished,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Exclusion {
+    #[default]
+    None,
+    Held,
+    Forgotten,
+    Expired,
+}
+
+/// Everything.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct State {
+    step: Step,
+    coordinator: Coordinator,
+    caller: Caller,
+    guest: Guest,
+    exclusion: Exclusion,
+    generation: u8,
+    seen: u8,
+    /// The guest's host has released the volume, and the coordinator's take has been sent.
+    is_taking: bool,
+    /// The guest has started after the caller had left.
+    is_guest_later: bool,
+    is_disturbed: bool,
+}
+
+/// The model with its bounds.
+pub struct Delays {
+    rules: Rules<DelayRule>,
+    attaches: bool,
+    is_unrecorded: bool,
+    restarts: bool,
+}
+
+impl Ruled for Delays {
+    type Rule = DelayRule;
+    const NAME: &'static str = "delays";
+    const WORDS: &'static str =
+        "attach (1: instead of a rollback), unrecorded (1: the guest has no record), restart (1: of the guest's host)";
+    const NEEDED: &'static [(DelayRule, &'static str)] = &[
+        (DelayRule::CheckCaller, "attach=0"),
+        (DelayRule::PauseAfterStall, "attach=0"),
+        (DelayRule::StopAfterStall, "attach=1"),
+        (DelayRule::Lease, "unrecorded=1"),
+        (DelayRule::WatchClients, "restart=1"),
+        (DelayRule::ConditionalTake, "attach=1"),
+    ];
+
+    fn build(words: &[&str], rules: Rules<DelayRule>) -> Result<Self, String> {
+        let mut model = Self { rules, attaches: false, is_unrecorded: false, restarts: false };
+        read_words(words, |name, number| {
+            match (name, number) {
+                ("attach", 0..=1) => model.attaches = number == 1,
+                ("unrecorded", 0..=1) => model.is_unrecorded = number == 1,
+                ("restart", 0..=1) => model.restarts = number == 1,
+                _ => return None,
+            }
+            Some(())
+        })?;
+        Ok(model)
+    }
+}
+
+impl Delays {
+    fn coordinator_step(&self, state: State) -> Option<(State, &'static str)> {
+        let hold = |rule| self.rules.hold(rule);
+        let (has_left, is_used) = (state.caller == Caller::Left, state.guest == Guest::Connected);
+        let is_paused = hold(DelayRule::PauseAfterStall) && state.caller == Caller::LeftUnnoticed;
+        let stops = hold(DelayRule::StopAfterStall) && state.coordinator == Coordinator::Late && has_left
+            || hold(DelayRule::Lease) && state.exclusion == Exclusion::Expired
+            || hold(DelayRule::WatchClients) && state.exclusion != Exclusion::None && is_used && !self.is_unrecorded;
+        let done = State { step: Step::Done, exclusion: Exclusion::None, ..state };
+        Some(match state.step {
+            Step::Done => return None,
+            _ if is_paused || state.coordinator == Coordinator::Frozen => return None,
+            _ if stops => (done, "stops"),
+            Step::Guard if self.attaches => {
+                (State { step: Step::Check, seen: state.generation, ..state }, "reads the generation")
+            }
+            Step::Guard if is_used => (done, "finds the volume in use"),
+            Step::Guard => (State { step: Step::Check, exclusion: Exclusion::Held, ..state }, "excludes clients"),
+            Step::Check if hold(DelayRule::CheckCaller) && has_left => (done, "refuses the request"),
+            Step::Check => (State { step: Step::Effect, ..state }, "begins the effect"),
+            Step::Effect if self.attaches => {
+                (State { is_taking: true, is_disturbed: is_used && state.is_guest_later, ..done }, "forces the release")
+            }
+            Step::Effect => (State { is_disturbed: is_used || state.is_guest_later, ..done }, "rolls back"),
+        })
+    }
+}
+
+impl Model for Delays {
+    type State = State;
+
+    fn initial(&self) -> State {
+        State::default()
+    }
+
+    fn successors(&self, &state: &State, steps: &mut Steps<State>) {
+        if let Some((next, what)) = self.coordinator_step(state) {
+            steps.add(next, || format!("the coordinator {what}"));
+        }
+        let State { step, caller, guest, exclusion, generation, is_taking, .. } = state;
+        let is_frozen = state.coordinator == Coordinator::Frozen;
+        let mut add = |is_possible: bool, next: State, what: &str| {
+            if is_possible {
+                steps.add(next, || what.to_owned());
+            }
+        };
+        add(!is_frozen, State { coordinator: Coordinator::Frozen, ..state }, "the coordinator freezes");
+        add(is_frozen, State { coordinator: Coordinator::Late, ..state }, "the coordinator resumes");
+        add(
+            is_frozen && caller == Caller::Waits,
+            State { caller: Caller::LeftUnnoticed, ..state },
+            "the caller leaves",
+        );
+        let is_noticed = !is_frozen && (step == Step::Guard || caller == Caller::LeftUnnoticed);
+        add(is_noticed, State { caller: Caller::Left, ..state }, "the coordinator sees the connection close");
+        let is_held = exclusion == Exclusion::Held;
+        add(is_held && is_frozen, State { exclusion: Exclusion::Expired, ..state }, "the exclusion expires");
+        add(is_held && self.restarts, State { exclusion: Exclusion::Forgotten, ..state }, "the guest's host restarts");
+        let (generation, is_guest_later) = (generation + u8::from(is_taking), caller != Caller::Waits);
+        let started = State { guest: Guest::Connected, generation, is_guest_later, ..state };
+        add(guest == Guest::NotStarted && !is_held, started, "the guest starts and writes");
+        add(guest == Guest::Connected, State { guest: Guest::Finished, ..state }, "the guest ends");
+        let takes = state.generation == state.seen || !self.rules.hold(DelayRule::ConditionalTake);
+        let is_disturbed = takes && guest == Guest::Connected && state.is_guest_later;
+        add(is_taking, State { is_taking: false, is_disturbed, ..state }, "the take arrives");
+    }
+
+    fn violation(&self, state: &State) -> Option<&'static str> {
+        state.is_disturbed.then_some("a delayed request reverts the writes of a guest, or disconnects it")
+    }
+}
