@@ -8,20 +8,22 @@ use super::story::Story;
 use crate::executor::Dice;
 use crate::run::{Failure, Report, run_one};
 use futures::future::{join, join_all};
+use raft_meta::Command;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 const BYTES: usize = 4096;
 /// So many requests begin one after the other, so that one fault finds them at different steps.
 const REQUESTS: u32 = 10;
-/// The method, the end of the path and the body of each kind of request.
-const KINDS: [(&str, &str, &str); 6] = [
-    ("POST", "/snapshots/s/rollback", "{}"),
-    ("POST", "/attach", "{}"),
-    ("DELETE", "", r#"{"with_snapshots": true}"#),
-    ("DELETE", "", r#"{"with_snapshots": true, "force": true}"#),
-    ("PATCH", "", r#"{"name": "NAME-renamed"}"#),
-    ("PATCH", "", r#"{"size": 4096, "shrink": true}"#),
+/// The route and the body of each kind of request. The first one concerns volumes that were never opened.
+const KINDS: [(&str, &str); 7] = [
+    ("POST /v1/snapshots", r#"{"volumes": ["NAME"]}"#),
+    ("POST /v1/volumes/NAME/snapshots/s/rollback", "{}"),
+    ("POST /v1/volumes/NAME/attach", "{}"),
+    ("DELETE /v1/volumes/NAME", r#"{"with_snapshots": true}"#),
+    ("DELETE /v1/volumes/NAME", r#"{"with_snapshots": true, "force": true}"#),
+    ("PATCH /v1/volumes/NAME", r#"{"name": "NAME-renamed"}"#),
+    ("PATCH /v1/volumes/NAME", r#"{"size": 4096, "shrink": true}"#),
 ];
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -37,6 +39,7 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
             story.freeze_during(kind, 7 * SECOND).await;
         }
         story.caller_outlasts_a_freeze().await;
+        story.takeover_is_abandoned().await;
         story.exclusion_is_missed().await;
         Report::default()
     })
@@ -51,11 +54,11 @@ impl Story {
     async fn freeze_during(&mut self, kind: usize, frozen_for: Duration) {
         let machine = self.host();
         let [frozen, home] = [&machine, &self.other_than(&machine)].map(|it| it.daemon().expect("it runs"));
-        let (fleet, env, (method, path, body)) = (&*self.fleet, &self.fleet.env, KINDS[kind]);
-        let names = volumes(fleet, &home, &format!("delayed{kind}"), REQUESTS + 1).await;
+        let (fleet, env, (route, body)) = (&*self.fleet, &self.fleet.env, KINDS[kind]);
+        let names = volumes(fleet, (kind > 0).then_some(&home), &format!("delayed{kind}"), REQUESTS + 1).await;
         let send = async |name: &str| {
             let body: Value = serde_json::from_str(&body.replace("NAME", name)).expect("JSON");
-            let response = frozen.call::<Value>(&format!("{method} /v1/volumes/{name}{path}"), &body).await;
+            let response = frozen.call::<Value>(&route.replace("NAME", name), &body).await;
             response.unwrap_or_else(|error| panic!("{name}: {error:?}"));
         };
         let began = env.now();
@@ -67,7 +70,7 @@ impl Story {
             send(name).await;
         });
         env.timeout(duration, join_all(requests)).await;
-        self.note(|| format!("{} is frozen for {frozen_for:?} during {method} {path} {body}", machine.name()));
+        self.note(|| format!("{} is frozen for {frozen_for:?} during {route} {body}", machine.name()));
         fleet.executor.freeze(frozen.owner);
         let thaw = async {
             env.sleep(frozen_for).await;
@@ -82,12 +85,15 @@ impl Story {
 
     async fn caller_outlasts_a_freeze(&mut self) {
         let (daemon, fleet) = (&self.host().daemon().expect("it runs"), &*self.fleet);
-        let (names, interval) = (volumes(fleet, daemon, "awaited", REQUESTS).await, Duration::from_millis(2));
+        let (names, interval) = (volumes(fleet, None, "awaited", REQUESTS).await, Duration::from_millis(2));
         let requests = names.iter().zip(0..).map(|(name, number)| async move {
             fleet.env.sleep(interval * number).await;
             let (route, key) = (format!("DELETE /v1/volumes/{name}"), format!("idempotency-key: {name}\r\n"));
-            while let Err(error) = daemon.call_with::<Value>(&route, &key, &json!({ "with_snapshots": true })).await {
-                assert!(error.retry && !error.message.contains("caller"), "{name}: {error:?}");
+            if let Err(error) = daemon.call_with::<Value>(&route, &key, &json!({ "now": true })).await {
+                assert!(
+                    error.retry && error.code != "in_progress" && !error.message.contains("caller"),
+                    "{name}: {error:?}"
+                );
             }
         });
         let freeze = async {
@@ -104,24 +110,42 @@ impl Story {
         let (fleet, mut hosts) = (&*self.fleet, self.fleet.hosts());
         hosts.retain(|machine| machine.daemon().is_some_and(|daemon| !daemon.host.serving().member().leads()));
         let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
-        let names = volumes(fleet, home, "missed", REQUESTS).await;
-        fleet.env.sleep(2 * SECOND).await;
+        let (id, view) = (fleet.make_volume("missed", BYTES as u64).await, fleet.view());
         fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
-        let trials = names.iter().zip(1..).map(|(name, number)| async move {
-            let (route, body) = (format!("PATCH /v1/volumes/{name}"), json!({ "name": format!("{name}-renamed") }));
-            join(coordinator.call::<Value>(&route, &body), guest(fleet, home, name, SECOND * number, 15 * SECOND, true))
-                .await
-        });
-        join_all(trials).await;
+        let operation = async {
+            let _client = home.open_as("unix:guest", "missed").await.expect("its host knows no exclusion");
+            fleet.env.sleep(SECOND).await;
+            Ok(())
+        };
+        let volume = view.volume(id).expect("it was created");
+        let outcome =
+            coordinator.host.serving().while_unused(volume, |_| panic!("it has no client yet"), operation).await;
+        assert!(outcome.is_err_and(|error| error.to_string().contains("a client has opened")), "the command continues");
+    }
+
+    async fn takeover_is_abandoned(&self) {
+        let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
+        let volume = fleet.make_volume("abandoned", BYTES as u64).await;
+        let _client = hosts[0].daemon().expect("it runs").open("abandoned").await.expect("it opens");
+        fleet.env.sleep(SECOND).await;
+        let owner = || fleet.view().hosts.served.get(&volume).copied().expect("it has an owner");
+        let (before, node) = (owner(), Some(hosts[1].node()));
+        fleet.command(Command::VolumeServed { volume, generation: before.generation.next(), node }).await;
+        fleet.env.sleep(4 * SECOND).await;
+        assert_eq!(owner(), before, "the owner does not restore its record");
     }
 }
 
-/// Creates volumes of two blocks, with the snapshot `s`.
-async fn volumes(fleet: &Fleet, home: &Daemon, prefix: &str, count: u32) -> Vec<String> {
+/// Creates volumes of two blocks, and their snapshot `s` if they get an owner.
+async fn volumes(fleet: &Fleet, owner: Option<&Daemon>, prefix: &str, count: u32) -> Vec<String> {
     let names: Vec<String> = (0..count).map(|number| format!("{prefix}-{number}")).collect();
     for name in &names {
         fleet.make_volume(name, 2 * BYTES as u64).await;
-        home.call::<Value>("POST /v1/snapshots", &json!({ "volumes": [name], "name": "s" })).await.expect("a snapshot");
+        let Some(owner) = owner else { continue };
+        owner
+            .call::<Value>("POST /v1/snapshots", &json!({ "volumes": [name], "name": "s" }))
+            .await
+            .expect("a snapshot");
     }
     names
 }
