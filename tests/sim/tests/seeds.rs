@@ -148,7 +148,7 @@ fn a_backup_schedule_survives_the_faults_of_daemons() {
 
 #[test]
 fn a_delayed_request_does_not_disturb_a_later_guest() {
-    if let Err(failure) = xsan_sim::daemons::simulate_delayed_requests(1) {
+    if let Err(failure) = xsan_sim::daemons::simulate_delayed_requests(2) {
         panic!("{failure}");
     }
 }

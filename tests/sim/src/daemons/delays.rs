@@ -40,6 +40,7 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
         }
         story.caller_outlasts_a_freeze().await;
         story.takeover_is_abandoned().await;
+        story.takeover_is_late().await;
         story.exclusion_is_missed().await;
         Report::default()
     })
@@ -121,6 +122,20 @@ impl Story {
         let outcome =
             coordinator.host.serving().while_unused(volume, |_| panic!("it has no client yet"), operation).await;
         assert!(outcome.is_err_and(|error| error.to_string().contains("a client has opened")), "the command continues");
+    }
+
+    async fn takeover_is_late(&self) {
+        let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
+        let [slow, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
+        let volume = fleet.make_volume("late", BYTES as u64).await;
+        let mut takeover = Box::pin(slow.host.serving().open_for_client("late"));
+        // It is suspended between its record and its take.
+        while !slow.host.view().hosts.served.contains_key(&volume) {
+            assert!(futures::poll!(&mut takeover).is_pending());
+            fleet.env.sleep(Duration::from_micros(100)).await;
+        }
+        home.host.attach("late").await.expect("it moves");
+        assert!(takeover.await.is_err(), "a late takeover has fenced the first owner");
     }
 
     async fn takeover_is_abandoned(&self) {
