@@ -9,11 +9,15 @@ use raft_meta::format::CLASSES_SINCE;
 use raft_meta::{ClassCommand, Command, MetaState, Name, NodeState};
 use std::time::Duration;
 use xsan_api::{ClassPlan, NO_CLASS, Role, SetDeviceClass, SetPoolClasses};
+use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::maps::answers;
 use xsan_env::blocking::Queue;
 
 /// How long a command waits for nodes to join, and to detect the classes of their disks.
 const DETECTED_WITHIN: Duration = Duration::from_secs(5);
+/// How long hosts take to reconnect after a short network failure.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) fn routes() -> Routes {
     Routes::new().post("/v1/device-classes", Role::Admin, "Change the class of devices", set_devices).post(
@@ -57,12 +61,25 @@ pub(super) async fn enable(cluster: &dyn Cluster) -> Result<(), ClusterError> {
     Ok(())
 }
 
+/// Waits briefly for nodes that are up but not connected yet, because their disks would count as offline.
+async fn complete_facts(cluster: &dyn Cluster) -> Facts {
+    let (env, began) = (cluster.env(), cluster.env().now());
+    loop {
+        let facts = cluster.facts().await;
+        let is_complete = facts.nodes.iter().all(|node| node.report.is_some() || !answers(node.state));
+        if is_complete || env.now().since(began) >= CONNECTED_WITHIN {
+            return facts;
+        }
+        env.sleep(CONNECTED_WITHIN / 10).await;
+    }
+}
+
 async fn change(cluster: &dyn Cluster, command: Command, is_dry_run: bool) -> Answer<ClassPlan> {
     match is_dry_run {
         true => cluster.check_all_know(CLASSES_SINCE).await?,
         false => enable(cluster).await?,
     }
-    let (facts, trial) = (cluster.facts().await, command.clone());
+    let (facts, trial) = (complete_facts(cluster).await, command.clone());
     let plan = move || {
         let mut after = MetaState::clone(&facts.view);
         after.apply(&trial)?;

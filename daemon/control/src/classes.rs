@@ -88,7 +88,8 @@ pub fn plan(facts: &Facts, after: &MetaState) -> Result<ClassPlan, ClusterError>
     let mut destinations = incoming.keys().copied().chain(new_pools.flat_map(|pool| pool.table.devices()));
     if let Some(device) = destinations.find(|id| !known.is_present(*id)).and_then(|id| view.devices.get(&id)) {
         let message = format!("data would move to a disk of {} that is offline", node_name(view, device.node));
-        return refuse(message, "bring it back or remove it first; see `xsan health`");
+        let next_step = "nothing was changed; bring it back or remove it first; see `xsan health`".to_owned();
+        return Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step });
     }
     let add_space = "add disks of that class (`xsan device add PATH --class CLASS`), or delete data";
     if let Some(pool) = crowded_by(view, after, &known) {
