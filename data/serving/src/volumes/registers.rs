@@ -51,6 +51,7 @@ impl Registers for MetaRegisters {
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let takes = matches!(change, RegisterChange::Take);
+        // A version other than 0 makes the condition apply to generation 0 too.
         let (generation, version) =
             self.take_only_from.filter(|_| takes).map_or((generation, version), |seen| (seen, 1));
         let client = RegisterClient::new(Arc::clone(&self.meta));

@@ -1,4 +1,4 @@
-//! Delayed requests (RFCs 0047, 0067 and 0085): a rollback or an attachment disturbs no guest that starts after its caller has left,
+//! Delayed requests (RFCs 0047, 0067 and 0085): a rollback or an attach disturbs no guest that starts after its caller has left,
 //! and a rollback disturbs no connected guest.
 //!
 //! The coordinator can freeze between any two steps, and the caller leaves only while it is frozen or waits for another host. Its
