@@ -228,14 +228,17 @@ impl Hosts {
 
     /// Keeps other tests from getting the nodes' ports. A node can still bind its own: nobody listens there.
     fn keep_ports(&mut self) {
-        let keep = |node| {
-            let socket = TcpSocket::new_v4().ok()?;
-            socket.set_reuseaddr(true).ok()?;
-            socket.bind(self.setting(node, "listen").parse().ok()?).ok()?;
-            Some(socket)
-        };
-        self.ports =
-            (1..=self.count()).filter(|&node| self.dir(node).join("xsan.toml").exists()).filter_map(keep).collect();
+        self.ports = (1..=self.count()).filter_map(|node| self.bind_port(node)?.ok()).collect();
+    }
+
+    /// Binds the port of a node, if it has one in this network namespace. That fails only while something listens there.
+    fn bind_port(&self, node: usize) -> Option<std::io::Result<TcpSocket>> {
+        let has_port = self.network.is_none() && self.dir(node).join("xsan.toml").exists();
+        let address = has_port.then(|| self.setting(node, "listen"))?.parse().ok()?;
+        Some(TcpSocket::new_v4().and_then(|socket| {
+            socket.set_reuseaddr(true)?;
+            socket.bind(address).map(|()| socket)
+        }))
     }
 
     /// SIGKILL to all of them at once.
@@ -290,6 +293,10 @@ impl Hosts {
             let threads = std::fs::read_dir(process.join("task")).map_or(0, Iterator::count);
             let stat = std::fs::read_to_string(process.join("stat")).unwrap_or_default();
             if threads == 0 || threads == 1 && stat.contains(") Z ") { Ok(()) } else { Err(stat) }
+        });
+        eventually(60, "the port of a killed node is free", || match self.bind_port(node) {
+            Some(Err(error)) if error.kind() == std::io::ErrorKind::AddrInUse => Err(error.to_string()),
+            _ => Ok(()),
         });
     }
 

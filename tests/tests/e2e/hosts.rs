@@ -225,22 +225,22 @@ async fn a_wiped_host_takes_its_old_place_and_gets_its_shards_back() {
     let token = hosts.ok(1, &["cluster", "token"])["token"].as_str().expect("a token").to_owned();
     let dir = hosts.dir(3);
     let path = dir.to_string_lossy().into_owned();
-    let join = |hosts: &Hosts| {
-        let place = ["--dir", &path, "--name", "n3", "--host", "localhost", "--listen", &listen, "--address", &listen];
+    let join = |hosts: &Hosts, path: &str, listen: &str, address: &str| {
+        let place = ["--dir", path, "--name", "n3", "--host", "localhost", "--listen", listen, "--address", address];
         let how = ["--device-size", "2GiB", "--replace", "--no-start"];
         hosts.run(1, &[&["node", "join", &token, "--peer", &peer][..], &place, &how].concat())
     };
 
+    let early = join(&hosts, &format!("{path}-early"), "127.0.0.1:0", "127.0.0.1:1");
+    assert!(early.code != 0 && early.stderr.contains("not down"), "its old process still runs: {early:?}");
     hosts.kill(3);
     std::fs::remove_dir_all(&dir).expect("wiped");
-    let early = join(&hosts);
-    assert!(early.code != 0 && early.stderr.contains("not down"), "its old process may still run: {early:?}");
     eventually(10, "n3 is down", || match hosts.state(1, 3) {
         state if state == "down" => Ok(()),
         state => Err(state),
     });
     // Not before the cluster has checked that the volume does without the host.
-    eventually(60, "it is let in", || match join(&hosts) {
+    eventually(60, "it is let in", || match join(&hosts, &path, &listen, &listen) {
         joined if joined.code == 0 => Ok(()),
         refused => Err(refused.stderr),
     });
