@@ -113,9 +113,15 @@ impl Failure {
     /// purpose must be seen by that, and not by something that hangs.
     #[must_use]
     pub fn is_of_data(&self) -> bool {
-        ["sector at ", "the last read of ", "does not open", "too few shards of its data remain"]
-            .iter()
-            .any(|sign| self.what.contains(sign))
+        [
+            "sector at ",
+            "the last read of ",
+            "does not open",
+            "too few shards of its data remain",
+            "too few intact shards",
+        ]
+        .iter()
+        .any(|sign| self.what.contains(sign))
     }
 }
 
