@@ -281,6 +281,18 @@ impl Stream {
         }
     }
 
+    /// Makes closing discard the bytes that the peer has not acknowledged. Otherwise the kernel retransmits them for minutes.
+    pub fn discard_on_close(&self) {
+        match self {
+            Self::Tcp(stream) => {
+                // This cannot fail on an open socket.
+                let _ = rustix::net::sockopt::set_socket_linger(stream, Some(std::time::Duration::ZERO));
+            }
+            Self::Unix(_) => {}
+            Self::Memory(pipe) => pipe.discard_on_close(),
+        }
+    }
+
     /// Ends the connection both ways at once, also for whoever waits on it here: reads end, writes fail (P12).
     pub fn cut(&self) {
         match self {

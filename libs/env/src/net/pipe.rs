@@ -21,12 +21,20 @@ struct Direction {
     ended: bool,
     /// The reader is gone: writes fail.
     refused: bool,
+    discards_on_close: bool,
     waiting: Vec<Waker>,
 }
 
 impl Direction {
     fn new(capacity: usize) -> Self {
-        Self { bytes: VecDeque::new(), capacity: capacity.max(1), ended: false, refused: false, waiting: Vec::new() }
+        Self {
+            bytes: VecDeque::new(),
+            capacity: capacity.max(1),
+            ended: false,
+            refused: false,
+            discards_on_close: false,
+            waiting: Vec::new(),
+        }
     }
 
     fn wait(&mut self, context: &Context<'_>) {
@@ -140,6 +148,18 @@ impl Pipe {
         let mut direction = lock(&self.outgoing);
         direction.ended = true;
         direction.wake();
+    }
+
+    pub(super) fn discard_on_close(&self) {
+        lock(&self.outgoing).discards_on_close = true;
+    }
+
+    /// Whether the other end has closed after [`Stream::discard_on_close`](super::Stream::discard_on_close). A simulated
+    /// network then stops retransmitting its bytes.
+    #[must_use]
+    pub fn is_discarded(&self) -> bool {
+        let direction = lock(&self.incoming);
+        direction.ended && direction.discards_on_close
     }
 
     pub(super) fn cut(&self) {

@@ -159,3 +159,19 @@ async fn hundreds_of_connections_can_wait_to_be_accepted() {
         std::net::TcpStream::connect_timeout(&address, std::time::Duration::from_secs(10)).expect("connected");
     }
 }
+
+#[tokio::test]
+async fn queued_bytes_arrive_after_a_close_unless_they_are_discarded() {
+    let listener = Listener::tcp("127.0.0.1:0".parse().expect("an address")).await.expect("bound");
+    for discards in [false, true] {
+        let sender = Stream::connect_tcp(listener.tcp_address().expect("TCP")).await.expect("connected");
+        let receiver = listener.accept().await.expect("accepted");
+        sender.writable().await.expect("writable");
+        let queued: usize = std::iter::from_fn(|| sender.try_write(&[7; 8192]).ok()).sum();
+        if discards {
+            sender.discard_on_close();
+        }
+        drop(sender);
+        assert_eq!(receiver.read_exact(&mut vec![0; queued]).await.is_err(), discards);
+    }
+}

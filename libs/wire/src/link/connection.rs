@@ -51,6 +51,9 @@ pub(super) async fn run(
         let goodbye = poll_fn(|context| connection.transport.poll_shutdown(context));
         // A server that does not take it is gone anyway.
         let _: Option<std::io::Result<()>> = shared.endpoint.env.timeout(GOODBYE_FOR, goodbye).await;
+    } else {
+        // Its requests fail now, so they must not be delivered when the network returns.
+        connection.transport.stream_mut().discard_on_close();
     }
     // After a rotation the server may close first. Queued calls must still go over the next connection.
     end.err().filter(|_| connection.reconnect_by.is_none())
