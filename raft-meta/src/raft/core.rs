@@ -382,6 +382,11 @@ impl Core {
         }
     }
 
+    /// Stops repeating a proposal. It gets no answer, and may still take effect if a leader has received it.
+    pub(crate) fn withdraw(&mut self, ticket: Ticket) {
+        self.proposals.waiting.retain(|_, proposal| proposal.ticket != ticket);
+    }
+
     /// Asks for a view that is at least as new as this moment. Its answer comes under `ticket`.
     pub fn read(&mut self, ticket: Ticket) {
         if self.fault.is_some() {

@@ -34,6 +34,8 @@ const QUEUE_MESSAGES_MAX: usize = 1024;
 const BATCH_MESSAGES_MAX: usize = 64;
 /// Until the next try when the file system is full.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// How long a proposal is repeated although its future was dropped. That covers an election.
+const UNAWAITED_FOR: Duration = Duration::from_secs(2);
 
 /// Brings messages to other replicas: one way, lossy, without waiting. What cannot be sent now is dropped.
 pub trait RaftTransport: Send + Sync + 'static {
@@ -403,7 +405,7 @@ struct Shell {
     requests: mpsc::Receiver<Request>,
     messages: mpsc::Receiver<(ReplicaId, Vec<u8>)>,
     /// Callers by ticket. Bounded by what the core takes.
-    waiting: BTreeMap<Ticket, Waiter>,
+    waiting: BTreeMap<Ticket, (Moment, Waiter)>,
     next_ticket: Ticket,
     snapshot_answers: Vec<IndexAnswer>,
     /// A snapshot being written beside the log; never two, and never while another one is installed.
@@ -438,6 +440,7 @@ impl Shell {
                 (timer, armed) = (wake_at.map(|at| self.env.sleep(at.since(now))), wake_at);
             }
             let event = self.next(&mut timer).await;
+            self.withdraw_abandoned();
             for _ in 0..quiet {
                 let Some(passed) = due.filter(|due| *due <= self.env.now()) else { break };
                 self.core.tick();
@@ -459,6 +462,16 @@ impl Shell {
             }
         }
         self.end().await;
+    }
+
+    /// Keeps the last step of a stopped operation from taking effect when the quorum returns (RFC 0085).
+    fn withdraw_abandoned(&mut self) {
+        let old = self.waiting.iter().take_while(|(_, (since, _))| self.env.now().since(*since) >= UNAWAITED_FOR);
+        let abandoned = old.filter(|(_, (_, waiter))| matches!(waiter, Waiter::Proposal(answer) if answer.is_closed()));
+        for ticket in abandoned.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
+            self.waiting.remove(&ticket);
+            self.core.withdraw(ticket);
+        }
     }
 
     fn repairable_fault(&self) -> Option<&Fault> {
@@ -532,11 +545,11 @@ impl Shell {
         let ticket = self.next_ticket;
         match request {
             Request::Propose { envelope, answer } => {
-                self.waiting.insert(ticket, Waiter::Proposal(answer));
+                self.waiting.insert(ticket, (self.env.now(), Waiter::Proposal(answer)));
                 self.core.propose(ticket, envelope);
             }
             Request::Read { answer } => {
-                self.waiting.insert(ticket, Waiter::Read(answer));
+                self.waiting.insert(ticket, (self.env.now(), Waiter::Read(answer)));
                 self.core.read(ticket);
             }
             Request::Snapshot { answer } => self.snapshot_answers.push(answer),
@@ -580,12 +593,12 @@ impl Shell {
         for answer in self.core.take_answers() {
             match answer {
                 Answer::Proposed(ticket, outcome) => {
-                    if let Some(Waiter::Proposal(answer)) = self.waiting.remove(&ticket) {
+                    if let Some((_, Waiter::Proposal(answer))) = self.waiting.remove(&ticket) {
                         answer.send(outcome).ok();
                     }
                 }
                 Answer::Read(ticket, index) => {
-                    if let Some(Waiter::Read(answer)) = self.waiting.remove(&ticket) {
+                    if let Some((_, Waiter::Read(answer))) = self.waiting.remove(&ticket) {
                         answer.send(index).ok();
                     }
                 }

@@ -654,7 +654,11 @@ impl VolumeManager {
         loop {
             attempts += 1;
             let (register, token) = (registers.read(id).await?, ChangeToken(self.0.env.random_u128()));
-            match registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await {
+            // A version other than 0 makes the condition apply to generation 0 too.
+            match registers
+                .change(id, register.generation, register.version.max(1), token, RegisterChange::Retire)
+                .await
+            {
                 Err(RegisterError::NewerOwner { .. } | RegisterError::Version { .. }) if attempts < RETIRE_ATTEMPTS => {
                 }
                 outcome => return outcome,
