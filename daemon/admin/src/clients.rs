@@ -90,7 +90,8 @@ pub(super) async fn fence(admin: Admin, Path(name): Path<String>) -> Answer<Rele
     }
     detached(admin.clone(), async move {
         let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-        Ok(Json(ReleasedClients { released: lease::leased(&*admin.cluster, serving.fence_clients(volume)).await? }))
+        let fence = lease::cancellable(&*admin.cluster, serving.fence_clients(volume));
+        Ok(Json(ReleasedClients { released: lease::leased(&*admin.cluster, fence).await? }))
     })
     .await
 }

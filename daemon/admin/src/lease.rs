@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::commit::{Conditions, RUNNING_MILLIS, begin, renew};
 use std::time::Duration;
 use xsan_cluster::ClusterError;
-use xsan_serving::lease::{while_awaited, while_renewed};
+use xsan_serving::lease::{until_abandoned, while_awaited, while_renewed};
 
 /// Refuses to begin an effect for which nobody waits. As after any refusal, the request can be repeated.
 pub(crate) fn check_awaited(cluster: &dyn Cluster) -> Result<(), ClusterError> {
@@ -12,6 +12,15 @@ pub(crate) fn check_awaited(cluster: &dyn Cluster) -> Result<(), ClusterError> {
         true => Ok(()),
         false => Err(ClusterError::Invalid("the request was not executed, because its caller has left".into())),
     }
+}
+
+/// Ends an effect as soon as its caller leaves, even on a healthy host. This is for effects that can wait for another host,
+/// and that a new client does not stop.
+pub(crate) fn cancellable<T>(
+    cluster: &dyn Cluster,
+    effect: impl Future<Output = Result<T, ClusterError>>,
+) -> impl Future<Output = Result<T, ClusterError>> {
+    until_abandoned(|| Conditions::current().is_awaited(&cluster.view()), effect)
 }
 
 /// Runs an effect that does harm if it is late, and that no receipt can guard.

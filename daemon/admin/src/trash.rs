@@ -250,7 +250,10 @@ pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<
     commit::bind_name(volume);
     let deletion = trash_or_retire(cluster, &view, volume, how);
     if how.force {
-        return deletion.await;
+        // A host that does not respond misses the exclusion, and nothing else stops a forced deletion.
+        let deletion = lease::cancellable(cluster, deletion);
+        let Some(serving) = cluster.serving() else { return deletion.await };
+        return serving.without_new_clients(volume.id, deletion).await;
     }
     refuse_mapped_snapshots(cluster, volume, None).await?;
     while_unused(cluster, volume, |clients| ClusterError::InUse { name: name.to_owned(), clients }, deletion).await

@@ -251,7 +251,7 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
         let resized = admin.cluster.change_size(name.clone(), ChangeSize { volume: id, size, only_grows: size >= old });
         let resized = async {
             if size < old {
-                lease::destructive(&*admin.cluster, resized).await
+                lease::destructive(&*admin.cluster, lease::cancellable(&*admin.cluster, resized)).await
             } else {
                 lease::leased(&*admin.cluster, resized).await
             }

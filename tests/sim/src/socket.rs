@@ -86,6 +86,11 @@ impl Departure {
             while is_closed(length) {
                 world.sleep(resend_after).await;
                 resend_after = (resend_after * 2).min(RESEND_MAX);
+                if weather.drops_discarded.load(Ordering::Relaxed)
+                    && matches!(&*from, Stream::Memory(pipe) if pipe.is_discarded())
+                {
+                    return;
+                }
             }
             let most = weather.delay_us.load(Ordering::Relaxed).max(1);
             let delay = Duration::from_micros(self.dice.skewed(most) + weather.distance_us.load(Ordering::Relaxed));

@@ -157,12 +157,8 @@ impl Serving {
         in_use: impl FnOnce(usize) -> ClusterError,
         operation: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
-        let (env, ticket) = (&self.member().env, self.member().env.random());
-        let exclude = || self.ask_all(volume.id, ClientsAction::Exclude { ticket });
-        let mut exclusion = Exclusion { serving: self, volume: volume.id, ticket: Some(ticket) };
         let has_clients = AtomicBool::new(false);
-        let checked = async {
-            let responses = exclude().await?;
+        let checked = |responses: Responses| async {
             if responses.known.connected > 0 {
                 return Err(in_use(responses.known.connected));
             }
@@ -172,14 +168,40 @@ impl Serving {
             let is_used = || has_clients.load(Relaxed) || has_new_client(&before, &self.member().view(), volume.id);
             unless(|| is_used().then(|| stopped("a client has opened the volume")), Box::pin(operation)).await
         };
+        self.with_exclusion(volume.id, &has_clients, checked).await
+    }
+
+    /// As [`Serving::while_unused`], regardless of the clients that the volume already has.
+    ///
+    /// # Errors
+    /// There is no quorum; those of `operation`.
+    pub async fn without_new_clients<T>(
+        &self,
+        volume: VolumeId,
+        operation: impl Future<Output = Result<T, ClusterError>>,
+    ) -> Result<T, ClusterError> {
+        self.with_exclusion(volume, &AtomicBool::default(), |_| operation).await
+    }
+
+    /// A renewal that finds a connected client sets `has_clients`.
+    async fn with_exclusion<T, F: Future<Output = Result<T, ClusterError>>>(
+        &self,
+        volume: VolumeId,
+        has_clients: &AtomicBool,
+        operation: impl FnOnce(Responses) -> F,
+    ) -> Result<T, ClusterError> {
+        let (env, ticket) = (&self.member().env, self.member().env.random());
+        let exclude = || self.ask_all(volume, ClientsAction::Exclude { ticket });
+        let mut exclusion = Exclusion { serving: self, volume, ticket: Some(ticket) };
+        let excluded = Box::pin(async { operation(exclude().await?).await });
         let renew = || async {
             let Ok(responses) = exclude().await else { return false };
             has_clients.fetch_or(responses.known.connected > 0, Relaxed);
             true
         };
-        let outcome = while_renewed(env, env.now(), EXCLUDE_FOR.saturating_sub(EXPIRY_MARGIN), renew, checked).await;
+        let outcome = while_renewed(env, env.now(), EXCLUDE_FOR.saturating_sub(EXPIRY_MARGIN), renew, excluded).await;
         // An exclusion expires if this fails.
-        let _ = self.ask_all(volume.id, ClientsAction::Admit { ticket }).await;
+        let _ = self.ask_all(volume, ClientsAction::Admit { ticket }).await;
         exclusion.ticket = None;
         outcome
     }
@@ -256,8 +278,11 @@ impl Serving {
             });
             record.await?;
         }
+        // An interrupted takeover leaves a record of a generation that was never taken.
+        let view = member.view();
+        let taken = view.volume(volume).map(|it| it.register().generation);
+        let owner = view.hosts.served.get(&volume).filter(|it| Some(it.generation) <= taken).map(|it| it.node);
         // That node may still run, and serve them on their present connections.
-        let owner = member.view().hosts.served.get(&volume).map(|served| served.node);
         if writers().any(|client| owner.is_none() || client.node == owner) {
             self.ownership.move_here(volume, || true).await?;
         }

@@ -170,20 +170,29 @@ impl Serving {
     }
 
     async fn change_size_here(&self, request: ChangeSize) -> Reply {
+        // A takeover can outlast the caller, so the sender must repeat a shrink after it.
+        let is_safe = request.only_grows || self.volumes().serving(request.volume).is_some();
+        let grows = || self.member().view().volume(request.volume).is_some_and(|it| it.register().size <= request.size);
         Reply::of(match self.ownership.open_for_peer(request.volume).await {
-            Some(attached) => self.resize_attached(&attached, request).await,
-            None => Err(moved()),
+            Some(attached) if is_safe || grows() => self.resize_attached(&attached, request).await,
+            _ => Err(moved()),
         })
     }
 
     async fn resize_attached(&self, attached: &Attached, request: ChangeSize) -> Result<(), ClusterError> {
         let (volume, size) = (&attached.volume, request.size);
         let resized = if request.only_grows { volume.grow(size) } else { volume.resize(size) };
-        resized.await?;
-        if let Some(gateway) = self.ownership.gateway.get() {
-            gateway.resized(&export_key(attached.id));
-        }
-        Ok(())
+        let (ownership, id, (sender, outcome)) =
+            (Arc::clone(&self.ownership), attached.id, tokio::sync::oneshot::channel());
+        // The engine continues if the request is stopped, and the clients must still learn of the new size.
+        drop(self.member().env.spawn("resize", async move {
+            let resized = resized.await;
+            if let (Ok(()), Some(gateway)) = (&resized, ownership.gateway.get()) {
+                gateway.resized(&export_key(id));
+            }
+            drop(sender.send(resized));
+        }));
+        Ok(outcome.await.map_err(|_| ClusterError::Closing)??)
     }
 
     /// Makes the clients at the owner of a volume reconnect. These include all that may write.

@@ -1,8 +1,9 @@
-//! Delayed requests (RFCs 0047, 0067 and 0085): a rollback or an attach disturbs no guest that starts after its caller has left,
-//! and a rollback disturbs no connected guest.
+//! Delayed requests (RFCs 0047, 0067 and 0085): a rollback, shrink, deletion or attach disturbs no guest that starts after its caller
+//! has left, and a rollback disturbs no connected guest.
 //!
-//! The coordinator can freeze between any two steps, and the caller leaves only while it is frozen or waits for another host. Its
-//! *take* can arrive at any later time. The guest runs on another host, which can restart. The last step of a rollback is atomic.
+//! The coordinator can freeze or be cut off between any two steps, and the caller leaves only then, or while it waits for another
+//! host. Its *take* or *retire* can arrive at any later time. The guest runs on another host, which can restart. The last step of a rollback
+//! or a shrink is atomic.
 
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
@@ -12,10 +13,13 @@ rules! {
     DelayRule {
         CheckCaller = "check-caller", "the effect begins only if the caller still waits after its guard is in place";
         PauseAfterStall = "pause-after-stall", "a coordinator that resumes first learns whether the caller has left";
+        AwaitRetransmission = "await-retransmission", "after a partition, it waits until a lost close has been sent again";
         StopAfterStall = "stop-after-stall", "it then stops if the caller has left";
+        Cancel = "cancel", "a shrink stops whenever its caller has left";
         Lease = "lease", "it stops before its exclusion expires";
         WatchClients = "watch-clients", "it stops when a client is recorded";
         ConditionalTake = "conditional-take", "a take names the generation that it saw";
+        ConditionalRetire = "conditional-retire", "so does a retire";
     }
 }
 
@@ -33,6 +37,7 @@ enum Coordinator {
     #[default]
     Punctual,
     Frozen,
+    CutOff,
     Late,
 }
 
@@ -40,6 +45,8 @@ enum Coordinator {
 enum Caller {
     #[default]
     Waits,
+    /// The network has lost the packet that closes the connection.
+    CloseLost,
     LeftUnnoticed,
     Left,
 }
@@ -61,6 +68,14 @@ enum Exclusion {
     Expired,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Request {
+    Rollback,
+    Attach,
+    Shrink,
+    Delete,
+}
+
 /// Everything.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct State {
@@ -71,7 +86,7 @@ pub struct State {
     exclusion: Exclusion,
     generation: u8,
     seen: u8,
-    /// The guest's host has released the volume, and the coordinator's take has been sent.
+    /// The guest's host has released the volume, and the coordinator's take or retire has been sent.
     is_taking: bool,
     /// The guest has started after the caller had left.
     is_guest_later: bool,
@@ -81,7 +96,7 @@ pub struct State {
 /// The model with its bounds.
 pub struct Delays {
     rules: Rules<DelayRule>,
-    attaches: bool,
+    request: Request,
     is_unrecorded: bool,
     restarts: bool,
 }
@@ -89,22 +104,27 @@ pub struct Delays {
 impl Ruled for Delays {
     type Rule = DelayRule;
     const NAME: &'static str = "delays";
-    const WORDS: &'static str =
-        "attach (1: instead of a rollback), unrecorded (1: the guest has no record), restart (1: of the guest's host)";
+    const WORDS: &'static str = "attach, shrink, delete (1: instead of a rollback), unrecorded (1: the guest has no record), restart (1: of the guest's host)";
     const NEEDED: &'static [(DelayRule, &'static str)] = &[
         (DelayRule::CheckCaller, "attach=0"),
         (DelayRule::PauseAfterStall, "attach=0"),
         (DelayRule::StopAfterStall, "attach=1"),
+        (DelayRule::AwaitRetransmission, "shrink=1"),
+        (DelayRule::Cancel, "shrink=1"),
         (DelayRule::Lease, "unrecorded=1"),
         (DelayRule::WatchClients, "restart=1"),
         (DelayRule::ConditionalTake, "attach=1"),
+        (DelayRule::ConditionalRetire, "delete=1"),
     ];
 
     fn build(words: &[&str], rules: Rules<DelayRule>) -> Result<Self, String> {
-        let mut model = Self { rules, attaches: false, is_unrecorded: false, restarts: false };
+        let mut model = Self { rules, request: Request::Rollback, is_unrecorded: false, restarts: false };
         read_words(words, |name, number| {
             match (name, number) {
-                ("attach", 0..=1) => model.attaches = number == 1,
+                ("attach" | "shrink" | "delete", 0) => {}
+                ("delete", 1) => model.request = Request::Delete,
+                ("attach", 1) => model.request = Request::Attach,
+                ("shrink", 1) => model.request = Request::Shrink,
                 ("unrecorded", 0..=1) => model.is_unrecorded = number == 1,
                 ("restart", 0..=1) => model.restarts = number == 1,
                 _ => return None,
@@ -119,23 +139,36 @@ impl Delays {
     fn coordinator_step(&self, state: State) -> Option<(State, &'static str)> {
         let hold = |rule| self.rules.hold(rule);
         let (has_left, is_used) = (state.caller == Caller::Left, state.guest == Guest::Connected);
-        let is_paused = hold(DelayRule::PauseAfterStall) && state.caller == Caller::LeftUnnoticed;
+        let is_paused = hold(DelayRule::PauseAfterStall) && state.caller == Caller::LeftUnnoticed
+            || hold(DelayRule::AwaitRetransmission) && state.caller == Caller::CloseLost;
+        let (attaches, shrinks) = (self.request == Request::Attach, self.request == Request::Shrink);
         let stops = hold(DelayRule::StopAfterStall) && state.coordinator == Coordinator::Late && has_left
+            || hold(DelayRule::Cancel) && shrinks && has_left
             || hold(DelayRule::Lease) && state.exclusion == Exclusion::Expired
             || hold(DelayRule::WatchClients) && state.exclusion != Exclusion::None && is_used && !self.is_unrecorded;
         let done = State { step: Step::Done, exclusion: Exclusion::None, ..state };
         Some(match state.step {
             Step::Done => return None,
-            _ if is_paused || state.coordinator == Coordinator::Frozen => return None,
+            _ if is_paused || matches!(state.coordinator, Coordinator::Frozen | Coordinator::CutOff) => return None,
             _ if stops => (done, "stops"),
-            Step::Guard if self.attaches => {
+            Step::Guard if attaches || shrinks => {
                 (State { step: Step::Check, seen: state.generation, ..state }, "reads the generation")
             }
             Step::Guard if is_used => (done, "finds the volume in use"),
             Step::Guard => (State { step: Step::Check, exclusion: Exclusion::Held, ..state }, "excludes clients"),
             Step::Check if hold(DelayRule::CheckCaller) && has_left => (done, "refuses the request"),
             Step::Check => (State { step: Step::Effect, ..state }, "begins the effect"),
-            Step::Effect if self.attaches => {
+            Step::Effect if self.request == Request::Delete => (
+                State {
+                    is_taking: true,
+                    seen: state.generation,
+                    is_disturbed: is_used || state.is_guest_later,
+                    ..done
+                },
+                "sends the retire",
+            ),
+            Step::Effect if shrinks => (State { is_disturbed: state.is_guest_later, ..done }, "shrinks the volume"),
+            Step::Effect if attaches => {
                 (State { is_taking: true, is_disturbed: is_used && state.is_guest_later, ..done }, "forces the release")
             }
             Step::Effect => (State { is_disturbed: is_used || state.is_guest_later, ..done }, "rolls back"),
@@ -155,31 +188,44 @@ impl Model for Delays {
             steps.add(next, || format!("the coordinator {what}"));
         }
         let State { step, caller, guest, exclusion, generation, is_taking, .. } = state;
-        let is_frozen = state.coordinator == Coordinator::Frozen;
+        let (is_frozen, is_cut_off) =
+            (state.coordinator == Coordinator::Frozen, state.coordinator == Coordinator::CutOff);
+        let is_offline = is_frozen || is_cut_off;
         let mut add = |is_possible: bool, next: State, what: &str| {
             if is_possible {
                 steps.add(next, || what.to_owned());
             }
         };
         add(!is_frozen, State { coordinator: Coordinator::Frozen, ..state }, "the coordinator freezes");
-        add(is_frozen, State { coordinator: Coordinator::Late, ..state }, "the coordinator resumes");
+        add(!is_cut_off, State { coordinator: Coordinator::CutOff, ..state }, "the coordinator is cut off");
+        add(is_offline, State { coordinator: Coordinator::Late, ..state }, "the coordinator resumes");
         add(
             is_frozen && caller == Caller::Waits,
             State { caller: Caller::LeftUnnoticed, ..state },
             "the caller leaves",
         );
-        let is_noticed = !is_frozen && (step == Step::Guard || caller == Caller::LeftUnnoticed);
+        add(is_cut_off && caller == Caller::Waits, State { caller: Caller::CloseLost, ..state }, "the caller leaves");
+        let is_retransmitted = !is_cut_off && caller == Caller::CloseLost;
+        add(is_retransmitted, State { caller: Caller::LeftUnnoticed, ..state }, "the close is retransmitted");
+        let waits_for_host = step == Step::Guard || self.request == Request::Shrink;
+        let is_noticed = !is_offline && (waits_for_host || caller == Caller::LeftUnnoticed);
         add(is_noticed, State { caller: Caller::Left, ..state }, "the coordinator sees the connection close");
         let is_held = exclusion == Exclusion::Held;
-        add(is_held && is_frozen, State { exclusion: Exclusion::Expired, ..state }, "the exclusion expires");
+        add(
+            is_held && (is_offline || caller == Caller::CloseLost),
+            State { exclusion: Exclusion::Expired, ..state },
+            "the exclusion expires",
+        );
         add(is_held && self.restarts, State { exclusion: Exclusion::Forgotten, ..state }, "the guest's host restarts");
         let (generation, is_guest_later) = (generation + u8::from(is_taking), caller != Caller::Waits);
         let started = State { guest: Guest::Connected, generation, is_guest_later, ..state };
         add(guest == Guest::NotStarted && !is_held, started, "the guest starts and writes");
         add(guest == Guest::Connected, State { guest: Guest::Finished, ..state }, "the guest ends");
-        let takes = state.generation == state.seen || !self.rules.hold(DelayRule::ConditionalTake);
-        let is_disturbed = takes && guest == Guest::Connected && state.is_guest_later;
-        add(is_taking, State { is_taking: false, is_disturbed, ..state }, "the take arrives");
+        let deletes = self.request == Request::Delete;
+        let condition = if deletes { DelayRule::ConditionalRetire } else { DelayRule::ConditionalTake };
+        let takes = state.generation == state.seen || !self.rules.hold(condition);
+        let is_disturbed = takes && (deletes || guest == Guest::Connected) && state.is_guest_later;
+        add(is_taking, State { is_taking: false, is_disturbed, ..state }, "the command arrives");
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {

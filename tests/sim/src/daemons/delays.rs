@@ -2,21 +2,25 @@
 
 use super::LIMITS;
 use super::fleet::Fleet;
-use super::machine::Daemon;
+use super::machine::{Daemon, Machine};
 use super::network::Breakage;
 use super::story::Story;
 use crate::executor::Dice;
 use crate::run::{Failure, Report, run_one};
-use futures::future::{join, join_all};
+use futures::FutureExt;
+use futures::future::{join, join_all, join3, pending};
 use raft_meta::Command;
 use serde_json::{Value, json};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use xsan_serving::lease::while_awaited;
 
 const BYTES: usize = 4096;
 /// So many requests begin one after the other, so that one fault finds them at different steps.
 const REQUESTS: u32 = 10;
 /// The route and the body of each kind of request. The first one concerns volumes that were never opened.
-const KINDS: [(&str, &str); 7] = [
+const KINDS: [(&str, &str); 8] = [
     ("POST /v1/snapshots", r#"{"volumes": ["NAME"]}"#),
     ("POST /v1/volumes/NAME/snapshots/s/rollback", "{}"),
     ("POST /v1/volumes/NAME/attach", "{}"),
@@ -24,10 +28,24 @@ const KINDS: [(&str, &str); 7] = [
     ("DELETE /v1/volumes/NAME", r#"{"with_snapshots": true, "force": true}"#),
     ("PATCH /v1/volumes/NAME", r#"{"name": "NAME-renamed"}"#),
     ("PATCH /v1/volumes/NAME", r#"{"size": 4096, "shrink": true}"#),
+    ("DELETE /v1/volumes/NAME", r#"{"with_snapshots": true, "force": true, "now": true}"#),
 ];
 const SECOND: Duration = Duration::from_secs(1);
+/// How long a host that is cut off can repeat a step (RFC 0085).
+const IN_FLIGHT_MAX: Duration = Duration::from_secs(5);
 
-/// Freezes a host during each kind of request, and then lets one miss an exclusion.
+/// What delays the host that has received a request.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Freeze,
+    /// It also learns late that its callers have left.
+    Partition,
+    /// It keeps its quorum, but does not reach the owner of the volumes.
+    BrokenLink,
+}
+const FAULTS: [Fault; 3] = [Fault::Freeze, Fault::Partition, Fault::BrokenLink];
+
+/// Delays requests in fixed ways. Random runs combine every kind of request with every fault.
 ///
 /// # Errors
 /// As [`simulate_daemons`](super::simulate_daemons).
@@ -35,13 +53,21 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
     run_one(seed, false, LIMITS, |executor| async move {
         let mut dice = Dice::new(seed);
         let mut story = Story::new(&Fleet::without_volumes(&executor, &mut dice, 1).await, dice);
-        for kind in 0..KINDS.len() {
-            story.freeze_during(kind, 7 * SECOND).await;
+        for kind in [0, 1, 2, 4, 5] {
+            story.delay(kind, Fault::Freeze, 7 * SECOND).await;
         }
+        for kind in [3, 6] {
+            story.delay(kind, Fault::Partition, SECOND * 3 / 2).await;
+        }
+        story.proposal_is_cut_off().await;
+        story.shrink_is_abandoned().await;
+        story.exclusion_is_dropped().await;
+        story.fence_is_abandoned().await;
         story.caller_outlasts_a_freeze().await;
         story.takeover_is_abandoned().await;
         story.takeover_is_late().await;
-        story.exclusion_is_missed().await;
+        story.exclusion_is_missed("recorded", "unix:guest").await;
+        story.exclusion_is_missed("unrecorded", "guest").await;
         Report::default()
     })
 }
@@ -49,39 +75,121 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
 impl Story {
     pub(super) async fn requests_are_delayed(&mut self) {
         let (kind, seconds) = (self.dice.below(KINDS.len() as u64), self.dice.between(2, 40));
-        self.freeze_during(kind as usize, Duration::from_secs(seconds)).await;
+        let fault = FAULTS[self.dice.below(FAULTS.len() as u64) as usize];
+        self.delay(kind as usize, fault, Duration::from_secs(seconds)).await;
     }
 
-    async fn freeze_during(&mut self, kind: usize, frozen_for: Duration) {
-        let machine = self.host();
-        let [frozen, home] = [&machine, &self.other_than(&machine)].map(|it| it.daemon().expect("it runs"));
+    async fn delay(&mut self, kind: usize, fault: Fault, lasts: Duration) {
+        let mut hosts = if matches!(fault, Fault::BrokenLink) { followers(&self.fleet) } else { Vec::new() };
+        if hosts.len() < 2 {
+            hosts = self.fleet.hosts();
+        }
+        let [machine, other] = [(); 2].map(|()| hosts.remove(self.dice.below(hosts.len() as u64) as usize));
+        let [delayed, home] = [&machine, &other].map(|it| it.daemon().expect("it runs"));
         let (fleet, env, (route, body)) = (&*self.fleet, &self.fleet.env, KINDS[kind]);
-        let names = volumes(fleet, (kind > 0).then_some(&home), &format!("delayed{kind}"), REQUESTS + 1).await;
+        let prefix = format!("{fault:?}{kind}").to_lowercase();
+        let names = volumes(fleet, (kind > 0).then_some(&home), &prefix, REQUESTS + 1).await;
         let send = async |name: &str| {
             let body: Value = serde_json::from_str(&body.replace("NAME", name)).expect("JSON");
-            let response = frozen.call::<Value>(&route.replace("NAME", name), &body).await;
-            response.unwrap_or_else(|error| panic!("{name}: {error:?}"));
+            delayed.call::<Value>(&route.replace("NAME", name), &body).await
         };
         let began = env.now();
-        send(&names[0]).await;
+        send(&names[0]).await.expect("it succeeds without a fault");
         let (duration, names, send) = (env.now().since(began), &names[1..], &send);
         let requests = names.iter().zip(1..).map(|(name, number)| async move {
             // Most are still in their first steps.
             env.sleep(duration.saturating_sub(duration * number * number / REQUESTS.pow(2))).await;
-            send(name).await;
+            send(name).await
         });
-        env.timeout(duration, join_all(requests)).await;
-        self.note(|| format!("{} is frozen for {frozen_for:?} during {route} {body}", machine.name()));
-        fleet.executor.freeze(frozen.owner);
-        let thaw = async {
-            env.sleep(frozen_for).await;
-            fleet.executor.thaw(frozen.owner);
+        let mut requests = Box::pin(join_all(requests).fuse());
+        env.timeout(duration, &mut requests).await;
+        self.note(|| format!("{fault:?} of {} for {lasts:?} during {route} {body}", machine.name()));
+        fleet.cables.weather.drops_discarded.store(true, Relaxed);
+        match fault {
+            Fault::Freeze => fleet.executor.freeze(delayed.owner),
+            Fault::Partition => fleet.cables.cut(&machine.address()),
+            Fault::BrokenLink => fleet.cables.break_link(&machine.address(), &other.address(), Breakage::Blocked),
+        }
+        // The callers leave now. After a partition, that arrives with the latest possible retransmission.
+        let noticed_after = if matches!(fault, Fault::Partition) { 2 * lasts } else { Duration::ZERO };
+        let recovery = async {
+            env.sleep(lasts).await;
+            match fault {
+                Fault::Freeze => fleet.executor.thaw(delayed.owner),
+                Fault::Partition | Fault::BrokenLink => fleet.cables.mend(),
+            }
         };
-        let until = frozen_for + 3 * SECOND;
+        // An attach keeps no client out, and a take that it has sent outlasts a short outage.
+        let after = if route.ends_with("attach") && lasts < IN_FLIGHT_MAX && !matches!(fault, Fault::Freeze) {
+            IN_FLIGHT_MAX
+        } else {
+            SECOND
+        };
+        let until = lasts.max(noticed_after).max(after) + 3 * SECOND;
         let guests =
-            names.iter().zip(0..).map(|(name, number)| guest(fleet, &home, name, SECOND, until, number % 2 == 1));
-        join(thaw, join_all(guests)).await;
-        self.all_is_whole("after a host was frozen").await;
+            names.iter().zip(0..).map(|(name, number)| guest(fleet, &home, name, after, until, number % 2 == 1));
+        join3(env.timeout(noticed_after, requests), recovery, join_all(guests)).await;
+        self.all_is_whole("after requests were delayed").await;
+    }
+
+    async fn proposal_is_cut_off(&mut self) {
+        let (machine, fleet) = (self.host(), &*self.fleet);
+        let (daemon, volume) = (machine.daemon().expect("it runs"), fleet.make_volume("kept", BYTES as u64).await);
+        let (member, name) = (daemon.host.serving().member(), "renamed".parse().expect("a name"));
+        fleet.cables.cut(&machine.address());
+        let has_quorum = || member.newest_view().map(|view| view.is_ok());
+        let rename = member.propose(Command::RenameVolume { volume, name });
+        let recovery = fleet.env.sleep(IN_FLIGHT_MAX).map(|()| fleet.cables.mend());
+        let (outcome, ()) =
+            join(while_awaited(&member.env, member.env.now(), || true, has_quorum, rename), recovery).await;
+        fleet.env.sleep(3 * SECOND).await;
+        assert!(outcome.is_err() && fleet.view().volume_named("kept").is_some(), "a stopped step was repeated");
+        self.all_is_whole("after a partition").await;
+    }
+
+    async fn shrink_is_abandoned(&mut self) {
+        let (fleet, hosts) = (&*self.fleet, followers(&self.fleet));
+        let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
+        let name = &volumes(fleet, Some(home), "unshrunk", 1).await[0];
+        let (serving, size) = (coordinator.host.serving(), BYTES as u64);
+        serving.resize(name, 3 * size).await.expect("the hosts are connected");
+        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
+        // The first one stays in a broken connection, and the second one is repeated.
+        let (route, body) = (format!("PATCH /v1/volumes/{name}"), json!({ "size": size, "shrink": true }));
+        fleet.env.timeout(3 * SECOND, join(serving.resize(name, size), coordinator.call::<Value>(&route, &body))).await;
+        fleet.cables.mend();
+        fleet.env.sleep(3 * SECOND).await;
+        assert_eq!(fleet.view().volume_named(name).map(|it| it.register().size), Some(3 * size), "a late shrink");
+        self.all_is_whole("after an abandoned shrink").await;
+    }
+
+    async fn fence_is_abandoned(&mut self) {
+        let (fleet, hosts) = (&*self.fleet, followers(&self.fleet));
+        let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
+        let volume = fleet.make_volume("unfenced", BYTES as u64).await;
+        let mut client = home.open_as("unix:guest", "unfenced").await.expect("it opens");
+        client.write(0, &[1; BYTES], 0).await.expect("a write");
+        fleet.env.sleep(SECOND).await;
+        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
+        let fence = async || coordinator.call::<Value>("POST /v1/volumes/unfenced/fence", &json!({})).await;
+        fleet.env.timeout(SECOND / 2, fence()).await;
+        fleet.env.sleep(7 * SECOND).await;
+        client.write(0, &[2; BYTES], 0).await.expect("the fence has ended with its caller");
+        // One that was stopped later leaves this record.
+        let generation = fleet.view().volume(volume).expect("it exists").register().generation.next();
+        fleet.command(Command::VolumeServed { volume, generation, node: Some(hosts[0].node()) }).await;
+        fence().await.expect("it is repeated");
+        assert!(client.write(0, &[3; BYTES], 0).await.is_err(), "a fenced client writes");
+        fleet.cables.mend();
+        self.all_is_whole("after an abandoned fence").await;
+    }
+
+    async fn exclusion_is_dropped(&self) {
+        let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
+        let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
+        let volume = fleet.make_volume("dropped", BYTES as u64).await;
+        fleet.env.timeout(SECOND, coordinator.host.serving().without_new_clients::<()>(volume, pending())).await;
+        assert!(matches!(fleet.env.timeout(SECOND, home.open("dropped")).await, Some(Ok(_))), "clients still wait");
     }
 
     async fn caller_outlasts_a_freeze(&mut self) {
@@ -107,21 +215,25 @@ impl Story {
         self.all_is_whole("after a short freeze").await;
     }
 
-    async fn exclusion_is_missed(&self) {
-        let (fleet, mut hosts) = (&*self.fleet, self.fleet.hosts());
-        hosts.retain(|machine| machine.daemon().is_some_and(|daemon| !daemon.host.serving().member().leads()));
+    async fn exclusion_is_missed(&self, name: &str, client: &str) {
+        let (fleet, hosts) = (&*self.fleet, followers(&self.fleet));
         let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
-        let (id, view) = (fleet.make_volume("missed", BYTES as u64).await, fleet.view());
+        let (id, view) = (fleet.make_volume(name, BYTES as u64).await, fleet.view());
         fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
         let operation = async {
-            let _client = home.open_as("unix:guest", "missed").await.expect("its host knows no exclusion");
-            fleet.env.sleep(SECOND).await;
+            let _client = home.open_as(client, name).await.expect("its host knows no exclusion");
+            // Only a renewal finds a client that has no record.
+            if !client.starts_with("unix:") {
+                fleet.cables.mend();
+            }
+            fleet.env.sleep(6 * SECOND).await;
             Ok(())
         };
         let volume = view.volume(id).expect("it was created");
         let outcome =
             coordinator.host.serving().while_unused(volume, |_| panic!("it has no client yet"), operation).await;
         assert!(outcome.is_err_and(|error| error.to_string().contains("a client has opened")), "the command continues");
+        fleet.cables.mend();
     }
 
     async fn takeover_is_late(&self) {
@@ -149,6 +261,13 @@ impl Story {
         fleet.env.sleep(4 * SECOND).await;
         assert_eq!(owner(), before, "the owner does not restore its record");
     }
+}
+
+/// A broken link between two of these leaves both their quorum.
+fn followers(fleet: &Fleet) -> Vec<Arc<Machine>> {
+    let mut hosts = fleet.hosts();
+    hosts.retain(|machine| machine.daemon().is_some_and(|daemon| !daemon.host.serving().member().leads()));
+    hosts
 }
 
 /// Creates volumes of two blocks, and their snapshot `s` if they get an owner.

@@ -106,3 +106,16 @@ async fn a_renewal_keeps_a_request_in_progress() {
     let stored = host.view().record::<Receipt>(None, &receipt("k").name()).expect("decoded");
     assert!(stored.is_some_and(|it| it.at_millis > 0 && it.response == StoredResponse::Pending));
 }
+
+#[tokio::test]
+async fn a_change_whose_receipt_cannot_be_stored_must_be_repeated() {
+    let (host, admin) = cluster().await;
+    ok(&admin.with_idempotency_key("first"), "POST /v1/volumes", volume("a")).await;
+    let (client, before) = (admin.with_idempotency_key("k"), host.view());
+    let (route, body) = ("PATCH /v1/options/volume/a", json!({ "quota": 1 << 30 }));
+    *host.proposals.lock().expect("locked") = 1;
+    assert!(call(&client, route, body.clone()).await.expect_err("no receipt").retry);
+    assert!(host.view() != before, "the option was set");
+    *host.proposals.lock().expect("locked") = 100;
+    ok(&client, route, body).await;
+}
