@@ -76,6 +76,8 @@ impl Story {
     pub(super) async fn requests_are_delayed(&mut self) {
         let (kind, seconds) = (self.dice.below(KINDS.len() as u64), self.dice.between(2, 40));
         let fault = FAULTS[self.dice.below(FAULTS.len() as u64) as usize];
+        // This outlasts an exclusion. After 30 s, the guests of a host that is cut off get errors by design.
+        let seconds = if matches!(fault, Fault::Partition) { seconds.min(16) } else { seconds };
         self.delay(kind as usize, fault, Duration::from_secs(seconds)).await;
     }
 
