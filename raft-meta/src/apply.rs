@@ -79,7 +79,6 @@ impl MetaState {
             Command::ChangeRegister { volume, generation, version, token, change } => {
                 let digest = format::command_digest(command);
                 let writer = Writer { generation: *generation, version: *version, token: *token, digest };
-                self.check_register(*volume, writer, change)?;
                 self.check_pins(*volume, change)?;
                 let outcome = self.change_register(*volume, writer, change)?;
                 self.note_pins(*volume, change);
@@ -383,35 +382,22 @@ impl MetaState {
         self.volumes.get_mut(&id).filter(is_open).ok_or(MetaError::NoVolume(id))
     }
 
-    /// Runs before `check_pins`, after which a retire must not be refused.
-    pub(crate) fn check_register(
-        &self,
-        id: VolumeId,
-        writer: Writer,
-        change: &RegisterChange,
-    ) -> Result<(), RegisterError> {
-        if self.is_held(id) {
-            return Err(RegisterError::Invalid);
-        }
-        let Some(volume) = self.volumes.get(&id) else { return Ok(()) };
-        let is_conditional = match change {
-            RegisterChange::Take => self.version >= format::CONDITIONAL_TAKE_SINCE,
-            RegisterChange::Retire => self.version >= format::CONDITIONAL_RETIRE_SINCE && !volume.is_deleted(),
-            _ => false,
-        };
-        if is_conditional { volume.register.check_generation(writer) } else { Ok(()) }
-    }
-
     pub(crate) fn change_register(
         &mut self,
         id: VolumeId,
         writer: Writer,
         change: &RegisterChange,
     ) -> Result<Outcome, MetaError> {
+        if self.is_held(id) {
+            return Err(RegisterError::Invalid.into());
+        }
         let Some(volume) = self.volumes.get_mut(&id) else {
             let mut compacted = self.register_of(id).ok_or(RegisterError::NotFound)?.into_owned();
             return Ok(Outcome::Register(compacted.change(id, writer, change)?.clone()));
         };
+        if self.version >= format::CONDITIONAL_TAKE_SINCE && *change == RegisterChange::Take {
+            volume.register.check_take(writer)?;
+        }
         let register = volume.register.change(id, writer, change)?.clone();
         let is_named = self.volume_names.get(&volume.name) == Some(&id);
         if volume.is_deleted() && (is_named || self.trash.contains_key(&id)) {

@@ -1,8 +1,10 @@
 //! What the rest of the system sees of the metadata service, whoever orders the commands.
 
+use crate::batch::Batch;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
 use crate::format::{COMMAND_BYTES_MAX, encode_command};
+use crate::records::Transaction;
 use crate::state::MetaState;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -69,18 +71,27 @@ pub(crate) fn envelope_of(command: &Command) -> Result<Vec<u8>, MetaError> {
 
 /// The volume registers in the words of a volume's owner; implementing `lsm-block`'s `Registers` with it is delegation.
 #[derive(Clone)]
-pub struct RegisterClient(Arc<dyn Consensus>);
+pub struct RegisterClient {
+    consensus: Arc<dyn Consensus>,
+    condition: Transaction,
+}
 
 impl RegisterClient {
     /// Registers kept by `consensus`.
     #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>) -> Self {
-        Self(consensus)
+        Self { consensus, condition: Transaction::default() }
+    }
+
+    /// Applies `condition` together with a change. If a record has changed, the change fails as if there were a newer owner.
+    #[must_use]
+    pub fn only_if(self, condition: Transaction) -> Self {
+        Self { condition, ..self }
     }
 
     /// The register now, that of a deleted volume included.
     pub fn read(&self, volume: VolumeId) -> BoxFuture<'static, Result<Register, RegisterError>> {
-        let consensus = Arc::clone(&self.0);
+        let consensus = Arc::clone(&self.consensus);
         Box::pin(async move {
             consensus.read_barrier().await.map_err(register_error)?;
             let view = consensus.view();
@@ -97,11 +108,15 @@ impl RegisterClient {
         token: ChangeToken,
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>> {
-        let answer = self.0.propose(Command::ChangeRegister { volume, generation, version, token, change });
+        let change = Command::ChangeRegister { volume, generation, version, token, change };
+        let answer = self.consensus.propose(Batch::from_iter([self.condition.clone().into(), change]).into());
         Box::pin(async move {
             match answer.await {
                 Ok(Outcome::Register(register)) => Ok(register),
                 Ok(other) => unreachable!("a register change answered {other:?}"),
+                Err(MetaError::RecordChanged) => {
+                    Err(RegisterError::NewerOwner { current: generation, writer: generation })
+                }
                 Err(error) => Err(register_error(error)),
             }
         })
@@ -111,6 +126,7 @@ impl RegisterClient {
 fn register_error(error: MetaError) -> RegisterError {
     match error {
         MetaError::Register(error) => error,
+        MetaError::NoVolume(_) => RegisterError::NotFound,
         MetaError::NoAnswer | MetaError::Closed => RegisterError::NoAnswer,
         // Nothing else refuses a register change, except its size.
         _ => RegisterError::Invalid,

@@ -74,6 +74,8 @@ pub enum Table {
     Repositories,
     /// Long operations.
     Jobs,
+    /// Commands that a new client of their volume cancels.
+    Intents,
 }
 
 impl Table {
@@ -121,6 +123,11 @@ impl Transaction {
     /// Deletes a record, if it exists.
     pub fn delete<R: Record>(&mut self, view: &MetaState, volume: Option<VolumeId>, name: &str) {
         self.write(view, key::<R>(volume, name), None);
+    }
+
+    /// Deletes a record, which must have this value.
+    pub fn consume<R: Record>(&mut self, volume: Option<VolumeId>, name: &str, value: &R) {
+        self.0.push(Write { key: key::<R>(volume, name), expected: Some(encode(value)), value: None });
     }
 
     /// Requires that a record is unchanged, or still absent.

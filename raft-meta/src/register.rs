@@ -148,10 +148,10 @@ impl VolumeRegister {
         Ok(&self.register)
     }
 
-    /// Refuses a take or a retire that names a generation, if the volume has been taken since. A repeated request passes.
-    pub(crate) fn check_generation(&self, writer: Writer) -> Result<(), RegisterError> {
+    /// Refuses a take that names a generation, if the volume has been taken since. A repeated request passes.
+    pub(crate) fn check_take(&self, writer: Writer) -> Result<(), RegisterError> {
         let current = self.register.generation;
-        // Generation 0 is that of a new volume, so a request without a condition has version 0 as well.
+        // Generation 0 is that of a new volume, so a take without a condition has version 0 as well.
         let is_outdated = (writer.generation, writer.version) != (Generation(0), 0) && writer.generation < current;
         if is_outdated && self.last != Some((writer.token, writer.digest)) {
             return Err(RegisterError::NewerOwner { current, writer: writer.generation });

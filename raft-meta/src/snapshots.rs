@@ -210,6 +210,10 @@ impl MetaState {
             RegisterChange::Unpin(roots) if roots.iter().any(|&root| self.is_needed(PinId { volume, root })) => {
                 Err(RegisterError::Pinned.into())
             }
+            // Older replicas drop the pins before they refuse it, and their logs must replay alike.
+            RegisterChange::Retire if self.is_held(volume) && self.version >= crate::format::AUTOMATION_SINCE => {
+                Err(RegisterError::Invalid.into())
+            }
             RegisterChange::Retire
                 if self.pins.get(&volume).map_or(0, BTreeMap::len) == self.unneeded_pins(volume).len() =>
             {

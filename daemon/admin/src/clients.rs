@@ -2,14 +2,18 @@
 
 use super::handler::{Admin, Answer, detached, find_volume, invalid};
 use crate::cluster::Cluster;
+use crate::commit::commit;
 use crate::lease;
 use crate::paths::Path;
 use axum::Json;
-use raft_meta::Volume;
+use raft_meta::{Batch, Command, MetaError, Volume};
+use serde::Serialize;
 use xsan_api::text::counted;
 use xsan_api::{ClientState, FencedClients, ReleaseClients, ReleasedClients};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::disconnected_client;
+use xsan_serving::intent::Intent;
+use xsan_types::VolumeId;
 
 /// See [`Serving::while_unused`](xsan_serving::Serving::while_unused).
 pub(super) async fn while_unused<T>(
@@ -26,6 +30,23 @@ pub(super) async fn while_unused<T>(
         operation.await
     };
     serving.while_unused(volume, in_use, if_awaited).await
+}
+
+/// As [`commit`], unless a client opens the volume before the command is applied.
+pub(super) async fn commit_unless_opened(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    command: Command,
+    response: &(impl Serialize + Sync),
+) -> Result<(), ClusterError> {
+    let intent = match cluster.serving() {
+        Some(serving) => serving.declare_intent(volume).await?,
+        None => None,
+    };
+    match commit(cluster, Batch::from_iter([Intent::condition(intent.as_ref()).into(), command]), response).await {
+        Err(ClusterError::Meta(MetaError::RecordChanged)) => Err(Intent::revoked()),
+        outcome => outcome.map(drop),
+    }
 }
 
 /// See [`Serving::refuse_disconnected`](xsan_serving::Serving::refuse_disconnected).
@@ -54,7 +75,7 @@ pub(super) async fn describe(cluster: &dyn Cluster, name: &str) -> Vec<String> {
 }
 
 /// As [`describe`], from known facts.
-pub(super) fn of_volume(facts: &xsan_cluster::Facts, volume: xsan_types::VolumeId) -> Vec<String> {
+pub(super) fn of_volume(facts: &xsan_cluster::Facts, volume: VolumeId) -> Vec<String> {
     let (disconnected, connections) = (facts.disconnected_clients(volume), facts.connections(volume));
     let recorded = facts.view.attachments.get(&volume).into_iter().flatten();
     let mut clients: Vec<String> = recorded

@@ -1,6 +1,6 @@
 //! Deleting volumes, and restoring them from the trash.
 
-use super::clients::{describe, refuse_mapped_snapshots, while_unused};
+use super::clients::{commit_unless_opened, describe, refuse_mapped_snapshots, while_unused};
 use super::handler::{Admin, Answer, Routes, detached, find_volume};
 use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
@@ -311,7 +311,7 @@ async fn put(cluster: &dyn Cluster, view: &MetaState, volume: &Volume, how: Dele
     // Time that passed before it came may be counted for it as well, once.
     let seconds = u32::try_from(kept_seconds + u64::from(PASS_SECONDS)).unwrap_or(u32::MAX);
     let response = DeletedVolume { kept_seconds: Some(kept_seconds), ..DeletedVolume::default() };
-    commit(cluster, TrashCommand::Put { volume: id, now_millis, seconds }, &response).await?;
+    commit_unless_opened(cluster, id, TrashCommand::Put { volume: id, now_millis, seconds }.into(), &response).await?;
     cluster.close_trashed(id).await;
     Ok(kept_seconds)
 }

@@ -1,7 +1,7 @@
 //! Creating, changing and attaching volumes. Deleting is in `trash`.
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
-use super::{clients, commit, creation, jobs, options, tenants, trash};
+use super::{clients, creation, jobs, options, tenants, trash};
 use crate::lease;
 use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
@@ -279,7 +279,8 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
         let new_name: Name = new.parse()?;
         refuse_known(&view, &new_name)?;
         resize.await?;
-        commit::commit(&*admin.cluster, Command::RenameVolume { volume: id, name: new_name }, &Done {}).await?;
+        let rename = Command::RenameVolume { volume: id, name: new_name };
+        clients::commit_unless_opened(&*admin.cluster, id, rename, &Done {}).await?;
         admin.cluster.renamed(id, new);
         Ok(())
     };

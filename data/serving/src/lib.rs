@@ -8,6 +8,7 @@
 //! | [`qos`] | rate limits, reservations and guest latency |
 //! | [`cold_tier`] | the buckets of pools |
 //! | [`power_cut`] | proves which hosts have lost power together |
+//! | [`lease`], [`intent`] | stop operations that are delayed, and their steps in flight |
 //! | `attachments` | the clients that use volumes, also while they are disconnected |
 //! | [`volumes`] | attaches and detaches volumes in this process |
 //! | [`cold_scrub`] | verifies the objects of cold tiers |
@@ -33,6 +34,7 @@ pub mod data_loss;
 pub mod export;
 pub mod group_snapshot;
 mod incomplete;
+pub mod intent;
 pub mod lease;
 mod ownership;
 pub mod pools;

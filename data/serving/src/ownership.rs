@@ -6,9 +6,10 @@
 
 use crate::attachments::Attachments;
 use crate::export::export_key;
+use crate::intent::{self, Intent, OwnerIntents, RevokedBy};
 use crate::lock;
-use crate::protocol::{Prepare, Release, Reply};
-use crate::volumes::{Attached, VolumeCursor, VolumeManager};
+use crate::protocol::{Guarded, GuardedReply, Prepare, Release, Reply};
+use crate::volumes::{Attached, TakeCondition, VolumeCursor, VolumeManager};
 use futures::future::OptionFuture;
 use raft_meta::{Command, Consensus, MetaError, MetaState, Outcome, Served};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +32,7 @@ const RELEASE_FOR: Duration = Duration::from_secs(2);
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 /// How long one attempt to open a volume waits for a takeover or handover. The gateway then repeats it.
 const BUSY_MAX: Duration = Duration::from_secs(15);
-/// How long the leader has to choose the owner of a volume with a service address, before anyone but a writer opens it.
+/// How long anyone but a writer waits for the owner record that another node is expected to write.
 const ASSIGNED_WITHIN: Duration = Duration::from_secs(5);
 /// The pause before a busy owner is asked again.
 pub(crate) const POLL_EVERY: Duration = Duration::from_millis(50);
@@ -184,15 +185,15 @@ impl Ownership {
         attached.volume.prepare_close().await.into()
     }
 
-    /// Moves a volume here, unless `is_wanted` has become false by the time that it is this takeover's turn.
+    /// Moves a volume here, unless `is_wanted` has become false by the time that its clients would be disconnected.
     pub async fn move_here(&self, id: VolumeId, is_wanted: impl Fn() -> bool) -> Result<Arc<Attached>, ClusterError> {
         let mut attempts = 0;
         loop {
             attempts += 1;
             match self.move_once(id, &is_wanted).await {
-                // Another node opened it for a client at the same moment. An explicit move has priority.
+                // A client has opened it at the same moment. An explicit move has priority.
                 Err(error) if error.kind() == ErrorKind::Fenced && attempts < MOVES_MAX => {
-                    tracing::info!(volume = %id, %error, attempts, "another node opened the volume at the same time");
+                    tracing::info!(volume = %id, %error, attempts, "the volume was opened elsewhere at the same time");
                     self.member.newest_view().await?;
                 }
                 outcome => return outcome,
@@ -211,18 +212,39 @@ impl Ownership {
             return Err(ClusterError::Left);
         }
         let owner = self.other_owner(&self.member.view(), id);
-        // Before the release: the owner's clients reconnect at once, and no third node must take the volume for them.
         let generation = self.begin_takeover(id);
-        self.env().timeout(RECORD_FOR, self.record(id, generation, true)).await;
+        let displaced = self.displace(id, generation, owner, is_wanted).await;
+        let intent = displaced.inspect_err(|_| self.cancel_takeover(id, generation))?;
+        self.take(id, generation, intent.as_ref()).await
+    }
+
+    /// Announces a takeover, and forces the owner to release the volume. Returns the intent for the take.
+    async fn displace(
+        &self,
+        id: VolumeId,
+        generation: Generation,
+        owner: Option<NodeId>,
+        is_wanted: impl Fn() -> bool,
+    ) -> Result<Option<Intent>, ClusterError> {
+        let declare = || async {
+            let intent = Intent::declare(&self.member, id, RevokedBy::Writers).await?;
+            is_wanted().then_some(intent).ok_or(ClusterError::Left)
+        };
+        // Before the release: the owner's clients reconnect at once, and no third node must take the volume for them.
+        let record = self.env().timeout(RECORD_FOR, self.record(id, generation, true));
+        let intent = futures::future::join(record, declare()).await.1?;
         if let Some(owner) = owner {
             let request = Release { volume: id, force: true, counts_readers: false, resumes: false };
-            let answer = self.member.call(owner, &request, RELEASE_FOR).await;
-            if answer != Some(Reply::Done) {
+            match self.call_guarded(owner, request, true, RELEASE_FOR, &is_wanted).await {
+                Some(Reply::Done) => {}
                 // The volume is recovered, which fences the former owner.
-                tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
+                answer if is_wanted() => {
+                    tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
+                }
+                _ => return Err(ClusterError::Left),
             }
         }
-        self.take(id, generation).await
+        if intent.as_ref().is_some_and(Intent::has_ended) { declare().await } else { Ok(intent) }
     }
 
     /// Serves a volume that is asked for here. Fails if it stays with another node.
@@ -270,13 +292,8 @@ impl Ownership {
         while self.env().now().since(since) < BUSY_MAX {
             let view = self.member.view();
             let known = view.hosts.served.get(&id).copied();
-            // This node may be unable to hold the address.
-            let is_for_leader = demand != Demand::Writer
-                && view.addresses.contains_key(&id)
-                && !self.is_recorded(&view, id)
-                && self.other_owner(&view, id).is_none()
-                && self.env().now().since(since) < ASSIGNED_WITHIN;
-            if is_for_leader || self.is_leaving(&view, id) {
+            let defers = demand != Demand::Writer && self.env().now().since(since) < ASSIGNED_WITHIN;
+            if defers && self.expects_owner(&view, id) || self.is_leaving(&view, id) {
                 self.env().sleep(POLL_EVERY).await;
                 continue;
             }
@@ -333,7 +350,7 @@ impl Ownership {
         if !self.record_first(id, generation, known, demand).await {
             return Ok(None);
         }
-        match self.take(id, generation).await {
+        match self.take(id, generation, None).await {
             Err(error) if demand != Demand::Writer && error.kind() == ErrorKind::Fenced => Ok(None),
             attached => attached.map(Some),
         }
@@ -374,6 +391,16 @@ impl Ownership {
         }
     }
 
+    /// Whether another node may be about to name the owner of a volume.
+    fn expects_owner(&self, view: &MetaState, id: VolumeId) -> bool {
+        match view.hosts.served.get(&id).filter(|served| self.member.is(served.node)) {
+            // This node has abandoned a takeover, and the real owner restores its record.
+            Some(served) => served.generation == self.next_generation(id) && !self.is_taking_over(id),
+            // The leader chooses a node that can hold the service address.
+            None => view.addresses.contains_key(&id) && self.other_owner(view, id).is_none(),
+        }
+    }
+
     /// Whether the volume is on its way to a node that cannot be asked yet, because the metadata does not name it.
     fn is_leaving(&self, view: &MetaState, id: VolumeId) -> bool {
         let is_taken = |released| view.volume(id).is_none_or(|volume| volume.register().generation > released);
@@ -392,8 +419,29 @@ impl Ownership {
         self.unless_gone(id, owner, self.member.call(owner, request, timeout)).await.flatten()
     }
 
+    /// Sends a request to an owner. If it `needs_intent`, it has no effect once `is_wanted` is false, or on a client that arrives
+    /// after that.
+    pub async fn call_guarded<R: Request>(
+        &self,
+        owner: NodeId,
+        request: R,
+        needs_intent: bool,
+        timeout: Duration,
+        is_wanted: impl Fn() -> bool,
+    ) -> Option<Reply> {
+        let (mut guarded, since) =
+            (Guarded { request, intent: needs_intent.then_some(OwnerIntents::NONE) }, self.env().now());
+        while is_wanted() && self.env().now().since(since) < timeout {
+            match self.member.call(owner, &guarded, since.after(timeout).since(self.env().now())).await? {
+                GuardedReply::Confirm { intent } => guarded.intent = Some(intent),
+                GuardedReply::Executed(reply) => return Some(reply),
+            }
+        }
+        None
+    }
+
     /// Waits for `future`; `None` if `owner` goes offline or ceases to be the owner first.
-    async fn unless_gone<T>(&self, id: VolumeId, owner: NodeId, future: impl Future<Output = T>) -> Option<T> {
+    pub async fn unless_gone<T>(&self, id: VolumeId, owner: NodeId, future: impl Future<Output = T>) -> Option<T> {
         let mut applied = self.member.group.subscribe();
         let gone = async {
             while self.other_owner(&self.member.view(), id) == Some(owner) && applied.changed().await.is_ok() {}
@@ -439,17 +487,23 @@ impl Ownership {
     }
 
     /// Attaches a volume, unless another node has taken `generation` meanwhile. The caller holds its [`Takeover`].
-    async fn take(&self, id: VolumeId, generation: Generation) -> Result<Arc<Attached>, ClusterError> {
-        let attached = self.volumes.attach_as(id, false, generation.0.checked_sub(1).map(Generation)).await;
-        match &attached {
-            Ok(attached) => self.announce(attached),
-            // Only this node's own record: a faster node may have taken the very generation that was expected here.
-            Err(_) if self.is_recorded(&self.member.view(), id) => {
-                drop(self.env().spawn("not served", self.record(id, generation, false)));
-            }
-            Err(_) => {}
+    async fn take(
+        &self,
+        id: VolumeId,
+        generation: Generation,
+        intent: Option<&Intent>,
+    ) -> Result<Arc<Attached>, ClusterError> {
+        let condition =
+            TakeCondition { seen: generation.0.checked_sub(1).map(Generation), records: Intent::condition(intent) };
+        let attached = self.volumes.attach_as(id, false, condition).await;
+        attached.inspect(|attached| self.announce(attached)).inspect_err(|_| self.cancel_takeover(id, generation))
+    }
+
+    fn cancel_takeover(&self, id: VolumeId, generation: Generation) {
+        // Only this node's own record: a faster node may have taken the very generation that was expected here.
+        if self.is_recorded(&self.member.view(), id) {
+            drop(self.env().spawn("not served", self.record(id, generation, false)));
         }
-        attached
     }
 
     /// The volumes that are being taken over or handed over.
@@ -545,7 +599,7 @@ impl Ownership {
         let since = self.env().now();
         while let Some(owner) = self.other_owner(&self.member.view(), id) {
             let request = Release { volume: id, force, counts_readers: true, resumes: false };
-            match self.member.call(owner, &request, RELEASE_FOR).await {
+            match self.call_guarded(owner, request, force, RELEASE_FOR, || true).await {
                 _ if force => break,
                 Some(Reply::InUse { clients: clients @ 1.. }) => return in_use(clients),
                 // It has no clients there.
@@ -585,6 +639,7 @@ impl Ownership {
                 if let Some(volume) = view.volume(id) {
                     self.volumes.renamed(id, volume.name.as_str());
                 }
+                intent::expire(&self.member, view, id);
                 if self.member.own().is_some() && !self.is_recorded(view, id) {
                     let served = view.hosts.served.get(&id).copied();
                     drop(self.env().spawn("correct owner", this.correct_record(id, served, status.generation)));

@@ -94,6 +94,32 @@ impl Request for ChangeSize {
     type Response = Reply;
 }
 
+/// A request that must not affect a client that arrives after it was sent ([`crate::intent`]).
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Guarded<R> {
+    #[serde(flatten)]
+    pub request: R,
+    /// Without it, the request is executed at once. Older hosts ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub intent: Option<u64>,
+}
+
+impl<R: Request> Request for Guarded<R> {
+    const OPERATION: Operation = R::OPERATION;
+    type Response = GuardedReply;
+}
+
+/// The response to [`Guarded`].
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum GuardedReply {
+    /// Nothing was done. The sender repeats the request with this intent, if it is still wanted.
+    Confirm {
+        intent: u64,
+    },
+    Executed(Reply),
+}
+
 /// Closes the connections of the volume's clients, so that they reconnect.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Reconnect {
@@ -331,6 +357,22 @@ mod tests {
         let timed_out = Pinned::of(Err(lsm_block::VolumeError::TimedOut.into()));
         assert_eq!(received(Pin::encode(timed_out).expect("JSON")), ErrorKind::Unavailable);
         assert_eq!(received(format!(r#"{{"failed":{{"message":"{MOVED}"}}}}"#).into_bytes()), ErrorKind::Fenced);
+    }
+
+    #[test]
+    fn older_hosts_and_guarded_requests_understand_each_other() {
+        let (old, new) = (r#"{"volume":7,"force":true}"#, r#"{"volume":7,"force":true,"intent":0}"#);
+        let Guarded::<Release> { request, intent } = serde_json::from_str(old).expect("a request");
+        assert_eq!((intent, wire(&Guarded { request, intent: Some(0) })), (None, format!("3 Control {new}")));
+        assert!(serde_json::from_str::<Release>(new).expect("a request").force);
+        for (reply, bytes) in [
+            (GuardedReply::Executed(Reply::Done), r#""done""#),
+            (GuardedReply::Executed(Reply::InUse { clients: 2 }), r#"{"in_use":{"clients":2}}"#),
+            (GuardedReply::Confirm { intent: u64::MAX }, r#"{"intent":18446744073709551615}"#),
+        ] {
+            assert_eq!(Guarded::<Release>::decode(bytes.into()).as_ref(), Some(&reply));
+            assert_eq!(Guarded::<Release>::encode(reply), Some(bytes.into()));
+        }
     }
 
     #[test]

@@ -43,8 +43,6 @@ impl MetaState {
             _ => return self.apply_legacy_option(command),
         };
         let digest = format::command_digest(command);
-        let writer = Writer { generation, version, token, digest };
-        self.check_register(volume, writer, &change)?;
-        self.change_register(volume, writer, &change)
+        self.change_register(volume, Writer { generation, version, token, digest }, &change)
     }
 }

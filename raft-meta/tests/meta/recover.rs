@@ -158,6 +158,20 @@ fn a_volume_with_a_newer_checkpoint_is_held_until_its_suspicion_is_cleared() {
 }
 
 #[test]
+fn a_refused_deletion_of_a_held_volume_keeps_its_pins_once_all_replicas_do() {
+    let mut pinned = cluster("2+1");
+    pinned.apply(&change(1, 2, 3, RegisterChange::Pin)).unwrap();
+    let mut surveys = surveys(&pinned);
+    surveys[1..].iter_mut().for_each(|survey| add_segment(survey, 4, 9, false));
+    for (version, pins) in [(23, 0), (24, 1)] {
+        let (_, mut state) = recover(&surveys, &[]);
+        state.apply(&Command::RaiseVersion { version }).unwrap();
+        assert!(state.apply(&change(0, 0, 9, RegisterChange::Retire)).is_err());
+        assert_eq!(state.volumes[&VOLUME].register().pins.len(), pins);
+    }
+}
+
+#[test]
 fn the_owners_log_proves_that_a_checkpoint_or_set_was_never_registered() {
     let state = cluster("2+1");
     let traces: [fn(&mut Survey); 2] =

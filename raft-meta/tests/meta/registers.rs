@@ -389,18 +389,6 @@ fn a_take_that_names_a_generation_fences_no_newer_owner() {
 }
 
 #[test]
-fn a_late_deletion_spares_a_volume_that_was_opened_again() {
-    let mut state = state_after(&whole_cluster());
-    ask(&mut state, &change(0, 0, 1, RegisterChange::Take));
-    let retire = |seen, token| change(seen, 1, token, RegisterChange::Retire);
-    assert!(state.clone().apply(&retire(0, 2)).is_ok(), "the logs of older versions replay as before");
-    state.apply(&Command::RaiseVersion { version: raft_meta::format::CONDITIONAL_RETIRE_SINCE }).unwrap();
-    assert!(matches!(refused(state.apply(&retire(0, 2))), RegisterError::NewerOwner { .. }));
-    ask(&mut state, &retire(1, 3));
-    assert_eq!(refused(state.apply(&retire(1, 4))), RegisterError::NotFound);
-}
-
-#[test]
 fn a_generation_that_gave_its_set_up_is_told_to_be_over_and_one_that_was_only_taken_is_not() {
     let mut state = state_after(&whole_cluster());
     let view = |state: &MetaState| state.volumes[&VOLUME].register_view();

@@ -69,16 +69,6 @@ fn a_volume_goes_with_pins_that_nobody_needs() {
 }
 
 #[test]
-fn a_refused_deletion_leaves_the_pins_unchanged() {
-    let mut state = with_snapshot("first");
-    ask(&mut state, delete("first", 0)).expect("deleted");
-    state.apply(&Command::RaiseVersion { version: raft_meta::format::CONDITIONAL_RETIRE_SINCE }).expect("raised");
-    let before = state.clone();
-    assert!(state.apply(&change(0, 1, 5, RegisterChange::Retire)).is_err());
-    assert!(state == before);
-}
-
-#[test]
 fn a_clone_is_owned_by_later_generations_than_what_it_begins_with() {
     let mut state = with_snapshot("first");
     let clone = SnapshotCommand::Clone { volume: VOLUME, snapshot: name("first"), name: name("vm2") };

@@ -5,7 +5,7 @@ pub(crate) mod locks;
 mod replace;
 pub(super) mod routes;
 
-use super::clients::{refuse_mapped_snapshots, while_unused};
+use super::clients::{commit_unless_opened, refuse_mapped_snapshots, while_unused};
 use super::handler::{find_snapshot, find_volume, invalid};
 use crate::cluster::Cluster;
 use crate::commit::{commit, preview};
@@ -148,7 +148,8 @@ pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterE
 async fn delete_even_if_mapped(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterError> {
     let (volume, name) = which.find(&cluster.view())?;
     let now_millis = cluster.time().confirmed_millis;
-    propose_unless_locked(cluster, which, SnapshotCommand::Delete { volume, name, now_millis }).await
+    let deletion = Command::Snapshot(SnapshotCommand::Delete { volume, name, now_millis });
+    commit_unless_opened(cluster, volume, deletion, &Done {}).await.map_err(|error| explain_lock(cluster, which, error))
 }
 
 async fn propose_unless_locked(
@@ -156,9 +157,13 @@ async fn propose_unless_locked(
     which: &Which,
     command: SnapshotCommand,
 ) -> Result<(), ClusterError> {
-    match propose(cluster, command).await {
-        Err(ClusterError::Meta(MetaError::SnapshotLocked(until))) => Err(locked(cluster, which, until)),
-        result => result.map(drop),
+    propose(cluster, command).await.map(drop).map_err(|error| explain_lock(cluster, which, error))
+}
+
+fn explain_lock(cluster: &dyn Cluster, which: &Which, error: ClusterError) -> ClusterError {
+    match error {
+        ClusterError::Meta(MetaError::SnapshotLocked(until)) => locked(cluster, which, until),
+        error => error,
     }
 }
 

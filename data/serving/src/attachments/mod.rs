@@ -12,8 +12,9 @@ pub(crate) use self::fence::Fenced;
 use self::refusals::Refusals;
 pub(crate) use self::table::is_reader;
 use self::table::{Identity, Key, Table};
+use crate::intent::{self, OwnerIntents};
 use crate::lock;
-use raft_meta::{Attachment, ClientId, Command, Consensus};
+use raft_meta::{Attachment, ClientId, Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -61,6 +62,7 @@ struct State {
     /// The processes that were disconnected when a client of this node wrote, and from when that is reported.
     conflicts: BTreeMap<Key, (WriteConflict, Moment)>,
     refusals: Refusals,
+    intents: OwnerIntents,
 }
 
 impl State {
@@ -93,6 +95,7 @@ impl Attachments {
             exclusions: BTreeMap::new(),
             conflicts: BTreeMap::new(),
             refusals: Refusals::default(),
+            intents: OwnerIntents::default(),
         });
         let (proposing, changed, exclusion_ended) = Default::default();
         Arc::new(Self { member: member.clone(), state, proposing, changed, exclusion_ended })
@@ -209,6 +212,11 @@ impl Attachments {
         self.exclusion_ended.notify_waiters();
     }
 
+    /// See [`OwnerIntents::confirm`]. A request that names no intent needs none.
+    pub fn confirm(&self, volume: VolumeId, named: Option<u64>) -> Result<(), u64> {
+        named.map_or(Ok(()), |named| lock(&self.state).intents.confirm(volume, named, self.member.env.random()))
+    }
+
     /// Waits until no command keeps new clients out of a volume.
     pub async fn wait_for_exclusion(&self, volume: VolumeId) {
         loop {
@@ -286,8 +294,7 @@ impl Attachments {
         })
     }
 
-    /// Returns `None` after it has waited for the end of an exclusion, and for a fenced writer or a deleted snapshot, which the next
-    /// attempt refuses.
+    /// Returns `None` if the client must open the volume again, because a command may have changed it meanwhile.
     pub async fn admit(
         self: Arc<Self>,
         volume: Option<VolumeId>,
@@ -297,6 +304,51 @@ impl Attachments {
     ) -> Option<Arc<dyn Connection>> {
         // Of the clients of snapshots, only mapped devices are recorded.
         let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
+        let may_write = matches!(usage, Usage::Volume { may_write: true } | Usage::MappedVolume { may_write: true });
+        // What a step with an intent changes. Readers follow a new owner.
+        let state_in = |view: &MetaState| {
+            let record = view.volume(volume).filter(|_| !view.is_trashed(volume))?;
+            Some((record.name.clone(), may_write.then(|| record.register().generation)))
+        };
+        if may_write {
+            lock(&self.state).intents.revoke(volume);
+        }
+        let opened = state_in(&self.member.view());
+        let connection = self.track(volume, peer, is_migrating, usage).await?;
+        // Recording the client has brought the view up to date.
+        let Ok(view) = self.revoke_intents(volume, may_write).await else {
+            self.member.env.sleep(DELAY).await;
+            return None;
+        };
+        (state_in(&view) == opened).then_some(connection)
+    }
+
+    /// Returns a view in which no intent concerns a new client of a volume.
+    pub async fn revoke_intents(&self, volume: VolumeId, may_write: bool) -> Result<Arc<MetaState>, MetaError> {
+        loop {
+            let view = self.member.view();
+            let Some(revocation) = intent::revocation(&view, volume, may_write) else { return Ok(view) };
+            // A command that still runs has priority.
+            if lock(&self.state).excluded_for(volume, self.member.env.now()).is_some() {
+                self.wait_for_exclusion(volume).await;
+                continue;
+            }
+            match self.member.group.propose(revocation.into()).await {
+                Ok(_) | Err(MetaError::RecordChanged | MetaError::NoVolume(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns `None` after it has waited for the end of an exclusion, and for a fenced writer or a deleted snapshot, which the next
+    /// attempt refuses.
+    async fn track(
+        self: &Arc<Self>,
+        volume: VolumeId,
+        peer: String,
+        is_migrating: bool,
+        usage: Usage,
+    ) -> Option<Arc<dyn Connection>> {
         let describe = |root| Some(mapped::description(&self.member.view(), volume, root));
         let (may_write, device) = match usage {
             Usage::Volume { may_write } => (may_write, None),
@@ -330,12 +382,8 @@ impl Attachments {
             self.wait_for_exclusion(volume).await;
             return None;
         };
-        let connection = Arc::new(Tracked {
-            attachments: Arc::clone(&self),
-            key,
-            is_migrating,
-            has_written: AtomicBool::new(false),
-        });
+        let connection =
+            Arc::new(Tracked { attachments: Arc::clone(self), key, is_migrating, has_written: AtomicBool::new(false) });
         self.changed.notify_one();
         // Clients do not depend on a quorum. The background task records them when it returns.
         if !is_recorded && self.member.group.status().borrow().leader.is_some() {

@@ -2,6 +2,7 @@
 
 use super::Serving;
 use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
+use crate::intent::{Intent, RevokedBy};
 use crate::lease::{stopped, unless, while_renewed};
 use crate::protocol::{Clients, ClientsAction, KnownClients};
 use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
@@ -204,6 +205,24 @@ impl Serving {
         let _ = self.ask_all(volume, ClientsAction::Admit { ticket }).await;
         exclusion.ticket = None;
         outcome
+    }
+
+    /// Precedes the last step of a command that keeps new clients out, because that step can outlast the exclusion. A volume in the
+    /// trash needs no intent.
+    ///
+    /// # Errors
+    /// There is no quorum.
+    pub async fn declare_intent(&self, volume: VolumeId) -> Result<Option<Intent>, ClusterError> {
+        let member = self.member();
+        if member.view().is_trashed(volume) {
+            return Ok(None);
+        }
+        let Some(intent) = Intent::declare(member, volume, RevokedBy::AnyClient).await? else { return Ok(None) };
+        // The owner admits clients even without a quorum, so it must catch up with the metadata now.
+        if let Some(owner) = self.ownership.other_owner(&member.view(), volume) {
+            member.call(owner, &Clients { volume, action: ClientsAction::List }, DOWN_RESPOND_WITHIN).await;
+        }
+        Ok(Some(intent))
     }
 
     /// Checks that no client uses a volume without a connection.

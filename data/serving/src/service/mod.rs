@@ -3,6 +3,7 @@
 mod admission;
 mod clients;
 mod operations;
+mod resize;
 
 use crate::addresses::{self, AddressSettings, ServiceAddresses};
 use crate::attachments::{Attachments, RECORD_FOR};
@@ -15,7 +16,7 @@ use crate::pools::{self, Pools};
 use crate::read_only::ReadOnlyExport;
 use crate::snapshots;
 use crate::standby::Standby;
-use crate::volumes::VolumeManager;
+use crate::volumes::{Attached, VolumeManager};
 use raft_meta::MetaState;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -252,6 +253,28 @@ impl Exports for Serving {
     }
 }
 
+/// Checks that no delayed step has renamed, deleted or taken a volume while it was being opened, and that none can follow.
+async fn confirm_opened(
+    attachments: &Attachments,
+    attached: &Attached,
+    name: &str,
+    demand: Demand,
+) -> Result<Arc<MetaState>, OpenError> {
+    let may_write = demand == Demand::Writer;
+    let view = attachments
+        .revoke_intents(attached.id, may_write)
+        .await
+        .map_err(|error| OpenError::NotYet(error.to_string()))?;
+    let volume = view.volume_named(name).ok_or(OpenError::NotFound)?;
+    let status = attached.volume.status();
+    if may_write
+        && (volume.id != attached.id || volume.register().generation > status.generation || status.health.is_final())
+    {
+        return Err(OpenError::NotYet(crate::protocol::moved().to_string()));
+    }
+    Ok(view)
+}
+
 impl Serving {
     fn open_export(
         &self,
@@ -277,8 +300,11 @@ impl Serving {
                 attachments.wait_for_exclusion(volume).await;
             }
             let opened = ownership.open_named(&name, demand).await;
+            let view = match &opened {
+                Ok(attached) => confirm_opened(&attachments, attached, &name, demand).await?,
+                Err(_) => member.view(),
+            };
             // Opening fetches the newest metadata, in which the volume may be marked.
-            let view = member.view();
             crate::incomplete::check(&view, export)?;
             let error = match opened {
                 Ok(_) | Err(ClusterError::ServedElsewhere { .. }) if demand == Demand::Reader => {

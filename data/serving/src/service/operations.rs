@@ -3,11 +3,12 @@
 
 use super::Serving;
 use crate::data_loss::{KnownLoss, find_unreadable};
-use crate::export::{ANSWERED_WITHIN, export_key, reconnect_clients};
+use crate::export::{ANSWERED_WITHIN, reconnect_clients};
+use crate::intent::Intent;
 use crate::ownership::Demand;
 use crate::protocol::{
-    ChangeSize, FindUnreadable, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Serve, SnapshotSpace,
-    failure, moved,
+    FindUnreadable, Guarded, GuardedReply, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Serve,
+    SnapshotSpace, moved,
 };
 use crate::routine::{self, follow, unless_waiting};
 use crate::volumes::Attached;
@@ -23,10 +24,8 @@ use xsan_cluster::clock::RecordedTime;
 use xsan_cluster::maps::answers;
 use xsan_cluster::rpc::{Handlers, Operation, Request};
 use xsan_env::Env;
-use xsan_types::{CheckpointRef, NodeId, VolumeId};
+use xsan_types::{CheckpointRef, ErrorKind, NodeId, VolumeId};
 
-/// A resize waits for the writes in flight.
-const RESIZE_FOR: Duration = Duration::from_secs(30);
 /// How long the owner may take to write the checkpoint that is pinned.
 const PIN_FOR: Duration = Duration::from_secs(120);
 /// How long the owner may take to report the space of snapshots.
@@ -52,7 +51,12 @@ impl Serving {
     /// Registers the handlers for the requests of other hosts.
     pub fn register(self: &Arc<Self>, handlers: &mut Handlers) {
         handlers.on(self, |this, _, Prepare { volume }| async move { Some(this.prepare_here(volume).await) });
-        handlers.on(self, |this, _, request| async move { Some(this.release_here(request).await) });
+        handlers.on(self, |this, _, Guarded::<Release> { request, intent }| async move {
+            Some(match this.attachments.confirm(request.volume, intent) {
+                Ok(()) => GuardedReply::Executed(this.release_here(request).await),
+                Err(intent) => GuardedReply::Confirm { intent },
+            })
+        });
         handlers.on(self, |this, _, request| async move { Some(this.change_size_here(request).await) });
         handlers.on(self, |this, _, Reconnect { volume }| async move { Some(this.reconnect_here(volume).await) });
         handlers.on(self, |this, _, Serve { volume }| async move { Some(this.addresses.serve(volume).await) });
@@ -97,7 +101,7 @@ impl Serving {
     }
 
     /// Serves a volume that has no owner, until a client needs it elsewhere.
-    async fn open_for_routine(&self, volume: VolumeId) -> Result<Arc<Attached>, ClusterError> {
+    pub(super) async fn open_for_routine(&self, volume: VolumeId) -> Result<Arc<Attached>, ClusterError> {
         routine::open(&self.ownership, volume, Demand::Routine).await
     }
 
@@ -140,59 +144,6 @@ impl Serving {
     async fn release_here(&self, request: Release) -> Reply {
         let drain = self.addresses.drain(request.volume);
         self.ownership.release(request, drain).await
-    }
-
-    /// Changes the size of a volume.
-    pub async fn resize(&self, name: &str, size: u64) -> Result<(), ClusterError> {
-        let (volume, _) = follow(&self.member().env, || self.ownership.locate(name)).await?;
-        self.change_size(name, ChangeSize { volume, size, only_grows: false }).await
-    }
-
-    /// Changes the size of a volume, if it still has this name.
-    pub async fn change_size(&self, name: &str, request: ChangeSize) -> Result<(), ClusterError> {
-        let attempt = || async {
-            match self.ownership.locate(name).await? {
-                (volume, _) if volume != request.volume => Err(ClusterError::NoVolume(name.to_owned())),
-                (volume, None) => self.resize_attached(&*self.open_for_routine(volume).await?, request).await,
-                (volume, Some(owner)) => match self.call(volume, owner, request, RESIZE_FOR).await? {
-                    Reply::Done => Ok(()),
-                    Reply::Failed { message, kind } => Err(failure(message, kind.as_deref())),
-                    Reply::InUse { .. } | Reply::Busy => Err(moved()),
-                },
-            }
-        };
-        follow(&self.member().env, attempt).await
-    }
-
-    /// Handles [`Resize`](crate::protocol::Resize).
-    pub async fn resize_here(&self, volume: VolumeId, size: u64) -> Reply {
-        self.change_size_here(ChangeSize { volume, size, only_grows: false }).await
-    }
-
-    async fn change_size_here(&self, request: ChangeSize) -> Reply {
-        // A takeover can outlast the caller, so the sender must repeat a shrink after it.
-        let is_safe = request.only_grows || self.volumes().serving(request.volume).is_some();
-        let grows = || self.member().view().volume(request.volume).is_some_and(|it| it.register().size <= request.size);
-        Reply::of(match self.ownership.open_for_peer(request.volume).await {
-            Some(attached) if is_safe || grows() => self.resize_attached(&attached, request).await,
-            _ => Err(moved()),
-        })
-    }
-
-    async fn resize_attached(&self, attached: &Attached, request: ChangeSize) -> Result<(), ClusterError> {
-        let (volume, size) = (&attached.volume, request.size);
-        let resized = if request.only_grows { volume.grow(size) } else { volume.resize(size) };
-        let (ownership, id, (sender, outcome)) =
-            (Arc::clone(&self.ownership), attached.id, tokio::sync::oneshot::channel());
-        // The engine continues if the request is stopped, and the clients must still learn of the new size.
-        drop(self.member().env.spawn("resize", async move {
-            let resized = resized.await;
-            if let (Ok(()), Some(gateway)) = (&resized, ownership.gateway.get()) {
-                gateway.resized(&export_key(id));
-            }
-            drop(sender.send(resized));
-        }));
-        Ok(outcome.await.map_err(|_| ClusterError::Closing)??)
     }
 
     /// Makes the clients at the owner of a volume reconnect. These include all that may write.
@@ -334,7 +285,11 @@ impl Serving {
 
     /// Permanently deletes a vacated volume.
     pub async fn retire(&self, volume: VolumeId) -> Result<(), ClusterError> {
-        self.volumes().delete(volume).await?;
+        let intent = self.declare_intent(volume).await?;
+        match self.volumes().delete_if(volume, Intent::condition(intent.as_ref())).await {
+            Err(error) if error.kind() == ErrorKind::Fenced => return Err(Intent::revoked()),
+            deleted => deleted?,
+        }
         self.ownership.disconnect(volume).await;
         Ok(())
     }

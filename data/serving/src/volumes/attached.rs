@@ -43,6 +43,8 @@ pub struct Attached {
     pub(crate) qos: Arc<VolumeQos>,
     pub(crate) pins: Arc<Pins>,
     pub(crate) snapshot_tasks: SnapshotTasks,
+    /// Held during a resize. A shrink waits here instead of in the engine, where it could not be stopped.
+    pub(crate) resizing: Arc<tokio::sync::Mutex<()>>,
     /// Starts tasks on the volume's worker.
     pub(crate) env: Env,
     pub(crate) meta: Arc<dyn Consensus>,
@@ -86,6 +88,7 @@ impl Attached {
             latency: manager.qos.totals().add_volume(&manager.env, record.id),
             qos: manager.qos.add_volume(),
             pins: Arc::default(),
+            resizing: Arc::default(),
             snapshot_tasks: SnapshotTasks::default(),
             env,
             meta: Arc::clone(&manager.meta),

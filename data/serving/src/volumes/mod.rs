@@ -17,6 +17,7 @@ pub(crate) mod reserve;
 
 pub use self::attached::Attached;
 pub(crate) use self::changes::VolumeCursor;
+pub(crate) use self::registers::TakeCondition;
 
 use self::capacity::WaitingWrites;
 use self::encryption::VolumeKeys;
@@ -31,7 +32,7 @@ use lsm_block::{
     WaitReason,
 };
 use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE};
-use raft_meta::{Consensus, MetaError, MetaState, RegisterClient};
+use raft_meta::{Consensus, MetaError, MetaState, RegisterClient, Transaction};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -60,9 +61,6 @@ const TAKEOVER_REPORTED_AFTER: Duration = Duration::from_secs(2);
 
 /// How often a running takeover checks whether its volume was deleted.
 const DELETION_CHECK_EVERY: Duration = Duration::from_secs(1);
-
-/// How often a deletion is attempted while an owner changes the register.
-const RETIRE_ATTEMPTS: u32 = 10;
 
 /// Describes a loss of data for the user.
 fn describe_loss(error: &VolumeError) -> String {
@@ -291,7 +289,7 @@ impl VolumeManager {
     /// # Errors
     /// `NotFound`, or why the takeover failed.
     pub async fn attach(&self, id: VolumeId) -> Result<Arc<Attached>, ClusterError> {
-        self.attach_as(id, false, None).await
+        self.attach_as(id, false, TakeCondition::default()).await
     }
 
     /// Attaches an idle volume in order to check and repair it. If a client claims it, it stays; otherwise
@@ -300,15 +298,14 @@ impl VolumeManager {
     /// # Errors
     /// As [`VolumeManager::attach`].
     pub async fn attach_for_repair(&self, id: VolumeId) -> Result<Arc<Attached>, ClusterError> {
-        self.attach_as(id, true, self.view().volume(id).map(|volume| volume.register().generation)).await
+        self.attach_as(id, true, TakeCondition::after(self.view().volume(id))).await
     }
 
-    /// It fences no owner that is newer than `take_only_from`.
     pub(crate) async fn attach_as(
         &self,
         id: VolumeId,
         for_repair: bool,
-        take_only_from: Option<Generation>,
+        take_only_if: TakeCondition,
     ) -> Result<Arc<Attached>, ClusterError> {
         self.refuse_on_witness()?;
         let _busy = self.0.busy.read().await;
@@ -335,7 +332,7 @@ impl VolumeManager {
         let store = self.store(record)?;
         let worker = self.0.env.assign(Work::Volume);
         let keys = self.keys_of(id);
-        let mut config = self.config(record, Arc::clone(&store), &keys, take_only_from);
+        let mut config = self.config(record, Arc::clone(&store), &keys, take_only_if);
         config.env = worker.clone();
         if for_repair {
             // No guest is starting, so the check need not wait.
@@ -408,7 +405,7 @@ impl VolumeManager {
         record: &raft_meta::Volume,
         store: Arc<HomeStore>,
         keys: &Arc<VolumeKeys>,
-        take_only_from: Option<Generation>,
+        take_only_if: TakeCondition,
     ) -> VolumeConfig {
         let config = VolumeConfig {
             id: record.id,
@@ -420,7 +417,7 @@ impl VolumeManager {
                 pools: self.0.pools.clone(),
                 store: Arc::clone(&store),
                 witness: self.0.witness.get().cloned(),
-                take_only_from,
+                take_only_if,
             }),
             store,
             cache: Arc::clone(&self.0.cache),
@@ -437,7 +434,7 @@ impl VolumeManager {
     /// # Errors
     /// Its pool is not open.
     pub fn config_of(&self, volume: &raft_meta::Volume) -> Result<VolumeConfig, ClusterError> {
-        Ok(self.config(volume, self.store(volume)?, &self.keys_of(volume.id), None))
+        Ok(self.config(volume, self.store(volume)?, &self.keys_of(volume.id), TakeCondition::default()))
     }
 
     /// Opens a snapshot for reading.
@@ -470,7 +467,7 @@ impl VolumeManager {
         }
         let view = self.view();
         let record = view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?;
-        let config = self.config(record, self.store(record)?, &self.keys_of(id), Some(record.register().generation));
+        let config = self.config(record, self.store(record)?, &self.keys_of(id), TakeCondition::after(Some(record)));
         Ok(Volume::roll_back(config, to, size, kept).await?)
     }
 
@@ -632,11 +629,16 @@ impl VolumeManager {
     /// # Errors
     /// Those of the register, for example if the volume has snapshots.
     pub async fn delete(&self, id: VolumeId) -> Result<(), ClusterError> {
+        self.delete_if(id, Transaction::default()).await
+    }
+
+    /// As [`Self::delete`], with a condition for [`RegisterClient::only_if`].
+    pub(crate) async fn delete_if(&self, id: VolumeId, condition: Transaction) -> Result<(), ClusterError> {
         let _busy = self.0.busy.read().await;
         let view = self.view();
         let pools: Vec<PoolId> = view.volume(id).into_iter().flat_map(|volume| view.pools_of(volume)).collect();
         // Before the lock: a takeover that waits for offline nodes holds that until it finds the volume deleted.
-        let retired = self.retire_register(id).await?;
+        let retired = self.retire_register(id, condition).await?;
         let _guard = self.lock_of(id).lock_owned().await;
         if let Some(attached) = lock(&self.0.attached).remove(&id) {
             attached.volume.abandon();
@@ -649,21 +651,10 @@ impl VolumeManager {
         Ok(())
     }
 
-    async fn retire_register(&self, id: VolumeId) -> Result<Register, RegisterError> {
-        let (registers, mut attempts) = (RegisterClient::new(Arc::clone(&self.0.meta)), 0);
-        loop {
-            attempts += 1;
-            let (register, token) = (registers.read(id).await?, ChangeToken(self.0.env.random_u128()));
-            // A version other than 0 makes the condition apply to generation 0 too.
-            match registers
-                .change(id, register.generation, register.version.max(1), token, RegisterChange::Retire)
-                .await
-            {
-                Err(RegisterError::NewerOwner { .. } | RegisterError::Version { .. }) if attempts < RETIRE_ATTEMPTS => {
-                }
-                outcome => return outcome,
-            }
-        }
+    async fn retire_register(&self, id: VolumeId, condition: Transaction) -> Result<Register, RegisterError> {
+        let registers = RegisterClient::new(Arc::clone(&self.0.meta)).only_if(condition);
+        let (register, token) = (registers.read(id).await?, ChangeToken(self.0.env.random_u128()));
+        registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await
     }
 
     /// Fails the writes that wait for free space, before a shutdown. Their clients retry at the next owner.

@@ -4,7 +4,7 @@ use crate::power_cut::Witness;
 use lsm_block::Registers;
 use lsm_block::store::Outage;
 use raft_meta::format::SAFEGUARDS_SINCE;
-use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand};
+use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand, Transaction};
 use std::sync::{Arc, Weak};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
@@ -21,8 +21,23 @@ pub(super) struct MetaRegisters {
     /// The store of that volume.
     pub store: Arc<HomeStore>,
     pub witness: Option<Arc<Witness>>,
-    /// If set, a takeover fails instead of fencing an owner that is newer than this.
-    pub take_only_from: Option<Generation>,
+    pub take_only_if: TakeCondition,
+}
+
+/// When a takeover fails instead of fencing the owner.
+#[derive(Default)]
+pub(crate) struct TakeCondition {
+    /// The owner is newer than this.
+    pub seen: Option<Generation>,
+    /// One of these has changed.
+    pub records: Transaction,
+}
+
+impl TakeCondition {
+    /// Fences no newer owner than that of `record`.
+    pub(super) fn after(record: Option<&raft_meta::Volume>) -> Self {
+        Self { seen: record.map(|record| record.register().generation), ..Self::default() }
+    }
 }
 
 /// Directs a volume's new data to the pool that the metadata names. Returns false if one of its pools is not open here yet.
@@ -53,8 +68,11 @@ impl Registers for MetaRegisters {
         let takes = matches!(change, RegisterChange::Take);
         // A version other than 0 makes the condition apply to generation 0 too.
         let (generation, version) =
-            self.take_only_from.filter(|_| takes).map_or((generation, version), |seen| (seen, 1));
-        let client = RegisterClient::new(Arc::clone(&self.meta));
+            self.take_only_if.seen.filter(|_| takes).map_or((generation, version), |seen| (seen, 1));
+        // Once the generation has changed, it decides alone: a repeated take may have changed the records itself.
+        let is_untaken = || self.meta.view().volume(volume).is_some_and(|it| it.register().generation == generation);
+        let records = if takes && is_untaken() { self.take_only_if.records.clone() } else { Transaction::default() };
+        let client = RegisterClient::new(Arc::clone(&self.meta)).only_if(records);
         let answer = client.change(volume, generation, version, token, change);
         let (meta, pools, store) = (Arc::clone(&self.meta), self.pools.clone(), Arc::clone(&self.store));
         Box::pin(async move {
@@ -188,7 +206,7 @@ mod tests {
             pools: pools.clone(),
             store: Arc::clone(&store),
             witness: None,
-            take_only_from: None,
+            take_only_if: TakeCondition::default(),
         };
         let take = |token| registers.change(volume, Generation(0), 0, ChangeToken(token), RegisterChange::Take);
         meta.propose(HomeCommand::Change { volume, pool: PoolId(2) }.into()).await.expect("it moves");

@@ -2,8 +2,8 @@
 //! has left, and a rollback disturbs no connected guest.
 //!
 //! The coordinator can freeze or be cut off between any two steps, and the caller leaves only then, or while it waits for another
-//! host. Its *take* or *retire* can arrive at any later time. The guest runs on another host, which can restart. The last step of a rollback
-//! or a shrink is atomic.
+//! host. A step that it has sent can arrive at any later time. The guest runs on another host, which can restart. The last step of a
+//! rollback is atomic. A rename has the steps of a deletion, and the *take* from a silent owner has those of a release.
 
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
@@ -19,7 +19,7 @@ rules! {
         Lease = "lease", "it stops before its exclusion expires";
         WatchClients = "watch-clients", "it stops when a client is recorded";
         ConditionalTake = "conditional-take", "a take names the generation that it saw";
-        ConditionalRetire = "conditional-retire", "so does a retire";
+        Intent = "intent", "a release, shrink or deletion needs an intent, which a new client revokes";
     }
 }
 
@@ -28,6 +28,7 @@ enum Step {
     #[default]
     Guard,
     Check,
+    Declare,
     Effect,
     Done,
 }
@@ -76,6 +77,14 @@ enum Request {
     Delete,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum InFlight {
+    /// A release, shrink or deletion.
+    Guarded,
+    /// The guest's host has released the volume.
+    Take,
+}
+
 /// Everything.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct State {
@@ -86,8 +95,8 @@ pub struct State {
     exclusion: Exclusion,
     generation: u8,
     seen: u8,
-    /// The guest's host has released the volume, and the coordinator's take or retire has been sent.
-    is_taking: bool,
+    in_flight: Option<InFlight>,
+    has_intent: bool,
     /// The guest has started after the caller had left.
     is_guest_later: bool,
     is_disturbed: bool,
@@ -108,13 +117,15 @@ impl Ruled for Delays {
     const NEEDED: &'static [(DelayRule, &'static str)] = &[
         (DelayRule::CheckCaller, "attach=0"),
         (DelayRule::PauseAfterStall, "attach=0"),
-        (DelayRule::StopAfterStall, "attach=1"),
+        (DelayRule::StopAfterStall, "restart=1"),
         (DelayRule::AwaitRetransmission, "shrink=1"),
         (DelayRule::Cancel, "shrink=1"),
         (DelayRule::Lease, "unrecorded=1"),
         (DelayRule::WatchClients, "restart=1"),
         (DelayRule::ConditionalTake, "attach=1"),
-        (DelayRule::ConditionalRetire, "delete=1"),
+        (DelayRule::Intent, "delete=1"),
+        (DelayRule::Intent, "shrink=1"),
+        (DelayRule::Intent, "attach=1"),
     ];
 
     fn build(words: &[&str], rules: Rules<DelayRule>) -> Result<Self, String> {
@@ -152,24 +163,17 @@ impl Delays {
             _ if is_paused || matches!(state.coordinator, Coordinator::Frozen | Coordinator::CutOff) => return None,
             _ if stops => (done, "stops"),
             Step::Guard if attaches || shrinks => {
-                (State { step: Step::Check, seen: state.generation, ..state }, "reads the generation")
+                (State { step: Step::Check, seen: state.generation, has_intent: attaches, ..state }, "prepares")
             }
             Step::Guard if is_used => (done, "finds the volume in use"),
             Step::Guard => (State { step: Step::Check, exclusion: Exclusion::Held, ..state }, "excludes clients"),
             Step::Check if hold(DelayRule::CheckCaller) && has_left => (done, "refuses the request"),
-            Step::Check => (State { step: Step::Effect, ..state }, "begins the effect"),
-            Step::Effect if self.request == Request::Delete => (
-                State {
-                    is_taking: true,
-                    seen: state.generation,
-                    is_disturbed: is_used || state.is_guest_later,
-                    ..done
-                },
-                "sends the retire",
-            ),
-            Step::Effect if shrinks => (State { is_disturbed: state.is_guest_later, ..done }, "shrinks the volume"),
-            Step::Effect if attaches => {
-                (State { is_taking: true, is_disturbed: is_used && state.is_guest_later, ..done }, "forces the release")
+            Step::Check => {
+                (State { step: if attaches { Step::Effect } else { Step::Declare }, ..state }, "begins the effect")
+            }
+            Step::Declare => (State { step: Step::Effect, has_intent: true, ..state }, "declares its intent"),
+            Step::Effect if self.request != Request::Rollback => {
+                (State { in_flight: Some(InFlight::Guarded), ..done }, "sends its step")
             }
             Step::Effect => (State { is_disturbed: is_used || state.is_guest_later, ..done }, "rolls back"),
         })
@@ -187,7 +191,8 @@ impl Model for Delays {
         if let Some((next, what)) = self.coordinator_step(state) {
             steps.add(next, || format!("the coordinator {what}"));
         }
-        let State { step, caller, guest, exclusion, generation, is_taking, .. } = state;
+        let State { step, caller, guest, exclusion, generation, in_flight, .. } = state;
+        let is_taking = in_flight == Some(InFlight::Take);
         let (is_frozen, is_cut_off) =
             (state.coordinator == Coordinator::Frozen, state.coordinator == Coordinator::CutOff);
         let is_offline = is_frozen || is_cut_off;
@@ -218,14 +223,24 @@ impl Model for Delays {
         );
         add(is_held && self.restarts, State { exclusion: Exclusion::Forgotten, ..state }, "the guest's host restarts");
         let (generation, is_guest_later) = (generation + u8::from(is_taking), caller != Caller::Waits);
-        let started = State { guest: Guest::Connected, generation, is_guest_later, ..state };
+        let started = State { guest: Guest::Connected, generation, is_guest_later, has_intent: false, ..state };
         add(guest == Guest::NotStarted && !is_held, started, "the guest starts and writes");
         add(guest == Guest::Connected, State { guest: Guest::Finished, ..state }, "the guest ends");
-        let deletes = self.request == Request::Delete;
-        let condition = if deletes { DelayRule::ConditionalRetire } else { DelayRule::ConditionalTake };
-        let takes = state.generation == state.seen || !self.rules.hold(condition);
-        let is_disturbed = takes && (deletes || guest == Guest::Connected) && state.is_guest_later;
-        add(is_taking, State { is_taking: false, is_disturbed, ..state }, "the command arrives");
+        let (is_used, is_later) = (guest == Guest::Connected, state.is_guest_later);
+        let applies = state.has_intent || !self.rules.hold(DelayRule::Intent);
+        let (next, is_disturbed) = match self.request {
+            _ if !applies => (None, false),
+            Request::Attach => (Some(InFlight::Take), is_used && is_later),
+            Request::Shrink => (None, is_later),
+            Request::Delete | Request::Rollback => (None, is_used || is_later),
+        };
+        add(in_flight == Some(InFlight::Guarded), State { in_flight: next, is_disturbed, ..state }, "the step arrives");
+        let takes = state.generation == state.seen || !self.rules.hold(DelayRule::ConditionalTake);
+        add(
+            is_taking,
+            State { in_flight: None, is_disturbed: takes && is_used && is_later, ..state },
+            "the take arrives",
+        );
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {

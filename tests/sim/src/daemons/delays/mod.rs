@@ -1,5 +1,7 @@
 //! Requests that are delayed until guests use their volumes again (RFCs 0047 and 0085).
 
+mod in_flight;
+
 use super::LIMITS;
 use super::fleet::Fleet;
 use super::machine::{Daemon, Machine};
@@ -56,9 +58,10 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
         for kind in [0, 1, 2, 4, 5] {
             story.delay(kind, Fault::Freeze, 7 * SECOND).await;
         }
-        for kind in [3, 6] {
+        for kind in [2, 3, 6] {
             story.delay(kind, Fault::Partition, SECOND * 3 / 2).await;
         }
+        story.steps_are_late().await;
         story.proposal_is_cut_off().await;
         story.shrink_is_abandoned().await;
         story.exclusion_is_dropped().await;
@@ -121,15 +124,9 @@ impl Story {
                 Fault::Partition | Fault::BrokenLink => fleet.cables.mend(),
             }
         };
-        // An attach keeps no client out, and a take that it has sent outlasts a short outage.
-        let after = if route.ends_with("attach") && lasts < IN_FLIGHT_MAX && !matches!(fault, Fault::Freeze) {
-            IN_FLIGHT_MAX
-        } else {
-            SECOND
-        };
-        let until = lasts.max(noticed_after).max(after) + 3 * SECOND;
+        let until = lasts.max(noticed_after) + 3 * SECOND;
         let guests =
-            names.iter().zip(0..).map(|(name, number)| guest(fleet, &home, name, after, until, number % 2 == 1));
+            names.iter().zip(0..).map(|(name, number)| guest(fleet, &home, name, SECOND, until, number % 2 == 1));
         join3(env.timeout(noticed_after, requests), recovery, join_all(guests)).await;
         self.all_is_whole("after requests were delayed").await;
     }
@@ -260,7 +257,8 @@ impl Story {
         let owner = || fleet.view().hosts.served.get(&volume).copied().expect("it has an owner");
         let (before, node) = (owner(), Some(hosts[1].node()));
         fleet.command(Command::VolumeServed { volume, generation: before.generation.next(), node }).await;
-        fleet.env.sleep(4 * SECOND).await;
+        hosts[1].daemon().expect("it runs").host.serving().lost("abandoned").await.expect("it goes to the owner");
+        fleet.env.sleep(SECOND).await;
         assert_eq!(owner(), before, "the owner does not restore its record");
     }
 }

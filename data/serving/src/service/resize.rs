@@ -1,0 +1,92 @@
+//! Changes the size of a volume at its owner.
+
+use super::Serving;
+use crate::export::export_key;
+use crate::protocol::{ChangeSize, Guarded, GuardedReply, Reply, failure, moved};
+use crate::routine::follow;
+use crate::volumes::Attached;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{OwnedMutexGuard, oneshot};
+use xsan_cluster::ClusterError;
+use xsan_types::VolumeId;
+
+/// A resize waits for the writes in flight.
+const RESIZE_FOR: Duration = Duration::from_secs(30);
+
+#[allow(
+    clippy::missing_errors_doc,
+    reason = "each fails if the volume does not exist, or its owner fails or does not respond"
+)]
+impl Serving {
+    /// Changes the size of a volume.
+    pub async fn resize(&self, name: &str, size: u64) -> Result<(), ClusterError> {
+        let (volume, _) = follow(&self.member().env, || self.ownership.locate(name)).await?;
+        self.change_size(name, ChangeSize { volume, size, only_grows: false }).await
+    }
+
+    /// Changes the size of a volume, if it still has this name.
+    pub async fn change_size(&self, name: &str, request: ChangeSize) -> Result<(), ClusterError> {
+        let attempt = || async {
+            let (volume, owner) = self.ownership.locate(name).await?;
+            if volume != request.volume {
+                return Err(ClusterError::NoVolume(name.to_owned()));
+            }
+            let Some(owner) = owner else {
+                let attached = self.open_for_routine(volume).await?;
+                let turn = Arc::clone(&attached.resizing).lock_owned().await;
+                return self.resize_attached(&attached, turn, request).await;
+            };
+            let call = self.ownership.call_guarded(owner, request, !request.only_grows, RESIZE_FOR, || true);
+            match self.ownership.unless_gone(volume, owner, call).await.flatten() {
+                Some(Reply::Done) => Ok(()),
+                Some(Reply::Failed { message, kind }) => Err(failure(message, kind.as_deref())),
+                Some(Reply::InUse { .. } | Reply::Busy) => Err(moved()),
+                None => Err(self.member().no_answer(owner)),
+            }
+        };
+        follow(&self.member().env, attempt).await
+    }
+
+    /// Handles [`Resize`](crate::protocol::Resize).
+    pub async fn resize_here(&self, volume: VolumeId, size: u64) -> Reply {
+        let request = ChangeSize { volume, size, only_grows: false };
+        match self.change_size_here(Guarded { request, intent: None }).await {
+            GuardedReply::Executed(reply) => reply,
+            GuardedReply::Confirm { .. } => unreachable!("the request names no intent"),
+        }
+    }
+
+    pub(super) async fn change_size_here(&self, Guarded { request, intent }: Guarded<ChangeSize>) -> GuardedReply {
+        let Some(attached) = self.ownership.open_for_peer(request.volume).await else {
+            return GuardedReply::Executed(Reply::of(Err(moved())));
+        };
+        let turn = Arc::clone(&attached.resizing).lock_owned().await;
+        // After all waiting: the engine orders the shrink before the writes of any later client.
+        match self.attachments.confirm(request.volume, intent) {
+            Ok(()) => GuardedReply::Executed(Reply::of(self.resize_attached(&attached, turn, request).await)),
+            Err(intent) => GuardedReply::Confirm { intent },
+        }
+    }
+
+    async fn resize_attached(
+        &self,
+        attached: &Attached,
+        turn: OwnedMutexGuard<()>,
+        request: ChangeSize,
+    ) -> Result<(), ClusterError> {
+        let (volume, size) = (&attached.volume, request.size);
+        let resized = if request.only_grows { volume.grow(size) } else { volume.resize(size) };
+        let (ownership, id, (sender, outcome)) = (Arc::clone(&self.ownership), attached.id, oneshot::channel());
+        // The engine continues if the request is stopped, and the clients must still learn of the new size.
+        drop(self.member().env.spawn("resize", async move {
+            let resized = resized.await;
+            drop(turn);
+            if let (Ok(()), Some(gateway)) = (&resized, ownership.gateway.get()) {
+                gateway.resized(&export_key(id));
+            }
+            drop(sender.send(resized));
+        }));
+        Ok(outcome.await.map_err(|_| ClusterError::Closing)??)
+    }
+}
