@@ -56,8 +56,11 @@ async fn a_host_runs_and_stops_while_a_disk_is_scanned_and_shows_the_progress() 
     let bytes = resize(&disk, 3 << 40);
     hosts.restart(3);
     wait_for_health(&hosts, &["DEVICE_MISSING", "scanning for shards", "serves the disk as soon as it is open"]);
-    let unopened = &hosts.ok(3, &["node", "show", "n3"])["unopened"][0];
-    assert!(unopened["percent"].is_u64() && unopened["seconds_left"].is_u64(), "{unopened}");
+    // After a slow restart, the node can be marked down for a moment, and then has no report.
+    eventually(30, "the progress is shown", || match &hosts.ok(3, &["node", "show", "n3"])["unopened"][0] {
+        disk if disk["percent"].is_u64() && disk["seconds_left"].is_u64() => Ok(()),
+        disk => Err(disk.to_string()),
+    });
     // Commands for other disks do not wait for the scan.
     let absent = hosts.run(3, &["device", "add", &disk.with_file_name("absent.img").to_string_lossy()]);
     assert!(absent.code != 0 && absent.stderr.contains("absent.img"), "{absent:?}");
