@@ -29,7 +29,7 @@ pub(super) async fn while_unused<T>(
         lease::check_awaited(cluster)?;
         operation.await
     };
-    serving.while_unused(volume, in_use, if_awaited).await
+    serving.while_unused_and_awaited(volume, in_use, || lease::check_awaited(cluster).is_ok(), if_awaited).await
 }
 
 /// As [`commit`], unless a client opens the volume before the command is applied.

@@ -213,8 +213,7 @@ impl Ownership {
         }
         let owner = self.other_owner(&self.member.view(), id);
         let generation = self.begin_takeover(id);
-        let displaced = self.displace(id, generation, owner, is_wanted).await;
-        let intent = displaced.inspect_err(|_| self.cancel_takeover(id, generation))?;
+        let intent = self.displace(id, generation, owner, is_wanted).await?;
         self.take(id, generation, intent.as_ref()).await
     }
 
@@ -230,13 +229,15 @@ impl Ownership {
             let intent = Intent::declare(&self.member, id, RevokedBy::Writers).await?;
             is_wanted().then_some(intent).ok_or(ClusterError::Left)
         };
+        let previous = self.member.view().hosts.served.get(&id).copied().filter(|it| !self.member.is(it.node));
+        let mut announced = Announcement { ownership: self, volume: id, generation: Some(generation), previous };
         // Before the release: the owner's clients reconnect at once, and no third node must take the volume for them.
         let record = self.env().timeout(RECORD_FOR, self.record(id, generation, true));
         let intent = futures::future::join(record, declare()).await.1?;
         if let Some(owner) = owner {
             let request = Release { volume: id, force: true, counts_readers: false, resumes: false };
             match self.call_guarded(owner, request, true, RELEASE_FOR, &is_wanted).await {
-                Some(Reply::Done) => {}
+                Some(Reply::Done) => announced.previous = None,
                 // The volume is recovered, which fences the former owner.
                 answer if is_wanted() => {
                     tracing::warn!(volume = %id, %owner, ?answer, "took over the volume without a clean handover");
@@ -244,7 +245,9 @@ impl Ownership {
                 _ => return Err(ClusterError::Left),
             }
         }
-        if intent.as_ref().is_some_and(Intent::has_ended) { declare().await } else { Ok(intent) }
+        let intent = if intent.as_ref().is_some_and(Intent::has_ended) { declare().await? } else { intent };
+        announced.generation = None;
+        Ok(intent)
     }
 
     /// Serves a volume that is asked for here. Fails if it stays with another node.
@@ -496,13 +499,18 @@ impl Ownership {
         let condition =
             TakeCondition { seen: generation.0.checked_sub(1).map(Generation), records: Intent::condition(intent) };
         let attached = self.volumes.attach_as(id, false, condition).await;
-        attached.inspect(|attached| self.announce(attached)).inspect_err(|_| self.cancel_takeover(id, generation))
+        attached.inspect(|attached| self.announce(attached)).inspect_err(|_| self.cancel_takeover(id, generation, None))
     }
 
-    fn cancel_takeover(&self, id: VolumeId, generation: Generation) {
+    /// Replaces the record of a takeover by `previous`.
+    fn cancel_takeover(&self, id: VolumeId, generation: Generation, previous: Option<Served>) {
         // Only this node's own record: a faster node may have taken the very generation that was expected here.
         if self.is_recorded(&self.member.view(), id) {
-            drop(self.env().spawn("not served", self.record(id, generation, false)));
+            let removal = self.record(id, generation, false);
+            let restored = OptionFuture::from(previous.map(|Served { node, generation }| {
+                self.member.group.propose(Command::VolumeServed { volume: id, generation, node: Some(node) })
+            }));
+            drop(self.env().spawn("not served", async move { drop(futures::future::join(removal, restored).await) }));
         }
     }
 
@@ -693,6 +701,24 @@ impl Ownership {
         // Without these records, the next owner waits until this node is marked down.
         let records = served.iter().map(|attached| self.record_release(attached));
         self.env().timeout(RECORD_FOR, futures::future::join_all(records)).await;
+    }
+}
+
+/// Restores the owner record if a move ends before its take. An owner without a quorum cannot do that, and the leader would take its
+/// volume for an idle one.
+struct Announcement<'a> {
+    ownership: &'a Ownership,
+    volume: VolumeId,
+    /// `None` once the take follows.
+    generation: Option<Generation>,
+    previous: Option<Served>,
+}
+
+impl Drop for Announcement<'_> {
+    fn drop(&mut self) {
+        if let Some(generation) = self.generation {
+            self.ownership.cancel_takeover(self.volume, generation, self.previous);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Serving;
 use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
 use crate::intent::{Intent, RevokedBy};
-use crate::lease::{stopped, unless, while_renewed};
+use crate::lease::{stopped, unless, until_abandoned, while_renewed};
 use crate::protocol::{Clients, ClientsAction, KnownClients};
 use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
 use std::collections::BTreeSet;
@@ -33,6 +33,8 @@ const RELEASE_FOR: Duration = Duration::from_secs(10);
 #[derive(Default)]
 struct Responses {
     known: KnownClients,
+    /// Every host has responded.
+    is_complete: bool,
     /// The recorded clients of the hosts that did not respond.
     unreported: Vec<(ClientId, DisconnectedClient)>,
 }
@@ -137,6 +139,7 @@ impl Serving {
         let calls = futures::future::join_all(calls);
         let (here, others) = futures::future::join(self.clients_here(request.clone()), calls).await;
         let (mut known, mut responded) = (here.ok_or(MetaError::NoAnswer)?, BTreeSet::from_iter(member.own()));
+        let is_complete = others.iter().all(Option::is_some);
         for (node, KnownClients { connected, disconnected }) in others.into_iter().flatten() {
             responded.insert(node);
             known.connected += connected;
@@ -144,7 +147,11 @@ impl Serving {
         }
         let view = member.view();
         let unreported = unreported_clients(&view, volume, |node| responded.contains(&node));
-        Ok(Responses { known, unreported: unreported.map(|(client, shown)| (client.clone(), shown)).collect() })
+        Ok(Responses {
+            known,
+            is_complete,
+            unreported: unreported.map(|(client, shown)| (client.clone(), shown)).collect(),
+        })
     }
 
     /// Runs `operation` if a volume has no clients, and makes new ones wait until it has finished. It is dropped if they can
@@ -158,12 +165,28 @@ impl Serving {
         in_use: impl FnOnce(usize) -> ClusterError,
         operation: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
+        self.while_unused_and_awaited(volume, in_use, || true, operation).await
+    }
+
+    /// As [`Serving::while_unused`]. If a host has missed the exclusion, the operation also stops when `is_awaited` becomes false:
+    /// without a quorum, that host admits clients unnoticed.
+    ///
+    /// # Errors
+    /// As [`Serving::while_unused`].
+    pub async fn while_unused_and_awaited<T>(
+        &self,
+        volume: &raft_meta::Volume,
+        in_use: impl FnOnce(usize) -> ClusterError,
+        is_awaited: impl Fn() -> bool,
+        operation: impl Future<Output = Result<T, ClusterError>>,
+    ) -> Result<T, ClusterError> {
         let has_clients = AtomicBool::new(false);
         let checked = |responses: Responses| async {
             if responses.known.connected > 0 {
                 return Err(in_use(responses.known.connected));
             }
-            let before = self.member().view();
+            let (before, is_complete) = (self.member().view(), responses.is_complete);
+            let operation = until_abandoned(move || is_complete || is_awaited(), operation);
             responses.refuse_disconnected(&before, volume)?;
             // A node that has restarted, or has missed the request, admits clients.
             let is_used = || has_clients.load(Relaxed) || has_new_client(&before, &self.member().view(), volume.id);
@@ -246,7 +269,7 @@ impl Serving {
         if snapshot_device(&member.view(), volume.id, name).is_none() {
             return Ok(());
         }
-        let Responses { known, unreported } = self.ask_all(volume.id, ClientsAction::Record).await?;
+        let Responses { known, unreported, .. } = self.ask_all(volume.id, ClientsAction::Record).await?;
         let Some(device) = snapshot_device(&*member.newest_view().await?, volume.id, name) else { return Ok(()) };
         let message =
             format!("snapshot {} is mapped on {}", device.name, device.host.as_deref().unwrap_or("this host"));
@@ -269,7 +292,8 @@ impl Serving {
         volume: VolumeId,
         id: Option<String>,
     ) -> Result<Vec<DisconnectedClient>, ClusterError> {
-        let Responses { known, unreported } = self.ask_all(volume, ClientsAction::Release { id: id.clone() }).await?;
+        let Responses { known, unreported, .. } =
+            self.ask_all(volume, ClientsAction::Release { id: id.clone() }).await?;
         let selected = unreported.into_iter().filter(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
         Ok([known.disconnected, self.release_unreported(volume, selected.collect()).await?].concat())
     }

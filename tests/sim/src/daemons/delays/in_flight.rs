@@ -1,6 +1,6 @@
 //! Steps that were sent before their operation stopped, and arrive after a guest has started.
 
-use super::{BYTES, KINDS, SECOND, followers, guest, volumes};
+use super::{BYTES, KINDS, SECOND, followers, guest, leader, volumes};
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::Daemon;
 use crate::daemons::network::Breakage;
@@ -90,8 +90,8 @@ async fn last_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, k
     home.host.attach(name).await.expect("it opens");
     let [route, body] = <[_; 2]>::from(KINDS[kind]).map(|text| text.replace("NAME", name));
     let body: Value = serde_json::from_str(&body).expect("JSON");
-    let leader = fleet.hosts().iter().filter_map(|it| it.daemon()).find(|it| it.host.serving().member().leads());
-    let (leader, before) = (leader.expect("there is a leader").host.serving().member().group.clone(), fleet.view());
+    let (leader, before) =
+        (leader(fleet).daemon().expect("it runs").host.serving().member().group.clone(), fleet.view());
     let interference = async {
         // The coordinator learns later that its intent is declared.
         let mut applied = leader.subscribe();

@@ -69,6 +69,7 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
         story.caller_outlasts_a_freeze().await;
         story.takeover_is_abandoned().await;
         story.takeover_is_late().await;
+        story.owner_loses_the_leader().await;
         story.exclusion_is_missed("recorded", "unix:guest").await;
         story.exclusion_is_missed("unrecorded", "guest").await;
         Report::default()
@@ -235,6 +236,24 @@ impl Story {
         fleet.cables.mend();
     }
 
+    async fn owner_loses_the_leader(&mut self) {
+        let (fleet, owner, machine) = (&*self.fleet, &followers(&self.fleet)[0], &leader(&self.fleet));
+        let [coordinator, home] = [machine, owner].map(|it| it.daemon().expect("it runs"));
+        let (serving, name) = (coordinator.host.serving(), &volumes(fleet, Some(&home), "leaderless", 1).await[0]);
+        let view = home.host.view();
+        let volume = view.volume_named(name).expect("it exists");
+        fleet.cables.break_link(&machine.address(), &owner.address(), Breakage::Blocked);
+        let is_kept = || coordinator.host.view().hosts.served.get(&volume.id) == view.hosts.served.get(&volume.id);
+        assert!(serving.attach_if(name, is_kept).await.is_err(), "an abandoned attach continues");
+        let command =
+            serving.while_unused_and_awaited(volume, |_| panic!("it has no client"), || false, async { Ok(()) });
+        assert!(command.await.is_err(), "an abandoned command continues without an exclusion");
+        fleet.env.sleep(SECOND).await;
+        assert!(is_kept(), "an abandoned attach has removed the owner record");
+        fleet.cables.mend();
+        self.all_is_whole("after a broken link to the leader").await;
+    }
+
     async fn takeover_is_late(&self) {
         let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
         let [slow, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
@@ -261,6 +280,11 @@ impl Story {
         fleet.env.sleep(SECOND).await;
         assert_eq!(owner(), before, "the owner does not restore its record");
     }
+}
+
+fn leader(fleet: &Fleet) -> Arc<Machine> {
+    let leads = |machine: &Arc<Machine>| machine.daemon().is_some_and(|daemon| daemon.host.serving().member().leads());
+    fleet.hosts().into_iter().find(leads).expect("there is a leader")
 }
 
 /// A broken link between two of these leaves both their quorum.
