@@ -5,7 +5,6 @@ use crate::wait::eventually;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, mpsc};
 use std::time::{Duration, Instant};
 use tokio::net::UnixStream;
@@ -25,7 +24,6 @@ pub const READY_SECONDS: u64 = 60;
 const PROCESSES_READY_SECONDS: u64 = 120;
 
 static RUNNING: (Mutex<u64>, Condvar) = (Mutex::new(0), Condvar::new());
-static NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// Bounds how many clusters run at the same time.
 struct Turn;
@@ -142,11 +140,7 @@ impl Cluster {
             base.display(),
             free >> 20
         );
-        let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let root = base.join(format!("xsan-e2e-{}-{number}", std::process::id()));
-        // What a test that was killed left behind under the same process id.
-        drop(std::fs::remove_dir_all(&root));
-        std::fs::create_dir(&root).expect("a directory for the test");
+        let root = tempfile::TempDir::with_prefix_in("xsan-e2e-", base).expect("a directory for the test").keep();
         Self {
             dev: Dev::new(root.join("c"), root.join("log"), options.iter().map(ToString::to_string).collect()),
             root,

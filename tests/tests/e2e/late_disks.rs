@@ -108,6 +108,8 @@ struct Unmount(PathBuf);
 
 impl Drop for Unmount {
     fn drop(&mut self) {
+        // Root mounts without `fusermount3`, which may not be installed.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).output();
         let _ = Command::new("fusermount3").arg("-uz").arg(&self.0).output();
     }
 }
