@@ -8,8 +8,8 @@ use xsan_env::runtime::BoxFuture;
 pub trait Observer: Send + Sync + 'static {
     /// Why a client that may write may not open the export with this name, for people; `None` if it may.
     fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>>;
-    /// A client has opened the export with this key. `None`: the export may have changed while the client waited, so the gateway
-    /// opens it again.
+    /// A client has opened the export with this key. `None`: the client has waited and cannot be served yet, or the export may have
+    /// changed meanwhile. The gateway opens it again.
     fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>>;
     /// As [`Observer::connect`], for a client that may not write.
     fn connect_read_only(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {

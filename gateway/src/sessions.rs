@@ -606,6 +606,13 @@ impl Guard {
             false => observer.connect(key, self.peer()),
         };
         let connection = self.unless_ended(connection).await?;
+        if connection.is_none() {
+            if self.session.has_hung_up() {
+                return Err(Turned::Ended);
+            }
+            // The observer recognizes a client that reconnects only when its dead connection has ended.
+            self.sessions.lock().on(key).for_each(|(other, _)| other.doubt());
+        }
         Ok(connection.map(|connection| self.observed.set(connection)).is_some())
     }
 

@@ -280,9 +280,14 @@ async fn trash_or_retire(
 }
 
 async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) -> Result<(), ClusterError> {
+    let had_snapshots = cluster.view().snapshots_of(volume.id).next().is_some();
     delete_all(cluster, volume.name.as_str(), how.with_snapshots, how.force).await?;
     cluster.vacate(volume.id, how.force).await?;
-    cluster.retire(volume.id).await
+    let mut outcome = cluster.retire(volume.id).await;
+    if had_snapshots && let Err(ClusterError::Refused { message, .. }) = &mut outcome {
+        message.push_str("; its snapshots have already been deleted");
+    }
+    outcome
 }
 
 async fn delete_trashed(cluster: &dyn Cluster, view: &MetaState, volume: &Volume) -> Result<Deleted, ClusterError> {

@@ -30,6 +30,9 @@ use xsan_env::inflight::InFlight;
 use xsan_env::shared::{Event, SharedFile, Signal};
 use xsan_env::workers::LastWorker;
 
+/// QEMU's main loop is blocked while it waits for the handshake, so a client that cannot be admitted is disconnected.
+const ADMISSION_RETRIES: u32 = 5;
+
 /// The number of request queues that a virtio disk offers.
 pub const QUEUES_MAX: usize = 16;
 
@@ -132,6 +135,7 @@ struct Device {
 /// Serves a connection to the only export that is offered.
 pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>) {
     let name = shared.exports.list().await.into_iter().next().map(|(name, _)| name).unwrap_or_default();
+    let mut retries = 0..ADMISSION_RETRIES;
     let export = loop {
         let opened = guard.open(&*shared.exports, &name);
         let export = match guard.unless_ended(opened).await {
@@ -145,7 +149,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
         };
         match guard.announce(&export.key()).await {
             Ok(true) => break export,
-            Ok(false) => {}
+            Ok(false) if retries.next().is_some() => {}
+            Ok(false) => return tracing::info!(volume = name, "cannot admit the vhost-user client yet"),
             Err(_) => return,
         }
     };

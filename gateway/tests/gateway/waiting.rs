@@ -1,13 +1,16 @@
 //! Clients of an export that cannot be served yet.
 
-use crate::support::{NAME, World, pool};
+use crate::support::{NAME, World, is_closed, pool};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use xsan_env::Env;
+use xsan_env::net::{Listener, Stream, UnixOptions};
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::client::{Client, Connect};
 use xsan_gateway::memory_export::MemoryExports;
 use xsan_gateway::nbd::proto::Style;
+use xsan_gateway::observer::{Connection, Observer};
 use xsan_gateway::{Export, ExportInfo, Exports, Limits, OpenError, Peer, Server, Tls, Transport};
 
 /// Exports that open only after some attempts.
@@ -53,7 +56,7 @@ async fn a_client_waits_for_its_export_longer_than_a_handshake_may_take() {
 #[tokio::test]
 async fn a_client_that_leaves_while_it_waits_frees_its_connection() {
     let (world, mut attempts) = world(usize::MAX, Limits::default());
-    let (ours, theirs) = xsan_env::net::Stream::memory_pair(64 << 10);
+    let (ours, theirs) = Stream::memory_pair(64 << 10);
     let client = async move {
         let connect = Connect::to(NAME);
         tokio::select! {
@@ -66,4 +69,42 @@ async fn a_client_that_leaves_while_it_waits_frees_its_connection() {
     let both = async { tokio::join!(client, world.server.serve(theirs, peer, &tls)) };
     assert!(world.env.timeout(Duration::from_secs(30), both).await.is_some(), "the server still waits");
     assert_eq!(world.server.connections(), 0);
+}
+
+/// Admits no client.
+struct NoQuorum(Env);
+
+impl Observer for NoQuorum {
+    fn refusal(self: Arc<Self>, _: &str, _: &Peer) -> BoxFuture<'static, Option<String>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    fn connect(self: Arc<Self>, _: &str, _: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        Box::pin(async move { self.0.timeout(Duration::from_millis(1), std::future::pending()).await })
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_is_not_admitted_waits_until_it_leaves_unless_it_blocks_qemu() {
+    let ((world, mut attempts), dir) = (world(0, Limits::default()), tempfile::tempdir().expect("a directory"));
+    world.server.observe(Arc::new(NoQuorum(world.env.clone())));
+    let [nbd, virtio] = ["nbd", "virtio"].map(|name| dir.path().join(name));
+    let listener = async |path| Listener::unix(path, &UnixOptions::default()).await.expect("listening");
+    let _tasks = (
+        world.server.listen(listener(&nbd).await, Tls::off()),
+        world.server.listen_for_virtio(listener(&virtio).await),
+    );
+    let (stream, connect) = (Stream::connect_unix(&nbd).await.expect("connected"), Connect::to(NAME));
+    tokio::select! {
+        biased;
+        _ = Client::connect(stream, &connect) => panic!("the client was answered"),
+        _ = attempts.wait_for(|attempts| *attempts > 10) => {}
+    }
+    let ended = async {
+        assert!(is_closed(&Stream::connect_unix(&virtio).await.expect("connected")).await);
+        while world.server.connections() > 0 {
+            world.env.sleep(Duration::from_millis(1)).await;
+        }
+    };
+    assert!(world.env.timeout(Duration::from_secs(30), ended).await.is_some(), "the server still waits");
 }

@@ -14,7 +14,7 @@ pub(crate) use self::table::is_reader;
 use self::table::{Identity, Key, Table};
 use crate::intent::{self, OwnerIntents};
 use crate::lock;
-use raft_meta::{Attachment, ClientId, Command, Consensus, MetaError, MetaState};
+use raft_meta::{Attachment, AttachmentChange, ClientId, Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -29,17 +29,18 @@ use xsan_cluster::report::{LockedOut, WriteConflict, disconnected_client};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
 use xsan_env::process::Process;
+use xsan_env::runtime::BoxFuture;
 use xsan_gateway::observer::{Connection, Departure};
 use xsan_types::VolumeId;
 
-/// How long a new client, or a shutdown, waits for the metadata.
+/// How long one attempt to admit a client, or a shutdown, waits for the metadata.
 pub(crate) const RECORD_FOR: Duration = Duration::from_secs(1);
-/// How long the background task waits for a proposal before it repeats it.
-const PROPOSE_FOR: Duration = Duration::from_secs(10);
 /// How long a new client waits for its command line to be read.
 const DESCRIBE_FOR: Duration = Duration::from_millis(500);
 /// The delay of removals and retries. A client that reconnects within it causes no metadata write.
 const DELAY: Duration = Duration::from_secs(1);
+/// The pause before a waiting client repeats a proposal that has failed.
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long new clients are kept out unless the command renews its request.
 pub(crate) const EXCLUDE_FOR: Duration = Duration::from_secs(15);
 /// How long the source of a live migration may run after the destination's first write, before that is reported as a conflict.
@@ -78,12 +79,15 @@ fn is_running(key: &str) -> Option<bool> {
     Process::parse(key.trim_start_matches(READER_PREFIX).split(ClientId::SNAPSHOT_SEPARATOR).next()?)?.is_running()
 }
 
+/// Returns its changes when they have been applied.
+type Proposal = BoxFuture<'static, Result<Vec<AttachmentChange>, MetaError>>;
+
 /// The attachments of this process's clients.
 pub(crate) struct Attachments {
     member: Member,
     state: Mutex<State>,
-    /// Held during a proposal, so that proposals are applied in order.
-    proposing: AsyncMutex<()>,
+    /// The one proposal in flight. It outlives its caller, because Raft could apply an abandoned one after its successor.
+    proposing: AsyncMutex<Option<Proposal>>,
     changed: Notify,
     exclusion_ended: Notify,
 }
@@ -229,15 +233,35 @@ impl Attachments {
 
     /// Brings the metadata up to date. This node's removals can be left for later, because its reports override its records.
     pub async fn record(&self, with_own_removals: bool) -> Result<(), ClusterError> {
-        let _proposing = self.proposing.lock().await;
+        let mut proposing = self.proposing.lock().await;
+        // If the proposal of an earlier caller fails, its changes are still due.
+        drop(self.complete(&mut proposing).await);
         loop {
+            // Once its removal is proposed, a record no longer lets its client reconnect without a quorum.
+            if with_own_removals && self.member.group.status().borrow().leader.is_none() {
+                return Err(MetaError::NoAnswer.into());
+            }
             let changes = lock(&self.state).table.changes(&self.member.view(), with_own_removals);
             if changes.is_empty() {
                 return Ok(());
             }
-            self.member.group.propose(Command::Attachments(changes.clone())).await?;
-            lock(&self.state).table.applied(changes);
+            let proposal = self.member.group.propose(Command::Attachments(changes.clone()));
+            *proposing = Some(Box::pin(async { proposal.await.map(|_| changes) }));
+            self.complete(&mut proposing).await?;
         }
+    }
+
+    /// As [`Attachments::record`], if a record of this volume may be out of date.
+    pub async fn record_volume(&self, volume: VolumeId) -> Result<(), ClusterError> {
+        let has_entries = lock(&self.state).table.has_any(&BTreeSet::from([volume]));
+        if has_entries { self.record(true).await } else { Ok(()) }
+    }
+
+    async fn complete(&self, pending: &mut Option<Proposal>) -> Result<(), MetaError> {
+        let Some(proposal) = pending else { return Ok(()) };
+        let outcome = proposal.await;
+        *pending = None;
+        outcome.map(|changes| lock(&self.state).table.applied(changes))
     }
 
     /// Records changes in the background, until it is aborted.
@@ -258,7 +282,7 @@ impl Attachments {
                 }
             }
             env.sleep(DELAY).await;
-            if !matches!(env.timeout(PROPOSE_FOR, self.record(true)).await, Some(Ok(()))) {
+            if self.record(true).await.is_err() {
                 tracing::debug!("cannot record the clients of volumes; retrying");
                 self.changed.notify_one();
             }
@@ -294,7 +318,7 @@ impl Attachments {
         })
     }
 
-    /// Returns `None` if the client must open the volume again, because a command may have changed it meanwhile.
+    /// Returns `None` if the client must open the volume again: it has no record yet, or a command may have changed the volume.
     pub async fn admit(
         self: Arc<Self>,
         volume: Option<VolumeId>,
@@ -340,8 +364,8 @@ impl Attachments {
         }
     }
 
-    /// Returns `None` after it has waited for the end of an exclusion, and for a fenced writer or a deleted snapshot, which the next
-    /// attempt refuses.
+    /// Returns `None` after it has waited for the end of an exclusion or in vain for the record, and for a fenced writer or a deleted
+    /// snapshot, which the next attempt refuses.
     async fn track(
         self: &Arc<Self>,
         volume: VolumeId,
@@ -385,9 +409,15 @@ impl Attachments {
         let connection =
             Arc::new(Tracked { attachments: Arc::clone(self), key, is_migrating, has_written: AtomicBool::new(false) });
         self.changed.notify_one();
-        // Clients do not depend on a quorum. The background task records them when it returns.
-        if !is_recorded && self.member.group.status().borrow().leader.is_some() {
-            env.timeout(RECORD_FOR, self.record(false)).await;
+        // A command that does not reach this node knows its clients only by their records.
+        let recorded = async {
+            while self.record(false).await.is_err() {
+                env.sleep(RETRY_AFTER).await;
+            }
+        };
+        if !is_recorded && env.timeout(RECORD_FOR, recorded).await.is_none() {
+            tracing::debug!(%volume, peer, "a client is waiting for its record");
+            return None;
         }
         // A deletion that follows the record is refused, and one that precedes it is visible now.
         if matches!(usage, Usage::MappedSnapshot { root } if !self.member.view().snapshots_of(volume).any(|it| it.0 == root))

@@ -243,9 +243,15 @@ impl Table {
         (key, entry.is_recorded)
     }
 
-    /// The key with the lowest free number, so that a client that reconnects at once finds its record still there. Adds the number to
-    /// the description of all but the first.
+    /// A free key that still has its record, so that a client that reconnects needs no write, or else the lowest one. Adds the number
+    /// to the description of all but the first.
     fn free_key(&self, view: &MetaState, volume: VolumeId, origin: &str, attachment: &mut Attachment) -> Key {
+        let is_reusable = |(client, entry): &(&ClientId, &Entry)| {
+            entry.is_recorded && !entry.is_attached() && client.node == self.own && self::origin(client) == Some(origin)
+        };
+        if let Some((client, _)) = self.of(volume).find(is_reusable) {
+            return (volume, client.clone());
+        }
         let numbered = |n: u64| (volume, ClientId { node: self.own, key: format!("{origin}{NUMBER_SEPARATOR}{n}") });
         let number =
             (0..).find(|n| !self.is_attached(view, &numbered(*n))).expect("there are more numbers than clients");
@@ -312,10 +318,10 @@ impl Table {
             if view.volume(*volume).is_none() || view.is_trashed(*volume) {
                 return entry.connections > 0;
             }
-            // Another node cannot know that the client is connected. After a failover, however, this connection is the stale one.
+            // Another node cannot know that the client is connected. After a failover, however, a writer's connection is the stale one.
             let is_owner = view.hosts.served.get(volume).is_none_or(|served| Some(served.node) == self.own);
             if entry.connections > 0
-                && (is_owner || client.snapshot().is_some())
+                && (is_owner || is_reader(client))
                 && !is_recorded(view, key)
                 && recorded(view, *volume).count() < ATTACHMENTS_MAX
             {

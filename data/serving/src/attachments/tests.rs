@@ -128,6 +128,36 @@ fn reconnects_cause_no_metadata_writes() {
 }
 
 #[test]
+fn a_record_admits_its_client_until_its_removal_is_proposed() {
+    let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE), table(1));
+    let [first, second] = [(); 2].map(|()| connect(&mut table, &view, remote()));
+    end(&mut table, &view, &first, Left);
+    record(&mut table, &mut view);
+    let attachment = Attachment { description: "guest".into(), since_millis: 2 };
+    end(&mut table, &view, &second, Left);
+    assert_eq!(table.connect(&view, VOLUME, remote(), attachment.clone()), (second.clone(), true));
+
+    let guest = connect(&mut table, &view, process());
+    record(&mut table, &mut view);
+    end(&mut table, &view, &guest, Left);
+    assert_eq!(table.changes(&view, true).len(), 1);
+    assert!(!table.connect(&view, VOLUME, process(), attachment).1);
+}
+
+#[test]
+fn a_connected_reader_that_a_writer_of_another_node_has_replaced_is_recorded_again() {
+    let (mut view, mut owner, mut other) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
+    serve_at(&mut view, 1);
+    let reader = connect(&mut other, &view, remote().read_only());
+    record(&mut other, &mut view);
+    let writer = connect(&mut owner, &view, process());
+    owner.writes(&view, &writer);
+    record(&mut owner, &mut view);
+    record(&mut other, &mut view);
+    assert!(view.attachments[&VOLUME].contains_key(&reader.1));
+}
+
+#[test]
 fn after_a_failover_only_a_writer_replaces_an_anonymous_client() {
     let (mut view, mut old, mut new) = (metadata(ATTACHMENTS_SINCE), table(1), table(2));
     let guest = connect(&mut old, &view, remote());

@@ -54,10 +54,10 @@ impl Responses {
 }
 
 fn has_new_client(before: &MetaState, view: &MetaState, volume: VolumeId) -> bool {
-    let is_known = |client| before.attachments.get(&volume).is_some_and(|known| known.contains_key(client));
+    let known = |client| before.attachments.get(&volume)?.get(client);
     view.attachments
         .get(&volume)
-        .is_some_and(|clients| clients.keys().any(|it| it.snapshot().is_none() && !is_known(it)))
+        .is_some_and(|clients| clients.iter().any(|(it, record)| it.snapshot().is_none() && known(it) != Some(record)))
 }
 
 /// Ends the exclusion of a command that is dropped, so that clients need not wait until it expires.
@@ -100,6 +100,10 @@ impl Serving {
         // In this order, a connection that is interrupted meanwhile is counted twice instead of never.
         let connected = self.clients(volume).max(attachments.connections(volume));
         let mut disconnected = attachments.disconnected(volume);
+        if connected == 0 && matches!(action, ClientsAction::Exclude { .. }) {
+            // The record of a client that has left would admit it again, unnoticed by the command.
+            attachments.record_volume(volume).await.ok()?;
+        }
         if let ClientsAction::Release { id } = &action {
             disconnected.retain(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
             disconnected.iter().for_each(|(client, _)| attachments.release(volume, client.clone()));
@@ -169,7 +173,7 @@ impl Serving {
     }
 
     /// As [`Serving::while_unused`]. If a host has missed the exclusion, the operation also stops when `is_awaited` becomes false:
-    /// without a quorum, that host admits clients unnoticed.
+    /// a client of that host could come and go between two of its steps.
     ///
     /// # Errors
     /// As [`Serving::while_unused`].
@@ -180,14 +184,15 @@ impl Serving {
         is_awaited: impl Fn() -> bool,
         operation: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
-        let has_clients = AtomicBool::new(false);
+        let (before, has_clients) = (self.member().view(), AtomicBool::new(false));
         let checked = |responses: Responses| async {
             if responses.known.connected > 0 {
                 return Err(in_use(responses.known.connected));
             }
-            let (before, is_complete) = (self.member().view(), responses.is_complete);
+            // This includes the removals with which the nodes have responded.
+            let (view, is_complete) = (self.member().newest_view().await?, responses.is_complete);
             let operation = until_abandoned(move || is_complete || is_awaited(), operation);
-            responses.refuse_disconnected(&before, volume)?;
+            responses.refuse_disconnected(&view, volume)?;
             // A node that has restarted, or has missed the request, admits clients.
             let is_used = || has_clients.load(Relaxed) || has_new_client(&before, &self.member().view(), volume.id);
             unless(|| is_used().then(|| stopped("a client has opened the volume")), Box::pin(operation)).await
@@ -240,12 +245,7 @@ impl Serving {
         if member.view().is_trashed(volume) {
             return Ok(None);
         }
-        let Some(intent) = Intent::declare(member, volume, RevokedBy::AnyClient).await? else { return Ok(None) };
-        // The owner admits clients even without a quorum, so it must catch up with the metadata now.
-        if let Some(owner) = self.ownership.other_owner(&member.view(), volume) {
-            member.call(owner, &Clients { volume, action: ClientsAction::List }, DOWN_RESPOND_WITHIN).await;
-        }
-        Ok(Some(intent))
+        Intent::declare(member, volume, RevokedBy::AnyClient).await
     }
 
     /// Checks that no client uses a volume without a connection.

@@ -4,6 +4,7 @@
 
 use std::process::ExitCode;
 use std::time::Instant;
+use xsan_model::attachments::Attachments;
 use xsan_model::check::{Outcome, Report, Walks, search, walk};
 use xsan_model::delays::Delays;
 use xsan_model::holders::Holders;
@@ -59,6 +60,7 @@ fn main() -> ExitCode {
         Reconnect::NAME => run::<Reconnect>(&request),
         Witness::NAME => run::<Witness>(&request),
         StandIns::NAME => run::<StandIns>(&request),
+        Attachments::NAME => run::<Attachments>(&request),
         Delays::NAME => run::<Delays>(&request),
         Recovery::NAME => run::<Recovery>(&request),
         Tier::NAME => run::<Tier>(&request),
@@ -116,6 +118,7 @@ fn help() {
     help_for::<StandIns>();
     help_for::<Witness>();
     help_for::<Recovery>();
+    help_for::<Attachments>();
     help_for::<Delays>();
     help_for::<Tier>();
 }

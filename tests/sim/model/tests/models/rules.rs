@@ -1,6 +1,7 @@
 //! Every rule of every model is needed: without it a promise breaks, with all of them none does, in every state within
 //! the bounds. Larger bounds: `cargo run --release -p xsan-model -- --help`.
 
+use xsan_model::attachments::Attachments;
 use xsan_model::check::search;
 use xsan_model::delays::Delays;
 use xsan_model::holders::Holders;
@@ -61,6 +62,11 @@ fn found_a_restarted_source_trusts_an_incomplete_shard_in_a_rebuilt_index() {
 #[test]
 fn every_rule_of_rows_is_needed() {
     every_rule_is_needed::<Rows>();
+}
+
+#[test]
+fn every_rule_of_attachments_is_needed() {
+    every_rule_is_needed::<Attachments>();
 }
 
 #[test]

@@ -40,7 +40,8 @@ impl Story {
         fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
         each_step_is_late(fleet, coordinator, home, Operation::Takeover).await;
         for kind in [4, 5, 7] {
-            last_step_is_late(fleet, coordinator, home, kind).await;
+            let mut names = (0..5).map(|attempt| format!("last{kind}-{attempt}"));
+            while !last_step_is_late(fleet, coordinator, home, kind, &names.next().expect("a step is delayed")).await {}
         }
         fleet.cables.mend();
         intent_is_abandoned(fleet, home).await;
@@ -83,9 +84,10 @@ async fn each_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, o
     runs.collect::<FuturesUnordered<_>>().count().await;
 }
 
-/// The owner misses the exclusion and does not record its client, so only the intent stops the request.
-async fn last_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, kind: usize) {
-    let (name, env) = (&format!("last{kind}"), &fleet.env);
+/// The owner misses the exclusion and does not record its client, so only the intent stops the request. Returns false if the
+/// step was sent before the coordinator froze.
+async fn last_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, kind: usize, name: &str) -> bool {
+    let env = &fleet.env;
     let volume = fleet.make_volume(name, BYTES as u64).await;
     home.host.attach(name).await.expect("it opens");
     let [route, body] = <[_; 2]>::from(KINDS[kind]).map(|text| text.replace("NAME", name));
@@ -100,13 +102,19 @@ async fn last_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, k
         }
         fleet.executor.freeze(coordinator.owner);
         env.sleep(PAUSE).await;
-        home.open(name).await.expect("its host knows no exclusion");
+        let is_opened = home.open(name).await.is_ok();
         fleet.executor.thaw(coordinator.owner);
+        is_opened
     };
-    let (outcome, _) = join(coordinator.call::<Value>(&route, &body), env.timeout(20 * SECOND, interference)).await;
+    let (outcome, is_opened) =
+        join(coordinator.call::<Value>(&route, &body), env.timeout(20 * SECOND, interference)).await;
+    if is_opened == Some(false) {
+        return false;
+    }
     let error = outcome.expect_err("the request ignores the new client");
     assert!(error.message.contains("a client has opened"), "{route}: {error:?}");
     assert!(fleet.view().volume_named(name).is_some() && !has_intent(&fleet.view(), &before, volume), "{route}");
+    true
 }
 
 /// The rename is applied during the takeover, or while the client of an open volume is recorded.

@@ -1,6 +1,7 @@
 //! Requests that are delayed until guests use their volumes again (RFCs 0047 and 0085).
 
 mod in_flight;
+mod no_quorum;
 
 use super::LIMITS;
 use super::fleet::Fleet;
@@ -44,8 +45,10 @@ enum Fault {
     Partition,
     /// It keeps its quorum, but does not reach the owner of the volumes.
     BrokenLink,
+    /// The same if it is the leader, so that the owner has no quorum.
+    BrokenLeaderLink,
 }
-const FAULTS: [Fault; 3] = [Fault::Freeze, Fault::Partition, Fault::BrokenLink];
+const FAULTS: [Fault; 4] = [Fault::Freeze, Fault::Partition, Fault::BrokenLink, Fault::BrokenLeaderLink];
 
 /// Delays requests in fixed ways. Random runs combine every kind of request with every fault.
 ///
@@ -81,16 +84,23 @@ impl Story {
         let (kind, seconds) = (self.dice.below(KINDS.len() as u64), self.dice.between(2, 40));
         let fault = FAULTS[self.dice.below(FAULTS.len() as u64) as usize];
         // This outlasts an exclusion. After 30 s, the guests of a host that is cut off get errors by design.
-        let seconds = if matches!(fault, Fault::Partition) { seconds.min(16) } else { seconds };
+        let seconds =
+            if matches!(fault, Fault::Partition | Fault::BrokenLeaderLink) { seconds.min(16) } else { seconds };
         self.delay(kind as usize, fault, Duration::from_secs(seconds)).await;
     }
 
     async fn delay(&mut self, kind: usize, fault: Fault, lasts: Duration) {
-        let mut hosts = if matches!(fault, Fault::BrokenLink) { followers(&self.fleet) } else { Vec::new() };
+        let mut hosts = if matches!(fault, Fault::BrokenLink | Fault::BrokenLeaderLink) {
+            followers(&self.fleet)
+        } else {
+            Vec::new()
+        };
         if hosts.len() < 2 {
             hosts = self.fleet.hosts();
         }
         let [machine, other] = [(); 2].map(|()| hosts.remove(self.dice.below(hosts.len() as u64) as usize));
+        let leads = matches!(fault, Fault::BrokenLeaderLink).then(|| leader(&self.fleet));
+        let machine = leads.filter(|it| it.node() != other.node()).unwrap_or(machine);
         let [delayed, home] = [&machine, &other].map(|it| it.daemon().expect("it runs"));
         let (fleet, env, (route, body)) = (&*self.fleet, &self.fleet.env, KINDS[kind]);
         let prefix = format!("{fault:?}{kind}").to_lowercase();
@@ -114,7 +124,9 @@ impl Story {
         match fault {
             Fault::Freeze => fleet.executor.freeze(delayed.owner),
             Fault::Partition => fleet.cables.cut(&machine.address()),
-            Fault::BrokenLink => fleet.cables.break_link(&machine.address(), &other.address(), Breakage::Blocked),
+            Fault::BrokenLink | Fault::BrokenLeaderLink => {
+                fleet.cables.break_link(&machine.address(), &other.address(), Breakage::Blocked);
+            }
         }
         // The callers leave now. After a partition, that arrives with the latest possible retransmission.
         let noticed_after = if matches!(fault, Fault::Partition) { 2 * lasts } else { Duration::ZERO };
@@ -122,7 +134,7 @@ impl Story {
             env.sleep(lasts).await;
             match fault {
                 Fault::Freeze => fleet.executor.thaw(delayed.owner),
-                Fault::Partition | Fault::BrokenLink => fleet.cables.mend(),
+                Fault::Partition | Fault::BrokenLink | Fault::BrokenLeaderLink => fleet.cables.mend(),
             }
         };
         let until = lasts.max(noticed_after) + 3 * SECOND;
@@ -234,24 +246,6 @@ impl Story {
             coordinator.host.serving().while_unused(volume, |_| panic!("it has no client yet"), operation).await;
         assert!(outcome.is_err_and(|error| error.to_string().contains("a client has opened")), "the command continues");
         fleet.cables.mend();
-    }
-
-    async fn owner_loses_the_leader(&mut self) {
-        let (fleet, owner, machine) = (&*self.fleet, &followers(&self.fleet)[0], &leader(&self.fleet));
-        let [coordinator, home] = [machine, owner].map(|it| it.daemon().expect("it runs"));
-        let (serving, name) = (coordinator.host.serving(), &volumes(fleet, Some(&home), "leaderless", 1).await[0]);
-        let view = home.host.view();
-        let volume = view.volume_named(name).expect("it exists");
-        fleet.cables.break_link(&machine.address(), &owner.address(), Breakage::Blocked);
-        let is_kept = || coordinator.host.view().hosts.served.get(&volume.id) == view.hosts.served.get(&volume.id);
-        assert!(serving.attach_if(name, is_kept).await.is_err(), "an abandoned attach continues");
-        let command =
-            serving.while_unused_and_awaited(volume, |_| panic!("it has no client"), || false, async { Ok(()) });
-        assert!(command.await.is_err(), "an abandoned command continues without an exclusion");
-        fleet.env.sleep(SECOND).await;
-        assert!(is_kept(), "an abandoned attach has removed the owner record");
-        fleet.cables.mend();
-        self.all_is_whole("after a broken link to the leader").await;
     }
 
     async fn takeover_is_late(&self) {
