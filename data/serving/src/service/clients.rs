@@ -4,7 +4,9 @@ use super::Serving;
 use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
 use crate::intent::{Intent, RevokedBy};
 use crate::lease::{stopped, unless, until_abandoned, while_renewed};
+use crate::ownership::Demand;
 use crate::protocol::{Clients, ClientsAction, KnownClients};
+use crate::routine;
 use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -28,6 +30,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 /// How long a release waits for the metadata.
 const RELEASE_FOR: Duration = Duration::from_secs(10);
+/// How long it waits for its takeover, which then continues in the background.
+const TAKE_OVER_FOR: Duration = Duration::from_secs(3);
 
 /// The responses of all hosts.
 #[derive(Default)]
@@ -286,7 +290,7 @@ impl Serving {
     /// Releases the disconnected client with this ID, or all of them, and returns those that were released.
     ///
     /// # Errors
-    /// There is no quorum.
+    /// There is no quorum; the owner is down, and this node cannot serve the volume.
     pub async fn release_clients(
         &self,
         volume: VolumeId,
@@ -294,8 +298,22 @@ impl Serving {
     ) -> Result<Vec<DisconnectedClient>, ClusterError> {
         let Responses { known, unreported, .. } =
             self.ask_all(volume, ClientsAction::Release { id: id.clone() }).await?;
-        let selected = unreported.into_iter().filter(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
-        Ok([known.disconnected, self.release_unreported(volume, selected.collect()).await?].concat())
+        let (selected, kept): (Vec<_>, Vec<_>) =
+            unreported.into_iter().partition(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
+        let has_writer = |clients: &[(ClientId, _)]| clients.iter().any(|(client, _)| !is_reader(client));
+        // An owner that is only cut off does not learn of the release, and would admit writers that no command knows of.
+        let takes_over = has_writer(&selected)
+            && !has_writer(&kept)
+            && self.ownership.other_owner(&self.member().view(), volume).is_none();
+        if takes_over {
+            self.volumes().check_may_serve(volume).await?;
+        }
+        let released = self.release_unreported(volume, selected).await?;
+        if takes_over {
+            // The clients of a volume that cannot be opened are released too, so that it can be salvaged.
+            self.member().env.timeout(TAKE_OVER_FOR, routine::open(&self.ownership, volume, Demand::Routine)).await;
+        }
+        Ok([known.disconnected, released].concat())
     }
 
     /// Releases the clients of the nodes that do not respond, and returns them. The processes among them can never write to the

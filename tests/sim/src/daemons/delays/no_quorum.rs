@@ -9,7 +9,7 @@ use futures::future::{join, join_all, join4};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const OUTAGE: Duration = Duration::from_secs(14);
+const OUTAGE: Duration = Duration::from_secs(15);
 /// By then, the owner knows no leader and is marked down.
 const NOTICED_AFTER: Duration = Duration::from_secs(4);
 
@@ -43,6 +43,13 @@ impl Story {
             let (route, body) = (format!("DELETE /v1/volumes/{used}"), json!({ "with_snapshots": true }));
             let refusal = coordinator.call::<Value>(&route, &body).await.expect_err("it is in use");
             assert_eq!(refusal.code, "in_use", "{refusal:?}");
+            let generation = || coordinator.host.view().volume_named(used).map(|it| it.register().generation);
+            let before = generation();
+            coordinator
+                .call::<Value>(&format!("POST /v1/volumes/{used}/release"), &json!({}))
+                .await
+                .expect("a release");
+            assert!(generation() > before, "the owner can still write for a client that has no record");
         };
         let recovery = async {
             fleet.env.sleep(OUTAGE).await;
