@@ -97,6 +97,8 @@ pub const AUTOMATION_SINCE: u16 = 24;
 pub const WITNESS_SINCE: u16 = 24;
 /// The feature version from which a take that names a generation fences no newer owner (RFC 0067).
 pub const CONDITIONAL_TAKE_SINCE: u16 = 23;
+/// The feature version of space reservations.
+pub const SPACE_SINCE: u16 = 25;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

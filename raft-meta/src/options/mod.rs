@@ -4,7 +4,7 @@ mod table;
 mod value;
 
 pub use table::*;
-pub use value::Kind;
+pub use value::{Kind, parse_percent};
 
 use crate::command::Outcome;
 use crate::error::MetaError;

@@ -3,11 +3,11 @@
 //! To add an option, append a row with an unused tag and the next feature version. The tag, scope, type and default of a
 //! released option never change, and it never gets new values: older hosts would misread them (RFC 0044).
 
-use super::Kind::{Bytes, Choice, Count, Flag, Pool, Rate, Seconds};
+use super::Kind::{Bytes, Choice, Count, Flag, Percent, Pool, Rate, Seconds};
 use super::{Definition, Scope, Tag};
 use crate::format::{
     ABSENCE_SINCE, COMPRESSION_SINCE, GIVE_UP_SINCE, HOMES_SINCE, LIMITS_SINCE, POLICIES_SINCE, PRIORITY_SINCE,
-    REBUILD_RESERVE_SINCE, RECORDS_SINCE, RESERVATIONS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
+    REBUILD_RESERVE_SINCE, RECORDS_SINCE, RESERVATIONS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE, SPACE_SINCE,
 };
 
 /// Declares a [`Tag`] constant and a row of [`TABLE`] for each option. The doc comment is the description that users see.
@@ -72,4 +72,9 @@ options! {
     /// Reserve the space that the rebuild of the largest failure domain needs. The pool then counts as full for guests
     /// earlier.
     REBUILD_RESERVE = 18, "rebuild-reserve", Pool, Flag, Some(0), REBUILD_RESERVE_SINCE;
+    /// Space reserved for the volume and its snapshots, as a percentage of its size. Writes within it do not fail when
+    /// the pool is full. With none, the value of its policy applies.
+    SPACE_RESERVATION = 19, "space-reservation", Volume, Percent { max: 400 }, None, SPACE_SINCE;
+    /// Space reserved for each volume and its snapshots, as a percentage of the volume's size.
+    POLICY_SPACE_RESERVATION = 20, "space-reservation", Policy, Percent { max: 400 }, Some(0), SPACE_SINCE;
 }

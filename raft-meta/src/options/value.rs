@@ -30,9 +30,23 @@ pub enum Kind {
     },
     /// A pool, stored as its ID.
     Pool,
+    /// A percentage.
+    Percent {
+        /// The largest value.
+        max: u32,
+    },
 }
 
 const FLAG_WORDS: &[&str] = &["false", "true"];
+
+/// Parses a whole percentage, with or without the sign.
+///
+/// # Errors
+/// A message with an example.
+pub fn parse_percent(text: &str) -> Result<u64, String> {
+    let number = text.trim().strip_suffix('%').unwrap_or(text);
+    number.trim().parse().map_err(|_| "use a whole percentage, for example 100".to_owned())
+}
 
 impl Definition {
     /// The accepted values, for help and error messages.
@@ -47,6 +61,7 @@ impl Definition {
             Kind::Seconds { max: u32::MAX } => "a duration, or never".to_owned(),
             Kind::Seconds { max } => format!("a duration of at most {max} s, or never"),
             Kind::Pool => "the name of a pool".to_owned(),
+            Kind::Percent { max } => format!("a percentage from 0 to {max}"),
         };
         if self.default.is_none() { format!("{values}, or none") } else { values }
     }
@@ -65,7 +80,7 @@ impl Definition {
             Kind::Choice(words) => (value < words.len() as u64).then_some(value),
             Kind::Bytes => value.checked_next_multiple_of(BLOCK_BYTES).filter(|bytes| *bytes > 0),
             Kind::Rate { min } | Kind::Count { min } => (value >= min).then_some(value),
-            Kind::Seconds { max } => (value <= max.into()).then_some(value),
+            Kind::Seconds { max } | Kind::Percent { max } => (value <= max.into()).then_some(value),
             Kind::Pool => Some(value),
         };
         let value = checked.ok_or_else(|| self.invalid())?;
@@ -96,6 +111,8 @@ impl Definition {
                 Ok(seconds) => Some(seconds),
             },
             Kind::Pool => state.pool_named(text).map(|pool| pool.id.0.into()),
+            Kind::Percent { .. } if word == "none" => return Ok(None),
+            Kind::Percent { .. } => parse_percent(text).ok(),
         };
         self.check(value.ok_or_else(|| format!("{}, not {text:?}", self.invalid()))?)
     }
@@ -116,6 +133,7 @@ impl Definition {
             Kind::Seconds { .. } if value.is_multiple_of(60) => Some(format!("{}m", value / 60)),
             Kind::Seconds { .. } => Some(format!("{value}s")),
             Kind::Pool => pool().map(|pool| pool.name.to_string()),
+            Kind::Percent { .. } => Some(format!("{value}%")),
         };
         text.unwrap_or_else(|| value.to_string())
     }

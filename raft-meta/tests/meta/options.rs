@@ -96,10 +96,12 @@ fn a_new_pool_is_rebuilt_by_default_only_when_no_older_host_is_a_member() {
 }
 
 #[test]
-fn the_options_of_version_19_keep_their_meaning() {
+fn options_keep_their_meaning() {
     let row = |o: &options::Definition| format!("{:?}\n", (o.tag, o.scope, o.kind, o.default, o.since));
-    let rows: String = TABLE.iter().filter(|option| option.since <= 19).map(row).collect();
-    assert_eq!(rows.as_bytes(), golden("options-v19.txt", || rows.clone().into_bytes()));
+    for versions in [0..=19, 20..=24, 25..=25] {
+        let rows: String = TABLE.iter().filter(|option| versions.contains(&option.since)).map(row).collect();
+        assert_eq!(rows.as_bytes(), golden(&format!("options-v{}.txt", versions.end()), || rows.clone().into_bytes()));
+    }
 }
 
 #[test]

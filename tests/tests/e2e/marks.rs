@@ -34,12 +34,12 @@ fn the_option_command_and_the_flags_change_the_same_settings() {
         options.iter().map(|option| option["value"].as_str().expect("text")).collect::<Vec<_>>().join(",")
     };
     ok("volume create vm1 --size 1GiB --quota 64MiB");
-    assert_eq!(values("option set volume vm1 shared=true"), "true,64 MiB,false");
+    assert_eq!(values("option set volume vm1 shared=true"), "true,64 MiB,false,none");
     assert_eq!(ok("volume stat vm1")["shared"], true);
     for wrong in ["quota=100", "quota=many", "on-full=wait"] {
         assert_eq!(run(&format!("option set volume vm1 shared=false {wrong}")).code, 2, "{wrong}");
     }
-    assert_eq!(values("option reset volume vm1 quota"), "true,none,false");
+    assert_eq!(values("option reset volume vm1 quota"), "true,none,false,none");
     assert_eq!(run("option list volume vm2").code, 4);
 
     ok("pool set default --on-full wait --rebuild-after never");

@@ -1,13 +1,13 @@
 //! The feature version of an upgraded cluster is held while hosts fail, and is then finalized (RFC 0071).
 
 use super::LIMITS;
-use super::fleet::{Fleet, POOL};
+use super::fleet::Fleet;
 use super::machine::{Daemon, Machine};
 use super::story::Story;
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor};
 use crate::run::{Failure, Options, Report, run_one};
-use raft_meta::format::{FEATURE_VERSION, RECORDS_SINCE};
+use raft_meta::format::{FEATURE_VERSION, SPACE_SINCE};
 use raft_meta::{Command, NodeState};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use xsan_api::ApiError;
 use xsan_cluster::upgrade::is_held;
 
 /// The feature version of the previous release.
-const HELD: u16 = RECORDS_SINCE;
+const HELD: u16 = SPACE_SINCE - 1;
 /// Without a hold, the leader raises the version within this time.
 const RAISED_WITHIN: Duration = Duration::from_secs(11 * 60);
 const DONE_WITHIN: Duration = Duration::from_secs(60);
@@ -40,6 +40,7 @@ pub(super) async fn run(executor: Executor, seed: u64, options: Options) -> Repo
     if options.canary != Canary::HoldIsIgnored {
         fleet.request("POST /v1/upgrade/hold", json!({})).await;
     }
+    fleet.request("POST /v1/policies", json!({ "name": "thick" })).await;
     // Before the guests start, because their I/O would make the wait expensive.
     if dice.chance(250) {
         executor.note(|| format!("the cluster idles for {RAISED_WITHIN:?}"));
@@ -127,7 +128,7 @@ async fn ask(fleet: &Fleet, daemon: &Daemon, route: &str, body: &Value) -> Resul
 /// A random host uses a newer feature and creates a pool. Without a hold, each raises the version.
 async fn try_to_raise(story: &mut Story, round: u64) {
     let (fleet, daemon) = (Arc::clone(&story.fleet), story.machine().daemon().expect("all daemons run"));
-    let set = ask(&fleet, &daemon, &format!("PATCH /v1/options/pool/{POOL}"), &json!({ "boot-wait": 60 })).await;
+    let set = ask(&fleet, &daemon, "PATCH /v1/options/policy/thick", &json!({ "space-reservation": 100 })).await;
     check_held(&fleet, "when a newer option was set");
     if !set.as_ref().is_err_and(|error| error.message.contains("is held")) {
         fleet.executor.fail(format!("a newer option is not refused because of the hold: {set:?}"));

@@ -12,6 +12,8 @@ use xsan_tests::{Hosts, Ledger, Outcome, Random, eventually};
 const MIB: u64 = 1 << 20;
 /// The size of the volumes whose content the test keeps.
 const BYTES: u64 = 4 * MIB;
+/// A command that needs a higher feature version than the previous release supports.
+const NEW_FEATURE: [&str; 5] = ["option", "set", "volume", "vm1", "space-reservation=100"];
 
 /// Runs a command of the previous release against a node.
 fn run_previous(hosts: &Hosts, node: usize, arguments: &[&str]) -> Outcome {
@@ -165,23 +167,16 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     assert!(held.1, "a refused finalization keeps the hold");
     contents.add(&hosts, "new").await;
     hosts.ok(2, &["pool", "create", "later", "--ec", "2+1", "--encrypt"]);
-    let encrypted = ["volume", "create", "vm2", "--size", "4MiB", "--pool", "default", "--encrypt"];
-    assert_held(&hosts, 3, &encrypted);
-    hosts.kill(3);
-    eventually(60, "n3 is down", || match hosts.state(1, 3) {
-        state if state == "down" => Ok(()),
-        state => Err(state),
-    });
-    let refused = hosts.run(1, &["node", "remove", "n3", "--accept-data-loss", "--yes"]);
-    assert!(refused.code == 2 && refused.stderr.contains("--replace"), "its data fits nowhere: {refused:?}");
-    hosts.restart(3);
-    hosts.wait_until_whole(1, 60);
+    hosts.ok(3, &["volume", "create", "vm2", "--size", "4MiB", "--pool", "default", "--encrypt"]);
+    hosts.ok(3, &["policy", "create", "limited", "--max-iops", "1k"]);
+    hosts.ok(3, &["policy", "set", "limited", "--max-iops", "2k"]);
+    assert_held(&hosts, 3, &NEW_FEATURE);
     hosts.stop();
     (1..=3).for_each(|node| hosts.restart(node));
     hosts.wait_until_whole(1, 60);
     assert_eq!(feature_version(&hosts, 2), held);
 
-    // The record of a read-only client has a key that the previous release does not write.
+    // The previous release must remove the record of a client that this one has written.
     let reader = hosts.connect(1, "new-plain#read-only").await.expect("a read-only client");
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, Hosts::restart_before_upgrade).await;
     drop(reader);
@@ -198,7 +193,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, Hosts::restart).await;
     assert_eq!(feature_version(&hosts, 3), held, "the hold has survived the previous release");
     assert!(finalize(&hosts, 2)["feature_version"].as_u64() > Some(held.0));
-    hosts.ok(3, &encrypted);
+    hosts.ok(3, &NEW_FEATURE);
     assert_previous_release_is_refused(&mut hosts);
     contents.compare(&hosts, "after the second upgrade").await;
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
@@ -213,17 +208,16 @@ async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_then_rules_out
     let (mut random, mut hosts) = (Random::of_test(), Hosts::before_upgrade(3));
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     let ledger = Arc::new(Mutex::new(Ledger::new(16 * MIB)));
-    let feature = ["option", "set", "pool", "default", "boot-wait=1m"];
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, |hosts, node| {
         hosts.restart(node);
         hosts.wait_until_whole(node, 60);
         if node < 3 {
-            let refused = hosts.run(node, &feature);
+            let refused = hosts.run(node, &NEW_FEATURE);
             assert!(refused.code == 7 && refused.stderr.contains("n3"), "{refused:?}");
         }
     })
     .await;
-    when_available(&hosts, 3, &feature);
+    when_available(&hosts, 3, &NEW_FEATURE);
     assert_previous_release_is_refused(&mut hosts);
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, &ledger, "after the upgrade").await;
