@@ -51,6 +51,7 @@ mod schedules;
 pub mod sharing;
 pub mod single;
 pub mod snapshots;
+mod space;
 mod splits;
 pub mod state;
 pub mod tiers;

@@ -12,7 +12,7 @@ use xsan_types::VolumeId;
 /// What a set of volumes can occupy at most, without redundancy. Those in the trash are included.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// The sizes of the volumes and of their snapshots.
+    /// The sizes of the volumes and of their snapshots. A volume counts with at least its space reservation.
     pub bytes: u64,
     /// The number of volumes.
     pub volumes: u64,
@@ -84,6 +84,7 @@ impl MetaState {
     fn counted_bytes(&self, volume: &Volume) -> u64 {
         let pins = self.pins.get(&volume.id).into_iter().flatten();
         let needed = pins.filter(|(root, _)| self.is_needed(PinId { volume: volume.id, root: **root }));
-        needed.fold(self.reserved_size(volume), |sum, (_, pin)| sum.saturating_add(pin.size))
+        let size = self.reserved_size(volume);
+        needed.fold(size, |sum, (_, pin)| sum.saturating_add(pin.size)).max(self.reserved_bytes_at(volume.id, size))
     }
 }

@@ -3,6 +3,7 @@
 //! The conditions belong to the task, so operations that background work also uses need not pass them on.
 
 use crate::cluster::Cluster;
+use crate::reservations::{self, Increases};
 use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::receipts::{NewReceipt, Receipt, StoredResponse};
 use raft_meta::{
@@ -146,7 +147,7 @@ pub(crate) async fn begin(cluster: &dyn Cluster) -> Result<(), ClusterError> {
 /// Proposes a command that sets a state, in a request whose receipt is stored afterwards.
 pub(crate) async fn set(cluster: &dyn Cluster, command: Command) -> Result<Outcome, ClusterError> {
     let condition = Conditions::current().not_superseded(&cluster.view())?;
-    cluster.propose(Batch::from_iter([condition.into(), command]).into()).await
+    propose_if_it_fits(cluster, Batch::from_iter([condition.into(), command]).into()).await
 }
 
 /// Confirms the quorum, and keeps the repetitions of a running request from getting `outcome_unknown`.
@@ -189,10 +190,29 @@ async fn propose(
         cluster.propose(raise).await?;
     }
     conditions.is_storing_receipt.store(has_receipt, Ordering::Relaxed);
-    let outcome = cluster.propose(command).await;
+    let outcome = propose_if_it_fits(cluster, command).await;
     conditions.has_receipt.fetch_or(has_receipt && outcome.is_ok(), Ordering::Relaxed);
     conditions.is_storing_receipt.store(false, Ordering::Relaxed);
     outcome
+}
+
+/// Proposes a command, unless it raises space reservations beyond what fits.
+async fn propose_if_it_fits(cluster: &dyn Cluster, command: Command) -> Result<Outcome, ClusterError> {
+    if !reservations::may_rise(&cluster.view(), &command) {
+        return cluster.propose(command).await;
+    }
+    let is_tenant = Conditions::current().quota.is_some();
+    loop {
+        let view = newest_view(cluster).await?;
+        let after = Box::new(preview(&view, &command)?);
+        let records = reservations::check(cluster, &view, &after, is_tenant).await?;
+        let outcome = cluster.propose(Batch::from_iter([command.clone(), records.into()]).into()).await;
+        // It is repeated only if another request has succeeded meanwhile.
+        let is_conflict = matches!(outcome, Err(ClusterError::Meta(MetaError::RecordChanged)));
+        if !is_conflict || Increases::of(&*newest_view(cluster).await?) == Increases::of(&view) {
+            return outcome;
+        }
+    }
 }
 
 /// Commits the records that `decide` changes for the newest metadata. It returns the response.

@@ -42,8 +42,11 @@ async fn propose_step(cluster: &dyn Cluster, step: Command) -> Result<Outcome, C
     cluster.propose(step).await
 }
 
-/// Only encryption justifies raising the feature version early, which rules out a downgrade.
+/// Only encryption and newer options justify raising the feature version early, which rules out a downgrade.
 async fn is_atomic(cluster: &dyn Cluster, creation: &Creation) -> Result<bool, ClusterError> {
+    if creation.options.keys().any(|tag| tag.definition().since > CREATION_SINCE) {
+        return Ok(true);
+    }
     if !keys::enables_encryption(&creation.options) {
         return Ok(cluster.view().version() >= CREATION_SINCE);
     }

@@ -36,6 +36,7 @@ pub mod policies;
 pub mod pools;
 mod provision;
 mod repositories;
+mod reservations;
 mod reserve;
 pub mod salvage;
 pub mod server;

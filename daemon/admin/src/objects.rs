@@ -39,6 +39,7 @@ pub(crate) fn volume(view: &MetaState, volume: &Volume) -> VolumeSummary {
         shared: view.is_shared(id),
         encrypted: view.encrypts(id),
         quota_bytes: view.quota(id),
+        space_reservation_percent: view.space_reservation(id),
         address: view.addresses.get(&id).map(|record| format!("{}/{}", record.place.address, record.place.prefix)),
         snapshots: view.snapshots_of(id).count(),
         is_clone: view.is_clone(id),

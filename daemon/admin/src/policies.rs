@@ -7,7 +7,8 @@ use crate::paths::Path;
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::options::{
-    ACK, BURST, COMPRESS, Changes, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, POLICY_ENCRYPT, POOL, Target, changed_terms,
+    ACK, BURST, COMPRESS, Changes, MAX_BANDWIDTH, MAX_IOPS, MIN_IOPS, POLICY_ENCRYPT, POLICY_SPACE_RESERVATION, POOL,
+    Target, changed_terms,
 };
 use raft_meta::{Creation, MetaState, Name, NewObject, PolicyCommand, Terms};
 pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
@@ -43,6 +44,7 @@ fn terms_of(view: &MetaState, name: &Name) -> PolicyTerms {
         max_iops: number(MAX_IOPS),
         max_bandwidth: number(MAX_BANDWIDTH),
         burst_seconds: number(BURST).filter(|seconds| *seconds > 0),
+        space_reservation_percent: number(POLICY_SPACE_RESERVATION).filter(|percent| *percent > 0),
     }
 }
 
@@ -53,6 +55,7 @@ fn changes_of(view: &MetaState, request: PolicyTerms) -> Result<Changes, Cluster
         (MAX_IOPS, request.max_iops),
         (MAX_BANDWIDTH, request.max_bandwidth),
         (BURST, request.burst_seconds),
+        (POLICY_SPACE_RESERVATION, request.space_reservation_percent),
         (COMPRESS, request.compress.map(u64::from)),
         (POLICY_ENCRYPT, request.encrypt.map(u64::from)),
     ];
@@ -95,8 +98,8 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Polic
     let mut changes = changes_of(&view, request.terms)?;
     options::complete_limits(&view, &Target::Policy(name.clone()), &mut changes)?;
     let terms = changed_terms(Terms::new(), &changes);
-    // Only this option is not a term.
-    changes.retain(|tag, value| *tag == POLICY_ENCRYPT && value.is_some());
+    // Only these options are not terms.
+    changes.retain(|tag, value| [POLICY_ENCRYPT, POLICY_SPACE_RESERVATION].contains(tag) && value.is_some());
     options::check_supported(&*admin.cluster, &changes).await?;
     let new = Creation { name, object: NewObject::Policy(terms), options: changes };
     let response = named(&crate::commit::preview(&view, &new.clone().into())?, &request.name)?;

@@ -12,7 +12,8 @@ use crate::{incomplete, jobs, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::format::TRASH_SINCE;
-use raft_meta::{MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
+use raft_meta::options::{SPACE_RESERVATION, Target};
+use raft_meta::{Batch, MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
 use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
@@ -176,7 +177,7 @@ async fn restore_volume(
     if let Some(new) = &request.name {
         tenants::check_name(&view, &caller, new, Some(&name))?;
     }
-    let (name, lost_address) = restore(&*admin.cluster, &name, request.name).await?;
+    let (name, lost_address) = restore_with(&*admin.cluster, &name, request).await?;
     let mut warning = data_error(&admin, &name).await;
     visibility::text(&caller, &mut warning);
     let view = admin.cluster.view();
@@ -330,11 +331,19 @@ fn kept_seconds(view: &MetaState, volume: VolumeId, now_millis: u64) -> u64 {
 /// has that by now.
 ///
 /// # Errors
-/// It is not in the trash; the name is taken.
+/// It is not in the trash; the name is taken; its space reservation does not fit.
 pub async fn restore(
     cluster: &dyn Cluster,
     name: &str,
     new_name: Option<String>,
+) -> Result<(String, Option<String>), ClusterError> {
+    restore_with(cluster, name, RestoreVolume { name: new_name, no_space_reservation: false }).await
+}
+
+async fn restore_with(
+    cluster: &dyn Cluster,
+    name: &str,
+    request: RestoreVolume,
 ) -> Result<(String, Option<String>), ClusterError> {
     let view = cluster.view();
     let volume = view
@@ -342,14 +351,22 @@ pub async fn restore(
         .filter(|it| commit::may_mean(it))
         .ok_or_else(|| ClusterError::NotInTrash(name.to_owned()))?
         .id;
-    let new_name: Name = new_name.unwrap_or_else(|| name.to_owned()).parse()?;
+    let new_name: Name = request.name.unwrap_or_else(|| name.to_owned()).parse()?;
     let taken = || ClusterError::RestoreExists { name: name.to_owned(), taken: new_name.to_string() };
     if view.volume_named(new_name.as_str()).is_some() {
         return Err(taken());
     }
     let response = RestoredVolume { name: new_name.to_string(), lost_address: None, warning: None };
-    match commit(cluster, TrashCommand::Restore { volume, name: new_name.clone() }, &response).await {
+    let mut steps = vec![TrashCommand::Restore { volume, name: new_name.clone() }.into()];
+    if request.no_space_reservation && view.has_space_reservations() {
+        steps.extend(view.option_commands(Target::Volume(volume), [(SPACE_RESERVATION, Some(0))].into()));
+    }
+    match commit(cluster, Batch::from_iter(steps), &response).await {
         Ok(_) => {}
+        Err(ClusterError::Refused { kind: kind @ xsan_types::ErrorKind::NoSpace, message, .. }) => {
+            let next_step = format!("restore it without one: `xsan volume restore {name} --no-space-reservation`");
+            return Err(ClusterError::Refused { kind, message, next_step });
+        }
         Err(ClusterError::Meta(MetaError::NameTaken)) => return Err(taken()),
         Err(ClusterError::Meta(MetaError::NoVolume(_))) => return Err(ClusterError::NotInTrash(name.to_owned())),
         Err(error) => return Err(error),

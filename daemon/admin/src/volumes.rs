@@ -7,7 +7,7 @@ use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
 use axum::Json;
 use raft_meta::format::{CREATION_SINCE, RESERVATIONS_SINCE};
-use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, Tag, Target};
+use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, SPACE_RESERVATION, Tag, Target};
 use raft_meta::{
     AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, PolicyCommand,
     ServiceAddress, Term,
@@ -87,6 +87,7 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let mut changes = Changes::from([
         options::checked(SHARED, Some(request.shared.into()))?,
         options::checked(QUOTA, request.quota_bytes)?,
+        options::checked(SPACE_RESERVATION, request.space_reservation_percent)?,
         (ENCRYPT, request.encrypt.then_some(1)),
     ]);
     changes.retain(|_, value| value.is_some());

@@ -19,6 +19,7 @@ pub mod peers;
 pub mod rebuild;
 pub mod redundancy;
 pub mod report;
+pub mod reservations;
 pub mod reserve;
 mod revisions;
 pub mod rpc;

@@ -531,6 +531,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/snapshots.md",
     },
     HealthCode {
+        code: "SPACE_OVERBOOKED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The space reservations of a pool no longer fit, for example because disks were removed. Writes within \
+             a reservation may fail.",
+        action: "Add devices, delete data, or lower reservations.",
+        page: "operate/capacity.md",
+    },
+    HealthCode {
         code: "SYSTEM_DISK_FULL",
         severities: &["warning", "error"],
         stalls: false,
@@ -706,6 +715,7 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
     ("DEVICE_SLOW", "disk slow"),
     ("NEARFULL", "nearly full"),
     ("DEVICE_FULL", "disk full"),
+    ("SPACE_OVERBOOKED", "overbooked"),
     ("REBUILD_SPACE_LOW", "no space for a rebuild"),
     ("DEVICE_SMALL", "disk too small"),
     ("TIER_SILENT", "cold tier failing"),

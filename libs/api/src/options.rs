@@ -1,5 +1,6 @@
 //! Options of volumes, pools and policies (RFC 0044).
 
+pub use raft_meta::options::parse_percent;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

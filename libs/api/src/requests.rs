@@ -131,6 +131,9 @@ pub struct CreateVolume {
     pub shared: bool,
     /// The limit on its live data; `None`: no limit.
     pub quota_bytes: Option<u64>,
+    /// The space to reserve, as a percentage of its size, up to 400; `None`: as its policy says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space_reservation_percent: Option<u64>,
     /// Its policy; `None`: that of its pool.
     pub policy: Option<String>,
     /// Marks it as incomplete from the start.

@@ -286,6 +286,10 @@ pub struct PoolRoom {
     pub rebuild_shortfall_bytes: Option<u64>,
     /// With a rebuild reserve, the pool counts as full for guests when it holds this much. Null: there is no such limit.
     pub limit_bytes: Option<u64>,
+    /// The sum of the space reservations of its volumes.
+    pub space_reservation_bytes: Option<u64>,
+    /// The space that it lacks to keep them.
+    pub reservation_shortfall_bytes: Option<u64>,
 }
 
 impl PoolRoom {

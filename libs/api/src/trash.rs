@@ -62,6 +62,9 @@ pub struct TrashedVolume {
 pub struct RestoreVolume {
     /// Its new name; `None`: its name in the trash.
     pub name: Option<String>,
+    /// Sets its space reservation to 0, so that it can be restored into a full pool.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_space_reservation: bool,
 }
 
 /// Deletes a volume in the trash permanently, with its snapshots.

@@ -64,6 +64,12 @@ pub struct VolumeInfo {
     pub snapshot_late_seconds: Option<u64>,
     /// The limit on its live data; `None`: no limit.
     pub quota_bytes: Option<u64>,
+    /// The percentage of its size that it reserves, by its own option or by its policy.
+    #[serde(default)]
+    pub space_reservation_percent: u64,
+    /// The same in bytes, without redundancy.
+    #[serde(default)]
+    pub space_reservation_bytes: u64,
     /// The policy that applies to it, if any.
     pub policy: Option<String>,
     /// `replicated` or `persisted`.

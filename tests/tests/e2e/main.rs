@@ -75,6 +75,7 @@ mod silent_loss;
 mod snapshot_space;
 mod snapshots;
 mod space;
+mod space_reservations;
 mod standby;
 mod stored;
 mod strangers;

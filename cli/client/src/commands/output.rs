@@ -389,6 +389,9 @@ pub(super) fn pool(pool: &PoolStatus) {
     }
     line!("volumes    {} (total size {})", pool.volumes, known(room.volume_bytes));
     line!("committed  {} of the usable space", committed(pool));
+    if let Some(bytes @ 1..) = room.space_reservation_bytes {
+        line!("promised   {} in space reservations", format_bytes(bytes));
+    }
     line!("on full    {}", pool.on_full);
     if pool.encrypt {
         line!("encryption required for all its volumes; see `xsan compliance`");
@@ -521,6 +524,9 @@ pub(super) fn volume(volume: &VolumeInfo) {
     }
     if let Some(borrowed) = volume.borrowed_bytes {
         line!("clone       shares {} with its parent", format_bytes(borrowed));
+    }
+    if let percent @ 1.. = volume.space_reservation_percent {
+        line!("space       {} reserved ({percent} % of its size)", format_bytes(volume.space_reservation_bytes));
     }
     if let Some(quota) = volume.quota_bytes {
         line!("quota       {} of live data", format_bytes(quota));

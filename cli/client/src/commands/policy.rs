@@ -8,7 +8,7 @@ use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
     CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, KeyStatus, PolicyInfo, PolicyTerms, PoolStatus,
-    SetPolicy, missing_rebuild_default, route,
+    SetPolicy, missing_rebuild_default, parse_percent, route,
 };
 use xsan_types::{Scheme, format_bytes};
 
@@ -111,6 +111,9 @@ pub struct TermArgs {
     /// How long a volume can accumulate unused allowance to spend in a burst, for example 60s or 5m, or `none`.
     #[arg(long, value_name = "TIME", value_parser = seconds_or_none)]
     burst: Option<u64>,
+    /// Space reserved for each volume and its snapshots, as a percentage of the volume's size: 0 to 400, or `none`.
+    #[arg(long, value_name = "PERCENT", value_parser = |text: &str| or_none(text, parse_percent))]
+    space_reservation: Option<u64>,
 }
 
 /// What the API takes for no limit.
@@ -146,6 +149,9 @@ impl TermArgs {
             client.reservable().await?;
         }
         check_can_encrypt(client, self.encrypt).await?;
+        if self.space_reservation.is_some() {
+            client.require_field("PolicyTerms", "space_reservation_percent").await?;
+        }
         let copies = self.replicas.map(Scheme::replica).transpose();
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
         classes::check_supported(client, self.class.is_some()).await?;
@@ -162,6 +168,7 @@ impl TermArgs {
             max_iops: self.max_iops,
             max_bandwidth: self.max_bandwidth,
             burst_seconds: self.burst,
+            space_reservation_percent: self.space_reservation,
             pool,
             ack: self.ack,
             compress: (self.compress || self.no_compress).then_some(self.compress),
@@ -255,6 +262,7 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
 
 fn in_text(terms: &PolicyTerms) -> String {
     let reserved = terms.min_iops.map(|least| format!("{least} IOPS reserved per volume"));
+    let space = terms.space_reservation_percent.map(|percent| format!("{percent} % of each volume's size reserved"));
     let iops = terms.max_iops.map(|most| format!("at most {most} IOPS"));
     let bytes = terms.max_bandwidth.map(|most| format!("at most {}/s", format_bytes(most)));
     let burst = terms.burst_seconds.map(|time| format!("burst allowance of {}", output::duration(time)));
@@ -263,7 +271,7 @@ fn in_text(terms: &PolicyTerms) -> String {
     let compress = (terms.compress == Some(true)).then(|| "new data is compressed".to_owned());
     let encrypt = (terms.encrypt == Some(true)).then(|| "volumes are encrypted".to_owned());
     let told: Vec<String> =
-        [pool, compress, encrypt, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
+        [pool, compress, encrypt, space, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
     if told.is_empty() { "no settings".to_owned() } else { told.join(", ") }
 }
 
@@ -273,7 +281,7 @@ fn list(policies: &[PolicyInfo]) {
     }
     let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let row = |policy: &PolicyInfo| {
-        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack, compress, encrypt } =
+        let PolicyTerms { min_iops, max_iops, max_bandwidth, burst_seconds, pool, ack, compress, encrypt, .. } =
             policy.terms.clone();
         vec![
             policy.name.clone(),
@@ -285,6 +293,7 @@ fn list(policies: &[PolicyInfo]) {
             or_none(max_iops.map(|most| most.to_string())),
             or_none(max_bandwidth.map(|most| format!("{}/s", format_bytes(most)))),
             or_none(burst_seconds.map(output::duration)),
+            or_none(policy.terms.space_reservation_percent.map(|percent| format!("{percent} %"))),
             or_none(Some(policy.pools.join(", ")).filter(|pools| !pools.is_empty())),
             policy.volumes.len().to_string(),
         ]
@@ -299,10 +308,11 @@ fn list(policies: &[PolicyInfo]) {
         "max IOPS",
         "max bandwidth",
         "burst",
+        "reserved space",
         "default for",
         "volumes",
     ];
-    output::table(&header, &[5, 6, 7, 8, 10], policies.iter().map(row).collect());
+    output::table(&header, &[5, 6, 7, 8, 9, 11], policies.iter().map(row).collect());
 }
 
 fn show(policy: &PolicyInfo) {

@@ -92,10 +92,9 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
 pub(super) async fn restore(
     client: &Client,
     name: &str,
-    new_name: Option<String>,
+    request: RestoreVolume,
     output: Output,
 ) -> Result<(), Failure> {
-    let request = RestoreVolume { name: new_name };
     let restored: RestoredVolume = client.post(&route!("/v1/trash/{}/restore", name), &request).await?;
     let address = restored.lost_address.as_ref().map_or_else(String::new, |address| {
         format!(" without its service address {address}, which another volume now uses")

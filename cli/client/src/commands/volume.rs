@@ -5,8 +5,8 @@ use super::{Failure, Output, image, lost, output, policy, refused, trash, warnin
 use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::{
-    ChangeVolume, CreateVolume, DeleteVolume, Done, ReleaseClients, ReleasedClients, SetAck, SetAddress, SetPool,
-    SetQuota, ShareVolume, route,
+    ChangeVolume, CreateVolume, DeleteVolume, Done, OptionInfo, ReleaseClients, ReleasedClients, RestoreVolume, SetAck,
+    SetAddress, SetOptions, SetPool, SetQuota, ShareVolume, parse_percent, route,
 };
 use xsan_types::format_bytes;
 
@@ -44,6 +44,10 @@ pub enum VolumeCommand {
         /// Limit on the volume's live data, for example 50GiB. Default: no quota.
         #[arg(long, value_name = "SIZE", value_parser = size)]
         quota: Option<u64>,
+        /// Space to reserve for the volume and its snapshots, as a percentage of its size: 0 to 400. Default: as its
+        /// policy says.
+        #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
+        space_reservation: Option<u64>,
         /// Storage policy (see `xsan policy`). Default: the pool's policy.
         #[arg(long, value_name = "NAME", value_parser = name)]
         policy: Option<String>,
@@ -147,13 +151,14 @@ The volume is not served to guests until the import has finished.")]
         #[arg(long)]
         reconnect: bool,
     },
-    /// Change the pool, quota, policy or write acknowledgement of a volume online.
+    /// Change the pool, quota, space reservation, policy or write acknowledgement of a volume online.
     #[command(
         override_usage = "xsan volume set <OPTIONS> <NAME>",
-        group = clap::ArgGroup::new("change").required(true).multiple(true).args(["quota", "no_quota", "policy", "no_policy", "pool", "ack"]),
+        group = clap::ArgGroup::new("change").required(true).multiple(true).args(["quota", "no_quota", "space_reservation", "policy", "no_policy", "pool", "ack"]),
         after_help = "Examples:
   xsan volume set vm1 --quota 50GiB
   xsan volume set vm1 --no-quota
+  xsan volume set vm1 --space-reservation 100
   xsan volume set vm1 --policy gold            # see `xsan policy create --help`
   xsan volume set vm1 --pool ec-4-2            # `xsan job list` shows the progress"
     )]
@@ -168,6 +173,10 @@ The volume is not served to guests until the import has finished.")]
         /// Remove the quota.
         #[arg(long, conflicts_with = "quota")]
         no_quota: bool,
+        /// Space to reserve for the volume and its snapshots, as a percentage of its size: 0 to 400. With `none`, the
+        /// value of its policy applies.
+        #[arg(long, value_name = "PERCENT")]
+        space_reservation: Option<String>,
         /// Assign a storage policy.
         #[arg(long, value_name = "NAME", value_parser = name)]
         policy: Option<String>,
@@ -306,6 +315,9 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Restore the volume under a different name.
         #[arg(long = "as", value_parser = name, value_name = "NEW")]
         new_name: Option<String>,
+        /// Set the volume's space reservation to 0, for example because it no longer fits.
+        #[arg(long)]
+        no_space_reservation: bool,
     },
     /// List the deleted volumes in the trash.
     Trash,
@@ -360,6 +372,15 @@ async fn set_pool(client: &Client, name: &str, pool: String) -> Result<String, F
     })
 }
 
+async fn set_space_reservation(client: &Client, name: &str, percent: String) -> Result<String, Failure> {
+    let request = SetOptions::from_iter([("space-reservation".to_owned(), percent.into())]);
+    let _: Vec<OptionInfo> = client.patch(&route!("/v1/options/volume/{}", name), &request).await?;
+    Ok(match client.volume(name).await?.space_reservation_bytes {
+        0 => "no space reserved".to_owned(),
+        bytes => format!("{} reserved", format_bytes(bytes)),
+    })
+}
+
 pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Result<(), Failure> {
     match command {
         VolumeCommand::Create {
@@ -371,12 +392,16 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             interface,
             shared,
             quota: quota_bytes,
+            space_reservation,
             policy,
             encrypt,
             labels,
         } => {
             if encrypt {
                 client.require_field("CreateVolume", "encrypt").await?;
+            }
+            if space_reservation.is_some() {
+                client.require_field("CreateVolume", "space_reservation_percent").await?;
             }
             let address = address.map(|address| SetAddress { address: Some(address), interface });
             let is_default_pool = pool.is_none() && policy.is_none();
@@ -388,6 +413,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 address,
                 shared,
                 quota_bytes,
+                space_reservation_percent: space_reservation,
                 policy,
                 incomplete: None,
                 encrypt,
@@ -448,9 +474,12 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             );
             output::done(output, &done, &told);
         }
-        VolumeCommand::Set { name, quota, no_quota, policy, no_policy, pool, ack } => {
+        VolumeCommand::Set { name, quota, no_quota, space_reservation, policy, no_policy, pool, ack } => {
             let mut told = Vec::new();
             // First what is refused most often: then nothing has changed.
+            if let Some(percent) = space_reservation {
+                told.push(set_space_reservation(client, &name, percent).await?);
+            }
             if let Some(pool) = pool {
                 told.push(set_pool(client, &name, pool).await?);
             }
@@ -508,7 +537,9 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Delete { name, yes, force, with_snapshots, now } => {
             trash::delete(client, &name, yes, DeleteVolume { force, with_snapshots, now }, output).await?;
         }
-        VolumeCommand::Restore { name, new_name } => trash::restore(client, &name, new_name, output).await?,
+        VolumeCommand::Restore { name, new_name, no_space_reservation } => {
+            trash::restore(client, &name, RestoreVolume { name: new_name, no_space_reservation }, output).await?;
+        }
         VolumeCommand::Trash => trash::list(client, output).await?,
     }
     Ok(())

@@ -5,7 +5,7 @@
 use super::{Which, make_clone};
 use crate::cluster::Cluster;
 use crate::handler::find_volume;
-use raft_meta::options::{Scope, Target};
+use raft_meta::options::{SPACE_RESERVATION, Scope, Target};
 use raft_meta::{AddressCommand, Command, MetaState, PinId, PolicyCommand, ScheduleId, SnapshotCommand};
 use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
@@ -97,6 +97,9 @@ fn move_settings(view: &MetaState, old: VolumeId, new: VolumeId) -> Vec<Command>
     crate::labels::put(view, &mut labels, new, None, view.labels(old, None).into());
     commands.extend((!labels.is_empty()).then_some(Command::Records(labels)));
     // Two volumes can share neither a reservation nor an address.
+    if view.flag(Target::Volume(old), SPACE_RESERVATION) {
+        commands.extend(view.option_commands(Target::Volume(old), [(SPACE_RESERVATION, None)].into()));
+    }
     if let Some(policy) = view.policies.of_volumes.get(&old) {
         commands.push(PolicyCommand::OfVolume { volume: old, policy: None }.into());
         commands.push(PolicyCommand::OfVolume { volume: new, policy: Some(policy.clone()) }.into());

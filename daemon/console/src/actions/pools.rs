@@ -175,11 +175,12 @@ async fn delete(cx: &Context) -> Planned<'_> {
 }
 
 /// The text fields of a policy, named as the options of the command: the label and the hint.
-const LIMITS: [(&str, &str, &str); 4] = [
+const LIMITS: [(&str, &str, &str); 5] = [
     ("min-iops", "Reserved IOPS", "For each volume, for example 2k."),
     ("max-iops", "IOPS limit", "For each volume, for example 20k."),
     ("max-bandwidth", "Throughput limit", "For each volume, for example 500MB/s."),
     ("burst", "Burst", "How long unused allowance accumulates, for example 60s."),
+    ("space-reservation", "Reserved space", "A percentage of each volume's size, from 0 to 400."),
 ];
 
 /// The settings of a policy that are on or off, with their labels.
@@ -218,6 +219,9 @@ fn terms(cx: &Context) -> Result<PolicyTerms, ClientError> {
         max_iops: limit("max-iops", |text| labelled("IOPS limit", parse_count(text)))?,
         max_bandwidth: limit("max-bandwidth", |text| labelled("throughput limit", parse_rate(text)))?,
         burst_seconds: limit("burst", |text| fields::seconds("burst", text).map(u64::from))?,
+        space_reservation_percent: limit("space-reservation", |text| {
+            labelled("reserved space", xsan_api::parse_percent(text))
+        })?,
         pool: cx.fields.optional("pool"),
         ack: cx.fields.optional("ack"),
         compress: cx.fields.optional("compress").map(|text| text == "on"),

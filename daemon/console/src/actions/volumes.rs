@@ -216,7 +216,7 @@ async fn restore(cx: &Context) -> Planned<'_> {
         command: Command::new("volume restore").argument(&name).option("as", cx.fields.text("name")),
         back: "/trash".to_owned(),
         run: Box::pin(async move {
-            let request = RestoreVolume { name: cx.fields.optional("name") };
+            let request = RestoreVolume { name: cx.fields.optional("name"), no_space_reservation: false };
             let restored: RestoredVolume = cx.client.post(&route!("/v1/trash/{}/restore", name), &request).await?;
             let address =
                 restored.lost_address.map(|address| format!(" without its service address {address}, which is in use"));

@@ -78,6 +78,7 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
             }
             @if !others.is_empty() { " It shares its disks, and so its free space, with " (xsan_api::text::names(&others)) "." }
             @if elsewhere > 0 { " Compression and the cold tier save " (format_bytes(elsewhere)) " of live data." }
+            @if room.space_reservation_bytes > Some(0) { " Its volumes reserve " (bytes(room.space_reservation_bytes)) "." }
         }
         @if let Some(unit) = room.rebuildable_loss() {
             p.muted.small {

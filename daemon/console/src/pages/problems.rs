@@ -82,6 +82,7 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         | "POOL_FULL"
         | "DEVICE_FULL"
         | "REBUILD_SPACE_LOW"
+        | "SPACE_OVERBOOKED"
         | "WRITES_UNPROTECTED"
         | "WRITES_WAIT_FOR_REDUNDANCY" => {
             html! { a.button.small href="/hosts" { "Add disks" } a.button.small href="/volumes?sort=live" { "Largest volumes" } }

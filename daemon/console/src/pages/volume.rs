@@ -93,6 +93,10 @@ fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity:
         ("Encryption", html! { (words::prose(&volume.encryption.to_string())) }),
         ("Clients", clients(volume, activity)),
     ];
+    if let percent @ 1.. = volume.space_reservation_percent {
+        let bytes = format_bytes(volume.space_reservation_bytes);
+        all.push(("Reserved space", html! { (bytes) " (" (percent) " % of its size)" }));
+    }
     if let Some(bytes) = volume.single_copy_bytes.filter(|bytes| *bytes > 0) {
         all.push(("Without redundancy", html! { (xsan_types::format_bytes(bytes)) }));
     }

@@ -54,6 +54,7 @@ pub(crate) fn terms(terms: &PolicyTerms) -> String {
     let all = [
         terms.pool.as_ref().map(|pool| format!("pool {pool}")),
         terms.min_iops.map(|iops| format!("{iops} IOPS reserved")),
+        terms.space_reservation_percent.map(|percent| format!("{percent} % of the size reserved")),
         terms.max_iops.map(|iops| format!("at most {iops} IOPS")),
         terms.max_bandwidth.map(|bytes| format!("at most {}", rate(bytes))),
         terms.burst_seconds.map(|seconds| format!("bursts of {}", exact_duration(seconds))),

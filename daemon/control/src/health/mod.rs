@@ -99,7 +99,7 @@ pub struct Filling<'a> {
     pub excludes_reserve: bool,
     /// Deleted volumes of it can still be had back.
     pub has_trash: bool,
-    /// Garbage is not cleaned while somebody is away.
+    /// Devices are offline, and garbage is reclaimed only if the copies fit with their stand-ins.
     pub keeps_garbage: bool,
 }
 
@@ -116,7 +116,7 @@ impl Filling<'_> {
 /// What helps then.
 const MORE_SPACE: &str =
     "add devices (`xsan device add PATH`), delete volumes or snapshots, or run fstrim in the guests";
-/// The same where garbage stays while hosts are away.
+/// The same where garbage may stay while hosts are offline.
 const MORE_SPACE_OR_HOSTS: &str =
     "bring the offline hosts back, add devices (`xsan device add PATH`), or delete volumes";
 /// What is to be said beside these where deleted volumes take room.
@@ -154,6 +154,7 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.unusable_capacity(seen);
     found.0.extend(classes::problems(&seen.facts.view));
     found.0.extend(seen.pools.iter().filter_map(space::rebuild_space));
+    found.0.extend(seen.pools.iter().filter_map(space::overbooked));
     found.0.extend(seen.volumes.iter().filter_map(|volume| space::quota(seen.facts, volume)));
     found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
@@ -519,7 +520,10 @@ impl Found {
                 format!("; at the growth rate of the last {} it will be full in {left}", in_words(growth.seconds))
             });
             let (garbage, advice) = match filling.keeps_garbage {
-                true => ("; overwritten data is not reclaimed until all hosts are back online", MORE_SPACE_OR_HOSTS),
+                true => (
+                    "; while disks are offline, garbage is reclaimed only if extra shards fit (unprotected-writes=wait)",
+                    MORE_SPACE_OR_HOSTS,
+                ),
                 false => ("", MORE_SPACE),
             };
             let advice = format!("{advice}{}", if filling.has_trash { TRASH } else { "" });

@@ -70,6 +70,16 @@ pub(super) fn rebuild_space(pool: &PoolStatus) -> Option<Problem> {
     Some(Problem::new("REBUILD_SPACE_LOW", severity, name, message, advice).about(ObjectKind::Pool, [name]))
 }
 
+/// A warning for a pool whose space reservations no longer fit.
+pub(super) fn overbooked(pool: &PoolStatus) -> Option<Problem> {
+    let (name, bytes) = (&pool.name, pool.room.reservation_shortfall_bytes.filter(|bytes| *bytes > 0)?);
+    let message =
+        format!("pool {name} lacks {} for its space reservations: writes within them may fail", format_bytes(bytes));
+    let advice = "add devices (`xsan device add PATH`), delete data, or lower reservations (`xsan volume set NAME \
+                  --space-reservation PERCENT`)";
+    Some(Problem::new("SPACE_OVERBOOKED", "warning", name, message, advice.to_owned()).about(ObjectKind::Pool, [name]))
+}
+
 /// A warning for a volume near its quota, or an error if it is known to reject new data.
 pub(super) fn quota(facts: &Facts, volume: &VolumeInfo) -> Option<Problem> {
     let (quota, live, name) = (volume.quota_bytes?, volume.live_bytes?, &volume.name);

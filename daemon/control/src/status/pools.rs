@@ -8,6 +8,7 @@ use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::{Known, most_of_a_group};
 use xsan_cluster::report::{Facts, Growth};
+use xsan_cluster::reservations::Reservations;
 use xsan_cluster::reserve::{self, Limit, RebuildSpace, Usage};
 use xsan_types::DeviceId;
 
@@ -125,6 +126,7 @@ pub(super) fn pool_statuses(
     usage: &Usage,
 ) -> Vec<PoolStatus> {
     let view = &facts.view;
+    let reservations = Reservations::of(view);
     let status = |(pool, room): (&raft_meta::Pool, &Room)| {
         let (away, verdict) = (offline_devices(facts, pool), survival.pools.get(&pool.id).cloned().unwrap_or_default());
         let has_losses = view
@@ -167,7 +169,11 @@ pub(super) fn pool_statuses(
             rebuild_after_seconds: view.rebuild_after(pool.id).map(|time| time.as_secs()),
             rebuild_priority: Some(super::priority::of_pool(view, pool.id)),
             rebuild_reserve: reserve::is_enabled(view, pool.id),
-            room: with_rebuild_space(pool_room(pool, room, &own, trash_bytes), facts, known, pool, usage),
+            room: PoolRoom {
+                space_reservation_bytes: Some(reservations.bytes(pool.id)),
+                reservation_shortfall_bytes: Some(reservations.shortfall_bytes(view, known, pool, room, usage)),
+                ..with_rebuild_space(pool_room(pool, room, &own, trash_bytes), facts, known, pool, usage)
+            },
         }
     };
     view.pools.values().zip(rooms).map(status).collect()

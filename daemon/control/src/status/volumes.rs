@@ -224,6 +224,8 @@ pub(super) fn volume_infos(
             held: view.is_held(volume.id),
             incomplete: super::incomplete::incomplete_info(facts, volume.id),
             quota_bytes: view.quota(volume.id),
+            space_reservation_percent: view.space_reservation(volume.id),
+            space_reservation_bytes: view.reserved_bytes(volume.id),
             policy: view.policy_of(volume.id).map(|(name, _)| name.to_string()),
             ack: volume.ack.to_string(),
             state: told.map_or("idle", |told| if lacks_key { "waiting" } else { told.state.as_str() }).to_owned(),

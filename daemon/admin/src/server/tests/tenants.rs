@@ -163,3 +163,12 @@ async fn a_new_size_counts_until_its_request_is_known_to_have_failed() {
         assert_eq!(used().await, blocks * 4096);
     }
 }
+
+#[tokio::test]
+async fn a_tenant_cannot_reserve_space_beyond_its_quota() {
+    // Three of its five blocks are left.
+    let (_host, [_, operator, _]) = two_tenants().await;
+    let request = json!({ "name": "acme_b", "size": 4096, "space_reservation_percent": 400 });
+    assert_eq!(code(&operator, "POST /v1/volumes", request).await, "quota_exceeded");
+    ok(&operator, "POST /v1/volumes", volume("acme_b")).await;
+}
