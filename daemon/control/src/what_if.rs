@@ -1,5 +1,7 @@
 //! Predicts the effect of losing nodes from the present state, without changing anything.
 
+mod space;
+
 use crate::headroom::check_without;
 use crate::survival;
 use crate::survival::offline::{names_of_away, names_of_nodes};
@@ -11,6 +13,7 @@ use xsan_api::{Fate, Outlook, VolumeOutlook};
 use xsan_cluster::maps::answers;
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::{Facts, NodeFacts};
+use xsan_cluster::reserve::Usage;
 use xsan_types::{DeviceId, NodeId};
 
 fn is_there(node: &NodeFacts) -> bool {
@@ -29,6 +32,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
     let devices: BTreeSet<DeviceId> =
         gone.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).chain(missing).collect();
     let known = Known::new(view, facts.reports());
+    let usage = Usage::of(view, &known);
     let survival = survival::assess_with(facts, &known, &Scenario { stopped: lost.clone(), ..Scenario::default() });
     let (mut fatal, mut unknown): (Vec<String>, Vec<String>) =
         (metadata_ends(facts, &survival).into_iter().collect(), Vec::new());
@@ -47,6 +51,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         if ends.is_empty() && verdict.spare == Some(0) && pool.scheme.tolerates() > 0 {
             costs.push(format!("pool {}: would tolerate no further failure during the outage", pool.name));
         }
+        let is_served = ends.is_empty();
         fatal.extend(ends);
         if !verdict.damaged.is_empty() {
             let nodes = names_of_nodes(facts, &verdict.damaged).join(", ");
@@ -57,8 +62,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         let waits = view.unprotected_writes(pool.id) == raft_meta::UnprotectedWrites::Wait;
         if has_data && waits && has_witness && pool.scheme.k() == 1 && verdict.spare == Some(0) {
             costs.push(format!("pool {}: writes would stop once half of the witness's disk is used", pool.name));
-        }
-        if has_data
+        } else if has_data
             && has_witness
             && xsan_cluster::witness::cleans_alone(view, pool, |device| !devices.contains(&device))
         {
@@ -66,12 +70,8 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
                 "pool {}: writes would wait for the witness, and have one copy once half of its disk is used",
                 pool.name
             ));
-        } else if has_data && pool.scheme.tolerates() < 2 && devices.iter().any(|device| pool.table.holds(*device)) {
-            // RFC 0013: no copy may take the place of what has more redundancy.
-            costs.push(format!(
-                "pool {}: overwritten or trimmed data would not be reclaimed until all hosts are back online",
-                pool.name
-            ));
+        } else if has_data && is_served {
+            costs.extend(space::during_outage(view, &known, &usage, pool, &devices));
         }
         let damaged = volumes.iter().filter(|volume| known.is_lost(volume) && !view.is_trashed(volume.id));
         if let Some(is_confirmed) = damaged.map(|volume| known.has_confirmed_loss(volume)).max() {

@@ -224,3 +224,26 @@ async fn a_volume_at_its_quota_can_be_overwritten_trimmed_and_read_and_takes_no_
     cluster.ok(&["volume", "set", "vm1", "--no-quota"]);
     assert_eq!(refusal(&mut guest, 72 * MIB).await, None, "it was taken back");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_if_and_maintenance_say_beforehand_whether_overwrites_stay_protected() {
+    let mut cluster = Cluster::new(&["--nodes", "3", "--device-size", "256MiB"]);
+    cluster.start();
+    cluster.ok(&["pool", "delete", "default"]);
+    cluster.ok(&["pool", "create", "default", "--ec", "2+1"]);
+    cluster.create_volume("vm1", "1GiB");
+    let says = |command: &[&str], text: &str| {
+        eventually(60, text, || match cluster.run(command).stdout {
+            printed if printed.contains(text) => Ok(()),
+            printed => Err(printed),
+        });
+    };
+    let (what_if, mut guest) = (["what-if", "--lose", "n3"], cluster.guest("vm1").await);
+    let fifth = bytes(&cluster.ok(&["pool", "stat", "default"]), "usable_bytes") / 5 / PIECE * PIECE;
+    write(&mut guest, 0, 2 * fifth).await;
+    says(&what_if, "overwrites stay protected");
+    write(&mut guest, 2 * fifth, 3 * fifth).await;
+    says(&what_if, "would lose redundancy");
+    cluster.ok(&["option", "set", "pool", "default", "unprotected-writes=wait"]);
+    says(&["node", "maintenance", "n3", "--for", "1m"], "ENOSPC");
+}
