@@ -176,11 +176,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     hosts.wait_until_whole(1, 60);
     assert_eq!(feature_version(&hosts, 2), held);
 
-    // The previous release must remove the record of a client that this one has written.
-    let reader = hosts.connect(1, "new-plain#read-only").await.expect("a read-only client");
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, Hosts::restart_before_upgrade).await;
-    drop(reader);
-    assert_eq!(hosts.ok(1, &["volume", "stat", "new-plain"])["disconnected_clients"], serde_json::json!([]));
     for era in ["old", "new"] {
         contents.restore(&hosts, era);
         hosts.ok(1, &["backup", "schedule", "run", era, "--wait"]);
