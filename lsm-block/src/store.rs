@@ -212,6 +212,8 @@ pub struct Need {
     pub taken: f64,
     /// Bytes of segments that copies may take before anything is freed: the rest of the reserve is for those who cannot wait.
     pub copy_bytes: u64,
+    /// By this fraction, stand-ins make a new segment take more of the devices that respond.
+    pub stand_in_part: f64,
 }
 
 /// Work that no guest waits for. Of one kind the urgent one comes first.
@@ -427,6 +429,10 @@ pub trait SegmentStore: Send + Sync + 'static {
         self.seal(segment, body)
     }
 
+    /// The same for a copy of the cleaner. It leaves space for sealing `unsealed_bytes`, as the checkpoint that frees its sources must.
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _unsealed_bytes: u64) -> StoreResult<Holes> {
+        self.seal_if_room(segment, body)
+    }
     /// Reads and verifies; degraded when shards are missing, repaired in place when wrong.
     fn read(&self, read: SegmentRead) -> StoreResult<Buf>;
 
@@ -548,6 +554,10 @@ pub trait SegmentStore: Send + Sync + 'static {
         false
     }
 
+    /// Whether [`Self::seal_if_room`] succeeds only with the stand-ins that a copy needs to replace its sources (P7).
+    fn protects_copies(&self) -> bool {
+        false
+    }
     /// Whether any stand-in of the volume is known.
     fn has_stand_ins(&self) -> bool {
         false

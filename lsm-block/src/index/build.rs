@@ -1,26 +1,30 @@
-//! Builds the trees of a checkpoint: lays the overlay over the base by copy-on-write, or writes it as a new run.
+//! Builds the trees of a checkpoint: lays the overlay over a tree by copy-on-write, or writes it as a new run.
 //!
 //! Copy-on-write goes down only where something changes. What changes on a page is carried along its neighbours: touched
 //! pages that lie side by side are packed anew, an untouched one is read only if what came before it is too small to stand
 //! alone. So a sparse change rewrites the pages on its path, and a dense one leaves dense pages.
 
-use super::entry::IndexError;
+use super::entry::{IndexError, LBA_MAX};
 use super::format::{
     Child, INNER_COLUMNS, InnerRow, LBA, LEAF_COLUMNS, LeafRow, NUMBER, Page, PageKind, PageRef, Size, Tree, ZEROES,
 };
-use super::overlay::Overlay;
+use super::overlay::{Item, Overlay};
 use super::pages::{Pages, Roots};
 use super::writer::Writer;
-use futures::future::try_join_all;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::yield_now;
 
 /// Leaves read at once when side by side ones are touched.
-const LEAVES_AHEAD: usize = 8;
+const LEAVES_AHEAD: usize = 32;
 /// Items between two chances for other tasks.
 const ITEMS_PER_TURN: u32 = 2048;
+/// Merged rows of one leaf that wait for the packer.
+const ROWS_MAX: usize = 4096;
+/// An entry counts at least this much against a budget.
+const ENTRY_BYTES_MIN: u64 = 8;
 
 /// Changes of the live counts.
 #[derive(Default)]
@@ -129,6 +133,13 @@ impl<const N: usize> Packer<N> {
     }
 }
 
+/// When a merge step ends.
+pub(super) struct Budget<'a> {
+    /// It has read or written this much.
+    pub bytes: u64,
+    pub is_hurried: &'a AtomicBool,
+}
+
 /// What a merge has done so far.
 pub(super) struct Merger<'a, 'b> {
     pub pages: &'a Pages,
@@ -140,6 +151,11 @@ pub(super) struct Merger<'a, 'b> {
     pub freed: BTreeMap<u64, u64>,
     /// Index segments whose pages all move.
     pub victims: BTreeSet<u64>,
+    /// `None`: the entire overlay is merged.
+    pub budget: Option<Budget<'a>>,
+    read_bytes: u64,
+    /// By how many entries the run has grown that the overlay is laid over.
+    added_entries: i64,
     page_bytes_max: usize,
     turn: u32,
     written_bytes: u64,
@@ -175,6 +191,9 @@ impl<'a, 'b> Merger<'a, 'b> {
             victims,
             page_bytes_max,
             turn: 0,
+            budget: None,
+            read_bytes: 0,
+            added_entries: 0,
             written_bytes: 0,
             freed_bytes: 0,
             end: 0,
@@ -200,11 +219,20 @@ impl<'a, 'b> Merger<'a, 'b> {
         }
     }
 
-    async fn breathe(&mut self) {
+    /// Takes an item from the overlay. It is the last one if the budget is spent.
+    async fn pass(&mut self, item: &Item) -> Result<(), IndexError> {
+        self.overlay.pass(item.end, Some(&mut self.counts)).await?;
+        // Zeroed ranges over holes are only read.
+        let spent = self.written_bytes.max(self.read_bytes).max(self.overlay.progress().1 * ENTRY_BYTES_MIN);
+        if self.budget.as_ref().is_some_and(|budget| spent >= budget.bytes || budget.is_hurried.load(Ordering::Relaxed))
+        {
+            self.overlay.stop();
+        }
         self.turn += 1;
         if self.turn.is_multiple_of(ITEMS_PER_TURN) {
             yield_now().await;
         }
+        Ok(())
     }
 
     fn is_victim(&self, page: &PageRef) -> bool {
@@ -232,8 +260,7 @@ impl<'a, 'b> Merger<'a, 'b> {
         let mut levels: Vec<Packer<INNER_COLUMNS>> = Vec::new();
         let mut entries = 0;
         while let Some(item) = self.overlay.peek(u64::MAX).await? {
-            self.overlay.pass(item.end, &mut self.counts).await?;
-            self.breathe().await;
+            self.pass(&item).await?;
             if item.data {
                 self.counts.enter(item.place.number);
             } else if !zeroes {
@@ -307,6 +334,30 @@ impl<'a, 'b> Merger<'a, 'b> {
 
     /// Lays the overlay over `base`: the result has data only.
     pub async fn merge_base(&mut self, base: &Tree) -> Result<Option<Tree>, IndexError> {
+        if base.blocks == 0 && base.level == 0 {
+            let tree = self.write_run(false).await?;
+            self.free(&base.page);
+            return Ok(tree);
+        }
+        self.merge_tree(base).await
+    }
+
+    /// Lays the overlay over a run. Zeroed ranges are kept.
+    pub async fn merge_run(&mut self, run: &Tree) -> Result<Option<Tree>, IndexError> {
+        self.writer.is_run = true;
+        let merged = self.merge_tree(run).await?;
+        self.writer.is_run = false;
+        Ok(merged.map(|tree| Tree { entries: run.entries.saturating_add_signed(self.added_entries), ..tree }))
+    }
+
+    /// A base without data, for runs whose base was zeroed entirely. The oldest of them cannot take its place, because of its
+    /// zeroed ranges. A page needs a row, so this one zeroes the last possible block.
+    pub async fn write_empty_base(&mut self) -> Result<Tree, IndexError> {
+        let Child { first, page, blocks } = self.leaf(&[[LBA_MAX - 1, 1, 0, 0, 0, 0, 0]], false).await?;
+        Ok(Tree { page, level: 0, first, end: LBA_MAX, entries: 0, blocks, page_bytes: page.footprint() })
+    }
+
+    async fn merge_tree(&mut self, base: &Tree) -> Result<Option<Tree>, IndexError> {
         let root = Child { first: base.first, page: base.page, blocks: base.blocks };
         let (mut children, mut level) = if base.level == 0 {
             let mut packer = Packer::new(self.page_bytes_max);
@@ -381,6 +432,7 @@ impl<'a, 'b> Merger<'a, 'b> {
                 continue;
             }
             let leaf = ahead.leaf(self.pages, self.roots, page, row).await?;
+            self.read_bytes += child.page.footprint();
             rows.clear();
             let changed = self.merge_leaf(&leaf, child_end, &mut rows, &mut packer).await?;
             if !changed && !moves && !packer.is_small() {
@@ -440,11 +492,13 @@ impl<'a, 'b> Merger<'a, 'b> {
         rows: &mut Vec<LeafRow>,
         packer: &mut Packer<LEAF_COLUMNS>,
     ) -> Result<bool, IndexError> {
+        if self.writer.is_run {
+            return self.merge_leaf_of_run(page, end, rows, packer).await;
+        }
         let mut next = 0;
         let mut changed = false;
         while let Some(item) = self.overlay.peek(end).await? {
-            self.overlay.pass(item.end, &mut self.counts).await?;
-            self.breathe().await;
+            self.pass(&item).await?;
             while next < page.rows() && page.value(LBA, next) < item.start {
                 rows.push(page.leaf_row(next));
                 next += 1;
@@ -456,7 +510,7 @@ impl<'a, 'b> Merger<'a, 'b> {
                     // Cannot be (the overlay is newer than the base), but the newest version wins wherever it is found.
                     rows.push(row);
                     stale = item.data;
-                } else {
+                } else if row[ZEROES] == 0 {
                     self.counts.leave(row[NUMBER]);
                     same = row == item.row();
                     changed |= !same;
@@ -468,13 +522,52 @@ impl<'a, 'b> Merger<'a, 'b> {
                 rows.push(item.row());
                 self.counts.enter(item.place.number);
             }
-            if rows.len() >= 4096 {
+            if rows.len() >= ROWS_MAX {
                 changed = true;
                 self.pack_leaf_rows(rows, packer).await?;
                 rows.clear();
             }
         }
         rows.extend((next..page.rows()).map(|row| page.leaf_row(row)));
+        Ok(changed)
+    }
+
+    /// The same for a leaf whose zeroed ranges the overlay may split.
+    async fn merge_leaf_of_run(
+        &mut self,
+        page: &Arc<Page>,
+        end: u64,
+        rows: &mut Vec<LeafRow>,
+        packer: &mut Packer<LEAF_COLUMNS>,
+    ) -> Result<bool, IndexError> {
+        let mut older: VecDeque<Item> = (0..page.rows()).map(|row| Item::from_row(&page.leaf_row(row))).collect();
+        let mut changed = false;
+        while let Some(item) = self.overlay.peek(end).await? {
+            self.pass(&item).await?;
+            while let Some(old) = older.front().copied().filter(|old| old.start < item.end) {
+                older.pop_front();
+                let (has_head, has_tail) = (old.start < item.start, old.end > item.end);
+                if has_head {
+                    rows.push(Item { end: old.end.min(item.start), ..old }.row());
+                } else if old.data {
+                    self.counts.leave(old.place.number);
+                }
+                if has_tail {
+                    older.push_front(Item { start: item.end, ..old });
+                }
+                self.added_entries += i64::from(has_head) + i64::from(has_tail) - 1;
+            }
+            if item.data {
+                self.counts.enter(item.place.number);
+            }
+            rows.push(item.row());
+            (changed, self.added_entries) = (true, self.added_entries + 1);
+            if rows.len() >= ROWS_MAX {
+                self.pack_leaf_rows(rows, packer).await?;
+                rows.clear();
+            }
+        }
+        rows.extend(older.iter().map(Item::row));
         Ok(changed)
     }
 
@@ -535,11 +628,10 @@ impl ReadAhead {
         self.next = row + 1;
         self.streak += 1;
         if self.leaves.is_empty() {
-            let count = if self.streak > 2 { LEAVES_AHEAD } else { 1 };
+            let count = if self.streak > 2 { LEAVES_AHEAD.min(2 * self.streak) } else { 1 };
             let rows = row..parent.rows().min(row + count);
-            let children: Vec<Child> = rows.map(|row| parent.child(row)).collect();
-            let reads = children.iter().map(|child| pages.tree_page(&roots.segments, &child.page, 0));
-            self.leaves.extend(try_join_all(reads).await?);
+            let children: Vec<PageRef> = rows.map(|row| parent.child(row).page).collect();
+            self.leaves.extend(pages.tree_pages(&roots.segments, &children, 0).await?);
         }
         Ok(self.leaves.pop_front().expect("the wanted leaf was read"))
     }

@@ -1,87 +1,31 @@
 //! Checkpoints: which trees to write, the live list and the root (P7).
 //!
-//! A checkpoint costs what changed. The frozen delta is laid over the base while that rewrites little; else it becomes a
-//! run above it, merged with runs of its own size, and all runs go into the base when they are a quarter of it. Garbage in
-//! index segments is bounded: beyond a third of the live pages the emptiest segments are cleared in the same pass.
+//! A checkpoint costs what changed, and at most one step of merging or compaction. [`super::plan`] decides which.
 
-use super::build::{Counts, Merger};
+use super::build::{Budget, Counts, Merger};
 use super::cache::PageKey;
 use super::damage::Damage;
 use super::delta::Delta;
 use super::entry::{Found, IndexError, LBA_MAX};
-use super::format::{
-    IndexSegment, LIVE_PAGE_BYTES_MAX, LivePage, PageKind, Root, Size, TREE_PAGE_BYTES_MAX, TREES_MAX, Tree,
-};
+use super::format::{IndexSegment, LIVE_PAGE_BYTES_MAX, LivePage, PageKind, Root, Size, Tree};
 use super::origins::Origin;
 use super::overlay::{DeltaCursor, Overlay, TreeCursor};
 use super::pages::{Held, Pages, Roots};
+use super::plan::{Plan, Planner, Step, Upkeep};
 use super::rewrite::Rewriter;
 use super::segments::{NextList, Segments};
 use super::sorted::Sorted;
-use super::writer::{SEGMENT_BYTES, Writer};
+use super::writer::Writer;
 use super::{Index, lookup};
+use crate::store::Cooling;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use xsan_env::yield_now;
-use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, Lba, SegmentName, Version, VolumeId};
+use xsan_types::{BlockRange, CheckpointRef, Lba, SegmentName, Version, VolumeId};
 
-/// When a checkpoint does what. The defaults need no tuning: simulated volumes are too small for them.
-#[derive(Clone, Copy, Debug)]
-pub struct Policy {
-    /// Merging into the base may always rewrite so much…
-    pub rewrite_bytes_free: u64,
-    /// …or so many times the size of the delta.
-    pub rewrite_factor: u64,
-    /// Runs go into the base when they are this part of it.
-    pub runs_divisor: u64,
-    /// The same while room is short: what runs hide cannot be given back.
-    pub runs_divisor_short: u64,
-    /// Garbage that does not matter.
-    pub garbage_bytes_free: u64,
-    /// Index segments that do not matter, however empty.
-    pub segments_free: u64,
-    /// Largest page of a tree.
-    pub page_bytes_max: usize,
-}
-
-impl Default for Policy {
-    fn default() -> Self {
-        Self {
-            rewrite_bytes_free: 8 << 20,
-            rewrite_factor: 4,
-            runs_divisor: 4,
-            // An entry of 16 bytes hides a block of 4096: four times what is written anew.
-            runs_divisor_short: 64,
-            garbage_bytes_free: 4 << 20,
-            segments_free: 32,
-            page_bytes_max: TREE_PAGE_BYTES_MAX,
-        }
-    }
-}
-
-/// What a checkpoint does beside writing what is new: merging runs, and moving pages out of index segments that hold much garbage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Upkeep {
-    /// Whatever is due.
-    #[default]
-    Due,
-    /// The same, and more of what runs hide is let go of: room is short.
-    Room,
-    /// Nothing that can wait for the next checkpoint, because a guest waits for this one. It costs what is new, not what the
-    /// volume holds.
-    Later,
-    /// All trees become one, whatever it costs: what is live is known exactly then.
-    All,
-}
-
-/// While a guest waits, trees go into the base only if all of them have no more than this part of what any checkpoint may rewrite.
-const QUICK_DIVISOR: u64 = 8;
-/// A snapshot waits for an early merge only if the trees are at most this multiple of what any checkpoint may rewrite.
-const PIN_MERGE_FACTOR: u64 = 16;
 /// Items between two chances for other tasks.
 const ITEMS_PER_TURN: usize = 1024;
-/// About the bytes of an entry in a tree.
-const ENTRY_BYTES: u64 = 16;
 
 /// A built checkpoint that waits for the register.
 pub(super) struct Built {
@@ -102,109 +46,13 @@ pub(super) struct Next {
     pub trees: Vec<Tree>,
     /// See [`Roots::zeroed_blocks`].
     pub zeroed_blocks: u64,
+    /// See [`Roots::draining`]; empty if no run is.
+    pub draining: Vec<bool>,
     pub list: NextList,
     /// Bytes of live pages by index segment; `None`: as they are.
     pub alive: Option<BTreeMap<u64, u64>>,
     /// What is not alive any more of that.
     pub freed: BTreeMap<u64, u64>,
-}
-
-/// What to do with the trees.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Plan {
-    /// Runs, newest first, that are merged with the delta.
-    runs: usize,
-    /// Whether all of it goes into the base.
-    into_base: bool,
-}
-
-fn plan(policy: &Policy, delta: &Delta, roots: &Roots, upkeep: Upkeep, clearing: bool) -> Plan {
-    let trees = &roots.root.trees;
-    let Some((base, runs)) = trees.split_last() else { return Plan { runs: 0, into_base: false } };
-    let all = Plan { runs: runs.len(), into_base: true };
-    if upkeep == Upkeep::All {
-        return all;
-    }
-    let entries = (delta.len() + delta.zero_count()) as u64;
-    let runs_bytes: u64 = runs.iter().map(|run| run.page_bytes).sum();
-    let run_entries: u64 = runs.iter().map(|run| run.entries).sum();
-    let leaves = base.page_bytes / TREE_PAGE_BYTES_MAX as u64 + 1;
-    // A zeroed range may touch any number of leaves; most touch few.
-    let touched = (delta.regions() * 2 + delta.zero_count() as u64 * 4 + run_entries).min(leaves);
-    // Each touched leaf is read and written.
-    let rewrite = touched * 2 * TREE_PAGE_BYTES_MAX as u64;
-    let delta_bytes = entries * ENTRY_BYTES;
-    if upkeep == Upkeep::Later {
-        // Few pages are no wait, and a small volume that is moved often stays one tree.
-        let is_quick = rewrite <= policy.rewrite_bytes_free / QUICK_DIVISOR;
-        return if is_quick {
-            all
-        } else {
-            Plan { runs: (trees.len() + 1).saturating_sub(TREES_MAX), into_base: false }
-        };
-    }
-    let divisor = if upkeep == Upkeep::Room { policy.runs_divisor_short } else { policy.runs_divisor };
-    // However few entries they are, what zeroed ranges cover counts as live until they are in the base.
-    let zeroed_blocks = roots.zeroed_blocks.saturating_add(delta.zeroed_blocks());
-    if clearing
-        || rewrite / BLOCK_BYTES <= zeroed_blocks
-        || rewrite <= policy.rewrite_bytes_free
-        || rewrite <= policy.rewrite_factor * (delta_bytes + runs_bytes)
-        || (delta_bytes + runs_bytes) >= base.page_bytes / divisor
-    {
-        return all;
-    }
-    let mut merged = delta_bytes;
-    let mut count = 0;
-    while count < runs.len() && (runs[count].page_bytes <= 2 * merged || runs.len() - count + 2 > TREES_MAX) {
-        merged += runs[count].page_bytes;
-        count += 1;
-    }
-    Plan { runs: count, into_base: false }
-}
-
-/// The plan while pages are lost: the delta becomes a run, and no more is read than the limit on trees requires.
-fn plan_around_damage(delta: &Delta, roots: &Roots) -> Plan {
-    let trees = roots.root.trees.len() + usize::from(!delta.is_empty());
-    Plan { runs: trees.saturating_sub(TREES_MAX), into_base: false }
-}
-
-/// What a checkpoint does beside taking the delta in.
-enum Task<'a> {
-    /// Merges trees, and clears these index segments.
-    Merge(Upkeep, &'a BTreeSet<u64>),
-    /// Rewrites the pages of lost segments.
-    Rewrite(&'a Damage),
-}
-
-/// Index segments whose pages should move, so that garbage and the number of segments stay bounded.
-fn victims(policy: &Policy, segments: &BTreeMap<u64, IndexSegment>) -> BTreeSet<u64> {
-    // What is kept for pins alone cannot be cleared.
-    let segments = || segments.values().filter(|one| one.held == 0);
-    let live: u64 = segments().map(|one| one.live).sum();
-    let garbage: u64 = segments().map(|one| one.bytes.saturating_sub(one.live)).sum();
-    let count = segments().count() as u64;
-    let wasteful = garbage > live / 3 + policy.garbage_bytes_free;
-    let scattered = count > policy.segments_free + 2 * (live / SEGMENT_BYTES);
-    if !wasteful && !scattered {
-        return BTreeSet::new();
-    }
-    let mut order: Vec<_> = segments().filter(|one| one.live > 0).collect();
-    order.sort_by_key(|one| (one.live * 1024 / one.bytes.max(1), one.name.number));
-    if scattered && !wasteful {
-        order.sort_by_key(|one| (one.live, one.name.number));
-    }
-    let mut left = garbage;
-    let mut chosen = BTreeSet::new();
-    for one in order {
-        let enough = left <= live / 8 && (!scattered || count - chosen.len() as u64 <= policy.segments_free / 2);
-        if enough || one.live > SEGMENT_BYTES / 2 && !wasteful {
-            break;
-        }
-        left = left.saturating_sub(one.bytes - one.live);
-        chosen.insert(one.name.number);
-    }
-    chosen
 }
 
 /// Takes freed bytes off the segments they lay in.
@@ -218,27 +66,62 @@ fn settle_freed(segments: &mut BTreeMap<u64, IndexSegment>, freed: &BTreeMap<u64
 
 /// Trees of the new root, changed counts of data segments, and freed page bytes.
 struct NewTrees {
-    trees: Vec<Tree>,
+    /// Each with whether it is [draining](Roots::draining).
+    trees: Vec<(Tree, bool)>,
+    /// So many of the last ones are those of the installed root.
+    untouched: usize,
     counts: BTreeMap<u64, i64>,
     freed: BTreeMap<u64, u64>,
 }
 
 impl Index {
+    fn plan(&self, roots: &Roots, delta: &Delta, upkeep: Upkeep, is_hurried: bool) -> Plan {
+        let (unwanted, is_pool_full) = (self.unwanted_pages(roots), self.store.is_full());
+        let is_migrating = self.has_unwanted() || self.store.cooling() == Cooling::Back;
+        let state = self.state();
+        if !state.damage.is_empty() {
+            return Plan::least(delta, roots);
+        }
+        let planner = Planner {
+            policy: &self.policy,
+            roots,
+            upkeep,
+            unpinned: state.unpinned_index(),
+            unwanted,
+            prepares_pin: state.expects_pin && state.can_pack && !state.reads_less,
+            is_hurried,
+            is_pool_full,
+            frees_by_merging: is_migrating || !state.can_pack,
+        };
+        drop(state);
+        planner.plan(delta)
+    }
+
     /// Whether a checkpoint would have something to do though nothing is new.
     pub(crate) fn upkeep_is_due(&self) -> bool {
         let roots = Arc::clone(&self.state().roots);
-        let clearing = !victims(&self.policy, &roots.segments).is_empty();
-        let plan = plan(&self.policy, &Delta::new(roots.horizon()), &roots, Upkeep::Due, clearing);
-        (clearing || plan.runs > 0) && self.state().damage.is_empty()
+        self.plan(&roots, &Delta::new(roots.horizon()), Upkeep::Due, false).has_work()
     }
 
-    /// Whether a checkpoint that is made for room would merge runs though nothing is new.
-    pub(crate) fn runs_hide_room(&self) -> bool {
-        let roots = Arc::clone(&self.state().roots);
-        let plan = plan(&self.policy, &Delta::new(roots.horizon()), &roots, Upkeep::Room, false);
-        // A merge that failed must not keep the cleaner from its work.
+    /// Whether it is merged in steps, and its victims are packed.
+    pub(crate) fn is_large(&self) -> bool {
+        self.state().is_large()
+    }
+
+    /// Whether further steps will move runs into older trees.
+    pub(crate) fn is_merging(&self) -> bool {
+        self.state().roots.is_draining()
+    }
+
+    /// Whether writes should wait for a merge, so that the next checkpoints stay bounded.
+    pub(crate) fn is_congested(&self) -> bool {
         let state = self.state();
-        plan.into_base && plan.runs > 0 && !state.reads_less && state.damage.is_empty()
+        self.policy.is_congested(&state.roots) && state.damage.is_empty()
+    }
+
+    /// While this is set, a running merge step ends early, and no other step begins.
+    pub(crate) fn hurry(&self, is_hurried: bool) {
+        self.is_hurried.store(is_hurried, Ordering::Relaxed);
     }
 
     pub(super) async fn build(
@@ -249,22 +132,18 @@ impl Index {
     ) -> Result<(Built, CheckpointRef), IndexError> {
         let (frozen, roots) = self.start_build(border)?;
         let damage = self.state().damage.clone();
-        // A pin is never merged, so what its runs hide would count as needed for its lifetime.
-        let merges_early = upkeep == Upkeep::Due && self.prepares_pin(&roots, PIN_MERGE_FACTOR);
-        let upkeep = if merges_early { Upkeep::Room } else { upkeep };
-        let victims = match upkeep {
-            _ if !damage.is_empty() => damage.segments(),
-            Upkeep::Due | Upkeep::Room | Upkeep::All => {
-                &(&victims(&self.policy, &roots.segments) | &self.unwanted_pages(&roots)) | &self.unpinned_pages(&roots)
-            }
-            Upkeep::Later => BTreeSet::new(),
+        let plan = match damage.is_empty() {
+            true => self.plan(&roots, &frozen, upkeep, self.is_hurried.load(Ordering::Relaxed)),
+            false => Plan { victims: damage.segments(), step: Some(Step::Compact), ..Plan::least(&frozen, &roots) },
         };
         let pages = self.pages();
         let mut recorded = || self.record(names());
         let mut writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
-        let task = if damage.is_empty() { Task::Merge(upkeep, &victims) } else { Task::Rewrite(&damage) };
-        let new = self.build_trees(&pages, &roots, frozen.clone(), task, &mut writer).await?;
-        let blocks: u64 = new.trees.iter().map(|tree| tree.blocks).sum();
+        let mut new = self.write_delta(&pages, &roots, Arc::clone(&frozen), &plan, &mut writer).await?;
+        self.do_step(&pages, &roots, &plan, &damage, &mut new, &mut writer).await?;
+        let (trees, draining): (Vec<Tree>, Vec<bool>) =
+            new.trees.iter().map(|&(tree, is_draining)| (tree, is_draining || plan.drains_all)).unzip();
+        let blocks: u64 = trees.iter().map(|tree| tree.blocks).sum();
         // A segment that is alive and counted as dead would be lost.
         let adds_up = |list: &NextList| {
             list.lines.iter().filter(|line| !line.is_pack()).map(|line| line.live).fold(0, u64::saturating_add)
@@ -282,31 +161,11 @@ impl Index {
             *freed.entry(at.segment.number).or_default() += u64::from(at.root_bytes).next_multiple_of(4096);
         }
         let horizon = frozen.newest.max(roots.horizon());
-        let zeroed_blocks = roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks());
-        let next = Next { border, horizon, trees: new.trees, zeroed_blocks, list, alive: None, freed };
-        let (built, at) = self.finish_build(&roots, next, &victims, writer).await?;
+        let zeroed_blocks =
+            if plan.drains_all { 0 } else { roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks()) };
+        let next = Next { border, horizon, trees, zeroed_blocks, draining, list, alive: None, freed };
+        let (built, at) = self.finish_build(&roots, next, &plan.victims, writer).await?;
         Ok((Built { damage, ..built }, at))
-    }
-
-    /// Whether the checkpoint will be pinned, and the trees are no larger than `factor` times what any checkpoint may rewrite.
-    fn prepares_pin(&self, roots: &Roots, factor: u64) -> bool {
-        let state = self.state();
-        let bytes = roots.root.trees.iter().map(|tree| tree.page_bytes).sum::<u64>();
-        let is_small = bytes <= self.policy.rewrite_bytes_free.saturating_mul(factor);
-        state.expects_pin && state.can_pack && !state.reads_less && is_small
-    }
-
-    /// Index segments that a checkpoint clears before it is pinned, because a pin would keep their garbage for its lifetime.
-    /// Only in a small index: there the rewrite is cheap, and the tolerated garbage is large in comparison.
-    fn unpinned_pages(&self, roots: &Roots) -> BTreeSet<u64> {
-        if !self.prepares_pin(roots, 1) {
-            return BTreeSet::new();
-        }
-        let unpinned = roots.segments.range(self.newest_pin() + 1..);
-        unpinned
-            .filter(|(number, one)| one.live > 0 && self.origins.is_own(**number))
-            .map(|(number, _)| *number)
-            .collect()
     }
 
     /// Evicts the pages that the installed checkpoint has replaced. They would otherwise fill the cache of a host that only writes.
@@ -334,7 +193,7 @@ impl Index {
         victims: &BTreeSet<u64>,
         mut writer: Writer<'_>,
     ) -> Result<(Built, CheckpointRef), IndexError> {
-        let Next { border, horizon, trees, zeroed_blocks, list, alive, mut freed } = next;
+        let Next { border, horizon, trees, zeroed_blocks, draining, list, alive, mut freed } = next;
         let live = write_live_list(roots, &list, victims, &mut writer, &mut freed).await?;
         let mut segments = self.state().segments.index.clone();
         if let Some(alive) = alive {
@@ -366,6 +225,8 @@ impl Index {
         let dead = dead.into_iter().map(|one| one.name).collect();
         let mut roots = Roots::new(Some(at), root);
         roots.zeroed_blocks = roots.zeroed_blocks.min(zeroed_blocks);
+        let runs = draining.len().saturating_sub(1);
+        roots.draining[..runs].copy_from_slice(&draining[..runs]);
         Ok((Built { roots: Arc::new(roots), list, dead, damage: Damage::default(), replaced }, at))
     }
 
@@ -398,23 +259,18 @@ impl Index {
         }
     }
 
-    async fn build_trees(
+    async fn write_delta(
         &self,
         pages: &Pages,
         roots: &Arc<Roots>,
         frozen: Arc<Delta>,
-        task: Task<'_>,
+        plan: &Plan,
         writer: &mut Writer<'_>,
     ) -> Result<NewTrees, IndexError> {
         let trees = &roots.root.trees;
         let erased = !trees.is_empty() && trees.iter().all(|tree| frozen.zeroes_cover(tree.first, tree.end));
         let stale = self.stale_copies(pages, roots, &frozen, erased).await?;
-        let (plan, victims) = match task {
-            Task::Merge(upkeep, victims) => {
-                (plan(&self.policy, &frozen, roots, upkeep, !victims.is_empty()), victims.clone())
-            }
-            Task::Rewrite(_) => (plan_around_damage(&frozen, roots), BTreeSet::new()),
-        };
+
         let page_bytes_max = self.policy.page_bytes_max;
         let cursor = DeltaCursor::new(frozen, &stale).await;
         if erased || trees.is_empty() {
@@ -427,25 +283,75 @@ impl Index {
             if erased {
                 self.erase_counts(&mut counts);
             }
-            return Ok(NewTrees { trees: tree.into_iter().collect(), counts, freed });
+            return Ok(NewTrees {
+                trees: tree.map(|tree| (tree, false)).into_iter().collect(),
+                untouched: 0,
+                counts,
+                freed,
+            });
         }
         let runs = &trees[..plan.runs];
         let cursors = runs.iter().map(|tree| TreeCursor::new(pages.clone(), Arc::clone(roots), tree)).collect();
-        let mut merger = Merger::new(pages, roots, writer, Overlay::new(cursor, cursors), victims, page_bytes_max);
-        let (tree, below) = if plan.into_base {
-            (merger.merge_base(&trees[trees.len() - 1]).await?, &trees[trees.len()..])
+        let mut merger =
+            Merger::new(pages, roots, writer, Overlay::new(cursor, cursors), plan.victims.clone(), page_bytes_max);
+        let (tree, replaced) = if plan.into_base {
+            (merger.merge_base(&trees[trees.len() - 1]).await?, trees.len())
         } else {
-            (merger.write_run(true).await?, &trees[plan.runs..])
+            (merger.write_run(true).await?, plan.runs)
         };
-        let (counts, mut freed) = merger.finish();
-        let mut below = below.to_vec();
-        if let Task::Rewrite(damage) = task {
-            let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut freed);
-            for tree in &mut below {
-                *tree = rewriter.tree(tree).await?;
+        let (counts, freed) = merger.finish();
+        let top = tree.map(|tree| (tree, roots.draining[..replaced].contains(&true)));
+        let below = trees.iter().copied().zip(roots.draining.iter().copied()).skip(replaced);
+        Ok(NewTrees { untouched: below.len(), trees: top.into_iter().chain(below).collect(), counts, freed })
+    }
+
+    /// A step leaves the tree of the delta alone, because its pages cannot be read before they are sealed.
+    async fn do_step(
+        &self,
+        pages: &Pages,
+        roots: &Arc<Roots>,
+        plan: &Plan,
+        damage: &Damage,
+        new: &mut NewTrees,
+        writer: &mut Writer<'_>,
+    ) -> Result<(), IndexError> {
+        let (first, page_bytes_max) = (new.trees.len() - new.untouched, self.policy.page_bytes_max);
+        match plan.step.filter(|_| new.untouched > 0) {
+            None => {}
+            Some(Step::Compact) => {
+                let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut new.freed);
+                rewriter.choose(&plan.victims).await;
+                for (tree, _) in &mut new.trees[first..] {
+                    *tree = rewriter.tree(tree).await?;
+                }
+            }
+            Some(Step::Merge(position)) => {
+                let at = first + position - plan.runs;
+                let ((run, _), (older, is_draining)) = (new.trees[at], new.trees[at + 1]);
+                let overlay = Overlay::of_trees(pages, roots, &[run], 0);
+                let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
+                // A step may change every page of the live list, which must not become its main cost.
+                let bytes = self.policy.step_bytes.max(roots.live_list_bytes());
+                merger.budget = Some(Budget { bytes, is_hurried: &self.is_hurried });
+                let merged = match at + 2 == new.trees.len() {
+                    true => merger.merge_base(&older).await?,
+                    false => merger.merge_run(&older).await?,
+                };
+                let (reached, entries) = merger.overlay.progress();
+                let merged = match merged {
+                    None if at > 0 || entries < run.entries => Some(merger.write_empty_base().await?),
+                    merged => merged,
+                };
+                let Merger { counts, freed, .. } = merger;
+                counts.finish().into_iter().for_each(|(number, by)| *new.counts.entry(number).or_default() += by);
+                freed.into_iter().for_each(|(number, bytes)| *new.freed.entry(number).or_default() += bytes);
+                let mut rewriter = Rewriter::new(pages, roots, writer, damage, page_bytes_max, &mut new.freed);
+                let rest = rewriter.without_prefix(&run, reached, entries).await?;
+                let pair = [rest.map(|rest| (rest, true)), merged.map(|merged| (merged, is_draining))];
+                new.trees.splice(at..at + 2, pair.into_iter().flatten());
             }
         }
-        Ok(NewTrees { trees: tree.into_iter().chain(below).collect(), counts, freed })
+        Ok(())
     }
 
     /// Copies in the delta whose block has changed since: not the version that the trees have. All of them when the trees are `erased`.
@@ -476,7 +382,7 @@ impl Index {
             match lookup_trees(pages, roots, &[(lba, lba + 1)], range, &mut found).await {
                 // The copy is dropped. The lost entry keeps the source listed.
                 Err(IndexError::Lost { .. }) => {}
-                looked_up => looked_up?,
+                looked_up => _ = looked_up?,
             }
             if !matches!(found[0], Found::Data { version, .. } if version == copied) {
                 stale.insert(lba);
@@ -527,20 +433,21 @@ impl Index {
     }
 }
 
-/// Answers blocks from the trees alone.
+/// Answers blocks from the trees alone. Returns how often it had to read.
 pub(super) async fn lookup_trees(
     pages: &Pages,
     roots: &Arc<Roots>,
     open: &[(u64, u64)],
     range: BlockRange,
     out: &mut [Found],
-) -> Result<(), IndexError> {
-    let mut held = Held::new();
+) -> Result<u64, IndexError> {
+    let (mut held, mut reads) = (Held::new(), 0);
     let mut sweep = lookup::Sweep::new(pages, roots, open);
     while let Err(missing) = sweep.fill(range.start.0, out, &held)? {
         pages.fetch(roots, missing, sweep.end().min(LBA_MAX), &mut held).await?;
+        reads += 1;
     }
-    Ok(())
+    Ok(reads)
 }
 
 /// Writes the pages of the live list on which something changed; the others stay where they are.

@@ -30,7 +30,11 @@ impl Index {
         let newest_pool = lines().max_by_key(|line| line.number).map(|newest| {
             let in_pool = lines().filter(|line| line.pg.pool == newest.pg.pool);
             in_pool.fold((newest.pg.pool, 0_u64, 0_u64), |(pool, bytes, live), line| {
-                (pool, bytes.saturating_add(line.bytes), live.saturating_add(line.live.saturating_mul(BLOCK_BYTES)))
+                (
+                    pool,
+                    bytes.saturating_add(line.bytes),
+                    live.saturating_add(line.referenced().saturating_mul(BLOCK_BYTES)),
+                )
             })
         });
         Cold { bytes, live_bytes, newest_pool }

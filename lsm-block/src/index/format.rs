@@ -280,6 +280,14 @@ impl Page {
         if sound { Ok(page) } else { Err(PageError::Content) }
     }
 
+    /// Verifies the page at the start of `bytes` by its own header, without a pointer to it. Also returns its length.
+    pub fn parse_first(bytes: &[u8], at: Location) -> Option<(Self, usize)> {
+        let bytes = bytes.get(..u32_at(bytes, BYTES_AT)? as usize)?;
+        let kinds = [PageKind::Leaf, PageKind::Inner, PageKind::Live];
+        let kind = kinds.into_iter().find(|kind| bytes.get(KIND_AT) == Some(&(*kind as u8)))?;
+        Some((Self::parse(bytes, kind, *bytes.get(LEVEL_AT)?, at).ok()?, bytes.len()))
+    }
+
     fn structure(bytes: &[u8], kind: PageKind, level: u8, at: Location) -> Result<Self, PageError> {
         let u32_of = |at| u32_at(bytes, at).ok_or(PageError::Length);
         if !(HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&bytes.len()) || u32_of(BYTES_AT)? as usize != bytes.len() {

@@ -3,8 +3,8 @@
 use super::usage::Stored;
 use xsan_types::BLOCK_BYTES;
 
-/// What the smallest segment takes of a pool, about.
-const SEGMENT_BYTES_MIN: u64 = 64 << 10;
+/// The largest live part of a victim in a full pool. The headroom of a pool ensures that there is such a segment.
+pub(crate) const LIVE_PART_MAX: f64 = 63.0 / 64.0;
 /// The survey of a pinned segment costs as much as copying this fraction of it.
 const SURVEY_DIVISOR: u64 = 8;
 
@@ -19,46 +19,99 @@ pub struct PassLimits {
     pub copied_bytes_max: u64,
     /// Bytes given back, less what the copies take.
     pub gain_bytes_min: u64,
+    /// The space that its copies may take.
+    pub space_bytes_max: u64,
+    /// A segment with fewer bytes of blocks counts as this large, so that small ones are joined.
+    pub segment_bytes_min: u64,
+    /// By this factor, stand-ins make a copy take more space than a victim that has all its shards.
+    pub copy_weight: f64,
+}
+
+impl Default for PassLimits {
+    /// Any segment with garbage.
+    fn default() -> Self {
+        Self {
+            live_part_max: LIVE_PART_MAX,
+            pinned_part_max: LIVE_PART_MAX,
+            copied_bytes_max: u64::MAX,
+            gain_bytes_min: 0,
+            space_bytes_max: u64::MAX,
+            segment_bytes_min: 0,
+            copy_weight: 1.0,
+        }
+    }
+}
+
+fn kept_blocks(one: &Stored) -> u64 {
+    one.needed.filter(|_| one.is_packed).unwrap_or(one.line.referenced())
+}
+
+/// What cleaning would keep of a segment. Each block takes its share of the footer with it.
+pub(super) fn kept_bytes(one: &Stored) -> u64 {
+    let maps = if one.is_packed && one.line.is_pack() { one.map_bytes.div_ceil(BLOCK_BYTES) } else { 0 };
+    let positions = one.line.blocks().max(1);
+    (u128::from(one.line.bytes) * u128::from(kept_blocks(one).saturating_add(maps).min(positions))
+        / u128::from(positions)) as u64
+}
+
+/// What cleaning one segment costs and frees.
+struct Victim {
+    number: u64,
+    score: f64,
+    /// Plain bytes to survey and copy.
+    work_bytes: u64,
+    plain_bytes: u64,
+    /// The most that its copy can take: nobody knows how well the survivors shrink.
+    space_bytes: u64,
+    gain_bytes: u64,
+}
+
+impl Victim {
+    fn of(one: &Stored, border: u64, limits: &PassLimits) -> Option<Self> {
+        let line = &one.line;
+        let padding = limits.segment_bytes_min.saturating_sub(line.footer_offset);
+        let freed = line.bytes.saturating_add(padding) as f64 * if one.is_degraded { limits.copy_weight } else { 1.0 };
+        let kept = kept_bytes(one) as f64 * limits.copy_weight;
+        let part_max = if one.is_pinned { limits.pinned_part_max } else { limits.live_part_max };
+        if line.number >= border || kept > freed * part_max {
+            return None;
+        }
+        let plain_bytes = kept_blocks(one).saturating_mul(BLOCK_BYTES);
+        let work_bytes = if one.is_packed { plain_bytes.max(line.footer_offset / SURVEY_DIVISOR) } else { plain_bytes };
+        // The gain per byte of work, times the age in segments: what is left of an old segment will stay.
+        let ratio = (freed - kept).max(0.0) / work_bytes.max(1) as f64;
+        Some(Self {
+            number: line.number,
+            score: ratio * ratio.sqrt() * (border - line.number) as f64,
+            work_bytes,
+            plain_bytes,
+            space_bytes: (plain_bytes.min(line.bytes) as f64 * limits.copy_weight) as u64,
+            gain_bytes: (freed - kept) as u64,
+        })
+    }
 }
 
 /// Numbers of the segments that a pass should clean, best first; none if it is not worth it. `border`: numbers below it count.
-/// `newest_pin`: snapshots may need what is older.
-pub(super) fn victims(candidates: &[Stored], border: u64, newest_pin: u64, limits: PassLimits) -> Vec<u64> {
-    let stored = |one: &Stored| one.line.bytes.max(SEGMENT_BYTES_MIN);
-    let packed = |one: &Stored| one.needed.filter(|_| one.oldest <= newest_pin);
-    let kept = |one: &Stored| match packed(one) {
-        Some(needed) => one.line.share(needed, stored(one)).saturating_add(one.map_bytes),
-        None => one.line.live_share(stored(one)),
-    };
-    let mut found: Vec<(f64, &Stored)> = candidates
-        .iter()
-        .filter(|one| one.line.number < border && (one.line.live > 0 || packed(one).is_some()))
-        .filter_map(|one| {
-            let part = kept(one) as f64 / stored(one) as f64;
-            let part_max = if one.oldest <= newest_pin { limits.pinned_part_max } else { limits.live_part_max };
-            (part <= part_max).then(|| (score(part, border - one.line.number), one))
-        })
-        .collect();
-    found.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then(a.1.line.number.cmp(&b.1.line.number)));
-    let (mut plain, mut copied, mut freed) = (0_u64, 0_u64, 0_u64);
-    let mut chosen = Vec::new();
-    for (_, one) in found {
-        // The limit counts plain bytes: nobody knows how well the survivors shrink.
-        let blocks = packed(one).map_or(one.line.live, |needed| needed.max(one.line.blocks() / SURVEY_DIVISOR));
-        plain = plain.saturating_add(blocks.saturating_mul(BLOCK_BYTES));
-        if plain > limits.copied_bytes_max {
+pub(super) fn victims(candidates: &[Stored], border: u64, limits: PassLimits) -> Vec<u64> {
+    let mut found: Vec<Victim> = candidates.iter().filter_map(|one| Victim::of(one, border, &limits)).collect();
+    found.sort_unstable_by(|a, b| b.score.total_cmp(&a.score).then(a.number.cmp(&b.number)));
+    let (mut work_left, mut space_left) = (limits.copied_bytes_max, limits.space_bytes_max);
+    let (mut chosen, mut plain, mut gain, mut is_limited) = (Vec::new(), 0_u64, 0_u64, false);
+    for one in found {
+        if one.work_bytes > work_left || one.space_bytes > space_left {
+            is_limited = true;
+            // A smaller victim is better than none.
+            if plain < limits.segment_bytes_min.max(1) {
+                continue;
+            }
             break;
         }
-        copied = copied.saturating_add(kept(one));
-        freed = freed.saturating_add(stored(one));
-        chosen.push(one.line.number);
+        (work_left, space_left) = (work_left - one.work_bytes, space_left - one.space_bytes);
+        (plain, gain) = (plain.saturating_add(one.plain_bytes), gain.saturating_add(one.gain_bytes));
+        chosen.push(one.number);
     }
-    let gain = freed.saturating_sub(copied.max(SEGMENT_BYTES_MIN));
-    if gain >= limits.gain_bytes_min.max(1) { chosen } else { Vec::new() }
-}
-
-/// Cost and benefit of a victim: little to copy, and old, so that what is left will stay. `age` is told in segments.
-fn score(live_part: f64, age: u64) -> f64 {
-    let gain = ((1.0 - live_part) / live_part).max(0.0);
-    gain * gain.sqrt() * age as f64
+    let padding = limits.segment_bytes_min.saturating_sub(plain) as f64 * limits.copy_weight;
+    // Waiting would not make a pass gain more that is as large as it may be.
+    let least = if is_limited { 1 } else { limits.gain_bytes_min.max(1) };
+    if gain.saturating_sub(padding as u64) >= least { chosen } else { Vec::new() }
 }

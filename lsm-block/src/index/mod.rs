@@ -11,7 +11,8 @@
 //! - A segment below the border holds nothing that was first applied after the freeze. (Checked; replay would miss it.)
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
-//! [`build`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`], [`packs`], [`needed`], [`usage`], [`plain`].
+//! [`build`], [`plan`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`], [`packs`], [`needed`], [`usage`],
+//! [`scan`], [`space`], [`plain`].
 
 mod build;
 mod cache;
@@ -35,10 +36,13 @@ mod packs;
 mod pages;
 mod pins;
 mod plain;
+mod plan;
 mod rewrite;
 mod rollback;
+mod scan;
 mod segments;
 mod sorted;
+mod space;
 mod unwanted;
 mod usage;
 mod writer;
@@ -46,19 +50,22 @@ mod writer;
 pub use cache::PageCache;
 pub(crate) use cache::PageKey;
 pub use changes::ChangedRun;
-pub use checkpoint::{Policy, Upkeep};
 pub use cold::Cold;
 pub use entry::{
     Change, Found, IndexError, LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError, Place, SegmentKind, SegmentRecord,
     StatusRun,
 };
 pub use format::{PAGE_MAGIC, ROOT_MAGIC};
+pub(crate) use garbage::LIVE_PART_MAX;
 pub use garbage::PassLimits;
 pub(crate) use missing::GroupHoles;
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
 pub(crate) use packed::Packed;
 pub(crate) use packs::Forward;
 pub use packs::{MapRef, SegmentLocation};
+pub use plan::{Policy, Upkeep};
+pub(crate) use scan::ScanTarget;
+pub use space::{Growth, SpaceUse};
 pub use unwanted::Elsewhere;
 
 use crate::segment::tags::Protection;
@@ -72,10 +79,12 @@ use lookup::{InDelta, Runs, Sweep};
 use origins::Origins;
 use pages::{Held as HeldPages, Pages, Roots};
 use pins::Pins;
+use scan::{Hiding, Scanned};
 use segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
-use usage::{Stored, Usage};
+use usage::Usage;
 use xsan_types::{BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, Version, VolumeId};
 
 /// Pages of the live list read at once when a checkpoint is opened.
@@ -102,6 +111,10 @@ pub struct Index {
     state: Mutex<State>,
     /// Held while the live lists of pins are read.
     counting: tokio::sync::Mutex<()>,
+    /// Held during a scan.
+    scanning: tokio::sync::Mutex<()>,
+    /// See [`Index::hurry`].
+    is_hurried: AtomicBool,
 }
 
 struct State {
@@ -115,6 +128,8 @@ struct State {
     /// Whatever they need stays listed.
     pins: Pins,
     usage: Usage,
+    scanned: Scanned,
+    policy: Policy,
     /// Every host can read packs.
     can_pack: bool,
     /// The next checkpoint will be pinned.
@@ -137,6 +152,8 @@ impl State {
         Self {
             active: Delta::new(roots.horizon()),
             frozen: None,
+            scanned: Scanned::new(&roots),
+            policy: Policy::default(),
             roots: Arc::new(roots),
             segments,
             pins: Pins::default(),
@@ -187,12 +204,26 @@ impl Index {
     pub fn new(volume: VolumeId, store: Arc<dyn SegmentStore>, cache: Arc<PageCache>) -> Self {
         let origins = Origins::new(volume, &[]);
         let state = Mutex::new(State::new(Segments::new(origins.clone()), Roots::new(None, Root::default())));
-        Self { volume, origins, store, cache, policy: Policy::default(), state, counting: <_>::default() }
+        Self {
+            volume,
+            origins,
+            store,
+            cache,
+            policy: Policy::default(),
+            state,
+            counting: <_>::default(),
+            scanning: <_>::default(),
+            is_hurried: <_>::default(),
+        }
     }
 
     /// With another policy for its checkpoints.
     #[must_use]
     pub fn with_policy(self, policy: Policy) -> Self {
+        let mut state = self.state();
+        state.policy = policy;
+        state.update_usage();
+        drop(state);
         Self { policy, ..self }
     }
 
@@ -222,7 +253,17 @@ impl Index {
         let mut state = State::new(segments, roots);
         state.update_usage();
         let state = Mutex::new(state);
-        Ok(Self { volume, origins, store, cache, policy: Policy::default(), state, counting: <_>::default() })
+        Ok(Self {
+            volume,
+            origins,
+            store,
+            cache,
+            policy: Policy::default(),
+            state,
+            counting: <_>::default(),
+            scanning: <_>::default(),
+            is_hurried: <_>::default(),
+        })
     }
 
     /// The trees of any checkpoint of the volume, without its live list.
@@ -297,7 +338,7 @@ impl Index {
                 return Ok(());
             }
             match checkpoint::lookup_trees(&self.pages(), &roots, &rest.open, range, out).await {
-                Ok(()) => {
+                Ok(_) => {
                     lookup::settle_copies(range.start.0, &rest.copies, out);
                     return Ok(());
                 }
@@ -508,24 +549,21 @@ impl Index {
     /// `skipped` are left alone, and so are pools of which `gains` says no.
     #[must_use]
     pub fn victims(&self, skipped: &BTreeSet<u64>, limits: PassLimits, gains: impl Fn(PoolId) -> bool) -> Vec<u64> {
-        let (mut candidates, border, newest_pin) = {
+        let (mut candidates, border) = {
             let state = self.state();
-            let newest_pin = state.pins.newest();
-            // A segment that nothing needs goes with the next checkpoint, without a pack.
-            let is_packable = |one: &Stored| {
-                let stays = one.line.live > 0 || state.pins.last_that_needs(one.oldest, one.line.held) > 0;
-                stays && one.needed.is_some() && !one.line.fresh
-            };
             let mut candidates = state.stored();
-            candidates
-                .retain(|one| !one.is_leaving && (!state.can_pack || one.oldest > newest_pin || is_packable(one)));
-            (candidates, state.roots.root.border, newest_pin)
+            // A segment that nothing needs goes with the next checkpoint, without a pack.
+            candidates.retain(|one| {
+                state.keeps(one)
+                    && if one.is_packed { one.needed.is_some() && !one.line.fresh } else { one.line.live > 0 }
+            });
+            (candidates, state.roots.root.border)
         };
         let pools: BTreeSet<PoolId> = candidates.iter().map(|one| one.line.pg.pool).collect();
         let losing: BTreeSet<PoolId> = pools.into_iter().filter(|pool| !gains(*pool)).collect();
         candidates.retain(|one| !losing.contains(&one.line.pg.pool) && !skipped.contains(&one.line.number));
         // Look-ups need not wait while this sorts.
-        garbage::victims(&candidates, border, newest_pin, limits)
+        garbage::victims(&candidates, border, limits)
     }
 
     /// Memory of the delta, frozen changes included; 0 when there is none.
@@ -574,7 +612,14 @@ impl Index {
         names: &mut (dyn FnMut() -> SegmentName + Send),
     ) -> Result<CheckpointRef, IndexError> {
         let (built, at) = loop {
-            match self.build(border, upkeep, names).await {
+            let drawn = self.state().drawn.len();
+            let result = self.build(border, upkeep, names).await;
+            let written = self.state().drawn.get(drawn..).unwrap_or_default().to_vec();
+            if result.is_err() && !written.is_empty() {
+                // No root will name them, and the next attempt may need their space.
+                let _ = self.store.delete(written).await;
+            }
+            match result {
                 // The next attempt leaves lost pages where they are.
                 Err(IndexError::Lost { number }) if self.note_lost(number) => {}
                 built => break built?,
@@ -607,9 +652,11 @@ impl Index {
         gone.retain(|name| name.volume == self.volume);
         state.dead.extend(gone);
         state.damage.install(&damage, &roots);
+        let delta = state.frozen.take().as_deref().map(Hiding::of_delta).unwrap_or_default();
+        state.scanned.install(delta, &roots);
         state.roots = roots;
         state.replaced = replaced;
-        state.frozen = None;
+        state.expects_pin = false;
         state.update_usage();
     }
 

@@ -7,13 +7,13 @@ use super::entry::{IndexError, Place};
 use super::format::{CRC, Child, GENERATION, LBA, LeafRow, NUMBER, POSITION, Page, PageRef, SEQUENCE, Tree, ZEROES};
 use super::pages::{Pages, Roots};
 use super::sorted::Sorted;
-use futures::future::try_join_all;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use xsan_types::{Generation, Sequence, Version};
 
 /// Pages of a run read at once.
-const READ_AHEAD: usize = 8;
+const READ_AHEAD: usize = 32;
 
 /// An entry of a tree: one block of data, or zeroed blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,13 +107,15 @@ pub(super) struct TreeCursor {
     leaves: VecDeque<Arc<Page>>,
     row: usize,
     start: Option<(PageRef, u8)>,
+    /// Blocks before this one are left out.
+    from: u64,
     pub visited: Vec<PageRef>,
 }
 
 impl TreeCursor {
     pub fn new(pages: Pages, roots: Arc<Roots>, tree: &Tree) -> Self {
         let start = Some((tree.page, tree.level));
-        Self { pages, roots, path: Vec::new(), leaves: VecDeque::new(), row: 0, start, visited: Vec::new() }
+        Self { pages, roots, path: Vec::new(), leaves: VecDeque::new(), row: 0, start, from: 0, visited: Vec::new() }
     }
 
     pub async fn next(&mut self) -> Result<Option<Item>, IndexError> {
@@ -121,7 +123,11 @@ impl TreeCursor {
             if let Some(leaf) = self.leaves.front() {
                 if self.row < leaf.rows() {
                     self.row += 1;
-                    return Ok(Some(Item::from_row(&leaf.leaf_row(self.row - 1))));
+                    let item = Item::from_row(&leaf.leaf_row(self.row - 1));
+                    if item.end <= self.from {
+                        continue;
+                    }
+                    return Ok(Some(Item { start: item.start.max(self.from), ..item }));
                 }
                 self.leaves.pop_front();
                 self.row = 0;
@@ -154,12 +160,14 @@ impl TreeCursor {
     }
 
     async fn enter(&mut self, pages: &[PageRef], level: u8) -> Result<(), IndexError> {
-        let reads = pages.iter().map(|page| self.pages.tree_page(&self.roots.segments, page, level));
-        let read = try_join_all(reads).await?;
+        let read = self.pages.tree_pages(&self.roots.segments, pages, level).await?;
         self.visited.extend_from_slice(pages);
         match level {
             0 => self.leaves.extend(read),
-            _ => self.path.extend(read.into_iter().map(|page| (page, 0))),
+            _ => self.path.extend(read.into_iter().map(|page| {
+                let row = page.last_at_most(self.from).unwrap_or(0);
+                (page, row)
+            })),
         }
         Ok(())
     }
@@ -195,13 +203,36 @@ pub(super) struct Overlay {
     /// Newest first.
     heads: Vec<Head>,
     next: Option<Item>,
+    /// Everything before this block is passed.
+    reached: u64,
+    /// Entries of trees that are passed entirely.
+    passed: u64,
 }
 
 impl Overlay {
     pub fn new(delta: DeltaCursor, runs: Vec<TreeCursor>) -> Self {
         let sources = std::iter::once(Source::Delta(delta)).chain(runs.into_iter().map(Source::Tree));
-        let heads = sources.map(|source| Head { source, item: None, ended: false }).collect();
-        Self { heads, next: None }
+        Self::of(sources)
+    }
+
+    /// The entries of `trees`, newest first, from a block on.
+    pub fn of_trees(pages: &Pages, roots: &Arc<Roots>, trees: &[Tree], from: u64) -> Self {
+        let cursor = |tree| TreeCursor { from, ..TreeCursor::new(pages.clone(), Arc::clone(roots), tree) };
+        Self::of(trees.iter().filter(|tree| from < tree.end).map(cursor).map(Source::Tree))
+    }
+
+    fn of(sources: impl Iterator<Item = Source>) -> Self {
+        Self { heads: sources.map(|source| Head { source, item: None, ended: false }).collect(), ..Self::default() }
+    }
+
+    /// The first block that is not passed, and how many entries of trees end before it.
+    pub fn progress(&self) -> (u64, u64) {
+        (self.reached, self.passed)
+    }
+
+    /// Ends the stream here.
+    pub fn stop(&mut self) {
+        (self.heads, self.next) = (Vec::new(), None);
     }
 
     /// The next item that starts before `limit`, cut off there.
@@ -218,8 +249,8 @@ impl Overlay {
 
     /// Leaves everything before `end` behind. Data of a run that leaves its tree here is taken off the counts, whether it
     /// moves to another tree or is hidden by something newer.
-    pub async fn pass(&mut self, end: u64, counts: &mut Counts) -> Result<(), IndexError> {
-        self.next = None;
+    pub async fn pass(&mut self, end: u64, mut counts: Option<&mut Counts>) -> Result<(), IndexError> {
+        (self.next, self.reached) = (None, end);
         for head in &mut self.heads {
             // A zeroed range hides any number of entries of older sources.
             while let Some(item) = &mut head.item
@@ -229,7 +260,9 @@ impl Overlay {
                     item.start = end;
                     break;
                 }
-                if item.data && matches!(head.source, Source::Tree(_)) {
+                let is_stored = matches!(head.source, Source::Tree(_));
+                self.passed += u64::from(is_stored);
+                if let Some(counts) = counts.as_mut().filter(|_| item.data && is_stored) {
                     counts.leave(item.place.number);
                 }
                 head.item = None;

@@ -47,7 +47,7 @@ pub(crate) struct Forward {
 pub(crate) struct Members {
     /// The logical segments in it, each with its live count.
     pub segments: Vec<(SegmentLocation, u64)>,
-    /// Pins may need their blocks, so they are packed and not copied.
+    /// Pins may need their blocks, or the index is large, so they are packed and not copied.
     pub are_packed: bool,
 }
 
@@ -95,10 +95,21 @@ impl Index {
         };
         let is_pinned = lines.first().is_some_and(|oldest| oldest.number <= state.pins.newest());
         let is_settled = !stored.is_member() && number < state.roots.root.border && !stored.fresh;
-        let are_packed =
-            state.can_pack && is_pinned && is_settled && !stored.is_cold && state.segments.is_packable(stored);
+        let are_packed = state.can_pack
+            && (is_pinned || state.is_large())
+            && is_settled
+            && !stored.is_cold
+            && state.segments.is_packable(stored);
         let located = lines.iter().filter_map(|line| Some((state.segments.locate(line.number)?, line.live)));
         Some(Members { segments: located.collect(), are_packed })
+    }
+
+    /// Whether a pack frees a segment sooner than a merge does, after its blocks were copied.
+    pub(crate) fn frees_by_packing(&self, number: u64) -> bool {
+        let state = self.state();
+        state.can_pack
+            && state.is_large()
+            && state.segments.line(number).is_some_and(|line| state.segments.is_packable(line))
     }
 
     /// Whether the installed checkpoint refers to a data segment, or to a member of it.
@@ -114,7 +125,7 @@ impl Index {
         let segments = &self.state().segments;
         let is_sparse = |line: &&Line| {
             line.is_member()
-                && (1..=blocks_max).contains(&line.live)
+                && (1..=blocks_max).contains(&line.referenced())
                 && segments.is_packable(line)
                 && segments.stored_line(line).is_some_and(|pack| !pack.is_cold)
                 && [line.number, line.pack].iter().all(|number| !skipped.contains(number))

@@ -2,15 +2,15 @@
 
 use super::cache::{PageCache, PageKey};
 use super::entry::{IndexError, PageError};
-use super::format::{Child, IndexSegment, LBA, Location, Page, PageKind, PageRef, Root, Tree, ZEROES};
+use super::format::{Child, IndexSegment, LBA, Location, PAGE_ALIGN, Page, PageKind, PageRef, Root, Tree, ZEROES};
 use super::origins::Origins;
 use super::packed::Packed;
-use crate::store::{SegmentRead, SegmentStore, StoreError};
+use crate::store::{Check, SegmentRead, SegmentStore, StoreError};
 use futures::future::try_join_all;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{CheckpointRef, Version};
+use xsan_types::{CheckpointRef, Crc32c, Version, crc32c};
 
 /// Leaves read at once when a range needs several.
 const READ_AHEAD: usize = 16;
@@ -22,13 +22,28 @@ pub(super) struct Roots {
     pub segments: BTreeMap<u64, IndexSegment>,
     /// The most that zeroed ranges in its runs cover. A root does not say how long they are: only who made them knows.
     pub zeroed_blocks: u64,
+    /// For each tree, whether steps move it into the next older one until it is gone. A root does not record that.
+    pub draining: Vec<bool>,
 }
 
 impl Roots {
     pub fn new(at: Option<CheckpointRef>, root: Root) -> Self {
         let segments = root.segments.iter().map(|one| (one.name.number, *one)).collect();
         let has_zeroes = root.trees.iter().rev().skip(1).any(|run| run.entries > run.blocks);
-        Self { at, root, segments, zeroed_blocks: if has_zeroes { u64::MAX } else { 0 } }
+        let draining = vec![false; root.trees.len()];
+        Self { at, root, segments, draining, zeroed_blocks: if has_zeroes { u64::MAX } else { 0 } }
+    }
+
+    pub fn tree_bytes(&self) -> u64 {
+        self.root.trees.iter().map(|tree| tree.page_bytes).sum()
+    }
+
+    pub fn live_list_bytes(&self) -> u64 {
+        self.root.live.iter().map(|live| live.page.footprint()).sum()
+    }
+
+    pub fn is_draining(&self) -> bool {
+        self.draining.contains(&true)
     }
 
     pub fn horizon(&self) -> Version {
@@ -114,7 +129,7 @@ impl Pages {
         level: u8,
     ) -> Result<Arc<Page>, IndexError> {
         let segment = segments.get(&page.number).ok_or(IndexError::Unlisted { number: page.number })?;
-        let offset = u64::from(page.offset) * super::format::PAGE_ALIGN;
+        let offset = u64::from(page.offset) * PAGE_ALIGN;
         let wrong = |error| IndexError::Page { number: page.number, offset, error };
         if offset.checked_add(page.bytes.into()).is_none_or(|end| end > segment.bytes) {
             return Err(wrong(PageError::Length));
@@ -136,6 +151,53 @@ impl Pages {
             return checked(found, page, level);
         }
         self.read(segments, page, PageKind::of_tree(level), level).await
+    }
+
+    /// As [`Pages::tree_page`] for several pages. Those that are stored side by side take one read.
+    pub async fn tree_pages(
+        &self,
+        segments: &BTreeMap<u64, IndexSegment>,
+        pages: &[PageRef],
+        level: u8,
+    ) -> Result<Vec<Arc<Page>>, IndexError> {
+        let is_next = |a: &PageRef, b: &PageRef| a.number == b.number && a.offset.checked_add(1) == Some(b.offset);
+        let read = |span| self.span(segments, span, level);
+        let reads: Vec<_> = pages.chunk_by(is_next).map(read).collect();
+        Ok(try_join_all(reads).await?.concat())
+    }
+
+    async fn span(
+        &self,
+        segments: &BTreeMap<u64, IndexSegment>,
+        span: &[PageRef],
+        level: u8,
+    ) -> Result<Vec<Arc<Page>>, IndexError> {
+        let absent = span.iter().filter(|page| !self.cache.contains(&self.key(page))).count();
+        let offset = u64::from(span[0].offset) * PAGE_ALIGN;
+        if let Some(segment) = segments.get(&span[0].number).filter(|_| absent > 1)
+            && let Some(bytes) = self.read_unverified(segment, offset..offset + span.len() as u64 * PAGE_ALIGN).await
+        {
+            let parse = |(at, page): (usize, &PageRef)| {
+                let bytes = bytes
+                    .get(at * PAGE_ALIGN as usize..)?
+                    .get(..page.bytes as usize)
+                    .filter(|bytes| crc32c(bytes) == page.crc)?;
+                Page::parse(bytes, PageKind::of_tree(level), level, self.location(page)).ok().map(Arc::new)
+            };
+            if let Some(pages) = span.iter().enumerate().map(parse).collect() {
+                return Ok(pages);
+            }
+        }
+        // These reads repair what is damaged.
+        let reads: Vec<_> = span.iter().map(|page| self.tree_page(segments, page, level)).collect();
+        try_join_all(reads).await
+    }
+
+    /// The caller verifies the bytes, and has another way if they are missing or wrong.
+    pub async fn read_unverified(&self, segment: &IndexSegment, bytes: std::ops::Range<u64>) -> Option<Buf> {
+        let length = u32::try_from(bytes.end - bytes.start).ok().filter(|_| bytes.end <= segment.bytes)?;
+        let read = SegmentRead::metadata(segment.name, segment.bytes, bytes.start, length, Crc32c(0));
+        self.store.read(SegmentRead { check: Check::Unverified, ..read }).await.ok()
     }
 
     /// Reads what a search misses, and the leaves behind it that lie before `end`.
@@ -242,6 +304,6 @@ fn checked(found: Arc<Page>, page: &PageRef, level: u8) -> Result<Arc<Page>, Ind
     if found.level() == level && found.is_tree() {
         return Ok(found);
     }
-    let offset = u64::from(page.offset) * super::format::PAGE_ALIGN;
+    let offset = u64::from(page.offset) * PAGE_ALIGN;
     Err(IndexError::Page { number: page.number, offset, error: PageError::Misplaced })
 }

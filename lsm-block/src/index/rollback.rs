@@ -34,6 +34,7 @@ impl Index {
             horizon: frozen.newest.max(roots.horizon()),
             trees: past_roots.root.trees.clone(),
             zeroed_blocks: past_roots.zeroed_blocks,
+            draining: Vec::new(),
             list: self.next_list(border, &counts)?,
             alive: Some(alive_pages(past.all_tree_bytes(&past_roots), &roots)),
             freed: BTreeMap::new(),
@@ -42,7 +43,9 @@ impl Index {
         let mut recorded = || self.record(names());
         let writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
         let (built, at) = self.finish_build(&roots, next, &BTreeSet::new(), writer).await?;
-        self.state().built = Some(built);
+        let mut state = self.state();
+        state.forget_scans();
+        state.built = Some(built);
         Ok(at)
     }
 }

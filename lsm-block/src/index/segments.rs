@@ -40,6 +40,8 @@ pub(super) struct Line {
     map_position: u32,
     /// Needed blocks that the cleaner has found since the last pin was released; else 0.
     pub surveyed: u32,
+    /// At most so many of its entries are not hidden by newer ones. A scan lowers it.
+    pub visible: u32,
     /// Entries of the installed trees that lie in it, or in its members.
     pub live: u64,
     /// It has none, and is kept for pins up to this one; 0: for none.
@@ -70,7 +72,13 @@ impl Line {
 
     /// The same for its live blocks.
     pub fn live_share(&self, taken: u64) -> u64 {
-        self.share(self.live, taken)
+        self.share(self.referenced(), taken)
+    }
+
+    /// An upper bound on the blocks that a lookup in the installed trees finds in it, or in its members.
+    pub fn referenced(&self) -> u64 {
+        let visible = if self.visible == u32::MAX { self.live } else { self.live.min(self.visible.into()) };
+        if self.is_member() { visible.min(self.blocks()) } else { visible }
     }
 
     pub fn is_pack(&self) -> bool {
@@ -130,7 +138,7 @@ impl Saved {
 struct Sums {
     /// Lines that are members of packs.
     members: usize,
-    /// Entries of the installed trees.
+    /// Entries of the installed trees that are not known to be hidden.
     live: u64,
     /// Bytes of the volume's own segments.
     bytes: u64,
@@ -234,6 +242,7 @@ impl Segments {
                 pack,
                 map_position,
                 surveyed: 0,
+                visible: u32::MAX,
                 live,
                 held: if root.holds { held } else { 0 },
                 touched: if is_aged { touched } else { 0 },
@@ -257,12 +266,28 @@ impl Segments {
         self.missing.set(number, pg, if self.origins.is_own(number) { holes } else { 0 });
     }
 
+    /// Takes over the counts of a scan; `None` for a segment that it has not covered.
+    pub fn set_visible(&mut self, count: impl Fn(u64) -> Option<u32>) {
+        self.lines.iter_mut().for_each(|line| line.visible = count(line.number).unwrap_or(u32::MAX));
+        self.add_up();
+    }
+
     fn add_up(&mut self) {
+        let mut packs = BTreeMap::<u64, u64>::new();
+        for line in &mut self.lines {
+            if line.is_member() {
+                let sum = packs.entry(line.pack).or_default();
+                *sum = sum.saturating_add(line.referenced());
+            } else if line.is_pack() {
+                line.visible = packs.remove(&line.number).unwrap_or(0).try_into().unwrap_or(u32::MAX);
+            }
+        }
+
         // A damaged list may say anything.
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
         let mut sums = Sums { members: self.lines.len() - self.lines().count(), ..Sums::default() };
         let index = self.index.values().map(|one| (one.name.number, one.bytes, 0, false));
-        let data = self.lines().map(|line| (line.number, line.bytes, line.live, line.is_cold));
+        let data = self.lines().map(|line| (line.number, line.bytes, line.referenced(), line.is_cold));
         for (number, bytes, live, is_cold) in index.chain(data) {
             add(&mut sums.live, live);
             if !self.origins.is_own(number) {
@@ -277,7 +302,7 @@ impl Segments {
             }
         }
         for line in self.lines().filter(|line| !line.is_cold && self.origins.is_own(line.number)) {
-            add(&mut sums.saved_bytes, line.live.saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
+            add(&mut sums.saved_bytes, line.referenced().saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
             if line.fresh {
                 sums.fresh.add(line);
             }
@@ -385,6 +410,11 @@ impl Segments {
     pub fn borrowed_bytes(&self) -> (u64, u64) {
         let pages = self.index.values().filter(|one| !self.origins.is_own(one.name.number));
         ((self.sums.live - self.sums.own_live).saturating_mul(BLOCK_BYTES), pages.map(|one| one.live).sum())
+    }
+
+    /// Whether the trees have entries in segments of other volumes, even hidden ones.
+    pub fn has_borrowed_entries(&self) -> bool {
+        self.lines.iter().take_while(|line| !self.is_own(line.number)).any(|line| line.live > 0)
     }
 
     /// Without what a clone does not need of its parent.
@@ -528,6 +558,7 @@ impl Segments {
             pack: 0,
             map_position: 0,
             surveyed: 0,
+            visible: u32::MAX,
             live: 0,
             held: 0,
             touched: 0,

@@ -52,12 +52,13 @@ impl Index {
     pub fn has_unwanted(&self) -> bool {
         let state = self.state();
         let Elsewhere { live_bytes, page_bytes, .. } = state.segments.elsewhere();
-        let (borrowed, borrowed_pages) = if state.flattens { state.segments.borrowed_bytes() } else { (0, 0) };
+        let borrowed_pages = if state.flattens { state.segments.borrowed_bytes().1 } else { 0 };
+        let borrows = state.flattens && state.segments.has_borrowed_entries();
         // Pages move with checkpoints that read all they can.
         let moves_pages = !state.reads_less && state.damage.is_empty();
         let plain = state.segments.plain();
         let has_pages = page_bytes > 0 || borrowed_pages > 0 || plain.page_bytes > 0;
-        live_bytes > page_bytes || borrowed > 0 || plain.live_bytes > 0 || (has_pages && moves_pages)
+        live_bytes > page_bytes || borrows || plain.live_bytes > 0 || (has_pages && moves_pages)
     }
 
     /// Whether the next checkpoints read no more than they must: one has failed.

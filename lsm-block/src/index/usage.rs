@@ -3,7 +3,9 @@
 //! References to a segment only become fewer, so the first pin after it needs all that the later ones need. Its live list has the count.
 
 use super::entry::IndexError;
+use super::scan::Scanned;
 use super::segments::Line;
+use super::space::Ledger;
 use super::{Held, Index, State, read_live_pages};
 use crate::segment::map::map_bytes;
 use futures::future::join_all;
@@ -14,17 +16,19 @@ use xsan_types::{BLOCK_BYTES, CheckpointRef};
 const PINS_AT_ONCE: usize = 16;
 
 /// The live counts of one pin for the segments from number `from` on.
-struct Counted {
+pub(super) struct Counted {
     from: u64,
+    pub scanned: Scanned,
     /// By number.
-    live: Vec<(u64, u64)>,
+    pub live: Vec<(u64, u64)>,
 }
 
 /// What is known of the pins, and the sums that follow from it.
 #[derive(Default)]
 pub(super) struct Usage {
     /// By the number of the pin's root.
-    counted: BTreeMap<u64, Counted>,
+    pub counted: BTreeMap<u64, Counted>,
+    pub ledger: Ledger,
     /// See [`Index::held_bytes`].
     pub held_bytes: u64,
     /// See [`Index::pinned_garbage_bytes`].
@@ -43,6 +47,12 @@ pub(super) struct Stored {
     pub map_bytes: u64,
     /// A member is in a newer pack that no checkpoint lists yet.
     pub is_leaving: bool,
+    /// Pins may need it.
+    pub is_pinned: bool,
+    /// Cleaning would pack it, and not copy it.
+    pub is_packed: bool,
+    /// It misses shards, and so probably has stand-ins.
+    pub is_degraded: bool,
 }
 
 /// What is needed of a logical segment.
@@ -77,7 +87,7 @@ impl State {
             Some(live.binary_search_by_key(&line.number, |(number, _)| *number).map_or(0, |at| live[at].1))
         };
         let index = pins.partition_point(|pin| pin.border <= line.number);
-        let (first, later) = (count(index)?.min(line.blocks()), count(index + 1)?.max(line.live));
+        let (first, later) = (count(index)?.min(line.blocks()), count(index + 1)?.max(line.referenced()));
         let blocks = first.max(later).max(line.surveyed.into()).min(line.blocks());
         let alone = pins.get(index).map(|pin| (pin.segment.number, first.saturating_sub(later)));
         (self.can_pack && self.segments.is_packable(line)).then_some(Needed { blocks, alone })
@@ -86,12 +96,17 @@ impl State {
     /// In the order of their numbers. What is dead in a bucket costs less than reading what is alive, so cold ones are left out.
     pub(super) fn stored(&self) -> Vec<Stored> {
         let mut members: BTreeMap<u64, Stored> = BTreeMap::new();
-        let mut all = Vec::new();
+        let (mut all, is_large) = (Vec::new(), self.is_large());
         for line in self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number)) {
+            let (needed, is_pinned) =
+                (self.needed_of(line).map(|needed| needed.blocks), line.number <= self.pins.newest());
             let one = Stored {
                 line: *line,
                 oldest: line.number,
-                needed: self.needed_of(line).map(|needed| needed.blocks),
+                needed,
+                is_pinned,
+                is_packed: self.can_pack && (is_pinned || is_large && needed.is_some()),
+                is_degraded: self.segments.missing().get(line.number) != 0,
                 map_bytes: map_bytes(line.footer_offset / BLOCK_BYTES),
                 is_leaving: self.segments.is_leaving(line.number),
             };
@@ -104,7 +119,11 @@ impl State {
                 members.entry(line.pack).and_modify(add).or_insert(one);
             } else if !line.is_cold {
                 // A pack is newer than its members.
-                all.push(Stored { line: *line, ..members.remove(&line.number).unwrap_or(one) });
+                all.push(Stored {
+                    line: *line,
+                    is_degraded: one.is_degraded,
+                    ..members.remove(&line.number).unwrap_or(one)
+                });
             }
         }
         all
@@ -115,13 +134,18 @@ impl State {
         self.usage.counted.retain(|root, _| !self.pins.within(*root..=*root).is_empty());
         let installed = self.uncounted().find(|(pin, _)| Some(*pin) == self.roots.at);
         if let Some((pin, from)) = installed {
+            let mut scanned = self.scanned.clone();
+            // Merges may have outdated them, and only those of the installed checkpoint are checked for that.
+            scanned.bitmaps.clear();
             let lines = self.segments.all_lines().iter().filter(|line| line.number >= from);
-            let live = lines.map(|line| (line.number, line.live)).collect();
-            self.usage.counted.insert(pin.segment.number, Counted { from, live });
+            let live = lines.map(|line| (line.number, line.referenced())).collect();
+            self.usage.counted.insert(pin.segment.number, Counted { from, live, scanned });
         }
         let index = self.segments.index.values().filter(|one| one.held > 0 && self.segments.is_own(one.name.number));
         let (mut held, mut garbage) = (index.map(|one| one.bytes).fold(0, u64::saturating_add), 0_u64);
-        for Stored { line, oldest, needed, .. } in self.stored() {
+        let stored = self.stored();
+        self.usage.ledger = self.ledger(&stored);
+        for Stored { line, oldest, needed, .. } in stored {
             let live = line.live_share(line.bytes);
             match needed {
                 Some(needed) => held = held.saturating_add(line.share(needed, line.bytes).saturating_sub(live)),
@@ -214,7 +238,11 @@ impl Index {
         let first = roots.root.live.partition_point(|page| page.first <= from).saturating_sub(1);
         let rows = read_live_pages(&pages, &roots, &roots.root.live[first..]).await?;
         let live = rows.iter().map(|&[number, _, _, _, _, _, _, live, ..]| (number, live));
-        Ok(Counted { from, live: live.filter(|(number, live)| *number >= from && *live > 0).collect() })
+        Ok(Counted {
+            from,
+            scanned: Scanned::new(&roots),
+            live: live.filter(|(number, live)| *number >= from && *live > 0).collect(),
+        })
     }
 
     /// A survey has found so many needed blocks in a logical segment. After a rollback, that can be more than any one pin needs.
@@ -223,7 +251,7 @@ impl Index {
         for &(number, blocks) in counts {
             // Otherwise the estimate stays in use, because it follows later overwrites.
             let estimate = state.segments.line(number).and_then(|line| state.needed_of(line));
-            if estimate.is_some_and(|estimate| estimate.blocks < blocks.into())
+            if estimate.is_some_and(|estimate| estimate.alone.is_some() && estimate.blocks < blocks.into())
                 && let Some(line) = state.segments.line_mut(number)
             {
                 line.surveyed = blocks;

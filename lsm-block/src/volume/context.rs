@@ -46,6 +46,8 @@ pub(super) enum Event {
     StallCheck(Moment),
     /// The idle timer has expired. It was set when this was the number of the next batch.
     Idle(u64),
+    /// A small segment has stayed open for long enough.
+    SealSmallSegment,
     /// Nodes went online or offline, or the target pool changed.
     NodesChanged,
     /// Only wakes the loop.

@@ -36,7 +36,7 @@ mod write;
 use crate::BlockCache;
 use crate::encryption::{Cipher, EncryptionStatus, Keys, WithKeys};
 use crate::error::VolumeError;
-use crate::index::{Held, Index, IndexError, LBA_MAX, PageCache, Policy, StatusRun, Upkeep};
+use crate::index::{Held, Index, IndexError, LBA_MAX, PageCache, Policy, ScanTarget, SpaceUse, StatusRun, Upkeep};
 use crate::store::{Registers, SegmentStore};
 use repair::lost_bytes;
 use request::Operation;
@@ -53,7 +53,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, Volume
 
 pub use recover::WaitReason;
 pub use segments::memory::SegmentMemory;
-pub use shared::{Health, Piece, STRANDED, VolumeCounters, VolumeStatus};
+pub use shared::{FREEING_SPACE, Health, Piece, STRANDED, VolumeCounters, VolumeStatus};
 pub use snapshot::Snapshot;
 pub use snapshot::barrier::Hold;
 pub use tier::scrub::ColdSegments;
@@ -102,7 +102,7 @@ pub struct Tuning {
     pub io_timeout: Duration,
     /// P8's T: how long a member's confirmation lets reads be answered.
     pub read_window: Duration,
-    /// An idle volume seals its open segment after this time, to give its memory back (H18).
+    /// An idle volume seals its open segment after this time, to give its memory back (H18), unless that is very small.
     pub idle_seal_after: Duration,
     /// How long after the start, or after nodes have come back, devices are asked what they hold: nodes that return together are asked
     /// together, and not while they are busy starting.
@@ -385,7 +385,27 @@ impl Volume {
 
     /// Writes a checkpoint after which [`Volume::live_bytes`] is exact, but for what changes meanwhile. One that runs already ends first.
     pub fn count_live(&self) -> Outcome<()> {
-        self.shared.submit(Operation::Checkpoint(Upkeep::All))
+        let shared = Arc::clone(&self.shared);
+        let checkpoint = shared.submit(Operation::Checkpoint(Upkeep::Room));
+        Box::pin(async move {
+            checkpoint.await?;
+            if shared.index.may_hide_entries() {
+                shared.scan(ScanTarget::Installed).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// What it needs of its pool.
+    #[must_use]
+    pub fn space_use(&self) -> SpaceUse {
+        self.shared.space_use()
+    }
+
+    /// A write depends on the space of its garbage: it counts that in the background, and cleans as far as the pool needs it.
+    pub fn reclaim(&self) {
+        self.shared.is_recount_requested.store(true, Ordering::Relaxed);
+        self.shared.wake_cleaner();
     }
 
     /// Writes a checkpoint with everything that was acknowledged before the call, and pins it: a snapshot. Guests go on

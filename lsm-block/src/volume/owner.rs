@@ -3,9 +3,9 @@
 //!
 //! The order of the calls in this file is significant: it is part of the protocol, and the simulator's seeds depend on it.
 
-use super::checkpoint::Checkpointer;
 use super::checkpoint::conversion::Conversion;
 use super::checkpoint::reclaim::Reclaimer;
+use super::checkpoint::{Activity, Checkpointer};
 use super::clean::{self, Cleaner};
 use super::context::{Context, Event};
 use super::recover::Recovered;
@@ -20,11 +20,15 @@ use super::snapshot::pins::{PinRequest, Pins};
 use super::tier::{self, TierEvent, Tiering};
 use super::write::{Backpressure, SealOutcome, SetEvent, Writer};
 use crate::error::VolumeError;
+use crate::store::Cooling;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 use xsan_types::{ErrorKind, RegisterChange, RegisterView, SegmentName};
+
+/// Journals are neither scrubbed nor moved to the cold tier, so even a small segment is sealed after this time.
+const SMALL_SEGMENT_OPEN_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// Why the loop woke up.
 #[expect(clippy::large_enum_variant, reason = "made and taken apart at once")]
@@ -53,6 +57,8 @@ pub(super) struct Owner {
     pins: Pins,
     barrier: Barrier,
     has_idle_timer: bool,
+    /// [`Event::SealSmallSegment`] is scheduled.
+    has_seal_timer: bool,
 }
 
 impl Owner {
@@ -71,6 +77,7 @@ impl Owner {
             pins: Pins::default(),
             barrier: Barrier::default(),
             has_idle_timer: false,
+            has_seal_timer: false,
             shared,
         }
     }
@@ -188,10 +195,15 @@ impl Owner {
                 }
             }
             Event::SpaceChecked { found } => {
-                self.writer.space_checked(found, !self.checkpoints.is_idle() || self.cleaner.is_running());
+                let is_cleaning = self.cleaner.is_running() || self.cleaner.is_counting(&self.shared);
+                self.writer.space_checked(found, !self.checkpoints.is_idle() || is_cleaning);
             }
             Event::StallCheck(due) => self.writer.check_stall(due, self.lasting_backpressure()),
             Event::Idle(next_batch) => self.idle(next_batch),
+            Event::SealSmallSegment => {
+                self.has_seal_timer = false;
+                self.writer.rotate_all();
+            }
             Event::NodesChanged => self.nodes_changed(),
             Event::Nothing => {}
         }
@@ -364,6 +376,9 @@ impl Owner {
             self.cleaner.retry_unreadable(&self.shared);
             self.reconciler.list_bucket(cx);
             self.wake_cleaner();
+            if self.writer.has_small_segment() && self.shared.store.cooling() != Cooling::Never {
+                self.writer.rotate();
+            }
         }
         if self.tiering.handle(&self.writer.cx, &mut self.checkpoints, event) {
             self.check_tiering();
@@ -413,7 +428,18 @@ impl Owner {
         if self.register_is_free() {
             self.checkpoints.write_register(&self.writer.cx, &mut self.register);
         }
-        if self.checkpoints.check_due(&self.shared, self.writer.written_bytes(), self.pins.wants_checkpoint()) {
+        let is_pin_waiting = self.pins.wants_checkpoint();
+        let activity = Activity {
+            written_bytes: self.writer.written_bytes(),
+            manifest_segments: self.writer.manifest_segments(),
+            is_pin_waiting,
+            is_awaited: is_pin_waiting
+                || self.pins.has_next()
+                || self.barrier.holds_checkpoints()
+                || self.writer.closing.is_some(),
+            is_cleaning: self.cleaner.is_running(),
+        };
+        if self.checkpoints.check_due(&self.shared, activity) {
             self.begin_checkpoint();
             // This may be the last event for a while.
             self.writer.start_seals();
@@ -460,7 +486,10 @@ impl Owner {
 
     fn start_idle_timer(&mut self) {
         let next_batch = self.writer.next_batch();
-        if !self.has_idle_timer && (self.writer.has_open_segment() || !self.cleaner.is_quiet(next_batch)) {
+        if !self.has_idle_timer
+            && (!self.cleaner.is_quiet(next_batch)
+                || self.writer.has_open_segment() && !self.writer.has_small_segment())
+        {
             self.has_idle_timer = true;
             self.writer.cx.after(self.shared.tuning.idle_seal_after, Event::Idle(next_batch));
         }
@@ -469,7 +498,7 @@ impl Owner {
     fn idle(&mut self, next_batch: u64) {
         self.has_idle_timer = false;
         if next_batch == self.writer.next_batch() && self.writer.is_drained() {
-            self.writer.rotate_all();
+            self.seal_unless_small();
             // Other volumes may need the space of dead data, and lost data may have been overwritten.
             let may_end_loss = self.shared.segments_lost() > 0 && self.shared.index.delta_bytes() > 0;
             if self.checkpoints.is_worthwhile(&self.shared, self.writer.written_bytes()) || may_end_loss {
@@ -477,6 +506,18 @@ impl Owner {
             }
             self.cleaner.note_quiet(next_batch);
             self.wake_cleaner();
+        }
+    }
+
+    /// A guest that writes a block now and then would otherwise get a segment for each.
+    fn seal_unless_small(&mut self) {
+        if !self.writer.has_small_segment() || !self.shared.memory.is_plenty() {
+            return self.writer.rotate_all();
+        }
+        self.writer.flush_in_background();
+        if !std::mem::replace(&mut self.has_seal_timer, true) {
+            let cold_after = if let Cooling::After(time) = self.shared.store.cooling() { time } else { Duration::MAX };
+            self.writer.cx.after(SMALL_SEGMENT_OPEN_FOR.min(cold_after), Event::SealSmallSegment);
         }
     }
 

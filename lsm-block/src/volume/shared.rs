@@ -14,7 +14,7 @@ use super::{AckPolicy, Outcome, Tuning, VolumeConfig};
 use crate::BlockCache;
 use crate::encryption::{Cipher, EncryptionStatus};
 use crate::error::VolumeError;
-use crate::index::{Cold, Elsewhere, Index};
+use crate::index::{Cold, Elsewhere, Index, IndexError, ScanTarget, SpaceUse};
 use crate::segment::tags::tag_page_bytes;
 use crate::store::{Registers, SegmentStore, StoreError};
 use futures::task::AtomicWaker;
@@ -32,7 +32,7 @@ use xsan_types::{
 /// Pause between two lines of the log that say the same.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why writes wait that were not refused yet.
-const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
+pub const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
 /// Why a volume with stranded rows waits (RFC 0032). Status recognizes this text, also from older hosts.
 pub const STRANDED: &str = "its newest writes cannot be read back";
 /// How long a write that found no space is reported as waiting. A guest that still needs it retries.
@@ -178,6 +178,8 @@ counters! {
     packed_blocks,
     /// Pinned segments that it has moved to packs.
     packed_segments,
+    /// Slices of the index that scans have read.
+    scanned_slices,
     /// Blocks that were written again before their segment was sealed: they were never written to it.
     replaced_blocks,
     /// Segments that were compressed, when they were sealed or by the cleaner.
@@ -205,6 +207,12 @@ pub struct VolumeStatus {
     pub held_bytes: u64,
     /// Garbage that cleaning cannot reclaim, because snapshots need its segments and these cannot be packed.
     pub pinned_garbage_bytes: u64,
+    /// What it needs of its pool.
+    pub space: SpaceUse,
+    /// The cleaner's last attempt has failed, or has found no victim that fits and gains.
+    pub is_stuck: bool,
+    /// Writes wait for free space, or have just been refused.
+    pub lacks_space: bool,
     /// The space figures are counted, and the cleaner has nothing to do unless guests write. A volume that was opened to be
     /// cleaned stays open until then.
     pub is_settled: bool,
@@ -308,6 +316,12 @@ pub(super) struct Shared {
     is_settled: AtomicBool,
     /// See [`VolumeStatus::is_paced`].
     pub is_paced: AtomicBool,
+    /// See [`VolumeStatus::is_stuck`].
+    pub is_stuck: AtomicBool,
+    /// See [`super::Volume::reclaim`].
+    pub is_recount_requested: AtomicBool,
+    /// The live lists of pins are being read.
+    pub is_counting_pins: AtomicBool,
     pub tuning: Tuning,
     pub generation: Generation,
     pub counters: Counters,
@@ -405,6 +419,9 @@ impl Shared {
             told: AtomicU64::new(0),
             shortage: Mutex::default(),
             is_paced: AtomicBool::new(false),
+            is_stuck: AtomicBool::new(false),
+            is_recount_requested: AtomicBool::new(false),
+            is_counting_pins: AtomicBool::new(false),
             repair_rate: Mutex::default(),
             // The owner before may have known of missing positions without recording them.
             unchecked: AtomicBool::new(!is_empty),
@@ -591,15 +608,18 @@ impl Shared {
         *self.shortage.lock().expect("room lock") = found;
     }
 
+    fn shortage(&self) -> Option<SpaceShortage> {
+        let shortage = *self.shortage.lock().expect("room lock");
+        shortage.filter(|shortage| {
+            *self.health.borrow() == Health::Serving
+                && self.env.now().since(shortage.at) < SHORTAGE_REPORTED_FOR
+                && self.store.is_full()
+        })
+    }
+
     fn health_now(&self) -> Health {
         let health = self.health.borrow().clone();
-        let shortage = *self.shortage.lock().expect("room lock");
-        if let Some(SpaceShortage { at, is_refused }) = shortage
-            && health == Health::Serving
-            && self.env.now().since(at) < SHORTAGE_REPORTED_FOR
-            && self.store.is_full()
-        {
-            // Only a refusal has the trash emptied: the cleaner may still free space.
+        if let Some(SpaceShortage { at, is_refused }) = self.shortage() {
             let reason = if is_refused { StoreError::NoSpace.to_string() } else { FREEING_SPACE.to_owned() };
             return Health::Waiting { since: at, reason };
         }
@@ -659,6 +679,23 @@ impl Shared {
         (epoch >= since).then_some((epoch, lacks))
     }
 
+    pub(super) fn space_use(&self) -> SpaceUse {
+        let space = self.index.space_use(self.open.size().1);
+        match self.is_counting_pins.load(Ordering::Relaxed) {
+            true => SpaceUse { uncounted_bytes: space.needed_bytes, ..space },
+            false => space,
+        }
+    }
+
+    /// Scans a checkpoint, until the volume stops.
+    pub(super) async fn scan(&self, target: ScanTarget) -> Result<(), IndexError> {
+        let protect = || {
+            count(&self.counters.scanned_slices, 1);
+            (!self.is_stopped()).then(|| self.read_token())
+        };
+        self.index.scan(target, protect).await
+    }
+
     /// See [`VolumeStatus::live_bytes`].
     pub(super) fn live_bytes(&self) -> u64 {
         self.index.live_blocks().saturating_mul(BLOCK_BYTES).min(self.size())
@@ -692,6 +729,9 @@ impl Shared {
             held_bytes: self.index.held_bytes(),
             pinned_garbage_bytes: self.index.pinned_garbage_bytes(),
             is_settled: self.is_settled(),
+            space: self.space_use(),
+            lacks_space: self.shortage().is_some(),
+            is_stuck: self.is_stuck.load(Ordering::Relaxed),
             is_paced: self.is_paced.load(Ordering::Relaxed),
             cold: self.index.cold(),
             cooling_bytes: self.tiering_bytes.load(Ordering::Relaxed),

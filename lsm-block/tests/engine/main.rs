@@ -31,6 +31,7 @@ mod silence;
 mod silent_loss;
 mod slow_register;
 mod snapshots;
+mod space;
 mod stall;
 mod workers;
 

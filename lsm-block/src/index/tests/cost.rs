@@ -63,6 +63,14 @@ impl Costs {
         (new.filter(|sealed| sealed.name.number >= border).map(|sealed| sealed.bytes).sum(), calls)
     }
 
+    /// A checkpoint, and the steps that follow it.
+    fn settle(&mut self) {
+        self.checkpoint();
+        while self.index.upkeep_is_due() {
+            self.checkpoint();
+        }
+    }
+
     /// Bytes of all index segments.
     fn bytes(&self) -> u64 {
         let segments = self.index.segments().into_iter().filter(|record| record.kind == SegmentKind::Index);
@@ -98,7 +106,7 @@ fn comparing_snapshots_costs_what_changed() {
     const FAR: u64 = 1 << 47;
     let mut costs = Costs::new();
     // Changes become runs above the base, as they do in a large volume.
-    let policy = crate::index::checkpoint::Policy { rewrite_bytes_free: 0, ..Default::default() };
+    let policy = Policy { rewrite_bytes_free: 0, ..Default::default() };
     costs.index = costs.index.with_policy(policy);
     // Unlike `checkpoint`, this deletes nothing, so earlier roots stay readable.
     let snapshot = |costs: &mut Costs| {
@@ -248,7 +256,7 @@ fn what_is_trimmed_of_a_large_volume_does_not_stay_live_under_a_run() {
             costs.checkpoint_with(Upkeep::Later);
             assert!(costs.index.upkeep_is_due(), "the next owner makes up for it");
         }
-        costs.checkpoint();
+        costs.settle();
         assert_eq!(costs.index.live_blocks(), LARGE - round * 16_000);
     }
 }
@@ -265,6 +273,43 @@ fn one_long_trim_does_not_stay_under_a_run_and_a_short_one_costs_no_merge() {
         costs.checkpoint_with(Upkeep::Later);
         assert_eq!(costs.index.upkeep_is_due(), is_due, "{count} blocks");
     }
-    costs.checkpoint();
+    costs.settle();
     assert_eq!(costs.index.live_blocks(), LARGE / 2);
+}
+
+#[test]
+fn no_checkpoint_of_a_large_index_writes_more_than_a_step_beside_its_delta() {
+    const STEP: u64 = 128 << 10;
+    let (mut costs, mut dice) = (Costs::new(), Random::new(3));
+    costs.index = costs.index.with_policy(Policy { step_bytes: STEP, garbage_bytes_free: 0, ..Policy::default() });
+    let (mut most, mut steps, mut largest) = (0, 0, 0);
+    for round in 0..100 {
+        match round {
+            0..50 => costs.write(round * 4000..(round + 1) * 4000),
+            99 => costs.zero(BlockRange::between(0, BLOCKS / 2)),
+            _ => costs.write((0..4000).map(|_| dice.below(BLOCKS))),
+        }
+        most = most.max(costs.checkpoint().0);
+        while costs.index.upkeep_is_due() {
+            (most, steps, largest) = (most.max(costs.checkpoint().0), steps + 1, largest.max(costs.bytes()));
+            assert!(steps < 1000, "merging does not end");
+        }
+    }
+    assert!(most <= 3 * STEP && largest > 15 * STEP, "{most} bytes in one checkpoint, {largest} in all");
+    assert!(largest < BLOCKS * 28, "{largest} bytes: a merge must not need a second index");
+    assert_eq!(costs.index.live_blocks(), BLOCKS / 2);
+}
+
+#[test]
+fn a_checkpoint_that_a_snapshot_waits_for_does_no_merge_step() {
+    let mut costs = Costs::new();
+    costs.index = costs.index.with_policy(Policy { step_bytes: 256 << 10, ..Policy::default() });
+    for _ in 0..2 {
+        costs.write(0..BLOCKS / 4);
+        costs.checkpoint();
+    }
+    costs.index.hurry(true);
+    assert!(costs.checkpoint().0 <= 2 * 4096);
+    costs.index.hurry(false);
+    assert!(costs.checkpoint().0 >= 200 << 10, "a step was due");
 }

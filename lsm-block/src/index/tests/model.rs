@@ -69,6 +69,7 @@ impl World {
             garbage_bytes_free: dice.below(1 << 18),
             segments_free: 2 + dice.below(30),
             page_bytes_max: [256, 600, TREE_PAGE_BYTES_MAX][dice.below(3) as usize],
+            step_bytes: [4 << 10, 32 << 10, 8 << 20][dice.below(3) as usize],
         };
         let cache = Arc::new(PageCache::new([0, 64 << 10, 4 << 20][dice.below(3) as usize]));
         let index = Index::new(VOLUME, Arc::new(store.clone()), cache).with_policy(policy);
@@ -400,6 +401,37 @@ impl World {
             assert!(right, "segment {number} has {count} live blocks, and {} are listed", record.live);
         }
         assert!(counts.is_empty(), "segments {counts:?} are referred to and not listed");
+        self.check_trees(&stored);
+        now(stored.scan(ScanTarget::Installed, || Some(()))).expect("a scan");
+        let border = stored.state().roots.root.border;
+        for line in stored.state().segments.all_lines().iter().filter(|line| line.number < border) {
+            let is_in_line = |found: &&Found| matches!(found, Found::Data { place, .. } if place.number == line.number);
+            assert_eq!(line.referenced(), found.iter().filter(is_in_line).count() as u64, "a scan counts exactly");
+        }
+        if self.dice.below(2) == 0 {
+            now(self.index.scan(ScanTarget::Installed, || Some(()))).expect("a scan");
+        }
+    }
+
+    /// The root's figures are those of its pages.
+    fn check_trees(&self, stored: &Index) {
+        let (roots, mut alive) = (Arc::clone(&stored.state().roots), BTreeMap::<u64, u64>::new());
+        for tree in &roots.root.trees {
+            let mut cursor = overlay::TreeCursor::new(stored.pages(), Arc::clone(&roots), tree);
+            let items: Vec<_> = std::iter::from_fn(|| now(cursor.next()).expect("a page")).collect();
+            assert!(
+                items.is_sorted_by(|a, b| a.end <= b.start)
+                    && items[0].start == tree.first
+                    && items[items.len() - 1].end <= tree.end
+            );
+            assert_eq!(items.iter().filter(|item| item.start < BLOCKS).count() as u64, tree.entries);
+            assert_eq!(items.iter().filter(|item| item.data).count() as u64, tree.blocks);
+            assert_eq!(cursor.visited.len() as u64 * PAGE_ALIGN, tree.page_bytes);
+            cursor.visited.iter().for_each(|page| *alive.entry(page.number).or_default() += PAGE_ALIGN);
+        }
+        assert!(roots.root.trees.last().is_none_or(|base| base.entries == base.blocks), "a base has only data");
+        let listed = self.index.all_tree_bytes(&roots).into_iter().filter(|(_, bytes)| *bytes > 0);
+        assert_eq!(alive, listed.collect());
     }
 }
 
@@ -482,8 +514,7 @@ fn counts_that_are_wrong_are_mended_before_anything_is_lost() {
         let blocks: Vec<Change> = (0..100).map(|lba| data(lba, lba + 1, 1, lba as u32)).collect();
         checkpoint(&index, &blocks, 1);
         index.state().segments.set_live(&BTreeMap::from([(1, wrong)]));
-        let limits =
-            PassLimits { live_part_max: 1.0, pinned_part_max: 0.0, copied_bytes_max: u64::MAX, gain_bytes_min: 0 };
+        let limits = PassLimits { live_part_max: 1.0, pinned_part_max: 0.0, ..PassLimits::default() };
         assert!(
             index.victims(&BTreeSet::new(), limits, |_| true).len() <= 1 && index.live_blocks() >= wrong.unsigned_abs()
         );

@@ -34,6 +34,8 @@ const UPKEEP_AFTER: Duration = Duration::from_secs(30);
 const RECLAIM_WITHIN: Duration = Duration::from_secs(5);
 /// After this many bytes were written or trimmed, a checkpoint may free enough to be worth its cost.
 const RECLAIM_BYTES: u64 = 64 << 20;
+/// A takeover reads the footer of each segment since the checkpoint, however small it is.
+const MANIFEST_SEGMENTS_MAX: usize = 256;
 /// Changes of this fraction of a volume are noticeable in its space figures.
 const NOTICEABLE_DIVISOR: u64 = 64;
 /// Delay of that checkpoint after trims, which come in bursts: normally, and in a full pool.
@@ -56,6 +58,18 @@ enum Stage {
     Pinning,
 }
 
+/// What the rest of the volume does.
+#[derive(Clone, Copy)]
+pub(super) struct Activity {
+    pub written_bytes: u64,
+    pub manifest_segments: usize,
+    /// A snapshot needs another checkpoint.
+    pub is_pin_waiting: bool,
+    /// A snapshot or a handover waits for the checkpoint in progress, or for the next one.
+    pub is_awaited: bool,
+    pub is_cleaning: bool,
+}
+
 /// The checkpoint in progress, and the schedule of the next one.
 #[derive(Default)]
 pub(super) struct Checkpointer {
@@ -74,6 +88,12 @@ pub(super) struct Checkpointer {
     reclaims_again: bool,
     /// How much the next checkpoint merges.
     upkeep: Upkeep,
+    /// A large index has another step to do.
+    has_next_step: bool,
+    /// No step is done before this time, because a checkpoint has failed.
+    steps_at: Moment,
+    /// See [`crate::index::Index::is_congested`].
+    is_congested: bool,
     /// Names that will never be listed. They are deleted when a checkpoint has decided them.
     abandoned: Vec<SegmentName>,
     /// Bytes that guests had written when the last checkpoint began.
@@ -160,7 +180,7 @@ impl Checkpointer {
         self.schedule(cx, Duration::ZERO);
     }
 
-    /// Schedules an immediate checkpoint that merges the index into one tree.
+    /// Schedules an immediate checkpoint that begins to merge the index into one tree.
     pub(super) fn schedule_full_merge(&mut self, cx: &Context) {
         self.upkeep = Upkeep::All;
         self.schedule(cx, Duration::ZERO);
@@ -209,15 +229,21 @@ impl Checkpointer {
     }
 
     /// Updates [`Self::is_delta_full`], and returns whether a checkpoint should begin now.
-    pub(super) fn check_due(&mut self, shared: &Shared, written_bytes: u64, is_pin_waiting: bool) -> bool {
+    pub(super) fn check_due(&mut self, shared: &Shared, activity: Activity) -> bool {
+        let Activity { written_bytes, manifest_segments, is_pin_waiting, is_awaited, is_cleaning } = activity;
+        let may_step = self.steps_at == Moment::default() || !self.has_failed() && shared.env.now() >= self.steps_at;
+        let must_step = self.is_congested && may_step;
+        shared.index.hurry(!must_step && (!may_step || is_awaited || self.upkeep == Upkeep::Later));
         let delta_bytes = shared.index.delta_bytes();
         self.charge.get_or_insert_with(|| DeltaCharge::new(&shared.memory)).set(delta_bytes);
         let exceeds = |own: usize, of_host: usize| delta_bytes > of_host.clamp(own / DELTA_DIVISOR_MAX, own);
         let [due_at, full_at] = shared.memory.delta_limits();
-        self.is_delta_full = exceeds(shared.tuning.delta_bytes_max * DELTA_TIMES_MAX, full_at);
+        self.is_delta_full = must_step || exceeds(shared.tuning.delta_bytes_max * DELTA_TIMES_MAX, full_at);
         self.is_idle()
             && self.may_retry(shared)
-            && (is_pin_waiting
+            && (is_pin_waiting || must_step
+// No copy is written during a checkpoint, and each pass ends with one.
+|| self.has_next_step && may_step && !is_cleaning && !is_awaited || manifest_segments >= MANIFEST_SEGMENTS_MAX
                 || !self.waiters.is_empty()
                 || exceeds(shared.tuning.delta_bytes_max, due_at)
                 || self.bytes_since(written_bytes) > shared.tuning.checkpoint_bytes
@@ -235,6 +261,9 @@ impl Checkpointer {
         let shared = Arc::clone(&cx.shared);
         let upkeep = std::mem::replace(&mut self.upkeep, Upkeep::Due);
         let upkeep = if is_closing { Upkeep::Later } else { upkeep };
+        if upkeep == Upkeep::Later {
+            self.postpone_steps(cx);
+        }
         cx.spawn("volume-checkpoint", Event::CheckpointBuilt(Err(VolumeError::Closed)), async move {
             let result = shared.index.build_checkpoint(border, upkeep, &mut || shared.new_index_name()).await;
             Event::CheckpointBuilt(result.map_err(VolumeError::from))
@@ -263,6 +292,15 @@ impl Checkpointer {
         let delay = self.backoff.map_or(BACKOFF, |(last, _)| (last * 2).min(BACKOFF_MAX));
         self.backoff = Some((delay, cx.shared.env.now().after(delay)));
         cx.after(delay, Event::Nothing);
+        self.postpone_steps(cx);
+    }
+
+    /// A step may have caused a failure, or would delay the handover that follows.
+    fn postpone_steps(&mut self, cx: &Context) {
+        if cx.shared.index.is_large() {
+            self.steps_at = cx.shared.env.now().after(UPKEEP_AFTER);
+            cx.after(UPKEEP_AFTER, Event::Nothing);
+        }
     }
 
     /// Switches the index to the checkpoint that was just registered.
@@ -270,6 +308,8 @@ impl Checkpointer {
         self.backoff = None;
         count(&shared.counters.checkpoints, 1);
         shared.index.install();
+        self.has_next_step = shared.index.is_large() && shared.index.upkeep_is_due();
+        self.is_congested = shared.index.is_congested();
         shared.env.spawn("volume-evict", shared.index.evict_replaced());
         self.stage = if needs_pin { Stage::Registered } else { Stage::Idle };
     }

@@ -38,7 +38,7 @@ const BLOCKS_AT_ONCE: usize = 4 * SPAN_BLOCKS as usize;
 const PIECE_BLOCKS: usize = UNIT_BLOCKS as usize;
 /// Look-ups between two chances for other tasks.
 const LOOKUPS_PER_TURN: usize = 256;
-/// A pinned segment is not packed for less than this fraction of its blocks.
+/// A segment is not packed for less than this fraction of its blocks.
 const GAIN_DIVISOR: u64 = 64;
 
 /// A logical segment that is cleaned.
@@ -305,7 +305,9 @@ pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Resu
     // A pack that has only maps must not count as plain data.
     let has_only_maps = blocks.is_empty() && shared.cipher.is_enabled();
     let protection = if has_only_maps { Protection::Encrypted } else { Protection::of(footer, &tags) };
-    let holes = shared.store.seal_if_room(sealed.name, body).await?;
+    // Each seal frees its journal for the next one.
+    let unsealed_bytes = shared.open.size().1.min(shared.tuning.segment_bytes);
+    let holes = shared.store.seal_copy(sealed.name, body, unsealed_bytes).await?;
     Ok(Copy { sealed, holes, protection, changes: Vec::new(), forwards: Vec::new() })
 }
 

@@ -2,7 +2,7 @@
 //! (RFC 0020), those of other volumes (RFC 0016), those in the bucket (RFC 0018), sparse members of packs (RFC 0046),
 //! and those that must be encrypted (RFC 0061).
 
-use super::Cleaner;
+use super::{Cleaner, degraded_shards};
 use crate::store::Cooling;
 use crate::volume::shared::Shared;
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ fn waits_for_key(shared: &Shared) -> bool {
 impl Cleaner {
     /// Chooses the next migration, or publishes why it has to wait. `skipped`: segments that are emptied or unreadable.
     pub(super) fn plan_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
-        let why = match (self.is_urgent(), self.may_copy(shared)) {
+        let why = match (self.is_urgent(), degraded_shards(shared).is_none()) {
             _ if waits_for_key(shared) => "its encryption key is not available",
             (true, _) => "its pool has too little free space",
             (false, false) => "hosts are offline",
@@ -44,7 +44,7 @@ impl Cleaner {
     }
 
     fn next_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
-        if std::mem::take(&mut self.migration_failed) || !self.may_copy(shared) || waits_for_key(shared) {
+        if std::mem::take(&mut self.migration_failed) || degraded_shards(shared).is_some() || waits_for_key(shared) {
             return Migration::Nothing;
         }
         let (index, store) = (&shared.index, &shared.store);
@@ -62,13 +62,13 @@ impl Cleaner {
             }
         };
         let sparse_blocks = shared.tuning.segment_bytes / BLOCK_BYTES / SPARSE_DIVISOR;
-        let segments = match segments.is_empty() && !self.is_urgent() && index.newest_pin() > 0 {
+        let segments = match segments.is_empty() && !self.is_urgent() && (index.newest_pin() > 0 || index.is_large()) {
             true => index.sparse_members(skipped, sparse_blocks, bytes_max),
             false => segments,
         };
         if !segments.is_empty() {
             Migration::Segments(segments)
-        } else if index.has_unwanted() && index.unwanted(&self.emptied, u64::MAX).is_empty() {
+        } else if index.has_unwanted() && !index.is_merging() && index.unwanted(&self.emptied, u64::MAX).is_empty() {
             Migration::References
         } else {
             Migration::Nothing

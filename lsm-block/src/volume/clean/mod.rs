@@ -6,29 +6,33 @@
 //! without listing it.
 //!
 //! Victims that snapshots may need are [packed](pack) instead of copied, so that shared blocks stay shared (RFC 0046).
+//! So are those of a large index, because a pack needs no merge (docs/design/space.md).
 //! A pass that finds no victims may [`defragment`] regions that guests read.
 
 mod copy;
 mod defragment;
 mod encrypt;
+mod limits;
 mod migrate;
 mod pace;
 mod pack;
+mod recount;
 
-use super::Tuning;
 use super::checkpoint::Checkpointer;
 use super::context::{Context, Event};
 use super::segments::footers::BlockRef;
 use super::shared::{Shared, count};
 use crate::error::VolumeError;
-use crate::index::{Index, IndexError, PassLimits};
+use crate::index::{IndexError, PassLimits};
 use crate::segment::footer::footer_bytes;
 use crate::store::{Cooling, Need, Permit, StoreError, Work};
 use copy::{Copy, Survey, Victim};
 use futures::FutureExt;
+use limits::{PASS_DIVISOR, has_garbage, limits, may_pack};
 use migrate::Migration;
 use pace::Pace;
 use pack::Member;
+use recount::Recount;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,20 +40,6 @@ use std::time::Duration;
 use xsan_env::Moment;
 use xsan_types::{BLOCK_BYTES, SegmentName};
 
-/// The largest live fraction of a victim while guests write and the pool has space: cleaning frees more than it copies.
-const LIVE_FRACTION_BUSY: f64 = 0.25;
-/// The same for a pinned victim. Its garbage does not grow while the snapshots exist, so waiting gains little.
-const NEEDED_FRACTION_BUSY: f64 = 0.8;
-/// An idle volume is cleaned until only this fraction of it is garbage.
-const GARBAGE_FRACTION_QUIET: f64 = 0.08;
-/// The largest live fraction of a victim in an idle volume.
-const LIVE_FRACTION_QUIET: f64 = 0.95;
-/// The same when the pool comes under pressure, and when it is full. Lower values would spare old segments, where garbage stays
-/// longest.
-const LIVE_FRACTION_URGENT: (f64, f64) = (0.85, 0.97);
-/// A pass copies this fraction of the volume, within bounds in segments, so that its gain justifies its checkpoint.
-const PASS_DIVISOR: u64 = 16;
-const PASS_SEGMENTS: (u64, u64) = (4, 32);
 /// The pool's need for space is checked each time this many segments were written, or this fraction of the spare space.
 const CHECK_SEGMENTS: u64 = 4;
 const SPARE_DIVISOR: u64 = 8;
@@ -57,8 +47,7 @@ const SPARE_DIVISOR: u64 = 8;
 const HEADROOM_SEGMENTS: u64 = 3;
 /// The most copies of one volume at a time. The pool limits those of all volumes.
 const COPIES_MAX: usize = 8;
-/// A pass uses this fraction of the space that is available for copies.
-const SPACE_DIVISOR: u64 = 3;
+
 /// A checkpoint waits at most this long for a copy, which is then aborted.
 const COPY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same under pressure, when copies share the disks and the workers.
@@ -98,6 +87,8 @@ pub(super) enum CleanEvent {
     PacingReport,
     /// The live lists of the pins were read.
     PinsCounted,
+    /// A scan of the index has ended.
+    Scanned { has_failed: bool },
     /// A step of the pass with this number has ended.
     Step(u64, Step),
 }
@@ -137,6 +128,7 @@ pub(super) struct Cleaner {
     /// Why the pass is aborted when they have ended.
     failure: Option<String>,
     pace: Pace,
+    recount: Recount,
     /// The next batch of writes waits for [`CleanEvent::WritesResume`].
     delays_writes: bool,
     /// Writes were delayed since the last [`CleanEvent::PacingReport`].
@@ -166,8 +158,7 @@ pub(super) struct Cleaner {
     is_partial: bool,
     /// A pin was released, and its blocks are not reclaimed yet. An idle volume does that even if it has little garbage.
     has_released: bool,
-    /// The live lists of pins are being read.
-    is_counting: bool,
+
     /// Bytes of the segments that the pass has written.
     copied_bytes: u64,
     /// Segments whose live blocks are all copied. They stay listed until the next checkpoint, or until runs are merged.
@@ -182,6 +173,8 @@ pub(super) struct Cleaner {
     backoff: Duration,
     /// The last pass found nothing to do, although nothing was in its way.
     is_finished: bool,
+    /// The last pass has failed, or gained nothing.
+    has_failed: bool,
     /// No pass begins before this time, unless space is short.
     begins_at: Moment,
     /// No pass begins before this time, because the last one failed or gained nothing.
@@ -210,6 +203,11 @@ impl Cleaner {
 
     pub(super) fn is_running(&self) -> bool {
         self.stage != Stage::Idle
+    }
+
+    /// Whether it may find more garbage soon.
+    pub(super) fn is_counting(&self, shared: &Shared) -> bool {
+        self.recount.is_scanning() || shared.is_counting_pins.load(Ordering::Relaxed)
     }
 
     /// Whether a change of nodes may give it work. Each pass begins by asking all nodes for their free space.
@@ -308,9 +306,8 @@ impl Cleaner {
         self.count_pins(cx);
     }
 
-    fn count_pins(&mut self, cx: &Context) {
-        if !self.is_counting && cx.shared.index.has_uncounted_pins() {
-            self.is_counting = true;
+    fn count_pins(&self, cx: &Context) {
+        if cx.shared.index.has_uncounted_pins() && !cx.shared.is_counting_pins.swap(true, Ordering::Relaxed) {
             let index = Arc::clone(&cx.shared.index);
             let counted = || Event::Clean(CleanEvent::PinsCounted);
             cx.spawn("volume-pin-counts", counted(), async move { index.count_pins().map(|()| counted()).await });
@@ -355,8 +352,12 @@ impl Cleaner {
         match event {
             CleanEvent::Timer => self.wake(volume),
             CleanEvent::PinsCounted => {
-                self.is_counting = false;
+                volume.cx.shared.is_counting_pins.store(false, Ordering::Relaxed);
                 self.begin_pass(volume);
+            }
+            CleanEvent::Scanned { has_failed } => {
+                self.recount.scanned(&volume.cx.shared, has_failed);
+                self.wake(volume);
             }
             CleanEvent::Shortage => {
                 watch_shortages(volume.cx);
@@ -404,7 +405,9 @@ impl Cleaner {
         self.set_pace(shared, limits);
         let is_outdated = volume.checkpoints.trimmed_bytes() >= shared.tuning.segment_bytes
             || volume.checkpoints.bytes_since(volume.written_bytes) >= interval.max(stored / PASS_DIVISOR);
-        if self.is_under_pressure() && (is_outdated || index.runs_hide_room()) {
+        let is_quiet = self.is_quiet(volume.next_batch);
+        if self.recount.advance(volume, need, is_quiet) || self.is_under_pressure() && is_outdated {
+            shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
             // Much garbage is not counted until the next checkpoint.
             (self.stage, self.freeing_space) = (Stage::Idle, Some(store.make_room()));
             return volume.checkpoints.schedule_for_space(cx);
@@ -420,7 +423,8 @@ impl Cleaner {
         self.unreadable.retain(|&number| !is_cold(number) || shared.losses.has(number));
         let skipped = self.emptied.union(&self.unreadable).copied().collect();
         let is_time = self.is_under_pressure() || shared.env.now() >= self.begins_at;
-        let migration = self.plan_migration(shared, &skipped, limits.copied_bytes_max);
+        let bytes_max = limits.copied_bytes_max.min(limits.space_bytes_max);
+        let migration = self.plan_migration(shared, &skipped, bytes_max);
         self.is_migrating = matches!(migration, Migration::Segments(_));
         let victims = match migration {
             Migration::Segments(segments) => segments,
@@ -433,19 +437,25 @@ impl Cleaner {
             Migration::Nothing if (is_time || !shared.is_settled()) && self.may_copy(shared) => {
                 // In a pool with more overhead, a copy may take more space than its source.
                 let is_dearer = |pool| store.overhead(store.home().pool) > store.overhead(pool);
+                let awaits_merge = self.emptied.iter().filter(|number| !index.frees_by_packing(**number));
+                let skipped = awaits_merge.chain(&self.unreadable).copied().collect();
                 index.victims(&skipped, limits, |pool| !self.is_under_pressure() || !is_dearer(pool))
             }
             Migration::Nothing => Vec::new(),
         };
-        let is_settled = victims.is_empty() && !self.is_counting && !volume.checkpoints.is_pending(shared.env.now());
+        let is_settled =
+            victims.is_empty() && !self.is_counting(shared) && !volume.checkpoints.is_pending(shared.env.now());
         shared.set_settled(is_settled);
+        // After a failure, only a pass that gains ends that.
+        let is_stuck = if victims.is_empty() { !self.is_counting(shared) } else { self.has_failed };
+        shared.is_stuck.store(is_stuck, Ordering::Relaxed);
         self.has_released &= !(is_settled && is_thorough);
         if victims.is_empty() || self.is_migrating {
             // Nothing frees space that slower guests could wait for.
             self.pace.lift();
         }
         if victims.is_empty() && is_time {
-            self.regions = self.plan_rewrite(volume, limits.copied_bytes_max);
+            self.regions = self.plan_rewrite(volume, bytes_max);
             if !self.regions.is_empty() {
                 return self.copy_next(volume);
             }
@@ -468,9 +478,12 @@ impl Cleaner {
         if !self.is_under_pressure() {
             return self.pace.lift();
         }
-        let kept = limits.copied_bytes_max + self.gained_bytes / 2 + HEADROOM_SEGMENTS * shared.tuning.segment_bytes;
+        let ratio = shared.index.compression_ratio();
+        let kept = (limits.copied_bytes_max / ratio).min(limits.space_bytes_max)
+            + self.gained_bytes / 2
+            + HEADROOM_SEGMENTS * shared.tuning.segment_bytes;
         let bytes = self.need.spare_bytes.saturating_sub(kept).saturating_add(self.gained_bytes);
-        self.pace.grant(shared.env.now(), bytes.max(shared.tuning.segment_bytes));
+        self.pace.grant(shared.env.now(), bytes.saturating_mul(ratio).max(shared.tuning.segment_bytes));
     }
 
     fn found_nothing(&mut self, cx: &Context) {
@@ -504,6 +517,7 @@ impl Cleaner {
             return self.abort_pass(volume, "no victim can be read");
         }
         if survey.victims.is_empty() {
+            self.has_failed = true;
             // No checkpoint follows, and other victims may be worth a pass.
             volume.cx.after(BACKOFF, Event::Clean(CleanEvent::Timer));
         }
@@ -644,6 +658,8 @@ impl Cleaner {
             }
         };
         if failure.is_some() {
+            // Nothing will list it, and the next checkpoint may need its space.
+            volume.cx.best_effort(shared.store.delete(vec![name]));
             volume.checkpoints.note_abandoned(volume.cx, name);
             self.failure = failure;
         }
@@ -668,35 +684,41 @@ impl Cleaner {
 
     /// Whether a copy could replace its sources, given the devices that are known to be offline.
     fn may_copy(&self, shared: &Shared) -> bool {
-        let (store, up) = (&shared.store, shared.store.devices());
-        let pg = store.choose_pg(shared.id, shared.next_number());
-        let devices = store.positions(pg).into_iter().flatten();
-        let online = devices.clone().filter(|device| up.contains(device)).count();
-        online == devices.count() || self.may_copy_degraded(shared, online, store.data_shards(pg))
+        degraded_shards(shared).is_none_or(|(online, needed)| self.may_copy_degraded(shared, online, needed))
     }
 
     /// Whether a copy may have only so many `shards`, of which `needed` make it readable (P7).
     fn may_copy_degraded(&self, shared: &Shared, shards: usize, needed: usize) -> bool {
-        // Beside a witness nothing can be rebuilt, so the outage may last for weeks.
-        let spare = usize::from(!shared.store.relies_on_witness());
-        self.is_urgent() && shared.store.allows_unprotected() && shards >= needed + spare
+        let store = &shared.store;
+        match store.protects_copies() {
+            // The witness has space for few stand-ins, so most copies would have none.
+            _ if store.relies_on_witness() => self.is_urgent() && store.allows_unprotected() && shards >= needed,
+            true => self.is_under_pressure() && shards >= needed,
+            false => self.is_urgent() && store.allows_unprotected() && shards > needed,
+        }
     }
 
-    /// A copy replaces its sources only if it has a shard at every position that has a device. When space is short, shards of offline
-    /// devices may be missing. They are repaired when the devices return.
+    /// A copy replaces its sources only if it has a shard at every position that has a device. Under pressure, stand-ins may replace
+    /// those of devices that do not respond.
     fn is_redundant_enough(&self, shared: &Shared, copy: &Copy) -> bool {
         let (store, pg) = (&shared.store, copy.sealed.name.pg);
         let (positions, up) = (store.positions(pg), store.devices());
         let shards = positions.len().saturating_sub(copy.holes.0.len());
         let mut missing = copy.holes.0.iter().filter_map(|hole| *positions.get(usize::from(hole.0))?);
         let are_offline = missing.clone().all(|device| !up.contains(&device));
-        missing.next().is_none() || (are_offline && self.may_copy_degraded(shared, shards, store.data_shards(pg)))
+        missing.next().is_none()
+            || ((are_offline || store.protects_copies())
+                && self.may_copy_degraded(shared, shards, store.data_shards(pg)))
     }
 
     /// Ends the running pass, if any, and delays the next one.
     pub(super) fn abort_pass(&mut self, volume: &mut Handles, why: &str) {
         volume.cx.shared.set_settled(true);
         self.pace.lift();
+        self.has_failed = true;
+        if volume.checkpoints.has_failed() {
+            volume.cx.shared.is_stuck.store(true, Ordering::Relaxed);
+        }
         if !self.is_running() {
             return;
         }
@@ -741,10 +763,11 @@ impl Cleaner {
                 victims.values().map(Victim::stored).map(|one| (one.name.number, one.bytes)).collect();
             self.emptied.extend(victims.values().filter_map(|victim| victim.emptied));
             self.gained_bytes = stored.values().sum::<u64>().saturating_sub(copied_bytes);
-            if self.gained_bytes == 0 && !self.is_migrating {
+            self.has_failed = self.gained_bytes == 0 && !self.is_migrating;
+            if self.has_failed {
                 volume.cx.shared.set_settled(true);
                 // The next pass would gain as little.
-                self.pause(volume.cx, volume.cx.shared.tuning.clean_after);
+                self.pause(volume.cx, if self.is_urgent() { BACKOFF } else { volume.cx.shared.tuning.clean_after });
             }
         }
         match self.is_under_pressure() || self.is_migrating {
@@ -752,6 +775,15 @@ impl Cleaner {
             false => volume.checkpoints.schedule_reclaim(volume.cx),
         }
     }
+}
+
+/// If a new segment would miss offline devices: the shards that it would have, and how many make it readable.
+fn degraded_shards(shared: &Shared) -> Option<(usize, usize)> {
+    let (store, up) = (&shared.store, shared.store.devices());
+    let pg = store.choose_pg(shared.id, shared.next_number());
+    let devices = store.positions(pg).into_iter().flatten();
+    let online = devices.clone().filter(|device| up.contains(device)).count();
+    (online < devices.count()).then(|| (online, store.data_shards(pg)))
 }
 
 /// Lists a copy or a pack.
@@ -765,47 +797,6 @@ fn enter(shared: &Shared, Copy { sealed, holes, protection, changes, forwards }:
         count(&shared.counters.packed_blocks, forwards.iter().map(|member| u64::from(member.blocks)).sum());
         count(&shared.counters.packed_segments, forwards.len() as u64);
         shared.index.pack_sealed(sealed, &holes.0, protection, &forwards);
-    }
-}
-
-fn has_garbage(index: &Index) -> bool {
-    index.garbage_bytes() as f64 > index.stored_bytes() as f64 * GARBAGE_FRACTION_QUIET
-}
-
-fn may_pack(index: &Index) -> bool {
-    index.can_pack() && index.newest_pin() > 0
-}
-
-/// What a pass may cost and must gain. `is_thorough`: the volume is idle and has too much garbage.
-fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimits {
-    let Tuning { segment_bytes, clean_gain_bytes, .. } = shared.tuning;
-    let (packs, stored_bytes) = (may_pack(&shared.index), shared.index.stored_bytes());
-    let without_need = if is_thorough { LIVE_FRACTION_QUIET } else { LIVE_FRACTION_BUSY };
-    let with_need = LIVE_FRACTION_URGENT.0 + (LIVE_FRACTION_URGENT.1 - LIVE_FRACTION_URGENT.0) * need.part;
-    let (least, most) = (PASS_SEGMENTS.0 * segment_bytes, PASS_SEGMENTS.1 * segment_bytes);
-    let most = (stored_bytes / PASS_DIVISOR).clamp(least, most);
-    // Copy no more than is needed now: the rest may be garbage later.
-    let is_under_pressure = need.pressure > 0.0;
-    let fraction = if is_under_pressure { need.pressure.min(1.0) } else { 1.0 };
-    let copied_bytes = least + ((most - least) as f64 * fraction) as u64;
-    let live_part_max = if is_under_pressure { with_need.max(without_need) } else { without_need };
-    PassLimits {
-        live_part_max,
-        pinned_part_max: match (packs, is_under_pressure) {
-            (true, _) => live_part_max.max(NEEDED_FRACTION_BUSY),
-            // When space is short, a second copy of pinned data does not help.
-            (false, true) => 0.0,
-            (false, false) => LIVE_FRACTION_BUSY,
-        },
-        // Copies need space before their sources are freed, and guests write meanwhile. At least one victim must fit.
-        copied_bytes_max: copied_bytes.min((need.copy_bytes / SPACE_DIVISOR).max(segment_bytes.min(need.copy_bytes))),
-        gain_bytes_min: match (need.part > 0.0, packs) {
-            // When space is short, any gain counts.
-            (true, _) => clean_gain_bytes / 64,
-            // Deleted snapshots leave a little garbage in many segments, and no overwrite adds to it.
-            (false, true) => clean_gain_bytes / 4,
-            (false, false) => clean_gain_bytes,
-        },
     }
 }
 

@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, ErrorKind, MemberState, SealedSegment, SegmentName, crc32c};
 
+/// Footers that a takeover reads at the same time.
+const FOOTERS_AT_ONCE: usize = 32;
+
 impl Recovery<'_> {
     /// Steps 4 and 5: every manifest name, then the open replicas, re-sealed. Answers whether anything was found.
     pub(super) async fn apply(&mut self, journal: &Journal) -> Result<bool, VolumeError> {
@@ -24,12 +27,16 @@ impl Recovery<'_> {
         }
         let border = self.register.checkpoint.map_or(0, |checkpoint| checkpoint.border);
         listed.retain(|&number, _| number >= border);
-        for sealed in listed.values() {
-            self.largest_number = self.largest_number.max(sealed.name.number);
-            let (footer, tags) = self.read_footer(sealed).await?;
-            self.index.apply(&changes_of(&footer));
-            // What was missing at its seal may have been filled since; filling a position that is there changes nothing.
-            self.index.list_segment(*sealed, &sealed.missing(), Protection::of(&footer, &tags));
+        let manifest: Vec<&SealedSegment> = listed.values().collect();
+        for part in manifest.chunks(FOOTERS_AT_ONCE) {
+            let reads: Vec<_> = part.iter().map(|sealed| self.read_footer(sealed)).collect();
+            let footers = futures::future::try_join_all(reads).await?;
+            for (&sealed, (footer, tags)) in part.iter().zip(footers) {
+                self.largest_number = self.largest_number.max(sealed.name.number);
+                self.index.apply(&changes_of(&footer));
+                // What was missing at its seal may have been filled since; filling a position that is there changes nothing.
+                self.index.list_segment(*sealed, &sealed.missing(), Protection::of(&footer, &tags));
+            }
         }
         let open: BTreeSet<SegmentName> = journal
             .members

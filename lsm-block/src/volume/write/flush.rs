@@ -66,6 +66,11 @@ impl Writer {
         self.start_flush_round();
     }
 
+    /// A flush that no guest waits for.
+    pub fn flush_in_background(&mut self) {
+        self.await_flush(Done::new(self.shared.env.now()).0);
+    }
+
     /// A guest's FLUSH.
     pub(super) fn begin_flush(&mut self, done: Done) {
         count(&self.shared.counters.flushes, 1);

@@ -12,6 +12,9 @@ use std::sync::Arc;
 use xsan_env::{Buf, Moment};
 use xsan_types::{Appended, BLOCK_BYTES, Crc32c, SealedSegment, SegmentName};
 
+/// A segment is small while it has fewer blocks and records than this.
+const SMALL_BLOCKS: u32 = 16;
+
 /// How far a segment is on its way from open to sealed (P6).
 #[derive(Clone)]
 pub(super) enum Stage {
@@ -61,6 +64,11 @@ pub(super) struct Segment {
 }
 
 impl Segment {
+    /// Whether it is too small to be worth a seal or a chunk of memory.
+    pub(super) fn is_small(&self) -> bool {
+        self.blocks < SMALL_BLOCKS && self.records.len() < SMALL_BLOCKS as usize
+    }
+
     pub(super) fn new(name: SegmentName, members: usize, held: MemoryCharge) -> Self {
         Self {
             name,

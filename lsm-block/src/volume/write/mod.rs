@@ -210,6 +210,15 @@ impl Writer {
         self.current.is_some() || self.rows.is_some()
     }
 
+    /// Whether the only open segment is too small to be worth a seal.
+    pub fn has_small_segment(&self) -> bool {
+        self.rows.is_none() && self.current.is_some_and(|number| self.segments[&number].is_small())
+    }
+
+    pub fn manifest_segments(&self) -> usize {
+        self.manifest.len()
+    }
+
     /// Whether the segment is unsealed, or in the manifest.
     pub fn is_in_log(&self, name: &SegmentName) -> bool {
         self.manifest.iter().any(|sealed| sealed.name == *name) || self.is_unsealed(name.number)

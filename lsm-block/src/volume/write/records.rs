@@ -211,7 +211,7 @@ impl Writer {
     }
 
     fn record_memory(&mut self, number: u64, bytes: usize) -> BufMut {
-        match self.current == Some(number) {
+        match self.current == Some(number) && !self.segments[&number].is_small() {
             true => carve(&mut self.chunk, &self.shared.buffers, bytes),
             // A new chunk would stay allocated while the volume is idle.
             false => self.shared.buffers.get(bytes),

@@ -1,0 +1,74 @@
+//! What a cleaning pass may cost and must gain, by how much the pool needs space (RFC 0013).
+
+use crate::index::{Index, LIVE_PART_MAX, PassLimits};
+use crate::store::Need;
+use crate::volume::Tuning;
+use crate::volume::shared::Shared;
+
+/// The largest live fraction of a victim while guests write and the pool has space: cleaning frees more than it copies.
+const LIVE_FRACTION_BUSY: f64 = 0.25;
+/// The same for a pinned victim. Its garbage does not grow while the snapshots exist, so waiting gains little.
+const NEEDED_FRACTION_BUSY: f64 = 0.8;
+/// An idle volume is cleaned until only this fraction of it is garbage.
+const GARBAGE_FRACTION_QUIET: f64 = 0.08;
+/// The largest live fraction of a victim in an idle volume.
+const LIVE_FRACTION_QUIET: f64 = 0.95;
+/// The same when the pool comes under pressure, and when it is full. Lower values would spare old segments, where garbage stays
+/// longest.
+const LIVE_FRACTION_URGENT: (f64, f64) = (0.85, LIVE_PART_MAX);
+/// A pass copies this fraction of the volume, within bounds in segments, so that its gain justifies its checkpoint.
+pub(super) const PASS_DIVISOR: u64 = 16;
+const PASS_SEGMENTS: (u64, u64) = (4, 32);
+/// A pass uses this fraction of the space that is available for copies.
+const SPACE_DIVISOR: u64 = 3;
+/// Segments below this fraction of the full size are joined.
+const SMALL_DIVISOR: u64 = 32;
+
+pub(super) fn has_garbage(index: &Index) -> bool {
+    index.garbage_bytes() as f64 > index.stored_bytes() as f64 * GARBAGE_FRACTION_QUIET
+}
+
+pub(super) fn may_pack(index: &Index) -> bool {
+    index.can_pack() && index.newest_pin() > 0
+}
+
+/// What a pass may cost and must gain. `is_thorough`: the volume is idle and has too much garbage.
+pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimits {
+    let Tuning { segment_bytes, clean_gain_bytes, .. } = shared.tuning;
+    let (packs, stored_bytes) = (may_pack(&shared.index), shared.index.stored_bytes());
+    let without_need = if is_thorough { LIVE_FRACTION_QUIET } else { LIVE_FRACTION_BUSY };
+    let with_need = LIVE_FRACTION_URGENT.0 + (LIVE_FRACTION_URGENT.1 - LIVE_FRACTION_URGENT.0) * need.part;
+    let (least, most) = (PASS_SEGMENTS.0 * segment_bytes, PASS_SEGMENTS.1 * segment_bytes);
+    let most = (stored_bytes.saturating_mul(shared.index.compression_ratio()) / PASS_DIVISOR).clamp(least, most);
+    // Copy no more than is needed now: the rest may be garbage later.
+    let is_under_pressure = need.pressure > 0.0;
+    let fraction = if is_under_pressure { need.pressure.min(1.0) } else { 1.0 };
+    let copied_bytes = least + ((most - least) as f64 * fraction) as u64;
+    let live_part_max = if is_under_pressure { with_need.max(without_need) } else { without_need };
+    let copy_weight = 1.0 + need.stand_in_part;
+    let one_copy = (segment_bytes as f64 * copy_weight) as u64;
+    PassLimits {
+        copy_weight,
+        segment_bytes_min: segment_bytes / SMALL_DIVISOR,
+        copied_bytes_max: copied_bytes,
+        live_part_max,
+        pinned_part_max: match (packs, is_under_pressure) {
+            (true, _) => live_part_max.max(NEEDED_FRACTION_BUSY),
+            // When space is short, a second copy of pinned data does not help.
+            (false, true) => 0.0,
+            (false, false) => LIVE_FRACTION_BUSY,
+        },
+        // Copies need space before their sources are freed, and guests write meanwhile. At least one victim must fit.
+        space_bytes_max: (need.copy_bytes / SPACE_DIVISOR).max(one_copy.min(need.copy_bytes)),
+        gain_bytes_min: match (is_under_pressure, packs) {
+            // A minimum for each volume would have no bound on its sum.
+            _ if need.part >= 1.0 => 0,
+
+            (true, _) if need.part > 0.0 => clean_gain_bytes / 64,
+            (true, _) => (stored_bytes / PASS_DIVISOR).clamp(clean_gain_bytes / 64, clean_gain_bytes / 4),
+            // Deleted snapshots leave a little garbage in many segments, and no overwrite adds to it.
+            (false, true) => clean_gain_bytes / 4,
+            (false, false) => clean_gain_bytes,
+        },
+    }
+}

@@ -1,0 +1,75 @@
+//! Decides when a volume counts its garbage, with a checkpoint or a scan (docs/design/space.md, "Accounting").
+
+use super::{CleanEvent, Handles};
+use crate::store::Need;
+use crate::volume::context::{Context, Event};
+use crate::volume::shared::Shared;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use xsan_env::Moment;
+
+/// A volume is recounted when this fraction of it is uncounted: under pressure, and when a write depends on it.
+const UNCOUNTED_DIVISOR: u64 = 64;
+const UNCOUNTED_DIVISOR_EXACT: u64 = 256;
+
+#[derive(Default)]
+pub(super) struct Recount {
+    is_scanning: bool,
+    /// No scan begins before this time, because the last one has failed.
+    scans_at: Moment,
+    /// What was unregistered before the last checkpoint, if that had no delta. Another one follows only if it has helped.
+    unregistered_bytes: Option<u64>,
+}
+
+impl Recount {
+    pub(super) fn is_scanning(&self) -> bool {
+        self.is_scanning
+    }
+
+    /// Begins a scan if one is due, and returns whether a checkpoint is.
+    pub(super) fn advance(&mut self, volume: &Handles, need: Need, is_quiet: bool) -> bool {
+        let (shared, index) = (&volume.cx.shared, &volume.cx.shared.index);
+        let is_exact = shared.is_recount_requested.swap(false, Ordering::Relaxed) || is_quiet && need.part >= 1.0;
+        let tolerated = match is_exact {
+            true => index.space_use(0).needed_bytes / UNCOUNTED_DIVISOR_EXACT,
+            false => index.stored_bytes().max(shared.tuning.segment_bytes) / UNCOUNTED_DIVISOR,
+        };
+        let is_needed = is_exact || need.pressure > 0.0;
+        let is_affordable = index.is_cheap_to_scan() && (is_quiet || index.newest_pin() > 0);
+        self.scan(volume.cx, if is_needed || is_affordable { tolerated } else { u64::MAX });
+
+        let (bytes, has_delta) = (index.unregistered_bytes(shared.open.size().1), index.delta_bytes() > 0);
+        // However little an open segment holds, its journal takes whole extents.
+        let holds_journal = has_delta && is_quiet && need.part > 0.0;
+        if !holds_journal && (bytes <= tolerated || !(is_exact || is_needed && is_quiet)) {
+            self.unregistered_bytes = None;
+            return false;
+        }
+        let before = std::mem::replace(&mut self.unregistered_bytes, (!has_delta).then_some(bytes));
+        has_delta || before.is_none_or(|before| bytes < before)
+    }
+
+    fn scan(&mut self, cx: &Context, hidden_bytes_max: u64) {
+        let shared = Arc::clone(&cx.shared);
+        if self.is_scanning || shared.env.now() < self.scans_at {
+            return;
+        }
+        let Some(target) = shared.index.scan_for_garbage(hidden_bytes_max).or_else(|| shared.index.scan_for_surveys())
+        else {
+            return;
+        };
+        self.is_scanning = true;
+        let ended = |has_failed| Event::Clean(CleanEvent::Scanned { has_failed });
+        cx.spawn_elsewhere("volume-scan", shared.id.0, ended(true), async move {
+            let log = |error: &_| tracing::info!(volume = %shared.id, %error, "cannot scan the index; retrying later");
+            ended(shared.scan(target).await.inspect_err(log).is_err())
+        });
+    }
+
+    pub(super) fn scanned(&mut self, shared: &Shared, has_failed: bool) {
+        self.is_scanning = false;
+        if has_failed {
+            self.scans_at = shared.env.now().after(shared.tuning.clean_after);
+        }
+    }
+}
