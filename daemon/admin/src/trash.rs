@@ -80,7 +80,7 @@ pub(super) async fn delete_volume(
 
 /// Of the pool of a volume in the trash.
 async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
-    let is_short = |facts: Facts| {
+    let is_short = |facts: Facts, percent: fn(&Room) -> u64| {
         let known = Known::new(&facts.view, facts.reports());
         let pool = admin.cluster.view().trashed_named(name).and_then(|volume| facts.view.pools.get(&volume.pool));
         // One that is gone already went for that reason.
@@ -88,11 +88,12 @@ async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
             let of_limits = limits_in_use(&facts.view)
                 .filter(|(other, _)| facts.view.share_devices(pool.id, other.id))
                 .map(|(_, limit)| 100_u64.saturating_sub(limit.percent(limit.free_bytes)));
-            of_limits.fold(Room::of(&facts.view, &known, pool).taken_percent(), u64::max) >= SHORT_PERCENT
+            of_limits.fold(percent(&Room::of(&facts.view, &known, pool)), u64::max) >= SHORT_PERCENT
         })
     };
     // The garbage of volumes only adds free space, so they are examined only if the disks are nearly full.
-    is_short(admin.cluster.facts_of(&|_| None).await) && is_short(admin.cluster.facts().await)
+    is_short(admin.cluster.facts_of(&|_| None).await, Room::taken_percent)
+        && is_short(admin.cluster.facts().await, |room| room.budget.least_percent())
 }
 
 fn info(

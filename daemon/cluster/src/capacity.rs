@@ -1,8 +1,10 @@
 //! The used and free space of pools, computed from the reports of nodes. No I/O.
 
+use crate::budget::Budget;
 use crate::redundancy::Known;
 use crate::report::Space;
-use raft_meta::{MetaState, Pool};
+use crate::usage::Usage;
+use raft_meta::{MetaState, Pool, UnprotectedWrites};
 use std::collections::BTreeMap;
 use xsan_types::DeviceId;
 use xsan_wire::node::room_bytes;
@@ -10,25 +12,31 @@ use xsan_wire::node::room_bytes;
 /// A pool is nearly full from this percentage. One with 80 % live data stays below it, with its index and the garbage that is
 /// never cleaned.
 pub const NEARFULL_PERCENT: u64 = 85;
+/// This fraction of a pool takes no new data, so that a full pool has garbage to clean for overwrites (docs/design/space.md).
+const HEADROOM_DIVISOR: u64 = 24;
 
 /// Of one pool, as if no other one lay on its devices. Bytes are guests' bytes, without parity and copies, where nothing else is said.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
     /// Of all its devices.
     pub raw_bytes: u64,
-    /// Of them what guests' data never fills (RFC 0010).
+    /// Of them what guests' data never fills: their reserve (RFC 0010), and the pool's headroom.
     pub reserved_bytes: u64,
     /// What finds room in it while it is empty.
     pub usable_bytes: u64,
     /// What finds room in it, garbage that is cleaned for it included. A device that does not answer counts as empty. Mostly
     /// others are full before it.
     pub free_bytes: u64,
-    /// Garbage makes no room now: with one more loss the data beside it would be gone (RFC 0013).
+    /// Garbage may make no room now: devices are offline, and copies wait for space for their stand-ins.
     pub keeps_garbage: bool,
     /// All its devices answer.
     pub all_answer: bool,
     /// What its volumes take; `None`: of some nobody knows it.
     pub volumes: Option<Space>,
+    /// Its needed data against the usable bytes.
+    pub budget: Budget,
+    /// Every placement group has a full device.
+    pub are_devices_full: bool,
 }
 
 impl Room {
@@ -51,23 +59,31 @@ impl Room {
             let room = |(capacity, used): &(u64, u64)| room_bytes(*capacity, if is_empty { 0 } else { *used });
             fitting_bytes(pool, &devices.iter().map(|(device, fill)| (*device, room(fill))).collect())
         };
-        let (usable_bytes, volumes) = (fits(true), known.pool_space(pool));
-        let keeps_garbage = pool.scheme.tolerates() < 2
-            && !all_answer
-            && !crate::witness::cleans_alone(view, pool, |device| known.is_present(device));
-        let cleanable = volumes.filter(|_| !keeps_garbage).map_or(0, |space| space.cleanable_bytes());
+        let (total, left, usage) = (fits(true), fits(false), Usage::of(view, known));
+        let usable_bytes = total - total / HEADROOM_DIVISOR;
+        let keeps_garbage = !all_answer && view.unprotected_writes(pool.id) == UnprotectedWrites::Wait;
+        let ((least, most), unfilled) = (usage.needed_bounds(pool), usage.unfilled_bytes(pool));
+        let garbage = usage.stored_bytes(pool).saturating_add(unfilled).saturating_sub(most);
         // Devices can be filled into their reserve, which cleaning must restore before new data fits.
         let overdrawn = devices.values().map(|(capacity, used)| used.saturating_sub(room_bytes(*capacity, 0)));
         let overdrawn = overdrawn.sum::<u64>() / pool.scheme.width() as u64 * pool.scheme.k() as u64;
-        let cleaned = cleanable.saturating_sub(overdrawn);
+        let taken = (total.saturating_sub(left) + overdrawn).saturating_add(unfilled);
+        let most = if usage.is_complete { most } else { most.max(taken.saturating_sub(garbage)) };
+        // The sums assume that other pools are spread like this one. Devices know better, unless data is moving.
+        let most_bytes = if all_answer && pool.next.is_none() { most.min(taken) } else { most };
+        let budget = Budget { limit_bytes: usable_bytes, least_bytes: least.min(most_bytes), most_bytes };
+        let lasting = taken.saturating_sub(if keeps_garbage { 0 } else { garbage });
         Self {
             raw_bytes,
-            reserved_bytes: raw_bytes - fillable,
+            reserved_bytes: raw_bytes - fillable
+                + (total - usable_bytes) / pool.scheme.k() as u64 * pool.scheme.width() as u64,
             usable_bytes,
-            free_bytes: (fits(false) + cleaned).min(usable_bytes),
+            free_bytes: usable_bytes.saturating_sub(lasting.max(most_bytes)),
             keeps_garbage,
             all_answer,
-            volumes,
+            volumes: known.pool_space(pool),
+            budget,
+            are_devices_full: left == 0,
         }
     }
 
@@ -203,16 +219,16 @@ mod tests {
             [10, 40, 10].iter().zip(1..).map(|(used, number)| report(&state, number, *used)).collect();
         let room = room(&state, &reports);
         assert_eq!(room.raw_bytes, 300 * GIB);
-        assert!(room.reserved_bytes > 3 * GIB && room.reserved_bytes < 4 * GIB, "{room:?}");
-        assert_about(room.usable_bytes, 198);
-        assert_about(room.free_bytes, 118);
+        assert!(room.reserved_bytes > 15 * GIB && room.reserved_bytes < 16 * GIB, "{room:?}");
+        assert_about(room.usable_bytes, 190);
+        assert_about(room.free_bytes, 110);
         assert!(room.all_answer);
     }
 
     #[test]
     fn a_pool_with_fewer_devices_than_data_shards_has_no_free_space() {
         let mut state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[100, 100, 100]);
-        for (device, usable_gib) in [(3, 198), (2, 0)] {
+        for (device, usable_gib) in [(3, 190), (2, 0)] {
             state.apply(&Command::LoseDevice { device: DeviceId(device) }).expect("given up");
             assert_about(room(&state, &[]).free_bytes, usable_gib);
         }
@@ -233,7 +249,7 @@ mod tests {
         let Ok(Outcome::Volume(id)) = state.apply(&create) else { panic!("a volume") };
         let free = |used| {
             let mut reports: Vec<_> = (1..=3).map(|number| report(&state, number, used)).collect();
-            let space = Space { live_bytes: 13 * GIB, stored_bytes: 2 * used * GIB, ..Space::default() };
+            let space = Space { live_bytes: 62 * GIB / 5, stored_bytes: 2 * used * GIB, ..Space::default() };
             let volume = serde_json::json!({
                 "state": "serving", "size": GIB, "clients": 0, "space": space, "engine": EngineStatus::default(),
             });
@@ -249,7 +265,7 @@ mod tests {
         let state = cluster(Scheme::replica(2).expect("a scheme"), &[100, 100, 100, 100]);
         let room = room(&state, &[report(&state, 1, 99)]);
         // Two copies on the three others.
-        assert!(room.free_bytes > 120 * GIB && room.free_bytes < 149 * GIB, "{room:?}");
+        assert!(room.free_bytes > 112 * GIB && room.free_bytes < 149 * GIB, "{room:?}");
         assert!(!room.all_answer, "nobody has said how full those are");
     }
 }

@@ -4,6 +4,7 @@
 
 pub mod announce;
 pub mod backup_guests;
+pub mod budget;
 pub mod capacity;
 pub mod changes;
 pub mod clock;
@@ -26,6 +27,7 @@ pub mod rpc;
 pub mod schedule;
 pub mod ticks;
 pub mod upgrade;
+pub mod usage;
 pub mod version;
 pub mod witness;
 pub mod zone;

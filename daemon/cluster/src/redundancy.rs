@@ -4,7 +4,7 @@
 //! long as the [`layout`] of its pool is unchanged. A host that was only offline changes nothing: the owner knows what it missed.
 
 use crate::maps::answers;
-use crate::report::{Asked, Fault, Finding, layout};
+use crate::report::{Account, Asked, Fault, Finding, layout};
 use crate::report::{DeviceReport, NodeReport, Space, VolumeReport};
 use raft_meta::{MetaState, Pool, Tier, Volume};
 use std::collections::{BTreeMap, BTreeSet};
@@ -269,14 +269,24 @@ impl<'a> Known<'a> {
     #[must_use]
     pub fn pool_space(&self, pool: &Pool) -> Option<Space> {
         let volumes = self.view.live_volumes().filter(|volume| volume.pool == pool.id);
-        volumes.map(|volume| self.reclaimable_space(volume)).sum()
+        volumes.map(|volume| self.space(volume)).sum()
     }
 
-    /// As [`Known::space`], but garbage counts as pinned if no owner will reclaim it when the pool fills up.
-    pub(crate) fn reclaimable_space(&self, volume: &Volume) -> Option<Space> {
+    /// What a volume needs of its pool. For the report of an older release, that is an estimate.
+    #[must_use]
+    pub fn account(&self, volume: &Volume) -> Option<Account> {
         let space = self.space(volume)?;
-        let is_cleaned = self.is_served(volume) || self.needs_cleaning(volume);
-        Some(if is_cleaned { space } else { Space { pinned_garbage_bytes: space.garbage_bytes(), ..space } })
+        let mut account = space.account.unwrap_or_else(|| {
+            let needed_bytes = space.stored_bytes.saturating_sub(space.cleanable_bytes());
+            // Its next owner will count it.
+            let uncounted_bytes = if self.is_served(volume) { space.unclassified_bytes } else { needed_bytes };
+            Account { needed_bytes, uncounted_bytes, reclaimable_bytes: space.cleanable_bytes(), is_stuck: true }
+        });
+        // Its owner has yet to release a deleted snapshot.
+        if space.held_bytes > 0 && !self.view.unneeded_pins(volume.id).is_empty() {
+            account.uncounted_bytes = account.uncounted_bytes.saturating_add(space.held_bytes);
+        }
+        Some(account)
     }
 
     /// How a volume is.

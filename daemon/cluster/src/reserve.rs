@@ -5,10 +5,10 @@
 use crate::capacity::{NEARFULL_PERCENT, Room};
 use crate::maps::domain;
 use crate::redundancy::Known;
-use crate::report::Space;
+pub use crate::usage::Usage;
 use raft_meta::options::{REBUILD_RESERVE, Target};
 use raft_meta::records::{Record, Table, Transaction};
-use raft_meta::{Command, MetaState, Name, Pool};
+use raft_meta::{Command, MetaState, Pool};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,8 @@ use xsan_wire::node::room_bytes;
 const FILL_PERCENT: u64 = 95;
 /// Guests may use this share of what can be rebuilt. The rest takes what they write before they learn of the limit.
 const USABLE_PERCENT: u64 = 98;
-/// The most that a shard takes beyond its size: its header, and the rest of an allocation unit. Small segments have much of that.
-const SHARD_OVERHEAD_BYTES: u64 = 16 << 10;
-/// New data is assumed to take up to its size divided by this in addition, for footers, the index and [`SHARD_OVERHEAD_BYTES`].
+
+/// New data is assumed to take up to its size divided by this in addition, for footers, the index and the headers of shards.
 const OVERHEAD_DIVISOR: u64 = 8;
 /// The recorded free space is replaced when it is wrong by more than its value divided by this.
 const DRIFT_DIVISOR: u64 = 16;
@@ -135,89 +134,6 @@ impl RebuildSpace {
     pub fn usable_bytes(&self) -> u64 {
         self.capacity_bytes / 100 * USABLE_PERCENT
     }
-}
-
-/// For each pool, what the volumes of all pools store on its disks. Unlike the usage of devices, it does not change while a host is
-/// offline or data moves.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Usage {
-    raw_stored_bytes: BTreeMap<PoolId, u64>,
-    raw_needed_bytes: BTreeMap<PoolId, u64>,
-    /// The space of every volume is known. Otherwise the figures are lower bounds.
-    pub is_complete: bool,
-}
-
-impl Usage {
-    /// As far as it is known.
-    #[must_use]
-    pub fn of(view: &MetaState, known: &Known<'_>) -> Self {
-        let mut usage = Self { is_complete: true, ..Self::default() };
-        for volume in view.live_volumes() {
-            match known.reclaimable_space(volume).zip(view.pools.get(&volume.pool)) {
-                Some((space, pool)) => usage.add(pool, &space),
-                None => usage.is_complete = false,
-            }
-        }
-        Self {
-            raw_stored_bytes: with_neighbors(view, &usage.raw_stored_bytes),
-            raw_needed_bytes: with_neighbors(view, &usage.raw_needed_bytes),
-            ..usage
-        }
-    }
-
-    fn add(&mut self, pool: &Pool, space: &Space) {
-        let (width, k) = (pool.scheme.width() as u64, pool.scheme.k() as u64);
-        let overhead = u128::from(space.stored_segments) * u128::from(width * SHARD_OVERHEAD_BYTES);
-        let raw = |bytes: u64| {
-            let share = overhead.saturating_mul(bytes.into()) / u128::from(space.stored_bytes.max(1));
-            (bytes.saturating_mul(width) / k).saturating_add(u64::try_from(share).unwrap_or(u64::MAX))
-        };
-        let needed =
-            space.stored_bytes.saturating_sub(space.cleanable_bytes()).saturating_sub(space.unclassified_bytes);
-        for (sums, bytes) in [(&mut self.raw_stored_bytes, space.stored_bytes), (&mut self.raw_needed_bytes, needed)] {
-            let sum = sums.entry(pool.id).or_default();
-            *sum = sum.saturating_add(raw(bytes));
-        }
-    }
-
-    /// How much of `pool` it takes, with all garbage.
-    #[must_use]
-    pub fn stored_bytes(&self, pool: &Pool) -> u64 {
-        guest_bytes(pool, &self.raw_stored_bytes)
-    }
-
-    /// The same without what the cleaner can free.
-    #[must_use]
-    pub fn needed_bytes(&self, pool: &Pool) -> u64 {
-        guest_bytes(pool, &self.raw_needed_bytes)
-    }
-}
-
-/// Adds to the raw bytes of each pool those of the others on its disks. A pool without a class is spread over all disks by their
-/// size, so it is as full as the fullest class.
-fn with_neighbors(view: &MetaState, own: &BTreeMap<PoolId, u64>) -> BTreeMap<PoolId, u64> {
-    let mut by_class: BTreeMap<Option<Name>, u128> = BTreeMap::new();
-    for (pool, bytes) in own {
-        *by_class.entry(view.classes_of(*pool).data).or_default() += u128::from(*bytes);
-    }
-    let capacity = |class: &Option<Name>| {
-        let devices =
-            view.devices.values().filter(|it| !view.is_given_up(it.id) && view.is_in_class(it.id, class.as_ref()));
-        devices.map(|device| u128::from(device.capacity)).sum::<u128>().max(1)
-    };
-    let unrestricted = by_class.remove(&None).unwrap_or(0);
-    let of_pool = |pool: &PoolId| {
-        let class = view.classes_of(*pool).data;
-        let scaled = |(of, bytes): (&Option<Name>, &u128)| bytes.saturating_mul(capacity(&class)) / capacity(of);
-        let restricted = by_class.iter().filter(|(other, _)| class.is_none() || class == **other).map(scaled).max();
-        let all = scaled((&None, &unrestricted)).saturating_add(restricted.unwrap_or(0));
-        (*pool, u64::try_from(all).unwrap_or(u64::MAX))
-    };
-    view.pools.keys().map(of_pool).collect()
-}
-
-fn guest_bytes(pool: &Pool, raw_bytes: &BTreeMap<PoolId, u64>) -> u64 {
-    raw_bytes.get(&pool.id).copied().unwrap_or(0).saturating_mul(pool.scheme.k() as u64) / pool.scheme.width() as u64
 }
 
 /// The limit on the data of a pool with a rebuild reserve. The leader records it; see docs/format/records.md.

@@ -52,6 +52,8 @@ pub enum Operation {
     ObjectHistory = 61,
     ScanDisks = 62,
     AddDisk = 63,
+    SpaceBudget = 64,
+    Reclaim = 65,
 }
 
 /// The body of a request to another host.

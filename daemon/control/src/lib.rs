@@ -12,6 +12,7 @@ pub mod leadership;
 pub mod rebalance;
 pub mod repair;
 pub mod schemes;
+pub mod space;
 pub mod status;
 pub mod survival;
 pub mod trash;

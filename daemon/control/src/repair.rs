@@ -4,9 +4,9 @@ use raft_meta::{MetaState, Node, NodeState, Served, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xsan_cluster::redundancy::{Known, likely_survives};
-use xsan_cluster::report::Reports;
+use xsan_cluster::report::{Reports, Shortage};
 use xsan_env::Moment;
-use xsan_types::{Epoch, Generation, NodeId, VolumeId};
+use xsan_types::{Epoch, Generation, NodeId, PoolId, VolumeId};
 
 /// How many volumes may be open at a time in any cluster, and for any work.
 const CONCURRENT_MIN: usize = 4;
@@ -76,6 +76,8 @@ pub struct Candidate {
     survives: usize,
     /// It has to be checked or repaired. Other work passes through its owner, and gains nothing from more devices.
     needs_repair: bool,
+    /// A write waits for the space of its garbage.
+    is_awaited: bool,
 }
 
 /// A queued volume.
@@ -126,8 +128,8 @@ impl RepairQueue {
             if entry.need.seen != need.seen {
                 entry.due = entry.due.max(soon);
             }
-            entry.need = need;
-            if is_changed {
+            let was_awaited = std::mem::replace(&mut entry.need, need).is_awaited;
+            if is_changed || need.is_awaited && !was_awaited {
                 entry.due = entry.due.min(soon);
             }
         }
@@ -244,6 +246,25 @@ pub fn candidates(
     now: Moment,
     now_millis: u64,
 ) -> BTreeMap<VolumeId, Candidate> {
+    candidates_in(&BTreeMap::new(), view, known, reports, silence, now, now_millis)
+}
+
+/// As [`candidates`], and those that have garbage in a pool that is short of space.
+#[must_use]
+pub fn candidates_in(
+    shortages: &BTreeMap<PoolId, Shortage>,
+    view: &MetaState,
+    known: &Known<'_>,
+    reports: &Reports,
+    silence: &SilentNodes,
+    now: Moment,
+    now_millis: u64,
+) -> BTreeMap<VolumeId, Candidate> {
+    let shortage_of = |volume: &Volume| {
+        shortages.get(&volume.pool).copied().filter(|shortage| {
+            !known.is_lost(volume) && known.account(volume).is_some_and(|account| account.has_work(*shortage))
+        })
+    };
     let volumes = || view.live_volumes();
     let may_have_one = |volume: &Volume| {
         let server = view.hosts.served.get(&volume.id).and_then(|served| view.node(served.node));
@@ -257,13 +278,14 @@ pub fn candidates(
         let rewrites = known.changes_pool(volume) || known.needs_encryption(volume) || known.needs_cleaning(volume);
         wants_owner(view, volume.id) || is_to_cool(volume) || rewrites || known.may_gain_stand_ins(volume)
     };
-    let wants_one = |volume: &Volume| !known.is_served(volume) && has_work(volume);
+    let wants_one = |volume: &Volume| !known.is_served(volume) && (has_work(volume) || shortage_of(volume).is_some());
     let needs_one = |volume: &Volume| known.needs_owner(volume) || wants_one(volume);
     let candidates = volumes().filter(|volume| needs_one(volume) && !may_have_one(volume) && !view.is_held(volume.id));
     let need = |volume| Candidate {
         seen: Ownership::of(view, volume),
         survives: likely_survives(view, known, volume),
         needs_repair: known.needs_owner(volume),
+        is_awaited: shortage_of(volume) == Some(Shortage::Waiting),
     };
     candidates.map(|volume| (volume.id, need(volume))).collect()
 }

@@ -50,19 +50,20 @@ pub fn next<'a>(view: &'a MetaState, taken: &BTreeMap<PoolId, u64>, now_millis: 
     view.trashed().filter(may_go).min_by_key(age).map(|(volume, _)| volume)
 }
 
-/// The usage of a pool, in percent of its usable space or of the limit that any rebuild reserve sets. A pool whose writes
-/// find no space is full, whatever its devices report.
+/// The counted data of a pool, in percent of its usable space or of the limit that any rebuild reserve sets. Garbage never counts,
+/// unless it cannot be reclaimed: a pool whose devices are full, and whose writes are refused, is full.
 #[must_use]
 pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, pool: &Pool) -> u64 {
     let no_room = StoreError::NoSpace.to_string();
     let is_own = |id| view.volume(id).is_some_and(|volume| volume.pool == pool.id);
     let mut served = reports.all().flat_map(|report| &report.volumes);
-    if served.any(|(id, told)| told.reason.as_ref() == Some(&no_room) && is_own(*id)) {
+    let room = Room::of(view, known, pool);
+    if room.are_devices_full && served.any(|(id, told)| told.reason.as_ref() == Some(&no_room) && is_own(*id)) {
         return 100;
     }
     let limits = limits_in_use(view).filter(|(other, _)| view.share_devices(pool.id, other.id));
-    let of_limit = limits.map(|(pool, limit)| limit.percent(Usage::of(view, known).needed_bytes(pool)));
-    of_limit.fold(Room::of(view, known, pool).taken_percent(), u64::max)
+    let of_limit = limits.map(|(pool, limit)| limit.percent(Usage::of(view, known).needed_bounds(pool).0));
+    of_limit.fold(room.budget.least_percent(), u64::max)
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use tokio::sync::mpsc::Receiver;
 use xsan_admin::cluster::SelectVolume;
 use xsan_admin::disks::{AddDisk, ScanDisks};
 use xsan_audit::{AuditLog, Logs, Stored};
+use xsan_cluster::budget::SpaceBudget;
 use xsan_cluster::connectivity::LinkProber;
 use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
 use xsan_cluster::events::{Events, News};
@@ -41,6 +42,7 @@ use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
 use xsan_serving::pools::Pools;
 use xsan_serving::protocol::Reply;
+use xsan_serving::volumes::BudgetRequest;
 use xsan_serving::{Serving, VolumeManager};
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
@@ -267,6 +269,20 @@ impl Host {
         self.add_tasks(self.logs.start());
         self.add_tasks(self.serving.start());
         self.add_tasks(leader::start(self));
+        self.add_tasks([self.request_budgets()]);
+    }
+
+    /// Passes the volumes' requests for budgets to the leader. That keeps counting off the workers that serve guests.
+    fn request_budgets(self: &Arc<Self>) -> TaskHandle {
+        let (host, mut requests) = (Arc::clone(self), self.serving.volumes().budget_requests());
+        self.member.env.spawn("budgets", async move {
+            let ask = |(request, verdict): BudgetRequest| {
+                let host = &host;
+                async move { _ = verdict.send(leader::space::ask(&**host, &host.member, request).await) }
+            };
+            futures::StreamExt::for_each_concurrent(futures::stream::poll_fn(|cx| requests.poll_recv(cx)), None, ask)
+                .await;
+        })
     }
 
     /// Starts to read the SMART data and the classes of the disks, which needs a real machine.
@@ -795,6 +811,12 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
         host.upgrade()?.scrubber.hurry();
         Some(Reply::Done)
     });
+    handlers.on(&host, |host, _, request: SpaceBudget| async move {
+        let host = host.upgrade()?;
+        leader::space::answer(&*host, &host.member, request).await
+    });
+    let volumes = serving.volumes().clone();
+    handlers.on_message(Operation::Reclaim, move |_, reclaim| volumes.reclaim(reclaim));
     handlers.on_message(Operation::News, move |_, news: News| {
         if let Some(host) = host.upgrade() {
             host.events.add(host.env().wall_millis(), news);

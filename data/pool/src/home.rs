@@ -104,6 +104,18 @@ impl HomeStore {
         pool.tell_changes();
     }
 
+    /// As [`Pool::waive_stand_ins`]. If the pool is full, it also frees the volume's newest ones.
+    pub fn waive_stand_ins(&self) {
+        let (home, ledger) = (self.at_home(), Arc::clone(&self.ledger));
+        home.waive_stand_ins();
+        drop(
+            home.shared()
+                .env
+                .clone()
+                .spawn("release stand-ins", async move { stand_ins::release_space(home.shared(), &ledger).await }),
+        );
+    }
+
     fn at_home(&self) -> Arc<Pool> {
         Arc::clone(&self.home.read().unwrap_or_else(PoisonError::into_inner).1)
     }
@@ -188,6 +200,7 @@ impl SegmentStore for HomeStore {
         fn list(device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
         fn fills_at_once() -> usize;
         fn allows_unprotected() -> bool;
+        fn protects_copies() -> bool;
         fn changes() -> watch::Receiver<u64>;
     }
 
@@ -251,7 +264,11 @@ impl SegmentStore for HomeStore {
     }
 
     fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, Claim::Copy)
+        self.seal_copy(segment, body, 0)
+    }
+
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, unsealed_bytes: u64) -> StoreResult<Holes> {
+        self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, Claim::Copy(unsealed_bytes))
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {

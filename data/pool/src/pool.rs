@@ -166,6 +166,11 @@ impl Pool {
         self.shared.full.reserved_percent.store(100_u8.saturating_sub(percent), Ordering::Relaxed);
     }
 
+    /// Gives guests the space of stand-ins, unless the pool requires them, until the devices return or have plenty of space.
+    pub fn waive_stand_ins(&self) {
+        self.shared.full.waives_stand_ins.store(true, Ordering::Relaxed);
+    }
+
     /// Whether a device had no space for new data when it was last asked.
     #[must_use]
     pub fn is_device_full(&self, device: DeviceId) -> bool {
@@ -211,7 +216,7 @@ impl Pool {
         body: Vec<Buf>,
         claim: Claim,
     ) -> StoreResult<Holes> {
-        let name = if claim == Claim::Copy { "copy" } else { "seal" };
+        let name = if matches!(claim, Claim::Copy(_)) { "copy" } else { "seal" };
         task::run_beside(&self.shared.env, name, seal::seal(Arc::clone(&self.shared), segment, body, claim, ledger))
     }
 
@@ -489,7 +494,7 @@ impl SegmentStore for Pool {
     }
 
     fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        self.seal_for(Arc::default(), segment, body, Claim::Copy)
+        self.seal_for(Arc::default(), segment, body, Claim::Copy(0))
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
@@ -632,6 +637,10 @@ impl SegmentStore for Pool {
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {
         self.fill_for(Arc::default(), segment, segment_bytes, holes)
+    }
+
+    fn protects_copies(&self) -> bool {
+        self.shared.view().stand_ins != StandIns::Off
     }
 
     fn allows_unprotected(&self) -> bool {

@@ -23,8 +23,8 @@ pub(crate) enum PutFailure {
 pub(crate) enum Claim {
     /// Leave the reserve alone: it is rebuilt.
     Repair(Priority),
-    /// Take of the reserve what is there if no other room is left: it is a copy, which makes room in the end.
-    Copy,
+    /// Take of the copies' part of the reserve if no other room is left, but leave space for a segment of so many bytes.
+    Copy(u64),
     /// Take of the reserve, and wait for it: an owner has taken it on.
     Insisting,
 }
@@ -55,12 +55,14 @@ pub(crate) async fn put(
         };
         let started = match claim {
             Claim::Repair(priority) => link.node.put_shard_with(request, priority),
-            Claim::Copy => {
+            Claim::Copy(unsealed_bytes) => {
                 let first = link.node.put_shard_with(request.clone(), shared.full.cleaning_priority());
-                let link = Arc::clone(link);
+                let (shared, link) = (Arc::clone(&shared), Arc::clone(link));
                 Box::pin(async move {
                     match first.await {
                         Err(NodeError::NoSpace) => {
+                            let _claim =
+                                shared.claim_reserve(&link, bytes, unsealed_bytes / shared.scheme().k() as u64).await?;
                             link.node.put_shard(PutShard { room: Room::Reserve, ..request }).await
                         }
                         answer => answer,

@@ -2,6 +2,7 @@
 //! into its reserve.
 
 use crate::pool::Shared;
+use crate::stand_ins;
 use crate::view::{Link, View};
 use futures::future::join_all;
 use lsm_block::store::Need;
@@ -24,12 +25,19 @@ const TRIES: u32 = 100;
 /// From this pressure on, the volumes that write do not free enough, and the idle ones are asked too.
 const HIGH_PRESSURE: f64 = 0.5;
 
+/// Stand-ins are no longer waived when less than this fraction of the devices is taken.
+const WAIVED_FROM: f64 = 0.75;
+
 /// What a pool knows of full devices.
 #[derive(Default)]
 pub(crate) struct Full {
     devices: Mutex<BTreeSet<DeviceId>>,
     /// What copies could take of devices when they were asked last.
     left: Mutex<BTreeMap<DeviceId, u64>>,
+    /// What the copies in flight will take of the reserve of each device.
+    claimed: Mutex<BTreeMap<DeviceId, u64>>,
+    /// See [`crate::Pool::waive_stand_ins`].
+    pub(crate) waives_stand_ins: AtomicBool,
     /// The sector sizes that they reported then.
     sectors: Mutex<BTreeMap<DeviceId, u32>>,
     /// When one had more than before.
@@ -61,6 +69,19 @@ impl MakingRoom {
 impl Drop for MakingRoom {
     fn drop(&mut self) {
         self.0.full.makers.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Space in the reserve of a device, until it is written.
+pub(crate) struct ReserveClaim<'a> {
+    full: &'a Full,
+    device: DeviceId,
+    bytes: u64,
+}
+
+impl Drop for ReserveClaim<'_> {
+    fn drop(&mut self) {
+        *self.full.claimed.lock().unwrap_or_else(PoisonError::into_inner).entry(self.device).or_default() -= self.bytes;
     }
 }
 
@@ -119,24 +140,45 @@ impl Shared {
     pub(crate) async fn ask_for_room(&self, link: &Link) -> Option<DeviceStatus> {
         let statuses = link.node.devices().await.unwrap_or_default();
         let status = statuses.into_iter().find(|status| status.device == link.device);
+        self.note_room(link.device, status);
+        status
+    }
+
+    /// Claims `bytes` of the part of the reserve that copies may use, if `spared` bytes of that part remain.
+    pub(crate) async fn claim_reserve(
+        &self,
+        link: &Link,
+        bytes: u64,
+        spared: u64,
+    ) -> Result<ReserveClaim<'_>, NodeError> {
+        // Before the question: a write that ends meanwhile is then counted twice, and never missed.
+        let claimed = {
+            let mut claims = self.full.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+            *claims.entry(link.device).and_modify(|sum| *sum += bytes).or_insert(bytes)
+        };
+        let claim = ReserveClaim { full: &self.full, device: link.device, bytes };
+        let status = self.ask_for_room(link).await.ok_or(NodeError::Unavailable)?;
+        if status.for_copies() >= claimed + spared { Ok(claim) } else { Err(NodeError::NoSpace) }
+    }
+
+    fn note_room(&self, device: DeviceId, status: Option<DeviceStatus>) {
         if let Some(status) = &status {
             self.full.note(status, self.env.now());
         }
         let is_full = status.is_some_and(|status| !status.has_room());
         let is_news = {
             let mut devices = self.full.devices();
-            if is_full { devices.insert(link.device) } else { devices.remove(&link.device) }
+            if is_full { devices.insert(device) } else { devices.remove(&device) }
         };
         if is_news {
             self.judge_room(&self.view());
-            tracing::info!(device = %link.device, is_full, everywhere = self.full.is_everywhere(), "free space has changed");
+            tracing::info!(%device, is_full, everywhere = self.full.is_everywhere(), "free space has changed");
             let has_other_class = || self.view().links().iter().any(|link| !link.is_eligible);
             if (is_full || has_other_class()) && !self.full.is_everywhere() {
                 // Journals move to where there is room, and back to their class.
                 self.tell_changes();
             }
         }
-        status
     }
 
     /// Asks all devices that were full.
@@ -159,7 +201,7 @@ impl Shared {
         let answers = join_all(view.nodes_up().into_iter().map(|node| node.devices())).await;
         let statuses = answers.into_iter().flatten().flatten();
         let statuses: BTreeMap<DeviceId, DeviceStatus> = statuses.map(|status| (status.device, status)).collect();
-        statuses.values().for_each(|status| self.full.note(status, self.env.now()));
+        statuses.values().for_each(|status| self.note_room(status.device, Some(*status)));
         let statuses: BTreeMap<DeviceId, DeviceStatus> =
             statuses.iter().map(|(device, status)| (*device, self.full.without_rebuild_reserve(status))).collect();
         let groups =
@@ -183,7 +225,23 @@ impl Shared {
         let (capacity, used) =
             eligible.fold((0, 0), |(capacity, used), one| (capacity + one.capacity, used + one.used));
         let taken = used as f64 / capacity.max(1) as f64;
-        Need { part, pressure, spare_bytes, taken, copy_bytes: left.saturating_mul(self.scheme().k() as u64) }
+        let responds = |device: &DeviceId| {
+            statuses.get(device).is_some_and(|status| !status.failed) && view.link(*device).is_some_and(|link| link.up)
+        };
+        let online: Vec<usize> =
+            view.best.iter().map(|&group| view.devices_of(group).filter(responds).count()).collect();
+        if taken < WAIVED_FROM && pressure <= 0.0 || online.iter().all(|online| *online == self.scheme().width()) {
+            self.full.waives_stand_ins.store(false, Ordering::Relaxed);
+        }
+        let stand_in_part = stand_ins::added_part(self, &view, &online, responds);
+        Need {
+            part,
+            pressure,
+            spare_bytes,
+            taken,
+            stand_in_part,
+            copy_bytes: left.saturating_mul(self.scheme().k() as u64),
+        }
     }
 
     fn note_pressure(&self, pressure: f64) {

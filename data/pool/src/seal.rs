@@ -9,12 +9,12 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use lsm_block::store::{Holes, StoreError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+
 use xsan_env::Buf;
 use xsan_types::{SegmentName, ShardIndex};
 
-/// How long a copy waits for the seal that is using the reserve. That one may be waiting for the space which the copy frees.
-const RESERVE_WAIT: Duration = Duration::from_secs(1);
+/// A smaller seal does not wait for the one that is using the reserve. It may be the checkpoint that frees space for that one.
+const QUEUED_BYTES_MIN: u64 = 1 << 20;
 
 /// Seals a segment; see `SegmentStore::seal` and `seal_if_room`.
 pub(crate) async fn seal(
@@ -28,11 +28,8 @@ pub(crate) async fn seal(
     let length = body.length();
     let stripe = shared.stripe(length)?;
     let (k, width) = (stripe.k(), stripe.scheme().width());
-    let _turn = match (shared.full.is_everywhere(), claim) {
-        (false, _) => None,
-        (true, Claim::Insisting) => Some(shared.full.seal.lock().await),
-        (true, _) => Some(shared.env.timeout(RESERVE_WAIT, shared.full.seal.lock()).await.ok_or(StoreError::NoSpace)?),
-    };
+    let is_queued = claim == Claim::Insisting && length >= QUEUED_BYTES_MIN && shared.full.is_everywhere();
+    let _turn = if is_queued { Some(shared.full.seal.lock().await) } else { None };
     let shard_bytes = stripe.shard_bytes();
     let queued = backlog::admit(&shared, segment.pg, shard_bytes).await;
     let mut memory = shared.encode_memory(shard_bytes * width as u64).await;

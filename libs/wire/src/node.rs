@@ -248,10 +248,10 @@ impl DeviceStatus {
         (1.0 - self.spare_bytes() as f64 / (self.capacity / 25).max(1) as f64).max(self.need())
     }
 
-    /// Bytes that copies may take: half of the reserve stays for those who cannot wait.
+    /// Bytes that copies may take: a quarter of the reserve stays for those who cannot wait.
     #[must_use]
     pub fn for_copies(&self) -> u64 {
-        self.free().saturating_sub(reserve_bytes(self.capacity) / 2)
+        self.free().saturating_sub(reserve_bytes(self.capacity) / 4)
     }
 
     /// Free bytes, the reserve included.

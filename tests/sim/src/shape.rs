@@ -186,6 +186,7 @@ fn index_policy(dice: &mut Dice) -> Policy {
         garbage_bytes_free: dice.below(64 << 10),
         segments_free: dice.between(4, 32),
         page_bytes_max: [256, 1024, 4096][dice.below(3) as usize],
+        step_bytes: [16 << 10, 128 << 10, 8 << 20][dice.below(3) as usize],
     }
 }
 

@@ -133,6 +133,13 @@ fn shards_and_journals_follow_the_classes_of_their_pool_through_faults() {
 }
 
 #[test]
+fn a_write_succeeds_whenever_its_data_fits() {
+    if let Err(failure) = simulate_daemons(9, SMALL) {
+        panic!("{failure}\nagain: cargo xtask sim --daemons --seed 9 --faults 4 --trace");
+    }
+}
+
+#[test]
 fn a_mapped_device_outlasts_outages_and_never_writes_after_its_fence() {
     if let Err(failure) = simulate_daemons(0xd, SMALL) {
         panic!("{failure}\nagain: cargo xtask sim --daemons --seed 0xd --faults 4 --trace");

@@ -12,6 +12,11 @@ const GARBAGE_LEFT: u64 = 32;
 /// Above this fraction of the stored data plus these bytes, a pass of the cleaner is certain to be worthwhile on a quiet volume.
 const MUCH_GARBAGE_DIVISOR: u64 = 4;
 const MUCH_GARBAGE_BYTES: u64 = 32 << 20;
+/// The same under pressure, as a fraction of the needed data.
+const PRESSURE_DIVISOR: u64 = 5;
+const PRESSURE_BYTES: u64 = 1 << 20;
+/// A recount may leave this fraction of the needed data uncounted.
+const UNCOUNTED_DIVISOR: u64 = 256;
 
 /// What a volume takes, in guests' bytes: without parity and copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +65,48 @@ pub struct Space {
     /// Its data that is not encrypted; `None` if its owner does not encrypt new data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plain: Option<PlainData>,
+    /// What it needs of its pool. Older releases do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub account: Option<Account>,
+}
+
+/// The figures by which writes are admitted; see [`lsm_block::index::SpaceUse`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Account {
+    /// An upper bound on the stored bytes that the volume and its snapshots need.
+    pub needed_bytes: u64,
+    /// By how much a recount may lower that.
+    pub uncounted_bytes: u64,
+    /// What the cleaner would gain in a full pool.
+    pub reclaimable_bytes: u64,
+    /// The cleaner's last attempt has failed, or has found nothing to do.
+    pub is_stuck: bool,
+}
+
+/// How urgently a pool needs the space of garbage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// Open volumes clean with priority.
+    Pressure,
+    /// A write waits.
+    Waiting,
+}
+
+impl Account {
+    /// Whether a recount or cleaning may gain enough to be worthwhile.
+    #[must_use]
+    pub fn has_work(&self, shortage: Shortage) -> bool {
+        match shortage {
+            Shortage::Pressure => {
+                self.reclaimable_bytes.saturating_add(self.uncounted_bytes)
+                    > self.needed_bytes / PRESSURE_DIVISOR + PRESSURE_BYTES
+            }
+            Shortage::Waiting => {
+                self.reclaimable_bytes > 0 || self.uncounted_bytes > self.needed_bytes / UNCOUNTED_DIVISOR
+            }
+        }
+    }
 }
 
 /// What an encrypted volume has left of its plain data (RFC 0062).
@@ -144,6 +191,9 @@ impl Space {
     /// What of that cleaning gives back.
     #[must_use]
     pub fn cleanable_bytes(&self) -> u64 {
+        if let Some(account) = self.account {
+            return self.stored_bytes.saturating_sub(account.needed_bytes);
+        }
         let garbage = self.garbage_bytes();
         let needed = self.stored_bytes.saturating_sub(garbage);
         garbage.saturating_sub(self.pinned_garbage_bytes.max(needed / GARBAGE_LEFT))
@@ -167,6 +217,7 @@ impl std::iter::Sum for Space {
             elsewhere_segments: sum.elsewhere_segments + one.elsewhere_segments,
             elsewhere_bytes: sum.elsewhere_bytes + one.elsewhere_bytes,
             is_settled: sum.is_settled && one.is_settled,
+            account: None,
             plain: None,
         })
     }
@@ -227,6 +278,12 @@ pub fn space(status: &VolumeStatus) -> Space {
         elsewhere_bytes: elsewhere.live_bytes,
         is_settled: false,
         plain: None,
+        account: Some(Account {
+            needed_bytes: status.space.needed_bytes,
+            uncounted_bytes: status.space.uncounted_bytes,
+            reclaimable_bytes: status.space.reclaimable_bytes,
+            is_stuck: status.is_stuck,
+        }),
     };
     // The engine judges by the limits for a busy volume if it is closed right after writes.
     let has_much_garbage = space.garbage_bytes() > stored_bytes / MUCH_GARBAGE_DIVISOR + MUCH_GARBAGE_BYTES;
@@ -286,7 +343,7 @@ fn engine_status(status: &VolumeStatus) -> EngineStatus {
         checkpoints: counters.checkpoints,
         set_changes: counters.set_changes,
         freed_segments: counters.freed_segments,
-        copied_bytes: counters.copied_blocks * BLOCK_BYTES,
+        copied_bytes: (counters.copied_blocks + counters.packed_blocks) * BLOCK_BYTES,
         is_paced: status.is_paced,
         paced_micros: counters.paced_micros,
         queue_micros: counters.queue_micros,

@@ -5,6 +5,7 @@ use crate::survival::Survival;
 use crate::survival::offline::{has_too_few_shards, names_of_away, needs_redundancy, offline_devices};
 use std::collections::BTreeSet;
 use xsan_api::{PoolRoom, PoolStatus, VolumeInfo};
+use xsan_cluster::budget::Fit;
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::{Known, most_of_a_group};
 use xsan_cluster::report::{Facts, Growth};
@@ -20,9 +21,14 @@ pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
 /// A pool whose devices are full counts as full from this percentage. Below it, cleaning still frees space for new writes.
 const FULL_PERCENT: u64 = 99;
 
-/// Whether new data fits into no placement group, and cleaning is known not to help.
+/// Whether needed data has reached the limit, or new data fits into no placement group and cleaning is known not to help.
 fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &Room) -> bool {
-    if room.taken_percent() < FULL_PERCENT || room.volumes.is_none() && !room.keeps_garbage {
+    if room.usable_bytes > 0 && room.budget.fit(0) == Fit::Full {
+        return true;
+    }
+    let is_counted =
+        room.volumes.is_some() && room.budget.most_bytes - room.budget.least_bytes <= room.usable_bytes / 100;
+    if room.taken_percent() < FULL_PERCENT || !is_counted && !room.keeps_garbage {
         return false;
     }
     let full = facts.reports().flat_map(|report| &report.devices).filter(|device| device.is_full());
@@ -221,6 +227,8 @@ mod tests {
             keeps_garbage: false,
             all_answer: true,
             volumes: None,
+            budget: <_>::default(),
+            are_devices_full: false,
         };
         lasting_bytes(&room, needed, garbage)
     }

@@ -4,6 +4,7 @@
 pub mod absence;
 pub mod rebalance;
 pub mod repair;
+pub(crate) mod space;
 pub mod trash;
 
 use raft_meta::{Command, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
@@ -30,6 +31,7 @@ pub struct LeaderState {
     pub(crate) absences: Mutex<Absences>,
     pub(crate) rebuilds: Mutex<Rebuilds>,
     pub(crate) reports: ReportCache,
+    pub(crate) space: space::State,
     /// Of the nodes whose heartbeats name no feature version.
     pub(crate) releases: Mutex<BTreeMap<NodeId, Release>>,
 }

@@ -14,7 +14,7 @@ use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Detail, Finding, PlainData, Versions, space};
 use xsan_control::events::Watch;
 use xsan_control::repair::{
-    BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairProgress, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates,
+    BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairProgress, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates_in,
     check_spacing, is_unused, silent, wants_owner,
 };
 use xsan_env::Moment;
@@ -90,6 +90,7 @@ pub async fn run(process: Arc<dyn Leader>) {
         tokio::select! {
             biased;
             () = changed => {}
+            () = process.memory().space.awaited.notified() => {}
             () = wait_for_reports(&*process, pause, versions) => {}
         }
         let spacing = check_spacing(&process.group().view());
@@ -168,8 +169,10 @@ async fn check(
         known.since(pool.id, pool.map_epoch);
     }
     known.recheck_before(process.volumes().findings().due_before_millis());
+    let shortages = process.memory().space.spaces().shortages(&view, &known, now);
+    process.memory().space.shortages.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&shortages);
     let candidates = match process.volumes().refuse_on_witness() {
-        Ok(()) => candidates(&view, &known, &reports, silence, now, process.env().wall_millis()),
+        Ok(()) => candidates_in(&shortages, &view, &known, &reports, silence, now, process.env().wall_millis()),
         // It leads for long only while the hosts cannot exchange data, so nothing could be repaired.
         Err(_) => Default::default(),
     };
@@ -226,14 +229,29 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
     let attached = volumes.attach_for_repair(id).await?;
     // Freed space counts only from the next checkpoint on.
     let has_tier = view.volume(id).is_some_and(|volume| view.tiers.contains_key(&volume.pool));
-    let (mut copied, mut stand_ins, mut progress) = (0, 0, RepairProgress::default());
+    let (mut copied, mut scanned, mut stand_ins, mut progress) = (0, 0, 0, RepairProgress::default());
     let (mut least, mut since, mut filled) = (u64::MAX, began, has_tier || wants_owner(&view, id));
     while attached.is_for_repair() && !attached.volume.status().health.is_final() {
         let status = attached.volume.status();
         let view = volumes.view();
         let is_held = |volume| space(&status).is_held_elsewhere(volume);
         let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
-        let cleans = space(&status).needs_cleaning(&view) && status.segments_lost == 0;
+        let shortage = process
+            .memory()
+            .space
+            .shortages
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&attached.pool())
+            .copied();
+        let reclaims = space(&status)
+            .account
+            .zip(shortage)
+            .is_some_and(|(account, shortage)| !account.is_stuck && account.has_work(shortage));
+        if reclaims {
+            attached.volume.reclaim();
+        }
+        let cleans = (reclaims || space(&status).needs_cleaning(&view)) && status.segments_lost == 0;
         let plain = PlainData::of(&attached.volume).unwrap_or_default();
         let encrypts = view.is_converting(id) && !view.volume(id).is_some_and(|volume| plain.is_held(&view, volume));
         let has_work = status.cooling_bytes > 0 || moves || encrypts || cleans || wants_owner(&view, id);
@@ -247,6 +265,7 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         filled |= missing > 0;
         // What was copied counts only from the next checkpoint on.
         let now_copied = status.counters.copied_blocks + status.counters.packed_segments;
+        let scans = std::mem::replace(&mut scanned, status.counters.scanned_slices) < scanned;
         // Until the stand-ins are complete, or have run out of space again.
         let tolerates = view.pools.get(&attached.pool()).map(|pool| pool.scheme.tolerates());
         let is_exposed = status.segments_with_holes > 0 && finding.protection.survives < tolerates;
@@ -255,7 +274,7 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
             since = env.now();
         }
         let repairs = progress.advances(finding.asked.is_some(), status.segments_with_holes);
-        if repairs || missing < least || now_copied > copied {
+        if repairs || scans || missing < least || now_copied > copied {
             (least, copied, since) = (missing.min(least), now_copied, env.now());
         }
         if (is_done(volumes, &attached, &finding) && !has_work && !protects) || env.now().since(since) > patience {

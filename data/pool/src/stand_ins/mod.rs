@@ -12,7 +12,7 @@ pub(crate) use lookup::{Failed, Substitutes, retry};
 use crate::encode::Encoded;
 use crate::pool::Shared;
 use crate::put::{Claim, PutFailure};
-use crate::view::Link;
+use crate::view::{Link, View};
 use crate::{holes, members};
 use futures::future::join_all;
 use layout::Layout;
@@ -21,11 +21,12 @@ use lsm_block::store::StoreError;
 use lsm_block::store::stand_ins::{StandIn, id_of};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_types::{DeviceId, PgId, SegmentName, ShardIndex};
 use xsan_wire::node::{NodeError, PutShard, Room, room_bytes};
 
-/// Unless they are required, stand-ins leave this fraction of a device to guests.
+/// While they are waived, stand-ins leave this fraction of a device to guests.
 const GUEST_SHARE_DIVISOR: u64 = 10;
 /// When the pool is full all the same, this fraction of a volume's segments give up their stand-ins at a time, and at least so many.
 const RELEASED_DIVISOR: usize = 8;
@@ -39,7 +40,7 @@ pub enum StandIns {
     /// No: some host may run a release that cannot find them.
     #[default]
     Off,
-    /// While there is space. After that, seals succeed without them, and guests get the space that they take.
+    /// While there is space. After that, seals succeed without them. Once they are waived, so do copies, and guests get their space.
     IfSpace,
     /// A seal waits until there is space for them.
     Required,
@@ -61,7 +62,32 @@ pub struct Protection {
 enum Space {
     Plenty,
     Free,
+    /// The part of the reserve that copies may use, less so many bytes.
+    ForCopies(u64),
     Reserve,
+}
+
+/// Whether guests and copies come before stand-ins. The witness never has space for all of them.
+fn are_waived(shared: &Shared, view: &View) -> bool {
+    view.stand_ins == StandIns::IfSpace
+        && (view.relies_on_witness || shared.full.waives_stand_ins.load(Ordering::Relaxed))
+}
+
+/// See [`lsm_block::store::Need::stand_in_part`]. `online`: how many positions respond, for each group that takes new segments.
+pub(crate) fn added_part(shared: &Shared, view: &View, online: &[usize], responds: impl Fn(&DeviceId) -> bool) -> f64 {
+    let scheme = shared.scheme();
+    if view.stand_ins == StandIns::Off || are_waived(shared, view) {
+        return 0.0;
+    }
+    let usable = view.links().iter().filter(|link| link.is_eligible && !link.is_witness() && responds(&link.device));
+    let domains = usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len();
+    let part = |&online: &usize| {
+        let holes = scheme.width().saturating_sub(online);
+        let in_spare_domains = holes.min(domains.saturating_sub(online));
+        let copies = if scheme.k() == 1 { 0 } else { online.min(scheme.tolerates() + 1) };
+        (in_spare_domains + (holes - in_spare_domains) * copies) as f64 / online.max(1) as f64
+    };
+    online.iter().map(part).sum::<f64>() / online.len().max(1) as f64
 }
 
 /// Stand-ins of one segment that are being written.
@@ -149,7 +175,7 @@ async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result
         _ if link.is_witness() => status.used + bytes <= status.capacity / 8 * if *is_essential { 5 } else { 4 },
         Space::Plenty => room_bytes(status.capacity, status.used) >= bytes + status.capacity / GUEST_SHARE_DIVISOR,
         Space::Free => status.takes(bytes),
-        Space::Reserve => status.free() >= bytes,
+        Space::ForCopies(_) | Space::Reserve => status.free() >= bytes,
     };
     if has_space { Ok(()) } else { Err(PutFailure::NoSpace) }
 }
@@ -162,12 +188,21 @@ async fn put(
     shard: &Encoded,
     space: Space,
 ) -> Result<(), PutFailure> {
-    let (device, room) = (link.device, if space == Space::Reserve { Room::Reserve } else { Room::Free });
+    let (device, room) =
+        (link.device, if matches!(space, Space::Plenty | Space::Free) { Room::Free } else { Room::Reserve });
+    let bytes = shard.data.iter().map(|piece| piece.len() as u64).sum();
     let (epoch, data) = (shared.view().epoch, shard.data.clone());
     let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, room };
-    match unless_offline(shared, device, link.node.put_shard(request)).await {
+    let write = async {
+        let _claim = match space {
+            Space::ForCopies(spared) => Some(shared.claim_reserve(link, bytes, spared).await?),
+            _ => None,
+        };
+        link.node.put_shard(request).await
+    };
+    match unless_offline(shared, device, write).await {
         Ok(()) => {
-            shared.stats.shard_write_bytes.add(shard.data.iter().map(|piece| piece.len() as u64).sum());
+            shared.stats.shard_write_bytes.add(bytes);
             Ok(())
         }
         Err(error) => {
@@ -211,25 +246,29 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     }
     let holes: Vec<ShardIndex> = missing.keys().copied().collect();
     let layout = Layout { pg: segment.pg, holes: holes.clone(), stand_ins: BTreeSet::new() };
-    let is_essential = claim != Claim::Copy && ledger.is_essential(segment);
+    let is_copy = matches!(claim, Claim::Copy(_));
+    let is_essential = !is_copy && ledger.is_essential(segment);
     let mut placing =
         Placing { shared, segment, shard_bytes, layout, is_essential, wanted: holes.clone(), refused: BTreeMap::new() };
-    let is_required = mode == StandIns::Required;
-    placing.write(&missing, if is_required { Space::Free } else { Space::Plenty }).await;
-    if is_required && claim == Claim::Insisting && placing.lacks_space() {
+    let is_waived = are_waived(shared, &shared.view());
+    placing.write(&missing, if is_waived { Space::Plenty } else { Space::Free }).await;
+    if !is_waived && placing.lacks_space() {
         placing.refused.retain(|_, why| *why != PutFailure::NoSpace);
-        placing.write(&missing, Space::Reserve).await;
+        let space = match claim {
+            // The unsealed segment needs stand-ins too.
+            Claim::Copy(unsealed_bytes) => Space::ForCopies(2 * unsealed_bytes / scheme.k() as u64),
+            _ => Space::Reserve,
+        };
+        placing.write(&missing, space).await;
     }
     let view = shared.view();
     let survives = placing.layout.survives(&view, scheme).unwrap_or(0);
     let is_exposed = !holes.is_empty() && survives == 0;
-    // Only a shortage makes the cleaner accept a copy that is less safe than its sources (P7).
-    let misses_device = holes.iter().any(|hole| view.position(segment.pg, hole.0.into()).is_some());
-    let is_weaker_copy = claim == Claim::Copy && misses_device && survives < scheme.tolerates();
-    let lacks_space =
-        placing.lacks_space() || is_exposed && is_full || is_weaker_copy && shared.need().await.part > 0.0;
-    let waits = lacks_space && is_required;
-    let is_too_weak = is_exposed && !lacks_space && !shared.allows_one_copy();
+    let lacks_space = placing.lacks_space() || (is_exposed || is_copy) && is_full;
+    let waits = lacks_space && (mode == StandIns::Required || is_copy && (is_full || !is_waived));
+    // The sources of a copy may have all their shards, so it needs every stand-in that the map has a place for (P7).
+    let is_incomplete_copy = is_copy && !placing.plan(|_| false).is_empty();
+    let is_too_weak = !lacks_space && (is_incomplete_copy || is_exposed && !shared.allows_one_copy());
     // After a refusal the source keeps the data, which therefore has no single copy.
     let bytes = if waits || is_too_weak { 0 } else { bytes };
     let entry = Entry { layout: placing.layout, bytes, is_unprotected: lacks_space && !waits, tried: None };
@@ -295,11 +334,12 @@ pub(crate) async fn after_fill(
         return;
     }
     placing.layout.stand_ins = lookup::find(shared, segment).await.stand_ins;
-    if !placing.next_targets(Space::Plenty).await.is_empty()
+    let space = if are_waived(shared, &view) { Space::Plenty } else { Space::Free };
+    if !placing.next_targets(space).await.is_empty()
         && let Ok((shards, _memory)) = holes::compute_missing(shared, segment, &stripe, left, &placing.wanted).await
     {
         let shards = placing.wanted.iter().copied().zip(shards).collect();
-        placing.write(&shards, Space::Plenty).await;
+        placing.write(&shards, space).await;
     }
     let lacks_any = !placing.plan(|_| false).is_empty();
     let is_unprotected = placing.plan(|_| true).is_empty() && placing.lacks_space();
@@ -317,9 +357,9 @@ pub(crate) async fn after_fill(
     }
 }
 
-/// Gives guests the space of a volume's newest stand-ins, if the pool is full and does not require them.
+/// Gives guests the space of a volume's newest stand-ins, if the pool is full and they are waived.
 pub(crate) async fn release_space(shared: &Arc<Shared>, ledger: &Ledger) {
-    if shared.view().stand_ins != StandIns::IfSpace || ledger.lock().layouts().all(|one| one.stand_ins.is_empty()) {
+    if !are_waived(shared, &shared.view()) || ledger.lock().layouts().all(|one| one.stand_ins.is_empty()) {
         return;
     }
     shared.look_for_room().await;

@@ -4,7 +4,7 @@ mod cold;
 pub mod snapshot;
 
 use self::snapshot::{parts_of, snapshot_info};
-use crate::volumes::{Attached, VolumeManager, capacity, reserve};
+use crate::volumes::{Attached, VolumeManager, capacity};
 use lsm_block::index::StatusRun;
 use lsm_block::{Piece, VolumeError};
 use raft_meta::MetaState;
@@ -220,7 +220,6 @@ impl Export for VolumeExport {
     }
 
     fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
-        reserve::note_trim(&self.attached);
         self.logged("trim", self.attached.volume.trim(offset, length, fua))
     }
 

@@ -1,20 +1,20 @@
 //! One attached volume: its engine, and the state that this process keeps for it.
 
 use super::Inner;
+use super::budgets::Budgets;
 use super::capacity::Limits;
 use super::cold_losses::Recorded;
 use super::encryption::VolumeKeys;
 use super::loss_check::LossCheck;
 use super::migration::Migration;
 use super::pins::Pins;
-use super::reserve::{Allowances, Uncounted};
 use crate::qos::VolumeQos;
 use crate::qos::latency::Latency;
 use crate::qos::throttle::{Rates, Throttle};
 use lsm_block::{SegmentStore, Volume, VolumeError};
 use raft_meta::{Consensus, OnFull};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_env::runtime::BoxFuture;
@@ -52,8 +52,9 @@ pub struct Attached {
     pub(super) migration: Migration,
     pub(super) keys: Arc<VolumeKeys>,
     pub(super) limits: Limits,
-    pub(super) allowances: Arc<Allowances>,
-    pub(super) uncounted: Arc<Uncounted>,
+    pub(super) budgets: Arc<Budgets>,
+    /// When a write was last refused because its pool is full.
+    pub(super) refused_at: Mutex<Option<Moment>>,
     pub(super) cold_losses: Recorded,
     pub(super) loss_check: LossCheck,
     pub(super) name: RwLock<String>,
@@ -98,8 +99,8 @@ impl Attached {
             cold_losses: Recorded::default(),
             loss_check: LossCheck::default(),
             limits: Limits::new(&manager.env, &manager.waiting),
-            allowances: Arc::clone(&manager.allowances),
-            uncounted: Arc::default(),
+            budgets: Arc::clone(&manager.budgets),
+            refused_at: Mutex::default(),
             name: RwLock::new(record.name.to_string()),
             for_repair: AtomicBool::new(for_repair),
             throttle: Throttle::default(),

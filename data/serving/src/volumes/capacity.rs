@@ -1,9 +1,9 @@
-//! Limits on writes: quotas, the rebuild reserve, and waiting while the pool is full or the key is missing.
+//! Limits on writes: quotas, and waiting while the pool is full or the key is missing.
 //!
 //! A quota limits live data. Between two checkpoints every write counts as new data, so a volume that appears to have reached its
 //! quota is recounted before a write is refused. Overwrites, trims and reads are never delayed for long.
 
-use super::{Attached, reserve};
+use super::{Attached, space};
 use lsm_block::VolumeError;
 use raft_meta::OnFull;
 use std::sync::Arc;
@@ -16,7 +16,9 @@ use xsan_types::{BLOCK_BYTES, ErrorKind};
 /// How many blocks may wait for free space in one process: half of what its gateway admits, so that other requests continue.
 const WAITING_BLOCKS_MAX: usize = (128 << 20) / BLOCK_BYTES as usize;
 /// The minimum interval between recounts, each of which costs a checkpoint.
-pub(super) const COUNT_EVERY: Duration = Duration::from_secs(2);
+const COUNT_EVERY: Duration = Duration::from_secs(2);
+/// How often a write is repeated while its pool is full.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A recount needs the metadata, which may have no quorum.
 const COUNTED_WITHIN: Duration = Duration::from_secs(20);
 
@@ -96,11 +98,7 @@ pub async fn write(
     };
     let mut waits = None;
     loop {
-        let admitted = reserve::admit(&attached, offset, data.len() as u64, || must_end(&attached, &client_left)).await;
-        let outcome = match admitted {
-            Ok(()) => attached.volume.write(offset, data.clone(), fua).await,
-            refused => refused,
-        };
+        let outcome = space::write(&attached, offset, &data, fua, || must_end(&attached, &client_left)).await;
         let lacks_key = matches!(outcome, Err(VolumeError::MissingKey { .. }));
         let lacks_space = matches!(outcome, Err(VolumeError::NoSpace)) && attached.on_full() == OnFull::Wait;
         if !(lacks_key || lacks_space) || must_end(&attached, &client_left) {
@@ -115,6 +113,8 @@ pub async fn write(
         }
         if lacks_key {
             attached.wait_for_key().await;
+        } else if attached.env.timeout(RETRY_AFTER, attached.volume.stopped()).await.is_some() {
+            return Err(VolumeError::Closed);
         }
     }
 }
@@ -127,7 +127,6 @@ pub(crate) async fn zero(
     fua: bool,
     client_left: Arc<AtomicBool>,
 ) -> Result<(), VolumeError> {
-    reserve::note_trim(&attached);
     loop {
         match attached.volume.zero(offset, length, fua).await {
             Err(VolumeError::MissingKey { .. }) if !must_end(&attached, &client_left) => attached.wait_for_key().await,

@@ -2,6 +2,7 @@
 //! cleanly when the process stops.
 
 mod attached;
+mod budgets;
 pub mod capacity;
 mod changes;
 mod cold_losses;
@@ -13,17 +14,18 @@ mod outage;
 pub(crate) mod pins;
 mod registers;
 mod report;
-pub(crate) mod reserve;
+mod space;
 
 pub use self::attached::Attached;
+pub use self::budgets::BudgetRequest;
 pub(crate) use self::changes::VolumeCursor;
 pub(crate) use self::registers::TakeCondition;
 
+use self::budgets::Budgets;
 use self::capacity::WaitingWrites;
 use self::encryption::VolumeKeys;
 use self::findings::Findings;
 use self::registers::{MetaRegisters, follow_pool};
-use self::reserve::Allowances;
 use crate::lock;
 use crate::qos::{Qos, Reservation};
 use lsm_block::index::PageCache;
@@ -129,7 +131,7 @@ struct Inner {
     findings: Findings,
     growths: Growths,
     waiting: Arc<WaitingWrites>,
-    allowances: Arc<Allowances>,
+    budgets: Arc<Budgets>,
     qos: Arc<Qos>,
     keyring: OnceLock<Arc<Keyring>>,
     node: OnceLock<Option<xsan_types::NodeId>>,
@@ -163,6 +165,7 @@ impl VolumeManager {
         Self(Arc::new(Inner {
             findings: Findings::new(&env, tuning.reconcile_every),
             qos: Qos::new(&env),
+            budgets: Arc::new(Budgets::new(&env, &meta)),
             env,
             buffers,
             cache,
@@ -180,7 +183,7 @@ impl VolumeManager {
             changes: changes::Changes::default(),
             growths: Growths::default(),
             waiting: Arc::default(),
-            allowances: Arc::default(),
+
             keyring: OnceLock::new(),
             node: OnceLock::new(),
             witness: OnceLock::new(),

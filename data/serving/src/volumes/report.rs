@@ -2,7 +2,8 @@
 
 use super::VolumeManager;
 use crate::lock;
-use lsm_block::volume::VolumeStatus;
+use lsm_block::StoreError;
+use lsm_block::volume::{FREEING_SPACE, Health, VolumeStatus};
 use std::sync::Arc;
 use xsan_cluster::report::{NodeReport, ServedVolumes, VolumeReport, volume_report};
 use xsan_types::VolumeId;
@@ -37,6 +38,12 @@ impl VolumeManager {
         let mut base = volume_report(status, clients);
         if let Some(attached) = &attached {
             base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
+            // The engine knows only that devices are full. Whether a write is refused is decided here.
+            if attached.is_refused() && (status.lacks_space || status.health == Health::Serving) {
+                (base.state, base.reason) = ("waiting".into(), Some(StoreError::NoSpace.to_string()));
+            } else if status.lacks_space {
+                base.reason = Some(FREEING_SPACE.to_owned());
+            }
         }
         let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
         report

@@ -129,10 +129,27 @@ impl Fleet {
         let shape = Shape::draw(dice);
         let mut fleet = Self::new(executor, dice, shape, Options::default());
         (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
-        // The drawn divisor of 1 lets runs hide as much garbage as there is data. No full pool has space for that.
-        fleet.shape.tuning.index.runs_divisor_short = Tuning::default().index.runs_divisor_short;
+
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(HOSTS).await;
+        Arc::new(fleet)
+    }
+
+    /// Three or four hosts with a pool on small disks. An index is large from a few MiB of data on.
+    pub(super) async fn with_scaled_limits(executor: &Executor, dice: &mut Dice) -> Arc<Self> {
+        let mut shape = Shape::draw(dice);
+        let step_bytes = [32 << 10, 128 << 10, 8 << 20][dice.below(3) as usize];
+        let index = lsm_block::index::Policy {
+            step_bytes,
+            rewrite_bytes_free: step_bytes,
+            garbage_bytes_free: step_bytes / 2,
+            ..Default::default()
+        };
+        shape.tuning = Tuning { segment_bytes: 2 << 20, clean_gain_bytes: 2 << 20, index, ..Tuning::default() };
+        let mut fleet = Self::new(executor, dice, shape, Options::default());
+        (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN * 3 / 2), false);
+        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
+        fleet.form(if dice.chance(700) { 3 } else { HOSTS }).await;
         Arc::new(fleet)
     }
 

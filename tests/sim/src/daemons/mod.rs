@@ -23,6 +23,7 @@ mod machine;
 mod network;
 mod reserve;
 mod scale;
+mod space;
 mod stalls;
 mod story;
 mod traffic;
@@ -54,7 +55,7 @@ const FAULTS_PER_LOSS: u64 = 6;
 const FAULTS_PER_DISASTER: u64 = 4;
 /// With one seed in so many, each host has two disks.
 const TWO_DISKS_EVERY: u64 = 8;
-/// With one seed in so many, the pool is filled up to its rebuild reserve.
+/// With one seed in so many, the pool is filled up to its rebuild reserve, and with another one up to its limit.
 const FULL_POOL_EVERY: u64 = 16;
 /// With one seed in so many, the client is a mapped device.
 const DEVICES_EVERY: u64 = 16;
@@ -113,6 +114,9 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     let is_plain = options.canary == Canary::Off && !options.beyond && !options.snapshots;
     if is_plain && seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 2 {
         return reserve::run(&executor, seed, options.faults).await.report();
+    }
+    if is_plain && seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 7 {
+        return space::run(&executor, seed, options.faults).await.report();
     }
     if is_plain && seed % DEVICES_EVERY == DEVICES_EVERY - 3 {
         return devices::run(&executor, seed, options.faults).await.report();

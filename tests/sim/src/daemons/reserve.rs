@@ -17,7 +17,7 @@ use xsan_gateway::client::{Client, ClientError};
 
 const NAME: &str = "large";
 const PIECE_BYTES: u64 = 256 << 10;
-const ENOSPC: u32 = 28;
+pub(super) const ENOSPC: u32 = 28;
 const REBUILT_WITHIN: Duration = Duration::from_secs(300);
 /// One round of overwrites counts as so many faults.
 const FAULTS_PER_ROUND: u64 = 6;
@@ -65,7 +65,7 @@ impl Writer {
     }
 }
 
-async fn connect(fleet: &Fleet, machine: &Machine, name: &str) -> Client<Stream> {
+pub(super) async fn connect(fleet: &Fleet, machine: &Machine, name: &str) -> Client<Stream> {
     loop {
         match machine.daemon().expect("it runs").open(name).await {
             Ok(client) => return client,

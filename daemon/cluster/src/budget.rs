@@ -1,0 +1,126 @@
+//! Whether new data fits into a pool, and the messages about that between a host and the leader (docs/design/space.md). No I/O.
+
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use xsan_types::PoolId;
+
+/// A pool may count as full this fraction below its limit, and overwrites of compressed data end as much above it.
+const MARGIN_DIVISOR: u64 = 100;
+/// No host is assumed to write faster, in bytes per millisecond.
+const HOST_RATE_MAX: u64 = 4 << 20;
+const LIFETIME_MAX: Duration = Duration::from_secs(10);
+
+/// The needed data of a pool and its limit, in guest bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Budget {
+    /// New data ends here.
+    pub limit_bytes: u64,
+    /// The lower bound of the needed data and the reservations.
+    pub least_bytes: u64,
+    /// Their upper bound.
+    pub most_bytes: u64,
+}
+
+/// Whether some new data fits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fit {
+    /// Whatever a recount finds.
+    Fits,
+    /// Only a recount can tell.
+    Uncertain,
+    /// Needed data fills the pool.
+    Full,
+}
+
+impl Budget {
+    fn margin_bytes(&self) -> u64 {
+        self.limit_bytes / MARGIN_DIVISOR
+    }
+
+    /// What certainly fits.
+    #[must_use]
+    pub fn free_bytes(&self) -> u64 {
+        self.limit_bytes.saturating_sub(self.most_bytes)
+    }
+
+    /// Whether a write fits that adds so many bytes.
+    #[must_use]
+    pub fn fit(&self, bytes: u64) -> Fit {
+        if self.free_bytes() > 0 && bytes <= self.share_bytes(1) {
+            Fit::Fits
+        } else if self.least_bytes.saturating_add(bytes).saturating_add(self.margin_bytes()) < self.limit_bytes {
+            Fit::Uncertain
+        } else {
+            Fit::Full
+        }
+    }
+
+    /// What one of `hosts` may admit before it asks again. Together they exceed the limit by at most half of the margin.
+    #[must_use]
+    pub fn share_bytes(&self, hosts: usize) -> u64 {
+        self.free_bytes().saturating_add(self.margin_bytes() / 2) / hosts.max(1) as u64
+    }
+
+    /// Whether compressed blocks may be overwritten, although the new ones may be larger.
+    #[must_use]
+    pub fn allows_expansion(&self) -> bool {
+        self.least_bytes <= self.limit_bytes.saturating_add(self.margin_bytes())
+    }
+
+    /// For how long `hosts` cannot use up half of the free space.
+    #[must_use]
+    pub fn lifetime(&self, hosts: usize) -> Duration {
+        Duration::from_millis(self.free_bytes() / 2 / HOST_RATE_MAX / hosts.max(1) as u64).min(LIFETIME_MAX)
+    }
+
+    /// The lower bound, in percent of the limit.
+    #[must_use]
+    pub fn least_percent(&self) -> u64 {
+        self.least_bytes.saturating_mul(100).checked_div(self.limit_bytes).unwrap_or(0)
+    }
+}
+
+/// Asks the leader for the budget of a pool.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct SpaceBudget {
+    /// Which.
+    pub pool: PoolId,
+    /// A write that adds so many bytes waits for the response.
+    pub new_bytes: Option<u64>,
+    /// An admitted write has waited this long, because the devices are full.
+    pub blocked_for: Option<Duration>,
+}
+crate::request!(SpaceBudget -> Verdict);
+
+/// The response to [`SpaceBudget`].
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Verdict {
+    /// If a write waits, it was counted after the request had arrived.
+    pub budget: Budget,
+    /// The blocked write is refused, because nothing more can be reclaimed.
+    pub is_exhausted: bool,
+}
+
+/// Makes a host recount and clean its volumes on the disks of a pool.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Reclaim {
+    /// Which.
+    pub pool: PoolId,
+    /// Earlier budgets are void, because the pool may have reached its limit.
+    pub revokes_budgets: bool,
+    /// Stand-ins give their space to guests, in pools that allow unprotected writes.
+    pub waives_stand_ins: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_counted_data_makes_a_pool_full() {
+        let fit = |least_bytes, most_bytes, bytes| Budget { limit_bytes: 1000, least_bytes, most_bytes }.fit(bytes);
+        assert_eq!([fit(999, 999, 1), fit(0, 900, 100)], [Fit::Fits; 2]);
+        assert_eq!([fit(0, 1000, 1), fit(980, 5000, 1), fit(800, 950, 100)], [Fit::Uncertain; 3]);
+        assert_eq!([fit(995, 1000, 1), fit(950, 950, 100)], [Fit::Full; 2]);
+    }
+}

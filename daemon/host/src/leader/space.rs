@@ -1,0 +1,70 @@
+//! Answers the hosts' requests for budgets, as [`xsan_control::space`] decides.
+
+use super::Leader;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+use xsan_cluster::budget::{SpaceBudget, Verdict};
+use xsan_cluster::member::Member;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::report::Shortage;
+use xsan_cluster::rpc::Operation;
+use xsan_control::repair::check_spacing;
+use xsan_control::space::Spaces;
+use xsan_types::PoolId;
+
+/// The shortest and the longest interval between two counts that are requested back to back.
+const SPACING: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// A request may wait for the count in progress and for its own, and each of them for a silent host.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(crate) struct State {
+    spaces: Mutex<Spaces>,
+    /// Held during a count, which all waiting requests share.
+    counting: tokio::sync::Mutex<()>,
+    /// The shortages at the last check of idle volumes.
+    pub(super) shortages: Mutex<BTreeMap<PoolId, Shortage>>,
+    /// Notified when a write begins to wait.
+    pub(super) awaited: Notify,
+}
+
+impl State {
+    pub(super) fn spaces(&self) -> MutexGuard<'_, Spaces> {
+        self.spaces.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Asks the leader, which may be this process.
+pub(crate) async fn ask(process: &dyn Leader, member: &Member, request: SpaceBudget) -> Option<Verdict> {
+    if member.leads() {
+        return member.env.timeout(REQUEST_TIMEOUT, answer(process, member, request)).await?;
+    }
+    let status = member.group.status().borrow().clone();
+    member.call(status.members.get(&status.leader?)?.node, &request, REQUEST_TIMEOUT).await
+}
+
+pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: SpaceBudget) -> Option<Verdict> {
+    let (env, state) = (process.env(), &process.memory().space);
+    let arrived = env.now();
+    let _counting = state.counting.lock().await;
+    if !state.spaces().is_current(&member.view(), &request, arrived) {
+        let due = state.spaces().counted_at().after(check_spacing(&member.view()).clamp(SPACING.0, SPACING.1));
+        env.sleep(due.since(env.now())).await;
+        let (began, view) = (env.now(), member.view());
+        let reports = process.reports(view.clone()).await;
+        state.spaces().count(&view, &Known::new(&view, reports.all()), began);
+    }
+    let was_waiting = state.spaces().is_waiting(&member.view(), request.pool, env.now());
+    let (verdict, reclaim) = state.spaces().decide(&request, env.now())?;
+    tracing::debug!(?request, ?verdict, ?reclaim, "a host has asked for a budget");
+    if let Some(reclaim) = reclaim {
+        member.broadcast(Operation::Reclaim, &reclaim);
+        process.volumes().reclaim(reclaim);
+        if !was_waiting {
+            state.awaited.notify_one();
+        }
+    }
+    Some(verdict)
+}

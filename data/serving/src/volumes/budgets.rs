@@ -1,0 +1,234 @@
+//! This host's share of the free space of each pool, and its requests to the leader (docs/design/space.md, "Admission").
+
+use crate::lock;
+use raft_meta::Consensus;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use xsan_cluster::budget::{Budget, Fit, SpaceBudget, Verdict};
+use xsan_env::{Env, Moment};
+use xsan_types::PoolId;
+
+/// The shortest interval between two requests that no write waits for: if half of the share is used, and otherwise.
+const RENEWED_EARLY_AFTER: Duration = Duration::from_millis(100);
+const RENEWED_AFTER: Duration = Duration::from_secs(1);
+/// If no recount ends in this time, as when an index is damaged, the host admits another share.
+const RECOUNTED_WITHIN: Duration = Duration::from_secs(20);
+/// A pool has at most three requests in flight. If the queue is full, further ones wait.
+const REQUESTS_MAX: usize = 64;
+
+/// A request for the leader, and where its response goes; `None` if there is none.
+pub type BudgetRequest = (SpaceBudget, oneshot::Sender<Option<Verdict>>);
+
+/// The state of one pool. It has no I/O and no clock.
+#[derive(Default)]
+pub(super) struct Share {
+    /// The last response.
+    pub budget: Option<Budget>,
+    /// The last request got no response.
+    pub is_unanswered: bool,
+    /// When that request was made.
+    pub asked_at: Option<Moment>,
+    /// When the leader found that blocked writes wait in vain.
+    pub exhausted_at: Option<Moment>,
+    is_renewing: bool,
+    hosts: usize,
+    /// Running totals of the admitted writes, of those that have ended, and of those that the budget includes.
+    admitted_bytes: u64,
+    ended_bytes: u64,
+    counted_bytes: u64,
+    is_revoked: bool,
+    /// What was admitted while it was uncertain whether it fits, and is not counted yet; and when that last happened.
+    uncertain: (u64, Moment),
+}
+
+impl Share {
+    fn used_bytes(&self) -> u64 {
+        self.admitted_bytes - self.counted_bytes
+    }
+
+    /// Whether so many bytes fit without a look at what they overwrite.
+    fn has_plenty(&self, bytes: u64) -> bool {
+        match self.budget {
+            Some(budget) => {
+                budget.free_bytes() > 0
+                    && !self.is_revoked
+                    && self.used_bytes() + bytes <= budget.share_bytes(self.hosts) / 4 * 3
+            }
+            None => false,
+        }
+    }
+
+    /// Whether the budget covers a write that adds so many bytes. One write may exceed the share, if it is the only one.
+    fn covers(&mut self, bytes: u64, now: Moment) -> bool {
+        let Some(budget) = self.budget else { return false };
+        let is_within = |used: u64| used == 0 || used + bytes <= budget.share_bytes(self.hosts);
+        match budget.fit(bytes) {
+            Fit::Fits => !self.is_revoked && is_within(self.used_bytes()),
+            Fit::Uncertain => {
+                let used = if now.since(self.uncertain.1) < RECOUNTED_WITHIN { self.uncertain.0 } else { 0 };
+                // A large write waits for the recount, which takes little time in a pool that is so small.
+                let is_covered = is_within(used) && bytes <= budget.share_bytes(1);
+                if is_covered {
+                    self.uncertain = (used + bytes, now);
+                }
+                is_covered
+            }
+            Fit::Full => false,
+        }
+    }
+
+    fn is_renewal_due(&self, now: Moment) -> bool {
+        let Some(age) = self.asked_at.map(|at| now.since(at)) else { return true };
+        match self.budget.filter(|_| !self.is_unanswered) {
+            Some(budget) if self.used_bytes() > budget.share_bytes(self.hosts) / 2 => age >= RENEWED_EARLY_AFTER,
+            Some(budget) => age >= budget.lifetime(self.hosts).max(RENEWED_AFTER),
+            None => age >= RENEWED_AFTER,
+        }
+    }
+
+    /// Takes in the outcome of a request that was made when `ended_bytes` had been written.
+    fn update(&mut self, budget: Option<Budget>, hosts: usize, asked_at: Moment, ended_bytes: u64) {
+        if self.asked_at > Some(asked_at) {
+            return;
+        }
+        (self.asked_at, self.is_unanswered) = (Some(asked_at), budget.is_none());
+        let Some(budget) = budget else { return };
+        let counted = budget.least_bytes.saturating_sub(self.budget.map_or(0, |old| old.least_bytes));
+        self.uncertain.0 =
+            if budget.free_bytes() > 0 { 0 } else { self.uncertain.0.saturating_sub(counted / hosts.max(1) as u64) };
+        (self.budget, self.hosts, self.counted_bytes, self.is_revoked) = (Some(budget), hosts, ended_bytes, false);
+    }
+}
+
+/// A write that counts against the share. Reports include it only when it has ended.
+pub(super) struct Admitted(Arc<PoolBudget>, u64);
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        self.0.share().ended_bytes += self.1;
+    }
+}
+
+pub(super) struct PoolBudget {
+    id: PoolId,
+    env: Env,
+    meta: Arc<dyn Consensus>,
+    leader: mpsc::Sender<BudgetRequest>,
+    share: Mutex<Share>,
+    /// Writes that need a new budget queue here, so that none overtakes another.
+    pub queue: tokio::sync::Mutex<()>,
+    /// Held by the blocked write that asks for all of them.
+    pub blocked: tokio::sync::Mutex<()>,
+}
+
+impl PoolBudget {
+    pub fn share(&self) -> MutexGuard<'_, Share> {
+        lock(&self.share)
+    }
+
+    /// Admits a write if there is plenty of space, and renews the budget in the background when that is due.
+    pub fn admit_if_plenty(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
+        let mut share = self.share();
+        if !share.is_renewing && share.is_renewal_due(self.env.now()) {
+            share.is_renewing = true;
+            let this = Arc::clone(self);
+            drop(self.env.spawn("renew budget", async move {
+                this.ask(None, None).await;
+                this.share().is_renewing = false;
+            }));
+        }
+        (share.has_plenty(bytes) && self.queue.try_lock().is_ok()).then(|| self.admit(&mut share, bytes))
+    }
+
+    /// Admits a write that adds so many bytes, if the budget covers it.
+    pub fn admit_if_covered(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
+        let mut share = self.share();
+        share.covers(bytes, self.env.now()).then(|| self.admit(&mut share, bytes))
+    }
+
+    fn admit(self: &Arc<Self>, share: &mut Share, bytes: u64) -> Admitted {
+        share.admitted_bytes += bytes;
+        Admitted(Arc::clone(self), bytes)
+    }
+
+    pub fn revoke(&self) {
+        self.share().is_revoked = true;
+    }
+
+    /// See [`SpaceBudget`].
+    pub async fn ask(&self, new_bytes: Option<u64>, blocked_for: Option<Duration>) -> Option<Verdict> {
+        let (asked_at, ended_bytes) = (self.env.now(), self.share().ended_bytes);
+        let (sender, response) = oneshot::channel();
+        // If the host is stopping, the sender is dropped.
+        drop(self.leader.send((SpaceBudget { pool: self.id, new_bytes, blocked_for }, sender)).await);
+        let verdict = response.await.ok().flatten();
+        let hosts = self.meta.view().hosts.nodes.len();
+        self.share().update(verdict.map(|verdict| verdict.budget), hosts, asked_at, ended_bytes);
+        verdict
+    }
+}
+
+/// The budgets of all pools.
+pub(super) struct Budgets {
+    env: Env,
+    meta: Arc<dyn Consensus>,
+    leader: OnceLock<mpsc::Sender<BudgetRequest>>,
+    pools: Mutex<BTreeMap<PoolId, Arc<PoolBudget>>>,
+}
+
+impl Budgets {
+    pub fn new(env: &Env, meta: &Arc<dyn Consensus>) -> Self {
+        Self { env: env.clone(), meta: Arc::clone(meta), leader: OnceLock::new(), pools: Mutex::default() }
+    }
+
+    pub fn connect(&self) -> mpsc::Receiver<BudgetRequest> {
+        let (sender, requests) = mpsc::channel(REQUESTS_MAX);
+        let _ = self.leader.set(sender);
+        requests
+    }
+
+    /// `None` if nothing passes requests to a leader. Only full devices limit writes then.
+    pub fn of(&self, id: PoolId) -> Option<Arc<PoolBudget>> {
+        let leader = self.leader.get()?;
+        let new = || {
+            let (share, queue, blocked) = Default::default();
+            Arc::new(PoolBudget {
+                id,
+                env: self.env.clone(),
+                meta: Arc::clone(&self.meta),
+                leader: leader.clone(),
+                share,
+                queue,
+                blocked,
+            })
+        };
+        Some(Arc::clone(lock(&self.pools).entry(id).or_insert_with(new)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// How many writes of ten bytes one of two hosts admits under a new budget.
+    fn admitted(share: &mut Share, least_bytes: u64, most_bytes: u64) -> usize {
+        share.update(Some(Budget { limit_bytes: 20_000, least_bytes, most_bytes }), 2, Moment(0), share.ended_bytes);
+        std::iter::from_fn(|| share.covers(10, Moment(0)).then(|| share.admitted_bytes += 10)).count()
+    }
+
+    #[test]
+    fn writes_in_flight_count_against_the_next_budget() {
+        let mut share = Share::default();
+        assert_eq!([(); 2].map(|()| admitted(&mut share, 0, 19_000)), [55, 0]);
+        share.ended_bytes = 100;
+        assert_eq!(admitted(&mut share, 0, 19_000), 10);
+    }
+
+    #[test]
+    fn uncertain_admissions_end_until_a_recount_includes_them() {
+        let mut share = Share::default();
+        assert_eq!([10_000, 10_000, 10_040].map(|least| admitted(&mut share, least, 20_000)), [5, 0, 2]);
+    }
+}

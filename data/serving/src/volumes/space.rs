@@ -1,0 +1,226 @@
+//! Admits writes by the needed data of their pool, and keeps them waiting while garbage is in their way (docs/design/space.md).
+
+use super::budgets::{Admitted, BudgetRequest, PoolBudget};
+use super::{Attached, VolumeManager};
+use crate::lock;
+use lsm_block::{SegmentStore, VolumeError};
+use raft_meta::format::SPACE_SINCE;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use xsan_cluster::budget::{Fit, Reclaim};
+use xsan_cluster::reserve::Limit;
+use xsan_cluster::usage::with_overhead;
+use xsan_env::{Buf, Moment};
+use xsan_types::{BLOCK_BYTES, BlockRange};
+
+/// How often a waiting write asks the leader: for a budget, and about full devices.
+const ASK_EVERY: Duration = Duration::from_millis(100);
+const ASK_BLOCKED_EVERY: Duration = Duration::from_millis(500);
+/// A write that is still not known to fit after this time is admitted: the volumes that hold the answer cannot be counted.
+const UNCERTAIN_FOR: Duration = Duration::from_secs(90);
+/// How long a refusal is reported. A guest that still needs the space retries.
+const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(10);
+
+impl VolumeManager {
+    /// The requests that the caller must pass to the leader. Only the first call receives any.
+    #[must_use]
+    pub fn budget_requests(&self) -> mpsc::Receiver<BudgetRequest> {
+        self.0.budgets.connect()
+    }
+
+    /// Does what the leader asks for.
+    pub fn reclaim(&self, Reclaim { pool, revokes_budgets, waives_stand_ins }: Reclaim) {
+        let view = self.view();
+        let neighbors = view.pools.keys().copied().filter(|other| view.share_devices(pool, *other)).collect::<Vec<_>>();
+        neighbors
+            .iter()
+            .filter(|_| revokes_budgets)
+            .filter_map(|pool| self.0.budgets.of(*pool))
+            .for_each(|budget| budget.revoke());
+        let attached: Vec<Arc<Attached>> = lock(&self.0.attached).values().cloned().collect();
+        for attached in attached.iter().filter(|attached| neighbors.contains(&attached.pool())) {
+            if waives_stand_ins {
+                attached.store.waive_stand_ins();
+            }
+            attached.volume.reclaim();
+        }
+    }
+}
+
+impl Attached {
+    /// Whether a write was refused lately, and no new data was admitted since.
+    pub(super) fn is_refused(&self) -> bool {
+        lock(&self.refused_at).is_some_and(|at| self.env.now().since(at) < REFUSAL_REPORTED_FOR)
+    }
+
+    fn refuse(&self) -> VolumeError {
+        *lock(&self.refused_at) = Some(self.env.now());
+        self.note_failure();
+        VolumeError::NoSpace
+    }
+
+    /// Whether so many more bytes are within its reservation.
+    fn fit_of_reservation(&self, bytes: u64) -> Fit {
+        let reserved = self.meta.view().reserved_bytes(self.id);
+        if reserved == 0 {
+            return Fit::Full;
+        }
+        // The overhead of a small or scattered volume can exceed what its reservation adds for that.
+        let is_unshared = self.meta.view().volume(self.id).is_some_and(|volume| volume.register().pins.is_empty());
+        let (space, limit) = (self.volume.space_use(), with_overhead(reserved));
+        if space.needed_bytes + bytes <= limit
+            || is_unshared && self.volume.size().min(self.volume.live_bytes() + bytes) <= reserved
+        {
+            Fit::Fits
+        } else if space.needed_bytes - space.uncounted_bytes + bytes <= reserved.midpoint(limit) {
+            Fit::Uncertain
+        } else {
+            Fit::Full
+        }
+    }
+}
+
+/// Writes unless needed data fills the pool. It stops waiting once `must_end` is true.
+pub(super) async fn write(
+    attached: &Attached,
+    offset: u64,
+    data: &Buf,
+    fua: bool,
+    must_end: impl Fn() -> bool,
+) -> Result<(), VolumeError> {
+    let write = || attached.volume.write(offset, data.clone(), fua);
+    let end = offset.checked_add(data.len() as u64).filter(|end| *end <= attached.volume.size());
+    let Some((pool, end)) = attached.budgets.of(attached.pool()).zip(end) else { return write().await };
+    let blocks = BlockRange::between(offset / BLOCK_BYTES, end.div_ceil(BLOCK_BYTES));
+    // The slow paths are boxed, because every write would carry their state.
+    let admitted = match pool.admit_if_plenty(blocks.count * BLOCK_BYTES) {
+        None => Box::pin(admit(attached, &pool, blocks, &must_end)).await?,
+        admitted => admitted,
+    };
+    let outcome = if attached.store.is_full() { Err(VolumeError::NoSpace) } else { write().await };
+    let outcome = match outcome {
+        Err(VolumeError::NoSpace) => Box::pin(write_when_freed(attached, &pool, write, &must_end)).await,
+        outcome => outcome,
+    };
+    if outcome.is_ok() && admitted.is_some() {
+        *lock(&attached.refused_at) = None;
+    }
+    outcome
+}
+
+/// Completes when a write may begin. `None`: it does not count against the budget.
+async fn admit(
+    attached: &Attached,
+    pool: &Arc<PoolBudget>,
+    blocks: BlockRange,
+    must_end: &impl Fn() -> bool,
+) -> Result<Option<Admitted>, VolumeError> {
+    let (env, arrived) = (&attached.env, attached.env.now());
+    let is_first = pool.share().asked_at.is_none();
+    let limit = || Limit::of(&attached.meta.view(), attached.pool());
+    // Guests do not depend on the leader. An older one still records the limit of a rebuild reserve.
+    let is_unlimited = || {
+        let share = pool.share();
+        let is_full = share.budget.is_some_and(|budget| budget.fit(0) == Fit::Full);
+        (share.is_unanswered || share.budget.is_none()) && !is_full && limit().is_none_or(|limit| limit.free_bytes > 0)
+    };
+    if is_first {
+        let _turn = pool.queue.lock().await;
+        if pool.share().asked_at.is_none() && env.timeout(ASK_EVERY, pool.ask(None, None)).await.is_none() {
+            pool.share().asked_at.get_or_insert(Moment::default());
+        }
+    }
+    if is_unlimited() {
+        return Ok(None);
+    }
+    if let Some(admitted) = pool.admit_if_plenty(blocks.count * BLOCK_BYTES) {
+        return Ok(Some(admitted));
+    }
+    // A write does not need the index, so it must not fail with it.
+    let growth = attached.volume.index().growth(blocks).await.unwrap_or_default();
+    let allows_expansion = pool.share().budget.is_none_or(|budget| budget.allows_expansion());
+    let bytes = growth.new_bytes + if allows_expansion { 0 } else { growth.expanded_bytes };
+    if bytes == 0 || attached.fit_of_reservation(bytes) == Fit::Fits {
+        return Ok(None);
+    }
+    let _turn = pool.queue.lock().await;
+    for round in 0.. {
+        if let Some(admitted) = pool.admit_if_covered(bytes) {
+            return Ok(Some(admitted));
+        }
+        let reservation = attached.fit_of_reservation(bytes);
+        if is_unlimited() || reservation == Fit::Fits {
+            break;
+        }
+        let is_full = {
+            let share = pool.share();
+            share.is_unanswered
+                || (round > 0 || share.asked_at > Some(arrived))
+                    && share.budget.is_none_or(|budget| budget.fit(bytes) == Fit::Full)
+        };
+        if is_full && reservation == Fit::Full {
+            // Health reports the limit of a rebuild reserve by itself.
+            return Err(if limit().is_some() { VolumeError::NoSpace } else { attached.refuse() });
+        }
+        if must_end() {
+            return Err(VolumeError::Closed);
+        }
+        // A volume that was closed or has another owner answers the write itself.
+        if env.now().since(arrived) >= UNCERTAIN_FOR
+            || round > 0 && env.timeout(ASK_EVERY, attached.volume.stopped()).await.is_some()
+        {
+            break;
+        }
+        pool.ask(Some(bytes), None).await;
+    }
+    Ok(None)
+}
+
+/// Repeats a write that meets full devices, until the leader finds that nothing more can be reclaimed.
+async fn write_when_freed<F: Future<Output = Result<(), VolumeError>>>(
+    attached: &Attached,
+    pool: &PoolBudget,
+    write: impl Fn() -> F,
+    must_end: &impl Fn() -> bool,
+) -> Result<(), VolumeError> {
+    let (env, began) = (&attached.env, attached.env.now());
+    let ask = async {
+        // The oldest write keeps the lock, because the decision depends on how long it has waited.
+        let _asking = pool.blocked.lock().await;
+        loop {
+            env.sleep(ASK_BLOCKED_EVERY).await;
+            let verdict = pool.ask(None, Some(env.now().since(began))).await;
+            pool.share().exhausted_at = verdict.filter(|verdict| verdict.is_exhausted).map(|_| env.now());
+        }
+    };
+    let retry = async {
+        let mut has_waived = false;
+        loop {
+            let tried_at = env.now();
+            match write().await {
+                Err(VolumeError::NoSpace) if must_end() => return Err(VolumeError::Closed),
+                Err(VolumeError::NoSpace) => {}
+                outcome => return outcome,
+            }
+            let (exhausted_at, is_unanswered) = {
+                let share = pool.share();
+                (share.exhausted_at, share.is_unanswered)
+            };
+            // The leader may be of a release that does not decide, so the host does as that release would.
+            let decides_alone = is_unanswered && attached.meta.view().version() < SPACE_SINCE;
+            if exhausted_at > Some(tried_at) || decides_alone && has_waived {
+                return Err(attached.refuse());
+            }
+            if decides_alone {
+                attached.store.waive_stand_ins();
+                has_waived = true;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        outcome = retry => outcome,
+        never = ask => never,
+    }
+}

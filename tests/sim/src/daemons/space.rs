@@ -1,0 +1,339 @@
+//! A pool that is 70 to 90 % full (R8). The scenario knows exactly which data is needed, and fails on any ENOSPC that this does
+//! not justify, and on a write that waits without end.
+
+use super::fleet::{Fleet, POOL};
+use super::machine::Machine;
+use super::network::Breakage;
+use super::reserve::{ENOSPC, connect};
+use super::story::Story;
+use crate::executor::{Dice, Executor};
+use futures::future::join_all;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::Stream;
+use xsan_gateway::client::{Client, ClientError};
+use xsan_gateway::nbd::proto::command;
+use xsan_types::random::first_word;
+
+const PIECE_BYTES: u64 = 64 << 10;
+/// ENOSPC is justified from this share of the usable space.
+const FULL_PERCENT: u64 = 90;
+/// With stand-ins, 2+1 on two hosts holds half as much. This leaves space for journals and garbage.
+const PROTECTED_PERCENT: u64 = 39;
+const ANSWERED_WITHIN: Duration = Duration::from_secs(200);
+const HEALED_WITHIN: Duration = Duration::from_secs(400);
+const SMALL_VOLUMES: usize = 8;
+const SMALL_PIECES: u64 = 16;
+/// The volumes before the small ones.
+const LARGE: usize = 0;
+const COMPRESSED: usize = 1;
+const RESERVED: usize = 2;
+const FILLER: usize = 3;
+const RESERVED_PIECES: u64 = 64;
+/// One round counts as so many faults.
+const FAULTS_PER_ROUND: u64 = 4;
+
+/// The stamp of each piece that has data.
+type Stamps = BTreeMap<u64, u64>;
+
+struct Disk {
+    number: usize,
+    name: String,
+    home: Arc<Machine>,
+    client: Option<Client<Stream>>,
+    dice: Dice,
+    stamps: Stamps,
+    snapshot: Option<Stamps>,
+}
+
+impl Disk {
+    /// Incompressible, except for three quarters of each block of the compressed volume.
+    fn content(&self, stamp: u64) -> Vec<u8> {
+        let mut bytes = vec![0; PIECE_BYTES as usize];
+        for (at, word) in
+            (0..).zip(bytes.chunks_exact_mut(8)).filter(|(at, _)| self.number != COMPRESSED || at % 512 < 128)
+        {
+            word.copy_from_slice(&first_word(stamp.wrapping_add(at)).to_le_bytes());
+        }
+        bytes
+    }
+
+    fn needed_bytes(&self) -> u64 {
+        let held =
+            self.snapshot.iter().flatten().filter(|(piece, stamp)| self.stamps.get(piece) != Some(stamp)).count();
+        match (self.number, (self.stamps.len() + held) as u64 * PIECE_BYTES) {
+            (COMPRESSED, bytes) => bytes / 4,
+            (RESERVED, _) => RESERVED_PIECES * PIECE_BYTES,
+            (_, bytes) => bytes,
+        }
+    }
+
+    /// Sends a request as QEMU does: again after a lost connection. Returns whether it found space.
+    async fn change(&mut self, fleet: &Fleet, piece: u64, data: Option<&[u8]>) -> bool {
+        let sent = async {
+            loop {
+                let mut client = match self.client.take() {
+                    Some(client) => client,
+                    None => connect(fleet, &self.home, &self.name).await,
+                };
+                let outcome = match data {
+                    Some(data) => client.write(piece * PIECE_BYTES, data, 0).await,
+                    None => client.command(command::TRIM, piece * PIECE_BYTES, PIECE_BYTES, 0).await,
+                };
+                if !outcome.as_ref().is_err_and(|error| error.errno().is_none()) {
+                    self.client = Some(client);
+                    return outcome.err().as_ref().and_then(ClientError::errno);
+                }
+            }
+        };
+        match fleet.env.timeout(ANSWERED_WITHIN, sent).await {
+            Some(None) => true,
+            Some(Some(ENOSPC)) if data.is_some() => false,
+            outcome => {
+                panic!("a request of {} fails or waits without end: {outcome:?}; {}", self.name, describe(fleet).await)
+            }
+        }
+    }
+
+    async fn write(&mut self, fleet: &Fleet, piece: u64) -> bool {
+        let stamp = self.dice.word();
+        let is_written = self.change(fleet, piece, Some(&self.content(stamp))).await;
+        self.stamps.extend(is_written.then_some((piece, stamp)));
+        is_written
+    }
+
+    async fn must_write(&mut self, fleet: &Fleet, piece: u64) {
+        assert!(
+            self.write(fleet, piece).await,
+            "ENOSPC for data of {} that fits; {}",
+            self.name,
+            describe(fleet).await
+        );
+    }
+
+    async fn fill(&mut self, fleet: &Fleet, pieces: u64) {
+        for piece in 0..pieces {
+            self.must_write(fleet, piece).await;
+        }
+    }
+
+    /// Overwrites random pieces that its snapshot does not share.
+    async fn overwrite(&mut self, fleet: &Fleet, percent: usize) {
+        let is_shared =
+            |piece: &u64| self.snapshot.as_ref().is_some_and(|old| old.get(piece) == self.stamps.get(piece));
+        let pieces: Vec<u64> = self.stamps.keys().copied().filter(|piece| !is_shared(piece)).collect();
+        for _ in 0..(pieces.len() * percent).div_ceil(100) {
+            let piece = pieces[self.dice.below(pieces.len() as u64) as usize];
+            self.must_write(fleet, piece).await;
+        }
+    }
+
+    async fn trim_all(&mut self, fleet: &Fleet) {
+        for piece in std::mem::take(&mut self.stamps).into_keys() {
+            self.change(fleet, piece, None).await;
+        }
+    }
+
+    async fn check(&mut self, fleet: &Fleet) {
+        let snapshot = self.snapshot.clone().map(|stamps| (format!("{}@s", self.name), stamps));
+        for (name, stamps) in snapshot.into_iter().chain([(self.name.clone(), self.stamps.clone())]) {
+            let mut client = connect(fleet, &self.home, &name).await;
+            for (piece, stamp) in stamps {
+                let read = client.read(piece * PIECE_BYTES, PIECE_BYTES).await.expect("nothing is lost");
+                assert!(read == self.content(stamp), "{name} is wrong in piece {piece}");
+            }
+        }
+    }
+
+    async fn disconnect(&mut self) {
+        if let Some(client) = self.client.take() {
+            drop(client.disconnect().await);
+        }
+    }
+}
+
+async fn describe(fleet: &Fleet) -> String {
+    let facts = fleet.any().expect("a daemon runs").host.facts().await;
+    let devices = facts
+        .reports()
+        .flat_map(|report| &report.devices)
+        .map(|device| format!("{} of {}", device.used, device.capacity));
+    let findings = facts.reports().flat_map(|report| &report.findings);
+    let volumes = findings.map(|it| {
+        format!(
+            "{} closed {} {:?}",
+            it.volume,
+            it.is_last,
+            it.space.map(|space| (space.stored_bytes, space.stored_segments, space.live_bytes, space.account))
+        )
+    });
+    devices.chain(volumes).collect::<Vec<_>>().join("\n")
+}
+
+struct Scenario {
+    story: Story,
+    fleet: Arc<Fleet>,
+    disks: Vec<Disk>,
+    usable_bytes: u64,
+}
+
+impl Scenario {
+    fn percent(&self) -> u64 {
+        self.disks.iter().map(Disk::needed_bytes).sum::<u64>() * 100 / self.usable_bytes
+    }
+
+    async fn create_volumes(&mut self) {
+        let fleet = &self.fleet;
+        for number in 0..=FILLER + SMALL_VOLUMES {
+            let (name, home, dice) = (format!("d{number}"), self.story.machine(), Dice::new(self.story.dice.word()));
+            fleet.make_volume(&name, if number == RESERVED { RESERVED_PIECES * PIECE_BYTES } else { 1 << 30 }).await;
+            self.disks.push(Disk { number, name, home, client: None, dice, stamps: Stamps::new(), snapshot: None });
+        }
+        fleet.request("POST /v1/policies", json!({ "name": "small", "compress": true })).await;
+        fleet.request(&format!("POST /v1/volumes/d{COMPRESSED}/policy"), json!({ "policy": "small" })).await;
+        fleet.request(&format!("PATCH /v1/options/volume/d{RESERVED}"), json!({ "space-reservation": "100" })).await;
+        self.disks[COMPRESSED].fill(fleet, self.usable_bytes / 10 / PIECE_BYTES).await;
+        for disk in &mut self.disks[FILLER + 1..] {
+            disk.fill(fleet, SMALL_PIECES).await;
+        }
+    }
+
+    async fn fill_to(&mut self, percent: u64) {
+        while self.percent() < percent {
+            let large = &mut self.disks[LARGE];
+            large.must_write(&self.fleet, large.stamps.len() as u64).await;
+        }
+    }
+
+    /// All guests write at once, unless their host is down.
+    async fn overwrite(&mut self, percent: usize) {
+        let running = self.disks.iter_mut().filter(|disk| disk.home.daemon().is_some());
+        let writes: Vec<_> = running.map(|disk| disk.overwrite(&self.fleet, percent)).collect();
+        join_all(writes).await;
+    }
+
+    async fn heal(&self) {
+        let is_healed = || async { self.fleet.status().await.pools.iter().all(|pool| pool.survives == Some(1)) };
+        self.story.wait_for(HEALED_WITHIN, "redundancy is restored", is_healed).await;
+    }
+
+    /// The small volumes of one host are closed with their garbage.
+    async fn restart(&mut self) {
+        let machine = self.story.machine();
+        for disk in &mut self.disks[FILLER + 1..] {
+            disk.overwrite(&self.fleet, 150).await;
+            disk.disconnect().await;
+        }
+        self.stop(&machine).await;
+        self.fleet.start(&machine).await;
+        self.heal().await;
+    }
+
+    async fn stop(&mut self, machine: &Machine) {
+        let is_killed = self.story.dice.chance(500);
+        self.story.note(|| format!("the daemon of {} stops; killed: {is_killed}", machine.name()));
+        if is_killed { machine.kill(&self.fleet.executor) } else { machine.close(&self.fleet.executor).await }
+    }
+
+    async fn outage(&mut self, percent: usize) {
+        let home = Arc::clone(&self.disks[LARGE].home);
+        let machine = self.story.other_than(&home);
+        self.stop(&machine).await;
+        self.overwrite(percent).await;
+        if self.percent() <= PROTECTED_PERCENT {
+            let problems = self.fleet.status().await.problems;
+            assert!(
+                problems.iter().all(|it| it.code != "WRITES_UNPROTECTED"),
+                "stand-ins fit; {}",
+                describe(&self.fleet).await
+            );
+        }
+        self.fleet.start(&machine).await;
+        self.overwrite(5).await;
+        self.heal().await;
+    }
+
+    /// The large volume's host cannot reach another one, although both reach the leader.
+    async fn broken_link(&mut self) {
+        let leads = |machine: &Machine| {
+            machine.daemon().is_some_and(|daemon| {
+                let group = xsan_host::leader::Leader::group(&*daemon.host);
+                group.status().borrow().leader == Some(group.replica())
+            })
+        };
+        let home = Arc::clone(&self.disks[LARGE].home);
+        let other = self.story.other_than(&home);
+        if !leads(&home) && !leads(&other) {
+            self.fleet.cables.break_link(&home.address(), &other.address(), Breakage::Blocked);
+            self.disks[LARGE].overwrite(&self.fleet, 30).await;
+            self.fleet.cables.mend();
+            self.heal().await;
+        }
+    }
+
+    async fn toggle_snapshot(&mut self) {
+        let (percent, large) = (self.percent(), &mut self.disks[LARGE]);
+        if large.snapshot.take().is_some() {
+            return self.fleet.request(&format!("DELETE /v1/volumes/{}/snapshots/s", large.name), json!({})).await;
+        }
+        self.fleet.request("POST /v1/snapshots", json!({ "volumes": [large.name], "name": "s" })).await;
+        large.snapshot = Some(large.stamps.clone());
+        for _ in 0..(FULL_PERCENT - 1).saturating_sub(percent) * self.usable_bytes / 100 / PIECE_BYTES {
+            let piece = large.dice.below(large.stamps.len() as u64);
+            large.must_write(&self.fleet, piece).await;
+        }
+    }
+
+    /// One guest takes all that it can get. The others go on.
+    async fn fill_up(&mut self) {
+        let shown = self.fleet.status().await.pools[0].room.free_bytes.unwrap_or(0);
+        let filler = &mut self.disks[FILLER];
+        while filler.write(&self.fleet, filler.stamps.len() as u64).await {}
+        let (written, percent) = (filler.needed_bytes(), self.percent());
+        self.story.note(|| format!("ENOSPC at {percent} %, after {written} bytes; {shown} were shown as free"));
+        assert!(percent >= FULL_PERCENT, "ENOSPC at {percent} %; {}", describe(&self.fleet).await);
+        assert!(written + self.usable_bytes / 50 >= shown, "{shown} bytes were shown as free, and {written} fit");
+        self.disks[RESERVED].fill(&self.fleet, RESERVED_PIECES).await;
+        self.overwrite(6).await;
+        self.disks[FILLER].trim_all(&self.fleet).await;
+    }
+}
+
+pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
+    let mut dice = Dice::new(seed);
+    let fleet = Fleet::with_scaled_limits(executor, &mut dice).await;
+    let status = fleet.status().await;
+    let usable_bytes =
+        status.pools.iter().find(|pool| pool.name == POOL).and_then(|pool| pool.room.usable_bytes).expect("a pool");
+    let mut scenario =
+        Scenario { story: Story::new(&fleet, dice), fleet: Arc::clone(&fleet), disks: Vec::new(), usable_bytes };
+    scenario.create_volumes().await;
+    if scenario.story.dice.chance(300) {
+        scenario.fill_to(PROTECTED_PERCENT).await;
+        scenario.overwrite(200).await;
+        scenario.outage(200).await;
+    }
+    let percent = scenario.story.dice.between(70, FULL_PERCENT - 2);
+    scenario.fill_to(percent).await;
+    scenario.overwrite(40).await;
+    for _ in 0..faults / FAULTS_PER_ROUND {
+        let kind = scenario.story.dice.below(5);
+        scenario.story.note(|| format!("round of kind {kind} at {} %", scenario.percent()));
+        match kind {
+            0 => scenario.outage(30).await,
+            1 => scenario.broken_link().await,
+            2 => scenario.restart().await,
+            _ => {
+                scenario.toggle_snapshot().await;
+                scenario.overwrite(20).await;
+            }
+        }
+    }
+    scenario.fill_up().await;
+    for disk in &mut scenario.disks {
+        disk.check(&fleet).await;
+    }
+    fleet
+}
