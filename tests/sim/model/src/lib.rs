@@ -15,6 +15,7 @@ pub mod recovery;
 pub mod resume;
 pub mod rows;
 pub mod rules;
+pub mod space;
 pub mod stand_ins;
 pub mod tier;
 pub mod volume;

@@ -16,6 +16,7 @@ use xsan_model::recovery::Recovery;
 use xsan_model::resume::Resume;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules, judge};
+use xsan_model::space::Space;
 use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
 use xsan_model::volume::Volume;
@@ -63,6 +64,7 @@ fn main() -> ExitCode {
         Attachments::NAME => run::<Attachments>(&request),
         Delays::NAME => run::<Delays>(&request),
         Recovery::NAME => run::<Recovery>(&request),
+        Space::NAME => run::<Space>(&request),
         Tier::NAME => run::<Tier>(&request),
         "help" | "--help" | "-h" => {
             help();
@@ -120,6 +122,7 @@ fn help() {
     help_for::<Recovery>();
     help_for::<Attachments>();
     help_for::<Delays>();
+    help_for::<Space>();
     help_for::<Tier>();
 }
 

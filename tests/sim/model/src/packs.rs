@@ -4,6 +4,9 @@
 //! any data segment. It may crash or be replaced at any moment, and the previous owner keeps deleting. A reader with an outdated
 //! list stands for both a snapshot's reader and a clone, which differ only in that a clone keeps its pin.
 //!
+//! A scan (docs/design/space.md) reads one block per slice. A survey may use its result in place of the registered checkpoint.
+//! A pin never changes, so scanning it is the same as asking it.
+//!
 //! [`crate::pins`] shows that a line stays listed while a pin needs it. Here it is dropped as soon as none does.
 
 use crate::bits::Bits;
@@ -30,6 +33,13 @@ rules! {
         RegisterAfterFailure = "register-after-failure", "it reads the current register, after the failure";
         RegisterAgain = "register-again", "it reads the register again if that list has been deleted";
         RelocateRepeats = "relocate-repeats", "it repeats the read as often as the location changes";
+        ScanBelowBorder = "scan-below-border", "a scan covers only segments below the border at its start";
+        ScanRegisteredOnly = "scan-registered-only", "a slice ignores changes since the registered checkpoint";
+        ScanComplete = "scan-complete", "a scan counts only when it has read every address";
+        ScanSameOwner = "scan-same-owner", "a scan does not outlive its owner, and therefore no rollback";
+        ScanAsksPins = "scan-asks-pins", "a scan answers for no pin that is older than its last slice";
+        DeleteUnsentOnly = "delete-unsent-only", "a build is deleted at once only if it was never sent to the register";
+        DeletedStaysOut = "deleted-stays-out", "a pack that was deleted at once is not entered when its seal succeeds late";
     }
 }
 
@@ -93,6 +103,15 @@ enum Pass {
     },
 }
 
+/// The entries that were visible in successive registered checkpoints.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Scan {
+    /// The registered border at its start.
+    border: u8,
+    /// `None`: the slice of this block is not read yet.
+    seen: [Option<u8>; BLOCKS],
+}
+
 /// A guest's read.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Read {
@@ -109,11 +128,17 @@ struct Owner {
     /// Forwarding that the next checkpoint will list.
     entered: Forwarding,
     read: Read,
+    scan: Option<Scan>,
 }
 
 impl Owner {
-    const NEW: Self =
-        Self { stage: Stage::Idle, pass: Pass::Idle, entered: Forwarding([None; NUMBERS]), read: Read::Idle };
+    const NEW: Self = Self {
+        stage: Stage::Idle,
+        pass: Pass::Idle,
+        entered: Forwarding([None; NUMBERS]),
+        read: Read::Idle,
+        scan: None,
+    };
 }
 
 /// A read of one block of a pinned checkpoint, on any host.
@@ -151,6 +176,8 @@ struct Budget {
     takes: u8,
     reads: u8,
     readers: u8,
+    scans: u8,
+    failures: u8,
 }
 
 /// Everything.
@@ -185,7 +212,8 @@ impl Ruled for Packs {
     const NAME: &'static str = "packs";
     const WORDS: &'static str = "w writes, again (a block is rewritten behind a cut), ck (checkpoints), pack, snap \
                                  (snapshots), drop (of snapshots), back (to a snapshot), take (or crash), read (by a \
-                                 guest), reader (of a snapshot or clone)";
+                                 guest), reader (of a snapshot or clone), scan, fail (a pack or a build, which is \
+                                 deleted at once)";
     const NEEDED: &'static [(PackRule, &'static str)] = &[
         (PackRule::BelowBorder, "w=1 ck=1 pack=1"),
         (PackRule::AllPins, "w=1 ck=2 pack=1 snap=2"),
@@ -204,6 +232,13 @@ impl Ruled for Packs {
         (PackRule::RegisterAfterFailure, "ck=2 pack=2 snap=1 reader=1"),
         (PackRule::RegisterAgain, "ck=2 pack=1 snap=1 reader=1 back=1"),
         (PackRule::RelocateRepeats, "ck=2 pack=2 snap=1 reader=1 drop=1"),
+        (PackRule::ScanBelowBorder, "w=1 ck=2 pack=1 scan=1"),
+        (PackRule::ScanRegisteredOnly, "w=1 ck=1 pack=1 scan=1 snap=1"),
+        (PackRule::ScanComplete, "ck=1 pack=1 scan=1"),
+        (PackRule::ScanSameOwner, "w=1 ck=2 pack=1 scan=1 snap=1 back=1 drop=1"),
+        (PackRule::ScanAsksPins, "w=1 ck=2 pack=1 scan=1 snap=1"),
+        (PackRule::DeleteUnsentOnly, "w=1 ck=2 pack=1 fail=1 take=1"),
+        (PackRule::DeletedStaysOut, "ck=2 pack=2 fail=2"),
     ];
 
     fn build(words: &[&str], rules: Rules<PackRule>) -> Result<Self, String> {
@@ -220,6 +255,8 @@ impl Ruled for Packs {
                 "take" => &mut budget.takes,
                 "read" => &mut budget.reads,
                 "reader" => &mut budget.readers,
+                "scan" => &mut budget.scans,
+                "fail" => &mut budget.failures,
                 _ => return None,
             };
             *place = number;
@@ -318,8 +355,59 @@ impl Packs {
         }
     }
 
-    /// The entries of `members` that the asked checkpoints refer to.
-    fn survey(&self, state: &State, pins: &Pins, members: Bits) -> Entries {
+    fn scan_steps(&self, state: &State, steps: &mut Steps<State>) {
+        if state.left.scans > 0 {
+            let (mut next, border) = (*state, state.registered.border);
+            next.left.scans -= 1;
+            next.owner.scan = Some(Scan { border, seen: [None; BLOCKS] });
+            steps.add(next, || format!("a scan begins at border {border}"));
+        }
+        if let Some(mut scan) = state.owner.scan
+            && let Some(block) = scan.seen.iter().position(Option::is_none)
+        {
+            let blocks = if self.hold(PackRule::ScanRegisteredOnly) { state.registered.blocks } else { state.newest };
+            let mut next = *state;
+            scan.seen[block] = Some(blocks[block]);
+            next.owner.scan = Some(scan);
+            steps.add(next, || format!("the scan finds block {block} in s{}", blocks[block]));
+        }
+    }
+
+    /// Failed work is deleted before any checkpoint decides its name.
+    fn failure_steps(&self, state: &State, steps: &mut Steps<State>) {
+        let Some(failures) = state.left.failures.checked_sub(1) else { return };
+        let without = |name: u8| {
+            let mut next = *state;
+            next.left.failures = failures;
+            next.stored.remove(name);
+            next.contents[usize::from(name)] = Entries::default();
+            next
+        };
+        if let Pass::Written { pack, .. } = state.owner.pass {
+            let mut next = without(pack);
+            if self.hold(PackRule::DeletedStaysOut) {
+                next.owner.pass = Pass::Idle;
+            }
+            steps.add_failure(next, || format!("pack s{pack} is abandoned and deleted"));
+        }
+        if let Stage::Built(built) = state.owner.stage {
+            let mut next = without(built.root);
+            if !self.hold(PackRule::DeleteUnsentOnly) {
+                steps
+                    .add_failure(next, || format!("the register does not answer, and root s{} is deleted", built.root));
+            }
+            next.owner.stage = Stage::Idle;
+            // Its packs stay entered for the next attempt.
+            for (number, entered) in next.owner.entered.0.iter_mut().enumerate() {
+                let pack = built.forwarding.0[number];
+                *entered = entered.or(pack.filter(|_| pack != state.registered.forwarding.0[number]));
+            }
+            steps.add_failure(next, || format!("the build fails, and root s{} is deleted", built.root));
+        }
+    }
+
+    /// The entries of `members` that the asked checkpoints refer to. `scan` answers for the segments that it covers.
+    fn survey(&self, state: &State, pins: &Pins, members: Bits, scan: Option<Scan>) -> Entries {
         let mut registered = state.registered;
         if !self.hold(PackRule::RegisteredOnly) {
             registered.blocks = state.newest;
@@ -334,7 +422,16 @@ impl Packs {
         };
         let mut needed = Entries::default();
         for checkpoint in all() {
-            for (block, &number) in checkpoint.blocks.iter().enumerate() {
+            let is_replaced = |scan: &Scan| {
+                checkpoint.root == registered.root
+                    || checkpoint.border >= scan.border && !self.hold(PackRule::ScanAsksPins)
+            };
+            let scan = scan.filter(is_replaced);
+            let is_covered =
+                |number: u8| scan.is_some_and(|scan| number < scan.border || !self.hold(PackRule::ScanBelowBorder));
+            let looked_up = checkpoint.blocks.into_iter().enumerate().filter(|(_, number)| !is_covered(*number));
+            let seen = (0..BLOCKS).filter_map(|block| Some((block, scan?.seen[block]?)));
+            for (block, number) in looked_up.chain(seen.filter(|(_, number)| is_covered(*number))) {
                 if members.has(number) && !all().any(|earlier| answers_for(earlier, checkpoint, number)) {
                     needed[block].add(number);
                 }
@@ -351,11 +448,15 @@ impl Packs {
         let victims = state.stored.iter().filter(is_victim).map(|name| state.members(name));
         let victims: Vec<Bits> = victims.filter(|members| !members.is_empty() && !is_entered(members)).collect();
         let together = victims.iter().fold(Bits::NONE, |all, members| all | *members);
+        let scan = state.owner.scan.filter(|scan| !scan.seen.contains(&None) || !self.hold(PackRule::ScanComplete));
         for &members in victims.iter().chain((victims.len() > 1).then_some(&together)) {
-            let (mut next, needed) = (*state, self.survey(state, pins, members));
-            next.left.packs -= 1;
-            next.owner.pass = Pass::Surveyed { members, needed };
-            steps.add(next, || format!("the survey of {members} keeps {needed:?}, by block"));
+            for scan in [None].into_iter().chain(scan.map(Some)) {
+                let (mut next, needed) = (*state, self.survey(state, pins, members, scan));
+                next.left.packs -= 1;
+                next.owner.pass = Pass::Surveyed { members, needed };
+                let how = if scan.is_some() { " uses the scan and" } else { "" };
+                steps.add(next, || format!("the survey of {members}{how} keeps {needed:?}, by block"));
+            }
         }
     }
 
@@ -431,6 +532,7 @@ impl Packs {
         next.change_owner();
         next.generation += u8::from(self.hold(PackRule::RollbackTakesGeneration));
         next.newest = pin.blocks;
+        next.owner.scan = state.owner.scan.filter(|_| !self.hold(PackRule::ScanSameOwner));
         let list = if self.hold(PackRule::RollbackKeepsForwarding) { &state.registered } else { pin };
         next.registered = self.write_root(&mut next, state.next_number, pin.blocks, list.forwarding)?;
         Some(next)
@@ -568,6 +670,8 @@ impl Model for Packs {
         }
         self.checkpoint_steps(state, steps);
         self.pack_steps(state, steps);
+        self.scan_steps(state, steps);
+        self.failure_steps(state, steps);
         self.pin_steps(state, steps);
         self.delete_steps(state, steps);
         Self::take_steps(state, steps);

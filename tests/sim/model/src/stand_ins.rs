@@ -2,6 +2,8 @@
 //!
 //! One segment. Host i holds position i; further hosts are spare. The source is on m + 1 hosts until the seal succeeds. Hosts go
 //! offline and return at any time, disks are replaced by blank ones, deletes arrive late, and a reader takes one step at a time.
+//!
+//! With `copy`, the segment is the cleaner's. Its source survives m losses as well, and may be kept for any time.
 
 use crate::bits::Bits;
 use crate::check::{Model, Steps};
@@ -13,6 +15,7 @@ rules! {
         StandInsFirst = "stand-ins-first", "P6: a seal stores stand-ins for its holes before the source is freed";
         EnoughHolders = "enough-holders", "P6: without a spare domain, m + 1 domains hold each stand-in";
         ExposedWaits = "exposed-waits", "P6: a seal that would survive no further failure is repeated";
+        CopyComplete = "copy-complete", "P7: a copy counts only if it survives m losses with its stand-ins";
         FreedWhenFilled = "freed-when-filled", "P6: stand-ins are freed when their position has stored the shard";
         ReadsAgain = "reads-again", "P6: a reader that finds no stand-in asks the positions again";
         OfflineMayHold = "offline-may-hold", "P6: nothing is called lost while a device that may hold a stand-in is offline";
@@ -77,14 +80,14 @@ pub struct StandIns {
     k: u8,
     m: u8,
     spare: u8,
+    is_copy: bool,
     budget: Budget,
 }
 
 impl Ruled for StandIns {
     type Rule = StandInRule;
     const NAME: &'static str = "stand-ins";
-    const WORDS: &'static str =
-        "k, m (2 and 1 if left out), spare (hosts without a position), down (outages), lost (disks), read";
+    const WORDS: &'static str = "k, m (2 and 1 if left out), spare (hosts without a position), down (outages), lost (disks), read, copy (by the cleaner)";
     const NEEDED: &'static [(StandInRule, &'static str)] = &[
         (StandInRule::StandInsFirst, "down=1 lost=1"),
         (StandInRule::StandInsFirst, "k=1 spare=1 down=2 lost=1 read=1"),
@@ -92,18 +95,23 @@ impl Ruled for StandIns {
         (StandInRule::EnoughHolders, "down=1 lost=1"),
         (StandInRule::EnoughHolders, "m=2 down=1 lost=2 read=1"),
         (StandInRule::ExposedWaits, "down=2 lost=1"),
+        (StandInRule::StandInsFirst, "copy down=2 lost=1 read=1"),
+        (StandInRule::CopyComplete, "copy m=2 down=2 lost=2"),
+        (StandInRule::CopyComplete, "copy k=1 m=2 down=1 lost=2"),
         (StandInRule::FreedWhenFilled, "down=1 lost=1"),
         (StandInRule::ReadsAgain, "down=1 lost=1 read=1"),
         (StandInRule::OfflineMayHold, "down=3 lost=1 read=1"),
     ];
 
     fn build(words: &[&str], rules: Rules<StandInRule>) -> Result<Self, String> {
-        let mut model = Self { rules, k: 2, m: 1, spare: 0, budget: Budget::default() };
+        let mut model = Self { rules, k: 2, m: 1, spare: 0, is_copy: false, budget: Budget::default() };
+        let mut copy = 0;
         read_words(words, |name, number| {
             let place = match name {
                 "k" => &mut model.k,
                 "m" => &mut model.m,
                 "spare" => &mut model.spare,
+                "copy" => &mut copy,
                 "down" => &mut model.budget.outages,
                 "lost" => &mut model.budget.losses,
                 "read" => &mut model.budget.reads,
@@ -116,7 +124,7 @@ impl Ruled for StandIns {
         if model.k == 0 || model.m == 0 || hosts > HOSTS_MAX {
             return Err(format!("k and m are at least 1, and there are at most {HOSTS_MAX} hosts"));
         }
-        Ok(model)
+        Ok(Self { is_copy: copy > 0, ..model })
     }
 }
 
@@ -137,6 +145,14 @@ impl StandIns {
     fn has_k(&self, shards: Bits, stand_ins: &[Bits; HOSTS_MAX], gone: Bits) -> bool {
         let exists = |index: &u8| (shards - gone).has(*index) || (stand_ins[usize::from(*index)] - gone).count() > 0;
         self.positions().iter().filter(exists).count() >= usize::from(self.k)
+    }
+
+    /// Whether they still do after the loss of any `losses` further hosts.
+    fn survives(&self, shards: Bits, stand_ins: &[Bits; HOSTS_MAX], gone: Bits, losses: u8) -> bool {
+        if losses == 0 {
+            return self.has_k(shards, stand_ins, gone);
+        }
+        (self.hosts() - gone).iter().all(|host| self.survives(shards, stand_ins, gone | Bits::one(host), losses - 1))
     }
 
     fn begin_seal(&self, state: &State, steps: &mut Steps<State>) {
@@ -178,7 +194,8 @@ impl StandIns {
         if !is_done {
             return;
         }
-        let survives = self.hosts().iter().all(|host| self.has_k(self.positions() - holes, &answered, Bits::one(host)));
+        let losses = if self.is_copy && self.hold(StandInRule::CopyComplete) { self.m } else { 1 };
+        let survives = self.survives(self.positions() - holes, &answered, Bits::NONE, losses);
         let is_judged = [StandInRule::ExposedWaits, StandInRule::StandInsFirst, StandInRule::EnoughHolders];
         let mut next = *state;
         if survives || !is_judged.into_iter().all(|rule| self.hold(rule)) {
@@ -186,6 +203,10 @@ impl StandIns {
             steps.add(next, || "the seal succeeds, and the source is freed".to_owned());
         } else {
             next.seal = Seal::Open;
+            if self.is_copy {
+                // It is deleted at once. The next attempt has another name, which a late delete cannot reach.
+                (next.shards, next.stand_ins) = Default::default();
+            }
             steps.add(next, || "the seal fails".to_owned());
         }
     }

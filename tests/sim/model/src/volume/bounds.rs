@@ -62,8 +62,10 @@ pub struct Bounds {
     pub shrink: bool,
     /// Whether nodes free what they think is garbage, by what they once learned of the register (P5).
     pub garbage: bool,
-    /// Whether the pool is short of room: copies may miss positions on nodes that are away, if one more can be lost (P7).
+    /// Whether stand-ins are waived: copies may miss positions on nodes that are offline (P7).
     pub holes: bool,
+    /// Whether an abandoned copy is deleted at once, before a checkpoint decides its name.
+    pub discard: bool,
     /// A new owner may go without silent members after a power cut, and a host that has recovered no longer counts as failed.
     pub outage: bool,
     /// All other failure domains were given up: new sets have one member, and no further failure is tolerated.
@@ -89,6 +91,7 @@ impl Bounds {
             shrink: false,
             garbage: false,
             holes: false,
+            discard: false,
             outage: false,
             alone: false,
             few: false,
@@ -166,6 +169,7 @@ impl Bounds {
             "shrink" => &mut self.shrink,
             "garbage" => &mut self.garbage,
             "holes" => &mut self.holes,
+            "discard" => &mut self.discard,
             "outage" => &mut self.outage,
             "alone" => &mut self.alone,
             "few" => &mut self.few,
@@ -181,6 +185,7 @@ of single nodes, lost nodes, disk back empty, blackout (power loss of everything
 restore (a process crashes and its disk is restored from an image), sc set changes,
 seal, flush, ck checkpoints, clean (segments of copies), over (hand-overs); flags: reads, window (confirmations count for T),
 inflight (appends and `sealed` take time on a node), slow (answers of the register come late), garbage (nodes free old sets),
-shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (copies may miss positions on nodes that are down),
+shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (stand-ins are waived: copies may miss positions on nodes that are down),
+discard (abandoned copies are deleted at once),
 outage (hosts prove a power cut, and a new owner may then go without silent members), alone (new sets have one member),
 few (only the nodes of the first set fail and count as hosts)";

@@ -62,13 +62,13 @@ impl Volume {
         steps.add(next, || format!("O{process} enters s{copy} into index and live list"));
     }
 
-    /// Whether a copy is safe enough to stand for its sources: every position has it. If the pool is short of room, those on
-    /// nodes that are away may get it later, as long as one more can be lost.
+    /// Whether a copy is safe enough to stand for its sources: every position has it. [`crate::stand_ins`] shows that complete
+    /// stand-ins are as safe. While they are waived, k positions are enough if the others are offline.
     fn is_safe(&self, state: &State, copy: u8) -> bool {
         let answered = state.segment(copy).answered;
         let is_away = |node: u8| !state.node(node).is_up;
-        let may_miss = answered.count() > u32::from(K) && (self.positions() - answered).iter().all(is_away);
         let is_readable = answered.count() >= u32::from(K);
+        let may_miss = is_readable && (self.positions() - answered).iter().all(is_away);
         self.has_all_shards(state, copy)
             || may_miss && self.bounds.holes
             || is_readable && !self.hold(Rule::CopyHasEveryPosition)
@@ -92,6 +92,7 @@ impl Volume {
     fn give_up(&self, state: &State, process: usize, copy: u8, steps: &mut Steps<State>) {
         let mut next = *state;
         next.owners[process].cleaning = Cleaning::Nothing;
+        next.segments[usize::from(copy)].deleting |= self.bounds.discard;
         steps.add(next, || format!("O{process} gives s{copy} up"));
     }
 }

@@ -54,7 +54,7 @@ rules! {
         DeleteAwaitsReads = "delete-awaits-reads", "R5, P7: no delete of a segment that an own read runs on";
         SameVersionOnly = "same-version-only", "P7: a copy counts only where the index has exactly its version";
         BorderAwaitsCopies = "border-awaits-copies", "P7: no checkpoint decides the name of a copy in flight";
-        CopyHasEveryPosition = "copy-has-every-position", "P7: a copy stands for its sources when every position has it";
+        CopyHasEveryPosition = "copy-has-every-position", "P7: a copy stands for its sources when every position has it (or its stand-ins: see that model)";
         ReadsConfirmed = "reads-confirmed", "P8: every member confirms a read after the look-up";
         TakerWaits = "taker-waits", "P8: a taker serves when confirmations from before its first close have run out";
         HandOverSealed = "hand-over-sealed", "P10: who hands over has sealed and checkpointed everything";

@@ -41,7 +41,7 @@ fn a_scheme_for_two_needs_the_rules_too() {
 
 /// Everything may happen, but for the failures: those are given.
 const EVERYTHING: &str =
-    "w=4 trim=1 blocks=2 take=3 oc=2 pc=1 sc=2 seal=3 flush=2 ck=2 clean=2 over=1 reads inflight slow";
+    "w=4 trim=1 blocks=2 take=3 oc=2 pc=1 sc=2 seal=3 flush=2 ck=2 clean=2 over=1 reads inflight slow discard";
 
 #[test]
 fn walks_through_everything_break_nothing() {
@@ -74,6 +74,12 @@ fn rot_on_a_restarted_member_loses_nothing() {
     assert!(report.is_clean(), "{} states {:?}", report.states, report.story());
 }
 
+#[test]
+fn an_abandoned_copy_may_be_deleted_at_once() {
+    let report = search(&volume("w=1 seal=1 ck=1 clean=2 discard", Rules::all()), 600_000);
+    assert!(report.is_clean(), "{} states {:?}", report.states, report.story());
+}
+
 /// A set that was made smaller for a node that is only down: two nodes are lost before it grows again, and with them
 /// the set, though the scheme tolerates two and the third has all its bytes.
 #[test]
@@ -82,10 +88,10 @@ fn found_a_smaller_set_tolerates_fewer_losses() {
     assert!(report.story().is_some_and(|story| story.broken.contains("journal set")));
 }
 
-/// A pool that is short of room lets copies miss positions on nodes that are only down (P7). Such a node comes back with
-/// all it had, but the source is gone: two nodes are lost, and with them data that had been on every position.
+/// A pool that waives stand-ins lets copies miss positions on nodes that are only down (P7). Such a node comes back with
+/// all it had, but the source is gone: one node is lost, and with it data that had been on every position.
 #[test]
 fn found_a_copy_with_holes_endangers_data_that_was_whole() {
-    let report = search(&volume("f=2 w=1 seal=1 ck=1 clean=1 pc=1 lost=2 holes", Rules::all()), 600_000);
+    let report = search(&volume("w=1 seal=1 ck=1 clean=1 pc=1 lost=1 holes", Rules::all()), 600_000);
     assert!(report.story().is_some_and(|story| story.broken.contains("fewer than k shards")));
 }
