@@ -5,6 +5,7 @@
     reason = "a measurement reads the real clock and the real disk"
 )]
 
+pub mod ballast;
 pub mod cluster;
 pub mod devices;
 pub mod fio;

@@ -54,6 +54,11 @@ pub const RESOURCES: [Resource; 5] = [
     },
 ];
 
+/// The largest resident size that a process has had, including its code.
+pub fn peak_resident_mib(pid: u32) -> Result<f64> {
+    Ok(status(pid, "VmHWM:")? / KIB)
+}
+
 fn status(pid: u32, field: &str) -> Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let value = text.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next());

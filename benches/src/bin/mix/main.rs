@@ -8,6 +8,7 @@ mod alarms;
 mod client;
 mod closing;
 mod command;
+mod full;
 mod guest;
 mod hold;
 mod image;
@@ -57,11 +58,20 @@ struct Options {
     /// Use two hosts and a witness, with two replicas in all pools.
     #[arg(long)]
     witness: bool,
+    /// Keep a small pool on three hosts 70 to 90 % full, and fail on an ENOSPC that its data does not justify.
+    #[arg(long, conflicts_with_all = ["witness", "clients", "keep_going"])]
+    full: bool,
 }
 
 impl Options {
     fn hosts(&self) -> usize {
-        if self.witness { 2 } else { 4 }
+        if self.full {
+            full::HOSTS
+        } else if self.witness {
+            2
+        } else {
+            4
+        }
     }
 }
 
@@ -74,9 +84,10 @@ fn mix(mut options: Options) -> Result<()> {
     let seed = options.seed.unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
     println!("seed {seed}");
     let dir = Scratch::create(&options.dir, "xsan-mix")?;
-    let cluster = start(&mut options, &dir)?;
+    let cluster = if options.full { full::start(&mut options, &dir)? } else { start(&mut options, &dir)? };
     let world = World::new(&options, dir.path(), cluster)?;
-    if let Err(error) = run(&world, &options, Random::hashed(seed)) {
+    let mode = if options.full { full::run } else { run };
+    if let Err(error) = mode(&world, &options, Random::hashed(seed)) {
         world.report("main", &error);
     }
     println!("{}", world.summary());
