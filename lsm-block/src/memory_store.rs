@@ -717,6 +717,15 @@ impl SegmentStore for MemoryStore {
         })
     }
 
+    fn discard(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
+        let store = self.clone();
+        self.call(None, move |state| {
+            segments.into_iter().for_each(|name| state.delete(name));
+            store.0.room.send_modify(|_| {});
+            Ok(())
+        })
+    }
+
     fn coolings(&self) -> watch::Receiver<u64> {
         self.0.coolings.subscribe()
     }

@@ -439,6 +439,10 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Frees segments, also in the bucket; late, repeated or lost is all the same (P7).
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()>;
 
+    /// The same for undecided names that no manifest or root has or will have: failed copies and failed index builds (P7).
+    fn discard(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
+        self.delete(segments)
+    }
     /// Whether the store itself throttles repair. A pool never does: its devices do, and report that.
     fn gives_way(&self) -> bool {
         false

@@ -17,7 +17,7 @@ pub struct PassLimits {
     pub pinned_part_max: f64,
     /// Bytes copied, about.
     pub copied_bytes_max: u64,
-    /// Bytes given back, less what the copies take.
+    /// Bytes given back, less what the copies take, before compression.
     pub gain_bytes_min: u64,
     /// The space that its copies may take.
     pub space_bytes_max: u64,
@@ -64,6 +64,8 @@ struct Victim {
     /// The most that its copy can take: nobody knows how well the survivors shrink.
     space_bytes: u64,
     gain_bytes: u64,
+    /// The same before compression, which is what the work compares with.
+    plain_gain_bytes: u64,
 }
 
 impl Victim {
@@ -87,6 +89,7 @@ impl Victim {
             plain_bytes,
             space_bytes: (plain_bytes.min(line.bytes) as f64 * limits.copy_weight) as u64,
             gain_bytes: (freed - kept) as u64,
+            plain_gain_bytes: ((freed - kept) * (line.footer_offset as f64 / freed.max(1.0)).max(1.0)) as u64,
         })
     }
 }
@@ -96,10 +99,9 @@ pub(super) fn victims(candidates: &[Stored], border: u64, limits: PassLimits) ->
     let mut found: Vec<Victim> = candidates.iter().filter_map(|one| Victim::of(one, border, &limits)).collect();
     found.sort_unstable_by(|a, b| b.score.total_cmp(&a.score).then(a.number.cmp(&b.number)));
     let (mut work_left, mut space_left) = (limits.copied_bytes_max, limits.space_bytes_max);
-    let (mut chosen, mut plain, mut gain, mut is_limited) = (Vec::new(), 0_u64, 0_u64, false);
+    let (mut chosen, mut plain, mut gain, mut plain_gain) = (Vec::new(), 0_u64, 0_u64, 0_u64);
     for one in found {
         if one.work_bytes > work_left || one.space_bytes > space_left {
-            is_limited = true;
             // A smaller victim is better than none.
             if plain < limits.segment_bytes_min.max(1) {
                 continue;
@@ -108,10 +110,9 @@ pub(super) fn victims(candidates: &[Stored], border: u64, limits: PassLimits) ->
         }
         (work_left, space_left) = (work_left - one.work_bytes, space_left - one.space_bytes);
         (plain, gain) = (plain.saturating_add(one.plain_bytes), gain.saturating_add(one.gain_bytes));
+        plain_gain = plain_gain.saturating_add(one.plain_gain_bytes);
         chosen.push(one.number);
     }
     let padding = limits.segment_bytes_min.saturating_sub(plain) as f64 * limits.copy_weight;
-    // Waiting would not make a pass gain more that is as large as it may be.
-    let least = if is_limited { 1 } else { limits.gain_bytes_min.max(1) };
-    if gain.saturating_sub(padding as u64) >= least { chosen } else { Vec::new() }
+    if gain > padding as u64 && plain_gain - padding as u64 >= limits.gain_bytes_min { chosen } else { Vec::new() }
 }

@@ -617,7 +617,7 @@ impl Index {
             let written = self.state().drawn.get(drawn..).unwrap_or_default().to_vec();
             if result.is_err() && !written.is_empty() {
                 // No root will name them, and the next attempt may need their space.
-                let _ = self.store.delete(written).await;
+                let _ = self.store.discard(written).await;
             }
             match result {
                 // The next attempt leaves lost pages where they are.

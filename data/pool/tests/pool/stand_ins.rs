@@ -169,6 +169,7 @@ async fn a_seal_that_would_survive_no_failure_is_refused() {
 #[tokio::test]
 async fn without_space_the_setting_decides_and_either_outcome_is_reported() {
     let mut outage = Outage::new(rs(2, 1), 0, &[2]);
+    outage.cluster.pool.waive_stand_ins();
     outage.set_used(CAPACITY / 100 * 95);
     assert_eq!(outage.seal().await, Ok(holes(&[2])));
     assert_eq!(outage.store.protection(), Protection { survives: Some(0), unprotected: 1, is_waiting: false });
@@ -184,16 +185,23 @@ async fn without_space_the_setting_decides_and_either_outcome_is_reported() {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_less_safe_than_its_sources_is_reported() {
-    let outage = Outage::new(Scheme::replica(3).unwrap(), 0, &[2]);
-    outage.set_used(CAPACITY / 100 * 99);
-    assert_eq!(outage.store.seal_if_room(segment(1), vec![aligned(&outage.body)]).await, Ok(holes(&[2])));
-    assert_eq!(outage.store.protection(), Protection { survives: Some(1), unprotected: 1, is_waiting: false });
+async fn a_copy_needs_its_stand_ins_until_they_are_waived() {
+    let outage = Outage::new(rs(2, 1), 0, &[2]);
+    let copy = || outage.store.seal_if_room(segment(1), vec![aligned(&outage.body)]);
+    outage.set_used(CAPACITY - (200 << 20));
+    assert_eq!(copy().await, Err(StoreError::NoSpace), "the rest of the reserve is for checkpoints");
+    outage.set_used(CAPACITY - (500 << 20));
+    assert_eq!(copy().await, Ok(holes(&[2])));
+    assert_eq!(outage.store.protection(), Protection { survives: Some(1), unprotected: 0, is_waiting: false });
+    outage.cluster.pool.waive_stand_ins();
+    assert_eq!(copy().await, Ok(holes(&[2])));
+    assert_eq!(outage.store.protection(), Protection { survives: Some(0), unprotected: 1, is_waiting: false });
 }
 
 #[tokio::test]
 async fn stand_ins_are_added_when_there_is_space_again() {
     let outage = Outage::new(rs(2, 1), 0, &[2]);
+    outage.cluster.pool.waive_stand_ins();
     outage.set_used(CAPACITY / 100 * 95);
     outage.seal().await.unwrap();
     outage.set_used(0);
@@ -218,6 +226,9 @@ async fn a_full_pool_takes_back_the_space_of_stand_ins_unless_they_are_needed() 
             view.devices.values_mut().filter(|device| device.up).for_each(|device| device.is_full = true);
         });
         // Fake nodes answer at once: the first poll gets as far as the wait.
+        assert!(outage.store.room().now_or_never().is_none());
+        assert_eq!(outage.store.protection().unprotected, 0, "garbage may still make room");
+        outage.cluster.pool.waive_stand_ins();
         assert!(outage.store.room().now_or_never().is_none());
         assert_eq!((outage.stand_ins(), outage.store.protection().unprotected), (left, usize::from(left == 0)));
         assert_eq!(outage.read().await, Ok(()));

@@ -659,7 +659,7 @@ impl Cleaner {
         };
         if failure.is_some() {
             // Nothing will list it, and the next checkpoint may need its space.
-            volume.cx.best_effort(shared.store.delete(vec![name]));
+            volume.cx.best_effort(shared.store.discard(vec![name]));
             volume.checkpoints.note_abandoned(volume.cx, name);
             self.failure = failure;
         }
