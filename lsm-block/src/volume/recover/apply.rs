@@ -3,7 +3,7 @@
 use super::Recovery;
 use super::bands::Bands;
 use super::close::Journal;
-use super::replay::{self, Replayed, Source};
+use super::replay::{self, Replayed};
 use crate::error::VolumeError;
 use crate::segment::footer::footer_bytes;
 use crate::segment::tags::{Protection, Tags, tag_page_bytes};
@@ -50,16 +50,8 @@ impl Recovery<'_> {
         by_number.sort_by_key(|name| name.number);
         for name in by_number {
             self.largest_number = self.largest_number.max(name.number);
-            let sources: Vec<Source> = journal
-                .members
-                .iter()
-                .filter_map(|(device, closed)| {
-                    let replica = closed.replicas.iter().find(|replica| replica.segment == name)?;
-                    let (length, complete) = (replica.length, replica.complete);
-                    Some(Source { device: *device, set: closed.set, length, complete })
-                })
-                .collect();
-            let mut scan = replay::Scan::new(self.config, name, sources);
+
+            let mut scan = replay::Scan::new(self.config, name, journal.sources(name));
             while let Some(Replayed { header, tags, data }) = self.next_record(journal, &mut scan).await? {
                 bands.marks.extend(header.durability.mark);
                 match header.rows {

@@ -1,19 +1,20 @@
 //! A new owner closes the members of the registered journal set, and learns what they have (P10, steps 2 and 3).
 
 use super::Recovery;
+use super::replay::Source;
 use crate::error::VolumeError;
 use crate::store::{Outage, StoreError, StoreResult};
 use futures::future::{FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;
 use xsan_env::Moment;
-use xsan_types::{ClosedMember, DeviceId, ErrorKind, JournalSet, MemberState};
+use xsan_types::{ClosedMember, DeviceId, ErrorKind, JournalSet, MemberState, SegmentName};
 
 /// How long other members are waited for when a live one has answered.
 const OTHERS_WITHIN: Duration = Duration::from_millis(100);
 
 /// What the closed members of the registered set say.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Journal {
     pub members: Vec<(DeviceId, ClosedMember)>,
     /// Members that did not answer and were not needed.
@@ -29,6 +30,23 @@ impl Journal {
     /// Whether a member in this state or a better one has answered.
     pub(super) fn has(&self, state: MemberState) -> bool {
         self.members.iter().any(|(_, closed)| closed.state >= state)
+    }
+
+    /// Whether every member of the set has answered, with all that it has acknowledged.
+    pub(super) fn is_whole(&self) -> bool {
+        !self.is_incomplete() && self.members.iter().all(|(_, closed)| closed.state >= MemberState::Whole)
+    }
+
+    /// The replicas of an open segment.
+    pub(super) fn sources(&self, name: SegmentName) -> Vec<Source> {
+        self.members
+            .iter()
+            .filter_map(|(device, closed)| {
+                let replica = closed.replicas.iter().find(|replica| replica.segment == name)?;
+                let (length, complete) = (replica.length, replica.complete);
+                Some(Source { device: *device, set: closed.set, length, complete })
+            })
+            .collect()
     }
 
     /// Whether some member is not read, which may have more than the others.

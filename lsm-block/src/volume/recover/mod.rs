@@ -3,6 +3,7 @@
 mod apply;
 mod bands;
 mod close;
+mod leftovers;
 pub mod replay;
 mod suspect;
 
@@ -49,6 +50,8 @@ struct Recovery<'a> {
     told: WaitReason,
     /// Why writes may be missing although no read will fail.
     suspicion: Option<&'static str>,
+    /// What the members have, if all of them have answered and none has lost anything.
+    whole_journal: Option<Journal>,
 }
 
 fn empty_index(config: &VolumeConfig) -> Arc<Index> {
@@ -138,7 +141,7 @@ impl<'a> Recovery<'a> {
         let register = change(config, Generation(0), 0, RegisterChange::Take).await?;
         let deadline = config.env.now().after(config.tuning.io_timeout);
         let index = empty_index(config);
-        Ok(Self { config, largest_number: 0, index, register, deadline, told, suspicion: None })
+        Ok(Self { config, largest_number: 0, index, register, deadline, told, suspicion: None, whole_journal: None })
     }
 
     /// Whether a pinned checkpoint holds the same as the registered one.
@@ -228,6 +231,7 @@ impl<'a> Recovery<'a> {
                 None => Journal::default(),
             };
             (is_retry, self.suspicion) = (true, None);
+            self.whole_journal = journal.is_whole().then(|| journal.clone());
             match self.apply(&journal).await {
                 Ok(found) if self.still_say(&journal).await => return Ok((journal, found)),
                 Ok(_) => self.wait("a journal member changed while it was read".to_owned()).await?,
@@ -273,32 +277,6 @@ impl<'a> Recovery<'a> {
                 waited.map_err(|late| if matches!(late, VolumeError::TimedOut) { VolumeError::NoSpace } else { late })
             }
             _ => Err(error),
-        }
-    }
-
-    /// Frees what earlier failovers made and never registered. Since this one has the volume they never will, so nothing can make it valid
-    /// any more (P7, P10). What the last owner left is kept: nobody knows yet what of it counts.
-    async fn free_leftovers(&self) {
-        let Register { generation, set, checkpoint, .. } = &self.register;
-        let (id, store) = (self.config.id, &self.config.store);
-        let view =
-            RegisterView { volume: id, generation: *generation, set: set.as_ref().map(|set| set.id), deleted: false };
-        let _ = store.registered(view).await;
-        let owned = set.as_ref().map(|set| set.id.generation);
-        let last = owned.or(checkpoint.map(|checkpoint| checkpoint.segment.generation)).unwrap_or_default();
-        for device in store.devices() {
-            let mut after = None;
-            while let Ok(page) = store.list(device, id, after).await {
-                let Some(end) = page.last() else { break };
-                after = Some(end.shard);
-                let mut names: Vec<SegmentName> = page.into_iter().map(|held| held.shard.segment).collect();
-                names.dedup();
-                names.retain(|name| name.generation > last && name.generation < *generation);
-                if !names.is_empty() {
-                    tracing::info!(volume = %id, names = names.len(), "deleting the segments of abandoned failovers");
-                    let _ = store.delete(names).await;
-                }
-            }
         }
     }
 
