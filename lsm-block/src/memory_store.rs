@@ -780,7 +780,7 @@ impl SegmentStore for MemoryStore {
         let has_pressure = self.0.faults.lock().expect("faults lock").has_pressure;
         let (pressure, spare_bytes) = if has_pressure { (1.0, 0) } else { (part, spare_bytes) };
         // There is no end of the reserve here.
-        Box::pin(async move { Need { part, pressure, spare_bytes, taken, copy_bytes: u64::MAX, stand_in_part: 0.0 } })
+        Box::pin(async move { Need { part, pressure, spare_bytes, taken, copy_bytes: u64::MAX, ..Need::default() } })
     }
 
     fn room(&self) -> BoxFuture<'static, ()> {

@@ -214,6 +214,8 @@ pub struct Need {
     pub copy_bytes: u64,
     /// By this fraction, stand-ins make a new segment take more of the devices that respond.
     pub stand_in_part: f64,
+    /// The fraction of a copy's positions that do not respond.
+    pub offline_part: f64,
 }
 
 /// Work that no guest waits for. Of one kind the urgent one comes first.
@@ -356,6 +358,15 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// The same for a segment of the index. It is in [`Home::pool`] or [`Home::index_pool`].
     fn choose_index_pg(&self, volume: VolumeId, number: u64) -> PgId {
         self.choose_pg(volume, number)
+    }
+
+    /// The same for a copy of the cleaner.
+    fn choose_copy_pg(&self, volume: VolumeId, number: u64) -> PgId {
+        self.choose_pg(volume, number)
+    }
+    /// The fraction of a group's positions that did not respond to the last [`Self::need`].
+    fn offline_part(&self, _pg: PgId) -> f64 {
+        0.0
     }
 
     /// Makes a member, durably (P3).

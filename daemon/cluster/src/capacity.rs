@@ -87,6 +87,11 @@ impl Room {
         }
     }
 
+    /// What fits, garbage included, before its devices are full.
+    pub(crate) fn with_headroom(&self) -> u64 {
+        self.usable_bytes + self.usable_bytes / (HEADROOM_DIVISOR - 1)
+    }
+
     /// What is taken of the usable bytes.
     #[must_use]
     pub fn taken_bytes(&self) -> u64 {

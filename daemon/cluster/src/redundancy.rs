@@ -11,6 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use xsan_placement::PgTable;
 use xsan_types::{DeviceId, Epoch, Generation, PoolId, VolumeId};
 
+/// Footers, tags and the index take less than this fraction of plain data.
+const OVERHEAD_DIVISOR: u64 = 32;
+
 /// How a volume is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Condition {
@@ -282,6 +285,16 @@ impl<'a> Known<'a> {
             let uncounted_bytes = if self.is_served(volume) { space.unclassified_bytes } else { needed_bytes };
             Account { needed_bytes, uncounted_bytes, reclaimable_bytes: space.cleanable_bytes(), is_stuck: true }
         });
+        // Plain data that nothing shares needs no more than its live blocks, whichever of the stored ones those are.
+        if volume.register().pins.is_empty() && space.saved_bytes == 0 && space.account.is_some() {
+            let garbage = account
+                .needed_bytes
+                .saturating_sub(space.live_bytes.saturating_add(space.live_bytes / OVERHEAD_DIVISOR))
+                .min(account.uncounted_bytes);
+            account.needed_bytes -= garbage;
+            account.uncounted_bytes -= garbage;
+            account.reclaimable_bytes += garbage;
+        }
         // Its owner has yet to release a deleted snapshot.
         if space.held_bytes > 0 && !self.view.unneeded_pins(volume.id).is_empty() {
             account.uncounted_bytes = account.uncounted_bytes.saturating_add(space.held_bytes);

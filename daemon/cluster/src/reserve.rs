@@ -194,7 +194,8 @@ impl Limit {
         let free_bytes = limit_bytes.saturating_sub(needed);
         let is_close = |old: &u64| old.abs_diff(free_bytes) <= old / DRIFT_DIVISOR;
         let free_bytes = old.map(|old| old.free_bytes).filter(is_close).unwrap_or(free_bytes);
-        let (capacity_bytes, usable) = (limit_bytes / USABLE_PERCENT * 100, Room::of(view, known, pool).usable_bytes);
+        let (capacity_bytes, usable) =
+            (limit_bytes / USABLE_PERCENT * 100, Room::of(view, known, pool).with_headroom());
         // The share of the disks that remains after the loss. The cleaner keeps about as much of it free as a rebuild does.
         let share = capacity_bytes.saturating_mul(100 * 100 / FILL_PERCENT).saturating_add(usable / 2) / usable.max(1);
         // Cleaning cannot restore a reserve that needed data has filled. The margin is for overwrites that are not counted yet.

@@ -3,6 +3,7 @@
 //! All figures are a pool's guest bytes, without redundancy, unless they are called raw.
 
 use crate::redundancy::Known;
+use crate::report::{Account, Space};
 use raft_meta::{MetaState, Name, Pool};
 use std::collections::BTreeMap;
 use xsan_types::PoolId;
@@ -45,27 +46,34 @@ impl Usage {
             let (pool, figures) = (view.pools.get(&volume.pool), known.space(volume).zip(known.account(volume)));
             usage.is_complete &= pool.is_some() && figures.is_some();
             let (Some(pool), (space, account)) = (pool, figures.unwrap_or_default()) else { continue };
-            let (width, k) = (pool.scheme.width() as u64, pool.scheme.k() as u64);
-            let overhead = u128::from(space.stored_segments) * u128::from(width * SHARD_OVERHEAD_BYTES);
-            let raw = |bytes: u64| {
-                let share = overhead.saturating_mul(bytes.into()) / u128::from(space.stored_bytes.max(1));
-                (bytes.saturating_mul(width) / k).saturating_add(u64::try_from(share).unwrap_or(u64::MAX))
-            };
-            let reserved = with_overhead(view.reserved_bytes(volume.id)).saturating_mul(width) / k;
-            let needed_without = |bytes: u64| raw(account.needed_bytes.saturating_sub(bytes)).max(reserved);
-            let figures = [
-                (Figure::Stored, raw(space.stored_bytes)),
-                (Figure::Needed, needed_without(space.unclassified_bytes.min(account.uncounted_bytes))),
-                (Figure::Least, needed_without(account.uncounted_bytes)),
-                (Figure::Most, needed_without(0)),
-                (Figure::Unfilled, reserved.saturating_sub(raw(account.needed_bytes))),
-            ];
-            for (figure, bytes) in figures {
-                let sum = usage.raw_bytes[figure as usize].entry(pool.id).or_default();
-                *sum = sum.saturating_add(bytes);
-            }
+            usage.add(pool, &space, &account, view.reserved_bytes(volume.id));
         }
         Self { raw_bytes: usage.raw_bytes.map(|own| with_neighbors(view, &own)), ..usage }
+    }
+
+    pub(crate) fn add(&mut self, pool: &Pool, space: &Space, account: &Account, reserved_bytes: u64) {
+        let (width, k) = (pool.scheme.width() as u64, pool.scheme.k() as u64);
+        let overhead = u128::from(space.stored_segments) * u128::from(width * SHARD_OVERHEAD_BYTES);
+        let raw = |bytes: u64| {
+            let share = overhead.saturating_mul(bytes.into()) / u128::from(space.stored_bytes.max(1));
+            (bytes.saturating_mul(width) / k).saturating_add(u64::try_from(share).unwrap_or(u64::MAX))
+        };
+        let reserved = with_overhead(reserved_bytes).saturating_mul(width) / k;
+        let needed_without = |bytes: u64| raw(account.needed_bytes.saturating_sub(bytes)).max(reserved);
+        // The account may have classified some of it.
+        let classified = space.account.map_or(0, |reported| reported.needed_bytes.saturating_sub(account.needed_bytes));
+        let unclassified = space.unclassified_bytes.saturating_sub(classified);
+        let figures = [
+            (Figure::Stored, raw(space.stored_bytes)),
+            (Figure::Needed, needed_without(unclassified.min(account.uncounted_bytes))),
+            (Figure::Least, needed_without(account.uncounted_bytes)),
+            (Figure::Most, needed_without(0)),
+            (Figure::Unfilled, reserved.saturating_sub(raw(account.needed_bytes))),
+        ];
+        for (figure, bytes) in figures {
+            let sum = self.raw_bytes[figure as usize].entry(pool.id).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
     }
 
     fn guest_bytes(&self, pool: &Pool, figure: Figure) -> u64 {

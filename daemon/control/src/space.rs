@@ -47,10 +47,10 @@ impl Count {
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {
                 let account = known.account(volume);
+                count.is_reclaiming |= known.is_served(volume) && account.is_some_and(|account| !account.is_stuck);
                 if account.is_none_or(|account| account.has_work(Shortage::Waiting)) {
                     count.has_garbage = !room.keeps_garbage;
                     count.has_closed_work |= !known.is_served(volume);
-                    count.is_reclaiming |= known.is_served(volume) && account.is_some_and(|account| !account.is_stuck);
                 }
             }
         }

@@ -168,6 +168,7 @@ impl SegmentStore for HomeStore {
         fn domains(devices: &[DeviceId]) -> usize;
         fn set_size() -> usize;
         fn choose_pg(volume: VolumeId, number: u64) -> PgId;
+        fn choose_copy_pg(volume: VolumeId, number: u64) -> PgId;
         fn create_member(device: DeviceId, volume: VolumeId, set: SetId, manifest: Vec<SealedSegment>)
             -> StoreResult<NewMember>;
         fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;
@@ -206,6 +207,7 @@ impl SegmentStore for HomeStore {
 
     forward! {
         fn data_shards(pg: PgId) -> usize = pg;
+        fn offline_part(pg: PgId) -> f64 = pg;
         fn lacks_band(segment: SegmentName, band: Band) -> BoxFuture<'static, bool> = segment.pg;
         fn group_loss(pg: PgId) -> BoxFuture<'static, GroupLoss> = pg;
         fn read(read: SegmentRead) -> StoreResult<Buf> = read.segment.pg;

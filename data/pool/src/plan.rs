@@ -67,18 +67,19 @@ pub(crate) fn preferred_domains(view: &View, full: &BTreeSet<DeviceId>) -> usize
     usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len()
 }
 
-/// A group for a segment: one of those with the most positions up, spread by hash. It has no full device if there is such a
+/// A group for a segment: one of `among`, spread by hash. It has no full device if there is such a
 /// group, else the most room `left`.
 pub(crate) fn choose_pg(
     view: &View,
+    among: &[u32],
     pool: PoolId,
     volume: VolumeId,
     number: u64,
     full: &BTreeSet<DeviceId>,
     left: impl Fn(u32) -> u64,
 ) -> PgId {
-    let at = (hash(volume.0, number) % view.best.len().max(1) as u64) as usize;
-    let groups = || view.best.iter().copied().cycle().skip(at).take(view.best.len());
+    let at = (hash(volume.0, number) % among.len().max(1) as u64) as usize;
+    let groups = || among.iter().copied().cycle().skip(at).take(among.len());
     let open = groups().find(|&group| !view.lies_on(group, full));
     PgId { pool, index: open.or_else(|| groups().max_by_key(|&group| left(group))).unwrap_or(0) }
 }

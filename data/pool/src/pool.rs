@@ -414,7 +414,21 @@ impl SegmentStore for Pool {
     fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
         let shared = &self.shared;
         let (view, full) = (shared.view(), &shared.full);
-        plan::choose_pg(&view, shared.config.id, volume, number, &full.devices(), |group| full.left_in(&view, group))
+        plan::choose_pg(&view, &view.best, shared.config.id, volume, number, &full.devices(), |group| {
+            full.left_in(&view, group)
+        })
+    }
+
+    fn choose_copy_pg(&self, volume: VolumeId, number: u64) -> PgId {
+        let (view, full) = (self.shared.view(), &self.shared.full);
+        let Some(groups) = self.shared.degraded_targets(&view) else { return self.choose_pg(volume, number) };
+        plan::choose_pg(&view, &groups, self.id(), volume, number, &full.devices(), |group| full.left_in(&view, group))
+    }
+
+    fn offline_part(&self, pg: PgId) -> f64 {
+        let view = self.shared.view();
+        let group = pg.index.checked_rem(view.groups().end).filter(|_| pg.pool == self.id());
+        group.map_or(0.0, |group| 1.0 - self.shared.full.online_in(&view, group) as f64 / self.scheme().width() as f64)
     }
 
     fn create_member(

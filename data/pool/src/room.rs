@@ -36,6 +36,8 @@ pub(crate) struct Full {
     left: Mutex<BTreeMap<DeviceId, u64>>,
     /// What the copies in flight will take of the reserve of each device.
     claimed: Mutex<BTreeMap<DeviceId, u64>>,
+    /// The devices that did not respond when all were last asked.
+    silent: Mutex<BTreeSet<DeviceId>>,
     /// See [`crate::Pool::waive_stand_ins`].
     pub(crate) waives_stand_ins: AtomicBool,
     /// The sector sizes that they reported then.
@@ -95,6 +97,12 @@ impl Full {
         let left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
         let up = view.devices_of(group).filter(|device| view.link(*device).is_some_and(|link| link.up));
         up.filter_map(|device| left.get(&device).copied()).min().unwrap_or(0)
+    }
+
+    /// How many positions of a group responded when all devices were last asked.
+    pub(crate) fn online_in(&self, view: &View, group: u32) -> usize {
+        let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
+        view.devices_of(group).filter(|device| view.link(*device).is_some() && !silent.contains(device)).count()
     }
 
     /// A device as the cleaner sees it: without the space that is reserved for a rebuild.
@@ -228,11 +236,19 @@ impl Shared {
         let responds = |device: &DeviceId| {
             statuses.get(device).is_some_and(|status| !status.failed) && view.link(*device).is_some_and(|link| link.up)
         };
-        let online: Vec<usize> =
-            view.best.iter().map(|&group| view.devices_of(group).filter(responds).count()).collect();
-        if taken < WAIVED_FROM && pressure <= 0.0 || online.iter().all(|online| *online == self.scheme().width()) {
+        let silent = view.links().iter().map(|link| link.device).filter(|device| !responds(device));
+        *self.full.silent.lock().unwrap_or_else(PoisonError::into_inner) = silent.collect();
+        let width = self.scheme().width();
+        if self.full.waives_stand_ins.load(Ordering::Relaxed)
+            && (taken < WAIVED_FROM && pressure <= 0.0
+                || view.groups().all(|group| self.full.online_in(&view, group) == width))
+        {
             self.full.waives_stand_ins.store(false, Ordering::Relaxed);
         }
+        let targets = self.degraded_targets(&view);
+        let online: Vec<usize> =
+            targets.as_deref().unwrap_or(&view.best).iter().map(|&group| self.full.online_in(&view, group)).collect();
+        let offline_part = 1.0 - online.iter().sum::<usize>() as f64 / (online.len() * width).max(1) as f64;
         let stand_in_part = stand_ins::added_part(self, &view, &online, responds);
         Need {
             part,
@@ -240,8 +256,21 @@ impl Shared {
             spare_bytes,
             taken,
             stand_in_part,
+            offline_part,
             copy_bytes: left.saturating_mul(self.scheme().k() as u64),
         }
+    }
+
+    /// The groups that take the cleaner's copies if the online devices cannot hold all shards: those with offline positions.
+    /// Complete groups would move the share of the offline devices to the others.
+    pub(crate) fn degraded_targets(&self, view: &View) -> Option<Vec<u32>> {
+        if !self.full.is_everywhere() || !stand_ins::are_waived(self, view) {
+            return None;
+        }
+        let degraded = self.scheme().k()..self.scheme().width();
+        let online = |group: &u32| self.full.online_in(view, *group);
+        let most = view.groups().map(|group| online(&group)).filter(|count| degraded.contains(count)).max()?;
+        Some(view.groups().filter(|group| online(group) == most).collect())
     }
 
     fn note_pressure(&self, pressure: f64) {

@@ -372,6 +372,11 @@ impl View {
         positions.filter_map(|&at| Some(self.links.get(at as usize)?.device))
     }
 
+    /// The indexes of all groups.
+    pub(crate) fn groups(&self) -> std::ops::Range<u32> {
+        0..self.groups.len() as u32
+    }
+
     /// Whether one of a group's positions lies on one of these devices.
     pub(crate) fn lies_on(&self, group: u32, devices: &BTreeSet<DeviceId>) -> bool {
         self.devices_of(group).any(|device| devices.contains(&device))

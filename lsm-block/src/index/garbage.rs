@@ -1,7 +1,7 @@
 //! Which segments are worth cleaning (RFC 0013). A pure function of the live list.
 
 use super::usage::Stored;
-use xsan_types::BLOCK_BYTES;
+use xsan_types::{BLOCK_BYTES, PgId};
 
 /// The largest live part of a victim in a full pool. The headroom of a pool ensures that there is such a segment.
 pub(crate) const LIVE_PART_MAX: f64 = 63.0 / 64.0;
@@ -23,7 +23,7 @@ pub struct PassLimits {
     pub space_bytes_max: u64,
     /// A segment with fewer bytes of blocks counts as this large, so that small ones are joined.
     pub segment_bytes_min: u64,
-    /// By this factor, stand-ins make a copy take more space than a victim that has all its shards.
+    /// What a copy and its stand-ins take of the online devices, against a segment with all positions online.
     pub copy_weight: f64,
 }
 
@@ -69,10 +69,11 @@ struct Victim {
 }
 
 impl Victim {
-    fn of(one: &Stored, border: u64, limits: &PassLimits) -> Option<Self> {
+    fn of(one: &Stored, border: u64, limits: &PassLimits, online_part: f64) -> Option<Self> {
         let line = &one.line;
         let padding = limits.segment_bytes_min.saturating_sub(line.footer_offset);
-        let freed = line.bytes.saturating_add(padding) as f64 * if one.is_degraded { limits.copy_weight } else { 1.0 };
+        let freed = line.bytes.saturating_add(padding) as f64
+            * if one.is_degraded { limits.copy_weight.max(online_part) } else { online_part };
         let kept = kept_bytes(one) as f64 * limits.copy_weight;
         let part_max = if one.is_pinned { limits.pinned_part_max } else { limits.live_part_max };
         if line.number >= border || kept > freed * part_max {
@@ -87,7 +88,7 @@ impl Victim {
             score: ratio * ratio.sqrt() * (border - line.number) as f64,
             work_bytes,
             plain_bytes,
-            space_bytes: (plain_bytes.min(line.bytes) as f64 * limits.copy_weight) as u64,
+            space_bytes: plain_bytes.min(line.bytes),
             gain_bytes: (freed - kept) as u64,
             plain_gain_bytes: ((freed - kept) * (line.footer_offset as f64 / freed.max(1.0)).max(1.0)) as u64,
         })
@@ -95,8 +96,14 @@ impl Victim {
 }
 
 /// Numbers of the segments that a pass should clean, best first; none if it is not worth it. `border`: numbers below it count.
-pub(super) fn victims(candidates: &[Stored], border: u64, limits: PassLimits) -> Vec<u64> {
-    let mut found: Vec<Victim> = candidates.iter().filter_map(|one| Victim::of(one, border, &limits)).collect();
+pub(super) fn victims(
+    candidates: &[Stored],
+    border: u64,
+    limits: PassLimits,
+    mut offline_part: impl FnMut(PgId) -> f64,
+) -> Vec<u64> {
+    let mut found: Vec<Victim> =
+        candidates.iter().filter_map(|one| Victim::of(one, border, &limits, 1.0 - offline_part(one.line.pg))).collect();
     found.sort_unstable_by(|a, b| b.score.total_cmp(&a.score).then(a.number.cmp(&b.number)));
     let (mut work_left, mut space_left) = (limits.copied_bytes_max, limits.space_bytes_max);
     let (mut chosen, mut plain, mut gain, mut plain_gain) = (Vec::new(), 0_u64, 0_u64, 0_u64);
@@ -113,6 +120,6 @@ pub(super) fn victims(candidates: &[Stored], border: u64, limits: PassLimits) ->
         plain_gain = plain_gain.saturating_add(one.plain_gain_bytes);
         chosen.push(one.number);
     }
-    let padding = limits.segment_bytes_min.saturating_sub(plain) as f64 * limits.copy_weight;
+    let padding = limits.segment_bytes_min.saturating_sub(plain) as f64 * limits.copy_weight.max(1.0);
     if gain > padding as u64 && plain_gain - padding as u64 >= limits.gain_bytes_min { chosen } else { Vec::new() }
 }

@@ -563,7 +563,10 @@ impl Index {
         let losing: BTreeSet<PoolId> = pools.into_iter().filter(|pool| !gains(*pool)).collect();
         candidates.retain(|one| !losing.contains(&one.line.pg.pool) && !skipped.contains(&one.line.number));
         // Look-ups need not wait while this sorts.
-        garbage::victims(&candidates, border, limits)
+        let mut offline = BTreeMap::new();
+        garbage::victims(&candidates, border, limits, |pg| {
+            *offline.entry(pg).or_insert_with(|| self.store.offline_part(pg))
+        })
     }
 
     /// Memory of the delta, frozen changes included; 0 when there is none.

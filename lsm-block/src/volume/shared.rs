@@ -483,19 +483,22 @@ impl Shared {
 
     /// Allocates the name of a new segment.
     pub(super) fn new_name(&self) -> SegmentName {
-        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        SegmentName { volume: self.id, generation: self.generation, number, pg: self.store.choose_pg(self.id, number) }
+        self.name_in(SegmentStore::choose_pg)
     }
 
     /// The same for a segment of the index.
     pub(super) fn new_index_name(&self) -> SegmentName {
+        self.name_in(SegmentStore::choose_index_pg)
+    }
+
+    /// The same for a copy of the cleaner.
+    pub(super) fn new_copy_name(&self) -> SegmentName {
+        self.name_in(SegmentStore::choose_copy_pg)
+    }
+
+    fn name_in(&self, choose: fn(&dyn SegmentStore, VolumeId, u64) -> PgId) -> SegmentName {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        SegmentName {
-            volume: self.id,
-            generation: self.generation,
-            number,
-            pg: self.store.choose_index_pg(self.id, number),
-        }
+        SegmentName { volume: self.id, generation: self.generation, number, pg: choose(&*self.store, self.id, number) }
     }
 
     /// Whether the volume is closed or fenced.

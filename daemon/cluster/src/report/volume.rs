@@ -251,6 +251,9 @@ pub struct VolumeReport {
     /// Its quota has rejected the last write of new data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exceeds_quota: bool,
+    /// A write was refused lately because its pool is full. Older releases say that only in `reason`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_refused: bool,
     /// How far it is if it moves to another pool.
     #[serde(default)]
     pub home_move: Option<HomeMove>,
@@ -309,6 +312,7 @@ pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
         latency_us: GuestLatency::default(),
         reservation_missed: false,
         exceeds_quota: false,
+        is_refused: false,
         home_move: None,
     }
 }

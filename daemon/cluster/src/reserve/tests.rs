@@ -1,5 +1,5 @@
 use super::*;
-use crate::report::{DeviceReport, NodeReport};
+use crate::report::{Account, DeviceReport, NodeReport, Space};
 use raft_meta::{AckPolicy, NodeState, Outcome};
 use xsan_api::{DeviceIo, EngineStatus};
 use xsan_placement::DeviceState;
@@ -179,6 +179,6 @@ fn all_hosts_together_admit_no_more_than_can_be_rebuilt() {
 fn small_segments_count_with_the_overhead_of_their_shards() {
     let (state, mut usage) = (reserving(), Usage::default());
     let space = Space { live_bytes: GIB, stored_bytes: GIB, stored_segments: 1024, ..Space::default() };
-    usage.add(&state.pools[&POOL], &space);
+    usage.add(&state.pools[&POOL], &space, &Account { needed_bytes: GIB, ..Account::default() }, 0);
     assert_eq!(usage.needed_bytes(&state.pools[&POOL]), GIB + GIB / 32);
 }

@@ -57,6 +57,10 @@ pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room,
     let limit = limit.filter(|limit| limit.free_bytes == 0 || limit.percent(needed_bytes) > taken_percent);
     let (taken_bytes, usable_bytes) = limit
         .map_or((taken_bytes, room.usable_bytes), |limit| (needed_bytes.min(limit.limit_bytes), limit.limit_bytes));
+    // A large write is refused a little below the limit.
+    let mut served = facts.reports().flat_map(|report| &report.volumes);
+    let is_refused = served
+        .any(|(id, report)| report.is_refused && facts.view.volume(*id).is_some_and(|volume| volume.pool == pool.id));
     let is_used = facts.view.volumes_in(pool.id).next().is_some();
     Filling {
         pool: pool.name.as_str(),
@@ -64,7 +68,7 @@ pub(super) fn filling<'a>(facts: &Facts, pool: &'a raft_meta::Pool, room: &Room,
         usable_bytes,
         growth: growth(facts, pool),
         is_used,
-        is_full: is_full || limit.is_some_and(|limit| limit.free_bytes == 0),
+        is_full: is_full || is_refused || limit.is_some_and(|limit| limit.free_bytes == 0),
         excludes_reserve: limit.is_some(),
         has_trash: facts.view.trashed().any(|(volume, _)| volume.pool == pool.id),
         keeps_garbage: room.keeps_garbage,

@@ -68,7 +68,7 @@ enum Space {
 }
 
 /// Whether guests and copies come before stand-ins. The witness never has space for all of them.
-fn are_waived(shared: &Shared, view: &View) -> bool {
+pub(crate) fn are_waived(shared: &Shared, view: &View) -> bool {
     view.stand_ins == StandIns::IfSpace
         && (view.relies_on_witness || shared.full.waives_stand_ins.load(Ordering::Relaxed))
 }

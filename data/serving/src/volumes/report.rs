@@ -39,7 +39,8 @@ impl VolumeManager {
         if let Some(attached) = &attached {
             base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
             // The engine knows only that devices are full. Whether a write is refused is decided here.
-            if attached.is_refused() && (status.lacks_space || status.health == Health::Serving) {
+            base.is_refused = attached.is_refused();
+            if base.is_refused && (status.lacks_space || status.health == Health::Serving) {
                 (base.state, base.reason) = ("waiting".into(), Some(StoreError::NoSpace.to_string()));
             } else if status.lacks_space {
                 base.reason = Some(FREEING_SPACE.to_owned());

@@ -160,8 +160,7 @@ async fn admit(
                     && share.budget.is_none_or(|budget| budget.fit(bytes) == Fit::Full)
         };
         if is_full && reservation == Fit::Full {
-            // Health reports the limit of a rebuild reserve by itself.
-            return Err(if limit().is_some() { VolumeError::NoSpace } else { attached.refuse() });
+            return Err(attached.refuse());
         }
         if must_end() {
             return Err(VolumeError::Closed);

@@ -117,8 +117,8 @@ pub struct Survey {
     pub met_unavailable: bool,
 }
 
-/// Finds what is needed of stored segments.
-pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey, IndexError> {
+/// Finds what is needed of stored segments. With `needs_garbage`, none is packed that turns out to have none.
+pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>, needs_garbage: bool) -> Result<Survey, IndexError> {
     let (mut survey, mut pinned, mut known) = (Survey::default(), Vec::new(), None);
     let mut survivors = Vec::new();
     for number in numbers {
@@ -158,11 +158,11 @@ pub(super) async fn survey(shared: &Shared, numbers: Vec<u64>) -> Result<Survey,
             pinned.push(Candidate { number, members: read });
         }
         if pinned.iter().map(Candidate::block_count).sum::<usize>() >= SURVEYED_AT_ONCE {
-            pack::survey(shared, std::mem::take(&mut pinned), &mut survey).await?;
+            pack::survey(shared, std::mem::take(&mut pinned), needs_garbage, &mut survey).await?;
         }
     }
     if !pinned.is_empty() {
-        pack::survey(shared, pinned, &mut survey).await?;
+        pack::survey(shared, pinned, needs_garbage, &mut survey).await?;
     }
     survey.survivors = in_copy_order(survivors);
     Ok(survey)

@@ -45,10 +45,9 @@ pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimi
     let fraction = if is_under_pressure { need.pressure.min(1.0) } else { 1.0 };
     let copied_bytes = least + ((most - least) as f64 * fraction) as u64;
     let live_part_max = if is_under_pressure { with_need.max(without_need) } else { without_need };
-    let copy_weight = 1.0 + need.stand_in_part;
-    let one_copy = (segment_bytes as f64 * copy_weight) as u64;
+    let space = (need.copy_bytes as f64 / (1.0 + need.stand_in_part)) as u64;
     PassLimits {
-        copy_weight,
+        copy_weight: (1.0 - need.offline_part) * (1.0 + need.stand_in_part),
         segment_bytes_min: segment_bytes / SMALL_DIVISOR,
         copied_bytes_max: copied_bytes,
         live_part_max,
@@ -59,7 +58,7 @@ pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimi
             (false, false) => LIVE_FRACTION_BUSY,
         },
         // Copies need space before their sources are freed, and guests write meanwhile. At least one victim must fit.
-        space_bytes_max: (need.copy_bytes / SPACE_DIVISOR).max(one_copy.min(need.copy_bytes)),
+        space_bytes_max: (space / SPACE_DIVISOR).max(segment_bytes.min(space)),
         gain_bytes_min: match (is_under_pressure, packs) {
             // A minimum for each volume would have no bound on its sum.
             _ if need.part >= 1.0 => 0,

@@ -226,6 +226,11 @@ impl Cleaner {
         self.need.part > 0.0
     }
 
+    /// Whether copies leave out the shards of offline devices, without stand-ins.
+    fn sheds_shards(&self) -> bool {
+        self.need.offline_part > 0.0 && self.need.stand_in_part <= 0.0
+    }
+
     /// Whether nothing was written since [`Self::note_quiet`].
     pub(super) fn is_quiet(&self, next_batch: u64) -> bool {
         self.quiet_at == next_batch
@@ -468,8 +473,8 @@ impl Cleaner {
         if self.is_under_pressure() {
             self.freeing_space = Some(store.make_room());
         }
-        let shared = Arc::clone(shared);
-        self.spawn_step(cx, async move { Step::Surveyed(copy::survey(&shared, victims).await) });
+        let (shared, needs_garbage) = (Arc::clone(shared), !self.sheds_shards());
+        self.spawn_step(cx, async move { Step::Surveyed(copy::survey(&shared, victims, needs_garbage).await) });
     }
 
     /// During a pass, guests may write what it is expected to gain, and the spare space that its copies leave. The gain arrives only
@@ -595,7 +600,7 @@ impl Cleaner {
             return self.copy_next(volume);
         }
         let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
-        let (segment_bytes, name) = (shared.untagged_segment_bytes(), shared.new_name());
+        let (segment_bytes, name) = (shared.untagged_segment_bytes(), shared.new_copy_name());
         let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
         let members = if survivors.is_empty() && self.regions.is_empty() {
             pack::next_members(&mut self.members, segment_bytes)
@@ -763,7 +768,8 @@ impl Cleaner {
                 victims.values().map(Victim::stored).map(|one| (one.name.number, one.bytes)).collect();
             self.emptied.extend(victims.values().filter_map(|victim| victim.emptied));
             self.gained_bytes = stored.values().sum::<u64>().saturating_sub(copied_bytes);
-            self.has_failed = self.gained_bytes == 0 && !self.is_migrating;
+            // A copy with offline positions frees space even if it is as large as its sources.
+            self.has_failed = self.gained_bytes == 0 && !self.is_migrating && !self.sheds_shards();
             if self.has_failed {
                 volume.cx.shared.set_settled(true);
                 // The next pass would gain as little.
@@ -780,7 +786,7 @@ impl Cleaner {
 /// If a new segment would miss offline devices: the shards that it would have, and how many make it readable.
 fn degraded_shards(shared: &Shared) -> Option<(usize, usize)> {
     let (store, up) = (&shared.store, shared.store.devices());
-    let pg = store.choose_pg(shared.id, shared.next_number());
+    let pg = store.choose_copy_pg(shared.id, shared.next_number());
     let devices = store.positions(pg).into_iter().flatten();
     let online = devices.clone().filter(|device| up.contains(device)).count();
     (online < devices.count()).then(|| (online, store.data_shards(pg)))

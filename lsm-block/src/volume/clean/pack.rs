@@ -35,8 +35,13 @@ impl Candidate {
 }
 
 /// Adds the needed blocks of `candidates` to the survey.
-/// Candidates that turn out to have no garbage are left out.
-pub(super) async fn survey(shared: &Shared, candidates: Vec<Candidate>, survey: &mut Survey) -> Result<(), IndexError> {
+/// With `needs_garbage`, candidates that turn out to have no garbage are left out.
+pub(super) async fn survey(
+    shared: &Shared,
+    candidates: Vec<Candidate>,
+    needs_garbage: bool,
+    survey: &mut Survey,
+) -> Result<(), IndexError> {
     let all = candidates.iter().flat_map(|candidate| &candidate.members).flat_map(|(_, blocks)| blocks);
     let places: Vec<_> = all.map(|block| (block.lba, block.place)).collect();
     let mut needed = match shared.index.needed(&places, || shared.read_token()).await {
@@ -56,7 +61,7 @@ pub(super) async fn survey(shared: &Shared, candidates: Vec<Candidate>, survey: 
             counts.push((victim.number(), blocks.len() as u32));
         }
         let kept = candidate.block_count() as u64;
-        if candidate.members.iter().any(|(victim, _)| victim.gains_with(kept)) {
+        if !needs_garbage || candidate.members.iter().any(|(victim, _)| victim.gains_with(kept)) {
             for (victim, blocks) in candidate.members {
                 survey.members.push(Member { number: victim.number(), blocks });
                 survey.victims.insert(victim.number(), victim);

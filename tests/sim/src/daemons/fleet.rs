@@ -147,7 +147,7 @@ impl Fleet {
         };
         shape.tuning = Tuning { segment_bytes: 2 << 20, clean_gain_bytes: 2 << 20, index, ..Tuning::default() };
         let mut fleet = Self::new(executor, dice, shape, Options::default());
-        (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN * 3 / 2), false);
+        (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(if dice.chance(700) { 3 } else { HOSTS }).await;
         Arc::new(fleet)
