@@ -68,7 +68,15 @@ impl Room {
         let overdrawn = devices.values().map(|(capacity, used)| used.saturating_sub(room_bytes(*capacity, 0)));
         let overdrawn = overdrawn.sum::<u64>() / pool.scheme.width() as u64 * pool.scheme.k() as u64;
         let taken = (total.saturating_sub(left) + overdrawn).saturating_add(unfilled);
-        let most = if usage.is_complete { most } else { most.max(taken.saturating_sub(garbage)) };
+        let unexplained = taken.saturating_sub(garbage).saturating_sub(most);
+        let (least, most) = match usage.is_complete {
+            false => (least, most + unexplained),
+            // Data in a former pool counts in the sums of the new one, whose scheme or disks differ.
+            true if !view.leaving.is_empty() && all_answer && pool.next.is_none() => {
+                (least + unexplained, most + unexplained)
+            }
+            true => (least, most),
+        };
         // The sums assume that other pools are spread like this one. Devices know better, unless data is moving.
         let most_bytes = if all_answer && pool.next.is_none() { most.min(taken) } else { most };
         let budget = Budget { limit_bytes: usable_bytes, least_bytes: least.min(most_bytes), most_bytes };

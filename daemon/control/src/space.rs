@@ -13,6 +13,8 @@ use xsan_types::PoolId;
 
 /// The shortest interval between two requests to reclaim.
 const RECLAIM_EVERY: Duration = Duration::from_millis(500);
+/// The same while a recount cannot change the verdict. Refused guests may retry for days.
+const RECLAIM_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
 /// A write counts as waiting for this long after its host has asked.
 const WAITING_FOR: Duration = Duration::from_secs(15);
 /// No volume has reclaimed anything for this long before stand-ins are waived. It covers several attempts of each cleaner.
@@ -112,8 +114,10 @@ impl Spaces {
         let idle_for = idle_for.saturating_sub(if has_closed_work { OPENED_WITHIN } else { Duration::ZERO });
         let is_exhausted = idle_for >= if has_garbage { REFUSED_BESIDE_GARBAGE_AFTER } else { REFUSED_AFTER };
         let revokes_budgets = request.new_bytes.is_some_and(|bytes| budget.fit(bytes) != Fit::Fits);
+        let is_refused = request.new_bytes.is_some_and(|bytes| budget.fit(bytes) == Fit::Full);
+        let interval = if is_refused { RECLAIM_WHEN_FULL_EVERY } else { RECLAIM_EVERY };
         let is_due = (revokes_budgets || request.blocked_for.is_some())
-            && space.asked_at.is_none_or(|at| now.since(at) >= RECLAIM_EVERY);
+            && space.asked_at.is_none_or(|at| now.since(at) >= interval);
         if is_due {
             space.asked_at = Some(now);
         }

@@ -121,5 +121,9 @@ pub(super) fn victims(
         chosen.push(one.number);
     }
     let padding = limits.segment_bytes_min.saturating_sub(plain) as f64 * limits.copy_weight.max(1.0);
-    if gain > padding as u64 && plain_gain - padding as u64 >= limits.gain_bytes_min { chosen } else { Vec::new() }
+    if gain > padding.ceil() as u64 && plain_gain - padding as u64 >= limits.gain_bytes_min {
+        chosen
+    } else {
+        Vec::new()
+    }
 }

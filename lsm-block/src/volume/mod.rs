@@ -389,10 +389,18 @@ impl Volume {
         let checkpoint = shared.submit(Operation::Checkpoint(Upkeep::Room));
         Box::pin(async move {
             checkpoint.await?;
-            if shared.index.may_hide_entries() {
-                shared.scan(ScanTarget::Installed).await?;
-            }
-            Ok(())
+            // The scan outlasts a caller that gives up, whose next attempt then finds the result.
+            let (done, scanned) = oneshot::channel();
+            shared.env.clone().spawn("volume-scan", async move {
+                let _alone = shared.counting_live.lock().await;
+                let result = if !done.is_closed() && shared.index.may_hide_entries() {
+                    shared.scan(ScanTarget::Installed).await
+                } else {
+                    Ok(())
+                };
+                drop(done.send(result));
+            });
+            Ok(scanned.await.map_err(|_| VolumeError::Closed)??)
         })
     }
 

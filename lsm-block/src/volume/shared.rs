@@ -322,6 +322,8 @@ pub(super) struct Shared {
     pub is_recount_requested: AtomicBool,
     /// The live lists of pins are being read.
     pub is_counting_pins: AtomicBool,
+    /// Held by the scan of [`super::Volume::count_live`].
+    pub counting_live: tokio::sync::Mutex<()>,
     pub tuning: Tuning,
     pub generation: Generation,
     pub counters: Counters,
@@ -422,6 +424,7 @@ impl Shared {
             is_stuck: AtomicBool::new(false),
             is_recount_requested: AtomicBool::new(false),
             is_counting_pins: AtomicBool::new(false),
+            counting_live: <_>::default(),
             repair_rate: Mutex::default(),
             // The owner before may have known of missing positions without recording them.
             unchecked: AtomicBool::new(!is_empty),

@@ -81,3 +81,22 @@ fn a_checkpoint_follows_many_segments_however_small_they_are() {
         assert!(volume.status().segments < 8, "{:?}", volume.status());
     });
 }
+
+#[test]
+fn small_pinned_segments_without_garbage_are_joined() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let volume = rig.open_tuned(Tuning::default()).await;
+        for block in 0..800 {
+            write(&volume, block, 1).await.expect("a write");
+            if block % 80 == 79 {
+                env.sleep(MINUTE).await;
+            }
+        }
+        volume.pin().await.expect("a snapshot");
+        rig.store.set_pressure(true);
+        env.sleep(MINUTE).await;
+        assert_eq!(volume.status().counters.packed_segments, 10);
+        reads(&rig, &volume, &[1; 800]).await;
+    });
+}

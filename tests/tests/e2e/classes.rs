@@ -90,17 +90,22 @@ async fn writes_continue_while_the_journal_class_is_full() {
     assert!(offset < 256 << 20, "a pool cannot use another class");
 
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 64 << 20).await;
-    let is_misplaced = |expected: bool| {
-        eventually(60, "health follows the journal", || match hosts.run(1, &["health"]).stdout {
-            health if health.contains("JOURNAL_MISPLACED") == expected => Ok(()),
-            health => Err(health),
-        });
-    };
-    is_misplaced(true);
+    let is_misplaced = || hosts.run(1, &["health"]).stdout.contains("JOURNAL_MISPLACED");
+    // New data leaves the headroom free. Only overwrites fill the disks, until they are cleaned.
+    for round in 0.. {
+        if is_misplaced() {
+            break;
+        }
+        assert!(round < 200, "the journal stays on full disks");
+        for _ in 0..4 {
+            filler.write(random.below(offset >> 20) << 20, &data, 0).await.expect("an overwrite");
+        }
+        write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 1 << 20).await;
+    }
     drop(filler);
     ok(&hosts, "volume delete filler --yes --now --force");
     write_some(hosts.dir(1), "vm1", &ledger, &mut random, 2, 1 << 20).await;
-    is_misplaced(false);
+    eventually(60, "the journal returns", || if is_misplaced() { Err("it is misplaced".into()) } else { Ok(()) });
     let mut guest = hosts.connect(3, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, &ledger, "after the journal has returned").await;
 }

@@ -20,10 +20,12 @@ pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
 
 /// A pool whose devices are full counts as full from this percentage. Below it, cleaning still frees space for new writes.
 const FULL_PERCENT: u64 = 99;
+/// A pool is full if it refuses a write of this size.
+const LARGE_WRITE_BYTES: u64 = 4 << 20;
 
 /// Whether needed data has reached the limit, or new data fits into no placement group and cleaning is known not to help.
 fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &Room) -> bool {
-    if room.usable_bytes > 0 && room.budget.fit(0) == Fit::Full {
+    if room.usable_bytes > 0 && room.budget.fit(LARGE_WRITE_BYTES.min(room.usable_bytes / 50)) == Fit::Full {
         return true;
     }
     let is_counted =

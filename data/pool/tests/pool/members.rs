@@ -137,7 +137,11 @@ async fn in_a_full_pool_copies_go_where_most_room_is_left() {
     }
     cluster.update(|view| view.devices.values_mut().for_each(|device| device.is_full = true));
     assert!(cluster.pool.is_full());
-    assert_eq!(cluster.pool.need().await.copy_bytes, reserve_bytes(CAPACITY), "half a reserve on each of two");
+    assert_eq!(
+        cluster.pool.need().await.copy_bytes,
+        reserve_bytes(CAPACITY) * 3 / 2,
+        "3/4 of a reserve on each of two"
+    );
     let groups: BTreeSet<u32> = (0..100).map(|number| cluster.pool.choose_pg(VolumeId(1), number).index).collect();
     // Groups 4, 5 and 0 have a part on node 0.
     assert!(groups.iter().all(|group| (1..4).contains(group)), "{groups:?}");
@@ -169,7 +173,7 @@ async fn a_device_that_is_away_takes_no_room_from_copies_though_it_was_full() {
     }
     assert_eq!(cluster.pool.need().await.copy_bytes, 0, "every group lies on it");
     cluster.take_down(&[0]);
-    assert_eq!(cluster.pool.need().await.copy_bytes, reserve_bytes(CAPACITY) * 2, "half a reserve on each of four");
+    assert_eq!(cluster.pool.need().await.copy_bytes, reserve_bytes(CAPACITY) * 3, "3/4 of a reserve on each of four");
 }
 
 /// Not to the devices that carry its journal: three devices would hold all of a large volume.

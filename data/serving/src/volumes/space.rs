@@ -155,9 +155,8 @@ async fn admit(
         }
         let is_full = {
             let share = pool.share();
-            share.is_unanswered
-                || (round > 0 || share.asked_at > Some(arrived))
-                    && share.budget.is_none_or(|budget| budget.fit(bytes) == Fit::Full)
+            (round > 0 || share.asked_at > Some(arrived))
+                && (share.is_unanswered || share.budget.is_none_or(|budget| budget.fit(bytes) == Fit::Full))
         };
         if is_full && reservation == Fit::Full {
             return Err(attached.refuse());

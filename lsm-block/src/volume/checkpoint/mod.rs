@@ -295,6 +295,12 @@ impl Checkpointer {
         self.postpone_steps(cx);
     }
 
+    /// Finds out whether a large index has a step to do.
+    pub(super) fn plan_steps(&mut self, shared: &Shared) {
+        self.has_next_step = shared.index.is_large() && shared.index.upkeep_is_due();
+        self.is_congested = shared.index.is_congested();
+    }
+
     /// A step may have caused a failure, or would delay the handover that follows.
     fn postpone_steps(&mut self, cx: &Context) {
         if cx.shared.index.is_large() {
@@ -308,8 +314,7 @@ impl Checkpointer {
         self.backoff = None;
         count(&shared.counters.checkpoints, 1);
         shared.index.install();
-        self.has_next_step = shared.index.is_large() && shared.index.upkeep_is_due();
-        self.is_congested = shared.index.is_congested();
+        self.plan_steps(shared);
         shared.env.spawn("volume-evict", shared.index.evict_replaced());
         self.stage = if needs_pin { Stage::Registered } else { Stage::Idle };
     }

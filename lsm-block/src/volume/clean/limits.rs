@@ -28,6 +28,10 @@ pub(super) fn has_garbage(index: &Index) -> bool {
     index.garbage_bytes() as f64 > index.stored_bytes() as f64 * GARBAGE_FRACTION_QUIET
 }
 
+pub(super) fn segment_bytes_min(shared: &Shared) -> u64 {
+    shared.tuning.segment_bytes / SMALL_DIVISOR
+}
+
 pub(super) fn may_pack(index: &Index) -> bool {
     index.can_pack() && index.newest_pin() > 0
 }
@@ -48,7 +52,7 @@ pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimi
     let space = (need.copy_bytes as f64 / (1.0 + need.stand_in_part)) as u64;
     PassLimits {
         copy_weight: (1.0 - need.offline_part) * (1.0 + need.stand_in_part),
-        segment_bytes_min: segment_bytes / SMALL_DIVISOR,
+        segment_bytes_min: segment_bytes_min(shared),
         copied_bytes_max: copied_bytes,
         live_part_max,
         pinned_part_max: match (packs, is_under_pressure) {

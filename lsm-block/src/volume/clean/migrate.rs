@@ -38,7 +38,9 @@ impl Cleaner {
             (false, true) => "a shard could not be read or written; retrying",
         };
         let next = self.next_migration(shared, skipped, bytes_max);
-        let waits = matches!(next, Migration::Nothing) && shared.index.has_unwanted();
+        let waits = matches!(next, Migration::Nothing)
+            && shared.index.has_unwanted()
+            && (!shared.index.is_merging() || self.is_urgent());
         *shared.fetch_waits.lock().expect("fetch lock") = waits.then_some(why);
         next
     }

@@ -417,6 +417,8 @@ impl Cleaner {
             (self.stage, self.freeing_space) = (Stage::Idle, Some(store.make_room()));
             return volume.checkpoints.schedule_for_space(cx);
         }
+        // A full pool may have postponed them.
+        volume.checkpoints.plan_steps(shared);
         self.newest_pin = index.newest_pin();
         if is_outdated && may_pack(index) {
             // Until then, what guests have overwritten is reported as garbage, although snapshots may keep it.
@@ -451,7 +453,7 @@ impl Cleaner {
         let is_settled =
             victims.is_empty() && !self.is_counting(shared) && !volume.checkpoints.is_pending(shared.env.now());
         shared.set_settled(is_settled);
-        // After a failure, only a pass that gains ends that.
+        // After a failure, only a copy that succeeds ends that.
         let is_stuck = if victims.is_empty() { !self.is_counting(shared) } else { self.has_failed };
         shared.is_stuck.store(is_stuck, Ordering::Relaxed);
         self.has_released &= !(is_settled && is_thorough);
@@ -653,6 +655,7 @@ impl Cleaner {
             Ok(None) => None,
             Ok(Some(copy)) if self.is_redundant_enough(shared, &copy) => {
                 self.copied_bytes += copy.sealed.bytes;
+                shared.is_stuck.store(false, Ordering::Relaxed);
                 enter(shared, copy);
                 None
             }
@@ -770,6 +773,7 @@ impl Cleaner {
             self.gained_bytes = stored.values().sum::<u64>().saturating_sub(copied_bytes);
             // A copy with offline positions frees space even if it is as large as its sources.
             self.has_failed = self.gained_bytes == 0 && !self.is_migrating && !self.sheds_shards();
+            volume.cx.shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
             if self.has_failed {
                 volume.cx.shared.set_settled(true);
                 // The next pass would gain as little.

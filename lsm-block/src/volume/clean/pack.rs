@@ -1,6 +1,7 @@
 //! Packing (RFC 0046): finds the blocks of pinned segments that are still needed, and writes them to a pack.
 
 use super::copy::{Copy, Survey, Victim, draft, seal};
+use super::limits::segment_bytes_min;
 use crate::error::VolumeError;
 use crate::index::{Forward, IndexError, MapRef};
 use crate::segment::footer::footer_bytes;
@@ -35,7 +36,7 @@ impl Candidate {
 }
 
 /// Adds the needed blocks of `candidates` to the survey.
-/// With `needs_garbage`, candidates that turn out to have no garbage are left out.
+/// With `needs_garbage`, candidates that turn out to have no garbage are left out, unless they are small.
 pub(super) async fn survey(
     shared: &Shared,
     candidates: Vec<Candidate>,
@@ -61,7 +62,8 @@ pub(super) async fn survey(
             counts.push((victim.number(), blocks.len() as u32));
         }
         let kept = candidate.block_count() as u64;
-        if !needs_garbage || candidate.members.iter().any(|(victim, _)| victim.gains_with(kept)) {
+        let is_small = |victim: &Victim| victim.stored().footer_offset < segment_bytes_min(shared);
+        if !needs_garbage || candidate.members.iter().any(|(victim, _)| is_small(victim) || victim.gains_with(kept)) {
             for (victim, blocks) in candidate.members {
                 survey.members.push(Member { number: victim.number(), blocks });
                 survey.victims.insert(victim.number(), victim);

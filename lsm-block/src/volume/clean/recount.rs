@@ -19,6 +19,8 @@ pub(super) struct Recount {
     scans_at: Moment,
     /// What was unregistered before the last checkpoint, if that had no delta. Another one follows only if it has helped.
     unregistered_bytes: Option<u64>,
+    /// The last call has asked for a checkpoint.
+    has_just_counted: bool,
 }
 
 impl Recount {
@@ -41,12 +43,16 @@ impl Recount {
         let (bytes, has_delta) = (index.unregistered_bytes(shared.open.size().1), index.delta_bytes() > 0);
         // However little an open segment holds, its journal takes whole extents.
         let holds_journal = has_delta && is_quiet && need.part > 0.0;
-        if !holds_journal && (bytes <= tolerated || !(is_exact || is_needed && is_quiet)) {
+        // A busy volume always has something to count, and must clean in between.
+        if std::mem::take(&mut self.has_just_counted) && has_delta && !is_quiet
+            || !holds_journal && (bytes <= tolerated || !(is_exact || is_needed && is_quiet))
+        {
             self.unregistered_bytes = None;
             return false;
         }
         let before = std::mem::replace(&mut self.unregistered_bytes, (!has_delta).then_some(bytes));
-        has_delta || before.is_none_or(|before| bytes < before)
+        self.has_just_counted = has_delta || before.is_none_or(|before| bytes < before);
+        self.has_just_counted
     }
 
     fn scan(&mut self, cx: &Context, hidden_bytes_max: u64) {

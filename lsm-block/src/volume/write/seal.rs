@@ -17,6 +17,7 @@ use crate::volume::shared::{Shared, count};
 use futures::FutureExt;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, SealedSegment, SegmentName, SetId};
@@ -245,6 +246,8 @@ async fn until_done<T, F: Future<Output = Result<T, StoreError>>>(
             Err(_) if shared.is_stopped() => return None,
             Err(error) => error,
         };
+        // No checkpoint ends before this seal, so nothing is freed.
+        shared.is_stuck.fetch_or(error == StoreError::NoSpace, Ordering::Relaxed);
         if shared.should_log_stalled_seal() {
             match error {
                 StoreError::Corrupt { .. } => {
