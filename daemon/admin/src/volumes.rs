@@ -19,12 +19,17 @@ use xsan_api::{
     Caller, ChangeVolume, CreateVolume, Done, ErrorCode, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume,
     Started, VolumeDetails, VolumeSummary,
 };
+use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 use xsan_control::status::volume_details;
 use xsan_https::guard;
 use xsan_serving::protocol::ChangeSize;
 use xsan_types::VolumeId;
+
+/// From this fill level, garbage included, the status of one volume examines the others too.
+const MAY_BE_FULL_PERCENT: u64 = 95;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -62,8 +67,11 @@ async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -
     let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(&name)?.id)).await;
     let details = |facts: &Facts| volume_details(facts, &name, admin.cluster.time().millis, &nbd_socket(&facts.dir));
     let found = details(&facts);
-    // The garbage of other volumes counts as free space.
-    let seems_full = found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == "POOL_FULL");
+    // Whether the pool is full depends on how much of the other volumes is garbage.
+    let pool = facts.view.volume_named(&name).and_then(|volume| facts.view.pools.get(&volume.pool));
+    let room = pool.map(|pool| Room::of(&facts.view, &Known::new(&facts.view, facts.reports()), pool));
+    let seems_full = room.is_some_and(|room| room.taken_percent() >= MAY_BE_FULL_PERCENT)
+        || found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == "POOL_FULL");
     let mut found = if seems_full { details(&admin.cluster.facts().await) } else { found };
     found.iter_mut().for_each(|found| crate::visibility::volume_details(&caller, found));
     Ok(Json(found))

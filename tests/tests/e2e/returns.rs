@@ -336,7 +336,7 @@ async fn a_drained_host_is_named_when_room_is_short() {
     let hosts = hosts_with_volume("256MiB");
     hosts.ok(1, &["node", "drain", "n4"]);
     assert!(!hosts.run(1, &["health"]).stdout.contains("NODE_DRAINED"));
-    fill(&hosts, 400 * MIB, 7).await;
+    fill(&hosts, 370 * MIB, 7).await;
     eventually(60, "health names it", || match hosts.run(1, &["health"]).stdout {
         told if told.contains("xsan node drain n4 --cancel") => Ok(()),
         told => Err(told),
