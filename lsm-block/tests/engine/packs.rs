@@ -250,9 +250,11 @@ fn figures_predict_what_deleting_a_snapshot_frees() {
             let (held, used) = (world.volume.held().await, world.rig.store.used() as u64);
             assert!(compresses || is_close(held.bytes, world.needed_bytes() - SIZE), "{held:?}");
             let predicted = held.alone[&world.pins[1].0.segment.number];
+            // Garbage that was too sparse to clean is freed with the blocks of the snapshot.
+            let garbage = world.volume.status().space.reclaimable_bytes;
             world.unpin(1).await;
             world.settle().await;
-            let freed = used - world.rig.store.used() as u64;
+            let freed = used - garbage - world.rig.store.used() as u64;
             assert!(is_close(predicted, freed), "{predicted} bytes were predicted, and {freed} freed");
         });
     }
