@@ -585,8 +585,8 @@ mod tests {
             (known.space(&state.volumes[&id]), known.pool_space(&state.pools[&state.volumes[&id].pool]))
         };
         let told = Some(Space { live_bytes: 4096, stored_bytes: 8192, ..Space::default() });
-        // No owner reclaims its garbage, so the pool cannot count on that space.
-        assert_eq!(space(&state, &reports), (told, told.map(|it| Space { pinned_garbage_bytes: 4096, ..it })));
+        // Its garbage is not pinned, because the volume is opened and cleaned when space is short.
+        assert_eq!(space(&state, &reports), (told, told));
         assert_eq!(space(&state, &[]), (None, None), "its host is away: that is not nothing");
         change(&mut state, id, RegisterChange::Take);
         change(&mut state, id, RegisterChange::Take);
