@@ -67,19 +67,23 @@ pub(crate) fn preferred_domains(view: &View, full: &BTreeSet<DeviceId>) -> usize
     usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len()
 }
 
+/// Under pressure, a segment goes to the emptiest of so many groups. Comparing all would send every writer to the same one.
+const CHOICES_UNDER_PRESSURE: usize = 8;
+
 /// A group for a segment: one of `among`, spread by hash. It has no full device if there is such a
 /// group, else the most room `left`.
 pub(crate) fn choose_pg(
     view: &View,
     among: &[u32],
     pool: PoolId,
-    volume: VolumeId,
-    number: u64,
+    (volume, number): (VolumeId, u64),
     full: &BTreeSet<DeviceId>,
+    is_under_pressure: bool,
     left: impl Fn(u32) -> u64,
 ) -> PgId {
     let at = (hash(volume.0, number) % among.len().max(1) as u64) as usize;
     let groups = || among.iter().copied().cycle().skip(at).take(among.len());
-    let open = groups().find(|&group| !view.lies_on(group, full));
+    let choices = if is_under_pressure { CHOICES_UNDER_PRESSURE } else { 1 };
+    let open = groups().filter(|&group| !view.lies_on(group, full)).take(choices).max_by_key(|&group| left(group));
     PgId { pool, index: open.or_else(|| groups().max_by_key(|&group| left(group))).unwrap_or(0) }
 }

@@ -414,15 +414,23 @@ impl SegmentStore for Pool {
     fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
         let shared = &self.shared;
         let (view, full) = (shared.view(), &shared.full);
-        plan::choose_pg(&view, &view.best, shared.config.id, volume, number, &full.devices(), |group| {
-            full.left_in(&view, group)
-        })
+        plan::choose_pg(
+            &view,
+            &view.best,
+            shared.config.id,
+            (volume, number),
+            &full.devices(),
+            full.is_under_pressure(),
+            |group| full.left_in(&view, group),
+        )
     }
 
     fn choose_copy_pg(&self, volume: VolumeId, number: u64) -> PgId {
         let (view, full) = (self.shared.view(), &self.shared.full);
         let Some(groups) = self.shared.degraded_targets(&view) else { return self.choose_pg(volume, number) };
-        plan::choose_pg(&view, &groups, self.id(), volume, number, &full.devices(), |group| full.left_in(&view, group))
+        plan::choose_pg(&view, &groups, self.id(), (volume, number), &full.devices(), true, |group| {
+            full.left_in(&view, group)
+        })
     }
 
     fn offline_part(&self, pg: PgId) -> f64 {

@@ -50,6 +50,8 @@ pub(crate) struct Full {
     everywhere: AtomicBool,
     /// The pressure was high, and has not ended since.
     was_pressure_high: AtomicBool,
+    /// There was any pressure when the devices were last asked.
+    has_pressure: AtomicBool,
     /// The share of each device, in percent, that cleaning keeps free for a rebuild (RFC 0079).
     pub(crate) reserved_percent: AtomicU8,
     /// One looks for all who wait.
@@ -127,6 +129,10 @@ impl Full {
     /// That of copies, and of the volumes' background reads. Guests depend on them while a volume of this process is freeing space.
     pub(crate) fn cleaning_priority(&self) -> Priority {
         if self.makers.load(Ordering::Relaxed) > 0 { Priority::Writes } else { Priority::Low }
+    }
+
+    pub(crate) fn is_under_pressure(&self) -> bool {
+        self.has_pressure.load(Ordering::Relaxed)
     }
 
     /// Whether new data has no place.
@@ -274,6 +280,7 @@ impl Shared {
     }
 
     fn note_pressure(&self, pressure: f64) {
+        self.full.has_pressure.store(pressure > 0.0, Ordering::Relaxed);
         if pressure <= 0.0 {
             self.full.was_pressure_high.store(false, Ordering::Relaxed);
         } else if pressure >= HIGH_PRESSURE && !self.full.was_pressure_high.swap(true, Ordering::Relaxed) {
