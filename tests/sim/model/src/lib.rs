@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod attachments;
+pub mod balance;
 pub mod bits;
 pub mod check;
 pub mod delays;

@@ -5,6 +5,7 @@
 use std::process::ExitCode;
 use std::time::Instant;
 use xsan_model::attachments::Attachments;
+use xsan_model::balance::Balance;
 use xsan_model::check::{Outcome, Report, Walks, search, walk};
 use xsan_model::delays::Delays;
 use xsan_model::holders::Holders;
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
         Delays::NAME => run::<Delays>(&request),
         Recovery::NAME => run::<Recovery>(&request),
         Space::NAME => run::<Space>(&request),
+        Balance::NAME => run::<Balance>(&request),
         Tier::NAME => run::<Tier>(&request),
         "help" | "--help" | "-h" => {
             help();
@@ -123,6 +125,7 @@ fn help() {
     help_for::<Attachments>();
     help_for::<Delays>();
     help_for::<Space>();
+    help_for::<Balance>();
     help_for::<Tier>();
 }
 

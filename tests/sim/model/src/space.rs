@@ -19,6 +19,8 @@ rules! {
         GraceBounded = "grace-bounded", "all that is admitted during recounts is less than the headroom";
         RecountFirst = "recount-first", "new data is refused by the lower bound, not by the upper one";
         FreshCount = "fresh-count", "a write is refused only by a count that began after it arrived";
+        HostCounts = "host-counts", "without the leader, a host admits only what certainly fits";
+        UnknownWaits = "unknown-waits", "other new data then waits, because an upper bound justifies no refusal";
         OverwritesExempt = "overwrites-exempt", "an overwrite needs no budget";
         ReservationsCounted = "reservations-counted", "a volume counts with at least its reservation";
         ReservedExempt = "reserved-exempt", "a write within a reservation needs no budget";
@@ -107,6 +109,10 @@ impl Volume {
         self.sum(|segment| segment.copy.map_or(0, Extent::space))
     }
 
+    fn used(&self) -> u8 {
+        self.sum(|segment| segment.stored.space()) + self.copied() + self.built + self.orphans
+    }
+
     fn admitted(&self) -> u8 {
         u8::from(self.write.is_some_and(|write| write.is_new && write.is_admitted))
     }
@@ -180,6 +186,7 @@ struct Budget {
     crashes: u8,
     failures: u8,
     outages: u8,
+    silences: u8,
 }
 
 /// Everything.
@@ -187,6 +194,8 @@ struct Budget {
 pub struct State {
     volumes: [Volume; VOLUMES],
     outage: Outage,
+    /// Hosts count by themselves, and know only the figures of their own volume.
+    is_leader_silent: bool,
     /// A refusal that hosts reuse, without `fresh-count`.
     was_refused: bool,
     /// No cleaner could make space for a block with stand-ins. Cleaning does not update this, so it cannot justify
@@ -198,8 +207,7 @@ pub struct State {
 
 impl State {
     fn used(&self) -> u8 {
-        let used = |it: &Volume| it.sum(|segment| segment.stored.space()) + it.copied() + it.built + it.orphans;
-        self.volumes.iter().map(used).sum()
+        self.volumes.iter().map(Volume::used).sum()
     }
 
     /// So many blocks, if they are written now.
@@ -260,13 +268,16 @@ impl Ruled for Space {
     const WORDS: &'static str = "w (writes of new data), over (overwrites), trim, close, crash, fail (copies or \
                                  builds), down (outages), wait (no unprotected writes), full (blocks outside the \
                                  reserve: 8), reserve (3, or 6 with outages), reserved (for v0), runs (places in a \
-                                 root), strict (an outage justifies only the refusal of unreserved new data)";
+                                 root), strict (an outage justifies only the refusal of unreserved new data), \
+                                 silent (times that the leader does not answer)";
     const NEEDED: &'static [(SpaceRule, &'static str)] = &[
         (SpaceRule::Headroom, "w=2 over=1"),
         (SpaceRule::BudgetsCounted, "full=9 w=3 over=1"),
         (SpaceRule::GraceBounded, "full=9 w=3 over=1"),
         (SpaceRule::RecountFirst, "w=1 trim=1"),
         (SpaceRule::FreshCount, "w=2 trim=1"),
+        (SpaceRule::HostCounts, "w=2 over=1 silent=1"),
+        (SpaceRule::UnknownWaits, "w=1 trim=1 silent=1"),
         (SpaceRule::OverwritesExempt, "over=1"),
         (SpaceRule::ReservationsCounted, "full=9 reserved=4 w=3 over=1"),
         (SpaceRule::ReservedExempt, "full=9 reserved=4 w=1"),
@@ -301,6 +312,7 @@ impl Ruled for Space {
                 "crash" => &mut budget.crashes,
                 "fail" => &mut budget.failures,
                 "down" => &mut budget.outages,
+                "silent" => &mut budget.silences,
                 "wait" => &mut waits,
                 "full" => &mut full,
                 "reserve" => reserve.insert(0),
@@ -368,6 +380,12 @@ impl Space {
         state.volumes.iter().zip(self.reservations).map(counted).sum()
     }
 
+    /// The upper bound of a host that counts by itself. It does not see what the other host has only admitted.
+    fn own_count(&self, state: &State, at: usize) -> u8 {
+        let figure = |of: usize| if of == at { state.volumes[of].upper_bound() } else { state.volumes[of].used() };
+        (0..VOLUMES).map(|of| figure(of).max(self.reservations[of])).sum()
+    }
+
     /// Updates [`State::is_overfull`]. At best, each segment is either kept or reduced to its live blocks.
     fn judged(&self, state: State) -> State {
         let least = |segment: &Segment| segment.stored.space().min(segment.live * OUTAGE_WEIGHT);
@@ -402,6 +420,12 @@ impl Space {
         let lower = if self.hold(SpaceRule::RecountFirst) { self.total(state, Volume::lower_bound) } else { upper };
         let may_fit = lower < self.limit() && !state.was_refused;
         let has_budget = may_fit && (upper < self.limit() + GRACE || !self.hold(SpaceRule::GraceBounded));
+        let (has_budget, may_fit) = if state.is_leader_silent {
+            let fits = self.own_count(state, at) < self.limit();
+            (fits || !self.hold(SpaceRule::HostCounts), self.hold(SpaceRule::UnknownWaits))
+        } else {
+            (has_budget, may_fit)
+        };
         let may_be_reserved = volume.lower_bound() < reservation && self.hold(SpaceRule::ReservedRecounts);
         if is_exempt || has_budget {
             let write = Some(Write { is_admitted: true, ..write });
@@ -422,6 +446,9 @@ impl Space {
     }
 
     fn wait_for_space(&self, state: &State, at: usize, write: Write, work: &mut Work) {
+        if state.is_leader_silent {
+            return;
+        }
         let is_exhausted = state.volumes.iter().all(|volume| volume.is_stuck || !self.may_gain(state, volume));
         if state.outage == Outage::Protected && !self.waits {
             if is_exhausted || !self.hold(SpaceRule::WaivesWhenExhausted) {
@@ -451,6 +478,9 @@ impl Space {
     }
 
     fn open(&self, state: &State, at: usize, work: &mut Work) {
+        if state.is_leader_silent {
+            return;
+        }
         let volume = &state.volumes[at];
         let helps = |write: Write| match write.is_admitted {
             true => self.hold(SpaceRule::OpensToClean) && self.is_full(state) && self.may_gain(state, volume),
@@ -500,6 +530,10 @@ impl Space {
     /// What the system does without guests, failures, or the end of an outage.
     fn work(&self, state: &State) -> Work {
         let mut work = Work::new();
+        // Progress assumes a quorum, so the silence ends.
+        if state.is_leader_silent {
+            work.push((State { is_leader_silent: false, ..*state }, 0, "and v1 reach the leader again"));
+        }
         for (at, volume) in state.volumes.iter().enumerate() {
             if volume.is_closed {
                 self.open(state, at, &mut work);
@@ -609,6 +643,11 @@ impl Model for Space {
                 self.guest_steps(state, at, steps);
             }
             self.failure_steps(state, at, steps);
+        }
+        if !state.is_leader_silent && state.left.silences > 0 {
+            let mut next = State { is_leader_silent: true, ..*state };
+            next.left.silences -= 1;
+            steps.add_failure(next, || "the leader stops answering".to_owned());
         }
         if state.outage != Outage::None {
             steps.add(state.without_stand_ins(Outage::None), || "the host returns, and is repaired".to_owned());

@@ -2,6 +2,7 @@
 //! the bounds. Larger bounds: `cargo run --release -p xsan-model -- --help`.
 
 use xsan_model::attachments::Attachments;
+use xsan_model::balance::Balance;
 use xsan_model::check::search;
 use xsan_model::delays::Delays;
 use xsan_model::holders::Holders;
@@ -119,4 +120,29 @@ fn every_rule_of_space_is_needed() {
 fn found_an_overwrite_is_refused_if_required_stand_ins_do_not_fit() {
     let model = Space::build(&["strict", "wait", "full=9", "w=1", "over=1", "down=1"], Rules::all()).unwrap();
     assert!(search(&model, STATES_MAX).story().is_some_and(|story| story.broken.contains("overwrite")));
+}
+
+#[test]
+fn every_rule_of_balance_is_needed() {
+    every_rule_is_needed::<Balance>();
+}
+
+#[test]
+fn balance_makes_the_usable_space_writable_in_every_topology() {
+    for words in [["2of3", "w=3"], ["3of4", "w=2"], ["unequal", "w=1"], ["disks", "w=1"], ["ring", "second=1"]] {
+        let report = search(&Balance::build(&words, Rules::all()).unwrap(), STATES_MAX);
+        assert!(report.is_clean(), "{words:?}: {report:?}");
+    }
+}
+
+#[test]
+fn found_two_hosts_balance_without_end_while_a_write_waits() {
+    let model = Balance::build(&["open", "apart", "churn"], Rules::all()).unwrap();
+    assert!(search(&model, STATES_MAX).story().is_some_and(|story| story.broken.contains("do not end")));
+}
+
+#[test]
+fn found_balance_is_stuck_if_no_group_has_space_for_copies() {
+    let model = Balance::build(&["full=6", "reserve=1", "overdrawn=1", "second=0"], Rules::all()).unwrap();
+    assert!(search(&model, STATES_MAX).story().is_some_and(|story| story.broken.contains("refused")));
 }
