@@ -114,6 +114,10 @@ pub trait Export: Send + Sync + 'static {
     fn reads_may_stall(&self) -> bool {
         false
     }
+    /// Whether writes wait for space now. Slow ones then return their share too, and [`Self::turn`] must limit further ones.
+    fn writes_may_stall(&self) -> bool {
+        false
+    }
     /// When a request may be taken that reads or writes `bytes`; `None`: now. It is asked once for each. Until then what comes
     /// behind it on the same connection waits as well.
     fn turn(&self, _bytes: u64) -> Option<BoxFuture<'static, ()>> {

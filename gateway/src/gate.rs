@@ -124,6 +124,10 @@ impl Export for ReadOnly {
     fn reads_may_stall(&self) -> bool {
         self.0.reads_may_stall()
     }
+
+    fn writes_may_stall(&self) -> bool {
+        self.0.writes_may_stall()
+    }
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         self.0.turn(bytes)
     }

@@ -218,6 +218,16 @@ pub struct Need {
     pub offline_part: f64,
 }
 
+/// Segments that should be copied to emptier devices.
+pub struct Move {
+    /// The group of their copies.
+    pub target: PgId,
+    /// Their positions among those that were offered, the most urgent first.
+    pub segments: Vec<usize>,
+    /// Held until they are deleted. `None`: another volume is moving segments, which may outdate this plan.
+    pub turn: Option<Permit>,
+}
+
 /// Work that no guest waits for. Of one kind the urgent one comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Work {
@@ -364,6 +374,12 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn choose_copy_pg(&self, volume: VolumeId, number: u64) -> PgId {
         self.choose_pg(volume, number)
     }
+
+    /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::need`].
+    fn plan_move(&self, _segments: &[(PgId, u64)], _count_max: usize) -> Option<Move> {
+        None
+    }
+
     /// The fraction of a group's positions that did not respond to the last [`Self::need`].
     fn offline_part(&self, _pg: PgId) -> f64 {
         0.0

@@ -65,11 +65,6 @@ impl VolumeRegister {
         made
     }
 
-    /// Only for previews: it bypasses the rules of the register.
-    pub(crate) fn assume_size(&mut self, size: u64) {
-        self.register.size = size;
-    }
-
     /// Stands for the register of a deleted volume whose record was compacted. Its generation is newer than any owner's.
     pub(crate) fn tombstone() -> Self {
         let mut made = Self::new(BLOCK_BYTES);

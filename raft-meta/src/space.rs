@@ -14,10 +14,11 @@ impl MetaState {
         percent.copied().filter(|_| !self.is_trashed(volume)).unwrap_or(0)
     }
 
-    /// The space that is reserved for a volume and its snapshots, without redundancy.
+    /// The space that is reserved for a volume and its snapshots, without redundancy. A running resize counts.
     #[must_use]
     pub fn reserved_bytes(&self, volume: VolumeId) -> u64 {
-        self.volume(volume).map_or(0, |found| self.reserved_bytes_at(volume, found.register().size))
+        let found = self.volume(volume).filter(|_| self.space_reservation(volume) > 0);
+        found.map_or(0, |found| self.reserved_bytes_at(volume, self.reserved_size(found)))
     }
 
     pub(crate) fn reserved_bytes_at(&self, volume: VolumeId, size: u64) -> u64 {
@@ -30,15 +31,5 @@ impl MetaState {
         self.options
             .iter()
             .any(|((_, tag), percent)| [SPACE_RESERVATION, POLICY_SPACE_RESERVATION].contains(tag) && *percent > 0)
-    }
-
-    /// A preview of a resize, which only the volume's owner can commit.
-    #[must_use]
-    pub fn with_volume_size(&self, volume: VolumeId, size: u64) -> Self {
-        let mut after = self.clone();
-        if let Some(volume) = after.volumes.get_mut(&volume) {
-            volume.register.assume_size(size);
-        }
-        after
     }
 }

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::commit::{prepare, preview};
 use crate::handler::{default_pool, find_policy, find_volume};
-use crate::{creation, jobs, labels, objects, pools, reservations, tenants};
+use crate::{creation, jobs, labels, objects, pools, tenants};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::options::Target;
 use raft_meta::{
@@ -57,7 +57,7 @@ pub(crate) fn policy(view: &MetaState, caller: &Caller, asked: Option<&str>) -> 
     }
 }
 
-/// Checks the space reservation at a new size, and counts that size against the quota of a tenant while
+/// Counts a new size against the space reservation of a volume and the quota of a tenant, while
 /// `change` has the volume's owner apply it.
 pub(crate) async fn with_reserved_size<T>(
     cluster: &dyn Cluster,
@@ -67,15 +67,14 @@ pub(crate) async fn with_reserved_size<T>(
     change: impl Future<Output = Result<T, ClusterError>>,
 ) -> Result<T, ClusterError> {
     let view = cluster.view();
-    if view.space_reservation(volume) > 0 {
-        let after = Box::new(view.with_volume_size(volume, size));
-        reservations::check(cluster, &view, &after, caller.tenant.is_some()).await?;
-    }
+
     let (mut records, volume) = (Transaction::default(), Some(volume));
     if caller.tenant.is_none() {
         view.records::<ReservedSize>(volume).for_each(|(name, _)| records.delete::<ReservedSize>(&view, volume, name));
-        prepare(cluster, records.into()).await?;
-        return change.await;
+        if !view.has_space_reservations() {
+            prepare(cluster, records.into()).await?;
+            return change.await;
+        }
     }
     // Each request has its own record, so that it cannot release the size of a concurrent one.
     let name = format!("{:x}", cluster.env().random());
@@ -93,7 +92,7 @@ pub(crate) async fn with_reserved_size<T>(
         }
     }
     if let Err(error) = prepare(cluster, records.into()).await {
-        tracing::info!(%error, "cannot release a size that a tenant has reserved");
+        tracing::info!(%error, "cannot release a reserved size");
     }
     result
 }

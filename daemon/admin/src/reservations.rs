@@ -27,7 +27,8 @@ impl Increases {
 pub(crate) fn may_rise(view: &MetaState, command: &Command) -> bool {
     match command {
         Command::Batch(batch) => batch.steps().any(|step| may_rise(view, step)),
-        Command::Records(_) | Command::RaiseVersion { .. } => false,
+        Command::Records(records) => records.names(Table::ReservedSizes) && view.has_space_reservations(),
+        Command::RaiseVersion { .. } => false,
         _ => command.version() >= SPACE_SINCE || view.has_space_reservations(),
     }
 }

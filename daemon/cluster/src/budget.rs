@@ -87,7 +87,7 @@ pub struct SpaceBudget {
     pub pool: PoolId,
     /// A write that adds so many bytes waits for the response.
     pub new_bytes: Option<u64>,
-    /// An admitted write has waited this long, because the devices are full.
+    /// That write has waited this long for a recount. Without `new_bytes`, an admitted one has waited because the devices are full.
     pub blocked_for: Option<Duration>,
 }
 crate::request!(SpaceBudget -> Verdict);
@@ -97,6 +97,8 @@ crate::request!(SpaceBudget -> Verdict);
 pub struct Verdict {
     /// If a write waits, it was counted after the request had arrived.
     pub budget: Budget,
+    /// A recount can narrow its bounds, so hosts may admit a little meanwhile.
+    pub can_recount: bool,
     /// The blocked write is refused, because nothing more can be reclaimed.
     pub is_exhausted: bool,
 }

@@ -1,12 +1,13 @@
 //! Decides which idle volumes the leader opens for repair, and in which order (RFC 0012).
 
+use crate::space::Spaces;
 use raft_meta::{MetaState, Node, NodeState, Served, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xsan_cluster::redundancy::{Known, likely_survives};
 use xsan_cluster::report::{Reports, Shortage};
 use xsan_env::Moment;
-use xsan_types::{Epoch, Generation, NodeId, PoolId, VolumeId};
+use xsan_types::{Epoch, Generation, NodeId, VolumeId};
 
 /// How many volumes may be open at a time in any cluster, and for any work.
 const CONCURRENT_MIN: usize = 4;
@@ -76,8 +77,8 @@ pub struct Candidate {
     survives: usize,
     /// It has to be checked or repaired. Other work passes through its owner, and gains nothing from more devices.
     needs_repair: bool,
-    /// A write waits for the space of its garbage.
-    is_awaited: bool,
+    /// A write waits until it was tried.
+    pub is_awaited: bool,
 }
 
 /// A queued volume.
@@ -128,8 +129,8 @@ impl RepairQueue {
             if entry.need.seen != need.seen {
                 entry.due = entry.due.max(soon);
             }
-            let was_awaited = std::mem::replace(&mut entry.need, need).is_awaited;
-            if is_changed || need.is_awaited && !was_awaited {
+            entry.need = need;
+            if is_changed || need.is_awaited {
                 entry.due = entry.due.min(soon);
             }
         }
@@ -138,7 +139,13 @@ impl RepairQueue {
     /// The next volume to repair, if one is due: least redundancy first, unless others have waited long.
     pub fn next(&mut self, now: Moment) -> Option<(VolumeId, Ownership)> {
         let repairs_max = (self.devices / DEVICES_PER_VOLUME).clamp(CONCURRENT_MIN, CONCURRENT_MAX);
-        let fits = |need: &Candidate| self.running.len() < if need.needs_repair { repairs_max } else { CONCURRENT_MIN };
+        // Other work can take hours.
+        let awaited =
+            self.running.keys().filter(|id| self.waiting.get(id).is_some_and(|entry| entry.need.is_awaited)).count();
+        let fits = |need: &Candidate| {
+            need.is_awaited && awaited < CONCURRENT_MIN
+                || self.running.len() < if need.needs_repair { repairs_max } else { CONCURRENT_MIN }
+        };
         let due = self.waiting.iter_mut().filter(|(id, entry)| entry.due <= now && !self.running.contains_key(id));
         let due = due.filter(|(_, entry)| fits(&entry.need));
         let (&id, entry) = due.min_by_key(|(_, entry)| entry.due.after(OVERTAKEN_FOR * entry.need.survives as u32))?;
@@ -246,13 +253,13 @@ pub fn candidates(
     now: Moment,
     now_millis: u64,
 ) -> BTreeMap<VolumeId, Candidate> {
-    candidates_in(&BTreeMap::new(), view, known, reports, silence, now, now_millis)
+    candidates_in(&Spaces::default(), view, known, reports, silence, now, now_millis)
 }
 
 /// As [`candidates`], and those that have garbage in a pool that is short of space.
 #[must_use]
 pub fn candidates_in(
-    shortages: &BTreeMap<PoolId, Shortage>,
+    spaces: &Spaces,
     view: &MetaState,
     known: &Known<'_>,
     reports: &Reports,
@@ -261,7 +268,7 @@ pub fn candidates_in(
     now_millis: u64,
 ) -> BTreeMap<VolumeId, Candidate> {
     let shortage_of = |volume: &Volume| {
-        shortages.get(&volume.pool).copied().filter(|shortage| {
+        spaces.shortage(view, volume, now).filter(|shortage| {
             !known.is_lost(volume) && known.account(volume).is_some_and(|account| account.has_work(*shortage))
         })
     };
@@ -285,7 +292,7 @@ pub fn candidates_in(
         seen: Ownership::of(view, volume),
         survives: likely_survives(view, known, volume),
         needs_repair: known.needs_owner(volume),
-        is_awaited: shortage_of(volume) == Some(Shortage::Waiting),
+        is_awaited: shortage_of(volume) >= Some(Shortage::Waiting),
     };
     candidates.map(|volume| (volume.id, need(volume))).collect()
 }

@@ -1,7 +1,7 @@
 //! Decides about writes that wait for space (docs/design/space.md, "Waiting for space"). The caller passes the current time.
 
-use raft_meta::{MetaState, Pool};
-use std::collections::BTreeMap;
+use raft_meta::{MetaState, Pool, Volume};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xsan_cluster::budget::{Budget, Fit, Reclaim, SpaceBudget, Verdict};
 use xsan_cluster::capacity::Room;
@@ -9,7 +9,7 @@ use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Shortage;
 use xsan_cluster::reserve::{self, Limit, Usage};
 use xsan_env::Moment;
-use xsan_types::PoolId;
+use xsan_types::{Epoch, PoolId, VolumeId};
 
 /// The shortest interval between two requests to reclaim.
 const RECLAIM_EVERY: Duration = Duration::from_millis(500);
@@ -17,13 +17,13 @@ const RECLAIM_EVERY: Duration = Duration::from_millis(500);
 const RECLAIM_WHEN_FULL_EVERY: Duration = Duration::from_secs(10);
 /// A write counts as waiting for this long after its host has asked.
 const WAITING_FOR: Duration = Duration::from_secs(15);
-/// No volume has reclaimed anything for this long before stand-ins are waived. It covers several attempts of each cleaner.
-const WAIVED_AFTER: Duration = Duration::from_secs(6);
+/// A pool is idle for this long before another round begins. It covers a second attempt of each cleaner.
+const STALLED_AFTER: Duration = Duration::from_secs(4);
 /// The same before a write is refused: if there is no garbage that could help, and if there is.
-const REFUSED_AFTER: Duration = Duration::from_secs(12);
+const REFUSED_AFTER: Duration = Duration::from_secs(8);
 const REFUSED_BESIDE_GARBAGE_AFTER: Duration = Duration::from_secs(120);
-/// All of these are longer by this time while volumes may be about to be opened.
-const OPENED_WITHIN: Duration = Duration::from_secs(15);
+/// Bounds that differ by less than this fraction of the limit hide no garbage that is worth a long wait.
+const UNCOUNTED_DIVISOR: u64 = 32;
 /// Closed volumes are opened for cleaning when a device is this full, in percent. Pressure begins there (RFC 0078).
 const PRESSURE_PERCENT: u64 = 90;
 
@@ -33,8 +33,9 @@ struct Count {
     budget: Budget,
     /// An open volume is counting or cleaning.
     is_reclaiming: bool,
-    /// A volume without an owner may have garbage.
-    has_closed_work: bool,
+    /// The figures of some volume are unknown.
+    is_partial: bool,
+    are_devices_online: bool,
     /// Any volume may have garbage that the pool's settings permit to reclaim.
     has_garbage: bool,
 }
@@ -45,14 +46,14 @@ impl Count {
         let of_reserve =
             Limit::of(view, pool.id).map(|limit| Budget { limit_bytes: limit.limit_bytes, least_bytes, most_bytes });
         let budget = of_reserve.filter(|budget| budget.limit_bytes < room.usable_bytes).unwrap_or(room.budget);
-        let mut count = Self { budget, ..Self::default() };
+        let mut count =
+            Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {
                 let account = known.account(volume);
                 count.is_reclaiming |= known.is_served(volume) && account.is_some_and(|account| !account.is_stuck);
                 if account.is_none_or(|account| account.has_work(Shortage::Waiting)) {
                     count.has_garbage = !room.keeps_garbage;
-                    count.has_closed_work |= !known.is_served(volume);
                 }
             }
         }
@@ -60,13 +61,63 @@ impl Count {
     }
 }
 
+/// The leader opens each closed volume once that may help a waiting write.
+#[derive(Clone, Copy)]
+struct Round {
+    shortage: Shortage,
+    began: Moment,
+    /// When a write last depended on it.
+    needed_at: Moment,
+}
+
 #[derive(Default)]
 struct PoolSpace {
     count: Count,
-    /// Since when no count has found a volume that reclaims.
+    /// Since when no volume has reclaimed, or waited to be opened.
     idle_since: Option<Moment>,
+    /// Since when figures are unknown although all devices respond.
+    partial_since: Option<Moment>,
     /// When hosts were last asked to reclaim.
     asked_at: Option<Moment>,
+    round: Option<Round>,
+    /// The round has ended in a refusal, and nothing was reclaimed since. It then answers retries for a while.
+    is_exhausted: bool,
+}
+
+impl PoolSpace {
+    fn round(&self, now: Moment) -> Option<Round> {
+        self.round.filter(|round| now.since(round.needed_at) < WAITING_FOR)
+    }
+
+    /// Continues the round for a write that has `waited`, or begins one. Returns for how long the write has seen the pool idle.
+    fn wait(&mut self, waited: Duration, are_devices_full: bool, now: Moment) -> Duration {
+        let idle_for = self.idle_since.map_or(Duration::ZERO, |since| now.since(since)).min(waited);
+        let is_enough = |round: Round| {
+            (round.shortage == Shortage::Stalled || !are_devices_full)
+                && now.since(round.began)
+                    <= waited + if self.is_exhausted { REFUSED_BESIDE_GARBAGE_AFTER } else { Duration::ZERO }
+        };
+        let shortage = match self.round(now) {
+            Some(round) if idle_for < STALLED_AFTER || is_enough(round) => {
+                // Refused guests may retry for days, which must not keep stand-ins waived.
+                if are_devices_full || round.shortage == Shortage::Waiting {
+                    self.round = Some(Round { needed_at: now, ..round });
+                }
+                return idle_for;
+            }
+            Some(round) => {
+                if are_devices_full {
+                    Shortage::Stalled
+                } else {
+                    round.shortage
+                }
+            }
+            None => Shortage::Waiting,
+        };
+        (self.round, self.idle_since, self.is_exhausted) =
+            (Some(Round { shortage, began: now, needed_at: now }), None, false);
+        Duration::ZERO
+    }
 }
 
 /// What the leader knows about the space of all pools.
@@ -75,6 +126,14 @@ pub struct Spaces {
     pools: BTreeMap<PoolId, PoolSpace>,
     /// When the last count began.
     counted_at: Moment,
+    epoch: Epoch,
+    under_pressure: Vec<PoolId>,
+    /// The closed volumes that are queued for a round, and when they were chosen.
+    queued: (Vec<VolumeId>, Moment),
+    /// When the last attempt to work on each closed volume has ended.
+    tried_at: BTreeMap<VolumeId, Moment>,
+    /// Those whose first attempt has failed.
+    failed: BTreeSet<VolumeId>,
 }
 
 impl Spaces {
@@ -99,54 +158,112 @@ impl Spaces {
         let usage = Usage::of(view, known);
         self.counted_at = began;
         self.pools.retain(|id, _| view.pools.contains_key(id));
+        // What was tried says nothing about another outage.
+        if std::mem::replace(&mut self.epoch, view.epoch) != view.epoch {
+            self.pools.values_mut().for_each(|space| space.round = None);
+        }
         for pool in view.pools.values() {
+            let count = Count::of(view, known, &usage, pool);
+            let is_idle = !count.is_reclaiming && !self.has_closed_work(view, pool.id, began);
             let space = self.pools.entry(pool.id).or_default();
-            space.count = Count::of(view, known, &usage, pool);
-            space.idle_since = space.idle_since.or(Some(began)).filter(|_| !space.count.is_reclaiming);
+            space.count = count;
+            space.is_exhausted &= is_idle;
+            space.idle_since = space.idle_since.or(Some(began)).filter(|_| is_idle);
+            space.partial_since =
+                space.partial_since.or(Some(began)).filter(|_| count.is_partial && count.are_devices_online);
         }
     }
 
-    /// The response to a request, and what all hosts must be told.
-    pub fn decide(&mut self, request: &SpaceBudget, now: Moment) -> Option<(Verdict, Option<Reclaim>)> {
+    /// Whether the round of a pool has yet to find or to try some closed volume.
+    fn has_closed_work(&self, view: &MetaState, pool: PoolId, now: Moment) -> bool {
+        let (queued, chosen_at) = &self.queued;
+        let is_near = |id: &&VolumeId| view.volume(**id).is_some_and(|volume| view.share_devices(pool, volume.pool));
+        self.round_began(pool, now).is_some_and(|began| {
+            *chosen_at < began || queued.iter().filter(is_near).any(|id| self.tried_at.get(id) < Some(&began))
+        })
+    }
+
+    /// When the running round of a pool began.
+    #[must_use]
+    pub fn round_began(&self, pool: PoolId, now: Moment) -> Option<Moment> {
+        Some(self.pools.get(&pool)?.round(now)?.began)
+    }
+
+    /// These closed volumes will be opened for the rounds that have begun until `now`.
+    pub fn note_queued(&mut self, view: &MetaState, volumes: Vec<VolumeId>, now: Moment) {
+        self.queued = (volumes, now);
+        self.tried_at.retain(|id, _| view.volume(*id).is_some());
+    }
+
+    /// The work on a closed volume has ended. After one failure it gets another attempt.
+    pub fn note_tried(&mut self, volume: VolumeId, has_failed: bool, now: Moment) {
+        if !(has_failed && self.failed.insert(volume)) {
+            self.failed.remove(&volume);
+            self.tried_at.insert(volume, now);
+        }
+    }
+
+    /// The response to a request, and what all hosts must be told. Only a host that `leads` can have all volumes counted and cleaned.
+    pub fn decide(&mut self, request: &SpaceBudget, leads: bool, now: Moment) -> Option<(Verdict, Option<Reclaim>)> {
         let space = self.pools.get_mut(&request.pool)?;
-        let Count { budget, has_closed_work, has_garbage, .. } = space.count;
-        let idle_for = space.idle_since.map(|since| now.since(since)).min(request.blocked_for).unwrap_or_default();
-        let idle_for = idle_for.saturating_sub(if has_closed_work { OPENED_WITHIN } else { Duration::ZERO });
+        let Count { budget, has_garbage, is_partial, .. } = space.count;
+        let fit = request.new_bytes.map(|bytes| budget.fit(bytes));
+        let revokes_budgets = fit.is_some_and(|fit| fit != Fit::Fits);
+        let are_devices_full = fit.is_none() && request.blocked_for.is_some();
+        let waits = revokes_budgets || are_devices_full;
+        let idle_for = match waits && leads {
+            true => space.wait(request.blocked_for.unwrap_or_default(), are_devices_full, now),
+            false => Duration::ZERO,
+        };
+        let has_garbage = if are_devices_full {
+            has_garbage
+        } else {
+            budget.most_bytes.saturating_sub(budget.least_bytes) > budget.limit_bytes / UNCOUNTED_DIVISOR
+        };
         let is_exhausted = idle_for >= if has_garbage { REFUSED_BESIDE_GARBAGE_AFTER } else { REFUSED_AFTER };
-        let revokes_budgets = request.new_bytes.is_some_and(|bytes| budget.fit(bytes) != Fit::Fits);
-        let is_refused = request.new_bytes.is_some_and(|bytes| budget.fit(bytes) == Fit::Full);
+        space.is_exhausted |= is_exhausted;
+        let stays_partial =
+            leads && space.partial_since.is_some_and(|since| now.since(since) >= REFUSED_BESIDE_GARBAGE_AFTER);
+        let verdict = Verdict {
+            budget,
+            can_recount: !is_partial || leads && !stays_partial,
+            is_exhausted: is_exhausted
+                || revokes_budgets && stays_partial && request.blocked_for >= Some(REFUSED_AFTER),
+        };
+
+        let is_refused = fit == Some(Fit::Full) && request.blocked_for.is_none();
         let interval = if is_refused { RECLAIM_WHEN_FULL_EVERY } else { RECLAIM_EVERY };
-        let is_due = (revokes_budgets || request.blocked_for.is_some())
-            && space.asked_at.is_none_or(|at| now.since(at) >= interval);
+        let is_due = waits && space.asked_at.is_none_or(|at| now.since(at) >= interval);
         if is_due {
             space.asked_at = Some(now);
         }
-        let reclaim = Reclaim { pool: request.pool, revokes_budgets, waives_stand_ins: idle_for >= WAIVED_AFTER };
-        Some((Verdict { budget, is_exhausted }, is_due.then_some(reclaim)))
+        let waives_stand_ins = leads && space.round(now).is_some_and(|round| round.shortage == Shortage::Stalled);
+        Some((verdict, is_due.then_some(Reclaim { pool: request.pool, revokes_budgets, waives_stand_ins })))
     }
 
-    /// Whether a write waits for space on the disks of a pool.
+    /// Why a closed volume should be open.
     #[must_use]
-    pub fn is_waiting(&self, view: &MetaState, pool: PoolId, now: Moment) -> bool {
-        let waits = |space: &PoolSpace| space.asked_at.is_some_and(|at| now.since(at) < WAITING_FOR);
-        self.pools.iter().any(|(other, space)| waits(space) && view.share_devices(pool, *other))
+    pub fn shortage(&self, view: &MetaState, volume: &Volume, now: Moment) -> Option<Shortage> {
+        let rounds = self
+            .pools
+            .iter()
+            .filter_map(|(pool, space)| space.round(now).filter(|_| view.share_devices(volume.pool, *pool)));
+        let untried = rounds.filter(|round| self.tried_at.get(&volume.id) < Some(&round.began));
+        untried
+            .map(|round| round.shortage)
+            .max()
+            .or(self.under_pressure.contains(&volume.pool).then_some(Shortage::Pressure))
     }
 
-    /// The pools whose closed volumes should give up their garbage.
-    #[must_use]
-    pub fn shortages(&self, view: &MetaState, known: &Known<'_>, now: Moment) -> BTreeMap<PoolId, Shortage> {
-        let shortage = |pool: PoolId| {
-            let percent = PRESSURE_PERCENT * u64::from(reserve::fill_percent(view, pool)) / 100;
+    /// Finds the pools whose devices are nearly full.
+    pub fn note_pressure(&mut self, view: &MetaState, known: &Known<'_>) {
+        let is_under_pressure = |pool: &PoolId| {
+            let percent = PRESSURE_PERCENT * u64::from(reserve::fill_percent(view, *pool)) / 100;
             let mut devices =
-                view.devices.keys().filter(|id| view.is_in_for(pool, **id)).filter_map(|id| known.device(*id));
-            match self.is_waiting(view, pool, now) {
-                true => Some(Shortage::Waiting),
-                false => {
-                    devices.any(|device| device.used > device.capacity / 100 * percent).then_some(Shortage::Pressure)
-                }
-            }
+                view.devices.keys().filter(|id| view.is_in_for(*pool, **id)).filter_map(|id| known.device(*id));
+            devices.any(|device| device.used > device.capacity / 100 * percent)
         };
-        view.pools.keys().filter_map(|pool| Some((*pool, shortage(*pool)?))).collect()
+        self.under_pressure = view.pools.keys().copied().filter(is_under_pressure).collect();
     }
 }
 
@@ -154,24 +271,39 @@ impl Spaces {
 mod tests {
     use super::*;
 
-    /// Whether stand-ins are waived, and whether the write is refused.
-    fn outcome(count: Count, idle: Option<u64>, blocked: u64) -> (bool, bool) {
-        let (pool, at) = (PoolId(1), |seconds| Moment(0).after(Duration::from_secs(seconds)));
-        let space = PoolSpace { count, idle_since: idle.map(|seconds| at(1000 - seconds)), asked_at: None };
-        let mut spaces = Spaces { pools: [(pool, space)].into(), ..Spaces::default() };
-        let request = SpaceBudget { pool, new_bytes: None, blocked_for: Some(Duration::from_secs(blocked)) };
-        let (verdict, reclaim) = spaces.decide(&request, at(1000)).expect("a known pool");
-        (reclaim.expect("hosts are asked").waives_stand_ins, verdict.is_exhausted)
+    const POOL: PoolId = PoolId(1);
+
+    /// After how many seconds a write has stand-ins waived, and is refused, if volumes reclaim until `busy_until`.
+    fn outcome(count: Count, new_bytes: Option<u64>, leads: bool, busy_until: u64) -> [Option<u64>; 2] {
+        let mut spaces =
+            Spaces { pools: [(POOL, PoolSpace { count, ..PoolSpace::default() })].into(), ..Spaces::default() };
+        let mut waived = None;
+        let refused = (0..2000).find(|&seconds| {
+            let waited = Duration::from_secs(seconds);
+            let (now, space) = (Moment(0).after(waited), spaces.pools.entry(POOL).or_default());
+            space.idle_since = space.idle_since.or(Some(now)).filter(|_| seconds >= busy_until);
+            let request = SpaceBudget { pool: POOL, new_bytes, blocked_for: Some(waited) };
+            let (verdict, reclaim) = spaces.decide(&request, leads, now).expect("a known pool");
+            waived = waived.or(reclaim.expect("hosts are asked").waives_stand_ins.then_some(seconds));
+            verdict.is_exhausted
+        });
+        [waived, refused]
     }
 
     #[test]
     fn a_blocked_write_keeps_its_redundancy_and_waits_while_any_volume_reclaims() {
-        let with_garbage = Count { has_garbage: true, ..Count::default() };
-        assert_eq!(outcome(with_garbage, None, 900), (false, false));
-        assert_eq!(outcome(with_garbage, Some(900), 1), (false, false), "cleaners have not been asked yet");
-        assert_eq!(outcome(Count { has_closed_work: true, ..with_garbage }, Some(15), 15), (false, false));
-        assert_eq!(outcome(with_garbage, Some(15), 15), (true, false));
-        assert_eq!(outcome(Count::default(), Some(15), 15), (true, true));
-        assert_eq!(outcome(with_garbage, Some(120), 120), (true, true));
+        assert_eq!(outcome(Count::default(), None, true, 900), [Some(904), Some(913)]);
+        assert_eq!(outcome(Count { has_garbage: true, ..Count::default() }, None, true, 1), [Some(5), Some(126)]);
+    }
+
+    #[test]
+    fn a_write_that_waits_for_a_recount_ends_and_waives_nothing() {
+        let budget = Budget { limit_bytes: 1000, least_bytes: 500, most_bytes: 1000 };
+        assert_eq!(outcome(Count { budget, ..Count::default() }, Some(1), true, 900), [None, Some(1020)]);
+    }
+
+    #[test]
+    fn a_host_that_counts_without_the_leader_neither_waives_nor_gives_up() {
+        assert_eq!(outcome(Count::default(), None, false, 0), [None, None]);
     }
 }

@@ -7,7 +7,7 @@ use crate::stand_ins::{self, Ledger, Protection};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::StandIn;
 use lsm_block::store::{
-    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
+    Cooling, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
     StoreError, StoreResult, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -169,6 +169,7 @@ impl SegmentStore for HomeStore {
         fn set_size() -> usize;
         fn choose_pg(volume: VolumeId, number: u64) -> PgId;
         fn choose_copy_pg(volume: VolumeId, number: u64) -> PgId;
+        fn plan_move(segments: &[(PgId, u64)], count_max: usize) -> Option<Move>;
         fn create_member(device: DeviceId, volume: VolumeId, set: SetId, manifest: Vec<SealedSegment>)
             -> StoreResult<NewMember>;
         fn append(member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64>;

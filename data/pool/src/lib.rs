@@ -16,6 +16,7 @@
 
 mod background;
 mod backlog;
+mod balance;
 mod bucket;
 mod config;
 mod copies;

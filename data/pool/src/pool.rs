@@ -19,7 +19,7 @@ use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::original;
 use lsm_block::store::{
-    Cooling, GroupLoss, HeldShard, Holes, Home, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
+    Cooling, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
     StoreError, StoreResult, WantedBy, Work,
 };
 use std::collections::BTreeSet;
@@ -431,6 +431,10 @@ impl SegmentStore for Pool {
         plan::choose_pg(&view, &groups, self.id(), (volume, number), &full.devices(), true, |group| {
             full.left_in(&view, group)
         })
+    }
+
+    fn plan_move(&self, segments: &[(PgId, u64)], count_max: usize) -> Option<Move> {
+        self.shared.plan_move(segments, count_max)
     }
 
     fn offline_part(&self, pg: PgId) -> f64 {

@@ -1,18 +1,19 @@
 //! Full devices (RFC 0010). One that refuses new data is left alone as far as others have room. What an owner has taken on already goes
 //! into its reserve.
 
+use crate::balance::{Balance, Level, Levels};
 use crate::pool::Shared;
 use crate::stand_ins;
 use crate::view::{Link, View};
 use futures::future::join_all;
-use lsm_block::store::Need;
+use lsm_block::store::{Move, Need, Permit};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Mutex as AsyncMutex;
 use xsan_env::Moment;
-use xsan_types::DeviceId;
+use xsan_types::{DeviceId, PgId};
 use xsan_wire::node::{DeviceStatus, NodeError, NodeResult, Priority, Room};
 
 /// Between two looks for room, while somebody waits for it.
@@ -27,6 +28,8 @@ const HIGH_PRESSURE: f64 = 0.5;
 
 /// Stand-ins are no longer waived when less than this fraction of the devices is taken.
 const WAIVED_FROM: f64 = 0.75;
+/// One in so many moves is postponed at random.
+const TURNS_PER_SKIP: u64 = 4;
 
 /// What a pool knows of full devices.
 #[derive(Default)]
@@ -38,6 +41,10 @@ pub(crate) struct Full {
     claimed: Mutex<BTreeMap<DeviceId, u64>>,
     /// The devices that did not respond when all were last asked.
     silent: Mutex<BTreeSet<DeviceId>>,
+    /// How full the others were.
+    levels: Mutex<Levels>,
+    /// See [`Move::turn`].
+    moving: Arc<AsyncMutex<()>>,
     /// See [`crate::Pool::waive_stand_ins`].
     pub(crate) waives_stand_ins: AtomicBool,
     /// The sector sizes that they reported then.
@@ -216,6 +223,7 @@ impl Shared {
         let statuses = answers.into_iter().flatten().flatten();
         let statuses: BTreeMap<DeviceId, DeviceStatus> = statuses.map(|status| (status.device, status)).collect();
         statuses.values().for_each(|status| self.note_room(status.device, Some(*status)));
+        let mut levels: Levels = statuses.iter().map(|(device, status)| (*device, Level::of(status))).collect();
         let statuses: BTreeMap<DeviceId, DeviceStatus> =
             statuses.iter().map(|(device, status)| (*device, self.full.without_rebuild_reserve(status))).collect();
         let groups =
@@ -244,6 +252,8 @@ impl Shared {
         };
         let silent = view.links().iter().map(|link| link.device).filter(|device| !responds(device));
         *self.full.silent.lock().unwrap_or_else(PoisonError::into_inner) = silent.collect();
+        levels.retain(|device, _| responds(device));
+        *self.full.levels.lock().unwrap_or_else(PoisonError::into_inner) = levels;
         let width = self.scheme().width();
         if self.full.waives_stand_ins.load(Ordering::Relaxed)
             && (taken < WAIVED_FROM && pressure <= 0.0
@@ -277,6 +287,35 @@ impl Shared {
         let online = |group: &u32| self.full.online_in(view, *group);
         let most = view.groups().map(|group| online(&group)).filter(|count| degraded.contains(count)).max()?;
         Some(view.groups().filter(|group| online(group) == most).collect())
+    }
+
+    /// See [`lsm_block::SegmentStore::plan_move`].
+    pub(crate) fn plan_move(&self, segments: &[(PgId, u64)], count_max: usize) -> Option<Move> {
+        let (view, scheme) = (self.view(), self.scheme());
+        let levels = self.full.levels.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let online = |group| view.devices_of(group).filter(|device| levels.contains_key(device)).collect();
+        let groups: Vec<BTreeSet<DeviceId>> = view.groups().map(online).collect();
+        // Offline devices have no price, so they would attract all moves.
+        let is_complete = |group: &u32| groups[*group as usize].len() == view.devices_of(*group).count();
+        let complete = view.best.iter().copied().filter(is_complete);
+        let targets = [complete.collect(), self.degraded_targets(&view).unwrap_or_default()];
+        let shards = |(pg, bytes): &(PgId, u64)| {
+            Some(((pg.index as usize).checked_rem(groups.len())?, bytes.div_ceil(scheme.k() as u64)))
+        };
+        let segments: Vec<_> = segments.iter().map(shards).collect::<Option<_>>()?;
+        let balance = Balance { levels, groups };
+        let plan = |targets: Vec<u32>| {
+            balance.plan(targets.into_iter().map(|group| group as usize).collect(), &segments, count_max)
+        };
+        let (target, segments) = targets.into_iter().find_map(plan)?;
+        // Hosts that plan from the same levels could undo each other's moves without end.
+        let is_skipped = self.env.random().is_multiple_of(TURNS_PER_SKIP);
+        let turn = Arc::clone(&self.full.moving)
+            .try_lock_owned()
+            .ok()
+            .filter(|_| !is_skipped)
+            .map(|turn| Box::new(turn) as Permit);
+        Some(Move { target: PgId { pool: self.config.id, index: target as u32 }, segments, turn })
     }
 
     fn note_pressure(&self, pressure: f64) {

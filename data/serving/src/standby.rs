@@ -258,6 +258,10 @@ impl Export for StandbyExport {
         may_read_cold_data(&self.0.member().view(), self.0.volume)
     }
 
+    fn writes_may_stall(&self) -> bool {
+        self.0.here.get().is_some_and(VolumeExport::writes_may_stall)
+    }
+
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         self.0.here.get()?.turn(bytes)
     }

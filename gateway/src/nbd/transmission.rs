@@ -440,9 +440,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                 return;
             }
         };
-        if !work.is_change() {
-            self.load.watch_read(&mut charge);
-        }
+        self.load.watch(&mut charge, !work.is_change());
         if let Some((note, outcome)) = self.ops.start(Note { echo, command, charge }, work) {
             self.answer(note, outcome);
         }

@@ -329,9 +329,7 @@ impl Device {
                 self.change_each(ranges, move |export, range| export.zero(range.offset, range.length, fua, false))
             }
         };
-        if !work.is_change() {
-            self.load.watch_read(&mut note.charge);
-        }
+        self.load.watch(&mut note.charge, !work.is_change());
         match self.ops.start(note, work) {
             Some((note, outcome)) => self.answer(note, outcome),
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! Reads that do not complete, as when a bucket hangs.
+//! Reads that do not complete, as when a bucket hangs, and writes that wait for space.
 
 use crate::support::{Held, NAME, World, pool};
 use std::sync::Arc;
@@ -77,4 +77,16 @@ async fn stalled_reads_delay_neither_their_connection_nor_other_volumes() {
     for cookie in cookies {
         client.wait(cookie).await.and_then(|reply| reply.succeeded()).expect("the stalled read completes");
     }
+}
+
+#[tokio::test]
+async fn writes_that_wait_for_space_leave_the_budget_to_other_requests() {
+    let world = World::with(true, Limits { gateway_bytes_max: 256 << 10, ..Limits::default() }, |_| {});
+    world.export.is_full.store(true, Ordering::Relaxed);
+    world.export.hold();
+    let (mut client, data) = (world.connect(Style::Extended).await, vec![1; 256 << 10]);
+    let write = client.write_request(0, &data, 0);
+    client.send(write).await.expect("sent");
+    client.send(read(4096)).await.expect("sent");
+    in_time("the read begins beside the write", world.export.wait_started(2)).await;
 }

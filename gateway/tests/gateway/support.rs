@@ -26,6 +26,7 @@ pub struct Held {
     is_shared: AtomicBool,
     has_left: AtomicBool,
     pub is_cold: AtomicBool,
+    pub is_full: AtomicBool,
     /// Requests complete one at a time, each after another task has run.
     pub is_serial: AtomicBool,
     serial: Arc<tokio::sync::Mutex<()>>,
@@ -43,6 +44,7 @@ impl Held {
             is_shared: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             is_cold: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
             is_serial: AtomicBool::new(false),
             serial: Arc::default(),
             held: watch::Sender::new(false),
@@ -113,6 +115,9 @@ impl Export for Held {
     }
     fn reads_may_stall(&self) -> bool {
         self.is_cold.load(Ordering::Relaxed)
+    }
+    fn writes_may_stall(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
     }
     fn client_left(&self) {
         self.has_left.store(true, Ordering::Relaxed);

@@ -54,6 +54,25 @@ pub(super) fn kept_bytes(one: &Stored) -> u64 {
         / u128::from(positions)) as u64
 }
 
+/// How much less it would keep if the dead blocks of a compressed segment were the largest.
+pub(super) fn doubtful_bytes(one: &Stored) -> u64 {
+    let dead = one.line.blocks().saturating_sub(kept_blocks(one)).saturating_mul(BLOCK_BYTES);
+    let doubtful = kept_bytes(one).saturating_sub(one.line.bytes.saturating_sub(dead));
+    if doubtful as f64 > one.line.bytes as f64 * (1.0 - LIVE_PART_MAX) { doubtful } else { 0 }
+}
+
+/// A segment that the next checkpoint frees if it is cleaned.
+#[derive(Clone, Copy)]
+pub(crate) struct Cleanable {
+    pub number: u64,
+    pub pg: PgId,
+    pub bytes: u64,
+    /// The expected size of its copy.
+    pub kept_bytes: u64,
+    /// See [`doubtful_bytes`].
+    pub doubtful_bytes: u64,
+}
+
 /// What cleaning one segment costs and frees.
 struct Victim {
     number: u64,

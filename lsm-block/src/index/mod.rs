@@ -56,8 +56,8 @@ pub use entry::{
     StatusRun,
 };
 pub use format::{PAGE_MAGIC, ROOT_MAGIC};
-pub(crate) use garbage::LIVE_PART_MAX;
 pub use garbage::PassLimits;
+pub(crate) use garbage::{Cleanable, LIVE_PART_MAX};
 pub(crate) use missing::GroupHoles;
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
 pub(crate) use packed::Packed;
@@ -65,7 +65,7 @@ pub(crate) use packs::Forward;
 pub use packs::{MapRef, SegmentLocation};
 pub use plan::{Policy, Upkeep};
 pub(crate) use scan::ScanTarget;
-pub use space::{Growth, SpaceUse};
+pub use space::SpaceUse;
 pub use unwanted::Elsewhere;
 
 use crate::segment::tags::Protection;
@@ -552,11 +552,7 @@ impl Index {
         let (mut candidates, border) = {
             let state = self.state();
             let mut candidates = state.stored();
-            // A segment that nothing needs goes with the next checkpoint, without a pack.
-            candidates.retain(|one| {
-                state.keeps(one)
-                    && if one.is_packed { one.needed.is_some() && !one.line.fresh } else { one.line.live > 0 }
-            });
+            candidates.retain(|one| state.is_candidate(one));
             (candidates, state.roots.root.border)
         };
         let pools: BTreeSet<PoolId> = candidates.iter().map(|one| one.line.pg.pool).collect();

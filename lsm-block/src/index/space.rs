@@ -1,8 +1,8 @@
 //! The figures by which writes are admitted (docs/design/space.md, "Accounting").
 
-use super::entry::{Found, IndexError};
+use super::entry::{Found, IndexError, Place};
 use super::format::IndexSegment;
-use super::garbage::{LIVE_PART_MAX, kept_bytes};
+use super::garbage::{Cleanable, LIVE_PART_MAX, doubtful_bytes, kept_bytes};
 use super::plan::garbage_and_allowance;
 use super::scan::{Hiding, ScanTarget};
 use super::usage::Stored;
@@ -20,15 +20,6 @@ pub struct SpaceUse {
     pub reclaimable_bytes: u64,
 }
 
-/// What a write would add to the needed data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Growth {
-    /// For blocks that are holes, or whose old content stays needed or is not on devices.
-    pub new_bytes: u64,
-    /// At most, for blocks whose old content is compressed.
-    pub expanded_bytes: u64,
-}
-
 /// Sums over the live list of the installed checkpoint.
 #[derive(Default)]
 pub(super) struct Ledger {
@@ -36,6 +27,7 @@ pub(super) struct Ledger {
     counted_bytes: u64,
     garbage_bytes: u64,
     reclaimable_bytes: u64,
+    doubtful_bytes: u64,
     /// For each pin, the needed bytes of the segments whose first pin it is.
     pinned_bytes: Vec<u64>,
 }
@@ -54,6 +46,11 @@ impl State {
     /// Whether the next checkpoint keeps a segment that is not cleaned.
     pub(super) fn keeps(&self, one: &Stored) -> bool {
         !one.is_leaving && (one.line.live > 0 || self.pins.last_that_needs(one.oldest, one.line.held) > 0)
+    }
+
+    /// Whether the cleaner may choose a segment. One that nothing needs goes with the next checkpoint, without a pack.
+    pub(super) fn is_candidate(&self, one: &Stored) -> bool {
+        self.keeps(one) && if one.is_packed { one.needed.is_some() && !one.line.fresh } else { one.line.live > 0 }
     }
 
     pub(super) fn ledger(&self, stored: &[Stored]) -> Ledger {
@@ -77,6 +74,7 @@ impl State {
             }
             add(&mut ledger.counted_bytes, bytes);
             add(&mut ledger.garbage_bytes, bytes - kept);
+            add(&mut ledger.doubtful_bytes, if kept < bytes { doubtful_bytes(one) } else { 0 });
             add(&mut ledger.reclaimable_bytes, if is_victim { bytes - kept } else { 0 });
             let first_pin = self.pins.all().partition_point(|pin| pin.border <= one.oldest);
             if let Some(sum) = ledger.pinned_bytes.get_mut(first_pin) {
@@ -141,27 +139,42 @@ impl Index {
         BLOCK_BYTES / self.state().block_bytes()
     }
 
-    /// What writing these blocks would add to the needed data.
-    ///
-    /// # Errors
-    /// A page cannot be read.
-    pub async fn growth(&self, range: BlockRange) -> Result<Growth, IndexError> {
-        let (mut found, mut growth) = (Vec::new(), Growth::default());
+    /// How much garbage the mean sizes of compressed blocks may hide.
+    pub(crate) fn doubtful_bytes(&self) -> u64 {
+        self.state().usage.ledger.doubtful_bytes
+    }
+
+    /// All segments that cleaning can free, with or without garbage, the oldest first.
+    pub(crate) fn cleanable(&self) -> Vec<Cleanable> {
+        let state = self.state();
+        let is_freed = |one: &&Stored| {
+            state.is_candidate(one) && one.line.number < state.roots.root.border && (one.is_packed || !one.is_pinned)
+        };
+        let describe = |one: &Stored| Cleanable {
+            number: one.line.number,
+            pg: one.line.pg,
+            bytes: one.line.bytes,
+            kept_bytes: kept_bytes(one),
+            doubtful_bytes: doubtful_bytes(one),
+        };
+        state.stored().iter().filter(is_freed).map(describe).collect()
+    }
+
+    /// For each block, the place on the devices that a write makes garbage. Holes, shared blocks and cold ones have none.
+    pub(crate) async fn replaced(&self, range: BlockRange) -> Result<Vec<Option<Place>>, IndexError> {
+        let mut found = Vec::new();
         self.lookup(range, &mut found).await?;
         let state = self.state();
         let pinned_below = state.pins.all().last().map_or(0, |pin| pin.border);
-        for found in found {
-            match found {
-                Found::Data { place, .. } if place.number >= pinned_below && self.origins.is_own(place.number) => {
-                    match state.segments.line(place.number).and_then(|line| state.segments.stored_line(line)) {
-                        Some(line) if line.is_cold => growth.new_bytes += BLOCK_BYTES,
-                        Some(line) => growth.expanded_bytes += BLOCK_BYTES - line.share(1, line.bytes),
-                        None => {}
-                    }
-                }
-                _ => growth.new_bytes += BLOCK_BYTES,
-            }
-        }
-        Ok(growth)
+        let is_freed = |number: u64| {
+            number >= pinned_below
+                && self.origins.is_own(number)
+                && state.segments.locate(number).is_none_or(|it| !it.is_cold)
+        };
+        let place = |found| match found {
+            Found::Data { place, .. } if is_freed(place.number) => Some(place),
+            _ => None,
+        };
+        Ok(found.into_iter().map(place).collect())
     }
 }

@@ -52,6 +52,11 @@ fn stored<'a>(block: &'a [u8], scratch: &'a mut Scratch) -> &'a [u8] {
     }
 }
 
+/// What a block takes in a compressed segment.
+pub(crate) fn stored_bytes(block: &[u8]) -> usize {
+    stored(block, &mut [0; size_of::<Scratch>()]).len()
+}
+
 /// Whether compression saves more than an eighth of these blocks.
 pub fn shrinks<'a>(blocks: impl Iterator<Item = &'a [u8]>) -> bool {
     let mut scratch = [0; size_of::<Scratch>()];

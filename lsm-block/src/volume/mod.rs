@@ -19,6 +19,7 @@
 mod checkpoint;
 mod clean;
 mod context;
+mod growth;
 mod owner;
 mod read;
 mod recover;

@@ -318,6 +318,8 @@ pub(super) struct Shared {
     pub is_paced: AtomicBool,
     /// See [`VolumeStatus::is_stuck`].
     pub is_stuck: AtomicBool,
+    /// The [doubtful bytes](Index::doubtful_bytes) in which a sample has found no further garbage.
+    pub sampled_bytes: AtomicU64,
     /// See [`super::Volume::reclaim`].
     pub is_recount_requested: AtomicBool,
     /// The live lists of pins are being read.
@@ -422,6 +424,7 @@ impl Shared {
             shortage: Mutex::default(),
             is_paced: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
+            sampled_bytes: AtomicU64::new(0),
             is_recount_requested: AtomicBool::new(false),
             is_counting_pins: AtomicBool::new(false),
             counting_live: <_>::default(),
@@ -685,12 +688,18 @@ impl Shared {
         (epoch >= since).then_some((epoch, lacks))
     }
 
+    /// The garbage that a sample of compressed segments may reveal, if that is worth a sample.
+    pub(super) fn unsampled_bytes(&self) -> u64 {
+        const DIVISOR: u64 = 16;
+        let doubtful = self.index.doubtful_bytes();
+        let unsampled = doubtful.saturating_sub(self.sampled_bytes.fetch_min(doubtful, Ordering::Relaxed));
+        if unsampled > self.index.stored_bytes() / DIVISOR { unsampled } else { 0 }
+    }
+
     pub(super) fn space_use(&self) -> SpaceUse {
         let space = self.index.space_use(self.open.size().1);
-        match self.is_counting_pins.load(Ordering::Relaxed) {
-            true => SpaceUse { uncounted_bytes: space.needed_bytes, ..space },
-            false => space,
-        }
+        let more = if self.is_counting_pins.load(Ordering::Relaxed) { u64::MAX } else { self.unsampled_bytes() };
+        SpaceUse { uncounted_bytes: space.uncounted_bytes.saturating_add(more).min(space.needed_bytes), ..space }
     }
 
     /// Scans a checkpoint, until the volume stops.

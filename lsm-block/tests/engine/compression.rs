@@ -142,3 +142,42 @@ fn the_cleaner_leaves_what_is_all_alive_and_keeps_compressed_what_it_copies() {
         assert!(rig.read_all(&volume).await == image);
     });
 }
+
+#[test]
+fn an_overwrite_grows_a_volume_only_if_it_compresses_worse_than_the_block_that_it_replaces() {
+    in_jumping_time(async |env| {
+        let (rig, mut mixed, noise) = (rig(&env), image(BLOCK / 4), Random::new(1).bytes(BLOCK));
+        mixed[..BLOCK].copy_from_slice(&noise);
+        let volume = filled(&rig, Rig::tuning(), &mixed).await;
+        let growth =
+            async |block: u64, data: &[u8]| volume.growth(block * BLOCK_BYTES, data, true).await.expect("a lookup");
+        assert_eq!(growth(0, &noise).await, 0);
+        assert_eq!(growth(1, &mixed[2 * BLOCK..3 * BLOCK]).await, 0);
+        assert!(growth(1, &noise).await > BLOCK_BYTES / 2);
+    });
+}
+
+#[test]
+fn few_dead_blocks_that_take_most_of_the_space_are_reclaimed_before_they_count_as_data() {
+    in_jumping_time(async |env| {
+        let (rig, mut mixed, noise) = (rig(&env), image(8), Random::new(1).bytes(BLOCK));
+        let large = || (0..SIZE as usize).step_by(100 * BLOCK);
+        large().for_each(|at| mixed[at..][..BLOCK].copy_from_slice(&noise));
+        let volume = filled(&rig, Rig::tuning(), &mixed).await;
+        for at in large() {
+            volume.trim(at as u64, BLOCK_BYTES, false).await.expect("a trim");
+            mixed[at..][..BLOCK].fill(0);
+        }
+        volume.count_live().await.expect("a checkpoint");
+        let (before, dead) = (volume.space_use(), large().count() as u64 * BLOCK_BYTES);
+        assert!(before.uncounted_bytes > dead * 3 / 4, "{before:?}");
+        rig.store.set_pressure(true);
+        env.sleep(Duration::from_secs(60)).await;
+        assert!(
+            volume.space_use().needed_bytes < before.needed_bytes - dead / 2,
+            "{before:?}, {:?}",
+            volume.space_use()
+        );
+        assert!(rig.read_all(&volume).await == mixed);
+    });
+}

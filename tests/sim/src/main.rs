@@ -232,7 +232,8 @@ fn main() -> ExitCode {
             eprintln!("{runs} seeds, {failures} failed, {writes} writes, {rate:.0} seeds per hour; next {seed:#x}");
         }
         let shape = Shape::draw(&mut Dice::new(seed));
-        if (arguments.full && shape.room.is_none()) || (arguments.idle && shape.idle.is_empty()) {
+        let fills_up = if arguments.daemons { xsan_sim::is_space_seed(seed) } else { shape.room.is_some() };
+        if (arguments.full && !fills_up) || (arguments.idle && shape.idle.is_empty()) {
             continue;
         }
         runs += 1;

@@ -145,3 +145,41 @@ async fn writes_to_the_clone_of_a_full_volume_are_not_counted_as_garbage() {
     let pool = hosts.ok(1, &["pool", "stat", "default"]);
     assert!(pool["garbage_bytes"].as_u64().expect("a number") < BYTES / 4, "{pool}");
 }
+
+mod previous_release {
+    use xsan_tests::{Cluster, within};
+
+    const MIB: u64 = 1 << 20;
+
+    /// Release 0.2.0 does not clean small volumes. No guest opens them after the upgrade.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "needs the previous release: run scripts/test-upgrade"]
+    async fn a_pool_that_garbage_has_blocked_accepts_writes_after_the_upgrade() {
+        let mut cluster = Cluster::new(&["--device-size", "128MiB"]);
+        cluster.begin_before_upgrade();
+        cluster.start();
+        cluster.create_volume("new", "1GiB");
+        let mut stamps = Vec::new();
+        while stamps.last().is_none_or(|stamp| *stamp == 12) {
+            assert!(stamps.len() < 100, "the previous release reclaims this garbage");
+            let name = format!("small{}", stamps.len());
+            cluster.create_volume(&name, "1MiB");
+            let (mut guest, mut stamp) = (cluster.guest(&name).await, 0_u8);
+            while stamp < 12 && guest.write(0, &vec![stamp + 1; MIB as usize], 0).await.is_ok() {
+                stamp += 1;
+            }
+            stamps.push(stamp);
+        }
+        cluster.kill();
+        cluster.upgrade();
+        cluster.start();
+        let mut guest = cluster.guest("new").await;
+        for offset in (0..256).map(|number| number * MIB) {
+            within(120, "a write", guest.write(offset, &vec![1; MIB as usize], 0)).await.expect("it fits");
+        }
+        for (number, stamp) in stamps.into_iter().enumerate() {
+            let read = cluster.guest(&format!("small{number}")).await.read(0, MIB).await.expect("a read");
+            assert!(read == vec![stamp; MIB as usize], "small{number} differs");
+        }
+    }
+}

@@ -105,16 +105,33 @@ fn no_request_reserves_more_than_fits() {
 #[test]
 fn concurrent_requests_do_not_reserve_the_same_space() {
     let (cluster, tenth) = small_cluster();
+    at_once(
+        &cluster,
+        (0..12).map(|number| format!("volume create vm{number} --size {tenth}MiB --space-reservation 300")),
+    );
+    assert_eq!(reserved_mib(&cluster, "pool", "default"), 9 * tenth);
+}
+
+#[test]
+fn concurrent_resizes_do_not_reserve_the_same_space() {
+    let (cluster, tenth) = small_cluster();
+    at_once(
+        &cluster,
+        (0..4).map(|number| format!("volume create vm{number} --size {tenth}MiB --space-reservation 100")),
+    );
+    at_once(&cluster, (0..4).map(|number| format!("volume resize vm{number} --size {}MiB", 5 * tenth)));
+    assert_eq!(reserved_mib(&cluster, "pool", "default"), 8 * tenth);
+}
+
+fn at_once(cluster: &Cluster, lines: impl Iterator<Item = String>) {
     let socket = cluster.home().join("admin.sock");
     std::thread::scope(|scope| {
-        for number in 0..12 {
-            let mut create = std::process::Command::new(xsan_tests::cluster::program());
-            let line = format!("volume create vm{number} --size {tenth}MiB --space-reservation 300");
-            create.arg("--admin").arg(&socket).args(line.split(' '));
-            scope.spawn(move || xsan_tests::cluster::outcome(&mut create));
+        for line in lines {
+            let mut command = std::process::Command::new(xsan_tests::cluster::program());
+            command.arg("--admin").arg(&socket).args(line.split(' '));
+            scope.spawn(move || xsan_tests::cluster::outcome(&mut command));
         }
     });
-    assert_eq!(reserved_mib(&cluster, "pool", "default"), 9 * tenth);
 }
 
 #[test]

@@ -85,12 +85,14 @@ pub struct Account {
 }
 
 /// How urgently a pool needs the space of garbage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortage {
     /// Open volumes clean with priority.
     Pressure,
     /// A write waits.
     Waiting,
+    /// It waits for full devices, and no garbage is being reclaimed.
+    Stalled,
 }
 
 impl Account {
@@ -105,6 +107,7 @@ impl Account {
             Shortage::Waiting => {
                 self.reclaimable_bytes > 0 || self.uncounted_bytes > self.needed_bytes / UNCOUNTED_DIVISOR
             }
+            Shortage::Stalled => self.needed_bytes > 0 || self.reclaimable_bytes > 0,
         }
     }
 }

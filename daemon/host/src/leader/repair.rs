@@ -11,7 +11,7 @@ use std::time::Duration;
 use xsan_cluster::changes::Cursor;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
-use xsan_cluster::report::{Detail, Finding, PlainData, Versions, space};
+use xsan_cluster::report::{Detail, Finding, PlainData, Shortage, Versions, space};
 use xsan_control::events::Watch;
 use xsan_control::repair::{
     BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairProgress, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates_in,
@@ -169,13 +169,15 @@ async fn check(
         known.since(pool.id, pool.map_epoch);
     }
     known.recheck_before(process.volumes().findings().due_before_millis());
-    let shortages = process.memory().space.spaces().shortages(&view, &known, now);
-    process.memory().space.shortages.lock().unwrap_or_else(PoisonError::into_inner).clone_from(&shortages);
+    let mut spaces = process.memory().space.spaces();
+    spaces.note_pressure(&view, &known);
     let candidates = match process.volumes().refuse_on_witness() {
-        Ok(()) => candidates_in(&shortages, &view, &known, &reports, silence, now, process.env().wall_millis()),
+        Ok(()) => candidates_in(&spaces, &view, &known, &reports, silence, now, process.env().wall_millis()),
         // It leads for long only while the hosts cannot exchange data, so nothing could be repaired.
         Err(_) => Default::default(),
     };
+    spaces.note_queued(&view, candidates.iter().filter(|(_, need)| need.is_awaited).map(|(id, _)| *id).collect(), now);
+    drop(spaces);
     lock(queue).set_devices(view.devices.len());
     lock(queue).learn(now, view.epoch, &candidates);
     let any_offline = process.memory().absences.lock().unwrap_or_else(PoisonError::into_inner).any();
@@ -197,7 +199,9 @@ async fn work(
 ) {
     let (mut id, mut seen) = entry;
     loop {
-        let made_progress = match repair_volume(&*process, id, seen).await {
+        let outcome = repair_volume(&*process, id, seen).await;
+        process.memory().space.spaces().note_tried(id, outcome.is_err(), process.env().now());
+        let made_progress = match outcome {
             Ok(made_progress) => made_progress,
             Err(ClusterError::Closing) => false,
             // A client was faster.
@@ -209,6 +213,7 @@ async fn work(
         };
         let now = process.env().now();
         lock(&queue).ended(now, id, made_progress);
+
         let is_led_by_same = process.group().status().borrow().leader == Some(leader);
         let Some(another) = is_led_by_same.then(|| next(&queue, now)).flatten() else { return };
         (id, seen) = another;
@@ -236,14 +241,9 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         let view = volumes.view();
         let is_held = |volume| space(&status).is_held_elsewhere(volume);
         let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
-        let shortage = process
-            .memory()
-            .space
-            .shortages
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&attached.pool())
-            .copied();
+        let shortage =
+            view.volume(id).and_then(|volume| process.memory().space.spaces().shortage(&view, volume, env.now()));
+
         let reclaims = space(&status)
             .account
             .zip(shortage)
@@ -259,6 +259,8 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         let work_left = if has_work { left } else { 0 };
         let missing = status.segments_with_holes as u64 + work_left;
         let finding = volumes.findings().of(&attached, false);
+        // After the finding: it knows its stand-ins only when the devices have answered.
+        let releases = shortage == Some(Shortage::Stalled) && attached.release_stand_ins().await;
         // The cleaner begins only when the volume has been open for about that timeout.
         let stall_timeout = if cleans { 2 * STALL_TIMEOUT } else { STALL_TIMEOUT };
         let patience = if finding.asked.is_some() { stall_timeout } else { ASKED_WITHIN };
@@ -277,7 +279,9 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         if repairs || scans || missing < least || now_copied > copied {
             (least, copied, since) = (missing.min(least), now_copied, env.now());
         }
-        if (is_done(volumes, &attached, &finding) && !has_work && !protects) || env.now().since(since) > patience {
+        if (is_done(volumes, &attached, &finding) && !has_work && !protects && !releases)
+            || env.now().since(since) > patience
+        {
             // Otherwise the next owner would look for the missing shards again.
             if filled && let Err(error) = attached.volume.prepare_close().await {
                 tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");

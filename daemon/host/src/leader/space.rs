@@ -1,18 +1,17 @@
 //! Answers the hosts' requests for budgets, as [`xsan_control::space`] decides.
 
 use super::Leader;
-use std::collections::BTreeMap;
+use raft_meta::format::SPACE_SINCE;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_cluster::budget::{SpaceBudget, Verdict};
 use xsan_cluster::member::Member;
 use xsan_cluster::redundancy::Known;
-use xsan_cluster::report::Shortage;
+
 use xsan_cluster::rpc::Operation;
 use xsan_control::repair::check_spacing;
 use xsan_control::space::Spaces;
-use xsan_types::PoolId;
 
 /// The shortest and the longest interval between two counts that are requested back to back.
 const SPACING: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -24,9 +23,8 @@ pub(crate) struct State {
     spaces: Mutex<Spaces>,
     /// Held during a count, which all waiting requests share.
     counting: tokio::sync::Mutex<()>,
-    /// The shortages at the last check of idle volumes.
-    pub(super) shortages: Mutex<BTreeMap<PoolId, Shortage>>,
-    /// Notified when a write begins to wait.
+
+    /// Notified when a round begins.
     pub(super) awaited: Notify,
 }
 
@@ -36,13 +34,18 @@ impl State {
     }
 }
 
-/// Asks the leader, which may be this process.
+/// Asks the leader. If that is this process or does not answer, it counts by itself.
 pub(crate) async fn ask(process: &dyn Leader, member: &Member, request: SpaceBudget) -> Option<Verdict> {
-    if member.leads() {
-        return member.env.timeout(REQUEST_TIMEOUT, answer(process, member, request)).await?;
+    if !member.leads() {
+        let status = member.group.status().borrow().clone();
+        let leader = status.leader.and_then(|leader| status.members.get(&leader));
+        let verdict = async { member.call(leader?.node, &request, REQUEST_TIMEOUT).await }.await;
+        // Older hosts would never recount.
+        if verdict.is_some() || member.view().version() < SPACE_SINCE {
+            return verdict;
+        }
     }
-    let status = member.group.status().borrow().clone();
-    member.call(status.members.get(&status.leader?)?.node, &request, REQUEST_TIMEOUT).await
+    answer(process, member, request).await
 }
 
 pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: SpaceBudget) -> Option<Verdict> {
@@ -56,15 +59,16 @@ pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: Space
         let reports = process.reports(view.clone()).await;
         state.spaces().count(&view, &Known::new(&view, reports.all()), began);
     }
-    let was_waiting = state.spaces().is_waiting(&member.view(), request.pool, env.now());
-    let (verdict, reclaim) = state.spaces().decide(&request, env.now())?;
+    let round = || state.spaces().round_began(request.pool, env.now());
+    let last_round = round();
+    let (verdict, reclaim) = state.spaces().decide(&request, member.leads(), env.now())?;
+    if round() > last_round {
+        state.awaited.notify_one();
+    }
     tracing::debug!(?request, ?verdict, ?reclaim, "a host has asked for a budget");
     if let Some(reclaim) = reclaim {
         member.broadcast(Operation::Reclaim, &reclaim);
         process.volumes().reclaim(reclaim);
-        if !was_waiting {
-            state.awaited.notify_one();
-        }
     }
     Some(verdict)
 }

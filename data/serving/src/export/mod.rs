@@ -175,8 +175,21 @@ impl Export for VolumeExport {
         self.attached.may_read_cold_data()
     }
 
+    fn writes_may_stall(&self) -> bool {
+        self.attached.waits_for_space()
+    }
+
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
-        self.attached.admit(bytes)
+        if !self.attached.is_backlogged() {
+            return self.attached.admit(bytes);
+        }
+        let attached = Arc::clone(&self.attached);
+        Some(Box::pin(async move {
+            attached.wait_for_backlog().await;
+            if let Some(turn) = attached.admit(bytes) {
+                turn.await;
+            }
+        }))
     }
 
     fn info(&self) -> ExportInfo {

@@ -3,6 +3,7 @@
 use crate::lock;
 use raft_meta::Consensus;
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -13,8 +14,7 @@ use xsan_types::PoolId;
 /// The shortest interval between two requests that no write waits for: if half of the share is used, and otherwise.
 const RENEWED_EARLY_AFTER: Duration = Duration::from_millis(100);
 const RENEWED_AFTER: Duration = Duration::from_secs(1);
-/// If no recount ends in this time, as when an index is damaged, the host admits another share.
-const RECOUNTED_WITHIN: Duration = Duration::from_secs(20);
+
 /// A pool has at most three requests in flight. If the queue is full, further ones wait.
 const REQUESTS_MAX: usize = 64;
 
@@ -39,8 +39,10 @@ pub(super) struct Share {
     ended_bytes: u64,
     counted_bytes: u64,
     is_revoked: bool,
-    /// What was admitted while it was uncertain whether it fits, and is not counted yet; and when that last happened.
-    uncertain: (u64, Moment),
+    /// What was admitted while it was uncertain whether it fits, and is not counted yet.
+    uncertain_bytes: u64,
+    /// See [`Verdict::can_recount`].
+    can_recount: bool,
 }
 
 impl Share {
@@ -61,17 +63,16 @@ impl Share {
     }
 
     /// Whether the budget covers a write that adds so many bytes. One write may exceed the share, if it is the only one.
-    fn covers(&mut self, bytes: u64, now: Moment) -> bool {
+    fn covers(&mut self, bytes: u64) -> bool {
         let Some(budget) = self.budget else { return false };
         let is_within = |used: u64| used == 0 || used + bytes <= budget.share_bytes(self.hosts);
         match budget.fit(bytes) {
             Fit::Fits => !self.is_revoked && is_within(self.used_bytes()),
             Fit::Uncertain => {
-                let used = if now.since(self.uncertain.1) < RECOUNTED_WITHIN { self.uncertain.0 } else { 0 };
                 // A large write waits for the recount, which takes little time in a pool that is so small.
-                let is_covered = is_within(used) && bytes <= budget.share_bytes(1);
+                let is_covered = self.can_recount && is_within(self.uncertain_bytes) && bytes <= budget.share_bytes(1);
                 if is_covered {
-                    self.uncertain = (used + bytes, now);
+                    self.uncertain_bytes += bytes;
                 }
                 is_covered
             }
@@ -89,15 +90,19 @@ impl Share {
     }
 
     /// Takes in the outcome of a request that was made when `ended_bytes` had been written.
-    fn update(&mut self, budget: Option<Budget>, hosts: usize, asked_at: Moment, ended_bytes: u64) {
+    fn update(&mut self, verdict: Option<Verdict>, hosts: usize, asked_at: Moment, ended_bytes: u64) {
         if self.asked_at > Some(asked_at) {
             return;
         }
-        (self.asked_at, self.is_unanswered) = (Some(asked_at), budget.is_none());
-        let Some(budget) = budget else { return };
+        (self.asked_at, self.is_unanswered) = (Some(asked_at), verdict.is_none());
+        let Some(Verdict { budget, can_recount, .. }) = verdict else { return };
+        self.can_recount = can_recount;
         let counted = budget.least_bytes.saturating_sub(self.budget.map_or(0, |old| old.least_bytes));
-        self.uncertain.0 =
-            if budget.free_bytes() > 0 { 0 } else { self.uncertain.0.saturating_sub(counted / hosts.max(1) as u64) };
+        self.uncertain_bytes = if budget.free_bytes() > 0 {
+            0
+        } else {
+            self.uncertain_bytes.saturating_sub(counted / hosts.max(1) as u64)
+        };
         (self.budget, self.hosts, self.counted_bytes, self.is_revoked) = (Some(budget), hosts, ended_bytes, false);
     }
 }
@@ -145,7 +150,7 @@ impl PoolBudget {
     /// Admits a write that adds so many bytes, if the budget covers it.
     pub fn admit_if_covered(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
         let mut share = self.share();
-        share.covers(bytes, self.env.now()).then(|| self.admit(&mut share, bytes))
+        share.covers(bytes).then(|| self.admit(&mut share, bytes))
     }
 
     fn admit(self: &Arc<Self>, share: &mut Share, bytes: u64) -> Admitted {
@@ -165,7 +170,7 @@ impl PoolBudget {
         drop(self.leader.send((SpaceBudget { pool: self.id, new_bytes, blocked_for }, sender)).await);
         let verdict = response.await.ok().flatten();
         let hosts = self.meta.view().hosts.nodes.len();
-        self.share().update(verdict.map(|verdict| verdict.budget), hosts, asked_at, ended_bytes);
+        self.share().update(verdict, hosts, asked_at, ended_bytes);
         verdict
     }
 }
@@ -176,11 +181,19 @@ pub(super) struct Budgets {
     meta: Arc<dyn Consensus>,
     leader: OnceLock<mpsc::Sender<BudgetRequest>>,
     pools: Mutex<BTreeMap<PoolId, Arc<PoolBudget>>>,
+    /// The bytes of all writes that wait for a budget or for the cleaner.
+    pub delayed_bytes: AtomicU64,
 }
 
 impl Budgets {
     pub fn new(env: &Env, meta: &Arc<dyn Consensus>) -> Self {
-        Self { env: env.clone(), meta: Arc::clone(meta), leader: OnceLock::new(), pools: Mutex::default() }
+        Self {
+            env: env.clone(),
+            meta: Arc::clone(meta),
+            leader: OnceLock::new(),
+            pools: Mutex::default(),
+            delayed_bytes: AtomicU64::new(0),
+        }
     }
 
     pub fn connect(&self) -> mpsc::Receiver<BudgetRequest> {
@@ -214,8 +227,9 @@ mod tests {
 
     /// How many writes of ten bytes one of two hosts admits under a new budget.
     fn admitted(share: &mut Share, least_bytes: u64, most_bytes: u64) -> usize {
-        share.update(Some(Budget { limit_bytes: 20_000, least_bytes, most_bytes }), 2, Moment(0), share.ended_bytes);
-        std::iter::from_fn(|| share.covers(10, Moment(0)).then(|| share.admitted_bytes += 10)).count()
+        let budget = Budget { limit_bytes: 20_000, least_bytes, most_bytes };
+        share.update(Some(Verdict { budget, can_recount: true, is_exhausted: false }), 2, Moment(0), share.ended_bytes);
+        std::iter::from_fn(|| share.covers(10).then(|| share.admitted_bytes += 10)).count()
     }
 
     #[test]

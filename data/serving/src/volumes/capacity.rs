@@ -48,6 +48,8 @@ pub struct Limits {
     counted: Mutex<Moment>,
     /// The bytes that the last write of new data would have added; 0 if it was admitted.
     refused_bytes: AtomicU64,
+    /// The bytes of its writes that wait for a budget or for the cleaner.
+    pub(super) delayed_bytes: AtomicU64,
 }
 
 impl Limits {
@@ -61,6 +63,7 @@ impl Limits {
             adding: AtomicU64::new(0),
             counted: Mutex::new(Moment(0)),
             refused_bytes: AtomicU64::new(0),
+            delayed_bytes: AtomicU64::new(0),
         }
     }
 
@@ -71,8 +74,15 @@ impl Limits {
     }
 }
 
-/// The bytes that one write may add, until it completes.
-struct Adding<'a>(&'a AtomicU64, u64);
+/// The part of one write in a sum of bytes, until it completes.
+pub(super) struct Adding<'a>(&'a AtomicU64, u64);
+
+impl<'a> Adding<'a> {
+    pub(super) fn to(sum: &'a AtomicU64, bytes: u64) -> Self {
+        sum.fetch_add(bytes, Ordering::Relaxed);
+        Self(sum, bytes)
+    }
+}
 
 impl Drop for Adding<'_> {
     fn drop(&mut self) {

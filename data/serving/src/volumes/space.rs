@@ -1,24 +1,26 @@
 //! Admits writes by the needed data of their pool, and keeps them waiting while garbage is in their way (docs/design/space.md).
 
 use super::budgets::{Admitted, BudgetRequest, PoolBudget};
+use super::capacity::Adding;
 use super::{Attached, VolumeManager};
 use crate::lock;
 use lsm_block::{SegmentStore, VolumeError};
 use raft_meta::format::SPACE_SINCE;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use xsan_cluster::budget::{Fit, Reclaim};
 use xsan_cluster::reserve::Limit;
 use xsan_cluster::usage::with_overhead;
 use xsan_env::{Buf, Moment};
-use xsan_types::{BLOCK_BYTES, BlockRange};
+use xsan_types::BLOCK_BYTES;
 
 /// How often a waiting write asks the leader: for a budget, and about full devices.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 const ASK_BLOCKED_EVERY: Duration = Duration::from_millis(500);
-/// A write that is still not known to fit after this time is admitted: the volumes that hold the answer cannot be counted.
-const UNCERTAIN_FOR: Duration = Duration::from_secs(90);
+/// From so many bytes of waiting writes on a host, their volumes accept no further requests.
+const DELAYED_BYTES_MAX: u64 = 64 << 20;
 /// How long a refusal is reported. A guest that still needs the space retries.
 const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(10);
 
@@ -52,6 +54,37 @@ impl Attached {
     /// Whether a write was refused lately, and no new data was admitted since.
     pub(super) fn is_refused(&self) -> bool {
         lock(&self.refused_at).is_some_and(|at| self.env.now().since(at) < REFUSAL_REPORTED_FOR)
+    }
+
+    /// Waives stand-ins, and frees the newest ones if the pool is full. Returns whether it has freed any.
+    pub async fn release_stand_ins(&self) -> bool {
+        let before = self.stand_in_count();
+        self.store.waive_stand_ins();
+        if before > 0 {
+            self.env.sleep(ASK_BLOCKED_EVERY).await;
+        }
+        self.stand_in_count() < before
+    }
+
+    /// Counts a write as waiting.
+    fn delay(&self, data: &Buf) -> [Adding<'_>; 2] {
+        [&self.limits.delayed_bytes, &self.budgets.delayed_bytes].map(|sum| Adding::to(sum, data.len() as u64))
+    }
+
+    pub(crate) fn waits_for_space(&self) -> bool {
+        self.limits.delayed_bytes.load(Ordering::Relaxed) > 0 || self.store.is_full()
+    }
+
+    /// Whether its waiting writes, with those of other volumes, take too much memory.
+    pub(crate) fn is_backlogged(&self) -> bool {
+        self.limits.delayed_bytes.load(Ordering::Relaxed) > 0
+            && self.budgets.delayed_bytes.load(Ordering::Relaxed) >= DELAYED_BYTES_MAX
+    }
+
+    pub(crate) async fn wait_for_backlog(&self) {
+        while self.is_backlogged() {
+            self.env.sleep(ASK_EVERY).await;
+        }
     }
 
     fn refuse(&self) -> VolumeError {
@@ -92,15 +125,18 @@ pub(super) async fn write(
     let write = || attached.volume.write(offset, data.clone(), fua);
     let end = offset.checked_add(data.len() as u64).filter(|end| *end <= attached.volume.size());
     let Some((pool, end)) = attached.budgets.of(attached.pool()).zip(end) else { return write().await };
-    let blocks = BlockRange::between(offset / BLOCK_BYTES, end.div_ceil(BLOCK_BYTES));
+    let touched_bytes = (end.div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES) * BLOCK_BYTES;
     // The slow paths are boxed, because every write would carry their state.
-    let admitted = match pool.admit_if_plenty(blocks.count * BLOCK_BYTES) {
-        None => Box::pin(admit(attached, &pool, blocks, &must_end)).await?,
+    let admitted = match pool.admit_if_plenty(touched_bytes) {
+        None => Box::pin(admit(attached, &pool, offset, data, touched_bytes, &must_end)).await?,
         admitted => admitted,
     };
     let outcome = if attached.store.is_full() { Err(VolumeError::NoSpace) } else { write().await };
     let outcome = match outcome {
-        Err(VolumeError::NoSpace) => Box::pin(write_when_freed(attached, &pool, write, &must_end)).await,
+        Err(VolumeError::NoSpace) => {
+            let _delayed = attached.delay(data);
+            Box::pin(write_when_freed(attached, &pool, write, &must_end)).await
+        }
         outcome => outcome,
     };
     if outcome.is_ok() && admitted.is_some() {
@@ -113,13 +149,15 @@ pub(super) async fn write(
 async fn admit(
     attached: &Attached,
     pool: &Arc<PoolBudget>,
-    blocks: BlockRange,
+    offset: u64,
+    data: &Buf,
+    touched_bytes: u64,
     must_end: &impl Fn() -> bool,
 ) -> Result<Option<Admitted>, VolumeError> {
     let (env, arrived) = (&attached.env, attached.env.now());
     let is_first = pool.share().asked_at.is_none();
     let limit = || Limit::of(&attached.meta.view(), attached.pool());
-    // Guests do not depend on the leader. An older one still records the limit of a rebuild reserve.
+    // An older leader has no budgets, but records the limit of a rebuild reserve.
     let is_unlimited = || {
         let share = pool.share();
         let is_full = share.budget.is_some_and(|budget| budget.fit(0) == Fit::Full);
@@ -134,23 +172,23 @@ async fn admit(
     if is_unlimited() {
         return Ok(None);
     }
-    if let Some(admitted) = pool.admit_if_plenty(blocks.count * BLOCK_BYTES) {
+    if let Some(admitted) = pool.admit_if_plenty(touched_bytes) {
         return Ok(Some(admitted));
     }
+    let compares_sizes = pool.share().budget.is_some_and(|budget| !budget.allows_expansion());
     // A write does not need the index, so it must not fail with it.
-    let growth = attached.volume.index().growth(blocks).await.unwrap_or_default();
-    let allows_expansion = pool.share().budget.is_none_or(|budget| budget.allows_expansion());
-    let bytes = growth.new_bytes + if allows_expansion { 0 } else { growth.expanded_bytes };
+    let bytes = attached.volume.growth(offset, data, compares_sizes).await.unwrap_or(0);
     if bytes == 0 || attached.fit_of_reservation(bytes) == Fit::Fits {
         return Ok(None);
     }
+    let (_delayed, mut is_exhausted) = (attached.delay(data), false);
     let _turn = pool.queue.lock().await;
     for round in 0.. {
         if let Some(admitted) = pool.admit_if_covered(bytes) {
             return Ok(Some(admitted));
         }
         let reservation = attached.fit_of_reservation(bytes);
-        if is_unlimited() || reservation == Fit::Fits {
+        if is_unlimited() || reservation == Fit::Fits || is_exhausted && reservation == Fit::Uncertain {
             break;
         }
         let is_full = {
@@ -158,19 +196,18 @@ async fn admit(
             (round > 0 || share.asked_at > Some(arrived))
                 && (share.is_unanswered || share.budget.is_none_or(|budget| budget.fit(bytes) == Fit::Full))
         };
-        if is_full && reservation == Fit::Full {
+        if (is_full || is_exhausted) && reservation == Fit::Full {
             return Err(attached.refuse());
         }
         if must_end() {
             return Err(VolumeError::Closed);
         }
         // A volume that was closed or has another owner answers the write itself.
-        if env.now().since(arrived) >= UNCERTAIN_FOR
-            || round > 0 && env.timeout(ASK_EVERY, attached.volume.stopped()).await.is_some()
-        {
+        if round > 0 && env.timeout(ASK_EVERY, attached.volume.stopped()).await.is_some() {
             break;
         }
-        pool.ask(Some(bytes), None).await;
+        let waited = (round > 0).then(|| env.now().since(arrived));
+        is_exhausted = pool.ask(Some(bytes), waited).await.is_some_and(|verdict| verdict.is_exhausted);
     }
     Ok(None)
 }

@@ -239,11 +239,13 @@ impl Checkpointer {
         let exceeds = |own: usize, of_host: usize| delta_bytes > of_host.clamp(own / DELTA_DIVISOR_MAX, own);
         let [due_at, full_at] = shared.memory.delta_limits();
         self.is_delta_full = must_step || exceeds(shared.tuning.delta_bytes_max * DELTA_TIMES_MAX, full_at);
+        // No copy is written during a checkpoint, and each pass ends with one.
+        let steps = must_step || self.has_next_step && may_step && !is_cleaning && !is_awaited;
         self.is_idle()
             && self.may_retry(shared)
-            && (is_pin_waiting || must_step
-// No copy is written during a checkpoint, and each pass ends with one.
-|| self.has_next_step && may_step && !is_cleaning && !is_awaited || manifest_segments >= MANIFEST_SEGMENTS_MAX
+            && (is_pin_waiting
+                || steps
+                || manifest_segments >= MANIFEST_SEGMENTS_MAX
                 || !self.waiters.is_empty()
                 || exceeds(shared.tuning.delta_bytes_max, due_at)
                 || self.bytes_since(written_bytes) > shared.tuning.checkpoint_bytes

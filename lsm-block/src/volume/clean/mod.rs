@@ -16,6 +16,7 @@ mod limits;
 mod migrate;
 mod pace;
 mod pack;
+mod purpose;
 mod recount;
 
 use super::checkpoint::Checkpointer;
@@ -32,6 +33,7 @@ use limits::{PASS_DIVISOR, has_garbage, limits, may_pack};
 use migrate::Migration;
 use pace::Pace;
 use pack::Member;
+use purpose::Purpose;
 use recount::Recount;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -181,8 +183,9 @@ pub(super) struct Cleaner {
     resumes_at: Moment,
     /// The number of the next batch when the volume was last found idle.
     quiet_at: u64,
-    /// The pass is a [`Migration`].
-    is_migrating: bool,
+    purpose: Purpose,
+    /// See [`crate::store::Move::turn`].
+    moving: Option<Permit>,
     /// The last migration failed, so the next pass collects garbage instead.
     migration_failed: bool,
 }
@@ -226,9 +229,13 @@ impl Cleaner {
         self.need.part > 0.0
     }
 
-    /// Whether copies leave out the shards of offline devices, without stand-ins.
-    fn sheds_shards(&self) -> bool {
-        self.need.offline_part > 0.0 && self.need.stand_in_part <= 0.0
+    fn is_migrating(&self) -> bool {
+        self.purpose == Purpose::Migration
+    }
+
+    /// Whether the pass is in vain if its victims have no garbage. Copies that leave out offline shards, without stand-ins, gain anyway.
+    fn needs_garbage(&self) -> bool {
+        self.purpose == Purpose::Garbage && (self.need.offline_part <= 0.0 || self.need.stand_in_part > 0.0)
     }
 
     /// Whether nothing was written since [`Self::note_quiet`].
@@ -295,6 +302,7 @@ impl Cleaner {
     pub(super) fn stop(&mut self) {
         (self.freeing_space, self.prefetched, self.stage) = (None, None, Stage::Idle);
         self.copying.clear();
+        self.moving = None;
         self.pace.lift();
     }
 
@@ -411,6 +419,8 @@ impl Cleaner {
         let is_outdated = volume.checkpoints.trimmed_bytes() >= shared.tuning.segment_bytes
             || volume.checkpoints.bytes_since(volume.written_bytes) >= interval.max(stored / PASS_DIVISOR);
         let is_quiet = self.is_quiet(volume.next_batch);
+        let is_awaited = shared.is_recount_requested.load(Ordering::Relaxed);
+        self.moving = None;
         if self.recount.advance(volume, need, is_quiet) || self.is_under_pressure() && is_outdated {
             shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
             // Much garbage is not counted until the next checkpoint.
@@ -432,7 +442,7 @@ impl Cleaner {
         let is_time = self.is_under_pressure() || shared.env.now() >= self.begins_at;
         let bytes_max = limits.copied_bytes_max.min(limits.space_bytes_max);
         let migration = self.plan_migration(shared, &skipped, bytes_max);
-        self.is_migrating = matches!(migration, Migration::Segments(_));
+        self.purpose = if matches!(migration, Migration::Segments(_)) { Purpose::Migration } else { Purpose::Garbage };
         let victims = match migration {
             Migration::Segments(segments) => segments,
             Migration::References => {
@@ -441,15 +451,15 @@ impl Cleaner {
                 // Retry if that fails, but not immediately: it reads the entire index.
                 return self.pause(cx, shared.tuning.clean_after);
             }
-            Migration::Nothing if (is_time || !shared.is_settled()) && self.may_copy(shared) => {
-                // In a pool with more overhead, a copy may take more space than its source.
-                let is_dearer = |pool| store.overhead(store.home().pool) > store.overhead(pool);
-                let awaits_merge = self.emptied.iter().filter(|number| !index.frees_by_packing(**number));
-                let skipped = awaits_merge.chain(&self.unreadable).copied().collect();
-                index.victims(&skipped, limits, |pool| !self.is_under_pressure() || !is_dearer(pool))
+            Migration::Nothing if (is_time || is_awaited || !shared.is_settled()) && self.may_copy(shared) => {
+                self.plan_cleaning(shared, limits, is_awaited)
             }
             Migration::Nothing => Vec::new(),
         };
+        if victims.is_empty() && matches!(self.purpose, Purpose::Move(_)) {
+            self.stage = Stage::Idle;
+            return self.pause(cx, DELETION_TIMEOUT);
+        }
         let is_settled =
             victims.is_empty() && !self.is_counting(shared) && !volume.checkpoints.is_pending(shared.env.now());
         shared.set_settled(is_settled);
@@ -457,7 +467,7 @@ impl Cleaner {
         let is_stuck = if victims.is_empty() { !self.is_counting(shared) } else { self.has_failed };
         shared.is_stuck.store(is_stuck, Ordering::Relaxed);
         self.has_released &= !(is_settled && is_thorough);
-        if victims.is_empty() || self.is_migrating {
+        if victims.is_empty() || self.is_migrating() {
             // Nothing frees space that slower guests could wait for.
             self.pace.lift();
         }
@@ -467,7 +477,7 @@ impl Cleaner {
                 return self.copy_next(volume);
             }
         }
-        if victims.is_empty() || !(is_time || self.is_migrating) {
+        if victims.is_empty() || !is_time && self.purpose == Purpose::Garbage {
             tracing::debug!(volume = %shared.id, ?need, ?limits, "nothing is worth cleaning");
             return self.found_nothing(cx);
         }
@@ -475,8 +485,23 @@ impl Cleaner {
         if self.is_under_pressure() {
             self.freeing_space = Some(store.make_room());
         }
-        let (shared, needs_garbage) = (Arc::clone(shared), !self.sheds_shards());
+        let (shared, needs_garbage) = (Arc::clone(shared), self.needs_garbage() || self.is_migrating());
         self.spawn_step(cx, async move { Step::Surveyed(copy::survey(&shared, victims, needs_garbage).await) });
+    }
+
+    /// Chooses the victims that free space, or show or place it better. `is_awaited`: a write depends on exact figures.
+    fn plan_cleaning(&mut self, shared: &Shared, limits: PassLimits, is_awaited: bool) -> Vec<u64> {
+        let (index, store) = (&shared.index, &shared.store);
+        let sample = if is_awaited || self.is_under_pressure() { self.plan_sample(shared, limits) } else { Vec::new() };
+        if !sample.is_empty() {
+            return sample;
+        }
+        // In a pool with more overhead, a copy may take more space than its source.
+        let is_dearer = |pool| store.overhead(store.home().pool) > store.overhead(pool);
+        let awaits_merge = self.emptied.iter().filter(|number| !index.frees_by_packing(**number));
+        let skipped = awaits_merge.chain(&self.unreadable).copied().collect();
+        let victims = index.victims(&skipped, limits, |pool| !self.is_under_pressure() || !is_dearer(pool));
+        if victims.is_empty() && self.is_urgent() { self.plan_move(shared, limits) } else { victims }
     }
 
     /// During a pass, guests may write what it is expected to gain, and the spare space that its copies leave. The gain arrives only
@@ -503,7 +528,9 @@ impl Cleaner {
             self.retry_unreadable(shared);
         }
         let recalls = shared.store.cooling() == Cooling::Back && shared.index.cold().live_bytes > 0;
-        if retries || recalls || shared.index.has_unwanted() {
+        // Repairs may fill a device, and then need moves to continue.
+        let may_move = self.is_urgent() && shared.index.hole_count() > 0;
+        if retries || recalls || may_move || shared.index.has_unwanted() {
             // Space was short or a node is offline, and no event reports the end of that.
             cx.after(self.next_backoff(shared), Event::Clean(CleanEvent::Timer));
         }
@@ -603,6 +630,7 @@ impl Cleaner {
         }
         let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
         let (segment_bytes, name) = (shared.untagged_segment_bytes(), shared.new_copy_name());
+        let name = if let Purpose::Move(pg) = self.purpose { SegmentName { pg, ..name } } else { name };
         let survivors = self.survivors.split_off(self.survivors.len().saturating_sub(blocks_of_copy(segment_bytes)));
         let members = if survivors.is_empty() && self.regions.is_empty() {
             pack::next_members(&mut self.members, segment_bytes)
@@ -618,7 +646,7 @@ impl Cleaner {
             self.regions.split_off(self.regions.len().saturating_sub(defragment::regions_of_copy(segment_bytes)));
         self.prefetched = None;
         self.copying.insert(name);
-        let timeout = match (self.is_migrating, self.is_under_pressure()) {
+        let timeout = match (self.is_migrating(), self.is_under_pressure()) {
             (true, _) => MIGRATION_TIMEOUT,
             (false, true) => PARALLEL_TIMEOUT,
             (false, false) => COPY_TIMEOUT,
@@ -723,7 +751,7 @@ impl Cleaner {
     pub(super) fn abort_pass(&mut self, volume: &mut Handles, why: &str) {
         volume.cx.shared.set_settled(true);
         self.pace.lift();
-        self.has_failed = true;
+        (self.has_failed, self.moving) = (true, None);
         if volume.checkpoints.has_failed() {
             volume.cx.shared.is_stuck.store(true, Ordering::Relaxed);
         }
@@ -734,7 +762,7 @@ impl Cleaner {
         for name in std::mem::take(&mut self.copying) {
             volume.checkpoints.note_abandoned(volume.cx, name);
         }
-        self.migration_failed = self.is_migrating;
+        self.migration_failed = self.is_migrating();
         self.end_pass(volume, false);
         let delay = if self.is_urgent() { BACKOFF } else { self.next_backoff(&volume.cx.shared) };
         self.pause(volume.cx, delay);
@@ -752,6 +780,7 @@ impl Cleaner {
         (self.survivors, self.members, self.is_partial, self.stage) = (Vec::new(), Vec::new(), false, Stage::Idle);
         (self.prefetched, self.failure) = (None, None);
         self.pass += 1;
+        self.judge_sample(&volume.cx.shared, Some(copied_bytes).filter(|_| is_complete && !victims.is_empty()));
         let has_rewritten = victims.is_empty() && copied_bytes > 0;
         self.regions.clear();
         if victims.is_empty() {
@@ -771,8 +800,8 @@ impl Cleaner {
                 victims.values().map(Victim::stored).map(|one| (one.name.number, one.bytes)).collect();
             self.emptied.extend(victims.values().filter_map(|victim| victim.emptied));
             self.gained_bytes = stored.values().sum::<u64>().saturating_sub(copied_bytes);
-            // A copy with offline positions frees space even if it is as large as its sources.
-            self.has_failed = self.gained_bytes == 0 && !self.is_migrating && !self.sheds_shards();
+
+            self.has_failed = self.gained_bytes == 0 && self.needs_garbage();
             volume.cx.shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
             if self.has_failed {
                 volume.cx.shared.set_settled(true);
@@ -780,7 +809,7 @@ impl Cleaner {
                 self.pause(volume.cx, if self.is_urgent() { BACKOFF } else { volume.cx.shared.tuning.clean_after });
             }
         }
-        match self.is_under_pressure() || self.is_migrating {
+        match self.is_under_pressure() || self.purpose != Purpose::Garbage {
             true => volume.checkpoints.schedule_for_space(volume.cx),
             false => volume.checkpoints.schedule_reclaim(volume.cx),
         }

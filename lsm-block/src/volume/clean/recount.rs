@@ -11,6 +11,9 @@ use xsan_env::Moment;
 /// A volume is recounted when this fraction of it is uncounted: under pressure, and when a write depends on it.
 const UNCOUNTED_DIVISOR: u64 = 64;
 const UNCOUNTED_DIVISOR_EXACT: u64 = 256;
+/// The same, and the usage of the devices from which it applies, so that hidden garbage causes no warning about a full pool.
+const UNCOUNTED_DIVISOR_SHOWN: u64 = 32;
+const SHOWN_FROM: f64 = 0.75;
 
 #[derive(Default)]
 pub(super) struct Recount {
@@ -38,7 +41,12 @@ impl Recount {
         };
         let is_needed = is_exact || need.pressure > 0.0;
         let is_affordable = index.is_cheap_to_scan() && (is_quiet || index.newest_pin() > 0);
-        self.scan(volume.cx, if is_needed || is_affordable { tolerated } else { u64::MAX });
+        let shown = if need.taken > SHOWN_FROM {
+            tolerated.max(index.stored_bytes() / UNCOUNTED_DIVISOR_SHOWN)
+        } else {
+            u64::MAX
+        };
+        self.scan(volume.cx, if is_needed || is_affordable { tolerated } else { shown });
 
         let (bytes, has_delta) = (index.unregistered_bytes(shared.open.size().1), index.delta_bytes() > 0);
         // However little an open segment holds, its journal takes whole extents.

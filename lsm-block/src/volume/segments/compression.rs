@@ -60,8 +60,8 @@ impl Decompressor {
         self.read_until(read, table.value(BLOCKS, 0) as u32).await
     }
 
-    async fn read_until(&self, read: &SegmentRead, end: u32) -> Result<Buf, StoreError> {
-        let refuse = |error| refusal(read, error);
+    /// Where the blocks from the offset of `read` to position `end` are in the pages of a compressed segment.
+    pub async fn places(&self, read: &SegmentRead, end: u32) -> Result<Vec<Range<usize>>, StoreError> {
         let mut at = position(read.offset);
         let mut places = Vec::new();
         while at < end {
@@ -71,11 +71,17 @@ impl Decompressor {
             for position in std::mem::replace(&mut at, until)..until {
                 let row = (position % TABLE_BLOCKS) as usize;
                 if row + 1 >= table.rows() {
-                    return Err(refuse(CompressedError::Damaged));
+                    return Err(refusal(read, CompressedError::Damaged));
                 }
                 places.push(table.value(START, row) as usize..table.value(START, row + 1) as usize);
             }
         }
+        Ok(places)
+    }
+
+    async fn read_until(&self, read: &SegmentRead, end: u32) -> Result<Buf, StoreError> {
+        let refuse = |error| refusal(read, error);
+        let places = self.places(read, end).await?;
         let pages = self.pages(read, compressed::pages_of(&places)).await?;
         let mut blocks = self.buffers.get(places.len() * BLOCK_BYTES as usize);
         compressed::decompress(&pages, &places, &mut blocks).map_err(refuse)?;

@@ -145,6 +145,16 @@ impl SegmentReader {
         self.follow(listed, blocks, |this, listed, at, blocks| this.read_stored(listed, at, blocks))
     }
 
+    /// What blocks take in a compressed segment of the owned volume.
+    pub fn compressed_bytes(self: &Arc<Self>, listed: SegmentLocation, blocks: Blocks) -> StoreResult<usize> {
+        self.read_at(&listed, listed, blocks, |this, _, at, blocks| {
+            let (decompressor, end) = (Arc::clone(&this.decompressor), blocks.position + blocks.crcs.len() as u32);
+            let read =
+                SegmentRead::blocks(at.stored.name, at.stored.bytes, blocks.position, blocks.crcs, blocks.wanted_by);
+            Box::pin(async move { Ok(decompressor.places(&read, end).await?.iter().map(Range::len).sum()) })
+        })
+    }
+
     /// Begins to read the tags of blocks.
     pub fn tags(self: &Arc<Self>, listed: SegmentLocation, blocks: Blocks) -> StoreResult<Vec<BlockTag>> {
         match listed.protection {

@@ -344,7 +344,10 @@ impl Machine {
             disks: Disks::default(),
             reach: Arc::new(|_| Err("nobody reaches a bucket from here".to_owned())),
         };
-        let page_cache_bytes = if is_modelled { usize::MAX } else { PAGE_CACHE_BYTES };
+        // On small disks, an index that is merged in steps also exceeds the cache.
+        let scaled =
+            shape.room.map_or(usize::MAX, |_| 2 * shape.tuning.index.step_bytes as usize).min(PAGE_CACHE_BYTES);
+        let page_cache_bytes = if is_modelled { usize::MAX } else { scaled };
         let host = Host::run(&env, parts, page_cache_bytes, shape.tuning).map_err(|error| error.to_string())?;
         let exports = Arc::clone(host.serving()) as _;
         let gateway = Server::new(env.clone(), buffers, exports, Limits::default());

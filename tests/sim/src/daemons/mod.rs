@@ -115,7 +115,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     if is_plain && seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 2 {
         return reserve::run(&executor, seed, options.faults).await.report();
     }
-    if is_plain && seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 7 {
+    if is_plain && is_space_seed(seed) {
         return space::run(&executor, seed, options.faults).await.report();
     }
     if is_plain && seed % DEVICES_EVERY == DEVICES_EVERY - 3 {
@@ -162,4 +162,10 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         }
     }
     fleet.report()
+}
+
+/// Whether daemons with this seed run the scenario of a nearly full pool (R8).
+#[must_use]
+pub fn is_space_seed(seed: u64) -> bool {
+    seed % FULL_POOL_EVERY == FULL_POOL_EVERY - 7
 }

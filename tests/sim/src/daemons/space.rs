@@ -22,7 +22,7 @@ const PIECE_BYTES: u64 = 64 << 10;
 const FULL_PERCENT: u64 = 90;
 /// With stand-ins, 2+1 on two hosts holds half as much. This leaves space for journals and garbage.
 const PROTECTED_PERCENT: u64 = 39;
-const ANSWERED_WITHIN: Duration = Duration::from_secs(200);
+const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 const HEALED_WITHIN: Duration = Duration::from_secs(400);
 const SMALL_VOLUMES: usize = 8;
 const SMALL_PIECES: u64 = 16;
@@ -46,6 +46,7 @@ struct Disk {
     dice: Dice,
     stamps: Stamps,
     snapshot: Option<Stamps>,
+    longest_request: Duration,
 }
 
 impl Disk {
@@ -88,7 +89,10 @@ impl Disk {
                 }
             }
         };
-        match fleet.env.timeout(ANSWERED_WITHIN, sent).await {
+        let began = fleet.env.now();
+        let outcome = fleet.env.timeout(ANSWERED_WITHIN, sent).await;
+        self.longest_request = self.longest_request.max(fleet.env.now().since(began));
+        match outcome {
             Some(None) => true,
             Some(Some(ENOSPC)) if data.is_some() => false,
             outcome => {
@@ -189,7 +193,16 @@ impl Scenario {
         for number in 0..=FILLER + SMALL_VOLUMES {
             let (name, home, dice) = (format!("d{number}"), self.story.machine(), Dice::new(self.story.dice.word()));
             fleet.make_volume(&name, if number == RESERVED { RESERVED_PIECES * PIECE_BYTES } else { 1 << 30 }).await;
-            self.disks.push(Disk { number, name, home, client: None, dice, stamps: Stamps::new(), snapshot: None });
+            self.disks.push(Disk {
+                number,
+                name,
+                home,
+                client: None,
+                dice,
+                stamps: Stamps::new(),
+                snapshot: None,
+                longest_request: Duration::ZERO,
+            });
         }
         fleet.request("POST /v1/policies", json!({ "name": "small", "compress": true })).await;
         fleet.request(&format!("POST /v1/volumes/d{COMPRESSED}/policy"), json!({ "policy": "small" })).await;
@@ -212,6 +225,8 @@ impl Scenario {
         let running = self.disks.iter_mut().filter(|disk| disk.home.daemon().is_some());
         let writes: Vec<_> = running.map(|disk| disk.overwrite(&self.fleet, percent)).collect();
         join_all(writes).await;
+        let longest = self.disks.iter_mut().map(|disk| std::mem::take(&mut disk.longest_request)).max();
+        self.story.note(|| format!("the longest request took {:.1?}", longest.unwrap_or_default()));
     }
 
     async fn heal(&self) {
@@ -228,6 +243,15 @@ impl Scenario {
         }
         self.stop(&machine).await;
         self.fleet.start(&machine).await;
+        self.heal().await;
+    }
+
+    /// Most of the pool's data then has no owner that could clean or move it.
+    async fn close_large(&mut self) {
+        let home = Arc::clone(&self.disks[LARGE].home);
+        self.disks[LARGE].disconnect().await;
+        self.stop(&home).await;
+        self.fleet.start(&home).await;
         self.heal().await;
     }
 
@@ -330,6 +354,9 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
                 scenario.overwrite(20).await;
             }
         }
+    }
+    if scenario.story.dice.chance(400) {
+        scenario.close_large().await;
     }
     scenario.fill_up().await;
     for disk in &mut scenario.disks {
