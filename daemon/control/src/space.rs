@@ -92,10 +92,10 @@ impl PoolSpace {
     /// Continues the round for a write that has `waited`, or begins one. Returns for how long the write has seen the pool idle.
     fn wait(&mut self, waited: Duration, are_devices_full: bool, now: Moment) -> Duration {
         let idle_for = self.idle_since.map_or(Duration::ZERO, |since| now.since(since)).min(waited);
+        let reused_for = if self.is_exhausted { REFUSED_BESIDE_GARBAGE_AFTER } else { Duration::ZERO };
         let is_enough = |round: Round| {
             (round.shortage == Shortage::Stalled || !are_devices_full)
-                && now.since(round.began)
-                    <= waited + if self.is_exhausted { REFUSED_BESIDE_GARBAGE_AFTER } else { Duration::ZERO }
+                && now.since(round.began) <= waited.saturating_add(reused_for)
         };
         let shortage = match self.round(now) {
             Some(round) if idle_for < STALLED_AFTER || is_enough(round) => {
@@ -300,6 +300,14 @@ mod tests {
     fn a_write_that_waits_for_a_recount_ends_and_waives_nothing() {
         let budget = Budget { limit_bytes: 1000, least_bytes: 500, most_bytes: 1000 };
         assert_eq!(outcome(Count { budget, ..Count::default() }, Some(1), true, 900), [None, Some(1020)]);
+    }
+
+    #[test]
+    fn an_exhausted_pool_answers_any_waiting_time_that_a_host_reports() {
+        let (began, now) = (Moment(0), Moment(0).after(REFUSED_AFTER));
+        let round = Some(Round { shortage: Shortage::Stalled, began, needed_at: now });
+        let mut space = PoolSpace { idle_since: Some(began), round, is_exhausted: true, ..PoolSpace::default() };
+        assert_eq!(space.wait(Duration::MAX, true, now), REFUSED_AFTER);
     }
 
     #[test]
