@@ -6,8 +6,9 @@ use super::build::{Budget, Counts, Merger};
 use super::cache::PageKey;
 use super::damage::Damage;
 use super::delta::Delta;
-use super::entry::{Found, IndexError, LBA_MAX};
-use super::format::{IndexSegment, LIVE_PAGE_BYTES_MAX, LivePage, PageKind, Root, Size, Tree};
+use super::entry::{Found, IndexError, LBA_MAX, PageError};
+use super::format::{IndexSegment, Root, Tree};
+use super::live_plan::{ListPlan, ListPlanner, Moved};
 use super::origins::Origin;
 use super::overlay::{DeltaCursor, Overlay, TreeCursor};
 use super::pages::{Held, Pages, Roots};
@@ -16,13 +17,13 @@ use super::rewrite::Rewriter;
 use super::segments::{NextList, Segments};
 use super::sorted::Sorted;
 use super::writer::Writer;
-use super::{Index, lookup};
+use super::{Index, State, live_pages, lookup};
 use crate::store::Cooling;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use xsan_env::yield_now;
-use xsan_types::{BlockRange, CheckpointRef, Lba, SegmentName, Version, VolumeId};
+use xsan_types::{BlockRange, CheckpointRef, Lba, SegmentName, Version};
 
 /// Items between two chances for other tasks.
 const ITEMS_PER_TURN: usize = 1024;
@@ -48,11 +49,26 @@ pub(super) struct Next {
     pub zeroed_blocks: u64,
     /// See [`Roots::draining`]; empty if no run is.
     pub draining: Vec<bool>,
-    pub list: NextList,
+    pub list: PlannedList,
     /// Bytes of live pages by index segment; `None`: as they are.
     pub alive: Option<BTreeMap<u64, u64>>,
     /// What is not alive any more of that.
     pub freed: BTreeMap<u64, u64>,
+}
+
+/// The live list of a checkpoint, as of one moment.
+pub(super) struct PlannedList {
+    lines: NextList,
+    pages: ListPlan,
+    /// Other volumes of which it has a line.
+    origins: Vec<Origin>,
+}
+
+impl State {
+    /// A root with corrections proves that every host can read them.
+    fn can_correct(&self) -> bool {
+        self.allows_corrections || !self.roots.root.corrections.is_empty()
+    }
 }
 
 /// Takes freed bytes off the segments they lay in.
@@ -100,7 +116,17 @@ impl Index {
     /// Whether a checkpoint would have something to do though nothing is new.
     pub(crate) fn upkeep_is_due(&self) -> bool {
         let roots = Arc::clone(&self.state().roots);
-        self.plan(&roots, &Delta::new(roots.horizon()), Upkeep::Due, false).has_work()
+        self.plan(&roots, &Delta::new(roots.horizon()), Upkeep::Due, false).has_work() || self.is_list_behind()
+    }
+
+    /// Whether the last checkpoint has postponed changes of the live list.
+    pub(crate) fn is_list_behind(&self) -> bool {
+        self.state().segments.is_behind()
+    }
+
+    /// Permits corrections to the live list.
+    pub(crate) fn allow_corrections(&self) {
+        self.state().allows_corrections = true;
     }
 
     /// Whether it is merged in steps, and its victims are packed.
@@ -144,16 +170,13 @@ impl Index {
         let (trees, draining): (Vec<Tree>, Vec<bool>) =
             new.trees.iter().map(|&(tree, is_draining)| (tree, is_draining || plan.drains_all)).unzip();
         let blocks: u64 = trees.iter().map(|tree| tree.blocks).sum();
+        let moved = live_pages::read_moved(&pages, &roots, &plan.victims).await?;
         // A segment that is alive and counted as dead would be lost.
-        let adds_up = |list: &NextList| {
-            list.lines.iter().filter(|line| !line.is_pack()).map(|line| line.live).fold(0, u64::saturating_add)
-                == blocks
-        };
-        let list = match self.next_list(border, &new.counts) {
-            Ok(list) if adds_up(&list) => list,
+        let list = match self.next_list(border, &new.counts, &moved) {
+            Ok(list) if list.lines.tally.entries == blocks => list,
             _ => {
                 self.recount(&pages, &roots).await?;
-                self.next_list(border, &new.counts)?
+                self.next_list(border, &new.counts, &moved)?
             }
         };
         let mut freed = new.freed;
@@ -164,7 +187,7 @@ impl Index {
         let zeroed_blocks =
             if plan.drains_all { 0 } else { roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks()) };
         let next = Next { border, horizon, trees, zeroed_blocks, draining, list, alive: None, freed };
-        let (built, at) = self.finish_build(&roots, next, &plan.victims, writer).await?;
+        let (built, at) = self.finish_build(&roots, next, writer).await?;
         Ok((Built { damage, ..built }, at))
     }
 
@@ -190,11 +213,21 @@ impl Index {
         &self,
         roots: &Roots,
         next: Next,
-        victims: &BTreeSet<u64>,
         mut writer: Writer<'_>,
     ) -> Result<(Built, CheckpointRef), IndexError> {
         let Next { border, horizon, trees, zeroed_blocks, draining, list, alive, mut freed } = next;
-        let live = write_live_list(roots, &list, victims, &mut writer, &mut freed).await?;
+        let PlannedList { lines: list, pages, origins } = list;
+        for page in &pages.freed {
+            *freed.entry(page.number).or_default() += page.footprint();
+        }
+        let (live, corrections) = live_pages::write(pages, self.policy.list_page_bytes(), &mut writer).await?;
+        // Readers tell by the numbers of segments which corrections apply.
+        if let Some(&number) = writer.segments.keys().next()
+            && !corrections.is_empty()
+            && roots.root.list_pages().any(|(page, _)| page.number >= number)
+        {
+            return Err(IndexError::Page { number, offset: 0, error: PageError::Misplaced });
+        }
         let mut segments = self.state().segments.index.clone();
         if let Some(alive) = alive {
             segments.values_mut().for_each(|one| one.live = 0);
@@ -209,16 +242,14 @@ impl Index {
             one.held = if is_needed(one) { 0 } else { pins.last_that_needs(one.name.number, one.held) };
         }
         let (kept, dead): (Vec<_>, Vec<_>) = segments.into_values().partition(|one| is_needed(one) || one.held > 0);
-        let holds = list.lines.iter().any(|line| line.held > 0);
-        let has_ages = list.lines.iter().any(|line| line.touched > 0);
-        let has_packs = list.lines.iter().any(|line| line.pack > 0);
+        let (holds, has_ages, has_packs) = (list.tally.held > 0, list.tally.aged > 0, list.tally.packed > 0);
         let (is_encrypted, clean_from) = {
             let segments = &self.state().segments;
-            (segments.is_encrypted, segments.next_clean_from(&list.lines, border))
+            (segments.is_encrypted, segments.next_clean_from(&list, border))
         };
-        let root = Root { border, horizon, segments: kept, trees, live, ..Root::default() };
+        let root = Root { border, horizon, segments: kept, trees, live, corrections, ..Root::default() };
         let root = Root { holds, has_ages, has_packs, is_encrypted, clean_from, ..root };
-        let root = Root { origins: self.origins_of(&root, &list), ..root };
+        let root = Root { origins: self.origins_of(&root, &origins), ..root };
         let replaced = std::mem::take(&mut writer.replaced);
         let (root, at) = write_root(root, writer).await?;
         self.check_border(border)?;
@@ -231,15 +262,9 @@ impl Index {
     }
 
     /// Other volumes of which something is still listed.
-    fn origins_of(&self, root: &Root, list: &NextList) -> Vec<Origin> {
-        let others = self.origins.others();
-        if others.is_empty() {
-            return Vec::new();
-        }
-        let index = root.segments.iter().map(|one| one.name.number);
-        let owners = index.chain(list.lines.iter().map(|line| line.number)).map(|number| self.origins.owner(number));
-        let owners: BTreeSet<VolumeId> = owners.collect();
-        others.iter().filter(|origin| owners.contains(&origin.volume)).copied().collect()
+    fn origins_of(&self, root: &Root, of_lines: &[Origin]) -> Vec<Origin> {
+        let has_pages = |origin: &Origin| root.segments.iter().any(|one| one.name.volume == origin.volume);
+        self.origins.others().iter().filter(|origin| of_lines.contains(origin) || has_pages(origin)).copied().collect()
     }
 
     /// What is merged, and onto what.
@@ -330,8 +355,9 @@ impl Index {
                 let ((run, _), (older, is_draining)) = (new.trees[at], new.trees[at + 1]);
                 let overlay = Overlay::of_trees(pages, roots, &[run], 0);
                 let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
-                // A step may change every page of the live list, which must not become its main cost.
-                let bytes = self.policy.step_bytes.max(roots.live_list_bytes());
+                // Without corrections, a step may rewrite the whole live list, which must not become its main cost.
+                let list_bytes = if self.state().can_correct() { 0 } else { roots.live_list_bytes() };
+                let bytes = self.policy.step_bytes.max(list_bytes);
                 merger.budget = Some(Budget { bytes, is_hurried: &self.is_hurried });
                 let merged = match at + 2 == new.trees.len() {
                     true => merger.merge_base(&older).await?,
@@ -395,7 +421,7 @@ impl Index {
     pub(super) fn all_tree_bytes(&self, roots: &Roots) -> BTreeMap<u64, u64> {
         let mut freed: BTreeMap<u64, u64> = roots.segments.iter().map(|(&number, one)| (number, one.live)).collect();
         let root = roots.at.iter().map(|at| (at.segment.number, u64::from(at.root_bytes).next_multiple_of(4096)));
-        let live = roots.root.live.iter().map(|live| (live.page.number, live.page.footprint()));
+        let live = roots.root.list_pages().map(|(page, _)| (page.number, page.footprint()));
         for (number, bytes) in root.chain(live) {
             if let Some(sum) = freed.get_mut(&number) {
                 *sum = sum.saturating_sub(bytes);
@@ -411,9 +437,24 @@ impl Index {
         }
     }
 
-    pub(super) fn next_list(&self, border: u64, counts: &BTreeMap<u64, i64>) -> Result<NextList, IndexError> {
+    pub(super) fn next_list(
+        &self,
+        border: u64,
+        counts: &BTreeMap<u64, i64>,
+        moved: &Moved,
+    ) -> Result<PlannedList, IndexError> {
         let state = self.state();
-        state.segments.next(border, counts, &state.pins).map_err(|number| IndexError::Unlisted { number })
+        let (segments, can_correct) = (&state.segments, state.can_correct());
+        let bulk_max = if can_correct { self.policy.bulk_lines() } else { usize::MAX };
+        let lines =
+            segments.next(border, counts, &state.pins, bulk_max).map_err(|number| IndexError::Unlisted { number })?;
+        let pages = ListPlanner::new(&self.policy, &state.roots.root, segments, &lines).plan(moved, can_correct);
+        let (mut origins, mut first) = (Vec::new(), 0);
+        for origin in self.origins.others() {
+            origins.extend(segments.next_lines(&lines, first..=origin.last).next().map(|_| *origin));
+            first = origin.last.saturating_add(1);
+        }
+        Ok(PlannedList { lines, pages, origins })
     }
 
     /// Counts what the installed trees refer to anew, because the list is wrong.
@@ -448,69 +489,6 @@ pub(super) async fn lookup_trees(
         reads += 1;
     }
     Ok(reads)
-}
-
-/// Writes the pages of the live list on which something changed; the others stay where they are.
-async fn write_live_list(
-    roots: &Roots,
-    list: &NextList,
-    victims: &BTreeSet<u64>,
-    writer: &mut Writer<'_>,
-    freed: &mut BTreeMap<u64, u64>,
-) -> Result<Vec<LivePage>, IndexError> {
-    let old = &roots.root.live;
-    // A list of many small pages is packed anew.
-    let rows_per_page = LIVE_PAGE_BYTES_MAX / 64;
-    let scattered = old.len() > 4 + 2 * (list.rows.len() / rows_per_page);
-    let mut pages = Vec::new();
-    let mut waiting: Vec<super::format::LiveRow> = Vec::new();
-    let mut size = Size::default();
-    let mut next = 0;
-    for at in 0..old.len().max(1) {
-        let end = old.get(at + 1).map_or(u64::MAX, |page| page.first);
-        let from = next;
-        while next < list.lines.len() && list.lines[next].number < end {
-            next += 1;
-        }
-        let lines = from..next;
-        if let Some(page) = old.get(at) {
-            let same = lines.len() == page.rows as usize && list.lines[lines.clone()].iter().all(|line| line.stored);
-            if same && !scattered && !victims.contains(&page.page.number) {
-                write_live_page(&mut waiting, &mut size, writer, &mut pages).await?;
-                pages.push(*page);
-                continue;
-            }
-            *freed.entry(page.page.number).or_default() += page.page.footprint();
-        }
-        for row in &list.rows[lines] {
-            let mut grown = size;
-            grown.add(row);
-            if grown.bytes() > LIVE_PAGE_BYTES_MAX {
-                write_live_page(&mut waiting, &mut size, writer, &mut pages).await?;
-                grown = Size::default();
-                grown.add(row);
-            }
-            waiting.push(*row);
-            size = grown;
-        }
-    }
-    write_live_page(&mut waiting, &mut size, writer, &mut pages).await?;
-    Ok(pages)
-}
-
-async fn write_live_page(
-    waiting: &mut Vec<super::format::LiveRow>,
-    size: &mut Size<{ super::format::LIVE_COLUMNS }>,
-    writer: &mut Writer<'_>,
-    pages: &mut Vec<LivePage>,
-) -> Result<(), IndexError> {
-    if !waiting.is_empty() {
-        let page = writer.page(PageKind::Live, 0, waiting, false).await?;
-        pages.push(LivePage { page, rows: waiting.len() as u32, first: waiting[0][0] });
-        waiting.clear();
-        *size = Size::default();
-    }
-    Ok(())
 }
 
 /// Writes the root as the last page of the checkpoint and seals everything.

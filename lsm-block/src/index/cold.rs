@@ -6,6 +6,9 @@ use super::segments::{Line, first_of};
 use std::collections::BTreeSet;
 use xsan_types::{BLOCK_BYTES, PoolId, SegmentName};
 
+/// The sums of a longer list count a segment as cold only from the next checkpoint on, which frees its shards.
+const SUMMED_LINES_MAX: usize = 4096;
+
 /// Bytes of segments in the pool's bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cold {
@@ -43,15 +46,7 @@ impl Index {
     /// Notes that what guests have read was touched `now`, in seconds since 1970, and so was what nothing is known of.
     /// Answers whether there was something of the latter kind. Less than `step` seconds are no news.
     pub fn note_touched(&self, now: u64, step: u64) -> bool {
-        let mut found = false;
-        for line in self.state().segments.own_lines_mut().filter(|line| !line.is_cold) {
-            let is_read = std::mem::take(&mut line.is_read) && now.abs_diff(line.touched) >= step;
-            found |= line.touched == 0;
-            if is_read || line.touched == 0 {
-                (line.touched, line.stored) = (now, false);
-            }
-        }
-        found
+        self.state().segments.note_touched(now, step)
     }
 
     /// The segment that was touched longest ago, and when. Not among them are those that a take-over may need to find at
@@ -73,7 +68,10 @@ impl Index {
     pub fn note_cold(&self, number: u64) {
         let mut state = self.state();
         state.segments.note_cold(number);
-        state.update_usage();
+        if state.segments.all_lines().len() <= SUMMED_LINES_MAX {
+            state.segments.add_up();
+            state.update_usage();
+        }
     }
 
     /// The name of a segment that the installed checkpoint calls cold: its shards may go.

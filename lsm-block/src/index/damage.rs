@@ -83,8 +83,8 @@ impl Index {
         let (start, end) = (range.start.0, range.end().0);
         if let (0, Some(root)) = (start, roots.at) {
             self.note_read(read_root(&*self.store, root).await, true)?;
-            for live in &roots.root.live {
-                self.note_read(pages.read(&roots.segments, &live.page, PageKind::Live, 0).await, true)?;
+            for (page, kind) in roots.root.list_pages() {
+                self.note_read(pages.read(&roots.segments, &page, kind, 0).await, true)?;
             }
         }
         let trees = roots.root.trees.iter().filter(|tree| start == 0 || (start < tree.end && tree.first < end));

@@ -37,6 +37,8 @@ pub const LEAF_COLUMNS: usize = 7;
 pub const INNER_COLUMNS: usize = 6;
 /// Columns of the live list.
 pub const LIVE_COLUMNS: usize = 13;
+/// Columns of a correction page.
+pub const CORRECTION_COLUMNS: usize = 2;
 
 /// Row of a leaf: lba, zeroes, number, position, crc, generation, sequence.
 pub type LeafRow = [u64; LEAF_COLUMNS];
@@ -45,6 +47,15 @@ pub type InnerRow = [u64; INNER_COLUMNS];
 /// Row of the live list: number, generation, pool, group, bytes, footer offset, footer CRC and protection, live blocks, holes (bit per
 /// position), when it was touched, whether it is cold, the last pin that needs it, and its pack.
 pub type LiveRow = [u64; LIVE_COLUMNS];
+/// Row of a correction page: the number of a line, and its new value in one column.
+pub type CorrectionRow = [u64; CORRECTION_COLUMNS];
+
+/// Column of the live list. A correction of it removes the line.
+pub const LIVE_NUMBER: usize = 0;
+/// Column of the live list.
+pub const LIVE_HOLES: usize = 8;
+/// Column of the live list.
+pub const LIVE_TOUCHED: usize = 9;
 
 /// Column of a leaf.
 pub const LBA: usize = 0;
@@ -93,6 +104,8 @@ pub enum PageKind {
     Inner = 2,
     /// Lines of the live list.
     Live = 3,
+    /// New values for lines of the live list.
+    Correction = 4,
 }
 
 /// Where a page lies: its owner, segment and offset. Part of its header, so that a misdirected page is noticed.
@@ -120,6 +133,11 @@ pub struct PageRef {
 }
 
 impl PageRef {
+    /// Whether it was written later.
+    pub fn is_newer_than(&self, other: &Self) -> bool {
+        (self.number, self.offset) > (other.number, other.offset)
+    }
+
     /// Bytes it takes in its segment.
     pub fn footprint(&self) -> u64 {
         u64::from(self.bytes).next_multiple_of(PAGE_ALIGN)
@@ -257,6 +275,14 @@ impl Column {
     }
 }
 
+/// Whether the values of a line are in their ranges.
+pub fn live_row_is_sound(&[_, _, pool, group, bytes, footer, crc, ..]: &LiveRow) -> bool {
+    pool.max(group) <= u64::from(u32::MAX)
+        && crc >> 32 <= Protection::Mixed as u64
+        // A compressed segment is shorter than its blocks.
+        && footer <= bytes.max(SEGMENT_BYTES_MAX)
+}
+
 /// A verified page.
 #[derive(Debug)]
 pub struct Page {
@@ -275,7 +301,8 @@ impl Page {
         let sound = match kind {
             PageKind::Leaf => page.leaf_is_sound(),
             PageKind::Inner => page.inner_is_sound(),
-            PageKind::Live => page.live_is_sound(),
+            PageKind::Live => page.is_ascending() && (0..page.rows()).all(|row| live_row_is_sound(&page.live_row(row))),
+            PageKind::Correction => page.is_ascending(),
         };
         if sound { Ok(page) } else { Err(PageError::Content) }
     }
@@ -283,7 +310,7 @@ impl Page {
     /// Verifies the page at the start of `bytes` by its own header, without a pointer to it. Also returns its length.
     pub fn parse_first(bytes: &[u8], at: Location) -> Option<(Self, usize)> {
         let bytes = bytes.get(..u32_at(bytes, BYTES_AT)? as usize)?;
-        let kinds = [PageKind::Leaf, PageKind::Inner, PageKind::Live];
+        let kinds = [PageKind::Leaf, PageKind::Inner, PageKind::Live, PageKind::Correction];
         let kind = kinds.into_iter().find(|kind| bytes.get(KIND_AT) == Some(&(*kind as u8)))?;
         Some((Self::parse(bytes, kind, *bytes.get(LEVEL_AT)?, at).ok()?, bytes.len()))
     }
@@ -318,6 +345,7 @@ impl Page {
             PageKind::Leaf => LEAF_COLUMNS,
             PageKind::Inner => INNER_COLUMNS,
             PageKind::Live => LIVE_COLUMNS,
+            PageKind::Correction => CORRECTION_COLUMNS,
         };
         if u16_at(bytes, COLUMNS_AT).map(usize::from) != Some(count) || rows == 0 {
             return Err(PageError::Content);
@@ -379,18 +407,8 @@ impl Page {
         })
     }
 
-    fn live_is_sound(&self) -> bool {
-        let mut before = None;
-        (0..self.rows()).all(|row| {
-            let [number, _, pool, group, bytes, footer, crc, ..] = self.live_row(row);
-            let sound = before < Some(number)
-                && [pool, group].into_iter().all(|value| value <= u64::from(u32::MAX))
-                && crc >> 32 <= Protection::Mixed as u64
-                // A compressed segment is shorter than its blocks.
-                && footer <= bytes.max(SEGMENT_BYTES_MAX);
-            before = Some(number);
-            sound
-        })
+    fn is_ascending(&self) -> bool {
+        (0..self.rows()).map(|row| self.value(0, row)).is_sorted_by(|a, b| a < b)
     }
 
     /// Rows; at least one.
@@ -405,7 +423,7 @@ impl Page {
 
     /// Whether it is a page of a tree.
     pub fn is_tree(&self) -> bool {
-        self.kind != PageKind::Live
+        matches!(self.kind, PageKind::Leaf | PageKind::Inner)
     }
 
     /// All its values.
@@ -501,6 +519,19 @@ pub struct LivePage {
     pub first: u64,
 }
 
+/// A page of corrections to the lines on older pages of the live list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CorrectionPage {
+    /// Where.
+    pub page: PageRef,
+    /// The column that it corrects.
+    pub column: usize,
+    /// Number of the first segment on it.
+    pub first: u64,
+    /// Number of the last one.
+    pub last: u64,
+}
+
 /// The root of a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Root {
@@ -514,6 +545,8 @@ pub struct Root {
     pub trees: Vec<Tree>,
     /// The live list of data segments, by number.
     pub live: Vec<LivePage>,
+    /// Corrections to it, oldest first.
+    pub corrections: Vec<CorrectionPage>,
     /// Other volumes whose segments are listed.
     pub origins: Vec<Origin>,
     /// Lines of the live list say which pin they are kept for.
@@ -544,7 +577,9 @@ const ROOT_LIVE_AT: usize = 72;
 const ROOT_UNUSED_AT: std::ops::Range<usize> = 76..88;
 const ROOT_ORIGINS_AT: usize = 88;
 const ROOT_CLEAN_FROM_AT: usize = 92;
-const ROOT_RESERVED_AT: std::ops::Range<usize> = 100..124;
+/// Releases before feature version 25 refuse a root in which this count is not zero.
+const ROOT_CORRECTIONS_AT: usize = 100;
+const ROOT_RESERVED_AT: std::ops::Range<usize> = 104..124;
 const ROOT_CRC_AT: usize = 124;
 /// Flag: segments are kept for pins, or are another volume's. Releases without snapshots refuse such a root.
 const FLAG_PINS: u64 = 1;
@@ -564,12 +599,14 @@ pub const ROOT_TREE_BYTES: usize = 80;
 pub const ROOT_LIVE_BYTES: usize = 32;
 /// See [`ROOT_SEGMENT_BYTES`].
 const ROOT_ORIGIN_BYTES: usize = 16;
+/// See [`ROOT_SEGMENT_BYTES`].
+const ROOT_CORRECTION_BYTES: usize = 40;
 
 const _: () = assert!(ROOT_RESERVED_AT.end == ROOT_CRC_AT && ROOT_CRC_AT + 4 == ROOT_HEADER_BYTES);
 
-fn root_bytes(segments: usize, trees: usize, live: usize, origins: usize) -> usize {
+fn root_bytes(segments: usize, trees: usize, live: usize, origins: usize, corrections: usize) -> usize {
     let tables = segments * ROOT_SEGMENT_BYTES + trees * ROOT_TREE_BYTES + live * ROOT_LIVE_BYTES;
-    ROOT_HEADER_BYTES + tables + origins * ROOT_ORIGIN_BYTES
+    ROOT_HEADER_BYTES + tables + origins * ROOT_ORIGIN_BYTES + corrections * ROOT_CORRECTION_BYTES
 }
 
 fn put_page_ref(out: &mut Vec<u8>, page: &PageRef) {
@@ -591,7 +628,13 @@ fn page_ref_at(bytes: &[u8], at: usize) -> Option<PageRef> {
 impl Root {
     /// Encoded length, with so many index segments.
     pub fn bytes(&self, segments: usize) -> usize {
-        root_bytes(segments, self.trees.len(), self.live.len(), self.origins.len())
+        root_bytes(segments, self.trees.len(), self.live.len(), self.origins.len(), self.corrections.len())
+    }
+
+    /// All pages of the live list, corrections included.
+    pub fn list_pages(&self) -> impl Iterator<Item = (PageRef, PageKind)> {
+        let corrections = self.corrections.iter().map(|one| (one.page, PageKind::Correction));
+        self.live.iter().map(|one| (one.page, PageKind::Live)).chain(corrections)
     }
 
     /// Encodes it for `at`.
@@ -611,6 +654,7 @@ impl Root {
         put(&mut out, ROOT_TREES_AT, &(self.trees.len() as u32).to_le_bytes());
         put(&mut out, ROOT_LIVE_AT, &(self.live.len() as u32).to_le_bytes());
         put(&mut out, ROOT_ORIGINS_AT, &(self.origins.len() as u32).to_le_bytes());
+        put(&mut out, ROOT_CORRECTIONS_AT, &(self.corrections.len() as u32).to_le_bytes());
         let has_pins = self.holds || !self.origins.is_empty() || self.segments.iter().any(|one| one.held > 0);
         let flags = (u64::from(has_pins) * FLAG_PINS)
             | (u64::from(self.has_ages) * FLAG_AGES)
@@ -639,6 +683,12 @@ impl Root {
         for origin in &self.origins {
             out.extend_from_slice(&origin.volume.0.to_le_bytes());
             out.extend_from_slice(&origin.last.to_le_bytes());
+        }
+        for correction in &self.corrections {
+            put_page_ref(&mut out, &correction.page);
+            out.extend_from_slice(&(correction.column as u32).to_le_bytes());
+            out.extend_from_slice(&correction.first.to_le_bytes());
+            out.extend_from_slice(&correction.last.to_le_bytes());
         }
         assert_eq!(out.len(), length, "a root is as long as planned");
         let crc = crc32c(&out);
@@ -681,9 +731,9 @@ impl Root {
         }
         let count = |at| u32_of(at).map(|count| count as usize);
         let (segments, trees, live) = (count(ROOT_SEGMENTS_AT)?, count(ROOT_TREES_AT)?, count(ROOT_LIVE_AT)?);
-        let origins = count(ROOT_ORIGINS_AT)?;
-        if [segments, trees, live, origins].iter().any(|&count| count > bytes.len())
-            || root_bytes(segments, trees, live, origins) != bytes.len()
+        let (origins, corrections) = (count(ROOT_ORIGINS_AT)?, count(ROOT_CORRECTIONS_AT)?);
+        if [segments, trees, live, origins, corrections].iter().any(|&count| count > bytes.len())
+            || root_bytes(segments, trees, live, origins, corrections) != bytes.len()
         {
             return Err(PageError::Length);
         }
@@ -712,6 +762,10 @@ impl Root {
             root.origins.push(Origin { volume: VolumeId(u64_of(at_byte)?), last: u64_of(at_byte + 8)? });
             at_byte += ROOT_ORIGIN_BYTES;
         }
+        for _ in 0..corrections {
+            root.corrections.push(correction_page_at(bytes, at_byte).ok_or(PageError::Content)?);
+            at_byte += ROOT_CORRECTION_BYTES;
+        }
         if root.is_sound(at.volume) { Ok(root) } else { Err(PageError::Content) }
     }
 
@@ -731,6 +785,7 @@ impl Root {
             && self.segments.last().is_none_or(|last| last.name.number <= NUMBER_MAX)
             && self.segments.is_sorted_by(|a, b| a.name.number < b.name.number)
             && self.live.is_sorted_by(|a, b| a.first < b.first)
+            && self.corrections.is_sorted_by(|a, b| b.page.is_newer_than(&a.page))
     }
 }
 
@@ -772,6 +827,13 @@ fn live_page_at(bytes: &[u8], at: usize) -> Option<LivePage> {
     let page = page_ref_at(bytes, at)?;
     let sound = (HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&(page.bytes as usize));
     sound.then_some(LivePage { page, rows: u32_at(bytes, at + 20)?, first: u64_at(bytes, at + 24)? })
+}
+
+fn correction_page_at(bytes: &[u8], at: usize) -> Option<CorrectionPage> {
+    let (page, column) = (page_ref_at(bytes, at)?, u32_at(bytes, at + 20)? as usize);
+    let (first, last) = (u64_at(bytes, at + 24)?, u64_at(bytes, at + 32)?);
+    let fits = (HEADER_BYTES..=LIVE_PAGE_BYTES_MAX).contains(&(page.bytes as usize));
+    (fits && column < LIVE_COLUMNS && first <= last).then_some(CorrectionPage { page, column, first, last })
 }
 
 #[cfg(test)]

@@ -14,6 +14,9 @@ pub(super) fn mix(value: u64) -> u64 {
     folded.wrapping_mul(SECOND)
 }
 
+/// Values by segment number.
+pub(super) type ByNumber<T> = hashbrown::HashMap<u64, T, FixedState>;
+
 /// Makes hashers that all start the same.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FixedState;

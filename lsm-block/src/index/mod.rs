@@ -12,7 +12,7 @@
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
 //! [`build`], [`plan`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`], [`packs`], [`needed`], [`usage`],
-//! [`scan`], [`space`], [`plain`].
+//! [`scan`], [`space`], [`plain`], [`live_plan`], [`live_pages`].
 
 mod build;
 mod cache;
@@ -25,6 +25,8 @@ mod entry;
 mod format;
 mod garbage;
 pub(crate) mod hash;
+mod live_pages;
+mod live_plan;
 mod lookup;
 mod missing;
 mod needed;
@@ -73,8 +75,7 @@ use crate::store::SegmentStore;
 use checkpoint::Built;
 use damage::Damage;
 use delta::{Delta, REGION_BLOCKS};
-use format::{LivePage, LiveRow, Location, PAGE_ALIGN, PageKind, Root};
-use futures::{StreamExt, TryStreamExt};
+use format::{Location, PAGE_ALIGN, Root};
 use lookup::{InDelta, Runs, Sweep};
 use origins::Origins;
 use pages::{Held as HeldPages, Pages, Roots};
@@ -87,8 +88,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use usage::Usage;
 use xsan_types::{BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, Version, VolumeId};
 
-/// Pages of the live list read at once when a checkpoint is opened.
-const LIVE_PAGES_AHEAD: usize = 16;
 /// Pieces of an allocation map worked out under one lock.
 const STATUS_PIECES: usize = 64;
 
@@ -132,6 +131,8 @@ struct State {
     policy: Policy,
     /// Every host can read packs.
     can_pack: bool,
+    /// Every host can read corrections to the live list.
+    allows_corrections: bool,
     /// The next checkpoint will be pinned.
     expects_pin: bool,
     /// Nothing of other volumes is to be left.
@@ -159,6 +160,7 @@ impl State {
             pins: Pins::default(),
             usage: Usage::default(),
             can_pack: false,
+            allows_corrections: false,
             expects_pin: false,
             flattens: false,
             reads_less: false,
@@ -240,13 +242,14 @@ impl Index {
     ) -> Result<Self, IndexError> {
         let SegmentName { number, volume: writer, .. } = root.segment;
         let (pages, roots) = open_root(&store, &cache, root).await?;
-        let rows = read_live_pages(&pages, &roots, &roots.root.live).await?;
+        let rows = live_pages::read(&pages, &roots, 0).await?;
         let mut origins = pages.origins;
         if writer != volume {
             let last = rows.last().map_or(0, |row| row[0]).max(number);
             origins = origins.of_clone(volume, last);
         }
         let mut segments = Segments::load(origins.clone(), &roots.root, &rows);
+        drop(rows);
         if writer != volume {
             segments.drop_dead();
         }
@@ -580,7 +583,7 @@ impl Index {
     #[must_use]
     pub fn memory(&self) -> usize {
         let (delta, state) = (self.delta_bytes(), self.state());
-        let roots = state.roots.root.live.len() * 40 + state.roots.segments.len() * 160;
+        let roots = state.roots.root.list_pages().count() * 48 + state.roots.segments.len() * 160;
         size_of::<Self>() + delta + state.segments.memory() + roots
     }
 
@@ -718,24 +721,6 @@ async fn open_root(
     }
     let origins = Origins::new(volume, &parsed.origins);
     Ok((Pages { origins, store: Arc::clone(store), cache: Arc::clone(cache) }, Roots::new(Some(root), parsed)))
-}
-
-async fn read_live_pages(pages: &Pages, roots: &Roots, wanted: &[LivePage]) -> Result<Vec<LiveRow>, IndexError> {
-    let reads = wanted.iter().map(|live| async move {
-        let page = pages.read(&roots.segments, &live.page, PageKind::Live, 0).await?;
-        let sound = page.rows() == live.rows as usize && page.live_row(0)[0] == live.first;
-        let offset = u64::from(live.page.offset) * PAGE_ALIGN;
-        let wrong = IndexError::Page { number: live.page.number, offset, error: PageError::Content };
-        if sound { Ok((0..page.rows()).map(|row| page.live_row(row)).collect::<Vec<_>>()) } else { Err(wrong) }
-    });
-    // Collected first: a stream over borrowing closures would not be `Send`.
-    let reads: Vec<_> = reads.collect();
-    let lists: Vec<Vec<LiveRow>> = futures::stream::iter(reads).buffered(LIVE_PAGES_AHEAD).try_collect().await?;
-    let rows = lists.concat();
-    let sorted = rows.is_sorted_by(|a, b| a[0] < b[0]);
-    let at = roots.at.expect("a live list belongs to a root");
-    let wrong = IndexError::Page { number: at.segment.number, offset: at.root_offset, error: PageError::Content };
-    if sorted { Ok(rows) } else { Err(wrong) }
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ impl Roots {
     }
 
     pub fn live_list_bytes(&self) -> u64 {
-        self.root.live.iter().map(|live| live.page.footprint()).sum()
+        self.root.list_pages().map(|(page, _)| page.footprint()).sum()
     }
 
     pub fn is_draining(&self) -> bool {

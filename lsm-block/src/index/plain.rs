@@ -2,7 +2,7 @@
 
 use super::Index;
 use super::format::IndexSegment;
-use super::segments::{Line, Segments};
+use super::segments::{Line, NextList, Segments};
 use crate::segment::tags::Protection;
 use xsan_types::{BLOCK_BYTES, VolumeId};
 
@@ -26,7 +26,7 @@ pub(crate) struct Plain {
 impl Segments {
     /// Whether the volume is encrypted, and a stored segment has plain blocks.
     pub fn is_plain(&self, line: &Line) -> bool {
-        self.is_encrypted && line.protection != Protection::Encrypted && line.footer_offset > 0
+        self.is_encrypted && line.has_plain_blocks()
     }
 
     /// Whether an index segment of the volume may have checksums of plain blocks, in live pages or in replaced ones. A segment
@@ -36,11 +36,10 @@ impl Segments {
         self.is_own(segment.name.number) && is_old && segment.bytes > BLOCK_BYTES
     }
 
-    /// See [`Root::clean_from`](super::format::Root::clean_from): its value for a checkpoint with these lines.
-    pub fn next_clean_from(&self, lines: &[Line], border: u64) -> u64 {
-        let is_live = |line: &Line| !line.is_member() && line.live > 0 && self.is_plain(line);
+    /// See [`Root::clean_from`](super::format::Root::clean_from): its value for a checkpoint with this list.
+    pub fn next_clean_from(&self, list: &NextList, border: u64) -> u64 {
         match self.clean_from {
-            _ if !self.is_encrypted || lines.iter().any(is_live) => 0,
+            _ if !self.is_encrypted || list.tally.plain > 0 => 0,
             0 => border,
             from => from,
         }

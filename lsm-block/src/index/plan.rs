@@ -3,7 +3,7 @@
 //! A small index is merged in one checkpoint. A large one takes the delta as a run, and does one bounded [`Step`] beside it.
 
 use super::delta::Delta;
-use super::format::{IndexSegment, PAGE_ALIGN, TREE_PAGE_BYTES_MAX, TREES_MAX, Tree};
+use super::format::{IndexSegment, LIVE_PAGE_BYTES_MAX, PAGE_ALIGN, TREE_PAGE_BYTES_MAX, TREES_MAX, Tree};
 use super::pages::Roots;
 use std::collections::BTreeSet;
 use xsan_types::BLOCK_BYTES;
@@ -64,6 +64,8 @@ pub enum Upkeep {
 const QUICK_DIVISOR: u64 = 8;
 /// About the bytes of an entry in a tree.
 const ENTRY_BYTES: u64 = 16;
+/// More than the corrections of an age, of holes and of a removal take together.
+const BULK_LINE_BYTES: u64 = 32;
 /// Index segments are compacted when their garbage exceeds this fraction of the live pages: normally, and when space is short.
 const GARBAGE_DIVISOR: u64 = 3;
 const GARBAGE_DIVISOR_SHORT: u64 = 16;
@@ -116,6 +118,21 @@ fn bytes_of(trees: &[Tree]) -> u64 {
 }
 
 impl Policy {
+    /// What one checkpoint may rewrite of the live list (docs/design/live-list.md).
+    pub(super) fn list_bytes(&self) -> u64 {
+        (self.step_bytes / 4).max(PAGE_ALIGN)
+    }
+
+    /// How many lines one checkpoint takes of each kind of change that can wait.
+    pub(super) fn bulk_lines(&self) -> usize {
+        (self.list_bytes() / BULK_LINE_BYTES) as usize
+    }
+
+    /// The largest page of the live list. It shrinks with those of trees, so that small volumes can have long lists.
+    pub(super) fn list_page_bytes(&self) -> usize {
+        if self.page_bytes_max < TREE_PAGE_BYTES_MAX { self.page_bytes_max } else { LIVE_PAGE_BYTES_MAX }
+    }
+
     /// Whether one checkpoint cannot merge all trees.
     pub(super) fn is_large(&self, roots: &Roots) -> bool {
         roots.tree_bytes() > self.step_bytes / 2
@@ -143,8 +160,10 @@ impl Plan {
 impl Planner<'_> {
     pub fn plan(&self, delta: &Delta) -> Plan {
         let Self { policy, roots, upkeep, .. } = *self;
+        // Pins can keep the list long although the trees are small.
+        let moved_max = if roots.live_list_bytes() > policy.step_bytes { policy.step_bytes } else { u64::MAX };
         let Some((base, runs)) = roots.root.trees.split_last() else {
-            return Plan { victims: self.unwanted.clone(), ..Plan::default() };
+            return Plan { victims: self.with_unwanted(Vec::new(), moved_max), ..Plan::default() };
         };
         let all = Plan { runs: runs.len(), into_base: true, ..Plan::default() };
         let delta_bytes = (delta.len() + delta.zero_count()) as u64 * ENTRY_BYTES;
@@ -175,7 +194,7 @@ impl Planner<'_> {
         let as_run =
             Plan { runs: self.absorbed(runs, delta_bytes).max(Plan::least(delta, roots).runs), ..Plan::default() };
         if !is_large {
-            let victims = self.victims(upkeep == Upkeep::Room, u64::MAX);
+            let victims = self.victims(upkeep == Upkeep::Room, moved_max);
             let is_due = is_wanted || is_cheap || upkeep == Upkeep::Room || self.prepares_pin || !victims.is_empty();
             return if is_due { Plan { victims, ..all } } else { as_run };
         }
@@ -245,6 +264,11 @@ impl Planner<'_> {
         } else {
             order.clear();
         }
+        self.with_unwanted(order, bytes_max)
+    }
+
+    /// The first of these and of the unwanted segments, with about `bytes_max` of live pages.
+    fn with_unwanted<'a>(&'a self, mut order: Vec<&'a IndexSegment>, bytes_max: u64) -> BTreeSet<u64> {
         order.extend(self.unwanted.iter().filter_map(|number| self.roots.segments.get(number)));
         let mut bytes = 0;
         let fitting = order.into_iter().take_while(|one| {

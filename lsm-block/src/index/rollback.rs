@@ -3,9 +3,10 @@
 
 use super::checkpoint::Next;
 use super::entry::IndexError;
+use super::live_plan::Moved;
 use super::writer::Writer;
 use super::{Index, Roots};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_types::{CheckpointRef, SegmentName};
 
@@ -35,14 +36,14 @@ impl Index {
             trees: past_roots.root.trees.clone(),
             zeroed_blocks: past_roots.zeroed_blocks,
             draining: Vec::new(),
-            list: self.next_list(border, &counts)?,
+            list: self.next_list(border, &counts, &Moved::default())?,
             alive: Some(alive_pages(past.all_tree_bytes(&past_roots), &roots)),
             freed: BTreeMap::new(),
         };
         let pages = self.pages();
         let mut recorded = || self.record(names());
         let writer = Writer::new(&pages.store, &pages.cache, &mut recorded);
-        let (built, at) = self.finish_build(&roots, next, &BTreeSet::new(), writer).await?;
+        let (built, at) = self.finish_build(&roots, next, writer).await?;
         let mut state = self.state();
         state.forget_scans();
         state.built = Some(built);
@@ -52,8 +53,8 @@ impl Index {
 
 /// Bytes of live pages by segment: those of the trees, and of the installed live list.
 fn alive_pages(mut alive: BTreeMap<u64, u64>, roots: &Roots) -> BTreeMap<u64, u64> {
-    for live in &roots.root.live {
-        *alive.entry(live.page.number).or_default() += live.page.footprint();
+    for (page, _) in roots.root.list_pages() {
+        *alive.entry(page.number).or_default() += page.footprint();
     }
     alive
 }

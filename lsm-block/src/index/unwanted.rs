@@ -80,7 +80,7 @@ impl Index {
     #[must_use]
     pub fn saving(&self, skipped: &BTreeSet<u64>, bytes_max: u64, is_dearer: impl Fn(PoolId) -> bool) -> Vec<u64> {
         let state = self.state();
-        let unpinned = state.stored().into_iter().filter(|stored| stored.oldest > state.pins.newest());
+        let unpinned = state.each_stored().filter(|stored| stored.oldest > state.pins.newest());
         let lines: Vec<Line> = unpinned.map(|stored| stored.line).collect();
         let is_saving =
             |line: &&Line| state.segments.is_unwanted(line.number, line.pg, false) && is_dearer(line.pg.pool);

@@ -3,10 +3,11 @@
 //! References to a segment only become fewer, so the first pin after it needs all that the later ones need. Its live list has the count.
 
 use super::entry::IndexError;
+use super::hash::ByNumber;
 use super::scan::Scanned;
 use super::segments::Line;
 use super::space::Ledger;
-use super::{Held, Index, State, read_live_pages};
+use super::{Held, Index, State, live_pages};
 use crate::segment::map::map_bytes;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +56,15 @@ pub(super) struct Stored {
     pub is_degraded: bool,
 }
 
+/// The part of [`Stored`] that the members of a pack add up to.
+#[derive(Clone, Copy)]
+struct Contents {
+    oldest: u64,
+    needed: Option<u64>,
+    map_bytes: u64,
+    is_leaving: bool,
+}
+
 /// What is needed of a logical segment.
 #[derive(Clone, Copy)]
 struct Needed {
@@ -79,6 +89,11 @@ impl State {
     }
 
     fn needed_of(&self, line: &Line) -> Option<Needed> {
+        self.counted_of(line).filter(|_| self.can_pack && self.segments.is_packable(line))
+    }
+
+    /// The same, whether or not it can be packed.
+    fn counted_of(&self, line: &Line) -> Option<Needed> {
         let pins = self.pins.all();
         let count = |index: usize| {
             let Some(pin) = pins.get(index) else { return Some(0) };
@@ -90,43 +105,47 @@ impl State {
         let (first, later) = (count(index)?.min(line.blocks()), count(index + 1)?.max(line.referenced()));
         let blocks = first.max(later).max(line.surveyed.into()).min(line.blocks());
         let alone = pins.get(index).map(|pin| (pin.segment.number, first.saturating_sub(later)));
-        (self.can_pack && self.segments.is_packable(line)).then_some(Needed { blocks, alone })
+        Some(Needed { blocks, alone })
     }
 
     /// In the order of their numbers. What is dead in a bucket costs less than reading what is alive, so cold ones are left out.
     pub(super) fn stored(&self) -> Vec<Stored> {
-        let mut members: BTreeMap<u64, Stored> = BTreeMap::new();
-        let (mut all, is_large) = (Vec::new(), self.is_large());
-        for line in self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number)) {
-            let (needed, is_pinned) =
-                (self.needed_of(line).map(|needed| needed.blocks), line.number <= self.pins.newest());
-            let one = Stored {
-                line: *line,
+        let mut all = Vec::with_capacity(self.segments.len());
+        all.extend(self.each_stored());
+        all
+    }
+
+    /// The same, without a copy of the list.
+    pub(super) fn each_stored(&self) -> impl Iterator<Item = Stored> {
+        let (mut packs, is_large) = (ByNumber::<Contents>::default(), self.is_large());
+        let own = self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number));
+        own.filter_map(move |line| {
+            // A pack is newer than its members.
+            let members = if line.is_pack() { packs.remove(&line.number) } else { None };
+            let one = members.unwrap_or_else(|| Contents {
                 oldest: line.number,
-                needed,
-                is_pinned,
-                is_packed: self.can_pack && (is_pinned || is_large && needed.is_some()),
-                is_degraded: self.segments.missing().get(line.number) != 0,
+                needed: self.counted_of(line).map(|needed| needed.blocks),
                 map_bytes: map_bytes(line.footer_offset / BLOCK_BYTES),
                 is_leaving: self.segments.is_leaving(line.number),
-            };
+            });
             if line.is_member() {
-                let add = |sum: &mut Stored| {
+                let add = |sum: &mut Contents| {
                     sum.needed = sum.needed.zip(one.needed).map(|(sum, more)| sum.saturating_add(more));
                     sum.map_bytes = sum.map_bytes.saturating_add(one.map_bytes);
                     sum.is_leaving |= one.is_leaving;
                 };
-                members.entry(line.pack).and_modify(add).or_insert(one);
-            } else if !line.is_cold {
-                // A pack is newer than its members.
-                all.push(Stored {
-                    line: *line,
-                    is_degraded: one.is_degraded,
-                    ..members.remove(&line.number).unwrap_or(one)
-                });
+                packs.entry(line.pack).and_modify(add).or_insert(one);
+                return None;
             }
-        }
-        all
+            let Contents { oldest, needed, map_bytes, is_leaving } = one;
+            let needed = needed.filter(|_| self.can_pack && self.segments.is_packable(line));
+            let is_pinned = oldest <= self.pins.newest();
+            let is_packed = self.can_pack && (is_pinned || is_large && needed.is_some());
+            let is_degraded = self.segments.missing().get(line.number) != 0;
+            let stored =
+                Stored { line: *line, oldest, needed, map_bytes, is_leaving, is_pinned, is_packed, is_degraded };
+            (!line.is_cold).then_some(stored)
+        })
     }
 
     /// Recomputes the sums, after pins, counts or the live list have changed.
@@ -235,28 +254,25 @@ impl Index {
 
     async fn read_counts(&self, pin: CheckpointRef, from: u64) -> Result<Counted, IndexError> {
         let (pages, roots) = self.open_root(pin).await?;
-        let first = roots.root.live.partition_point(|page| page.first <= from).saturating_sub(1);
-        let rows = read_live_pages(&pages, &roots, &roots.root.live[first..]).await?;
+        let rows = live_pages::read(&pages, &roots, from).await?;
         let live = rows.iter().map(|&[number, _, _, _, _, _, _, live, ..]| (number, live));
-        Ok(Counted {
-            from,
-            scanned: Scanned::new(&roots),
-            live: live.filter(|(number, live)| *number >= from && *live > 0).collect(),
-        })
+        Ok(Counted { from, scanned: Scanned::new(&roots), live: live.filter(|(_, live)| *live > 0).collect() })
     }
 
     /// A survey has found so many needed blocks in a logical segment. After a rollback, that can be more than any one pin needs.
     pub(crate) fn note_surveyed(&self, counts: &[(u64, u32)]) {
-        let mut state = self.state();
+        let (mut state, mut has_changed) = (self.state(), false);
         for &(number, blocks) in counts {
             // Otherwise the estimate stays in use, because it follows later overwrites.
             let estimate = state.segments.line(number).and_then(|line| state.needed_of(line));
             if estimate.is_some_and(|estimate| estimate.alone.is_some() && estimate.blocks < blocks.into())
                 && let Some(line) = state.segments.line_mut(number)
             {
-                line.surveyed = blocks;
+                (line.surveyed, has_changed) = (blocks, true);
             }
         }
-        state.update_usage();
+        if has_changed {
+            state.update_usage();
+        }
     }
 }

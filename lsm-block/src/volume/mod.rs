@@ -507,6 +507,11 @@ impl Volume {
         }
     }
 
+    /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
+    pub fn allow_list_corrections(&self) {
+        self.shared.index.allow_corrections();
+    }
+
     /// What pins hold, as of the last checkpoint. Waits until their live lists are read.
     pub fn held(&self) -> BoxFuture<'static, Held> {
         let index = Arc::clone(&self.shared.index);

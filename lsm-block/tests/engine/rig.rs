@@ -202,6 +202,7 @@ impl Rig {
         let volume = Volume::open(self.config(tuning)).await.expect("the volume opens");
         volume.allow_bands();
         volume.allow_packing();
+        volume.allow_list_corrections();
         volume
     }
 

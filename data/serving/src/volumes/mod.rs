@@ -33,7 +33,7 @@ use lsm_block::{
     AckPolicy, BlockCache, Keys, SegmentMemory, SegmentStore, Tuning, Volume, VolumeConfig, VolumeError, VolumeStatus,
     WaitReason,
 };
-use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE};
+use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE, SPACE_SINCE};
 use raft_meta::{Consensus, MetaError, MetaState, RegisterClient, Transaction};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -517,6 +517,9 @@ impl VolumeManager {
         }
         if view.version() >= COMPACTION_SINCE {
             attached.volume.allow_packing();
+        }
+        if view.version() >= SPACE_SINCE {
+            attached.volume.allow_list_corrections();
         }
         attached.qos.reserve(Reservation::of(view, attached.id));
         let is_open = follow_pool(&attached.store, &self.0.pools, view, attached.id);

@@ -53,6 +53,7 @@ fn root() -> Root {
         segments: vec![segment(0x0101, 0b10), segment(0x0102, 0)],
         trees: vec![tree(0, 10), tree(3, 1_000_000)],
         live: vec![LivePage { page: page_ref(0x0102), rows: 2, first: 17 }],
+        corrections: Vec::new(),
         origins: Vec::new(),
         holds: false,
         has_ages: false,
@@ -80,12 +81,24 @@ fn root_with_encryption() -> Root {
     Root { is_encrypted: true, clean_from: 0x0102, ..root() }
 }
 
+fn correction() -> [CorrectionRow; 2] {
+    [[17, 15_000], [18, 1]]
+}
+
+fn root_with_corrections() -> Root {
+    let page =
+        |offset, column| CorrectionPage { page: PageRef { offset, ..page_ref(0x0102) }, column, first: 17, last: 18 };
+    Root { corrections: vec![page(10, 7), page(11, LIVE_NUMBER)], ..root_with_pins() }
+}
+
 fn written() -> BTreeMap<String, Vec<u8>> {
     let pages = [
         ("inner", encode(PageKind::Inner, 1, AT, &inner())),
         ("leaf", encode(PageKind::Leaf, 0, AT, &leaf())),
         ("live", encode(PageKind::Live, 0, AT, &live())),
         ("root", root().encode(AT)),
+        ("correction", encode(PageKind::Correction, 0, AT, &correction())),
+        ("root with corrections", root_with_corrections().encode(AT)),
         ("root with pins", root_with_pins().encode(AT)),
         ("root with ages", root_with_ages().encode(AT)),
         ("root with packs", Root { has_packs: true, ..root() }.encode(AT)),
@@ -128,6 +141,7 @@ fn parse(kind: &str, bytes: &[u8], at: Location) -> Result<(), PageError> {
         "leaf" => (PageKind::Leaf, 0),
         "inner" => (PageKind::Inner, 1),
         "live" => (PageKind::Live, 0),
+        "correction" => (PageKind::Correction, 0),
         _ => return Root::parse(bytes, at).map(drop),
     };
     let page = Page::parse(bytes, kind, level, at)?;
@@ -137,6 +151,7 @@ fn parse(kind: &str, bytes: &[u8], at: Location) -> Result<(), PageError> {
             PageKind::Leaf => drop((page.leaf_row(row), page.version(row))),
             PageKind::Inner => drop(page.child(row)),
             PageKind::Live => drop(page.live_row(row)),
+            PageKind::Correction => drop(page.value(1, row)),
         }
     }
     [0, 6, u64::MAX].iter().for_each(|&lba| assert!(page.last_at_most(lba).is_none_or(|row| row < page.rows())));
@@ -170,6 +185,9 @@ fn pages_and_roots_of_version_1_are_read_and_still_written_alike() {
     assert_eq!(Root::parse(&bytes["root with pins"], AT).unwrap(), root_with_pins());
     assert_eq!(Root::parse(&bytes["root with ages"], AT).unwrap(), root_with_ages());
     assert_eq!(Root::parse(&bytes["root with encryption"], AT).unwrap(), root_with_encryption());
+    let read = page("correction", PageKind::Correction, 0);
+    assert_eq!([0, 1].map(|row| [read.value(0, row), read.value(1, row)]), correction());
+    assert_eq!(Root::parse(&bytes["root with corrections"], AT).unwrap(), root_with_corrections());
     assert!(bytes == written(), "the layout of version 1 has changed: make it version 2");
 }
 

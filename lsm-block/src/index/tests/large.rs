@@ -4,7 +4,7 @@
 
 use super::*;
 use crate::SegmentMemory;
-use crate::index::format::{self, Child, IndexSegment, LeafRow, PageRef, TREES_MAX, Tree, encode};
+use crate::index::format::{self, Child, IndexSegment, LeafRow, PageKind, PageRef, TREES_MAX, Tree, encode};
 use crate::index::hash::mix;
 use xsan_env::Buf;
 use xsan_types::crc32c;

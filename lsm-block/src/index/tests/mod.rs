@@ -3,6 +3,7 @@
 mod bytes;
 mod cost;
 mod large;
+mod live_list;
 mod model;
 mod snapshots;
 

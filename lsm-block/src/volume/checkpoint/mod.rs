@@ -297,7 +297,7 @@ impl Checkpointer {
 
     /// Finds out whether a large index has a step to do.
     pub(super) fn plan_steps(&mut self, shared: &Shared) {
-        self.has_next_step = shared.index.is_large() && shared.index.upkeep_is_due();
+        self.has_next_step = shared.index.is_large() && shared.index.upkeep_is_due() || shared.index.is_list_behind();
         self.is_congested = shared.index.is_congested();
     }
 

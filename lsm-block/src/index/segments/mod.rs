@@ -5,15 +5,20 @@
 //!
 //! A data segment is stored under its own name, or is a member of a pack (RFC 0046). Entries refer to members, and devices hold packs.
 
+mod next;
+
+pub(super) use next::{NEW, NextList};
+
 use super::entry::{SegmentKind, SegmentRecord};
-use super::format::{IndexSegment, LiveRow, Root};
+use super::format::{IndexSegment, LIVE_HOLES, LIVE_TOUCHED, LiveRow, Root};
+use super::hash::ByNumber;
 use super::missing::{Missing, holes_of, mask_of};
 use super::origins::Origins;
 use super::packs::{Forward, MapRef, SegmentLocation};
-use super::pins::Pins;
 use super::plain::Plain;
 use super::unwanted::Elsewhere;
 use crate::segment::tags::Protection;
+use next::{Pending, Tally, differences};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{BLOCK_BYTES, Crc32c, Generation, PgId, PoolId, SealedSegment, SegmentName, ShardIndex};
 
@@ -21,6 +26,8 @@ use xsan_types::{BLOCK_BYTES, Crc32c, Generation, PgId, PoolId, SealedSegment, S
 const UNKNOWN: u64 = u64::MAX;
 /// In the column that tells it.
 const COLD: u64 = 1;
+/// The columns whose changes a checkpoint may postpone.
+const MINOR: u16 = 1 << LIVE_HOLES | 1 << LIVE_TOUCHED;
 
 /// A data segment of the live list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,8 +61,8 @@ pub(super) struct Line {
     pub is_cold: bool,
     /// The installed root does not call it cold: the next owner may know nothing of the bucket.
     pub needs_shards: bool,
-    /// The installed root holds this very line.
-    pub stored: bool,
+    /// One bit for each column in which the installed root may have another value.
+    pub unsaved: u16,
     /// Entered after the last freeze: the next checkpoint knows nothing about it.
     pub fresh: bool,
 }
@@ -94,28 +101,35 @@ impl Line {
         (if self.is_member() { self.bytes } else { self.footer_offset }) / BLOCK_BYTES
     }
 
+    pub fn has_plain_blocks(&self) -> bool {
+        self.protection != Protection::Encrypted && self.footer_offset > 0
+    }
+
+    fn row(&self, holes: u64) -> LiveRow {
+        let holes = if self.is_cold { 0 } else { holes };
+        let holes = if self.is_member() { self.map_position.into() } else { holes };
+        [
+            self.number,
+            self.generation.0,
+            self.pg.pool.0.into(),
+            self.pg.index.into(),
+            self.bytes,
+            self.footer_offset,
+            (self.protection as u64) << 32 | u64::from(self.footer_crc.0),
+            self.live,
+            holes,
+            if self.touched > 0 { self.touched } else { UNKNOWN },
+            if self.is_cold { COLD } else { UNKNOWN },
+            self.held,
+            self.pack,
+        ]
+    }
+
     fn forward(&mut self, to: &Forward) {
         (self.pack, self.map_position, self.footer_crc) = (to.pack, to.map.position, to.map.crc);
         self.bytes = u64::from(to.blocks) * BLOCK_BYTES;
-        (self.touched, self.is_cold, self.needs_shards, self.stored) = (0, false, false, false);
+        (self.touched, self.is_cold, self.needs_shards) = (0, false, false);
     }
-}
-
-/// Gives each pack the live count of its members. Returns the last pin that holds a member, for each pack that has one.
-fn sum_members(lines: &mut [Line]) -> BTreeMap<u64, u64> {
-    let (mut live, mut held) = (BTreeMap::<u64, u64>::new(), BTreeMap::<u64, u64>::new());
-    // A pack is newer than its members.
-    for line in lines {
-        if line.is_member() {
-            let (sum, last) = (live.entry(line.pack).or_default(), held.entry(line.pack).or_default());
-            (*sum, *last) = (sum.saturating_add(line.live), line.held.max(*last));
-        } else if line.is_pack() {
-            let sum = live.remove(&line.number).unwrap_or(0);
-            line.stored &= line.live == sum;
-            line.live = sum;
-        }
-    }
-    held
 }
 
 /// What compression saves of so many plain bytes.
@@ -136,8 +150,6 @@ impl Saved {
 /// Sums over all listed segments, which may be a million.
 #[derive(Clone, Copy, Default)]
 struct Sums {
-    /// Lines that are members of packs.
-    members: usize,
     /// Entries of the installed trees that are not known to be hidden.
     live: u64,
     /// Bytes of the volume's own segments.
@@ -164,6 +176,10 @@ pub(super) struct Segments {
     index_pool: Option<PoolId>,
     /// Data segments by number.
     lines: Vec<Line>,
+    /// The numbers of each pack and its members.
+    members: BTreeSet<(u64, u64)>,
+    pending: Pending,
+    tally: Tally,
     /// Members of packs that no installed checkpoint forwards to yet, by number.
     leaving: BTreeMap<u64, Forward>,
     pub index: BTreeMap<u64, IndexSegment>,
@@ -173,17 +189,6 @@ pub(super) struct Segments {
     pub clean_from: u64,
     sums: Sums,
     missing: Missing,
-}
-
-/// The live list as a checkpoint will write it.
-pub(super) struct NextList {
-    pub lines: Vec<Line>,
-    /// Rows as written, beside `lines`.
-    pub rows: Vec<LiveRow>,
-    /// Numbers of the lines that it leaves out.
-    removed: BTreeSet<u64>,
-    /// Names that are no longer stored.
-    pub dropped: Vec<SegmentName>,
 }
 
 /// The first of these that have live data, with about so many bytes of it.
@@ -199,12 +204,15 @@ pub(super) fn first_of<'a>(lines: impl Iterator<Item = &'a Line>, bytes_max: u64
 
 impl Segments {
     pub fn new(origins: Origins) -> Self {
-        let (sums, missing, leaving) = Default::default();
+        let (sums, missing, leaving, members, pending, tally) = Default::default();
         Self {
             origins,
             home: None,
             index_pool: None,
             lines: Vec::new(),
+            members,
+            pending,
+            tally,
             leaving,
             index: BTreeMap::new(),
             is_encrypted: false,
@@ -218,6 +226,7 @@ impl Segments {
     /// ages stand now: `root` says what counts.
     pub fn load(origins: Origins, root: &Root, rows: &[LiveRow]) -> Self {
         let mut segments = Self { is_encrypted: root.is_encrypted, clean_from: root.clean_from, ..Self::new(origins) };
+        segments.lines.reserve_exact(rows.len());
         for row in rows {
             let [number, generation, pool, group, bytes, footer_offset, crc, live, holes, touched, cold, held, pack] =
                 *row;
@@ -249,16 +258,63 @@ impl Segments {
                 is_read: false,
                 is_cold,
                 needs_shards: !is_cold,
-                stored: false,
+                unsaved: 0,
                 fresh: false,
             };
-            line.stored = segments.row(&line) == *row;
+            line.unsaved = differences(&segments.row(&line), row);
+            // What the first release wrote as an age must be gone before a root has ages.
+            if line.unsaved & 1 << LIVE_TOUCHED != 0 || line.live > 0 && line.held > 0 {
+                segments.pending.due.insert(number);
+            }
+            segments.tally.add(&line);
             segments.lines.push(line);
+            segments.schedule(segments.lines.len() - 1);
         }
+        let members = segments.lines.iter().filter(|line| line.is_member());
+        segments.members = members.map(|line| (line.pack, line.number)).collect();
+        segments.count_packs();
         root.segments.iter().for_each(|one| segments.note_missing(one.name.number, one.name.pg, one.holes));
         segments.index = root.segments.iter().map(|one| (one.name.number, *one)).collect();
         segments.add_up();
         segments
+    }
+
+    /// Changes what pages store of the line at a position.
+    fn edit(&mut self, at: usize, change: impl FnOnce(&mut Line)) {
+        let line = &mut self.lines[at];
+        let (old, holes) = (*line, self.missing.get(line.number));
+        change(line);
+        line.unsaved |= differences(&old.row(holes), &line.row(holes));
+        self.tally.remove(&old);
+        self.tally.add(line);
+        self.schedule(at);
+    }
+
+    /// Makes a checkpoint look at the line at a position, if there is a reason.
+    fn schedule(&mut self, at: usize) {
+        let line = &self.lines[at];
+        if line.fresh || line.live == 0 && line.held == 0 || line.unsaved & !MINOR != 0 {
+            self.pending.due.insert(line.number);
+        } else if line.unsaved != 0 {
+            self.pending.minor.insert(line.number);
+        }
+    }
+
+    /// Gives each pack the live count of its members.
+    fn count_packs(&mut self) {
+        let mut sums = ByNumber::<u64>::default();
+        // A pack is newer than its members.
+        for at in 0..self.lines.len() {
+            let line = &self.lines[at];
+            if line.is_member() {
+                let sum = sums.entry(line.pack).or_default();
+                *sum = sum.saturating_add(line.live);
+            } else if line.is_pack() {
+                let sum = sums.remove(&line.number);
+                self.pending.due.extend(sum.is_none().then_some(line.number));
+                self.edit(at, |line| line.live = sum.unwrap_or(0));
+            }
+        }
     }
 
     /// What other volumes' segments miss is theirs to fill.
@@ -272,43 +328,45 @@ impl Segments {
         self.add_up();
     }
 
-    fn add_up(&mut self) {
-        let mut packs = BTreeMap::<u64, u64>::new();
-        for line in &mut self.lines {
-            if line.is_member() {
-                let sum = packs.entry(line.pack).or_default();
-                *sum = sum.saturating_add(line.referenced());
-            } else if line.is_pack() {
-                line.visible = packs.remove(&line.number).unwrap_or(0).try_into().unwrap_or(u32::MAX);
-            }
-        }
-
+    /// Recomputes the sums.
+    pub fn add_up(&mut self) {
         // A damaged list may say anything.
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        let mut sums = Sums { members: self.lines.len() - self.lines().count(), ..Sums::default() };
-        let index = self.index.values().map(|one| (one.name.number, one.bytes, 0, false));
-        let data = self.lines().map(|line| (line.number, line.bytes, line.referenced(), line.is_cold));
-        for (number, bytes, live, is_cold) in index.chain(data) {
-            add(&mut sums.live, live);
-            if !self.origins.is_own(number) {
+        let (mut sums, mut packs, mut is_at_home) = (Sums::default(), ByNumber::<u64>::default(), true);
+        for one in self.index.values() {
+            add(&mut sums.bytes, if self.is_own(one.name.number) { one.bytes } else { 0 });
+            is_at_home &= !self.is_elsewhere(one.name.number, one.name.pg);
+        }
+        for line in &mut self.lines {
+            if line.is_member() {
+                add(packs.entry(line.pack).or_default(), line.referenced());
                 continue;
             }
+            if line.is_pack() {
+                line.visible = packs.remove(&line.number).unwrap_or(0).try_into().unwrap_or(u32::MAX);
+            }
+            let live = line.referenced();
+            add(&mut sums.live, live);
+            if !self.origins.is_own(line.number) {
+                continue;
+            }
+            is_at_home &= self.home.is_none_or(|home| home == line.pg.pool);
             add(&mut sums.own_live, live);
-            if is_cold {
+            if line.is_cold {
                 add(&mut sums.cold_live, live);
-                add(&mut sums.cold_bytes, bytes);
+                add(&mut sums.cold_bytes, line.bytes);
             } else {
-                add(&mut sums.bytes, bytes);
+                add(&mut sums.bytes, line.bytes);
+                add(&mut sums.saved_bytes, live.saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
+                if line.fresh {
+                    sums.fresh.add(line);
+                }
             }
         }
-        for line in self.lines().filter(|line| !line.is_cold && self.origins.is_own(line.number)) {
-            add(&mut sums.saved_bytes, line.referenced().saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
-            if line.fresh {
-                sums.fresh.add(line);
-            }
+        if !is_at_home {
+            sums.elsewhere = self.count_elsewhere();
         }
-        (sums.elsewhere, sums.plain) = (self.count_elsewhere(), self.count_plain());
-        self.sums = sums;
+        self.sums = Sums { plain: self.count_plain(), ..sums };
     }
 
     pub fn plain(&self) -> Plain {
@@ -326,9 +384,9 @@ impl Segments {
 
     pub fn set_protection(&mut self, number: u64, protection: Protection) {
         if protection != Protection::Plain
-            && let Some(line) = self.line_mut(number)
+            && let Ok(at) = self.position(number)
         {
-            (line.protection, line.stored) = (protection, false);
+            self.edit(at, |line| line.protection = protection);
             self.set_encrypted();
         }
     }
@@ -419,29 +477,15 @@ impl Segments {
 
     /// Without what a clone does not need of its parent.
     pub fn drop_dead(&mut self) {
-        self.lines.retain(|line| line.live > 0);
+        let dead: Vec<u64> = self.lines.iter().filter(|line| line.live == 0).map(|line| line.number).collect();
+        self.remove_lines(&dead);
+        self.pending.forgotten = dead;
         self.index.retain(|_, one| one.live > 0);
         self.add_up();
     }
 
-    fn row(&self, line: &Line) -> LiveRow {
-        let holes = if line.is_cold { 0 } else { self.missing.get(line.number) };
-        let holes = if line.is_member() { line.map_position.into() } else { holes };
-        [
-            line.number,
-            line.generation.0,
-            line.pg.pool.0.into(),
-            line.pg.index.into(),
-            line.bytes,
-            line.footer_offset,
-            (line.protection as u64) << 32 | u64::from(line.footer_crc.0),
-            line.live,
-            holes,
-            if line.touched > 0 { line.touched } else { UNKNOWN },
-            if line.is_cold { COLD } else { UNKNOWN },
-            line.held,
-            line.pack,
-        ]
+    pub fn row(&self, line: &Line) -> LiveRow {
+        line.row(self.missing.get(line.number))
     }
 
     fn name(&self, line: &Line) -> SegmentName {
@@ -476,19 +520,30 @@ impl Segments {
     }
 
     pub fn members_of(&self, pack: u64) -> impl Iterator<Item = &Line> {
-        self.lines.iter().take_while(move |line| line.number < pack).filter(move |line| line.pack == pack)
+        self.members.range((pack, 0)..(pack, pack)).filter_map(|(_, member)| self.line(*member))
     }
 
-    /// The volume's own stored data segments, to note what becomes of them.
-    pub fn own_lines_mut(&mut self) -> impl Iterator<Item = &mut Line> {
-        let origins = &self.origins;
-        self.lines.iter_mut().filter(|line| origins.is_own(line.number) && !line.is_member())
+    /// See [`Index::note_touched`](super::Index::note_touched).
+    pub fn note_touched(&mut self, now: u64, step: u64) -> bool {
+        let mut found = false;
+        for at in 0..self.lines.len() {
+            let line = &mut self.lines[at];
+            if self.origins.is_own(line.number) && !line.is_member() && !line.is_cold {
+                let is_read = std::mem::take(&mut line.is_read) && now.abs_diff(line.touched) >= step;
+                found |= line.touched == 0;
+                if is_read || line.touched == 0 {
+                    self.edit(at, |line| line.touched = now);
+                }
+            }
+        }
+        found
     }
 
     pub fn line(&self, number: u64) -> Option<&Line> {
         Some(&self.lines[self.position(number).ok()?])
     }
 
+    /// Only for the fields that no page stores.
     pub fn line_mut(&mut self, number: u64) -> Option<&mut Line> {
         let at = self.position(number).ok()?;
         Some(&mut self.lines[at])
@@ -529,18 +584,20 @@ impl Segments {
 
     /// The pool's bucket has a segment. What devices lack of it is missing until a checkpoint says so.
     pub fn note_cold(&mut self, number: u64) {
-        if let Some(line) = self.line_mut(number).filter(|line| !line.is_member()) {
-            (line.is_cold, line.is_read, line.stored) = (true, false, false);
-            self.add_up();
+        if let Ok(at) = self.position(number)
+            && !self.lines[at].is_member()
+        {
+            self.edit(at, |line| (line.is_cold, line.is_read) = (true, false));
         }
     }
 
     pub fn len(&self) -> usize {
-        self.lines.len() - self.sums.members + self.index.len()
+        self.lines.len() - self.members.len() + self.index.len()
     }
 
     pub fn memory(&self) -> usize {
-        self.lines.capacity() * size_of::<Line>() + self.index.len() * 96
+        let numbers = self.members.len() + self.pending.due.len() + self.pending.minor.len();
+        self.lines.capacity() * size_of::<Line>() + numbers * 24 + self.index.len() * 96
     }
 
     /// A data segment is sealed. What is listed already stays as it is.
@@ -565,10 +622,12 @@ impl Segments {
             is_read: false,
             is_cold: false,
             needs_shards: true,
-            stored: false,
+            unsaved: NEW,
             fresh: true,
         };
         self.lines.insert(at, line);
+        self.tally.add(&line);
+        self.schedule(at);
         self.sums.bytes = self.sums.bytes.saturating_add(line.bytes);
         self.sums.fresh.add(&line);
         self.sums.elsewhere.segments += u64::from(self.is_elsewhere(name.number, name.pg));
@@ -587,15 +646,19 @@ impl Segments {
         members: &[Forward],
     ) {
         self.sealed(sealed, holes, protection);
-        if let Some(line) = self.line_mut(sealed.name.number) {
-            line.pack = line.number;
+        if let Ok(at) = self.position(sealed.name.number) {
+            self.edit(at, |line| line.pack = line.number);
         }
         self.leaving.extend(members.iter().map(|member| (member.number, *member)));
     }
 
     /// A freeze: what is listed now is known to the checkpoint that follows.
     pub fn freeze(&mut self) {
-        self.lines.iter_mut().for_each(|line| line.fresh = false);
+        for &number in &self.pending.due {
+            if let Ok(at) = self.position(number) {
+                self.lines[at].fresh = false;
+            }
+        }
     }
 
     pub fn set_holes(&mut self, number: u64, holes: &[ShardIndex]) {
@@ -607,7 +670,7 @@ impl Segments {
             if !self.lines[at].needs_shards || self.lines[at].is_member() {
                 return;
             }
-            self.lines[at].stored = false;
+            self.edit(at, |line| line.unsaved |= 1 << LIVE_HOLES);
             self.lines[at].pg
         } else {
             return;
@@ -652,92 +715,12 @@ impl Segments {
 
     /// Replaces all counts.
     pub fn set_live(&mut self, counts: &BTreeMap<u64, i64>) {
-        for line in &mut self.lines {
-            let live = counts.get(&line.number).map_or(0, |&count| count.unsigned_abs());
-            line.stored &= line.live == live;
-            line.live = live;
-        }
-        sum_members(&mut self.lines);
-        self.add_up();
-    }
-
-    /// The list under changed counts. `Err`: a counted segment that is not listed.
-    pub fn next(&self, border: u64, counts: &BTreeMap<u64, i64>, pins: &Pins) -> Result<NextList, u64> {
-        let mut lines = self.lines.clone();
-        for (&number, &change) in counts {
-            let at = self.position(number).map_err(|_| number)?;
-            let line = Some(&mut lines[at]).filter(|line| !line.is_pack()).ok_or(number)?;
-            line.live = line.live.checked_add_signed(change).ok_or(number)?;
-            line.stored &= change == 0;
-        }
-        let mut dropped = Vec::new();
-        for member in self.leaving.values() {
-            if let Ok(at) = self.position(member.number) {
-                dropped.extend((!lines[at].is_member()).then(|| self.name(&lines[at])));
-                lines[at].forward(member);
-            }
-        }
-        // What is undecided, or unknown to the checkpoint, stays whatever the trees say.
-        let is_needed = |line: &Line| line.live > 0 || line.fresh || line.number >= border;
-        let hold = |line: &mut Line, held: u64| {
-            let held = if is_needed(line) { 0 } else { held };
-            line.stored &= line.held == held;
-            line.held = held;
-        };
-        for line in lines.iter_mut().filter(|line| !line.is_pack()) {
-            hold(line, pins.last_that_needs(line.number, line.held));
-        }
-        let is_kept = |line: &Line| is_needed(line) || line.held > 0;
-        let (mut lines, mut gone): (Vec<_>, Vec<_>) =
-            lines.into_iter().partition(|line| line.is_pack() || is_kept(line));
-        let packs = sum_members(&mut lines);
-        for pack in lines.iter_mut().filter(|line| line.is_pack()) {
-            hold(pack, packs.get(&pack.number).copied().unwrap_or(0));
-        }
-        gone.extend(lines.extract_if(.., |line| !is_kept(line) && !packs.contains_key(&line.number)));
-        let rows = lines.iter().map(|line| self.row(line)).collect();
-        dropped.extend(gone.iter().filter(|line| !line.is_member()).map(|line| self.name(line)));
-        Ok(NextList { lines, rows, removed: gone.iter().map(|line| line.number).collect(), dropped })
-    }
-
-    /// The checkpoint with this list counts now.
-    pub fn install(&mut self, next: &NextList, index: BTreeMap<u64, IndexSegment>) {
-        for name in &next.dropped {
-            self.missing.remove(name.number);
-        }
-        self.lines.retain(|line| !next.removed.contains(&line.number));
-        let mut built = next.lines.iter().zip(&next.rows).peekable();
         for at in 0..self.lines.len() {
-            let number = self.lines[at].number;
-            while built.next_if(|(line, _)| line.number < number).is_some() {}
-            if let Some((line, row)) = built.next_if(|(line, _)| line.number == number) {
-                (self.lines[at].live, self.lines[at].held) = (line.live, line.held);
-                if let Some(member) = self.leaving.get(&number).filter(|member| member.pack == line.pack) {
-                    self.lines[at].forward(member);
-                }
-                if line.is_cold {
-                    self.lines[at].needs_shards = false;
-                    self.missing.remove(number);
-                }
-                // Holes may have changed while the checkpoint was built.
-                self.lines[at].stored = self.row(&self.lines[at]) == *row;
+            if !self.lines[at].is_pack() {
+                self.edit(at, |line| line.live = counts.get(&line.number).map_or(0, |count| count.unsigned_abs()));
             }
         }
-        let mut leaving = std::mem::take(&mut self.leaving);
-        leaving.retain(|number, member| self.line(*number).is_some_and(|line| line.pack != member.pack));
-        self.leaving = leaving;
-        let before = std::mem::replace(&mut self.index, index);
-        for (number, segment) in &mut self.index {
-            // The present holes, not those at the time of the build.
-            if let Some(known) = before.get(number) {
-                segment.holes = known.holes;
-            }
-            let holes = if self.origins.is_own(*number) { segment.holes } else { 0 };
-            self.missing.set(*number, segment.name.pg, holes);
-        }
-        for number in before.keys().filter(|number| !self.index.contains_key(number)) {
-            self.missing.remove(*number);
-        }
+        self.count_packs();
         self.add_up();
     }
 }
