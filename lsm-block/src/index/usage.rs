@@ -3,7 +3,6 @@
 //! References to a segment only become fewer, so the first pin after it needs all that the later ones need. Its live list has the count.
 
 use super::entry::IndexError;
-use super::hash::ByNumber;
 use super::scan::Scanned;
 use super::segments::Line;
 use super::space::Ledger;
@@ -117,7 +116,7 @@ impl State {
 
     /// The same, without a copy of the list.
     pub(super) fn each_stored(&self) -> impl Iterator<Item = Stored> {
-        let (mut packs, is_large) = (ByNumber::<Contents>::default(), self.is_large());
+        let (mut packs, is_large) = (self.segments.by_pack::<Contents>(), self.is_large());
         let own = self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number));
         own.filter_map(move |line| {
             // A pack is newer than its members.

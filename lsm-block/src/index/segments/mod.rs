@@ -11,7 +11,7 @@ pub(super) use next::{NEW, NextList};
 
 use super::entry::{SegmentKind, SegmentRecord};
 use super::format::{IndexSegment, LIVE_HOLES, LIVE_TOUCHED, LiveRow, Root};
-use super::hash::ByNumber;
+use super::hash::{ByNumber, FixedState};
 use super::missing::{Missing, holes_of, mask_of};
 use super::origins::Origins;
 use super::packs::{Forward, MapRef, SegmentLocation};
@@ -300,21 +300,30 @@ impl Segments {
         }
     }
 
-    /// Gives each pack the live count of its members.
+    /// Gives each pack the live and visible counts of its members.
     fn count_packs(&mut self) {
-        let mut sums = ByNumber::<u64>::default();
+        let mut sums = self.by_pack::<(u64, u64)>();
         // A pack is newer than its members.
         for at in 0..self.lines.len() {
-            let line = &self.lines[at];
+            let line = &mut self.lines[at];
             if line.is_member() {
-                let sum = sums.entry(line.pack).or_default();
-                *sum = sum.saturating_add(line.live);
+                let (live, visible) = sums.entry(line.pack).or_default();
+                (*live, *visible) = (live.saturating_add(line.live), visible.saturating_add(line.referenced()));
             } else if line.is_pack() {
-                let sum = sums.remove(&line.number);
-                self.pending.due.extend(sum.is_none().then_some(line.number));
-                self.edit(at, |line| line.live = sum.unwrap_or(0));
+                let sums = sums.remove(&line.number);
+                self.pending.due.extend(sums.is_none().then_some(line.number));
+                let (live, visible) = sums.unwrap_or_default();
+                line.visible = visible.try_into().unwrap_or(u32::MAX);
+                if line.live != live {
+                    self.edit(at, |line| line.live = live);
+                }
             }
         }
+    }
+
+    /// An empty map with space for all packs.
+    pub fn by_pack<T>(&self) -> ByNumber<T> {
+        ByNumber::with_capacity_and_hasher((self.tally.packed as usize).saturating_sub(self.members.len()), FixedState)
     }
 
     /// What other volumes' segments miss is theirs to fill.
@@ -325,6 +334,7 @@ impl Segments {
     /// Takes over the counts of a scan; `None` for a segment that it has not covered.
     pub fn set_visible(&mut self, count: impl Fn(u64) -> Option<u32>) {
         self.lines.iter_mut().for_each(|line| line.visible = count(line.number).unwrap_or(u32::MAX));
+        self.count_packs();
         self.add_up();
     }
 
@@ -332,19 +342,12 @@ impl Segments {
     pub fn add_up(&mut self) {
         // A damaged list may say anything.
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        let (mut sums, mut packs, mut is_at_home) = (Sums::default(), ByNumber::<u64>::default(), true);
+        let (mut sums, mut is_at_home) = (Sums::default(), true);
         for one in self.index.values() {
             add(&mut sums.bytes, if self.is_own(one.name.number) { one.bytes } else { 0 });
             is_at_home &= !self.is_elsewhere(one.name.number, one.name.pg);
         }
-        for line in &mut self.lines {
-            if line.is_member() {
-                add(packs.entry(line.pack).or_default(), line.referenced());
-                continue;
-            }
-            if line.is_pack() {
-                line.visible = packs.remove(&line.number).unwrap_or(0).try_into().unwrap_or(u32::MAX);
-            }
+        for line in self.lines() {
             let live = line.referenced();
             add(&mut sums.live, live);
             if !self.origins.is_own(line.number) {
@@ -647,7 +650,7 @@ impl Segments {
     ) {
         self.sealed(sealed, holes, protection);
         if let Ok(at) = self.position(sealed.name.number) {
-            self.edit(at, |line| line.pack = line.number);
+            self.edit(at, |line| (line.pack, line.visible) = (line.number, 0));
         }
         self.leaving.extend(members.iter().map(|member| (member.number, *member)));
     }

@@ -103,6 +103,11 @@ fn is_needed(line: &Line, border: u64) -> bool {
     line.live > 0 || line.fresh || line.number >= border
 }
 
+/// The pack of a member, and what the member adds to its visible count or takes from it, wrapping.
+fn visible_in_pack(line: &Line, sign: i32) -> Option<(u64, u32)> {
+    line.is_member().then(|| (line.pack, (line.referenced() as u32).wrapping_mul(sign as u32)))
+}
+
 impl Segments {
     /// Whether the installed checkpoint has left changes to the next one.
     pub fn is_behind(&self) -> bool {
@@ -230,12 +235,18 @@ impl Segments {
         for name in &next.dropped {
             self.missing.remove(name.number);
         }
+        // A removed member has no live block, but may have had one until now.
+        let removed = next.removed.iter().filter_map(|number| self.line(*number));
+        let mut visible: Vec<(u64, u32)> = removed.filter_map(|line| visible_in_pack(line, -1)).collect();
         let mut at = 0;
         for written in &next.changed {
-            if self.seek(&mut at, written.line.number).is_some() {
+            if let Some(old) = self.seek(&mut at, written.line.number) {
+                visible.extend(visible_in_pack(old, -1));
                 self.install_line(at, written);
+                visible.extend(visible_in_pack(&self.lines[at], 1));
             }
         }
+        self.change_visible(visible);
         self.remove_lines(&next.removed);
         (self.pending.holders, self.pending.is_behind) = (next.holders.clone(), next.is_behind);
         self.pending.forgotten = Vec::new();
@@ -255,6 +266,16 @@ impl Segments {
             self.missing.remove(*number);
         }
         self.add_up();
+    }
+
+    fn change_visible(&mut self, mut changes: Vec<(u64, u32)>) {
+        changes.sort_unstable_by_key(|(pack, _)| *pack);
+        let mut at = 0;
+        for (pack, change) in changes {
+            if self.seek(&mut at, pack).is_some_and(Line::is_pack) {
+                self.lines[at].visible = self.lines[at].visible.wrapping_add(change);
+            }
+        }
     }
 
     fn install_line(&mut self, at: usize, written: &Changed) {

@@ -123,6 +123,7 @@ impl Long {
         );
         let is_exact = !self.index.is_list_behind();
         assert!(rows(&opened, is_exact) == rows(&self.index, is_exact), "the stored list differs");
+        assert_eq!(opened.live_blocks(), self.index.live_blocks());
 
         let mut counts = vec![0; self.next_number as usize];
         self.model.iter().for_each(|&number| counts[number as usize] += 1);
