@@ -94,6 +94,11 @@ struct Inner {
 #[derive(Default)]
 struct Faults {
     calls: u64,
+    reads: u64,
+    /// See [`MemoryStore::rounds`].
+    rounds: u64,
+    /// See [`MemoryStore::set_capacity`].
+    capacity: Option<usize>,
     planned: BTreeMap<u64, Fault>,
     stalled: Vec<oneshot::Sender<()>>,
     is_silent: bool,
@@ -304,6 +309,23 @@ impl MemoryStore {
         }
     }
 
+    /// Beyond so many bytes even the reserve is full, and seals fail.
+    pub fn set_capacity(&self, bytes: usize) {
+        self.0.faults.lock().expect("faults lock").capacity = Some(bytes);
+    }
+
+    /// Reads of sealed segments so far.
+    #[must_use]
+    pub fn reads(&self) -> u64 {
+        self.0.faults.lock().expect("faults lock").reads
+    }
+
+    /// The longest chain of delayed calls so far in which each began after the answer to the one before.
+    #[must_use]
+    pub fn rounds(&self) -> u64 {
+        self.0.faults.lock().expect("faults lock").rounds
+    }
+
     /// Whether no space is spare, although there is enough for new data (RFC 0078).
     pub fn set_pressure(&self, has_pressure: bool) {
         self.0.faults.lock().expect("faults lock").has_pressure = has_pressure;
@@ -498,7 +520,7 @@ impl MemoryStore {
         let span = u64::try_from(self.0.config.delay_max.as_nanos()).unwrap_or(u64::MAX).max(1);
         let store = self.clone();
         let (answer, answered) = oneshot::channel();
-        let world = env.clone();
+        let (world, round) = (env.clone(), self.rounds() + 1);
         env.spawn("memory-store", async move {
             world.sleep(Duration::from_nanos(world.random() % span)).await;
             let result = {
@@ -520,6 +542,9 @@ impl MemoryStore {
                 Some(device) if restarted => result.and(Err(StoreError::Unavailable { device })),
                 _ => result,
             };
+            let mut faults = store.0.faults.lock().expect("faults lock");
+            faults.rounds = faults.rounds.max(round);
+            drop(faults);
             // The caller may have dropped its future.
             drop(answer.send(result));
         });
@@ -673,7 +698,9 @@ impl SegmentStore for MemoryStore {
         let body = concat(&body);
         assert!(body.len() as u64 <= SEGMENT_BYTES_MAX, "{segment} is too large");
         self.record(segment, &body);
-        self.call(None, move |state| state.seal(segment, body))
+        let capacity = self.0.faults.lock().expect("faults lock").capacity;
+        let fits = capacity.is_none_or(|capacity| self.used() + body.len() <= capacity);
+        self.call(None, move |state| if fits { state.seal(segment, body) } else { Err(StoreError::NoSpace) })
     }
 
     fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
@@ -692,6 +719,7 @@ impl SegmentStore for MemoryStore {
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
         assert!(read.offset.is_multiple_of(BLOCK_BYTES), "reads start at a block");
         assert!(read.length > 0, "reads have a length");
+        self.0.faults.lock().expect("faults lock").reads += 1;
         if self.state().bucket.hangs(&read) {
             return Box::pin(std::future::pending());
         }

@@ -24,6 +24,7 @@ mod memory;
 mod moving;
 mod packs;
 mod pressure;
+mod read_costs;
 mod repair;
 mod rig;
 mod salvage;

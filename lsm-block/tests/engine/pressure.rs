@@ -87,6 +87,29 @@ fn a_close_does_not_wait_for_copies_and_the_next_owner_deletes_them() {
 }
 
 #[test]
+fn a_takeover_without_space_frees_the_unregistered_copies_of_its_predecessor() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let (volume, mut stamps) = aged(&rig).await;
+        let mut copies = copies_in_flight(&rig).await;
+        write(&volume, 0, 2).await.expect("a write");
+        stamps[0] = 2;
+        // No checkpoint registers the others while one copy is in flight.
+        let (_in_flight, before) = (copies.remove(0), rig.store.segments(VOLUME));
+        release(copies);
+        env.sleep(SECOND / 10).await;
+        volume.abandon();
+        let mut leftovers = rig.store.segments(VOLUME);
+        leftovers.retain(|name| !before.contains(name));
+        assert!(leftovers.len() >= 2);
+        rig.store.set_capacity(rig.store.used());
+        let volume = rig.open_tuned(tuning()).await;
+        assert!(rig.store.segments(VOLUME).iter().all(|name| !leftovers.contains(name)));
+        reads(&rig, &volume, &stamps).await;
+    });
+}
+
+#[test]
 fn a_snapshot_that_is_taken_beside_copies_keeps_its_data() {
     in_jumping_time(async |env| {
         let rig = rig(&env);
