@@ -371,11 +371,14 @@ fn the_blocks_of_a_lost_pack_are_reported_as_lost() {
 #[test]
 fn random_histories_keep_every_block_that_is_needed() {
     let mut packed = 0;
-    for seed in 0..seeds(3) {
+    for seed in 0..seeds(4) {
         in_jumping_time(async |env| {
             let with_runs = Policy { rewrite_bytes_free: 0, rewrite_factor: 1, ..Policy::default() };
-            let mut world = World::new(&env, seed, if seed % 2 == 0 { Policy::default() } else { with_runs }).await;
+            let with_corrections = Policy { step_bytes: 16 << 10, page_bytes_max: 256, ..with_runs };
+            let policy = [Policy::default(), with_runs, Policy::default(), with_corrections][seed as usize % 4];
+            let mut world = World::new(&env, seed, policy).await;
             world.volume.allow_packing();
+            world.volume.allow_list_corrections();
             let mut clones: Vec<(Arc<Volume>, CheckpointRef, Image)> = Vec::new();
             for step in 0..80 {
                 if step == 20 && seed % 3 > 0 {
