@@ -170,7 +170,7 @@ impl Index {
         let (trees, draining): (Vec<Tree>, Vec<bool>) =
             new.trees.iter().map(|&(tree, is_draining)| (tree, is_draining || plan.drains_all)).unzip();
         let blocks: u64 = trees.iter().map(|tree| tree.blocks).sum();
-        let moved = live_pages::read_moved(&pages, &roots, &plan.victims).await?;
+        let moved = live_pages::read_moved(&pages, &roots, &plan.victims, &damage.segments()).await?;
         // A segment that is alive and counted as dead would be lost.
         let list = match self.next_list(border, &new.counts, &moved) {
             Ok(list) if list.lines.tally.entries == blocks => list,

@@ -70,13 +70,19 @@ pub(super) async fn read(pages: &Pages, roots: &Roots, from: u64) -> Result<Vec<
     }
 }
 
-/// Finds out which lines the correction pages in `victims` concern.
-pub(super) async fn read_moved(pages: &Pages, roots: &Roots, victims: &BTreeSet<u64>) -> Result<Moved, IndexError> {
+/// Finds out which lines the correction pages in `victims` concern. No checkpoint depends on reading a `damaged` one.
+pub(super) async fn read_moved(
+    pages: &Pages,
+    roots: &Roots,
+    victims: &BTreeSet<u64>,
+    damaged: &BTreeSet<u64>,
+) -> Result<Moved, IndexError> {
     let moved = roots.root.corrections.iter().filter(|one| victims.contains(&one.page.number));
     let reads = moved.map(|one| async move {
         match read_correction(pages, roots, one).await {
             Ok(page) => Ok((*one, Some((0..page.rows()).map(|row| page.value(0, row)).collect()))),
             Err(IndexError::Lost { .. } | IndexError::Page { .. }) => Ok((*one, None)),
+            Err(_) if damaged.contains(&one.page.number) => Ok((*one, None)),
             Err(error) => Err(error),
         }
     });

@@ -488,10 +488,11 @@ impl Index {
         state.segments.numbers().filter_map(|number| state.segments.get(number)).collect()
     }
 
-    /// The largest number of a listed segment; 0 if there is none.
+    /// The largest number of a listed segment, or that stands for a segment of a parent; 0 if there is none.
     #[must_use]
     pub fn largest_number(&self) -> u64 {
-        self.state().segments.numbers().max().unwrap_or(0)
+        let of_parents = self.origins.others().iter().map(|origin| origin.last);
+        self.state().segments.numbers().chain(of_parents).max().unwrap_or(0)
     }
 
     /// Blocks with data, at most: what was zeroed or written again since the checkpoint counts until the next one, and longer if that
@@ -525,6 +526,7 @@ impl Index {
     /// Whatever these checkpoints need stays listed from the next one on.
     pub fn set_pins(&self, pins: &[CheckpointRef]) {
         let (pins, mut state) = (Pins::new(pins), self.state());
+        state.segments.resume_releases(&pins);
         if state.pins != pins {
             if !pins.all().starts_with(state.pins.all()) {
                 state.segments.forget_surveys();
@@ -554,8 +556,7 @@ impl Index {
     pub fn victims(&self, skipped: &BTreeSet<u64>, limits: PassLimits, gains: impl Fn(PoolId) -> bool) -> Vec<u64> {
         let (mut candidates, border) = {
             let state = self.state();
-            let mut candidates = state.stored();
-            candidates.retain(|one| state.is_candidate(one));
+            let candidates: Vec<_> = state.each_stored().filter(|one| state.is_candidate(one)).collect();
             (candidates, state.roots.root.border)
         };
         let pools: BTreeSet<PoolId> = candidates.iter().map(|one| one.line.pg.pool).collect();

@@ -53,7 +53,7 @@ impl State {
         self.keeps(one) && if one.is_packed { one.needed.is_some() && !one.line.fresh } else { one.line.live > 0 }
     }
 
-    pub(super) fn ledger(&self, stored: &[Stored]) -> Ledger {
+    pub(super) fn ledger(&self, stored: impl Iterator<Item = Stored>) -> Ledger {
         let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
         let stays = |one: &&IndexSegment| one.live > 0 || self.pins.last_that_needs(one.name.number, one.held) > 0;
         let index = self.segments.index.values().filter(|one| self.segments.is_own(one.name.number)).filter(stays);
@@ -64,9 +64,9 @@ impl State {
             pinned_bytes: vec![0; self.pins.all().len()],
             ..Ledger::default()
         };
-        for one in stored.iter().filter(|one| one.line.number < self.roots.root.border && self.keeps(one)) {
+        for one in stored.filter(|one| one.line.number < self.roots.root.border && self.keeps(one)) {
             let bytes = one.line.bytes;
-            let kept = if one.is_pinned && one.needed.is_none() { bytes } else { kept_bytes(one) };
+            let kept = if one.is_pinned && one.needed.is_none() { bytes } else { kept_bytes(&one) };
             let is_victim = kept as f64 <= bytes as f64 * LIVE_PART_MAX;
             // It can be packed only after the next checkpoint.
             if is_victim && one.is_packed && one.line.fresh {
@@ -74,7 +74,7 @@ impl State {
             }
             add(&mut ledger.counted_bytes, bytes);
             add(&mut ledger.garbage_bytes, bytes - kept);
-            add(&mut ledger.doubtful_bytes, if kept < bytes { doubtful_bytes(one) } else { 0 });
+            add(&mut ledger.doubtful_bytes, if kept < bytes { doubtful_bytes(&one) } else { 0 });
             add(&mut ledger.reclaimable_bytes, if is_victim { bytes - kept } else { 0 });
             let first_pin = self.pins.all().partition_point(|pin| pin.border <= one.oldest);
             if let Some(sum) = ledger.pinned_bytes.get_mut(first_pin) {
@@ -147,7 +147,7 @@ impl Index {
     /// All segments that cleaning can free, with or without garbage, the oldest first.
     pub(crate) fn cleanable(&self) -> Vec<Cleanable> {
         let state = self.state();
-        let is_freed = |one: &&Stored| {
+        let is_freed = |one: &Stored| {
             state.is_candidate(one) && one.line.number < state.roots.root.border && (one.is_packed || !one.is_pinned)
         };
         let describe = |one: &Stored| Cleanable {
@@ -157,7 +157,7 @@ impl Index {
             kept_bytes: kept_bytes(one),
             doubtful_bytes: doubtful_bytes(one),
         };
-        state.stored().iter().filter(is_freed).map(describe).collect()
+        state.each_stored().filter(is_freed).map(|one| describe(&one)).collect()
     }
 
     /// For each block, the place on the devices that a write makes garbage. Holes, shared blocks and cold ones have none.

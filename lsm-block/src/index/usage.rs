@@ -108,13 +108,6 @@ impl State {
     }
 
     /// In the order of their numbers. What is dead in a bucket costs less than reading what is alive, so cold ones are left out.
-    pub(super) fn stored(&self) -> Vec<Stored> {
-        let mut all = Vec::with_capacity(self.segments.len());
-        all.extend(self.each_stored());
-        all
-    }
-
-    /// The same, without a copy of the list.
     pub(super) fn each_stored(&self) -> impl Iterator<Item = Stored> {
         let (mut packs, is_large) = (self.segments.by_pack::<Contents>(), self.is_large());
         let own = self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number));
@@ -161,9 +154,7 @@ impl State {
         }
         let index = self.segments.index.values().filter(|one| one.held > 0 && self.segments.is_own(one.name.number));
         let (mut held, mut garbage) = (index.map(|one| one.bytes).fold(0, u64::saturating_add), 0_u64);
-        let stored = self.stored();
-        self.usage.ledger = self.ledger(&stored);
-        for Stored { line, oldest, needed, .. } in stored {
+        let stored = self.each_stored().inspect(|&Stored { ref line, oldest, needed, .. }| {
             let live = line.live_share(line.bytes);
             match needed {
                 Some(needed) => held = held.saturating_add(line.share(needed, line.bytes).saturating_sub(live)),
@@ -173,7 +164,8 @@ impl State {
                 }
                 None => {}
             }
-        }
+        });
+        self.usage.ledger = self.ledger(stored);
         (self.usage.held_bytes, self.usage.pinned_garbage_bytes) = (held, garbage);
     }
 

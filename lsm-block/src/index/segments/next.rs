@@ -114,6 +114,12 @@ impl Segments {
         self.pending.is_behind
     }
 
+    /// Finds the released lines whose removal an earlier owner has postponed.
+    pub fn resume_releases(&mut self, pins: &Pins) {
+        let has_any = self.pending.holders.is_none() && self.released(pins).next().is_some();
+        self.pending.is_behind |= has_any;
+    }
+
     /// The list under changed counts, with at most `bulk_max` minor changes and as many released lines.
     /// `Err`: a counted segment that is not listed.
     pub fn next(
@@ -154,7 +160,7 @@ impl Segments {
             self.decide(&mut next, old, line, is_needed(&line, border) || line.held > 0);
         }
         let mut more = self.next_packs(&next, packs, border);
-        more.removed.extend(forgotten);
+        more.removed.extend(forgotten.iter().filter(|number| self.line(**number).is_none()));
         next.append(more);
         Ok(next)
     }

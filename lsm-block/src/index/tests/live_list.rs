@@ -199,6 +199,10 @@ fn released_lines_go_in_bounded_steps_and_the_sweep_ends() {
     long.index.set_pins(&[]);
     long.checkpoint(Upkeep::Due);
     assert_eq!(long.stored.len(), lines - policy().bulk_lines());
+    long.index = long.open(VOLUME);
+    long.index.allow_corrections();
+    long.index.set_pins(&[]);
+    assert!(long.index.is_list_behind(), "the next owner continues");
     long.settle(Upkeep::Due);
     assert_eq!(long.stored.len(), 1200);
     (0..pages).for_each(|_| long.checkpoint(Upkeep::Later));
@@ -257,6 +261,18 @@ fn pins_rollbacks_and_clones_see_corrections() {
     long.index.flatten();
     long.settle(Upkeep::Due);
     assert_eq!(long.index.borrowed_bytes().1, 0);
+}
+
+#[test]
+fn a_clone_takes_no_number_that_its_parent_sealed_during_the_snapshot() {
+    let mut long = Long::new(4);
+    let root = long.name();
+    long.index.freeze();
+    long.write(0..2);
+    now(long.index.build_checkpoint(root.number, Upkeep::Later, &mut || root)).expect("a checkpoint");
+    long.index.install();
+    let clone = long.open(VolumeId(8));
+    assert!(!clone.origins.is_own(root.number + 1) && clone.origins.is_own(clone.largest_number() + 1));
 }
 
 #[test]
