@@ -2,8 +2,9 @@
 //! other (P7); only the choice of its blocks differs. Their old places become garbage.
 
 use super::copy::{self, Copy};
+use super::copying::blocks_of_copy;
 use super::encrypt::Draft;
-use super::{Cleaner, Handles, blocks_of_copy};
+use super::{Cleaner, Handles};
 use crate::error::VolumeError;
 use crate::index::Found;
 use crate::store::WantedBy;

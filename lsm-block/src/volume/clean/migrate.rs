@@ -2,7 +2,8 @@
 //! (RFC 0020), those of other volumes (RFC 0016), those in the bucket (RFC 0018), sparse members of packs (RFC 0046),
 //! and those that must be encrypted (RFC 0061).
 
-use super::{Cleaner, degraded_shards};
+use super::Cleaner;
+use super::copying::degraded_shards;
 use crate::store::Cooling;
 use crate::volume::shared::Shared;
 use std::collections::BTreeSet;

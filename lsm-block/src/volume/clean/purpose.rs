@@ -43,12 +43,17 @@ impl Cleaner {
     }
 
     /// The victims of a sample, if one is due. They are spread evenly over the doubtful bytes.
-    pub(super) fn plan_sample(&mut self, shared: &Shared, limits: PassLimits) -> Vec<u64> {
-        if shared.unsampled_bytes() == 0 {
+    pub(super) fn plan_sample(&mut self, shared: &Shared, limits: PassLimits, is_awaited: bool) -> Vec<u64> {
+        // A guess costs redundancy only if a write depends on it.
+        let is_wanted = is_awaited || self.is_under_pressure() && self.need.offline_part <= 0.0;
+        if !is_wanted || shared.unsampled_bytes() == 0 {
             return Vec::new();
         }
-        // A guess must not cost redundancy, or the space of stand-ins.
-        let all = if self.need.offline_part > 0.0 { Vec::new() } else { self.cleanable(shared, limits) };
+        // In a full pool, the stand-ins of its copies would take space that nothing returns.
+        if self.need.stand_in_part > 0.0 && self.is_urgent() {
+            return Vec::new();
+        }
+        let all = self.cleanable(shared, limits);
         let stride = all.iter().map(|one| one.doubtful_bytes).sum::<u64>() / SAMPLE_SEGMENTS + 1;
         let mut sum = stride / 2;
         let is_hit = |one: &Cleanable| {
