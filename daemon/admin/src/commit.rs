@@ -3,7 +3,7 @@
 //! The conditions belong to the task, so operations that background work also uses need not pass them on.
 
 use crate::cluster::Cluster;
-use crate::reservations::{self, Increases};
+use crate::reservations::{self, Checked, Increases};
 use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::receipts::{NewReceipt, Receipt, StoredResponse};
 use raft_meta::{
@@ -198,14 +198,33 @@ async fn propose(
 
 /// Proposes a command, unless it raises space reservations beyond what fits.
 async fn propose_if_it_fits(cluster: &dyn Cluster, command: Command) -> Result<Outcome, ClusterError> {
-    if !reservations::may_rise(&cluster.view(), &command) {
+    if !reservations::is_concerned(&cluster.view(), &command) {
         return cluster.propose(command).await;
     }
     let is_tenant = Conditions::current().quota.is_some();
     loop {
-        let view = newest_view(cluster).await?;
-        let after = Box::new(preview(&view, &command)?);
-        let records = reservations::check(cluster, &view, &after, is_tenant).await?;
+        let mut view = cluster.view();
+        let checked = if reservations::may_rise(&view, &command) {
+            view = newest_view(cluster).await?;
+            let after = Box::new(preview(&view, &command)?);
+            reservations::check(cluster, &view, &after, is_tenant).await
+        } else {
+            Checked::Fits(Increases::unchanged(&view))
+        };
+        let records = match checked {
+            Checked::Fits(records) => records,
+            Checked::Announced(records) => match cluster.propose(records.into()).await {
+                Ok(_) | Err(ClusterError::Meta(MetaError::RecordChanged)) => continue,
+                Err(error) => return Err(error),
+            },
+            Checked::Refused(records, error) => {
+                // An announcement that stays only makes concurrent commands retry.
+                if !records.is_empty() {
+                    drop(cluster.propose(records.into()).await);
+                }
+                return Err(error);
+            }
+        };
         let outcome = cluster.propose(Batch::from_iter([command.clone(), records.into()]).into()).await;
         // It is repeated only if another request has succeeded meanwhile.
         let is_conflict = matches!(outcome, Err(ClusterError::Meta(MetaError::RecordChanged)));

@@ -2,7 +2,8 @@
 
 use crate::cluster::Cluster;
 use raft_meta::format::SPACE_SINCE;
-use raft_meta::{Command, MetaState, Record, Table, Transaction};
+use raft_meta::options::{POLICY_SPACE_RESERVATION, Target};
+use raft_meta::{Command, MetaState, Name, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_cluster::ClusterError;
 use xsan_cluster::redundancy::Known;
@@ -11,7 +12,11 @@ use xsan_types::{ErrorKind, format_bytes};
 
 /// Counts the commands that have raised reservations, so that concurrent ones cannot be given the same space.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Increases(u64);
+pub(crate) struct Increases {
+    count: u64,
+    /// A policy is about to reserve more. Until then any command may add to that, so all are counted.
+    counts_all: bool,
+}
 
 impl Record for Increases {
     const TABLE: Table = Table::ReservedSizes;
@@ -21,32 +26,73 @@ impl Increases {
     pub fn of(view: &MetaState) -> Self {
         view.record(None, "").ok().flatten().unwrap_or_default()
     }
+
+    fn next(view: &MetaState, counts_all: bool) -> Transaction {
+        let mut records = Transaction::default();
+        records.put(view, None, "", &Self { count: Self::of(view).count.wrapping_add(1), counts_all });
+        records
+    }
+
+    /// The records of a command that raises nothing in `view`. They keep it from passing a change of a policy unnoticed.
+    pub fn unchanged(view: &MetaState) -> Transaction {
+        if Self::of(view).counts_all {
+            return Self::next(view, true);
+        }
+        let mut records = Transaction::default();
+        records.require::<Self>(view, None, "");
+        records
+    }
 }
 
-/// Spares most commands the preview of their result.
-pub(crate) fn may_rise(view: &MetaState, command: &Command) -> bool {
+/// What follows from the check of a command.
+pub(crate) enum Checked {
+    /// It is committed with these records.
+    Fits(Transaction),
+    /// These records are committed alone, and it is checked again.
+    Announced(Transaction),
+    /// These records are committed alone, and it fails.
+    Refused(Transaction, ClusterError),
+}
+
+/// Whether a command could raise a reservation, possibly one that `view` does not have yet.
+pub(crate) fn is_concerned(view: &MetaState, command: &Command) -> bool {
     match command {
-        Command::Batch(batch) => batch.steps().any(|step| may_rise(view, step)),
-        Command::Records(records) => records.names(Table::ReservedSizes) && view.has_space_reservations(),
+        Command::Batch(batch) => batch.steps().any(|step| is_concerned(view, step)),
+        Command::Records(records) if !records.names(Table::ReservedSizes) => false,
         Command::RaiseVersion { .. } => false,
-        _ => command.version() >= SPACE_SINCE || view.has_space_reservations(),
+        _ => command.version().max(view.version()) >= SPACE_SINCE,
     }
 }
 
-/// Checks a change of the metadata, and returns the records to commit with it.
-pub(crate) async fn check(
-    cluster: &dyn Cluster,
-    before: &MetaState,
-    after: &MetaState,
-    is_tenant: bool,
-) -> Result<Transaction, ClusterError> {
-    let mut records = Transaction::default();
-    if let Some(increase) = Increase::between(before, after) {
-        let facts = cluster.facts().await;
-        increase.check(&Known::new(increase.after(), facts.reports())).map_err(|demand| refusal(&demand, is_tenant))?;
-        records.put(before, None, "", &Increases(Increases::of(before).0.wrapping_add(1)));
+/// Spares most of those the preview of their result.
+pub(crate) fn may_rise(view: &MetaState, command: &Command) -> bool {
+    command.version() >= SPACE_SINCE || view.has_space_reservations()
+}
+
+fn raises_policy(before: &MetaState, after: &MetaState) -> bool {
+    let percent = |view: &MetaState, name: &Name| {
+        view.option(Target::Policy(name.clone()), POLICY_SPACE_RESERVATION).unwrap_or(0)
+    };
+    after.policies.named.keys().any(|name| percent(after, name) > percent(before, name))
+}
+
+/// Checks a change of the metadata.
+pub(crate) async fn check(cluster: &dyn Cluster, before: &MetaState, after: &MetaState, is_tenant: bool) -> Checked {
+    let (of_policy, counts_all) = (raises_policy(before, after), Increases::of(before).counts_all);
+    if of_policy && !counts_all {
+        return Checked::Announced(Increases::next(before, true));
     }
-    Ok(records)
+    let records = Increases::next(before, counts_all && !of_policy);
+    let Some(increase) = Increase::between(before, after) else {
+        return Checked::Fits(if of_policy { records } else { Increases::unchanged(before) });
+    };
+    let facts = cluster.facts().await;
+    match increase.check(&Known::new(increase.after(), facts.reports())) {
+        Ok(()) => Checked::Fits(records),
+        Err(demand) => {
+            Checked::Refused(if of_policy { records } else { Transaction::default() }, refusal(&demand, is_tenant))
+        }
+    }
 }
 
 /// A tenant does not learn about the pools and the usage of others.

@@ -123,6 +123,20 @@ fn concurrent_resizes_do_not_reserve_the_same_space() {
     assert_eq!(reserved_mib(&cluster, "pool", "default"), 8 * tenth);
 }
 
+#[test]
+fn volumes_that_join_a_policy_while_it_gets_a_reservation_do_not_overbook_the_pool() {
+    let (cluster, tenth) = small_cluster();
+    for round in 0..4 {
+        ok(&cluster, &format!("policy create p{round}"));
+        let create = |number| format!("volume create vm{round}-{number} --size {}MiB --policy p{round}", 20 * tenth);
+        at_once(
+            &cluster,
+            [format!("policy set p{round} --space-reservation 100")].into_iter().chain((0..3).map(create)),
+        );
+        assert_eq!(reserved_mib(&cluster, "pool", "default"), 0);
+    }
+}
+
 fn at_once(cluster: &Cluster, lines: impl Iterator<Item = String>) {
     let socket = cluster.home().join("admin.sock");
     std::thread::scope(|scope| {
