@@ -237,12 +237,16 @@ ensure_what_tests_need() {
 
 # simulate PROGRAM SECONDS [OPTION...]: clusters from fresh seeds, other ones on each core.
 simulate() {
-  local core job jobs=() failed=0
-  for ((core = 1; core <= $(nproc); core++)); do
-    "$1" --seconds "$2" --from "$core$(date +%s)" "${@:3}" &
-    jobs+=($!)
+  local core job jobs left failed=0
+  # A process does not free all disks of finished runs, so each runs for two minutes at most.
+  for ((left = $2; left > 0; left -= 120)); do
+    jobs=()
+    for ((core = 1; core <= $(nproc); core++)); do
+      "$1" --seconds $((left < 120 ? left : 120)) --from "$core$(date +%s)000" "${@:3}" &
+      jobs+=($!)
+    done
+    for job in "${jobs[@]}"; do wait "$job" || failed=1; done
   done
-  for job in "${jobs[@]}"; do wait "$job" || failed=1; done
   return "$failed"
 }
 

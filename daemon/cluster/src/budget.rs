@@ -1,5 +1,6 @@
 //! Whether new data fits into a pool, and the messages about that between a host and the leader (docs/design/space.md). No I/O.
 
+use crate::unsealed::Unsealed;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use xsan_types::PoolId;
@@ -97,6 +98,8 @@ crate::request!(SpaceBudget -> Verdict);
 pub struct Verdict {
     /// If a write waits, it was counted after the request had arrived.
     pub budget: Budget,
+    /// From the same count.
+    pub unsealed: Unsealed,
     /// A recount can narrow its bounds, so hosts may admit a little meanwhile.
     pub can_recount: bool,
     /// The blocked write is refused, because nothing more can be reclaimed.

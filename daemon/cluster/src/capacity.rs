@@ -114,7 +114,7 @@ impl Room {
 }
 
 /// How much fits if each device takes what `room` says. Segments go to all placement groups alike, and to none that has a full device.
-fn fitting_bytes(pool: &Pool, room: &BTreeMap<DeviceId, u64>) -> u64 {
+pub(crate) fn fitting_bytes(pool: &Pool, room: &BTreeMap<DeviceId, u64>) -> u64 {
     let devices: Vec<DeviceId> = room.keys().copied().collect();
     let mut left: Vec<u64> = room.values().copied().collect();
     let groups = pool.places().positions.iter();

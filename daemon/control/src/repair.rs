@@ -65,6 +65,8 @@ pub struct RepairQueue {
     waiting: BTreeMap<VolumeId, Entry>,
     /// Volumes that are being repaired, and the map that was known when each repair began.
     running: BTreeMap<VolumeId, Epoch>,
+    /// See [`Self::only_reclaims`].
+    reclaiming: BTreeSet<VolumeId>,
     epoch: Epoch,
     devices: usize,
 }
@@ -139,24 +141,28 @@ impl RepairQueue {
     /// The next volume to repair, if one is due: least redundancy first, unless others have waited long.
     pub fn next(&mut self, now: Moment) -> Option<(VolumeId, Ownership)> {
         let repairs_max = (self.devices / DEVICES_PER_VOLUME).clamp(CONCURRENT_MIN, CONCURRENT_MAX);
-        // Other work can take hours.
-        let awaited =
-            self.running.keys().filter(|id| self.waiting.get(id).is_some_and(|entry| entry.need.is_awaited)).count();
-        let fits = |need: &Candidate| {
-            need.is_awaited && awaited < CONCURRENT_MIN
-                || self.running.len() < if need.needs_repair { repairs_max } else { CONCURRENT_MIN }
-        };
+        let ordinary = self.running.len() - self.reclaiming.len();
+        let has_place = |need: &Candidate| ordinary < if need.needs_repair { repairs_max } else { CONCURRENT_MIN };
+        let fits = |need: &Candidate| has_place(need) || need.is_awaited && self.reclaiming.len() < CONCURRENT_MIN;
         let due = self.waiting.iter_mut().filter(|(id, entry)| entry.due <= now && !self.running.contains_key(id));
         let due = due.filter(|(_, entry)| fits(&entry.need));
         let (&id, entry) = due.min_by_key(|(_, entry)| entry.due.after(OVERTAKEN_FOR * entry.need.survives as u32))?;
         self.running.insert(id, self.epoch);
+        self.reclaiming.extend((!has_place(&entry.need)).then_some(id));
         entry.left_at = Some(entry.need.seen.generation.next());
         Some((id, entry.need.seen))
     }
 
+    /// Whether a running volume has one of the places that are kept for waiting writes. It must leave other work, which can take hours.
+    #[must_use]
+    pub fn only_reclaims(&self, id: VolumeId) -> bool {
+        self.reclaiming.contains(&id)
+    }
+
     /// Ends a repair. A volume that stays queued backs off, unless the repair `made_progress` or the map has changed meanwhile.
     pub fn ended(&mut self, now: Moment, id: VolumeId, made_progress: bool) {
-        let is_outdated = self.running.remove(&id) != Some(self.epoch);
+        let has_left_work = self.reclaiming.remove(&id);
+        let is_outdated = self.running.remove(&id) != Some(self.epoch) || has_left_work;
         if let Some(entry) = self.waiting.get_mut(&id) {
             entry.pause = if made_progress { BACKOFF } else { entry.pause };
             if is_outdated {
@@ -269,7 +275,8 @@ pub fn candidates_in(
 ) -> BTreeMap<VolumeId, Candidate> {
     let shortage_of = |volume: &Volume| {
         spaces.shortage(view, volume, now).filter(|shortage| {
-            !known.is_lost(volume) && known.account(volume).is_some_and(|account| account.has_work(*shortage))
+            let is_uncounted = *shortage >= Shortage::Waiting && spaces.lacks_figures(volume.pool);
+            !known.is_lost(volume) && known.account(volume).map_or(is_uncounted, |account| account.has_work(*shortage))
         })
     };
     let volumes = || view.live_volumes();
@@ -456,5 +463,19 @@ mod tests {
         }
         silence.learn(at(100), &BTreeSet::new());
         assert!(!silence.may_serve(at(100), &node), "it answers, and says what it serves");
+    }
+
+    #[test]
+    fn long_repairs_never_take_the_places_of_volumes_that_a_write_awaits() {
+        let (mut queue, due) = (RepairQueue::default(), Moment(0).after(IDLE_FOR));
+        let need = Candidate { is_awaited: true, needs_repair: true, ..Candidate::default() };
+        queue.learn(Moment(0), Epoch(1), &(0..9).map(|id| (VolumeId(id), need)).collect());
+        let opened: Vec<VolumeId> = std::iter::from_fn(|| queue.next(due)).map(|(id, _)| id).collect();
+        assert_eq!(
+            opened.iter().map(|id| queue.only_reclaims(*id)).collect::<Vec<_>>(),
+            [[false; 4], [true; 4]].concat()
+        );
+        queue.ended(due, opened[7], false);
+        assert_eq!(queue.next(due).map(|(id, _)| id), Some(VolumeId(8)));
     }
 }

@@ -1,5 +1,6 @@
 //! Decides about writes that wait for space (docs/design/space.md, "Waiting for space"). The caller passes the current time.
 
+use crate::what_if::space::exceeds_online_devices;
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,6 +9,7 @@ use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Shortage;
 use xsan_cluster::reserve::{self, Limit, Usage};
+use xsan_cluster::unsealed::Unsealed;
 use xsan_env::Moment;
 use xsan_types::{Epoch, PoolId, VolumeId};
 
@@ -31,11 +33,16 @@ const PRESSURE_PERCENT: u64 = 90;
 #[derive(Clone, Copy, Debug, Default)]
 struct Count {
     budget: Budget,
+    unsealed: Unsealed,
     /// An open volume is counting or cleaning.
     is_reclaiming: bool,
+    /// The round has yet to try a closed volume.
+    has_closed_work: bool,
     /// The figures of some volume are unknown.
     is_partial: bool,
     are_devices_online: bool,
+    /// No cleaning can make the needed data fit with stand-ins.
+    exceeds_online_devices: bool,
     /// Any volume may have garbage that the pool's settings permit to reclaim.
     has_garbage: bool,
 }
@@ -48,16 +55,19 @@ impl Count {
         let budget = of_reserve.filter(|budget| budget.limit_bytes < room.usable_bytes).unwrap_or(room.budget);
         let mut count =
             Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
+        count.exceeds_online_devices = exceeds_online_devices(view, known, usage, pool, &room);
+        let mut open = 0;
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {
                 let account = known.account(volume);
+                open += u64::from(known.is_served(volume) || volume.register().set.is_some());
                 count.is_reclaiming |= known.is_served(volume) && account.is_some_and(|account| !account.is_stuck);
                 if account.is_none_or(|account| account.has_work(Shortage::Waiting)) {
                     count.has_garbage = !room.keeps_garbage;
                 }
             }
         }
-        count
+        Self { unsealed: Unsealed::of(view, known, pool, open), ..count }
     }
 }
 
@@ -97,7 +107,10 @@ impl PoolSpace {
             (round.shortage == Shortage::Stalled || !are_devices_full)
                 && now.since(round.began) <= waited.saturating_add(reused_for)
         };
+        // Waiting for idle cleaners would only delay the waiver, by as long as the scan of a large index takes.
+        let is_hopeless = are_devices_full && self.count.exceeds_online_devices && waited >= STALLED_AFTER;
         let shortage = match self.round(now) {
+            Some(Round { shortage: Shortage::Waiting, .. }) if is_hopeless => Shortage::Stalled,
             Some(round) if idle_for < STALLED_AFTER || is_enough(round) => {
                 // Refused guests may retry for days, which must not keep stand-ins waived.
                 if are_devices_full || round.shortage == Shortage::Waiting {
@@ -105,13 +118,8 @@ impl PoolSpace {
                 }
                 return idle_for;
             }
-            Some(round) => {
-                if are_devices_full {
-                    Shortage::Stalled
-                } else {
-                    round.shortage
-                }
-            }
+            Some(_) if are_devices_full => Shortage::Stalled,
+            Some(round) => round.shortage,
             None => Shortage::Waiting,
         };
         (self.round, self.idle_since, self.is_exhausted) =
@@ -163,8 +171,9 @@ impl Spaces {
             self.pools.values_mut().for_each(|space| space.round = None);
         }
         for pool in view.pools.values() {
-            let count = Count::of(view, known, &usage, pool);
-            let is_idle = !count.is_reclaiming && !self.has_closed_work(view, pool.id, began);
+            let has_closed_work = self.has_closed_work(view, pool.id, began);
+            let count = Count { has_closed_work, ..Count::of(view, known, &usage, pool) };
+            let is_idle = !count.is_reclaiming && !has_closed_work;
             let space = self.pools.entry(pool.id).or_default();
             space.count = count;
             space.is_exhausted &= is_idle;
@@ -181,6 +190,11 @@ impl Spaces {
         self.round_began(pool, now).is_some_and(|began| {
             *chosen_at < began || queued.iter().filter(is_near).any(|id| self.tried_at.get(id) < Some(&began))
         })
+    }
+
+    /// Whether figures of some volume are unknown although all devices respond. A round then opens it.
+    pub(crate) fn lacks_figures(&self, pool: PoolId) -> bool {
+        self.pools.get(&pool).is_some_and(|space| space.partial_since.is_some())
     }
 
     /// When the running round of a pool began.
@@ -206,7 +220,7 @@ impl Spaces {
     /// The response to a request, and what all hosts must be told. Only a host that `leads` can have all volumes counted and cleaned.
     pub fn decide(&mut self, request: &SpaceBudget, leads: bool, now: Moment) -> Option<(Verdict, Option<Reclaim>)> {
         let space = self.pools.get_mut(&request.pool)?;
-        let Count { budget, has_garbage, is_partial, .. } = space.count;
+        let Count { budget, unsealed, has_garbage, is_partial, has_closed_work, .. } = space.count;
         let fit = request.new_bytes.map(|bytes| budget.fit(bytes));
         let revokes_budgets = fit.is_some_and(|fit| fit != Fit::Fits);
         let are_devices_full = fit.is_none() && request.blocked_for.is_some();
@@ -226,9 +240,10 @@ impl Spaces {
             leads && space.partial_since.is_some_and(|since| now.since(since) >= REFUSED_BESIDE_GARBAGE_AFTER);
         let verdict = Verdict {
             budget,
+            unsealed,
             can_recount: !is_partial || leads && !stays_partial,
             is_exhausted: is_exhausted
-                || revokes_budgets && stays_partial && request.blocked_for >= Some(REFUSED_AFTER),
+                || revokes_budgets && stays_partial && !has_closed_work && request.blocked_for >= Some(REFUSED_AFTER),
         };
 
         let is_refused = fit == Some(Fit::Full) && request.blocked_for.is_none();
@@ -294,6 +309,12 @@ mod tests {
     fn a_blocked_write_keeps_its_redundancy_and_waits_while_any_volume_reclaims() {
         assert_eq!(outcome(Count::default(), None, true, 900), [Some(904), Some(913)]);
         assert_eq!(outcome(Count { has_garbage: true, ..Count::default() }, None, true, 1), [Some(5), Some(126)]);
+    }
+
+    #[test]
+    fn busy_cleaners_do_not_delay_the_waiver_if_the_data_cannot_fit_with_stand_ins() {
+        let count = Count { exceeds_online_devices: true, ..Count::default() };
+        assert_eq!(outcome(count, None, true, 900), [Some(4), Some(908)]);
     }
 
     #[test]

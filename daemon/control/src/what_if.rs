@@ -1,6 +1,6 @@
 //! Predicts the effect of losing nodes from the present state, without changing anything.
 
-mod space;
+pub(crate) mod space;
 
 use crate::headroom::check_without;
 use crate::survival;

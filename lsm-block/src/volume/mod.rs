@@ -508,6 +508,11 @@ impl Volume {
         }
     }
 
+    /// Makes it seal segments at this size, but at least 1 MiB, and keep about a quarter of that in flight.
+    pub fn limit_unsealed(&self, bytes: u64) {
+        self.shared.unsealed_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
     /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
     pub fn allow_list_corrections(&self) {
         self.shared.index.allow_corrections();

@@ -320,6 +320,8 @@ pub(super) struct Shared {
     pub is_stuck: AtomicBool,
     /// The [doubtful bytes](Index::doubtful_bytes) in which a sample has found no further garbage.
     pub sampled_bytes: AtomicU64,
+    /// See [`crate::Volume::limit_unsealed`].
+    pub unsealed_bytes_max: AtomicU64,
     /// See [`super::Volume::reclaim`].
     pub is_recount_requested: AtomicBool,
     /// The live lists of pins are being read.
@@ -425,6 +427,7 @@ impl Shared {
             is_paced: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
             sampled_bytes: AtomicU64::new(0),
+            unsealed_bytes_max: AtomicU64::new(u64::MAX),
             is_recount_requested: AtomicBool::new(false),
             is_counting_pins: AtomicBool::new(false),
             counting_live: <_>::default(),

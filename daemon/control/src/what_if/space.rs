@@ -46,6 +46,20 @@ impl Shards {
     }
 }
 
+/// Whether the needed data of a pool certainly exceeds what the devices that respond can hold with stand-ins.
+pub(crate) fn exceeds_online_devices(
+    view: &MetaState,
+    known: &Known<'_>,
+    usage: &Usage,
+    pool: &Pool,
+    room: &Room,
+) -> bool {
+    let offline = view.devices.keys().copied().filter(|id| !known.is_present(*id)).collect::<BTreeSet<_>>();
+    let shards = (!offline.is_empty()).then(|| Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
+    let needed = room.budget.least_bytes.saturating_sub(usage.unfilled_bytes(pool));
+    shards.is_some_and(|shards| needed > shards.with_stand_ins(room.usable_bytes))
+}
+
 /// What overwrites lead to while devices are offline; `None` if the pool does not use them.
 pub(super) fn during_outage(
     view: &MetaState,

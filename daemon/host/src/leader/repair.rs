@@ -199,7 +199,8 @@ async fn work(
 ) {
     let (mut id, mut seen) = entry;
     loop {
-        let outcome = repair_volume(&*process, id, seen).await;
+        let only_reclaims = lock(&queue).only_reclaims(id);
+        let outcome = repair_volume(&*process, id, seen, only_reclaims).await;
         process.memory().space.spaces().note_tried(id, outcome.is_err(), process.env().now());
         let made_progress = match outcome {
             Ok(made_progress) => made_progress,
@@ -222,7 +223,12 @@ async fn work(
 
 /// Opens a volume, waits until nothing more can be repaired, and closes it unless a client has connected. Does nothing if its
 /// ownership has changed since `seen`. Returns whether data was copied or repaired.
-async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> Result<bool, ClusterError> {
+async fn repair_volume(
+    process: &dyn Leader,
+    id: VolumeId,
+    seen: Ownership,
+    only_reclaims: bool,
+) -> Result<bool, ClusterError> {
     process.group().read_barrier().await?;
     let view = process.group().view();
     if view.volume(id).is_none_or(|volume| Ownership::of(&view, volume) != seen) {
@@ -243,7 +249,6 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         let moves = view.leaving.contains_key(&id) && !view.volume(id).is_some_and(is_held);
         let shortage =
             view.volume(id).and_then(|volume| process.memory().space.spaces().shortage(&view, volume, env.now()));
-
         let reclaims = space(&status)
             .account
             .zip(shortage)
@@ -279,9 +284,11 @@ async fn repair_volume(process: &dyn Leader, id: VolumeId, seen: Ownership) -> R
         if repairs || scans || missing < least || now_copied > copied {
             (least, copied, since) = (missing.min(least), now_copied, env.now());
         }
-        if (is_done(volumes, &attached, &finding) && !has_work && !protects && !releases)
-            || env.now().since(since) > patience
-        {
+        let is_finished = match only_reclaims {
+            true => finding.asked.is_some() && !reclaims && view.unneeded_pins(id).is_empty(),
+            false => is_done(volumes, &attached, &finding) && !has_work && !protects,
+        };
+        if is_finished && !releases || env.now().since(since) > patience {
             // Otherwise the next owner would look for the missing shards again.
             if filled && let Err(error) = attached.volume.prepare_close().await {
                 tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");

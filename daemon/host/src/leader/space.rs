@@ -8,7 +8,6 @@ use tokio::sync::Notify;
 use xsan_cluster::budget::{SpaceBudget, Verdict};
 use xsan_cluster::member::Member;
 use xsan_cluster::redundancy::Known;
-
 use xsan_cluster::rpc::Operation;
 use xsan_control::repair::check_spacing;
 use xsan_control::space::Spaces;
@@ -23,7 +22,6 @@ pub(crate) struct State {
     spaces: Mutex<Spaces>,
     /// Held during a count, which all waiting requests share.
     counting: tokio::sync::Mutex<()>,
-
     /// Notified when a round begins.
     pub(super) awaited: Notify,
 }
@@ -64,6 +62,7 @@ pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: Space
     let (verdict, reclaim) = state.spaces().decide(&request, member.leads(), env.now())?;
     if round() > last_round {
         state.awaited.notify_one();
+        tracing::info!(pool = %request.pool, waited = ?request.blocked_for, "a write waits for space; all volumes reclaim");
     }
     tracing::debug!(?request, ?verdict, ?reclaim, "a host has asked for a budget");
     if let Some(reclaim) = reclaim {

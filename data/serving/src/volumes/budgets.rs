@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use xsan_cluster::budget::{Budget, Fit, SpaceBudget, Verdict};
+use xsan_cluster::unsealed::Unsealed;
 use xsan_env::{Env, Moment};
 use xsan_types::PoolId;
 
@@ -43,9 +44,27 @@ pub(super) struct Share {
     uncertain_bytes: u64,
     /// See [`Verdict::can_recount`].
     can_recount: bool,
+    /// Of the last response, and when that was requested.
+    unsealed: Option<(Unsealed, Moment)>,
+    /// What guests have written since, overwrites included.
+    written_bytes: u64,
 }
 
 impl Share {
+    /// What all hosts may have written since the last response.
+    fn written_by_all(&self) -> u64 {
+        self.written_bytes.saturating_mul(self.hosts as u64)
+    }
+
+    /// Counts a write, and returns the allowance of its volume for unsealed data.
+    pub fn note_write(&mut self, bytes: u64, now: Moment) -> u64 {
+        self.written_bytes += bytes;
+        let Some((budget, (unsealed, at))) = self.budget.zip(self.unsealed) else { return u64::MAX };
+        // Others may have filled the devices while this host was idle.
+        let is_outdated = now.since(at) > 2 * budget.lifetime(self.hosts).max(RENEWED_AFTER);
+        unsealed.allowance_bytes(if is_outdated { u64::MAX } else { self.written_by_all() })
+    }
+
     fn used_bytes(&self) -> u64 {
         self.admitted_bytes - self.counted_bytes
     }
@@ -63,14 +82,15 @@ impl Share {
     }
 
     /// Whether the budget covers a write that adds so many bytes. One write may exceed the share, if it is the only one.
-    fn covers(&mut self, bytes: u64) -> bool {
+    fn covers(&mut self, bytes: u64, is_overdue: bool) -> bool {
         let Some(budget) = self.budget else { return false };
         let is_within = |used: u64| used == 0 || used + bytes <= budget.share_bytes(self.hosts);
         match budget.fit(bytes) {
             Fit::Fits => !self.is_revoked && is_within(self.used_bytes()),
             Fit::Uncertain => {
-                // A large write waits for the recount, which takes little time in a pool that is so small.
-                let is_covered = self.can_recount && is_within(self.uncertain_bytes) && bytes <= budget.share_bytes(1);
+                // A large write first waits for the recount. That is quick in so small a pool, but busy volumes can outdate each one.
+                let is_due = is_overdue || bytes <= budget.share_bytes(1);
+                let is_covered = self.can_recount && is_within(self.uncertain_bytes) && is_due;
                 if is_covered {
                     self.uncertain_bytes += bytes;
                 }
@@ -82,8 +102,11 @@ impl Share {
 
     fn is_renewal_due(&self, now: Moment) -> bool {
         let Some(age) = self.asked_at.map(|at| now.since(at)) else { return true };
+        let is_filling = self.unsealed.is_some_and(|(unsealed, _)| self.written_by_all() > unsealed.free_bytes / 2);
         match self.budget.filter(|_| !self.is_unanswered) {
-            Some(budget) if self.used_bytes() > budget.share_bytes(self.hosts) / 2 => age >= RENEWED_EARLY_AFTER,
+            Some(budget) if is_filling || self.used_bytes() > budget.share_bytes(self.hosts) / 2 => {
+                age >= RENEWED_EARLY_AFTER
+            }
             Some(budget) => age >= budget.lifetime(self.hosts).max(RENEWED_AFTER),
             None => age >= RENEWED_AFTER,
         }
@@ -95,8 +118,8 @@ impl Share {
             return;
         }
         (self.asked_at, self.is_unanswered) = (Some(asked_at), verdict.is_none());
-        let Some(Verdict { budget, can_recount, .. }) = verdict else { return };
-        self.can_recount = can_recount;
+        let Some(Verdict { budget, unsealed, can_recount, .. }) = verdict else { return };
+        (self.can_recount, self.unsealed, self.written_bytes) = (can_recount, Some((unsealed, asked_at)), 0);
         let counted = budget.least_bytes.saturating_sub(self.budget.map_or(0, |old| old.least_bytes));
         self.uncertain_bytes = if budget.free_bytes() > 0 {
             0
@@ -148,9 +171,9 @@ impl PoolBudget {
     }
 
     /// Admits a write that adds so many bytes, if the budget covers it.
-    pub fn admit_if_covered(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
+    pub fn admit_if_covered(self: &Arc<Self>, bytes: u64, is_overdue: bool) -> Option<Admitted> {
         let mut share = self.share();
-        share.covers(bytes).then(|| self.admit(&mut share, bytes))
+        share.covers(bytes, is_overdue).then(|| self.admit(&mut share, bytes))
     }
 
     fn admit(self: &Arc<Self>, share: &mut Share, bytes: u64) -> Admitted {
@@ -228,8 +251,13 @@ mod tests {
     /// How many writes of ten bytes one of two hosts admits under a new budget.
     fn admitted(share: &mut Share, least_bytes: u64, most_bytes: u64) -> usize {
         let budget = Budget { limit_bytes: 20_000, least_bytes, most_bytes };
-        share.update(Some(Verdict { budget, can_recount: true, is_exhausted: false }), 2, Moment(0), share.ended_bytes);
-        std::iter::from_fn(|| share.covers(10).then(|| share.admitted_bytes += 10)).count()
+        share.update(
+            Some(Verdict { budget, unsealed: Unsealed::default(), can_recount: true, is_exhausted: false }),
+            2,
+            Moment(0),
+            share.ended_bytes,
+        );
+        std::iter::from_fn(|| share.covers(10, false).then(|| share.admitted_bytes += 10)).count()
     }
 
     #[test]
@@ -244,5 +272,20 @@ mod tests {
     fn uncertain_admissions_end_until_a_recount_includes_them() {
         let mut share = Share::default();
         assert_eq!([10_000, 10_000, 10_040].map(|least| admitted(&mut share, least, 20_000)), [5, 0, 2]);
+    }
+
+    #[test]
+    fn the_allowance_falls_to_that_of_the_reserve_with_writes_and_with_age() {
+        let unsealed = Some((Unsealed { free_bytes: 1000, reserve_bytes: 100, parts: 10 }, Moment(0)));
+        let mut share = Share { budget: Some(Budget::default()), unsealed, hosts: 2, ..Share::default() };
+        assert_eq!(share.note_write(0, Moment(0).after(3 * RENEWED_AFTER)), 10);
+        assert_eq!([0, 200, 400].map(|bytes| share.note_write(bytes, Moment(0))), [100, 60, 10]);
+    }
+
+    #[test]
+    fn one_large_write_proceeds_if_recounts_stay_uncertain() {
+        let budget = Some(Budget { limit_bytes: 20_000, least_bytes: 10_000, most_bytes: 20_000 });
+        let mut share = Share { budget, can_recount: true, ..Share::default() };
+        assert_eq!([false, true, true].map(|is_overdue| share.covers(500, is_overdue)), [false, true, false]);
     }
 }

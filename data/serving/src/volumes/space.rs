@@ -19,6 +19,8 @@ use xsan_types::BLOCK_BYTES;
 /// How often a waiting write asks the leader: for a budget, and about full devices.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 const ASK_BLOCKED_EVERY: Duration = Duration::from_millis(500);
+/// How long a write that may fit waits for exact figures.
+const RECOUNT_WITHIN: Duration = Duration::from_secs(8);
 /// From so many bytes of waiting writes on a host, their volumes accept no further requests.
 const DELAYED_BYTES_MAX: u64 = 64 << 20;
 /// How long a refusal is reported. A guest that still needs the space retries.
@@ -93,6 +95,26 @@ impl Attached {
         VolumeError::NoSpace
     }
 
+    /// Completes when so many more bytes are within its reservation, or still may be after the time for a recount.
+    async fn wait_for_reservation(&self, bytes: u64, arrived: Moment) {
+        loop {
+            self.env.sleep(ASK_EVERY).await;
+            match self.fit_of_reservation(bytes) {
+                Fit::Fits => return,
+                Fit::Uncertain if self.env.now().since(arrived) >= RECOUNT_WITHIN => return,
+                Fit::Uncertain | Fit::Full => {}
+            }
+        }
+    }
+
+    /// Whether no leader limits new data. An older one has no budgets, but records the limit of a rebuild reserve.
+    fn is_unlimited(&self, pool: &PoolBudget) -> bool {
+        let share = pool.share();
+        (share.is_unanswered || share.budget.is_none())
+            && share.budget.is_none_or(|budget| budget.fit(0) != Fit::Full)
+            && Limit::of(&self.meta.view(), self.pool()).is_none_or(|limit| limit.free_bytes > 0)
+    }
+
     /// Whether so many more bytes are within its reservation.
     fn fit_of_reservation(&self, bytes: u64) -> Fit {
         let reserved = self.meta.view().reserved_bytes(self.id);
@@ -126,6 +148,10 @@ pub(super) async fn write(
     let end = offset.checked_add(data.len() as u64).filter(|end| *end <= attached.volume.size());
     let Some((pool, end)) = attached.budgets.of(attached.pool()).zip(end) else { return write().await };
     let touched_bytes = (end.div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES) * BLOCK_BYTES;
+    let write = || {
+        attached.volume.limit_unsealed(pool.share().note_write(touched_bytes, attached.env.now()));
+        write()
+    };
     // The slow paths are boxed, because every write would carry their state.
     let admitted = match pool.admit_if_plenty(touched_bytes) {
         None => Box::pin(admit(attached, &pool, offset, data, touched_bytes, &must_end)).await?,
@@ -156,20 +182,13 @@ async fn admit(
 ) -> Result<Option<Admitted>, VolumeError> {
     let (env, arrived) = (&attached.env, attached.env.now());
     let is_first = pool.share().asked_at.is_none();
-    let limit = || Limit::of(&attached.meta.view(), attached.pool());
-    // An older leader has no budgets, but records the limit of a rebuild reserve.
-    let is_unlimited = || {
-        let share = pool.share();
-        let is_full = share.budget.is_some_and(|budget| budget.fit(0) == Fit::Full);
-        (share.is_unanswered || share.budget.is_none()) && !is_full && limit().is_none_or(|limit| limit.free_bytes > 0)
-    };
     if is_first {
         let _turn = pool.queue.lock().await;
         if pool.share().asked_at.is_none() && env.timeout(ASK_EVERY, pool.ask(None, None)).await.is_none() {
             pool.share().asked_at.get_or_insert(Moment::default());
         }
     }
-    if is_unlimited() {
+    if attached.is_unlimited(pool) {
         return Ok(None);
     }
     if let Some(admitted) = pool.admit_if_plenty(touched_bytes) {
@@ -181,14 +200,31 @@ async fn admit(
     if bytes == 0 || attached.fit_of_reservation(bytes) == Fit::Fits {
         return Ok(None);
     }
-    let (_delayed, mut is_exhausted) = (attached.delay(data), false);
+    let _delayed = attached.delay(data);
+    // A reservation does not depend on the writes of other volumes that are ahead in the queue.
+    tokio::select! {
+        biased;
+        outcome = wait_for_budget(attached, pool, bytes, arrived, must_end) => outcome,
+        () = attached.wait_for_reservation(bytes, arrived) => Ok(None),
+    }
+}
+
+/// Queues a write that adds so many bytes, until a budget covers it or a count refuses it.
+async fn wait_for_budget(
+    attached: &Attached,
+    pool: &Arc<PoolBudget>,
+    bytes: u64,
+    arrived: Moment,
+    must_end: &impl Fn() -> bool,
+) -> Result<Option<Admitted>, VolumeError> {
+    let (env, mut is_exhausted) = (&attached.env, false);
     let _turn = pool.queue.lock().await;
     for round in 0.. {
-        if let Some(admitted) = pool.admit_if_covered(bytes) {
+        if let Some(admitted) = pool.admit_if_covered(bytes, env.now().since(arrived) >= RECOUNT_WITHIN) {
             return Ok(Some(admitted));
         }
         let reservation = attached.fit_of_reservation(bytes);
-        if is_unlimited() || reservation == Fit::Fits || is_exhausted && reservation == Fit::Uncertain {
+        if attached.is_unlimited(pool) || reservation == Fit::Fits {
             break;
         }
         let is_full = {

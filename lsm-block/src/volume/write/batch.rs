@@ -69,7 +69,8 @@ type OnTrim<'a> = &'a mut dyn FnMut(&Context, u64);
 impl Writer {
     pub fn begin_batch(&mut self) -> OpenBatch {
         let band = self.next_band();
-        let extents = Extents { is_gathered: band.is_some(), ..Extents::default() };
+        let extents =
+            Extents { is_gathered: band.is_some(), blocks_max: self.batch_blocks_max(), ..Extents::default() };
         OpenBatch { extents, requests_left: band.unwrap_or(usize::MAX) }
     }
 
@@ -244,7 +245,7 @@ impl Writer {
         let by_rows = extents.is_gathered || self.may_go_by_rows(data);
         let capacity =
             if by_rows { ROWS_BLOCKS_MAX - extents.direct_blocks } else { INLINE_BLOCKS_MAX - extents.inline_blocks };
-        let blocks = capacity.min(data.len() / BLOCK);
+        let blocks = capacity.min(data.len() / BLOCK).min(extents.blocks_left());
         let content = Content::Blocks(data.slice(..blocks * BLOCK));
         if extents.is_gathered || (by_rows && blocks >= LARGE_BLOCKS) {
             extents.direct_blocks += blocks;

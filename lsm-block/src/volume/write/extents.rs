@@ -84,12 +84,19 @@ pub(super) struct Extents {
     pub direct_blocks: usize,
     /// The requests were gathered for a band.
     pub is_gathered: bool,
+    /// The most blocks of both kinds.
+    pub blocks_max: usize,
     pub requests: Vec<(Done, bool)>,
 }
 
 impl Extents {
+    pub fn blocks_left(&self) -> usize {
+        self.blocks_max.saturating_sub(self.inline_blocks + self.direct_blocks)
+    }
+
     pub fn full(&self) -> bool {
-        self.inline_blocks >= INLINE_BLOCKS_MAX
+        self.blocks_left() == 0
+            || self.inline_blocks >= INLINE_BLOCKS_MAX
             || self.direct_blocks >= ROWS_BLOCKS_MAX
             || self.inline.len() + self.direct.len() >= ENTRIES_MAX
     }

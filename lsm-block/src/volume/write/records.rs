@@ -337,7 +337,8 @@ impl Writer {
             // Records that only point to rows fill no block: bound the journal's own length too.
             let long = segment.end + (entries as u64 + 1) * 512 > 2 * self.shared.tuning.segment_bytes;
             let is_witness_full = || self.set.members.iter().any(|it| self.shared.store.is_full_witness(it.at.device));
-            let is_large = segment.end >= SMALL_SEGMENT_BYTES && (self.shared.memory.is_short() || is_witness_full());
+            let is_large = segment.end >= self.allowance_bytes()
+                || segment.end >= SMALL_SEGMENT_BYTES && (self.shared.memory.is_short() || is_witness_full());
             if (dense + footer) as u64 > self.shared.untagged_segment_bytes() || long || is_large {
                 self.rotate();
             }

@@ -51,12 +51,17 @@ impl Writer {
         if !self.shared.tuning.write_paths.rows || !self.shared.store.rows_possible() {
             return false;
         }
-        let held = self.rows.and_then(|number| self.row_segments.get(&number)).map_or(0, |rows| rows.held.bytes());
-        if self.rows_capacity() == 0 || (held as u64 >= SMALL_SEGMENT_BYTES && self.shared.memory.is_short()) {
+        let is_large = |rows: &RowSegment| {
+            rows.written_bytes() >= self.allowance_bytes()
+                || rows.held.bytes() as u64 >= SMALL_SEGMENT_BYTES && self.shared.memory.is_short()
+        };
+        let open = self.rows.and_then(|number| self.row_segments.get(&number));
+        if self.rows_capacity() == 0 || open.is_some_and(is_large) {
             self.next_rows();
         }
         // What crosses the end of the open segment goes on in the next one, and not through the journal.
-        let crossing = self.rows_capacity() <= ROWS_BLOCKS_MAX;
+        let crossing =
+            self.rows_capacity() <= ROWS_BLOCKS_MAX || self.allowance_bytes() < self.shared.tuning.segment_bytes;
         let wanted = self.rows.is_none() || (crossing && self.spare_rows.is_none());
         if wanted && !self.rows_opening {
             self.open_rows();

@@ -87,6 +87,8 @@ pub struct State {
     /// Writes of one segment each. The first of them waits.
     writes: u8,
     failures: u8,
+    /// Ordinary copies, which at worst gain nothing.
+    copies: u8,
     broken: Option<&'static str>,
 }
 
@@ -120,7 +122,7 @@ impl Ruled for Balance {
     const WORDS: &'static str = "2of3 (default), 3of4, unequal, disks or ring (topology), full (shards on a full device: \
                                  4), reserve (for copies: 2), overdrawn (of that, at the start), second (most segments \
                                  of v1: any), open (v1 stays open), apart (v1 is on another host), w (writes: 1), fail \
-                                 (moves), churn (moves need not end unless a write waits)";
+                                 (moves), copy (for garbage), churn (moves need not end unless a write waits)";
     const NEEDED: &'static [(BalanceRule, &'static str)] = &[
         (BalanceRule::Moves, "3of4"),
         (BalanceRule::PricedBelowFull, "2of3"),
@@ -152,6 +154,7 @@ impl Ruled for Balance {
                 "churn" => churn = number,
                 "w" => initial.writes = number,
                 "fail" => initial.failures = number,
+                "copy" => initial.copies = number,
                 _ => topology = TOPOLOGIES.iter().find(|topology| topology.word == name)?,
             }
             // Sums must fit into a byte.
@@ -397,6 +400,18 @@ impl Model for Balance {
         }
         for (next, at, words) in self.work(state) {
             steps.add(next, || format!("v{at} {words} ({})", self.describe(&next)));
+        }
+        let levels = self.levels(state);
+        let left = |group: u8| self.devices(group).map(|at| i16::from(self.full[at]) - i16::from(levels[at])).min();
+        let most = self.groups().filter_map(left).max();
+        let may_copy =
+            |from: &u8| state.copies > 0 && state.moves[0].is_none() && state.segments[0][usize::from(*from)] > 0;
+        for from in self.groups().filter(may_copy) {
+            for to in self.groups().filter(|to| self.fits(levels, *to, 0) || left(*to) == most) {
+                let mut next = State { copies: state.copies - 1, ..*state };
+                next.moves[0] = Some(Move { from, to, is_copied: false });
+                steps.add(next, || format!("v0 chooses a victim in group {from}, and group {to} for its copy"));
+            }
         }
         for at in (0..VOLUMES).filter(|at| state.failures > 0 && state.moves[*at].is_some()) {
             let next = State { failures: state.failures - 1, ..self.abandon(*state, at) };

@@ -39,7 +39,7 @@ rules! {
         VictimsGain = "victims-gain", "a victim is larger than its copy";
         CleansInOutage = "cleans-in-outage", "cleaning continues during an outage";
         WeightedVictims = "weighted-victims", "victims and copies are compared with their stand-ins";
-        WaivesWhenExhausted = "waives-when-exhausted", "stand-ins are waived only in an exhausted pool";
+        WaivesWhenExhausted = "waives-when-exhausted", "stand-ins that may fit are waived only in an exhausted pool";
         FailureIsRetried = "failure-is-retried", "one failed attempt does not make a volume count as stuck";
     }
 }
@@ -451,8 +451,11 @@ impl Space {
         }
         let is_exhausted = state.volumes.iter().all(|volume| volume.is_stuck || !self.may_gain(state, volume));
         if state.outage == Outage::Protected && !self.waits {
-            if is_exhausted || !self.hold(SpaceRule::WaivesWhenExhausted) {
-                let broken = (!state.is_overfull).then_some("stand-ins are waived although they fit (R1)");
+            let exceeds =
+                |figure: fn(&Volume) -> u8| state.volumes.iter().map(figure).sum::<u8>() * OUTAGE_WEIGHT > self.full;
+            if is_exhausted || exceeds(Volume::lower_bound) || !self.hold(SpaceRule::WaivesWhenExhausted) {
+                let broken = (!state.is_overfull && !exceeds(Volume::needed))
+                    .then_some("stand-ins are waived although they fit (R1)");
                 work.push((State { broken, ..state.without_stand_ins(Outage::Waived) }, at, "has stand-ins waived"));
             }
         // The delay before a refusal outlasts any retry, so `is_stuck` does not count here.

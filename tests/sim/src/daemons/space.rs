@@ -24,8 +24,11 @@ const FULL_PERCENT: u64 = 90;
 const PROTECTED_PERCENT: u64 = 39;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 const HEALED_WITHIN: Duration = Duration::from_secs(400);
-const SMALL_VOLUMES: usize = 8;
-const SMALL_PIECES: u64 = 16;
+/// The number of small volumes and their pieces: usually, and in a crowd, whose requests together exceed the device reserves.
+const SMALL: (usize, u64) = (8, 16);
+const CROWD: (usize, u64) = (30, 64);
+/// Seeds with these bits have a crowd.
+const CROWD_BITS: u64 = 0x30;
 /// The volumes before the small ones.
 const LARGE: usize = 0;
 const COMPRESSED: usize = 1;
@@ -125,6 +128,9 @@ impl Disk {
 
     /// Overwrites random pieces that its snapshot does not share.
     async fn overwrite(&mut self, fleet: &Fleet, percent: usize) {
+        if self.number > FILLER && self.stamps.len() as u64 == CROWD.1 {
+            return self.overwrite_at_once(fleet).await;
+        }
         let is_shared =
             |piece: &u64| self.snapshot.as_ref().is_some_and(|old| old.get(piece) == self.stamps.get(piece));
         let pieces: Vec<u64> = self.stamps.keys().copied().filter(|piece| !is_shared(piece)).collect();
@@ -132,6 +138,12 @@ impl Disk {
             let piece = pieces[self.dice.below(pieces.len() as u64) as usize];
             self.must_write(fleet, piece).await;
         }
+    }
+
+    async fn overwrite_at_once(&mut self, fleet: &Fleet) {
+        self.stamps.values_mut().for_each(|stamp| *stamp = self.dice.word());
+        let data = self.stamps.values().map(|stamp| self.content(*stamp)).collect::<Vec<_>>().concat();
+        assert!(self.change(fleet, 0, Some(&data)).await, "ENOSPC for an overwrite; {}", describe(fleet).await);
     }
 
     async fn trim_all(&mut self, fleet: &Fleet) {
@@ -188,9 +200,9 @@ impl Scenario {
         self.disks.iter().map(Disk::needed_bytes).sum::<u64>() * 100 / self.usable_bytes
     }
 
-    async fn create_volumes(&mut self) {
+    async fn create_volumes(&mut self, (small_volumes, small_pieces): (usize, u64)) {
         let fleet = &self.fleet;
-        for number in 0..=FILLER + SMALL_VOLUMES {
+        for number in 0..=FILLER + small_volumes {
             let (name, home, dice) = (format!("d{number}"), self.story.machine(), Dice::new(self.story.dice.word()));
             fleet.make_volume(&name, if number == RESERVED { RESERVED_PIECES * PIECE_BYTES } else { 1 << 30 }).await;
             self.disks.push(Disk {
@@ -209,7 +221,7 @@ impl Scenario {
         fleet.request(&format!("PATCH /v1/options/volume/d{RESERVED}"), json!({ "space-reservation": "100" })).await;
         self.disks[COMPRESSED].fill(fleet, self.usable_bytes / 10 / PIECE_BYTES).await;
         for disk in &mut self.disks[FILLER + 1..] {
-            disk.fill(fleet, SMALL_PIECES).await;
+            disk.fill(fleet, small_pieces).await;
         }
     }
 
@@ -333,7 +345,7 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
         status.pools.iter().find(|pool| pool.name == POOL).and_then(|pool| pool.room.usable_bytes).expect("a pool");
     let mut scenario =
         Scenario { story: Story::new(&fleet, dice), fleet: Arc::clone(&fleet), disks: Vec::new(), usable_bytes };
-    scenario.create_volumes().await;
+    scenario.create_volumes(if seed & CROWD_BITS == CROWD_BITS { CROWD } else { SMALL }).await;
     if scenario.story.dice.chance(300) {
         scenario.fill_to(PROTECTED_PERCENT).await;
         scenario.overwrite(200).await;

@@ -1,0 +1,36 @@
+//! Keeps a volume's unsealed data within its allowance (docs/design/space.md, "Unsealed data").
+
+use super::Writer;
+use super::journal::RowSegment;
+use crate::volume::segments::memory::SMALL_SEGMENT_BYTES;
+use std::sync::atomic::Ordering;
+use xsan_types::BLOCK_BYTES;
+
+/// Writes in flight may take this fraction of the allowance.
+const IN_FLIGHT_DIVISOR: u64 = 4;
+
+impl RowSegment {
+    pub(super) fn written_bytes(&self) -> u64 {
+        u64::from(self.last.shard_blocks().end) * u64::from(self.last.k()) * BLOCK_BYTES
+    }
+}
+
+impl Writer {
+    /// An open segment of this size is sealed.
+    pub(super) fn allowance_bytes(&self) -> u64 {
+        self.shared.unsealed_bytes_max.load(Ordering::Relaxed).max(SMALL_SEGMENT_BYTES)
+    }
+
+    /// The most blocks of a batch. Another one begins only while fewer are in flight.
+    pub(super) fn batch_blocks_max(&self) -> usize {
+        usize::try_from(self.allowance_bytes() / IN_FLIGHT_DIVISOR / BLOCK_BYTES).unwrap_or(usize::MAX)
+    }
+
+    /// Otherwise requests wait for the volume's own writes and seals.
+    pub(super) fn is_within_allowance(&self) -> bool {
+        let journal = self.segments.values().filter(|segment| segment.frozen).map(|segment| segment.end);
+        let rows = self.row_segments.values().filter(|rows| rows.frozen).map(RowSegment::written_bytes);
+        journal.chain(rows).sum::<u64>() / 2 < self.allowance_bytes()
+            && self.in_flight.iter().map(|batch| batch.changes.len()).sum::<usize>() < self.batch_blocks_max()
+    }
+}
