@@ -201,13 +201,13 @@ async fn propose_if_it_fits(cluster: &dyn Cluster, command: Command) -> Result<O
     if !reservations::is_concerned(&cluster.view(), &command) {
         return cluster.propose(command).await;
     }
-    let is_tenant = Conditions::current().quota.is_some();
+    let (is_tenant, mut facts) = (Conditions::current().quota.is_some(), None);
     loop {
         let mut view = cluster.view();
         let checked = if reservations::may_rise(&view, &command) {
             view = newest_view(cluster).await?;
             let after = Box::new(preview(&view, &command)?);
-            reservations::check(cluster, &view, &after, is_tenant).await
+            reservations::check(cluster, &view, &after, is_tenant, &mut facts).await?
         } else {
             Checked::Fits(Increases::unchanged(&view))
         };
@@ -217,13 +217,6 @@ async fn propose_if_it_fits(cluster: &dyn Cluster, command: Command) -> Result<O
                 Ok(_) | Err(ClusterError::Meta(MetaError::RecordChanged)) => continue,
                 Err(error) => return Err(error),
             },
-            Checked::Refused(records, error) => {
-                // An announcement that stays only makes concurrent commands retry.
-                if !records.is_empty() {
-                    drop(cluster.propose(records.into()).await);
-                }
-                return Err(error);
-            }
         };
         let outcome = cluster.propose(Batch::from_iter([command.clone(), records.into()]).into()).await;
         // It is repeated only if another request has succeeded meanwhile.

@@ -6,16 +6,20 @@ use raft_meta::options::{POLICY_SPACE_RESERVATION, Target};
 use raft_meta::{Command, MetaState, Name, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_cluster::ClusterError;
+use xsan_cluster::Facts;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::reservations::{Demand, Increase};
 use xsan_types::{ErrorKind, format_bytes};
+
+/// So many commands are counted after an announcement whose change has failed.
+const ANNOUNCED_FOR: u64 = 32;
 
 /// Counts the commands that have raised reservations, so that concurrent ones cannot be given the same space.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Increases {
     count: u64,
-    /// A policy is about to reserve more. Until then any command may add to that, so all are counted.
-    counts_all: bool,
+    /// Below this count, all commands are counted, because they may add to a policy that is about to reserve more.
+    counts_all_until: u64,
 }
 
 impl Record for Increases {
@@ -27,16 +31,20 @@ impl Increases {
         view.record(None, "").ok().flatten().unwrap_or_default()
     }
 
-    fn next(view: &MetaState, counts_all: bool) -> Transaction {
+    fn counts_all(self) -> bool {
+        self.count < self.counts_all_until
+    }
+
+    fn next(self, view: &MetaState) -> Transaction {
         let mut records = Transaction::default();
-        records.put(view, None, "", &Self { count: Self::of(view).count.wrapping_add(1), counts_all });
+        records.put(view, None, "", &Self { count: self.count.wrapping_add(1), ..self });
         records
     }
 
     /// The records of a command that raises nothing in `view`. They keep it from passing a change of a policy unnoticed.
     pub fn unchanged(view: &MetaState) -> Transaction {
-        if Self::of(view).counts_all {
-            return Self::next(view, true);
+        if Self::of(view).counts_all() {
+            return Self::of(view).next(view);
         }
         let mut records = Transaction::default();
         records.require::<Self>(view, None, "");
@@ -50,8 +58,6 @@ pub(crate) enum Checked {
     Fits(Transaction),
     /// These records are committed alone, and it is checked again.
     Announced(Transaction),
-    /// These records are committed alone, and it fails.
-    Refused(Transaction, ClusterError),
 }
 
 /// Whether a command could raise a reservation, possibly one that `view` does not have yet.
@@ -76,23 +82,30 @@ fn raises_policy(before: &MetaState, after: &MetaState) -> bool {
     after.policies.named.keys().any(|name| percent(after, name) > percent(before, name))
 }
 
-/// Checks a change of the metadata.
-pub(crate) async fn check(cluster: &dyn Cluster, before: &MetaState, after: &MetaState, is_tenant: bool) -> Checked {
-    let (of_policy, counts_all) = (raises_policy(before, after), Increases::of(before).counts_all);
-    if of_policy && !counts_all {
-        return Checked::Announced(Increases::next(before, true));
+/// Checks a change of the metadata. A repeated check reuses `facts`, so that other commands have little time to interfere.
+pub(crate) async fn check(
+    cluster: &dyn Cluster,
+    before: &MetaState,
+    after: &MetaState,
+    is_tenant: bool,
+    facts: &mut Option<Facts>,
+) -> Result<Checked, ClusterError> {
+    let (of_policy, increases) = (raises_policy(before, after), Increases::of(before));
+    let increase = Increase::between(before, after);
+    if let Some(increase) = &increase {
+        let facts = match facts {
+            Some(facts) => facts,
+            None => facts.insert(cluster.facts().await),
+        };
+        increase.check(&Known::new(increase.after(), facts.reports())).map_err(|demand| refusal(&demand, is_tenant))?;
     }
-    let records = Increases::next(before, counts_all && !of_policy);
-    let Some(increase) = Increase::between(before, after) else {
-        return Checked::Fits(if of_policy { records } else { Increases::unchanged(before) });
-    };
-    let facts = cluster.facts().await;
-    match increase.check(&Known::new(increase.after(), facts.reports())) {
-        Ok(()) => Checked::Fits(records),
-        Err(demand) => {
-            Checked::Refused(if of_policy { records } else { Transaction::default() }, refusal(&demand, is_tenant))
-        }
-    }
+    let until = |counts_all_until| Increases { counts_all_until, ..increases }.next(before);
+    Ok(match of_policy {
+        true if increases.counts_all() => Checked::Fits(until(0)),
+        true => Checked::Announced(until(increases.count.saturating_add(ANNOUNCED_FOR))),
+        false if increase.is_some() => Checked::Fits(increases.next(before)),
+        false => Checked::Fits(Increases::unchanged(before)),
+    })
 }
 
 /// A tenant does not learn about the pools and the usage of others.

@@ -8,7 +8,7 @@ use xsan_types::PoolId;
 /// A pool may count as full this fraction below its limit, and overwrites of compressed data end as much above it.
 const MARGIN_DIVISOR: u64 = 100;
 /// No host is assumed to write faster, in bytes per millisecond.
-const HOST_RATE_MAX: u64 = 4 << 20;
+pub const HOST_RATE_MAX: u64 = 4 << 20;
 const LIFETIME_MAX: Duration = Duration::from_secs(10);
 
 /// The needed data of a pool and its limit, in guest bytes.
@@ -71,7 +71,7 @@ impl Budget {
     /// For how long `hosts` cannot use up half of the free space.
     #[must_use]
     pub fn lifetime(&self, hosts: usize) -> Duration {
-        Duration::from_millis(self.free_bytes() / 2 / HOST_RATE_MAX / hosts.max(1) as u64).min(LIFETIME_MAX)
+        lifetime(self.free_bytes(), hosts)
     }
 
     /// The lower bound, in percent of the limit.
@@ -79,6 +79,10 @@ impl Budget {
     pub fn least_percent(&self) -> u64 {
         self.least_bytes.saturating_mul(100).checked_div(self.limit_bytes).unwrap_or(0)
     }
+}
+
+pub(crate) fn lifetime(free_bytes: u64, hosts: usize) -> Duration {
+    Duration::from_millis(free_bytes / 2 / HOST_RATE_MAX / hosts.max(1) as u64).min(LIFETIME_MAX)
 }
 
 /// Asks the leader for the budget of a pool.

@@ -96,7 +96,8 @@ impl Room {
     }
 
     /// What fits, garbage included, before its devices are full.
-    pub(crate) fn with_headroom(&self) -> u64 {
+    #[must_use]
+    pub fn with_headroom(&self) -> u64 {
         self.usable_bytes + self.usable_bytes / (HEADROOM_DIVISOR - 1)
     }
 

@@ -5,6 +5,7 @@ use crate::redundancy::Known;
 use raft_meta::{MetaState, Pool};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::time::Duration;
 use xsan_wire::node::reserve_bytes;
 
 /// The allowances of all volumes, as journal replicas, take this fraction of the free space.
@@ -43,6 +44,12 @@ impl Unsealed {
             reserve_bytes: fitting(|(capacity, _)| reserve_bytes(capacity)),
             parts: FREE_DIVISOR * volumes * ((scheme.tolerates() + 1) * scheme.k()) as u64 / scheme.width() as u64,
         }
+    }
+
+    /// For how long `hosts` cannot use up half of the free space.
+    #[must_use]
+    pub fn lifetime(&self, hosts: usize) -> Duration {
+        crate::budget::lifetime(self.free_bytes, hosts)
     }
 
     /// The allowance of a volume if guests may have written so much since the count.

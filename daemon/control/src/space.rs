@@ -24,6 +24,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(4);
 /// The same before a write is refused: if there is no garbage that could help, and if there is.
 const REFUSED_AFTER: Duration = Duration::from_secs(8);
 const REFUSED_BESIDE_GARBAGE_AFTER: Duration = Duration::from_secs(120);
+/// How long a write waits for busy cleaners if the data cannot fit with stand-ins. Guests commonly time out after 30 s.
+const WAIVED_AFTER: Duration = Duration::from_secs(10);
 /// Bounds that differ by less than this fraction of the limit hide no garbage that is worth a long wait.
 const UNCOUNTED_DIVISOR: u64 = 32;
 /// Closed volumes are opened for cleaning when a device is this full, in percent. Pressure begins there (RFC 0078).
@@ -41,7 +43,7 @@ struct Count {
     /// The figures of some volume are unknown.
     is_partial: bool,
     are_devices_online: bool,
-    /// No cleaning can make the needed data fit with stand-ins.
+    /// The needed data would not fit if all of it had stand-ins.
     exceeds_online_devices: bool,
     /// Any volume may have garbage that the pool's settings permit to reclaim.
     has_garbage: bool,
@@ -61,7 +63,7 @@ impl Count {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {
                 let account = known.account(volume);
                 open += u64::from(known.is_served(volume) || volume.register().set.is_some());
-                count.is_reclaiming |= known.is_served(volume) && account.is_some_and(|account| !account.is_stuck);
+                count.is_reclaiming |= is_reclaiming(known, volume);
                 if account.is_none_or(|account| account.has_work(Shortage::Waiting)) {
                     count.has_garbage = !room.keeps_garbage;
                 }
@@ -71,6 +73,10 @@ impl Count {
     }
 }
 
+fn is_reclaiming(known: &Known<'_>, volume: &Volume) -> bool {
+    known.is_served(volume) && known.account(volume).is_some_and(|account| !account.is_stuck)
+}
+
 /// The leader opens each closed volume once that may help a waiting write.
 #[derive(Clone, Copy)]
 struct Round {
@@ -78,6 +84,8 @@ struct Round {
     began: Moment,
     /// When a write last depended on it.
     needed_at: Moment,
+    /// Another volume has reclaimed meanwhile, and may have held the space that a closed one needed for its copies.
+    is_disturbed: bool,
 }
 
 #[derive(Default)]
@@ -104,11 +112,11 @@ impl PoolSpace {
         let idle_for = self.idle_since.map_or(Duration::ZERO, |since| now.since(since)).min(waited);
         let reused_for = if self.is_exhausted { REFUSED_BESIDE_GARBAGE_AFTER } else { Duration::ZERO };
         let is_enough = |round: Round| {
-            (round.shortage == Shortage::Stalled || !are_devices_full)
+            (round.shortage == Shortage::Stalled && !round.is_disturbed || !are_devices_full)
                 && now.since(round.began) <= waited.saturating_add(reused_for)
         };
-        // Waiting for idle cleaners would only delay the waiver, by as long as the scan of a large index takes.
-        let is_hopeless = are_devices_full && self.count.exceeds_online_devices && waited >= STALLED_AFTER;
+        // Cleaners may stay busy, without a gain, for as long as the scan of a large index takes.
+        let is_hopeless = are_devices_full && self.count.exceeds_online_devices && waited >= WAIVED_AFTER;
         let shortage = match self.round(now) {
             Some(Round { shortage: Shortage::Waiting, .. }) if is_hopeless => Shortage::Stalled,
             Some(round) if idle_for < STALLED_AFTER || is_enough(round) => {
@@ -123,7 +131,7 @@ impl PoolSpace {
             None => Shortage::Waiting,
         };
         (self.round, self.idle_since, self.is_exhausted) =
-            (Some(Round { shortage, began: now, needed_at: now }), None, false);
+            (Some(Round { shortage, began: now, needed_at: now, is_disturbed: false }), None, false);
         Duration::ZERO
     }
 }
@@ -140,6 +148,8 @@ pub struct Spaces {
     queued: (Vec<VolumeId>, Moment),
     /// When the last attempt to work on each closed volume has ended.
     tried_at: BTreeMap<VolumeId, Moment>,
+    /// When that attempt began.
+    opened_at: BTreeMap<VolumeId, Moment>,
     /// Those whose first attempt has failed.
     failed: BTreeSet<VolumeId>,
 }
@@ -150,8 +160,9 @@ impl Spaces {
     pub fn is_current(&self, view: &MetaState, request: &SpaceBudget, arrived: Moment) -> bool {
         let is_awaited = request.new_bytes.is_some() || request.blocked_for.is_some();
         self.pools.get(&request.pool).is_some_and(|space| {
+            let (Count { budget, unsealed, .. }, hosts) = (space.count, view.nodes.len());
             self.counted_at > arrived
-                || !is_awaited && arrived.since(self.counted_at) < space.count.budget.lifetime(view.nodes.len())
+                || !is_awaited && arrived.since(self.counted_at) < budget.lifetime(hosts).min(unsealed.lifetime(hosts))
         })
     }
 
@@ -174,13 +185,24 @@ impl Spaces {
             let has_closed_work = self.has_closed_work(view, pool.id, began);
             let count = Count { has_closed_work, ..Count::of(view, known, &usage, pool) };
             let is_idle = !count.is_reclaiming && !has_closed_work;
+            let is_disturbed =
+                self.round_began(pool.id, began).is_some_and(|since| self.is_disturbed(view, known, pool.id, since));
             let space = self.pools.entry(pool.id).or_default();
+            space.round.iter_mut().for_each(|round| round.is_disturbed |= is_disturbed);
             space.count = count;
             space.is_exhausted &= is_idle;
             space.idle_since = space.idle_since.or(Some(began)).filter(|_| is_idle);
             space.partial_since =
                 space.partial_since.or(Some(began)).filter(|_| count.is_partial && count.are_devices_online);
         }
+    }
+
+    /// Whether a round has opened any volume `since` it began, and another one is reclaiming.
+    fn is_disturbed(&self, view: &MetaState, known: &Known<'_>, pool: PoolId, since: Moment) -> bool {
+        let is_other =
+            |volume: &&Volume| self.opened_at.get(&volume.id) < Some(&since) && view.share_devices(pool, volume.pool);
+        self.opened_at.values().any(|at| *at >= since)
+            && view.live_volumes().filter(is_other).any(|volume| is_reclaiming(known, volume))
     }
 
     /// Whether the round of a pool has yet to find or to try some closed volume.
@@ -207,6 +229,12 @@ impl Spaces {
     pub fn note_queued(&mut self, view: &MetaState, volumes: Vec<VolumeId>, now: Moment) {
         self.queued = (volumes, now);
         self.tried_at.retain(|id, _| view.volume(*id).is_some());
+        self.opened_at.retain(|id, _| view.volume(*id).is_some());
+    }
+
+    /// The work on a closed volume begins.
+    pub fn note_opened(&mut self, volume: VolumeId, now: Moment) {
+        self.opened_at.insert(volume, now);
     }
 
     /// The work on a closed volume has ended. After one failure it gets another attempt.
@@ -314,7 +342,7 @@ mod tests {
     #[test]
     fn busy_cleaners_do_not_delay_the_waiver_if_the_data_cannot_fit_with_stand_ins() {
         let count = Count { exceeds_online_devices: true, ..Count::default() };
-        assert_eq!(outcome(count, None, true, 900), [Some(4), Some(908)]);
+        assert_eq!(outcome(count, None, true, 900), [Some(10), Some(908)]);
     }
 
     #[test]
@@ -326,9 +354,17 @@ mod tests {
     #[test]
     fn an_exhausted_pool_answers_any_waiting_time_that_a_host_reports() {
         let (began, now) = (Moment(0), Moment(0).after(REFUSED_AFTER));
-        let round = Some(Round { shortage: Shortage::Stalled, began, needed_at: now });
+        let round = Some(Round { shortage: Shortage::Stalled, began, needed_at: now, is_disturbed: false });
         let mut space = PoolSpace { idle_since: Some(began), round, is_exhausted: true, ..PoolSpace::default() };
         assert_eq!(space.wait(Duration::MAX, true, now), REFUSED_AFTER);
+    }
+
+    #[test]
+    fn a_disturbed_round_is_repeated_before_a_write_is_refused() {
+        let (began, now) = (Moment(0), Moment(0).after(REFUSED_AFTER));
+        let round = Some(Round { shortage: Shortage::Stalled, began, needed_at: now, is_disturbed: true });
+        let mut space = PoolSpace { idle_since: Some(began), round, ..PoolSpace::default() };
+        assert_eq!(space.wait(REFUSED_AFTER, true, now), Duration::ZERO);
     }
 
     #[test]

@@ -51,10 +51,11 @@ async fn check(volumes: &[Arc<Volume>]) {
 }
 
 /// What volumes hold that cannot seal anything; then they can, and all writes end well.
-async fn held_in_a_stall(env: &Env, bytes_max: usize) -> usize {
+async fn held_in_a_stall(env: &Env, bytes_max: usize, allowance: u64) -> usize {
     let rig = Rig::new(env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
     let memory = Arc::new(SegmentMemory::new(bytes_max));
     let volumes = open(&rig, &memory).await;
+    volumes.iter().for_each(|volume| volume.limit_unsealed(allowance));
     let stopped = &rig.store.devices()[..3];
     stopped.iter().for_each(|&device| rig.store.stop(device));
     let mut held = 0;
@@ -76,9 +77,9 @@ async fn held_in_a_stall(env: &Env, bytes_max: usize) -> usize {
 fn volumes_that_cannot_seal_take_bounded_memory_together() {
     in_jumping_time(async |env| {
         let most = (8 << 20) + VOLUMES * (3 << 20);
-        let unbounded = held_in_a_stall(&env, usize::MAX).await;
+        let unbounded = held_in_a_stall(&env, usize::MAX, u64::MAX).await;
         assert!(unbounded > 2 * most, "only {unbounded} bytes: this proves nothing");
-        let held = held_in_a_stall(&env, 8 << 20).await;
+        let held = held_in_a_stall(&env, 8 << 20, u64::MAX).await;
         assert!(held > 8 << 20 && held <= most, "{held} bytes");
     });
 }
@@ -222,5 +223,13 @@ fn a_read_of_compressed_data_costs_two_device_reads_if_leaves_do_not_fit_the_cac
         println!("{} bytes a block are resident", cache.resident_bytes() as f64 / BLOCKS as f64);
         assert!(volume.status().counters.compressed_segments > 0);
         assert_eq!(costs[1000..].iter().max(), Some(&2));
+    });
+}
+
+#[test]
+fn volumes_that_cannot_seal_stay_within_their_allowance() {
+    in_jumping_time(async |env| {
+        let held = held_in_a_stall(&env, usize::MAX, 1 << 20).await;
+        assert!(held <= VOLUMES * (3 << 20), "{held} bytes");
     });
 }

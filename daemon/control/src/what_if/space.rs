@@ -1,6 +1,6 @@
 //! Whether a pool's data fits on the remaining devices once it is rewritten with stand-ins (RFC 0035).
 
-use raft_meta::{MetaState, Pool, UnprotectedWrites};
+use raft_meta::{DeviceRecord, MetaState, NodeState, Pool, UnprotectedWrites};
 use std::collections::BTreeSet;
 use xsan_cluster::capacity::Room;
 use xsan_cluster::maps::domain;
@@ -46,7 +46,7 @@ impl Shards {
     }
 }
 
-/// Whether the needed data of a pool certainly exceeds what the devices that respond can hold with stand-ins.
+/// Whether the online devices could not hold all needed data of a pool with stand-ins, beside that of other pools without.
 pub(crate) fn exceeds_online_devices(
     view: &MetaState,
     known: &Known<'_>,
@@ -54,10 +54,19 @@ pub(crate) fn exceeds_online_devices(
     pool: &Pool,
     room: &Room,
 ) -> bool {
-    let offline = view.devices.keys().copied().filter(|id| !known.is_present(*id)).collect::<BTreeSet<_>>();
+    // One missing report is no outage.
+    let is_late = |it: &DeviceRecord| {
+        known.device(it.id).is_none() && view.node(it.node).is_some_and(|node| node.state == NodeState::Up)
+    };
+    let offline: BTreeSet<_> =
+        view.devices.values().filter(|it| !known.is_present(it.id) && !is_late(it)).map(|it| it.id).collect();
     let shards = (!offline.is_empty()).then(|| Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
-    let needed = room.budget.least_bytes.saturating_sub(usage.unfilled_bytes(pool));
-    shards.is_some_and(|shards| needed > shards.with_stand_ins(room.usable_bytes))
+    shards.is_some_and(|shards| {
+        let accounts = view.live_volumes().filter(|it| it.pool == pool.id).filter_map(|volume| known.account(volume));
+        let own = accounts.map(|it| it.needed_bytes.saturating_sub(it.uncounted_bytes)).fold(0, u64::saturating_add);
+        let all = room.budget.least_bytes.saturating_sub(usage.unfilled_bytes(pool));
+        own > shards.fitting(room.with_headroom().saturating_sub(all), shards.stand_ins)
+    })
 }
 
 /// What overwrites lead to while devices are offline; `None` if the pool does not use them.

@@ -199,6 +199,7 @@ async fn work(
 ) {
     let (mut id, mut seen) = entry;
     loop {
+        process.memory().space.spaces().note_opened(id, process.env().now());
         let only_reclaims = lock(&queue).only_reclaims(id);
         let outcome = repair_volume(&*process, id, seen, only_reclaims).await;
         process.memory().space.spaces().note_tried(id, outcome.is_err(), process.env().now());

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use xsan_cluster::budget::{Budget, Fit, SpaceBudget, Verdict};
+use xsan_cluster::budget::{Budget, Fit, HOST_RATE_MAX, SpaceBudget, Verdict};
 use xsan_cluster::unsealed::Unsealed;
 use xsan_env::{Env, Moment};
 use xsan_types::PoolId;
@@ -56,13 +56,14 @@ impl Share {
         self.written_bytes.saturating_mul(self.hosts as u64)
     }
 
-    /// Counts a write, and returns the allowance of its volume for unsealed data.
-    pub fn note_write(&mut self, bytes: u64, now: Moment) -> u64 {
+    /// Counts a write, and returns the allowance of its volume for unsealed data; `None` before the first response.
+    pub fn note_write(&mut self, bytes: u64, now: Moment) -> Option<u64> {
         self.written_bytes += bytes;
-        let Some((budget, (unsealed, at))) = self.budget.zip(self.unsealed) else { return u64::MAX };
+        let (unsealed, at) = self.unsealed?;
         // Others may have filled the devices while this host was idle.
-        let is_outdated = now.since(at) > 2 * budget.lifetime(self.hosts).max(RENEWED_AFTER);
-        unsealed.allowance_bytes(if is_outdated { u64::MAX } else { self.written_by_all() })
+        let overdue = now.since(at).saturating_sub(2 * RENEWED_AFTER).as_millis() as u64;
+        let unseen = overdue.saturating_mul(HOST_RATE_MAX).saturating_mul(self.hosts as u64);
+        Some(unsealed.allowance_bytes(self.written_by_all().max(unseen)))
     }
 
     fn used_bytes(&self) -> u64 {
@@ -107,7 +108,10 @@ impl Share {
             Some(budget) if is_filling || self.used_bytes() > budget.share_bytes(self.hosts) / 2 => {
                 age >= RENEWED_EARLY_AFTER
             }
-            Some(budget) => age >= budget.lifetime(self.hosts).max(RENEWED_AFTER),
+            Some(budget) => {
+                let of_allowance = self.unsealed.map_or(Duration::MAX, |(unsealed, _)| unsealed.lifetime(self.hosts));
+                age >= budget.lifetime(self.hosts).min(of_allowance).max(RENEWED_AFTER)
+            }
             None => age >= RENEWED_AFTER,
         }
     }
@@ -277,9 +281,9 @@ mod tests {
     #[test]
     fn the_allowance_falls_to_that_of_the_reserve_with_writes_and_with_age() {
         let unsealed = Some((Unsealed { free_bytes: 1000, reserve_bytes: 100, parts: 10 }, Moment(0)));
-        let mut share = Share { budget: Some(Budget::default()), unsealed, hosts: 2, ..Share::default() };
-        assert_eq!(share.note_write(0, Moment(0).after(3 * RENEWED_AFTER)), 10);
-        assert_eq!([0, 200, 400].map(|bytes| share.note_write(bytes, Moment(0))), [100, 60, 10]);
+        let mut share = Share { unsealed, hosts: 2, ..Share::default() };
+        assert_eq!(share.note_write(0, Moment(0).after(3 * RENEWED_AFTER)), Some(10));
+        assert_eq!([0, 200, 400].map(|bytes| share.note_write(bytes, Moment(0))), [100, 60, 10].map(Some));
     }
 
     #[test]

@@ -149,7 +149,10 @@ pub(super) async fn write(
     let Some((pool, end)) = attached.budgets.of(attached.pool()).zip(end) else { return write().await };
     let touched_bytes = (end.div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES) * BLOCK_BYTES;
     let write = || {
-        attached.volume.limit_unsealed(pool.share().note_write(touched_bytes, attached.env.now()));
+        let allowance = pool.share().note_write(touched_bytes, attached.env.now());
+        // An older leader never gives one.
+        let meanwhile = || if attached.meta.view().version() < SPACE_SINCE { u64::MAX } else { 0 };
+        attached.volume.limit_unsealed(allowance.unwrap_or_else(meanwhile));
         write()
     };
     // The slow paths are boxed, because every write would carry their state.

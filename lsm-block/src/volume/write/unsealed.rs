@@ -4,7 +4,7 @@ use super::Writer;
 use super::journal::RowSegment;
 use crate::volume::segments::memory::SMALL_SEGMENT_BYTES;
 use std::sync::atomic::Ordering;
-use xsan_types::BLOCK_BYTES;
+use xsan_types::{BLOCK_BYTES, UNIT_BYTES};
 
 /// Writes in flight may take this fraction of the allowance.
 const IN_FLIGHT_DIVISOR: u64 = 4;
@@ -23,14 +23,17 @@ impl Writer {
 
     /// The most blocks of a batch. Another one begins only while fewer are in flight.
     pub(super) fn batch_blocks_max(&self) -> usize {
-        usize::try_from(self.allowance_bytes() / IN_FLIGHT_DIVISOR / BLOCK_BYTES).unwrap_or(usize::MAX)
+        // Less than a row would go to the journal, which takes more space.
+        let row_bytes = self.last_band().map_or(0, |band| u64::from(band.k()) * UNIT_BYTES);
+        usize::try_from((self.allowance_bytes() / IN_FLIGHT_DIVISOR).max(row_bytes) / BLOCK_BYTES).unwrap_or(usize::MAX)
     }
 
-    /// Otherwise requests wait for the volume's own writes and seals.
+    /// Otherwise requests wait for the volume's own writes and seals. In a full pool, writes are set aside, and the rest must pass.
     pub(super) fn is_within_allowance(&self) -> bool {
-        let journal = self.segments.values().filter(|segment| segment.frozen).map(|segment| segment.end);
-        let rows = self.row_segments.values().filter(|rows| rows.frozen).map(RowSegment::written_bytes);
-        journal.chain(rows).sum::<u64>() / 2 < self.allowance_bytes()
-            && self.in_flight.iter().map(|batch| batch.changes.len()).sum::<usize>() < self.batch_blocks_max()
+        let journal = self.segments.values().map(|segment| segment.end);
+        let unsealed: u64 = journal.chain(self.row_segments.values().map(RowSegment::written_bytes)).sum();
+        let in_flight: usize = self.in_flight.iter().map(|batch| batch.changes.len()).sum();
+        (unsealed / 2 < self.allowance_bytes() || self.sealing() == 0) && in_flight < self.batch_blocks_max()
+            || self.shared.store.is_full()
     }
 }

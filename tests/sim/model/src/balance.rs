@@ -27,6 +27,7 @@ rules! {
         OneMover = "one-mover", "one volume of a host moves at a time";
         OpensToMove = "opens-to-move", "the round of a stalled pool opens closed volumes without garbage";
         OncePerRound = "once-per-round", "a round opens each volume once";
+        RoundRepeats = "round-repeats", "a round is repeated if another volume has copied meanwhile";
         RefusedWhenIdle = "refused-when-idle", "a write is refused only while every open volume is stuck";
     }
 }
@@ -136,6 +137,7 @@ impl Ruled for Balance {
         (BalanceRule::OneMover, "open"),
         (BalanceRule::OpensToMove, "3of4"),
         (BalanceRule::OncePerRound, "2of3"),
+        (BalanceRule::RoundRepeats, "3of4 copy=1 reserve=1"),
         (BalanceRule::RefusedWhenIdle, "2of3"),
     ];
 
@@ -292,6 +294,9 @@ impl Balance {
             next.moves[at] = None;
             next.segments[at][usize::from(step.from)] -= 1;
             next.segments[at][usize::from(step.to)] += 1;
+            if at == 0 && state.round == Round::Ended && self.hold(BalanceRule::RoundRepeats) {
+                next.round = Round::Due;
+            }
             work.push((next, at, "registers the copy and frees its source"));
         } else if self.copy_fits(levels, step.to) || !self.hold(BalanceRule::CopyChecksSpace) {
             next.moves[at] = Some(Move { is_copied: true, ..step });

@@ -24,11 +24,11 @@ const FULL_PERCENT: u64 = 90;
 const PROTECTED_PERCENT: u64 = 39;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 const HEALED_WITHIN: Duration = Duration::from_secs(400);
-/// The number of small volumes and their pieces: usually, and in a crowd, whose requests together exceed the device reserves.
-const SMALL: (usize, u64) = (8, 16);
-const CROWD: (usize, u64) = (30, 64);
-/// Seeds with these bits have a crowd.
-const CROWD_BITS: u64 = 0x30;
+const SMALL_VOLUMES: usize = 8;
+const SMALL_PIECES: u64 = 16;
+/// With these bits in the seed, the small volumes are larger, and write all at once more than the device reserves hold.
+const BURST_BITS: u64 = 0x30;
+const BURST_PIECES: u64 = 56;
 /// The volumes before the small ones.
 const LARGE: usize = 0;
 const COMPRESSED: usize = 1;
@@ -128,7 +128,7 @@ impl Disk {
 
     /// Overwrites random pieces that its snapshot does not share.
     async fn overwrite(&mut self, fleet: &Fleet, percent: usize) {
-        if self.number > FILLER && self.stamps.len() as u64 == CROWD.1 {
+        if self.number > FILLER && self.stamps.len() as u64 == BURST_PIECES {
             return self.overwrite_at_once(fleet).await;
         }
         let is_shared =
@@ -200,9 +200,9 @@ impl Scenario {
         self.disks.iter().map(Disk::needed_bytes).sum::<u64>() * 100 / self.usable_bytes
     }
 
-    async fn create_volumes(&mut self, (small_volumes, small_pieces): (usize, u64)) {
+    async fn create_volumes(&mut self, small_pieces: u64) {
         let fleet = &self.fleet;
-        for number in 0..=FILLER + small_volumes {
+        for number in 0..=FILLER + SMALL_VOLUMES {
             let (name, home, dice) = (format!("d{number}"), self.story.machine(), Dice::new(self.story.dice.word()));
             fleet.make_volume(&name, if number == RESERVED { RESERVED_PIECES * PIECE_BYTES } else { 1 << 30 }).await;
             self.disks.push(Disk {
@@ -345,7 +345,7 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
         status.pools.iter().find(|pool| pool.name == POOL).and_then(|pool| pool.room.usable_bytes).expect("a pool");
     let mut scenario =
         Scenario { story: Story::new(&fleet, dice), fleet: Arc::clone(&fleet), disks: Vec::new(), usable_bytes };
-    scenario.create_volumes(if seed & CROWD_BITS == CROWD_BITS { CROWD } else { SMALL }).await;
+    scenario.create_volumes(if seed & BURST_BITS == BURST_BITS { BURST_PIECES } else { SMALL_PIECES }).await;
     if scenario.story.dice.chance(300) {
         scenario.fill_to(PROTECTED_PERCENT).await;
         scenario.overwrite(200).await;

@@ -136,6 +136,12 @@ fn balance_makes_the_usable_space_writable_in_every_topology() {
 }
 
 #[test]
+fn copies_leave_some_group_with_space_for_moves() {
+    let model = Balance::build(&["full=6", "reserve=1", "second=0", "copy=6"], Rules::all()).unwrap();
+    assert!(search(&model, STATES_MAX).is_clean());
+}
+
+#[test]
 fn found_two_hosts_balance_without_end_while_a_write_waits() {
     let model = Balance::build(&["open", "apart", "churn"], Rules::all()).unwrap();
     assert!(search(&model, STATES_MAX).story().is_some_and(|story| story.broken.contains("do not end")));
