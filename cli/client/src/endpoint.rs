@@ -44,6 +44,12 @@ impl Endpoint {
     pub fn client(&self) -> Result<Client, Failure> {
         let env = OsRuntime::current();
         let client = match self.url() {
+            Some(url) if url.starts_with("http://") => {
+                return Err(usage(
+                    "the URL must begin with https://",
+                    "give the daemon's HTTPS address, or the path of its admin socket",
+                ));
+            }
             Some(url) => Client::https(env, url, &self.ca()?)?.with_token(&input::token(&self.token()?)),
             None => Client::new(env, self.admin.clone().or_else(node_dir::installed_socket).ok_or_else(no_admin)?),
         };

@@ -62,10 +62,16 @@ impl Budget {
         self.free_bytes().saturating_add(self.margin_bytes() / 2) / hosts.max(1) as u64
     }
 
-    /// Whether compressed blocks may be overwritten, although the new ones may be larger.
+    /// What one of `hosts` may add by overwrites that compress less well, until a count [is within the margin](Self::is_within_margin).
     #[must_use]
-    pub fn allows_expansion(&self) -> bool {
-        self.least_bytes <= self.limit_bytes.saturating_add(self.margin_bytes())
+    pub fn expansion_bytes(&self, hosts: usize) -> u64 {
+        self.margin_bytes() / 2 / hosts.max(1) as u64
+    }
+
+    /// Whether needed data certainly exceeds the limit by no more than the margin.
+    #[must_use]
+    pub fn is_within_margin(&self) -> bool {
+        self.most_bytes <= self.limit_bytes.saturating_add(self.margin_bytes())
     }
 
     /// For how long `hosts` cannot use up half of the free space.

@@ -1,5 +1,6 @@
 //! Decides about writes that wait for space (docs/design/space.md, "Waiting for space"). The caller passes the current time.
 
+use crate::trash::may_go_early;
 use crate::what_if::space::exceeds_online_devices;
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,8 @@ const REFUSED_AFTER: Duration = Duration::from_secs(8);
 const REFUSED_BESIDE_GARBAGE_AFTER: Duration = Duration::from_secs(120);
 /// How long a write waits for busy cleaners if the data cannot fit with stand-ins. Guests commonly time out after 30 s.
 const WAIVED_AFTER: Duration = Duration::from_secs(10);
+/// A write that would be refused waits this much longer for the trash to be purged.
+const PURGED_WITHIN: Duration = Duration::from_secs(15);
 /// Bounds that differ by less than this fraction of the limit hide no garbage that is worth a long wait.
 const UNCOUNTED_DIVISOR: u64 = 32;
 /// Closed volumes are opened for cleaning when a device is this full, in percent. Pressure begins there (RFC 0078).
@@ -47,6 +50,8 @@ struct Count {
     exceeds_online_devices: bool,
     /// Any volume may have garbage that the pool's settings permit to reclaim.
     has_garbage: bool,
+    /// Its trash has a volume that may be purged.
+    has_trash: bool,
 }
 
 impl Count {
@@ -58,6 +63,7 @@ impl Count {
         let mut count =
             Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
         count.exceeds_online_devices = exceeds_online_devices(view, known, usage, pool, &room);
+        count.has_trash = view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
         let mut open = 0;
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {
@@ -98,6 +104,8 @@ struct PoolSpace {
     /// When hosts were last asked to reclaim.
     asked_at: Option<Moment>,
     round: Option<Round>,
+    /// When a write last waited only for the trash.
+    needs_trash_at: Option<Moment>,
     /// The round has ended in a refusal, and nothing was reclaimed since. It then answers retries for a while.
     is_exhausted: bool,
 }
@@ -262,7 +270,13 @@ impl Spaces {
         } else {
             budget.most_bytes.saturating_sub(budget.least_bytes) > budget.limit_bytes / UNCOUNTED_DIVISOR
         };
-        let is_exhausted = idle_for >= if has_garbage { REFUSED_BESIDE_GARBAGE_AFTER } else { REFUSED_AFTER };
+        let limit = if has_garbage { REFUSED_BESIDE_GARBAGE_AFTER } else { REFUSED_AFTER };
+        let needs_trash =
+            are_devices_full && space.count.has_trash && (limit..limit + PURGED_WITHIN).contains(&idle_for);
+        if needs_trash {
+            space.needs_trash_at = Some(now);
+        }
+        let is_exhausted = idle_for >= limit && !needs_trash;
         space.is_exhausted |= is_exhausted;
         let stays_partial =
             leads && space.partial_since.is_some_and(|since| now.since(since) >= REFUSED_BESIDE_GARBAGE_AFTER);
@@ -282,6 +296,17 @@ impl Spaces {
         }
         let waives_stand_ins = leads && space.round(now).is_some_and(|round| round.shortage == Shortage::Stalled);
         Some((verdict, is_due.then_some(Reclaim { pool: request.pool, revokes_budgets, waives_stand_ins })))
+    }
+
+    /// Whether a write will be refused unless a volume is purged from the trash of a pool.
+    #[must_use]
+    pub fn needs_trash(&self, pool: PoolId, now: Moment) -> bool {
+        self.pools.get(&pool).and_then(|space| space.needs_trash_at).is_some_and(|at| now.since(at) < STALLED_AFTER)
+    }
+
+    /// A volume was purged, so waiting writes may proceed without another.
+    pub fn note_purged(&mut self, pool: PoolId) {
+        self.pools.entry(pool).and_modify(|space| (space.needs_trash_at, space.idle_since) = (None, None));
     }
 
     /// Why a closed volume should be open.
@@ -365,6 +390,11 @@ mod tests {
         let round = Some(Round { shortage: Shortage::Stalled, began, needed_at: now, is_disturbed: true });
         let mut space = PoolSpace { idle_since: Some(began), round, ..PoolSpace::default() };
         assert_eq!(space.wait(REFUSED_AFTER, true, now), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_write_waits_for_the_trash_before_it_is_refused() {
+        assert_eq!(outcome(Count { has_trash: true, ..Count::default() }, None, true, 900), [Some(904), Some(928)]);
     }
 
     #[test]

@@ -36,14 +36,18 @@ impl RetentionClock {
     }
 }
 
+/// Whether a volume gives way to guests' writes.
+pub(crate) fn may_go_early(view: &MetaState, volume: &Volume, trashed: &Trashed) -> bool {
+    view.locked_until(volume.id) <= trashed.deleted_millis && view.readers_of(volume.id).is_empty()
+}
+
 /// The volume to delete permanently now, if any. `taken`: the usage of each pool, in percent.
 #[must_use]
 pub fn next<'a>(view: &'a MetaState, taken: &BTreeMap<PoolId, u64>, now_millis: u64) -> Option<&'a Volume> {
     let is_short = |pool: &PoolId| taken.get(pool).is_some_and(|percent| *percent >= SHORT_PERCENT);
     let may_go = |(volume, trashed): &(&Volume, &Trashed)| {
         let locked_until = view.locked_until(volume.id);
-        let was_locked = locked_until > trashed.deleted_millis;
-        let is_due = trashed.left_seconds == 0 || is_short(&volume.pool) && !was_locked;
+        let is_due = trashed.left_seconds == 0 || is_short(&volume.pool) && may_go_early(view, volume, trashed);
         trashed.is_given_up || is_due && locked_until <= now_millis && view.readers_of(volume.id).is_empty()
     };
     let age = |(volume, trashed): &(&Volume, &Trashed)| (trashed.left_seconds, trashed.deleted_millis, volume.id);

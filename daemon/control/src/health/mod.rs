@@ -219,9 +219,10 @@ fn volume_names(volumes: &[&VolumeInfo]) -> String {
 }
 
 /// What guests notice of a volume that does not go on.
-fn effect(volume: &VolumeInfo, is_refused: bool) -> &'static str {
+fn effect(volume: &VolumeInfo, lacks_space: bool, is_refused: bool) -> &'static str {
     match (volume.clients, is_refused) {
         (_, true) => "writes are rejected",
+        (0, _) if volume.engine.is_some() && lacks_space => "writes would wait",
         (0, _) => "new connections are blocked",
         (_, false) => "guest I/O is blocked",
     }
@@ -709,7 +710,8 @@ impl Found {
             let reason = volume.reason.as_deref().unwrap_or("too few nodes are online");
             let lacks_room = reason.ends_with(&StoreError::NoSpace.to_string());
             let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
-            let effect = effect(volume, lacks_room && volume.engine.is_some() && seen.pools.iter().any(refuses));
+            let effect =
+                effect(volume, lacks_room, lacks_room && volume.engine.is_some() && seen.pools.iter().any(refuses));
             let waits_for_nodes = !away.is_empty() && !lacks_room;
             let text = match waits_for_nodes {
                 false => format!("volume {}: {effect}: {reason}", volume.name),

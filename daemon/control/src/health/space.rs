@@ -25,12 +25,19 @@ pub(super) fn full_pools<'a>(seen: &'a Seen<'_>) -> impl Iterator<Item = Problem
                 ),
             ),
             false => (
-                format!("pool {pool} is full: writes to its volumes fail or wait; reads and trims continue"),
+                format!("pool {pool} is full: writes that need more space fail or wait; reads and trims continue"),
                 more_space([filling]),
             ),
         };
-        let problem = Problem::new("POOL_FULL", "error", pool, message, advice);
-        (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, volumes))
+        let problem = Problem::new("POOL_FULL", "error", pool, message, advice + &reservation_advice(seen, pool)); (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, volumes))
+    })
+}
+
+/// Reservations take space that no volume shows as data.
+fn reservation_advice(seen: &Seen<'_>, pool: &str) -> String {
+    let reserved = seen.pools.iter().find(|it| it.name == pool).and_then(|it| it.room.space_reservation_bytes);
+    reserved.filter(|bytes| *bytes > 0).map(format_bytes).map_or_else(String::new, |size| {
+        format!("; reservations take {size}, which `xsan volume set NAME --space-reservation PERCENT` lowers")
     })
 }
 

@@ -28,8 +28,10 @@ fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &Room) -> bool {
     if room.usable_bytes > 0 && room.budget.fit(LARGE_WRITE_BYTES.min(room.usable_bytes / 50)) == Fit::Full {
         return true;
     }
-    let is_counted =
-        room.volumes.is_some() && room.budget.most_bytes - room.budget.least_bytes <= room.usable_bytes / 100;
+    // During an outage, stand-ins may yet give way.
+    let is_counted = room.all_answer
+        && room.volumes.is_some()
+        && room.budget.most_bytes - room.budget.least_bytes <= room.usable_bytes / 100;
     if room.taken_percent() < FULL_PERCENT || !is_counted && !room.keeps_garbage {
         return false;
     }

@@ -89,14 +89,15 @@ pub(super) fn during_outage(
         let least = format_bytes(shards.with_stand_ins(usable.saturating_sub(stored)));
         let most = format_bytes(shards.fitting(usable.saturating_sub(needed), shards.stand_ins));
         let amount = if least == most { least } else { format!("{least} to {most}") };
+        let when = if needed >= usable { "at once".to_owned() } else { format!("after about {amount} of overwrites") };
         let setting = view.unprotected_writes(pool.id);
         let effect = match setting {
             UnprotectedWrites::Allow => "new data, and old data that the cleaner moves, would lose redundancy",
             UnprotectedWrites::Wait => "writes would fail with ENOSPC or wait",
         };
         format!(
-            "its data would not fit on the remaining disks with extra shards ({data} of {space}): after about {amount} of \
-             overwrites, {effect} (unprotected-writes={setting})"
+            "its data would not fit on the remaining disks with extra shards ({data} of {space}): {when}, \
+             {effect} (unprotected-writes={setting})"
         )
     } else if usage.is_complete {
         format!(

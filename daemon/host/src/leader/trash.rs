@@ -95,10 +95,16 @@ async fn check(
         process.propose(TrashCommand::Pass { seconds: PASS_SECONDS }.into()).await?;
     }
     let view = process.group().view();
-    let taken = usage.update(process, &view).await;
+    let mut taken = usage.update(process, &view).await.clone();
+    for (pool, percent) in &mut taken {
+        if process.memory().space.spaces().needs_trash(*pool, process.env().now()) {
+            *percent = 100;
+        }
+    }
     let now_millis = process.time().confirmed_millis;
-    let Some(volume) = next(&view, taken, now_millis) else {
-        let is_nearly_short = taken.values().any(|percent| *percent >= NEARLY_PERCENT);
+    let Some(volume) = next(&view, &taken, now_millis) else {
+        let is_awaited = |pool| process.memory().space.spaces().round_began(pool, now).is_some();
+        let is_nearly_short = taken.iter().any(|(pool, percent)| *percent >= NEARLY_PERCENT || is_awaited(*pool));
         return Ok(if is_nearly_short { SHORT_INTERVAL } else { INTERVAL });
     };
     let trashed = view.trash.get(&volume.id).filter(|trashed| !trashed.is_given_up);
@@ -112,6 +118,7 @@ async fn check(
         process.tell(vec![("trash_emptied".to_owned(), volume.name.to_string(), message)]);
     }
     process.volumes().delete(volume.id).await?;
+    process.memory().space.spaces().note_purged(volume.pool);
     // The next check shows whether that freed enough space.
     Ok(SHORT_INTERVAL)
 }

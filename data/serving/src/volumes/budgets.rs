@@ -42,6 +42,8 @@ pub(super) struct Share {
     is_revoked: bool,
     /// What was admitted while it was uncertain whether it fits, and is not counted yet.
     uncertain_bytes: u64,
+    /// What overwrites of compressed blocks have added without a budget, and may not be counted yet.
+    expanded_bytes: u64,
     /// See [`Verdict::can_recount`].
     can_recount: bool,
     /// Of the last response, and when that was requested.
@@ -101,6 +103,14 @@ impl Share {
         }
     }
 
+    /// Whether an overwrite may add so many bytes without a budget, because it compresses less well than the old data.
+    pub fn tolerates_expansion(&mut self, bytes: u64) -> bool {
+        let is_tolerated =
+            self.budget.is_some_and(|budget| self.expanded_bytes + bytes <= budget.expansion_bytes(self.hosts));
+        self.expanded_bytes += if is_tolerated { bytes } else { 0 };
+        is_tolerated
+    }
+
     fn is_renewal_due(&self, now: Moment) -> bool {
         let Some(age) = self.asked_at.map(|at| now.since(at)) else { return true };
         let is_filling = self.unsealed.is_some_and(|(unsealed, _)| self.written_by_all() > unsealed.free_bytes / 2);
@@ -124,6 +134,9 @@ impl Share {
         (self.asked_at, self.is_unanswered) = (Some(asked_at), verdict.is_none());
         let Some(Verdict { budget, unsealed, can_recount, .. }) = verdict else { return };
         (self.can_recount, self.unsealed, self.written_bytes) = (can_recount, Some((unsealed, asked_at)), 0);
+        if budget.is_within_margin() {
+            self.expanded_bytes = 0;
+        }
         let counted = budget.least_bytes.saturating_sub(self.budget.map_or(0, |old| old.least_bytes));
         self.uncertain_bytes = if budget.free_bytes() > 0 {
             0
@@ -284,6 +297,16 @@ mod tests {
         let mut share = Share { unsealed, hosts: 2, ..Share::default() };
         assert_eq!(share.note_write(0, Moment(0).after(3 * RENEWED_AFTER)), Some(10));
         assert_eq!([0, 200, 400].map(|bytes| share.note_write(bytes, Moment(0))), [100, 60, 10].map(Some));
+    }
+
+    #[test]
+    fn expansion_in_a_full_pool_ends_until_a_count_shows_that_it_fits() {
+        let mut share = Share::default();
+        let tolerated = [20_000, 21_000, 20_100].map(|most| {
+            admitted(&mut share, 20_000, most);
+            (0..100).filter(|_| share.tolerates_expansion(10)).count()
+        });
+        assert_eq!(tolerated, [5, 0, 5]);
     }
 
     #[test]

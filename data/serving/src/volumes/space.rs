@@ -197,10 +197,14 @@ async fn admit(
     if let Some(admitted) = pool.admit_if_plenty(touched_bytes) {
         return Ok(Some(admitted));
     }
-    let compares_sizes = pool.share().budget.is_some_and(|budget| !budget.allows_expansion());
     // A write does not need the index, so it must not fail with it.
-    let bytes = attached.volume.growth(offset, data, compares_sizes).await.unwrap_or(0);
+    let bytes = attached.volume.growth(offset, data, true).await.unwrap_or(0);
     if bytes == 0 || attached.fit_of_reservation(bytes) == Fit::Fits {
+        return Ok(None);
+    }
+    let is_overwrite =
+        bytes < touched_bytes && attached.volume.growth(offset, data, false).await.is_ok_and(|new| new == 0);
+    if is_overwrite && pool.share().tolerates_expansion(bytes) {
         return Ok(None);
     }
     let _delayed = attached.delay(data);

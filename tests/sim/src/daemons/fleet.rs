@@ -143,8 +143,6 @@ impl Fleet {
             step_bytes,
             rewrite_bytes_free: step_bytes,
             garbage_bytes_free: step_bytes / 2,
-            // With the smallest step, the live list then has several pages, and corrections.
-            page_bytes_max: lsm_block::index::Policy::default().page_bytes_max.min(step_bytes as usize / 64),
             ..Default::default()
         };
         shape.tuning = Tuning { segment_bytes: 2 << 20, clean_gain_bytes: 2 << 20, index, ..Tuning::default() };

@@ -146,6 +146,17 @@ impl Disk {
         assert!(self.change(fleet, 0, Some(&data)).await, "ENOSPC for an overwrite; {}", describe(fleet).await);
     }
 
+    /// Replaces compressed data by incompressible data while it can, and keeps those pieces out of later steps.
+    async fn expand(&mut self, fleet: &Fleet) {
+        while let Some((piece, stamp)) = self.stamps.pop_last() {
+            let data: Vec<u8> = (0..PIECE_BYTES / 8).flat_map(|_| self.dice.word().to_le_bytes()).collect();
+            if !self.change(fleet, piece, Some(&data)).await {
+                self.stamps.insert(piece, stamp);
+                return;
+            }
+        }
+    }
+
     async fn trim_all(&mut self, fleet: &Fleet) {
         for piece in std::mem::take(&mut self.stamps).into_keys() {
             self.change(fleet, piece, None).await;
@@ -331,6 +342,7 @@ impl Scenario {
         self.story.note(|| format!("ENOSPC at {percent} %, after {written} bytes; {shown} were shown as free"));
         assert!(percent >= FULL_PERCENT, "ENOSPC at {percent} %; {}", describe(&self.fleet).await);
         assert!(written + self.usable_bytes / 50 >= shown, "{shown} bytes were shown as free, and {written} fit");
+        self.disks[COMPRESSED].expand(&self.fleet).await;
         self.disks[RESERVED].fill(&self.fleet, RESERVED_PIECES).await;
         self.overwrite(6).await;
         self.disks[FILLER].trim_all(&self.fleet).await;
