@@ -127,7 +127,7 @@ fn concurrent_resizes_do_not_reserve_the_same_space() {
 fn volumes_that_join_a_policy_while_it_gets_a_reservation_do_not_overbook_the_pool() {
     let (cluster, tenth) = small_cluster();
     for round in 0..4 {
-        ok(&cluster, &format!("policy create p{round}"));
+        ok(&cluster, &format!("policy create p{round} --compress"));
         let create = |number| format!("volume create vm{round}-{number} --size {}MiB --policy p{round}", 20 * tenth);
         at_once(
             &cluster,

@@ -285,7 +285,7 @@ impl Ruled for Space {
         (SpaceRule::WritesLeaveReserve, "over=6"),
         (SpaceRule::CopiesUseReserve, "over=3"),
         (SpaceRule::CopiesLeaveSpace, "reserve=4 over=3"),
-        (SpaceRule::SpaceForStandIns, "reserve=5 over=3 down=1"),
+        (SpaceRule::SpaceForStandIns, "reserve=5 over=3 down=1 wait"),
         (SpaceRule::FreeAfterCheckpoint, "over=2 crash=1"),
         (SpaceRule::FailedWorkDeleted, "over=3 fail=1"),
         (SpaceRule::TakeoverDeletesFirst, "over=3 crash=1"),
