@@ -4,7 +4,7 @@
 
 use crate::redundancy::Known;
 use crate::report::{Account, Space};
-use raft_meta::{MetaState, Name, Pool};
+use raft_meta::{MetaState, Name, Pool, Volume};
 use std::collections::BTreeMap;
 use xsan_types::PoolId;
 
@@ -41,8 +41,14 @@ impl Usage {
     /// As far as it is known.
     #[must_use]
     pub fn of(view: &MetaState, known: &Known<'_>) -> Self {
+        Self::of_volumes(view, known, view.live_volumes())
+    }
+
+    /// The part that some volumes have in that.
+    #[must_use]
+    pub fn of_volumes<'a>(view: &MetaState, known: &Known<'_>, volumes: impl Iterator<Item = &'a Volume>) -> Self {
         let mut usage = Self { is_complete: true, ..Self::default() };
-        for volume in view.live_volumes() {
+        for volume in volumes {
             let (pool, figures) = (view.pools.get(&volume.pool), known.space(volume).zip(known.account(volume)));
             usage.is_complete &= pool.is_some() && figures.is_some();
             let (Some(pool), (space, account)) = (pool, figures.unwrap_or_default()) else { continue };
@@ -62,7 +68,7 @@ impl Usage {
         let needed_without = |bytes: u64| raw(account.needed_bytes.saturating_sub(bytes)).max(reserved);
         // The account may have classified some of it.
         let classified = space.account.map_or(0, |reported| reported.needed_bytes.saturating_sub(account.needed_bytes));
-        let unclassified = space.unclassified_bytes.saturating_sub(classified);
+        let unclassified = space.unclassified_stored_bytes().saturating_sub(classified);
         let figures = [
             (Figure::Stored, raw(space.stored_bytes)),
             (Figure::Needed, needed_without(unclassified.min(account.uncounted_bytes))),

@@ -158,6 +158,13 @@ impl Space {
         Self { unclassified_bytes: counted.saturating_sub(size), plain: PlainData::of(engine), ..self }
     }
 
+    /// About what [`Self::unclassified_bytes`] take after compression.
+    #[must_use]
+    pub fn unclassified_stored_bytes(&self) -> u64 {
+        let saved = u128::from(self.unclassified_bytes) * u128::from(self.saved_bytes.min(self.live_bytes));
+        self.unclassified_bytes - (saved / u128::from(self.live_bytes.max(1))) as u64
+    }
+
     /// The bytes and live bytes in the bucket of one of the volume's pools. Never too few: data that is not known to be in
     /// another pool's bucket counts.
     #[must_use]

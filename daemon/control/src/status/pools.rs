@@ -46,7 +46,7 @@ const TEMPORARY_DIVISOR: u64 = 16;
 /// What is taken of a pool, without the side effects of overwrites: journals, the cleaner's copies, and unevenly filled devices.
 /// The allowance for them is bounded, so that devices that fill up for another reason are reported.
 fn lasting_bytes(room: &Room, needed_bytes: u64, garbage_bytes: u64) -> u64 {
-    let unclassified = room.volumes.map_or(0, |space| space.unclassified_bytes);
+    let unclassified = room.volumes.map_or(0, |space| space.unclassified_stored_bytes());
     let temporary = garbage_bytes.min(unclassified + room.usable_bytes / TEMPORARY_DIVISOR);
     room.taken_bytes().saturating_sub(temporary).max(needed_bytes.min(room.taken_bytes()))
 }

@@ -62,9 +62,10 @@ pub(crate) fn exceeds_online_devices(
         view.devices.values().filter(|it| !known.is_present(it.id) && !is_late(it)).map(|it| it.id).collect();
     let shards = (!offline.is_empty()).then(|| Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
     shards.is_some_and(|shards| {
-        let accounts = view.live_volumes().filter(|it| it.pool == pool.id).filter_map(|volume| known.account(volume));
-        let own = accounts.map(|it| it.needed_bytes.saturating_sub(it.uncounted_bytes)).fold(0, u64::saturating_add);
-        let all = room.budget.least_bytes.saturating_sub(usage.unfilled_bytes(pool));
+        // The same estimate as in the prediction. The lower bound of a large index says little until it is scanned.
+        let own = Usage::of_volumes(view, known, view.live_volumes().filter(|it| it.pool == pool.id));
+        let own = own.needed_bytes(pool).saturating_sub(own.unfilled_bytes(pool));
+        let all = usage.needed_bytes(pool).saturating_sub(usage.unfilled_bytes(pool));
         own > shards.fitting(room.with_headroom().saturating_sub(all), shards.stand_ins)
     })
 }
