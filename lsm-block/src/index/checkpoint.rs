@@ -98,11 +98,12 @@ impl Index {
         if !state.damage.is_empty() {
             return Plan::least(delta, roots);
         }
+        let compacts = !state.is_compaction_futile || !delta.is_empty() || upkeep == Upkeep::Room;
         let planner = Planner {
             policy: &self.policy,
             roots,
             upkeep,
-            unpinned: state.unpinned_index(),
+            unpinned: if compacts { state.unpinned_index() } else { Vec::new() },
             unwanted,
             prepares_pin: state.expects_pin && state.can_pack && !state.reads_less,
             is_hurried,
@@ -188,6 +189,11 @@ impl Index {
             if plan.drains_all { 0 } else { roots.zeroed_blocks.saturating_add(frozen.zeroed_blocks()) };
         let next = Next { border, horizon, trees, zeroed_blocks, draining, list, alive: None, freed };
         let (built, at) = self.finish_build(&roots, next, writer).await?;
+        let stored = |roots: &Roots| roots.segments.values().map(|one| one.bytes).fold(0, u64::saturating_add);
+        if plan.step.is_some() || !frozen.is_empty() {
+            self.state().is_compaction_futile =
+                plan.step == Some(Step::Compact) && frozen.is_empty() && stored(&built.roots) >= stored(&roots);
+        }
         Ok((Built { damage, ..built }, at))
     }
 

@@ -133,6 +133,8 @@ struct State {
     can_pack: bool,
     /// Every host can read corrections to the live list.
     allows_corrections: bool,
+    /// A compaction step has made as much garbage of inner pages as it has freed, and no entry has changed since.
+    is_compaction_futile: bool,
     /// The next checkpoint will be pinned.
     expects_pin: bool,
     /// Nothing of other volumes is to be left.
@@ -161,6 +163,7 @@ impl State {
             usage: Usage::default(),
             can_pack: false,
             allows_corrections: false,
+            is_compaction_futile: false,
             expects_pin: false,
             flattens: false,
             reads_less: false,
