@@ -1,6 +1,5 @@
 //! Whether new data fits into a pool, and the messages about that between a host and the leader (docs/design/space.md). No I/O.
 
-use crate::unsealed::Unsealed;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use xsan_types::PoolId;
@@ -87,7 +86,33 @@ impl Budget {
     }
 }
 
-pub(crate) fn lifetime(free_bytes: u64, hosts: usize) -> Duration {
+/// The free space of a pool's devices, in guest bytes, and how it is shared.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unsealed {
+    /// With the device reserves. Garbage is not free.
+    pub free_bytes: u64,
+    /// What the device reserves hold.
+    pub reserve_bytes: u64,
+    /// Each volume gets one of so many parts.
+    pub parts: u64,
+}
+
+impl Unsealed {
+    /// For how long `hosts` cannot use up half of the free space.
+    #[must_use]
+    pub fn lifetime(&self, hosts: usize) -> Duration {
+        lifetime(self.free_bytes, hosts)
+    }
+
+    /// The allowance of a volume if guests may have written so much since the count.
+    #[must_use]
+    pub fn allowance_bytes(&self, written_bytes: u64) -> u64 {
+        let least = self.reserve_bytes.min(self.free_bytes);
+        self.free_bytes.saturating_sub(written_bytes).max(least) / self.parts.max(1)
+    }
+}
+
+fn lifetime(free_bytes: u64, hosts: usize) -> Duration {
     Duration::from_millis(free_bytes / 2 / HOST_RATE_MAX / hosts.max(1) as u64).min(LIFETIME_MAX)
 }
 

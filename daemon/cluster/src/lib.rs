@@ -26,7 +26,7 @@ mod revisions;
 pub mod rpc;
 pub mod schedule;
 pub mod ticks;
-pub mod unsealed;
+mod unsealed;
 pub mod upgrade;
 pub mod usage;
 pub mod version;

@@ -1,26 +1,14 @@
 //! How much unsealed data each volume of a pool may have (docs/design/space.md, "Unsealed data"). No I/O.
 
+use crate::budget::Unsealed;
 use crate::capacity::fitting_bytes;
 use crate::redundancy::Known;
 use raft_meta::{MetaState, Pool};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::time::Duration;
 use xsan_wire::node::reserve_bytes;
 
 /// The allowances of all volumes, as journal replicas, take this fraction of the free space.
 const FREE_DIVISOR: u64 = 4;
-
-/// The free space of a pool's devices, in guest bytes, and how it is shared.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unsealed {
-    /// With the device reserves. Garbage is not free.
-    pub free_bytes: u64,
-    /// What the device reserves hold.
-    pub reserve_bytes: u64,
-    /// Each volume gets one of so many parts.
-    pub parts: u64,
-}
 
 impl Unsealed {
     /// For so many open `volumes` on the pool's disks. A device that does not respond limits nothing.
@@ -44,18 +32,5 @@ impl Unsealed {
             reserve_bytes: fitting(|(capacity, _)| reserve_bytes(capacity)),
             parts: FREE_DIVISOR * volumes * ((scheme.tolerates() + 1) * scheme.k()) as u64 / scheme.width() as u64,
         }
-    }
-
-    /// For how long `hosts` cannot use up half of the free space.
-    #[must_use]
-    pub fn lifetime(&self, hosts: usize) -> Duration {
-        crate::budget::lifetime(self.free_bytes, hosts)
-    }
-
-    /// The allowance of a volume if guests may have written so much since the count.
-    #[must_use]
-    pub fn allowance_bytes(&self, written_bytes: u64) -> u64 {
-        let least = self.reserve_bytes.min(self.free_bytes);
-        self.free_bytes.saturating_sub(written_bytes).max(least) / self.parts.max(1)
     }
 }

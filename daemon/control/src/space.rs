@@ -5,12 +5,11 @@ use crate::what_if::space::exceeds_online_devices;
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_cluster::budget::{Budget, Fit, Reclaim, SpaceBudget, Verdict};
+use xsan_cluster::budget::{Budget, Fit, Reclaim, SpaceBudget, Unsealed, Verdict};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Shortage;
 use xsan_cluster::reserve::{self, Limit, Usage};
-use xsan_cluster::unsealed::Unsealed;
 use xsan_env::Moment;
 use xsan_types::{Epoch, PoolId, VolumeId};
 

@@ -7,8 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use xsan_cluster::budget::{Budget, Fit, HOST_RATE_MAX, SpaceBudget, Verdict};
-use xsan_cluster::unsealed::Unsealed;
+use xsan_cluster::budget::{Budget, Fit, HOST_RATE_MAX, SpaceBudget, Unsealed, Verdict};
 use xsan_env::{Env, Moment};
 use xsan_types::PoolId;
 
