@@ -29,7 +29,8 @@ pub(super) fn full_pools<'a>(seen: &'a Seen<'_>) -> impl Iterator<Item = Problem
                 more_space([filling]),
             ),
         };
-        let problem = Problem::new("POOL_FULL", "error", pool, message, advice + &reservation_advice(seen, pool)); (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, volumes))
+        let problem = Problem::new("POOL_FULL", "error", pool, message, advice + &reservation_advice(seen, pool));
+        (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, volumes))
     })
 }
 

@@ -273,7 +273,8 @@ impl Writer {
         (!self.shared.memory.is_short() || !will_free_memory() || self.has_small_reserve())
             && self.in_flight.len() < self.shared.tuning.batches_in_flight
             && self.sealing() < self.shared.tuning.seals_in_flight * 2
-            && self.is_within_allowance() && !backpressure.is_delta_full
+            && self.is_within_allowance()
+            && !backpressure.is_delta_full
             && (!backpressure.is_paced || self.has_control_request())
             && self.sets.is_idle()
             && self.closing.is_none()
