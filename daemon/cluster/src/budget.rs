@@ -8,6 +8,8 @@ use xsan_types::PoolId;
 const MARGIN_DIVISOR: u64 = 100;
 /// No host is assumed to write faster, in bytes per millisecond.
 pub const HOST_RATE_MAX: u64 = 4 << 20;
+/// The least that an open segment takes of a device. A volume with a smaller allowance writes only in turns.
+const OPEN_SEGMENT_BYTES: u64 = 1 << 20;
 const LIFETIME_MAX: Duration = Duration::from_secs(10);
 
 /// The needed data of a pool and its limit, in guest bytes.
@@ -95,6 +97,24 @@ pub struct Unsealed {
     pub reserve_bytes: u64,
     /// Each volume gets one of so many parts.
     pub parts: u64,
+    /// The open volumes of this pool. Those of others on the same disks have parts too.
+    pub volumes: u64,
+}
+
+/// What a volume may keep unsealed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Allowance {
+    /// In guest bytes.
+    pub bytes: u64,
+    /// Only so many volumes of a host may write at once; at least 1.
+    pub turns: Option<u64>,
+}
+
+impl Allowance {
+    /// What the smallest reserves hold, for a host that has no budget yet.
+    pub const UNKNOWN: Self = Self { bytes: OPEN_SEGMENT_BYTES, turns: Some(2) };
+    /// Without a limit.
+    pub const UNLIMITED: Self = Self { bytes: u64::MAX, turns: None };
 }
 
 impl Unsealed {
@@ -104,11 +124,14 @@ impl Unsealed {
         lifetime(self.free_bytes, hosts)
     }
 
-    /// The allowance of a volume if guests may have written so much since the count.
+    /// The allowance of a volume on one of `hosts`, if guests may have written so much since the count.
     #[must_use]
-    pub fn allowance_bytes(&self, written_bytes: u64) -> u64 {
+    pub fn allowance(&self, written_bytes: u64, hosts: usize) -> Allowance {
         let least = self.reserve_bytes.min(self.free_bytes);
-        self.free_bytes.saturating_sub(written_bytes).max(least) / self.parts.max(1)
+        let bytes = self.free_bytes.saturating_sub(written_bytes).max(least) / self.parts.max(1);
+        // A volume that writes may have two segments, and one that trims has a third.
+        let turns = bytes.saturating_mul(self.volumes) / (3 * OPEN_SEGMENT_BYTES) / hosts.max(1) as u64;
+        Allowance { bytes, turns: (bytes < OPEN_SEGMENT_BYTES).then_some(turns.max(1)) }
     }
 }
 
@@ -152,6 +175,13 @@ pub struct Reclaim {
     pub waives_stand_ins: bool,
 }
 
+/// Ends the waiver of stand-ins in a pool, because its data fits with them.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct RestoreStandIns {
+    /// Which.
+    pub pool: PoolId,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -162,5 +192,15 @@ mod tests {
         assert_eq!([fit(999, 999, 1), fit(0, 900, 100)], [Fit::Fits; 2]);
         assert_eq!([fit(0, 1000, 1), fit(980, 5000, 1), fit(800, 950, 100)], [Fit::Uncertain; 3]);
         assert_eq!([fit(995, 1000, 1), fit(950, 950, 100)], [Fit::Full; 2]);
+    }
+
+    #[test]
+    fn the_turns_of_all_hosts_take_no_more_than_the_allowances_of_all_volumes() {
+        let turns = |volumes| {
+            Unsealed { free_bytes: 96 << 20, reserve_bytes: 96 << 20, parts: 4 * volumes, volumes }
+                .allowance(0, 3)
+                .turns
+        };
+        assert_eq!([24, 32, 4096].map(turns), [None, Some(2), Some(2)]);
     }
 }

@@ -54,6 +54,7 @@ pub enum Operation {
     AddDisk = 63,
     SpaceBudget = 64,
     Reclaim = 65,
+    RestoreStandIns = 66,
 }
 
 /// The body of a request to another host.

@@ -31,6 +31,7 @@ impl Unsealed {
             free_bytes: fitting(|(capacity, used)| capacity.saturating_sub(used)),
             reserve_bytes: fitting(|(capacity, _)| reserve_bytes(capacity)),
             parts: FREE_DIVISOR * volumes * ((scheme.tolerates() + 1) * scheme.k()) as u64 / scheme.width() as u64,
+            volumes,
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Decides about writes that wait for space (docs/design/space.md, "Waiting for space"). The caller passes the current time.
 
 use crate::trash::may_go_early;
-use crate::what_if::space::exceeds_online_devices;
+use crate::what_if::space::percent_with_stand_ins;
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_cluster::budget::{Budget, Fit, Reclaim, SpaceBudget, Unsealed, Verdict};
+use xsan_cluster::budget::{Budget, Fit, Reclaim, RestoreStandIns, SpaceBudget, Unsealed, Verdict};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Shortage;
@@ -26,6 +26,11 @@ const REFUSED_AFTER: Duration = Duration::from_secs(8);
 const REFUSED_BESIDE_GARBAGE_AFTER: Duration = Duration::from_secs(120);
 /// How long a write waits for busy cleaners if the data cannot fit with stand-ins. Guests commonly time out after 30 s.
 const WAIVED_AFTER: Duration = Duration::from_secs(10);
+/// A waiver ends when the data with stand-ins takes at most this much of the online devices, in percent.
+const RESTORED_AT_PERCENT: u64 = 90;
+/// No write must have waited for this long. If the pool stalls all the same, guests pause at most once in the second interval.
+const RESTORED_AFTER: Duration = Duration::from_secs(2);
+const RESTORED_EVERY: Duration = Duration::from_secs(60);
 /// A write that would be refused waits this much longer for the trash to be purged.
 const PURGED_WITHIN: Duration = Duration::from_secs(15);
 /// Bounds that differ by less than this fraction of the limit hide no garbage that is worth a long wait.
@@ -45,8 +50,8 @@ struct Count {
     /// The figures of some volume are unknown.
     is_partial: bool,
     are_devices_online: bool,
-    /// The needed data would not fit if all of it had stand-ins.
-    exceeds_online_devices: bool,
+    /// See [`percent_with_stand_ins`].
+    percent_with_stand_ins: Option<u64>,
     /// Any volume may have garbage that the pool's settings permit to reclaim.
     has_garbage: bool,
     /// Its trash has a volume that may be purged.
@@ -61,20 +66,22 @@ impl Count {
         let budget = of_reserve.filter(|budget| budget.limit_bytes < room.usable_bytes).unwrap_or(room.budget);
         let mut count =
             Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
-        count.exceeds_online_devices = exceeds_online_devices(view, known, usage, pool, &room);
+        count.percent_with_stand_ins = percent_with_stand_ins(view, known, usage, pool, &room);
         count.has_trash = view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
-        let mut open = 0;
+        let (mut open, mut own) = (0, 0);
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {
                 let account = known.account(volume);
-                open += u64::from(known.is_served(volume) || volume.register().set.is_some());
+                let is_open = known.is_served(volume) || volume.register().set.is_some();
+                open += u64::from(is_open);
+                own += u64::from(is_open && volume.pool == pool.id);
                 count.is_reclaiming |= is_reclaiming(known, volume);
                 if account.is_none_or(|account| account.has_work(Shortage::Waiting)) {
                     count.has_garbage = !room.keeps_garbage;
                 }
             }
         }
-        Self { unsealed: Unsealed::of(view, known, pool, open), ..count }
+        Self { unsealed: Unsealed { volumes: own, ..Unsealed::of(view, known, pool, open) }, ..count }
     }
 }
 
@@ -103,8 +110,8 @@ struct PoolSpace {
     /// When hosts were last asked to reclaim.
     asked_at: Option<Moment>,
     round: Option<Round>,
-    /// When a write last waited only for the trash.
-    needs_trash_at: Option<Moment>,
+    /// When hosts were last told that the data fits with stand-ins.
+    restored_at: Option<Moment>,
     /// The round has ended in a refusal, and nothing was reclaimed since. It then answers retries for a while.
     is_exhausted: bool,
 }
@@ -112,6 +119,19 @@ struct PoolSpace {
 impl PoolSpace {
     fn round(&self, now: Moment) -> Option<Round> {
         self.round.filter(|round| now.since(round.needed_at) < WAITING_FOR)
+    }
+
+    /// Whether any waiver ends now. So does a stalled round, because it would waive stand-ins again.
+    fn restores_stand_ins(&mut self, now: Moment) -> bool {
+        let fits =
+            !self.count.is_partial && self.count.percent_with_stand_ins.is_some_and(|it| it <= RESTORED_AT_PERCENT);
+        let is_awaited = self.round.is_some_and(|round| now.since(round.needed_at) < RESTORED_AFTER);
+        let is_due = fits && !is_awaited && self.restored_at.is_none_or(|at| now.since(at) >= RESTORED_EVERY);
+        if is_due {
+            (self.restored_at, self.round) =
+                (Some(now), self.round.filter(|round| round.shortage != Shortage::Stalled));
+        }
+        is_due
     }
 
     /// Continues the round for a write that has `waited`, or begins one. Returns for how long the write has seen the pool idle.
@@ -123,7 +143,7 @@ impl PoolSpace {
                 && now.since(round.began) <= waited.saturating_add(reused_for)
         };
         // Cleaners may stay busy, without a gain, for as long as the scan of a large index takes.
-        let is_hopeless = are_devices_full && self.count.exceeds_online_devices && waited >= WAIVED_AFTER;
+        let is_hopeless = are_devices_full && self.count.percent_with_stand_ins > Some(100) && waited >= WAIVED_AFTER;
         let shortage = match self.round(now) {
             Some(Round { shortage: Shortage::Waiting, .. }) if is_hopeless => Shortage::Stalled,
             Some(round) if idle_for < STALLED_AFTER || is_enough(round) => {
@@ -141,6 +161,18 @@ impl PoolSpace {
             (Some(Round { shortage, began: now, needed_at: now, is_disturbed: false }), None, false);
         Duration::ZERO
     }
+}
+
+/// What follows from a request for a budget.
+pub struct Decision {
+    /// The response.
+    pub verdict: Verdict,
+    /// For all hosts.
+    pub reclaim: Option<Reclaim>,
+    /// The same.
+    pub restore: Option<RestoreStandIns>,
+    /// The write will be refused unless a volume is purged from the pool's trash.
+    pub needs_trash: bool,
 }
 
 /// What the leader knows about the space of all pools.
@@ -244,6 +276,13 @@ impl Spaces {
         self.opened_at.insert(volume, now);
     }
 
+    /// A volume that was opened has reclaimed space, or moved segments. Until then, it held space that others may have needed.
+    pub fn note_reclaimed(&mut self, view: &MetaState, volume: VolumeId) {
+        let Some(volume) = view.volume(volume) else { return };
+        let near = self.pools.iter_mut().filter(|(pool, _)| view.share_devices(volume.pool, **pool));
+        near.flat_map(|(_, space)| &mut space.round).for_each(|round| round.is_disturbed = true);
+    }
+
     /// The work on a closed volume has ended. After one failure it gets another attempt.
     pub fn note_tried(&mut self, volume: VolumeId, has_failed: bool, now: Moment) {
         if !(has_failed && self.failed.insert(volume)) {
@@ -252,8 +291,8 @@ impl Spaces {
         }
     }
 
-    /// The response to a request, and what all hosts must be told. Only a host that `leads` can have all volumes counted and cleaned.
-    pub fn decide(&mut self, request: &SpaceBudget, leads: bool, now: Moment) -> Option<(Verdict, Option<Reclaim>)> {
+    /// Answers a request. Only a host that `leads` can have all volumes counted and cleaned.
+    pub fn decide(&mut self, request: &SpaceBudget, leads: bool, now: Moment) -> Option<Decision> {
         let space = self.pools.get_mut(&request.pool)?;
         let Count { budget, unsealed, has_garbage, is_partial, has_closed_work, .. } = space.count;
         let fit = request.new_bytes.map(|bytes| budget.fit(bytes));
@@ -272,9 +311,6 @@ impl Spaces {
         let limit = if has_garbage { REFUSED_BESIDE_GARBAGE_AFTER } else { REFUSED_AFTER };
         let needs_trash =
             are_devices_full && space.count.has_trash && (limit..limit + PURGED_WITHIN).contains(&idle_for);
-        if needs_trash {
-            space.needs_trash_at = Some(now);
-        }
         let is_exhausted = idle_for >= limit && !needs_trash;
         space.is_exhausted |= is_exhausted;
         let stays_partial =
@@ -294,18 +330,15 @@ impl Spaces {
             space.asked_at = Some(now);
         }
         let waives_stand_ins = leads && space.round(now).is_some_and(|round| round.shortage == Shortage::Stalled);
-        Some((verdict, is_due.then_some(Reclaim { pool: request.pool, revokes_budgets, waives_stand_ins })))
-    }
-
-    /// Whether a write will be refused unless a volume is purged from the trash of a pool.
-    #[must_use]
-    pub fn needs_trash(&self, pool: PoolId, now: Moment) -> bool {
-        self.pools.get(&pool).and_then(|space| space.needs_trash_at).is_some_and(|at| now.since(at) < STALLED_AFTER)
+        let reclaim = is_due.then_some(Reclaim { pool: request.pool, revokes_budgets, waives_stand_ins });
+        let restore =
+            (leads && !waits && space.restores_stand_ins(now)).then_some(RestoreStandIns { pool: request.pool });
+        Some(Decision { verdict, reclaim, restore, needs_trash })
     }
 
     /// A volume was purged, so waiting writes may proceed without another.
     pub fn note_purged(&mut self, pool: PoolId) {
-        self.pools.entry(pool).and_modify(|space| (space.needs_trash_at, space.idle_since) = (None, None));
+        self.pools.entry(pool).and_modify(|space| space.idle_since = None);
     }
 
     /// Why a closed volume should be open.
@@ -350,7 +383,7 @@ mod tests {
             let (now, space) = (Moment(0).after(waited), spaces.pools.entry(POOL).or_default());
             space.idle_since = space.idle_since.or(Some(now)).filter(|_| seconds >= busy_until);
             let request = SpaceBudget { pool: POOL, new_bytes, blocked_for: Some(waited) };
-            let (verdict, reclaim) = spaces.decide(&request, leads, now).expect("a known pool");
+            let Decision { verdict, reclaim, .. } = spaces.decide(&request, leads, now).expect("a known pool");
             waived = waived.or(reclaim.expect("hosts are asked").waives_stand_ins.then_some(seconds));
             verdict.is_exhausted
         });
@@ -365,8 +398,27 @@ mod tests {
 
     #[test]
     fn busy_cleaners_do_not_delay_the_waiver_if_the_data_cannot_fit_with_stand_ins() {
-        let count = Count { exceeds_online_devices: true, ..Count::default() };
+        let count = Count { percent_with_stand_ins: Some(101), ..Count::default() };
         assert_eq!(outcome(count, None, true, 900), [Some(10), Some(908)]);
+    }
+
+    #[test]
+    fn a_waiver_ends_when_a_complete_count_shows_that_the_data_fits_and_no_write_waits() {
+        let mut spaces = Spaces { pools: [(POOL, PoolSpace::default())].into(), ..Spaces::default() };
+        let mut decide = |seconds, percent, is_partial, is_blocked: bool| {
+            let count = Count { percent_with_stand_ins: Some(percent), is_partial, ..Count::default() };
+            spaces.pools.entry(POOL).or_default().count = count;
+            let waited = Duration::from_secs(seconds);
+            let request = SpaceBudget { pool: POOL, new_bytes: None, blocked_for: is_blocked.then_some(waited) };
+            let decision = spaces.decide(&request, true, Moment(0).after(waited)).expect("a known pool");
+            (decision.reclaim.is_some_and(|it| it.waives_stand_ins), decision.restore.is_some())
+        };
+        let (nothing, waives, restores) = ((false, false), (true, false), (false, true));
+        assert_eq!([decide(9, 130, false, true), decide(10, 130, false, true)], [nothing, waives]);
+        let early = [decide(11, 80, false, false), decide(13, 95, false, false), decide(14, 80, true, false)];
+        assert_eq!(early, [nothing; 3]);
+        assert_eq!([decide(15, 80, false, false), decide(16, 80, false, true)], [restores, nothing]);
+        assert_eq!([decide(74, 80, false, false), decide(75, 80, false, false)], [nothing, restores]);
     }
 
     #[test]

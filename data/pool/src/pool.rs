@@ -171,6 +171,14 @@ impl Pool {
         self.shared.full.waives_stand_ins.store(true, Ordering::Relaxed);
     }
 
+    /// Ends a waiver, so that segments get the stand-ins that they lack.
+    pub fn restore_stand_ins(&self) {
+        if self.shared.full.waives_stand_ins.swap(false, Ordering::Relaxed) {
+            tracing::info!(pool = %self.id(), "the data fits with stand-ins, so they are written again");
+            self.tell_changes();
+        }
+    }
+
     /// Whether a device had no space for new data when it was last asked.
     #[must_use]
     pub fn is_device_full(&self, device: DeviceId) -> bool {

@@ -6,9 +6,6 @@ use super::segments::{Line, first_of};
 use std::collections::BTreeSet;
 use xsan_types::{BLOCK_BYTES, PoolId, SegmentName};
 
-/// The sums of a longer list count a segment as cold only from the next checkpoint on, which frees its shards.
-const SUMMED_LINES_MAX: usize = 4096;
-
 /// Bytes of segments in the pool's bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cold {
@@ -68,10 +65,9 @@ impl Index {
     pub fn note_cold(&self, number: u64) {
         let mut state = self.state();
         state.segments.note_cold(number);
-        if state.segments.all_lines().len() <= SUMMED_LINES_MAX {
-            state.segments.add_up();
-            state.update_usage();
-        }
+        state.segments.add_up();
+        state.usage.ledger.note_removed(number);
+        state.add_up_changes();
     }
 
     /// The name of a segment that the installed checkpoint calls cold: its shards may go.
@@ -85,6 +81,9 @@ impl Index {
     #[must_use]
     pub fn returning(&self, all: bool, skipped: &BTreeSet<u64>, bytes_max: u64) -> Vec<u64> {
         let state = self.state();
+        if state.segments.cold_bytes().0 == 0 {
+            return Vec::new();
+        }
         let returns = |line: &&Line| line.is_cold && (all || line.is_read);
         let lines = state.segments.lines().filter(returns);
         first_of(lines.filter(|line| self.origins.is_own(line.number) && !skipped.contains(&line.number)), bytes_max)

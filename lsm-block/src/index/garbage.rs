@@ -73,6 +73,11 @@ pub(crate) struct Cleanable {
     pub doubtful_bytes: u64,
 }
 
+/// The rank of a victim, from its gain per byte of work and its age in segments: what is left of an old segment will stay.
+pub(super) fn score(gain_ratio: f64, age: u64) -> f64 {
+    gain_ratio * gain_ratio.sqrt() * age as f64
+}
+
 /// What cleaning one segment costs and frees.
 struct Victim {
     number: u64,
@@ -100,11 +105,10 @@ impl Victim {
         }
         let plain_bytes = kept_blocks(one).saturating_mul(BLOCK_BYTES);
         let work_bytes = if one.is_packed { plain_bytes.max(line.footer_offset / SURVEY_DIVISOR) } else { plain_bytes };
-        // The gain per byte of work, times the age in segments: what is left of an old segment will stay.
         let ratio = (freed - kept).max(0.0) / work_bytes.max(1) as f64;
         Some(Self {
             number: line.number,
-            score: ratio * ratio.sqrt() * (border - line.number) as f64,
+            score: score(ratio, border - line.number),
             work_bytes,
             plain_bytes,
             space_bytes: plain_bytes.min(line.bytes),

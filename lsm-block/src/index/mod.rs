@@ -25,6 +25,7 @@ mod entry;
 mod format;
 mod garbage;
 pub(crate) mod hash;
+mod ledger;
 mod live_pages;
 mod live_plan;
 mod lookup;
@@ -60,6 +61,7 @@ pub use entry::{
 pub use format::{PAGE_MAGIC, ROOT_MAGIC};
 pub use garbage::PassLimits;
 pub(crate) use garbage::{Cleanable, LIVE_PART_MAX};
+pub(crate) use ledger::Sample;
 pub(crate) use missing::GroupHoles;
 pub(crate) use newest::{NewestChange, NewestChanges, begins_index_segment};
 pub(crate) use packed::Packed;
@@ -523,7 +525,7 @@ impl Index {
     #[must_use]
     pub fn garbage_bytes(&self) -> u64 {
         let state = self.state();
-        state.segments.dead_bytes(state.newer_blocks()).saturating_sub(state.usage.held_bytes)
+        state.segments.dead_bytes(state.newer_blocks()).saturating_sub(state.usage.ledger.figures().held_bytes)
     }
 
     /// Whatever these checkpoints need stays listed from the next one on.
@@ -558,9 +560,10 @@ impl Index {
     #[must_use]
     pub fn victims(&self, skipped: &BTreeSet<u64>, limits: PassLimits, gains: impl Fn(PoolId) -> bool) -> Vec<u64> {
         let (mut candidates, border) = {
-            let state = self.state();
-            let candidates: Vec<_> = state.each_stored().filter(|one| state.is_candidate(one)).collect();
-            (candidates, state.roots.root.border)
+            let mut state = self.state();
+            let (sample, _) = state.sample(Sample::Victims);
+            let stored = sample.iter().flat_map(|numbers| state.stored_in(numbers));
+            (stored.filter(|one| state.is_candidate(one)).collect::<Vec<_>>(), state.roots.root.border)
         };
         let pools: BTreeSet<PoolId> = candidates.iter().map(|one| one.line.pg.pool).collect();
         let losing: BTreeSet<PoolId> = pools.into_iter().filter(|pool| !gains(*pool)).collect();
@@ -584,7 +587,7 @@ impl Index {
     pub fn memory(&self) -> usize {
         let (delta, state) = (self.delta_bytes(), self.state());
         let roots = state.roots.root.list_pages().count() * 48 + state.roots.segments.len() * 160;
-        size_of::<Self>() + delta + state.segments.memory() + roots
+        size_of::<Self>() + delta + state.segments.memory() + state.usage.ledger.memory() + roots
     }
 
     /// The installed checkpoint.
@@ -644,8 +647,16 @@ impl Index {
         let Built { roots, list, dead, damage, replaced } =
             state.built.take().expect("a checkpoint is built before it is installed");
         let border = roots.root.border;
+        let written = state.frozen.as_ref().map_or(0, |frozen| frozen.len() as u64);
+        let dropped = state.segments.entries().saturating_add(written).saturating_sub(list.tally.entries);
+        state.usage.ledger.note_dropped(dropped);
         state.segments.clean_from = roots.root.clean_from;
         state.segments.install(&list, roots.segments.clone());
+        let (passed, ledger) = (state.roots.root.border..=u64::MAX, &mut state.usage.ledger);
+        ledger.note_changed(passed);
+        let changed = list.changed.iter().filter(|one| !one.line.is_member());
+        changed.for_each(|one| ledger.note_changed(one.line.number..=one.line.number));
+        list.dropped.iter().for_each(|name| ledger.note_removed(name.number));
         let mut gone = list.dropped;
         gone.extend(dead);
         // Names of builds that came to nothing can go once they are decided.
@@ -663,7 +674,7 @@ impl Index {
         state.roots = roots;
         state.replaced = replaced;
         state.expects_pin = false;
-        state.update_usage();
+        state.add_up_changes();
     }
 
     /// The build failed, or the checkpoint will not be registered: the frozen delta goes back under the newer one.

@@ -1,7 +1,7 @@
 //! Packs (RFC 0046): where a logical segment is stored, and how the cleaner forwards segments to a pack.
 
-use super::Index;
 use super::segments::{Line, first_of};
+use super::{Index, Sample};
 use crate::segment::tags::Protection;
 use std::collections::BTreeSet;
 use xsan_types::{Crc32c, SealedSegment, SegmentName, ShardIndex};
@@ -122,7 +122,12 @@ impl Index {
     /// Under a snapshot schedule every segment is pinned for as long as it has a live block, so the live list would grow with the
     /// bytes ever written. Once these blocks are copied, the lines go with the pins that exist now.
     pub(crate) fn sparse_members(&self, skipped: &BTreeSet<u64>, blocks_max: u64, bytes_max: u64) -> Vec<u64> {
-        let segments = &self.state().segments;
+        let mut state = self.state();
+        let tolerated = SPARSE_MEMBERS_FREE + state.segments.len();
+        if state.segments.member_count() <= tolerated {
+            return Vec::new();
+        }
+        let ((sample, stride), segments) = (state.sample(Sample::Lines), &state.segments);
         let is_sparse = |line: &&Line| {
             line.is_member()
                 && (1..=blocks_max).contains(&line.referenced())
@@ -130,8 +135,9 @@ impl Index {
                 && segments.stored_line(line).is_some_and(|pack| !pack.is_cold)
                 && [line.number, line.pack].iter().all(|number| !skipped.contains(number))
         };
-        let sparse: Vec<&Line> = segments.all_lines().iter().filter(is_sparse).collect();
-        let count = if sparse.len() > SPARSE_MEMBERS_FREE + segments.len() { sparse.len() / 2 } else { 0 };
+        let sparse: Vec<&Line> =
+            sample.iter().flat_map(|numbers| segments.lines_in(numbers)).filter(is_sparse).collect();
+        let count = if sparse.len() * stride > tolerated { sparse.len() / 2 } else { 0 };
         first_of(sparse.into_iter().take(count), bytes_max)
     }
 

@@ -44,33 +44,6 @@ impl Segments {
             from => from,
         }
     }
-
-    pub fn count_plain(&self) -> Plain {
-        let mut plain = Plain::default();
-        if !self.is_encrypted {
-            return plain;
-        }
-        let has_ciphertext = |line: &Line| !line.is_pack() && line.protection != Protection::Plain;
-        plain.needs_own_key = self.all_lines().iter().any(|line| has_ciphertext(line) && self.is_own(line.number));
-        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        for line in self.lines().filter(|line| self.is_plain(line)) {
-            let live = line.live.saturating_mul(BLOCK_BYTES);
-            match (self.is_own(line.number), live, line.held) {
-                (false, ..) => add(&mut plain.borrowed_bytes, live),
-                (true, 0, 0) => plain.dead_segments += 1,
-                (true, 0, _) => add(&mut plain.held_bytes, line.bytes),
-                (true, ..) => add(&mut plain.live_bytes, live),
-            }
-        }
-        for segment in self.index.values().filter(|segment| self.has_plain_checksums(segment)) {
-            if segment.held > 0 {
-                add(&mut plain.held_bytes, segment.bytes);
-            } else if plain.live_bytes == 0 && plain.borrowed_bytes == 0 {
-                add(&mut plain.page_bytes, segment.live);
-            }
-        }
-        plain
-    }
 }
 
 impl Index {

@@ -66,6 +66,9 @@ const QUICK_DIVISOR: u64 = 8;
 const ENTRY_BYTES: u64 = 16;
 /// More than the corrections of an age, of holes and of a removal take together.
 const BULK_LINE_BYTES: u64 = 32;
+/// A slice is this fraction of a bulk, and has at least so many lines.
+const SLICE_DIVISOR: usize = 4;
+const SLICE_LINES_MIN: usize = 64;
 /// Index segments are compacted when their garbage exceeds this fraction of the live pages: normally, and when space is short.
 const GARBAGE_DIVISOR: u64 = 3;
 const GARBAGE_DIVISOR_SHORT: u64 = 16;
@@ -126,6 +129,11 @@ impl Policy {
     /// How many lines one checkpoint takes of each kind of change that can wait.
     pub(super) fn bulk_lines(&self) -> usize {
         (self.list_bytes() / BULK_LINE_BYTES) as usize
+    }
+
+    /// How many lines are added up, or searched for victims, under one lock.
+    pub(super) fn slice_lines(&self) -> usize {
+        (self.bulk_lines() / SLICE_DIVISOR).max(SLICE_LINES_MIN)
     }
 
     /// The largest page of the live list. It shrinks with those of trees, so that small volumes can have long lists.

@@ -46,6 +46,7 @@ impl Index {
         let (built, at) = self.finish_build(&roots, next, writer).await?;
         let mut state = self.state();
         state.forget_scans();
+        state.usage.ledger.outdate();
         state.built = Some(built);
         Ok(at)
     }

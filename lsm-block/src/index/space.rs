@@ -2,8 +2,8 @@
 
 use super::entry::{Found, IndexError, Place};
 use super::format::IndexSegment;
-use super::garbage::{Cleanable, LIVE_PART_MAX, doubtful_bytes, kept_bytes};
-use super::plan::garbage_and_allowance;
+use super::garbage::{Cleanable, doubtful_bytes, kept_bytes};
+use super::ledger::{Figures, Sample};
 use super::scan::{Hiding, ScanTarget};
 use super::usage::Stored;
 use super::{Index, State};
@@ -18,18 +18,6 @@ pub struct SpaceUse {
     pub uncounted_bytes: u64,
     /// What the cleaner would gain in a full pool.
     pub reclaimable_bytes: u64,
-}
-
-/// Sums over the live list of the installed checkpoint.
-#[derive(Default)]
-pub(super) struct Ledger {
-    /// Stored bytes about which another checkpoint alone would find nothing new.
-    counted_bytes: u64,
-    garbage_bytes: u64,
-    reclaimable_bytes: u64,
-    doubtful_bytes: u64,
-    /// For each pin, the needed bytes of the segments whose first pin it is.
-    pinned_bytes: Vec<u64>,
 }
 
 impl State {
@@ -53,37 +41,6 @@ impl State {
         self.keeps(one) && if one.is_packed { one.needed.is_some() && !one.line.fresh } else { one.line.live > 0 }
     }
 
-    pub(super) fn ledger(&self, stored: impl Iterator<Item = Stored>) -> Ledger {
-        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        let stays = |one: &&IndexSegment| one.live > 0 || self.pins.last_that_needs(one.name.number, one.held) > 0;
-        let index = self.segments.index.values().filter(|one| self.segments.is_own(one.name.number)).filter(stays);
-        let (garbage, allowed) = garbage_and_allowance(&self.policy, &self.roots, &self.unpinned_index(), true);
-        let compactable = if self.damage.is_empty() { garbage.saturating_sub(allowed) } else { 0 };
-        let mut ledger = Ledger {
-            counted_bytes: index.map(|one| one.bytes).sum::<u64>().saturating_sub(compactable),
-            pinned_bytes: vec![0; self.pins.all().len()],
-            ..Ledger::default()
-        };
-        for one in stored.filter(|one| one.line.number < self.roots.root.border && self.keeps(one)) {
-            let bytes = one.line.bytes;
-            let kept = if one.is_pinned && one.needed.is_none() { bytes } else { kept_bytes(&one) };
-            let is_victim = kept as f64 <= bytes as f64 * LIVE_PART_MAX;
-            // It can be packed only after the next checkpoint.
-            if is_victim && one.is_packed && one.line.fresh {
-                continue;
-            }
-            add(&mut ledger.counted_bytes, bytes);
-            add(&mut ledger.garbage_bytes, bytes - kept);
-            add(&mut ledger.doubtful_bytes, if kept < bytes { doubtful_bytes(&one) } else { 0 });
-            add(&mut ledger.reclaimable_bytes, if is_victim { bytes - kept } else { 0 });
-            let first_pin = self.pins.all().partition_point(|pin| pin.border <= one.oldest);
-            if let Some(sum) = ledger.pinned_bytes.get_mut(first_pin) {
-                add(sum, kept);
-            }
-        }
-        ledger
-    }
-
     /// The mean stored size of a live block.
     fn block_bytes(&self) -> u64 {
         BLOCK_BYTES.saturating_sub(self.segments.saved_bytes(0) / self.segments.live_blocks().max(1)).max(1)
@@ -91,19 +48,19 @@ impl State {
 
     /// The counted bytes that a change of the volume can make garbage.
     fn unpinned_bytes(&self) -> u64 {
-        let Ledger { counted_bytes, garbage_bytes, pinned_bytes, .. } = &self.usage.ledger;
-        pinned_bytes
-            .iter()
-            .fold(counted_bytes.saturating_sub(*garbage_bytes), |left, bytes| left.saturating_sub(*bytes))
+        let Figures { counted_bytes, garbage_bytes, .. } = self.usage.ledger.figures();
+        let pinned = self.pins.all().iter().map(|pin| self.usage.ledger.pinned_bytes(pin.segment.number));
+        pinned.fold(counted_bytes.saturating_sub(garbage_bytes), u64::saturating_sub)
     }
 
     /// How much garbage a scan of each checkpoint may find.
     pub(super) fn hidden_bytes(&self) -> Vec<(ScanTarget, u64)> {
-        let Ledger { counted_bytes, pinned_bytes, .. } = &self.usage.ledger;
-        let pins = self.pins.all().iter().zip(pinned_bytes).filter_map(|(pin, bytes)| {
-            Some((ScanTarget::Pin(*pin), self.usage.counted.get(&pin.segment.number)?.scanned.hiding(), *bytes))
+        let ledger = &self.usage.ledger;
+        let pins = self.pins.all().iter().filter_map(|pin| {
+            let root = pin.segment.number;
+            Some((ScanTarget::Pin(*pin), self.usage.counted.get(&root)?.scanned.hiding(), ledger.pinned_bytes(root)))
         });
-        let all = pins.chain([(ScanTarget::Installed, self.scanned.hiding(), *counted_bytes)]);
+        let all = pins.chain([(ScanTarget::Installed, self.scanned.hiding(), ledger.figures().counted_bytes)]);
         all.map(|(target, hiding, most)| (target, hiding.bytes(self.block_bytes()).min(most))).collect()
     }
 
@@ -111,8 +68,8 @@ impl State {
         let changes =
             Hiding::of_delta(&self.active).plus(self.frozen.as_deref().map(Hiding::of_delta).unwrap_or_default());
         let replaced = |changes: Hiding| changes.bytes(self.block_bytes()).min(self.unpinned_bytes());
-        let new =
-            self.segments.stored_bytes().saturating_sub(self.usage.ledger.counted_bytes).saturating_add(open_bytes);
+        let counted_bytes = self.usage.ledger.figures().counted_bytes;
+        let new = self.segments.stored_bytes().saturating_sub(counted_bytes).saturating_add(open_bytes);
         // A write makes one block garbage, which is either new or counted.
         new.max(replaced(Hiding { zeroed: 0, ..changes })).saturating_add(replaced(Hiding { written: 0, ..changes }))
     }
@@ -122,10 +79,11 @@ impl Index {
     /// `open_bytes`: the size of the segments that are not listed yet.
     pub(crate) fn space_use(&self, open_bytes: u64) -> SpaceUse {
         let state = self.state();
-        let Ledger { garbage_bytes, reclaimable_bytes, .. } = state.usage.ledger;
+        let Figures { garbage_bytes, reclaimable_bytes, .. } = state.usage.ledger.figures();
         let needed_bytes = state.segments.stored_bytes().saturating_sub(garbage_bytes).saturating_add(open_bytes);
         let hidden = state.hidden_bytes().into_iter().map(|(_, bytes)| bytes);
-        let uncounted_bytes = hidden.fold(state.unregistered_bytes(open_bytes), u64::saturating_add).min(needed_bytes);
+        let unregistered = state.unregistered_bytes(open_bytes).saturating_add(state.usage.ledger.lagging_bytes());
+        let uncounted_bytes = hidden.fold(unregistered, u64::saturating_add).min(needed_bytes);
         SpaceUse { needed_bytes, uncounted_bytes, reclaimable_bytes }
     }
 
@@ -141,12 +99,13 @@ impl Index {
 
     /// How much garbage the mean sizes of compressed blocks may hide.
     pub(crate) fn doubtful_bytes(&self) -> u64 {
-        self.state().usage.ledger.doubtful_bytes
+        self.state().usage.ledger.figures().doubtful_bytes
     }
 
-    /// All segments that cleaning can free, with or without garbage, the oldest first.
-    pub(crate) fn cleanable(&self) -> Vec<Cleanable> {
-        let state = self.state();
+    /// The segments that cleaning can free, with or without garbage, the oldest first. Of a long list, a sample.
+    pub(crate) fn cleanable(&self, of: Sample) -> Vec<Cleanable> {
+        let mut state = self.state();
+        let (sample, _) = state.sample(of);
         let is_freed = |one: &Stored| {
             state.is_candidate(one) && one.line.number < state.roots.root.border && (one.is_packed || !one.is_pinned)
         };
@@ -157,7 +116,7 @@ impl Index {
             kept_bytes: kept_bytes(one),
             doubtful_bytes: doubtful_bytes(one),
         };
-        state.each_stored().filter(is_freed).map(|one| describe(&one)).collect()
+        sample.iter().flat_map(|numbers| state.stored_in(numbers)).filter(is_freed).map(|one| describe(&one)).collect()
     }
 
     /// For each block, the place on the devices that a write makes garbage. Holes, shared blocks and cold ones have none.

@@ -80,11 +80,14 @@ impl Index {
     #[must_use]
     pub fn saving(&self, skipped: &BTreeSet<u64>, bytes_max: u64, is_dearer: impl Fn(PoolId) -> bool) -> Vec<u64> {
         let state = self.state();
-        let unpinned = state.each_stored().filter(|stored| stored.oldest > state.pins.newest());
-        let lines: Vec<Line> = unpinned.map(|stored| stored.line).collect();
-        let is_saving =
-            |line: &&Line| state.segments.is_unwanted(line.number, line.pg, false) && is_dearer(line.pg.pool);
-        first_of(lines.iter().filter(|line| !skipped.contains(&line.number)).filter(is_saving), bytes_max)
+        let is_saving = |line: &&Line| {
+            let oldest = || state.segments.members_of(line.number).next().map_or(line.number, |first| first.number);
+            state.segments.is_unwanted(line.number, line.pg, false)
+                && !line.is_cold
+                && is_dearer(line.pg.pool)
+                && oldest() > state.pins.newest()
+        };
+        first_of(state.segments.lines().filter(|line| !skipped.contains(&line.number)).filter(is_saving), bytes_max)
     }
 
     /// Unwanted index segments with live pages.

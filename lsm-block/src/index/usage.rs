@@ -3,13 +3,14 @@
 //! References to a segment only become fewer, so the first pin after it needs all that the later ones need. Its live list has the count.
 
 use super::entry::IndexError;
+use super::ledger::Ledger;
 use super::scan::Scanned;
 use super::segments::Line;
-use super::space::Ledger;
 use super::{Held, Index, State, live_pages};
 use crate::segment::map::map_bytes;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use xsan_types::{BLOCK_BYTES, CheckpointRef};
 
 /// Pins whose live lists are read at the same time.
@@ -29,16 +30,14 @@ pub(super) struct Usage {
     /// By the number of the pin's root.
     pub counted: BTreeMap<u64, Counted>,
     pub ledger: Ledger,
-    /// See [`Index::held_bytes`].
-    pub held_bytes: u64,
-    /// See [`Index::pinned_garbage_bytes`].
-    pub pinned_garbage_bytes: u64,
 }
 
 /// A data segment of the volume that is stored on devices, with the sums over its members.
 #[derive(Clone, Copy)]
 pub(super) struct Stored {
     pub line: Line,
+    /// 0 unless it is a pack.
+    pub members: usize,
     /// The smallest number of a member.
     pub oldest: u64,
     /// Blocks that the volume or a pin needs. `None`: not known, or it cannot be packed.
@@ -58,10 +57,24 @@ pub(super) struct Stored {
 /// The part of [`Stored`] that the members of a pack add up to.
 #[derive(Clone, Copy)]
 struct Contents {
+    members: usize,
     oldest: u64,
     needed: Option<u64>,
     map_bytes: u64,
     is_leaving: bool,
+}
+
+impl Contents {
+    /// With a newer member.
+    fn and(self, more: Self) -> Self {
+        Self {
+            members: self.members + more.members,
+            oldest: self.oldest,
+            needed: self.needed.zip(more.needed).map(|(sum, more)| sum.saturating_add(more)),
+            map_bytes: self.map_bytes.saturating_add(more.map_bytes),
+            is_leaving: self.is_leaving || more.is_leaving,
+        }
+    }
 }
 
 /// What is needed of a logical segment.
@@ -108,39 +121,29 @@ impl State {
     }
 
     /// In the order of their numbers. What is dead in a bucket costs less than reading what is alive, so cold ones are left out.
-    pub(super) fn each_stored(&self) -> impl Iterator<Item = Stored> {
-        let (mut packs, is_large) = (self.segments.by_pack::<Contents>(), self.is_large());
-        let own = self.segments.all_lines().iter().filter(|line| self.segments.is_own(line.number));
-        own.filter_map(move |line| {
-            // A pack is newer than its members.
-            let members = if line.is_pack() { packs.remove(&line.number) } else { None };
-            let one = members.unwrap_or_else(|| Contents {
-                oldest: line.number,
-                needed: self.counted_of(line).map(|needed| needed.blocks),
-                map_bytes: map_bytes(line.footer_offset / BLOCK_BYTES),
-                is_leaving: self.segments.is_leaving(line.number),
-            });
-            if line.is_member() {
-                let add = |sum: &mut Contents| {
-                    sum.needed = sum.needed.zip(one.needed).map(|(sum, more)| sum.saturating_add(more));
-                    sum.map_bytes = sum.map_bytes.saturating_add(one.map_bytes);
-                    sum.is_leaving |= one.is_leaving;
-                };
-                packs.entry(line.pack).and_modify(add).or_insert(one);
-                return None;
-            }
-            let Contents { oldest, needed, map_bytes, is_leaving } = one;
+    pub(super) fn stored_in(&self, numbers: &RangeInclusive<u64>) -> impl Iterator<Item = Stored> + use<'_> {
+        let is_large = self.is_large();
+        let contents = |line: &Line| Contents {
+            members: line.is_member().into(),
+            oldest: line.number,
+            needed: self.counted_of(line).map(|needed| needed.blocks),
+            map_bytes: map_bytes(line.footer_offset / BLOCK_BYTES),
+            is_leaving: self.segments.is_leaving(line.number),
+        };
+        let is_stored = |line: &&Line| self.segments.is_own(line.number) && !line.is_member() && !line.is_cold;
+        self.segments.lines_in(numbers).iter().filter(is_stored).map(move |line| {
+            let of_members = || self.segments.members_of(line.number).map(contents).reduce(Contents::and);
+            let Contents { members, oldest, needed, map_bytes, is_leaving } =
+                line.is_pack().then(of_members).flatten().unwrap_or_else(|| contents(line));
             let needed = needed.filter(|_| self.can_pack && self.segments.is_packable(line));
             let is_pinned = oldest <= self.pins.newest();
             let is_packed = self.can_pack && (is_pinned || is_large && needed.is_some());
             let is_degraded = self.segments.missing().get(line.number) != 0;
-            let stored =
-                Stored { line: *line, oldest, needed, map_bytes, is_leaving, is_pinned, is_packed, is_degraded };
-            (!line.is_cold).then_some(stored)
+            Stored { line: *line, members, oldest, needed, map_bytes, is_leaving, is_pinned, is_packed, is_degraded }
         })
     }
 
-    /// Recomputes the sums, after pins, counts or the live list have changed.
+    /// Updates the figures after a change that can affect any segment, such as one of the pins or their counts.
     pub(super) fn update_usage(&mut self) {
         self.usage.counted.retain(|root, _| !self.pins.within(*root..=*root).is_empty());
         let installed = self.uncounted().find(|(pin, _)| Some(*pin) == self.roots.at);
@@ -148,25 +151,12 @@ impl State {
             let mut scanned = self.scanned.clone();
             // Merges may have outdated them, and only those of the installed checkpoint are checked for that.
             scanned.bitmaps.clear();
-            let lines = self.segments.all_lines().iter().filter(|line| line.number >= from);
+            let lines = self.segments.lines_in(&(from..=u64::MAX)).iter();
             let live = lines.map(|line| (line.number, line.referenced())).collect();
             self.usage.counted.insert(pin.segment.number, Counted { from, live, scanned });
         }
-        let index = self.segments.index.values().filter(|one| one.held > 0 && self.segments.is_own(one.name.number));
-        let (mut held, mut garbage) = (index.map(|one| one.bytes).fold(0, u64::saturating_add), 0_u64);
-        let stored = self.each_stored().inspect(|&Stored { ref line, oldest, needed, .. }| {
-            let live = line.live_share(line.bytes);
-            match needed {
-                Some(needed) => held = held.saturating_add(line.share(needed, line.bytes).saturating_sub(live)),
-                None if line.held > 0 => held = held.saturating_add(line.bytes),
-                None if line.live > 0 && oldest <= self.pins.newest() => {
-                    garbage = garbage.saturating_add(line.bytes.saturating_sub(live));
-                }
-                None => {}
-            }
-        });
-        self.usage.ledger = self.ledger(stored);
-        (self.usage.held_bytes, self.usage.pinned_garbage_bytes) = (held, garbage);
+        self.usage.ledger.outdate();
+        self.add_up_changes();
     }
 
     /// What is freed on devices with each pin, by the number of its root.
@@ -198,20 +188,20 @@ impl Index {
     /// Stored bytes of the blocks and index segments that only pins need, before redundancy.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
-        self.state().usage.held_bytes
+        self.state().usage.ledger.figures().held_bytes
     }
 
     /// Garbage that cleaning cannot reclaim, because pins need other blocks of its segments and these cannot be packed.
     #[must_use]
     pub fn pinned_garbage_bytes(&self) -> u64 {
-        self.state().usage.pinned_garbage_bytes
+        self.state().usage.ledger.figures().pinned_garbage_bytes
     }
 
     /// What pins hold, as of the last checkpoint.
     #[must_use]
     pub fn held(&self) -> Held {
         let state = self.state();
-        Held { bytes: state.usage.held_bytes, alone: state.held_alone() }
+        Held { bytes: state.usage.ledger.figures().held_bytes, alone: state.held_alone() }
     }
 
     pub(crate) fn has_uncounted_pins(&self) -> bool {
@@ -260,10 +250,12 @@ impl Index {
                 && let Some(line) = state.segments.line_mut(number)
             {
                 (line.surveyed, has_changed) = (blocks, true);
+                let stored = line.pack.max(number);
+                state.usage.ledger.note_changed(stored..=stored);
             }
         }
         if has_changed {
-            state.update_usage();
+            state.add_up_changes();
         }
     }
 }

@@ -502,7 +502,8 @@ impl Volume {
 
     /// Garbage in pinned segments may be reclaimed from now on (RFC 0046). Every host must be able to read packs.
     pub fn allow_packing(&self) {
-        if self.shared.index.allow_packing() && self.shared.index.newest_pin() > 0 {
+        let index = &self.shared.index;
+        if index.allow_packing() && (index.newest_pin() > 0 || index.has_lagging_figures()) {
             self.shared.set_settled(false);
             self.shared.wake_cleaner();
         }
@@ -511,6 +512,29 @@ impl Volume {
     /// Makes it seal segments at this size, but at least 1 MiB, and keep about a quarter of that in flight.
     pub fn limit_unsealed(&self, bytes: u64) {
         self.shared.unsealed_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// The bytes of its open segments.
+    #[must_use]
+    pub fn unsealed_bytes(&self) -> u64 {
+        self.shared.open.size().1
+    }
+
+    /// Seals the segments that are open now, however small they are.
+    pub fn seal(&self) -> Outcome<()> {
+        const CHECK_EVERY: Duration = Duration::from_millis(2);
+        let (shared, end) = (Arc::clone(&self.shared), self.shared.next_number());
+        let frozen = shared.submit(Operation::Seal);
+        Box::pin(async move {
+            frozen.await?;
+            while shared.open.has_any_below(end) {
+                if shared.is_stopped() {
+                    return Err(shared.final_error());
+                }
+                shared.env.sleep(CHECK_EVERY).await;
+            }
+            Ok(())
+        })
     }
 
     /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
@@ -523,6 +547,7 @@ impl Volume {
         let index = Arc::clone(&self.shared.index);
         Box::pin(async move {
             index.count_pins().await;
+            index.add_up().await;
             index.held()
         })
     }

@@ -192,6 +192,7 @@ impl Owner {
             Event::Registered(purpose, answer) => {
                 if let Some(result) = self.register.finish(&self.shared, answer) {
                     self.registered(purpose, result);
+                    self.cleaner.add_up(&self.writer.cx);
                 }
             }
             Event::SpaceChecked { found } => {
@@ -278,6 +279,10 @@ impl Owner {
     /// Executes a request that is not guest I/O, between two batches.
     fn control(&mut self, Request { operation, done }: Request) {
         match operation {
+            Operation::Seal => {
+                self.writer.rotate_all();
+                done.send(Ok(()));
+            }
             Operation::Resize { size, only_grows } => {
                 self.resizer.enqueue(size, only_grows, done);
                 self.begin_resize();

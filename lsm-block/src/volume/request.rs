@@ -33,6 +33,7 @@ pub(super) enum Operation {
     Write { offset: u64, data: Buf, fua: bool },
     Zero { offset: u64, length: u64, fua: bool },
     Flush,
+    Seal,
     Resize { size: u64, only_grows: bool },
     Checkpoint(Upkeep),
     Pin(oneshot::Sender<CheckpointRef>),

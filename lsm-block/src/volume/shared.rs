@@ -180,6 +180,8 @@ counters! {
     packed_segments,
     /// Slices of the index that scans have read.
     scanned_slices,
+    /// Cleaning passes that have gained space, or have evened out devices.
+    useful_passes,
     /// Blocks that were written again before their segment was sealed: they were never written to it.
     replaced_blocks,
     /// Segments that were compressed, when they were sealed or by the cleaner.

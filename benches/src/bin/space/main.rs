@@ -45,7 +45,7 @@ struct Options {
     #[arg(long, default_value_t = 1800)]
     seconds: u64,
     /// Memory budget of each daemon.
-    #[arg(long, default_value_t = 512)]
+    #[arg(long, default_value_t = 1024)]
     budget_mib: u64,
 }
 

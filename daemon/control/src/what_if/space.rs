@@ -46,14 +46,15 @@ impl Shards {
     }
 }
 
-/// Whether the online devices could not hold all needed data of a pool with stand-ins, beside that of other pools without.
-pub(crate) fn exceeds_online_devices(
+/// How much all needed data of a pool, with stand-ins, would take of what the online devices have for it, in percent. Other pools
+/// count without stand-ins. `None`: it needs none.
+pub(crate) fn percent_with_stand_ins(
     view: &MetaState,
     known: &Known<'_>,
     usage: &Usage,
     pool: &Pool,
     room: &Room,
-) -> bool {
+) -> Option<u64> {
     // One missing report is no outage.
     let is_late = |it: &DeviceRecord| {
         known.device(it.id).is_none() && view.node(it.node).is_some_and(|node| node.state == NodeState::Up)
@@ -61,12 +62,13 @@ pub(crate) fn exceeds_online_devices(
     let offline: BTreeSet<_> =
         view.devices.values().filter(|it| !known.is_present(it.id) && !is_late(it)).map(|it| it.id).collect();
     let shards = (!offline.is_empty()).then(|| Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
-    shards.is_some_and(|shards| {
+    shards.map(|shards| {
         // The same estimate as in the prediction. The lower bound of a large index says little until it is scanned.
         let own = Usage::of_volumes(view, known, view.live_volumes().filter(|it| it.pool == pool.id));
         let own = own.needed_bytes(pool).saturating_sub(own.unfilled_bytes(pool));
         let all = usage.needed_bytes(pool).saturating_sub(usage.unfilled_bytes(pool));
-        own > shards.fitting(room.with_headroom().saturating_sub(all), shards.stand_ins)
+        let fitting = shards.fitting(room.with_headroom().saturating_sub(all), shards.stand_ins);
+        own.saturating_mul(100).div_ceil(fitting.max(1))
     })
 }
 

@@ -294,6 +294,9 @@ async fn repair_volume(
             if filled && let Err(error) = attached.volume.prepare_close().await {
                 tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");
             }
+            if attached.volume.status().counters.useful_passes > 0 {
+                process.memory().space.spaces().note_reclaimed(&view, id);
+            }
             let took = env.now().since(began);
             if volumes.end_repair(id).await? {
                 tracing::info!(volume = attached.name(), ?took, filled, "finished background work on an idle volume");

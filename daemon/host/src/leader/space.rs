@@ -4,13 +4,14 @@ use super::Leader;
 use raft_meta::format::SPACE_SINCE;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use xsan_cluster::budget::{SpaceBudget, Verdict};
 use xsan_cluster::member::Member;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::rpc::Operation;
 use xsan_control::repair::check_spacing;
-use xsan_control::space::Spaces;
+use xsan_control::space::{Decision, Spaces};
+use xsan_types::PoolId;
 
 /// The shortest and the longest interval between two counts that are requested back to back.
 const SPACING: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -24,6 +25,8 @@ pub(crate) struct State {
     counting: tokio::sync::Mutex<()>,
     /// Notified when a round begins.
     pub(super) awaited: Notify,
+    /// Sent each time a write finds that only the trash of a pool can help it.
+    pub(super) needs_trash: watch::Sender<Option<PoolId>>,
 }
 
 impl State {
@@ -59,12 +62,20 @@ pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: Space
     }
     let round = || state.spaces().round_began(request.pool, env.now());
     let last_round = round();
-    let (verdict, reclaim) = state.spaces().decide(&request, member.leads(), env.now())?;
+    let Decision { verdict, reclaim, restore, needs_trash } =
+        state.spaces().decide(&request, member.leads(), env.now())?;
     if round() > last_round {
         state.awaited.notify_one();
         tracing::info!(pool = %request.pool, waited = ?request.blocked_for, "a write waits for space; all volumes reclaim");
     }
     tracing::debug!(?request, ?verdict, ?reclaim, "a host has asked for a budget");
+    if needs_trash {
+        state.needs_trash.send_replace(Some(request.pool));
+    }
+    if let Some(restore) = restore {
+        member.broadcast(Operation::RestoreStandIns, &restore);
+        process.volumes().restore_stand_ins(restore);
+    }
     if let Some(reclaim) = reclaim {
         member.broadcast(Operation::Reclaim, &reclaim);
         process.volumes().reclaim(reclaim);

@@ -15,6 +15,8 @@ use xsan_types::PoolId;
 const NEARLY_PERCENT: u64 = 70;
 const INTERVAL: Duration = Duration::from_secs(10);
 const SHORT_INTERVAL: Duration = Duration::from_secs(1);
+/// A waiting write asks again within this time, even if its count waits for a silent host.
+const ASKED_AGAIN_WITHIN: Duration = Duration::from_secs(4);
 
 /// How full the pools with trash are, and the state from which that was computed.
 #[derive(Default)]
@@ -66,24 +68,34 @@ async fn wait_for_trash(process: &dyn Leader, count: &mut RetentionClock) -> Opt
 /// Empties the trash until it is aborted, while this process leads.
 pub async fn run(process: Arc<dyn Leader>) {
     let (mut count, mut usage) = (RetentionClock::default(), Usage::default());
+    let mut is_needed = false;
     while let Some(term) = wait_for_trash(&*process, &mut count).await {
-        let pause = match check(&*process, &mut count, &mut usage, term).await {
+        let pause = match check(&*process, &mut count, &mut usage, term, is_needed).await {
             Ok(pause) => pause,
             Err(error) => {
                 tracing::warn!(%error, "cannot empty the trash; will retry");
                 INTERVAL
             }
         };
-        process.env().sleep(pause).await;
+        is_needed = next_request(&*process, pause).await.is_some();
     }
 }
 
-/// Advances the retention clock, and deletes one volume if one is due. Returns the delay until the next check.
+/// The pool of the next write that only the trash can help. Earlier ones may have found space since, and otherwise ask again.
+async fn next_request(process: &dyn Leader, within: Duration) -> Option<PoolId> {
+    let mut requests = process.memory().space.needs_trash.subscribe();
+    process.env().timeout(within, requests.changed()).await?.ok()?;
+    *requests.borrow()
+}
+
+/// Advances the retention clock, and deletes one volume if one is due, or if the trash `is_needed` and a write asks for it again.
+/// Returns the delay until the next check.
 async fn check(
     process: &dyn Leader,
     count: &mut RetentionClock,
     usage: &mut Usage,
     term: u64,
+    is_needed: bool,
 ) -> Result<Duration, ClusterError> {
     let now = process.env().now();
     // This process still has a quorum, so no other leader counts the same time.
@@ -96,15 +108,12 @@ async fn check(
     }
     let view = process.group().view();
     let mut taken = usage.update(process, &view).await.clone();
-    for (pool, percent) in &mut taken {
-        if process.memory().space.spaces().needs_trash(*pool, process.env().now()) {
-            *percent = 100;
-        }
+    if is_needed {
+        taken.extend(next_request(process, ASKED_AGAIN_WITHIN).await.map(|pool| (pool, 100)));
     }
     let now_millis = process.time().confirmed_millis;
     let Some(volume) = next(&view, &taken, now_millis) else {
-        let is_awaited = |pool| process.memory().space.spaces().round_began(pool, now).is_some();
-        let is_nearly_short = taken.iter().any(|(pool, percent)| *percent >= NEARLY_PERCENT || is_awaited(*pool));
+        let is_nearly_short = taken.values().any(|percent| *percent >= NEARLY_PERCENT);
         return Ok(if is_nearly_short { SHORT_INTERVAL } else { INTERVAL });
     };
     let trashed = view.trash.get(&volume.id).filter(|trashed| !trashed.is_given_up);

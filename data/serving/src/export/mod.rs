@@ -233,7 +233,8 @@ impl Export for VolumeExport {
     }
 
     fn trim(&self, offset: u64, length: u64, fua: bool) -> Outcome<()> {
-        self.logged("trim", self.attached.volume.trim(offset, length, fua))
+        let trim = capacity::trim(Arc::clone(&self.attached), offset, length, fua, Arc::clone(&self.client_left));
+        self.logged("trim", Box::pin(trim))
     }
 
     fn zero(&self, offset: u64, length: u64, fua: bool, _no_hole: bool) -> Outcome<()> {

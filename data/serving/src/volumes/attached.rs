@@ -8,6 +8,7 @@ use super::encryption::VolumeKeys;
 use super::loss_check::LossCheck;
 use super::migration::Migration;
 use super::pins::Pins;
+use super::turns::OwnTurns;
 use crate::qos::VolumeQos;
 use crate::qos::latency::Latency;
 use crate::qos::throttle::{Rates, Throttle};
@@ -55,6 +56,7 @@ pub struct Attached {
     pub(super) budgets: Arc<Budgets>,
     /// When a write was last refused because its pool is full.
     pub(super) refused_at: Mutex<Option<Moment>>,
+    pub(super) turns: OwnTurns,
     pub(super) cold_losses: Recorded,
     pub(super) loss_check: LossCheck,
     pub(super) name: RwLock<String>,
@@ -101,6 +103,7 @@ impl Attached {
             limits: Limits::new(&manager.env, &manager.waiting),
             budgets: Arc::clone(&manager.budgets),
             refused_at: Mutex::default(),
+            turns: OwnTurns::default(),
             name: RwLock::new(record.name.to_string()),
             for_repair: AtomicBool::new(for_repair),
             throttle: Throttle::default(),

@@ -1,5 +1,6 @@
 //! This host's share of the free space of each pool, and its requests to the leader (docs/design/space.md, "Admission").
 
+use super::turns::Turns;
 use crate::lock;
 use raft_meta::Consensus;
 use std::collections::BTreeMap;
@@ -7,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use xsan_cluster::budget::{Budget, Fit, HOST_RATE_MAX, SpaceBudget, Unsealed, Verdict};
+use xsan_cluster::budget::{Allowance, Budget, Fit, HOST_RATE_MAX, SpaceBudget, Unsealed, Verdict};
 use xsan_env::{Env, Moment};
 use xsan_types::PoolId;
 
@@ -58,13 +59,13 @@ impl Share {
     }
 
     /// Counts a write, and returns the allowance of its volume for unsealed data; `None` before the first response.
-    pub fn note_write(&mut self, bytes: u64, now: Moment) -> Option<u64> {
+    pub fn note_write(&mut self, bytes: u64, now: Moment) -> Option<Allowance> {
         self.written_bytes += bytes;
         let (unsealed, at) = self.unsealed?;
         // Others may have filled the devices while this host was idle.
         let overdue = now.since(at).saturating_sub(2 * RENEWED_AFTER).as_millis() as u64;
         let unseen = overdue.saturating_mul(HOST_RATE_MAX).saturating_mul(self.hosts as u64);
-        Some(unsealed.allowance_bytes(self.written_by_all().max(unseen)))
+        Some(unsealed.allowance(self.written_by_all().max(unseen), self.hosts))
     }
 
     fn used_bytes(&self) -> u64 {
@@ -165,6 +166,7 @@ pub(super) struct PoolBudget {
     pub queue: tokio::sync::Mutex<()>,
     /// Held by the blocked write that asks for all of them.
     pub blocked: tokio::sync::Mutex<()>,
+    pub turns: Turns,
 }
 
 impl PoolBudget {
@@ -175,6 +177,15 @@ impl PoolBudget {
     /// Admits a write if there is plenty of space, and renews the budget in the background when that is due.
     pub fn admit_if_plenty(self: &Arc<Self>, bytes: u64) -> Option<Admitted> {
         let mut share = self.share();
+        self.renew(&mut share);
+        (share.has_plenty(bytes) && self.queue.try_lock().is_ok()).then(|| self.admit(&mut share, bytes))
+    }
+
+    pub fn renew_if_due(self: &Arc<Self>) {
+        self.renew(&mut self.share());
+    }
+
+    fn renew(self: &Arc<Self>, share: &mut Share) {
         if !share.is_renewing && share.is_renewal_due(self.env.now()) {
             share.is_renewing = true;
             let this = Arc::clone(self);
@@ -183,7 +194,6 @@ impl PoolBudget {
                 this.share().is_renewing = false;
             }));
         }
-        (share.has_plenty(bytes) && self.queue.try_lock().is_ok()).then(|| self.admit(&mut share, bytes))
     }
 
     /// Admits a write that adds so many bytes, if the budget covers it.
@@ -245,7 +255,7 @@ impl Budgets {
     pub fn of(&self, id: PoolId) -> Option<Arc<PoolBudget>> {
         let leader = self.leader.get()?;
         let new = || {
-            let (share, queue, blocked) = Default::default();
+            let (share, queue, blocked, turns) = Default::default();
             Arc::new(PoolBudget {
                 id,
                 env: self.env.clone(),
@@ -254,6 +264,7 @@ impl Budgets {
                 share,
                 queue,
                 blocked,
+                turns,
             })
         };
         Some(Arc::clone(lock(&self.pools).entry(id).or_insert_with(new)))
@@ -292,10 +303,11 @@ mod tests {
 
     #[test]
     fn the_allowance_falls_to_that_of_the_reserve_with_writes_and_with_age() {
-        let unsealed = Some((Unsealed { free_bytes: 1000, reserve_bytes: 100, parts: 10 }, Moment(0)));
+        let unsealed = Some((Unsealed { free_bytes: 1000, reserve_bytes: 100, parts: 10, volumes: 2 }, Moment(0)));
         let mut share = Share { unsealed, hosts: 2, ..Share::default() };
-        assert_eq!(share.note_write(0, Moment(0).after(3 * RENEWED_AFTER)), Some(10));
-        assert_eq!([0, 200, 400].map(|bytes| share.note_write(bytes, Moment(0))), [100, 60, 10].map(Some));
+        let mut allowance = |bytes, now| share.note_write(bytes, now).map(|allowance| allowance.bytes);
+        assert_eq!(allowance(0, Moment(0).after(3 * RENEWED_AFTER)), Some(10));
+        assert_eq!([0, 200, 400].map(|bytes| allowance(bytes, Moment(0))), [100, 60, 10].map(Some));
     }
 
     #[test]

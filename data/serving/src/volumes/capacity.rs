@@ -138,11 +138,22 @@ pub(crate) async fn zero(
     client_left: Arc<AtomicBool>,
 ) -> Result<(), VolumeError> {
     loop {
-        match attached.volume.zero(offset, length, fua).await {
+        let zero = || attached.volume.zero(offset, length, fua);
+        match space::trim(&attached, zero, || must_end(&attached, &client_left)).await {
             Err(VolumeError::MissingKey { .. }) if !must_end(&attached, &client_left) => attached.wait_for_key().await,
             outcome => return outcome,
         }
     }
+}
+
+pub(crate) async fn trim(
+    attached: Arc<Attached>,
+    offset: u64,
+    length: u64,
+    fua: bool,
+    client_left: Arc<AtomicBool>,
+) -> Result<(), VolumeError> {
+    space::trim(&attached, || attached.volume.trim(offset, length, fua), || must_end(&attached, &client_left)).await
 }
 
 fn must_end(attached: &Attached, client_left: &AtomicBool) -> bool {

@@ -15,6 +15,7 @@ pub(crate) mod pins;
 mod registers;
 mod report;
 mod space;
+mod turns;
 
 pub use self::attached::Attached;
 pub use self::budgets::BudgetRequest;

@@ -2,6 +2,7 @@
 
 use super::budgets::{Admitted, BudgetRequest, PoolBudget};
 use super::capacity::Adding;
+use super::turns::Kind;
 use super::{Attached, VolumeManager};
 use crate::lock;
 use lsm_block::{SegmentStore, VolumeError};
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use xsan_cluster::budget::{Fit, Reclaim};
+use xsan_cluster::budget::{Allowance, Fit, Reclaim, RestoreStandIns};
 use xsan_cluster::reserve::Limit;
 use xsan_cluster::usage::with_overhead;
 use xsan_env::{Buf, Moment};
@@ -50,6 +51,13 @@ impl VolumeManager {
             attached.volume.reclaim();
         }
     }
+
+    /// Does what the leader asks for.
+    pub fn restore_stand_ins(&self, RestoreStandIns { pool }: RestoreStandIns) {
+        if let Some(pool) = self.pools().get(pool) {
+            pool.restore_stand_ins();
+        }
+    }
 }
 
 impl Attached {
@@ -87,6 +95,17 @@ impl Attached {
         while self.is_backlogged() {
             self.env.sleep(ASK_EVERY).await;
         }
+    }
+
+    /// Counts a write of so many bytes, and passes the present allowance to the engine.
+    fn note_write(&self, pool: &PoolBudget, bytes: u64) -> Allowance {
+        let allowance = pool.share().note_write(bytes, self.env.now());
+        // An older leader never gives one.
+        let meanwhile =
+            || if self.meta.view().version() < SPACE_SINCE { Allowance::UNLIMITED } else { Allowance::UNKNOWN };
+        let allowance = allowance.unwrap_or_else(meanwhile);
+        self.volume.limit_unsealed(allowance.bytes);
+        allowance
     }
 
     fn refuse(&self) -> VolumeError {
@@ -148,23 +167,29 @@ pub(super) async fn write(
     let end = offset.checked_add(data.len() as u64).filter(|end| *end <= attached.volume.size());
     let Some((pool, end)) = attached.budgets.of(attached.pool()).zip(end) else { return write().await };
     let touched_bytes = (end.div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES) * BLOCK_BYTES;
-    let write = || {
-        let allowance = pool.share().note_write(touched_bytes, attached.env.now());
-        // An older leader never gives one.
-        let meanwhile = || if attached.meta.view().version() < SPACE_SINCE { u64::MAX } else { 0 };
-        attached.volume.limit_unsealed(allowance.unwrap_or_else(meanwhile));
-        write()
-    };
     // The slow paths are boxed, because every write would carry their state.
     let admitted = match pool.admit_if_plenty(touched_bytes) {
         None => Box::pin(admit(attached, &pool, offset, data, touched_bytes, &must_end)).await?,
         admitted => admitted,
     };
-    let outcome = if attached.store.is_full() { Err(VolumeError::NoSpace) } else { write().await };
+    let outcome = if attached.store.is_full() {
+        Err(VolumeError::NoSpace)
+    } else {
+        let mut delayed = None;
+        let gives_up = || {
+            delayed.get_or_insert_with(|| attached.delay(data));
+            if must_end() {
+                Some(VolumeError::Closed)
+            } else {
+                attached.store.is_full().then_some(VolumeError::NoSpace)
+            }
+        };
+        pool.turns.run(attached, Kind::Write, attached.note_write(&pool, touched_bytes), write, gives_up).await
+    };
     let outcome = match outcome {
         Err(VolumeError::NoSpace) => {
             let _delayed = attached.delay(data);
-            Box::pin(write_when_freed(attached, &pool, write, &must_end)).await
+            Box::pin(write_when_freed(attached, &pool, touched_bytes, write, &must_end)).await
         }
         outcome => outcome,
     };
@@ -172,6 +197,30 @@ pub(super) async fn write(
         *lock(&attached.refused_at) = None;
     }
     outcome
+}
+
+/// Runs a trim or a zeroing. It needs no budget, but its record needs an open segment.
+pub(super) async fn trim<F: Future<Output = Result<(), VolumeError>>>(
+    attached: &Attached,
+    trim: impl FnOnce() -> F,
+    must_end: impl Fn() -> bool,
+) -> Result<(), VolumeError> {
+    let Some(pool) = attached.budgets.of(attached.pool()) else { return trim().await };
+    ask_at_first_use(attached, &pool).await;
+    pool.renew_if_due();
+    let gives_up = || must_end().then_some(VolumeError::Closed);
+    pool.turns.run(attached, Kind::Trim, attached.note_write(&pool, 0), trim, gives_up).await
+}
+
+/// Waits briefly for the first budget of a pool.
+async fn ask_at_first_use(attached: &Attached, pool: &PoolBudget) {
+    let is_first = || pool.share().asked_at.is_none();
+    if is_first() {
+        let _queued = pool.queue.lock().await;
+        if is_first() && attached.env.timeout(ASK_EVERY, pool.ask(None, None)).await.is_none() {
+            pool.share().asked_at.get_or_insert(Moment::default());
+        }
+    }
 }
 
 /// Completes when a write may begin. `None`: it does not count against the budget.
@@ -183,14 +232,8 @@ async fn admit(
     touched_bytes: u64,
     must_end: &impl Fn() -> bool,
 ) -> Result<Option<Admitted>, VolumeError> {
-    let (env, arrived) = (&attached.env, attached.env.now());
-    let is_first = pool.share().asked_at.is_none();
-    if is_first {
-        let _turn = pool.queue.lock().await;
-        if pool.share().asked_at.is_none() && env.timeout(ASK_EVERY, pool.ask(None, None)).await.is_none() {
-            pool.share().asked_at.get_or_insert(Moment::default());
-        }
-    }
+    let arrived = attached.env.now();
+    ask_at_first_use(attached, pool).await;
     if attached.is_unlimited(pool) {
         return Ok(None);
     }
@@ -225,7 +268,7 @@ async fn wait_for_budget(
     must_end: &impl Fn() -> bool,
 ) -> Result<Option<Admitted>, VolumeError> {
     let (env, mut is_exhausted) = (&attached.env, false);
-    let _turn = pool.queue.lock().await;
+    let _queued = pool.queue.lock().await;
     for round in 0.. {
         if let Some(admitted) = pool.admit_if_covered(bytes, env.now().since(arrived) >= RECOUNT_WITHIN) {
             return Ok(Some(admitted));
@@ -259,6 +302,7 @@ async fn wait_for_budget(
 async fn write_when_freed<F: Future<Output = Result<(), VolumeError>>>(
     attached: &Attached,
     pool: &PoolBudget,
+    bytes: u64,
     write: impl Fn() -> F,
     must_end: &impl Fn() -> bool,
 ) -> Result<(), VolumeError> {
@@ -268,7 +312,8 @@ async fn write_when_freed<F: Future<Output = Result<(), VolumeError>>>(
         let _asking = pool.blocked.lock().await;
         loop {
             env.sleep(ASK_BLOCKED_EVERY).await;
-            let verdict = pool.ask(None, Some(env.now().since(began))).await;
+            let waits_for_turn = pool.turns.are_contended() && !attached.store.is_full();
+            let verdict = if waits_for_turn { None } else { pool.ask(None, Some(env.now().since(began))).await };
             pool.share().exhausted_at = verdict.filter(|verdict| verdict.is_exhausted).map(|_| env.now());
         }
     };
@@ -276,7 +321,9 @@ async fn write_when_freed<F: Future<Output = Result<(), VolumeError>>>(
         let mut has_waived = false;
         loop {
             let tried_at = env.now();
-            match write().await {
+            let is_exhausted = || attached.store.is_full() && pool.share().exhausted_at > Some(tried_at);
+            let gives_up = || (must_end() || is_exhausted()).then_some(VolumeError::NoSpace);
+            match pool.turns.run(attached, Kind::Write, attached.note_write(pool, bytes), &write, gives_up).await {
                 Err(VolumeError::NoSpace) if must_end() => return Err(VolumeError::Closed),
                 Err(VolumeError::NoSpace) => {}
                 outcome => return outcome,

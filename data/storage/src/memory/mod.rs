@@ -1,5 +1,7 @@
 //! The memory budget of a host: its default, its valid range, and how it is divided (docs/plan/hardware.md).
 //!
+//! A part of a large budget is [left for other uses](shared_bytes). The rest is shared:
+//!
 //! | Use | Share |
 //! |---|---|
 //! | shard locations | up to 1/8 |
@@ -7,7 +9,7 @@
 //! | index deltas | up to 1/8 |
 //! | index cache | 7/8, less what segments and deltas use |
 //!
-//! The memory of seals and background work is outside the budget, and [grows with it](Budget::work_limits).
+//! The memory of seals and background work is outside these shares, and [grows with the budget](Budget::work_limits).
 
 mod machine;
 
@@ -26,6 +28,11 @@ use xsan_types::format_bytes;
 pub const BUDGET_MIN: u64 = 128 << 20;
 /// The default takes an eighth of this much RAM. It takes a 32nd of the rest, because guests need most of a large host.
 const SMALL_HOST_BYTES: u64 = 32 << 30;
+
+/// The program, its buffers, seals and cleaning usually take less than this and an eighth of the budget.
+const OVERHEAD_BYTES: usize = 384 << 20;
+/// So much is shared even if that leaves too little for the overhead.
+const SHARED_BYTES_MIN: usize = 512 << 20;
 
 /// The most memory in free buffers of each size.
 const SPARE_BYTES_MAX: usize = 64 << 20;
@@ -67,7 +74,7 @@ impl Budget {
         WorkLimits::new(self.bytes as u64, self.workers.unwrap_or_else(|| env.workers()))
     }
 
-    /// The host's I/O buffers. What they keep for reuse is outside the budget, but a small budget reduces it.
+    /// The host's I/O buffers. What they keep for reuse is outside the shares, but a small budget reduces it.
     #[must_use]
     pub fn buffers(&self, env: &Env, arena_bytes_max: usize) -> BufPool {
         BufPool::for_workers(env, arena_bytes_max.min(self.bytes / 4), SPARE_BYTES_MAX.min(self.bytes / 8))
@@ -75,8 +82,13 @@ impl Budget {
 
     fn of(bytes: u64) -> Self {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        Self { bytes, workers: None, locations: Arc::new(LocationMemory::new(bytes / 8)) }
+        Self { bytes, workers: None, locations: Arc::new(LocationMemory::new(shared_bytes(bytes) / 8)) }
     }
+}
+
+/// What caches, open segments and deltas share of a budget. From 1 GiB, the rest keeps the resident size within the budget.
+fn shared_bytes(budget: usize) -> usize {
+    (budget - budget / 8).saturating_sub(OVERHEAD_BYTES).max(budget.min(SHARED_BYTES_MIN))
 }
 
 fn choose(wanted: Option<u64>, Machine { ram, cgroup }: Machine) -> Result<u64, ClusterError> {
@@ -112,7 +124,7 @@ impl HostMemory {
     /// Divides `budget`. `cache_bytes_max` limits the index cache further.
     #[must_use]
     pub fn new(budget: &Budget, cache_bytes_max: usize) -> Self {
-        let eighth = budget.bytes / 8;
+        let eighth = shared_bytes(budget.bytes) / 8;
         // Every volume may exceed the limits of segments and deltas a little, for which the cache gives up half of its last eighth.
         let cache = Arc::new(PageCache::elastic(eighth / 2, (7 * eighth).min(cache_bytes_max)));
         let segments = Arc::new(SegmentMemory::new(5 * eighth).with_delta_limit(eighth).borrowing_from(&cache));
@@ -144,6 +156,11 @@ mod tests {
         let unlimited = [GIB / 2, 16 * GIB, 64 * GIB, 256 * GIB, 1024 * GIB].map(|ram| (ram, u64::MAX));
         assert_eq!(unlimited.map(default), [128, 2 << 10, 5 << 10, 11 << 10, 35 << 10]);
         assert_eq!([(256 * GIB, 2 * GIB), (16 * GIB, 15 * GIB)].map(default), [512, 2 << 10]);
+    }
+
+    #[test]
+    fn a_budget_from_one_gib_leaves_memory_for_buffers_and_background_work() {
+        assert_eq!([128, 512, 768, 1024, 2048].map(|mib| shared_bytes(mib << 20) >> 20), [128, 512, 512, 512, 1408]);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! A data segment is stored under its own name, or is a member of a pack (RFC 0046). Entries refer to members, and devices hold packs.
 
 mod next;
+mod sums;
 
 pub(super) use next::{NEW, NextList};
 
@@ -20,6 +21,8 @@ use super::unwanted::Elsewhere;
 use crate::segment::tags::Protection;
 use next::{Pending, Tally, differences};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use sums::{Running, Saved, Sums};
 use xsan_types::{BLOCK_BYTES, Crc32c, Generation, PgId, PoolId, SealedSegment, SegmentName, ShardIndex};
 
 /// In the columns of ages: nothing is known.
@@ -132,42 +135,6 @@ impl Line {
     }
 }
 
-/// What compression saves of so many plain bytes.
-#[derive(Clone, Copy, Default)]
-struct Saved {
-    bytes: u64,
-    of_bytes: u64,
-}
-
-impl Saved {
-    /// All blocks of a segment count.
-    fn add(&mut self, line: &Line) {
-        self.bytes = self.bytes.saturating_add(line.footer_offset.saturating_sub(line.bytes));
-        self.of_bytes = self.of_bytes.saturating_add(line.footer_offset);
-    }
-}
-
-/// Sums over all listed segments, which may be a million.
-#[derive(Clone, Copy, Default)]
-struct Sums {
-    /// Entries of the installed trees that are not known to be hidden.
-    live: u64,
-    /// Bytes of the volume's own segments.
-    bytes: u64,
-    /// Live blocks in the volume's own segments.
-    own_live: u64,
-    /// Of them those that are cold…
-    cold_live: u64,
-    /// …and the bytes of their segments, which are no part of `bytes`.
-    cold_bytes: u64,
-    /// What compression saves of the live blocks in `bytes`.
-    saved_bytes: u64,
-    /// The same of segments whose live blocks no checkpoint has counted.
-    fresh: Saved,
-    elsewhere: Elsewhere,
-    plain: Plain,
-}
-
 /// Every listed segment.
 pub(super) struct Segments {
     origins: Origins,
@@ -187,6 +154,7 @@ pub(super) struct Segments {
     pub is_encrypted: bool,
     /// That of the installed root.
     pub clean_from: u64,
+    running: Running,
     sums: Sums,
     missing: Missing,
 }
@@ -217,6 +185,7 @@ impl Segments {
             index: BTreeMap::new(),
             is_encrypted: false,
             clean_from: 0,
+            running: Running::default(),
             sums,
             missing,
         }
@@ -268,6 +237,7 @@ impl Segments {
             }
             segments.tally.add(&line);
             segments.lines.push(line);
+            segments.count(segments.lines.len() - 1, 1);
             segments.schedule(segments.lines.len() - 1);
         }
         let members = segments.lines.iter().filter(|line| line.is_member());
@@ -281,9 +251,9 @@ impl Segments {
 
     /// Changes what pages store of the line at a position.
     fn edit(&mut self, at: usize, change: impl FnOnce(&mut Line)) {
-        let line = &mut self.lines[at];
-        let (old, holes) = (*line, self.missing.get(line.number));
-        change(line);
+        let old = self.lines[at];
+        self.change(at, change);
+        let (line, holes) = (&mut self.lines[at], self.missing.get(old.number));
         line.unsaved |= differences(&old.row(holes), &line.row(holes));
         self.tally.remove(&old);
         self.tally.add(line);
@@ -302,10 +272,11 @@ impl Segments {
 
     /// Gives each pack the live and visible counts of its members.
     fn count_packs(&mut self) {
-        let mut sums = self.by_pack::<(u64, u64)>();
+        let packs = (self.tally.packed as usize).saturating_sub(self.members.len());
+        let mut sums = ByNumber::<(u64, u64)>::with_capacity_and_hasher(packs, FixedState);
         // A pack is newer than its members.
         for at in 0..self.lines.len() {
-            let line = &mut self.lines[at];
+            let line = &self.lines[at];
             if line.is_member() {
                 let (live, visible) = sums.entry(line.pack).or_default();
                 (*live, *visible) = (live.saturating_add(line.live), visible.saturating_add(line.referenced()));
@@ -313,17 +284,12 @@ impl Segments {
                 let sums = sums.remove(&line.number);
                 self.pending.due.extend(sums.is_none().then_some(line.number));
                 let (live, visible) = sums.unwrap_or_default();
-                line.visible = visible.try_into().unwrap_or(u32::MAX);
-                if line.live != live {
+                self.change(at, |line| line.visible = visible.try_into().unwrap_or(u32::MAX));
+                if self.lines[at].live != live {
                     self.edit(at, |line| line.live = live);
                 }
             }
         }
-    }
-
-    /// An empty map with space for all packs.
-    pub fn by_pack<T>(&self) -> ByNumber<T> {
-        ByNumber::with_capacity_and_hasher((self.tally.packed as usize).saturating_sub(self.members.len()), FixedState)
     }
 
     /// What other volumes' segments miss is theirs to fill.
@@ -334,42 +300,9 @@ impl Segments {
     /// Takes over the counts of a scan; `None` for a segment that it has not covered.
     pub fn set_visible(&mut self, count: impl Fn(u64) -> Option<u32>) {
         self.lines.iter_mut().for_each(|line| line.visible = count(line.number).unwrap_or(u32::MAX));
+        self.running = self.sum_of_all_lines();
         self.count_packs();
         self.add_up();
-    }
-
-    /// Recomputes the sums.
-    pub fn add_up(&mut self) {
-        // A damaged list may say anything.
-        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        let (mut sums, mut is_at_home) = (Sums::default(), true);
-        for one in self.index.values() {
-            add(&mut sums.bytes, if self.is_own(one.name.number) { one.bytes } else { 0 });
-            is_at_home &= !self.is_elsewhere(one.name.number, one.name.pg);
-        }
-        for line in self.lines() {
-            let live = line.referenced();
-            add(&mut sums.live, live);
-            if !self.origins.is_own(line.number) {
-                continue;
-            }
-            is_at_home &= self.home.is_none_or(|home| home == line.pg.pool);
-            add(&mut sums.own_live, live);
-            if line.is_cold {
-                add(&mut sums.cold_live, live);
-                add(&mut sums.cold_bytes, line.bytes);
-            } else {
-                add(&mut sums.bytes, line.bytes);
-                add(&mut sums.saved_bytes, live.saturating_mul(BLOCK_BYTES) - line.live_share(line.bytes));
-                if line.fresh {
-                    sums.fresh.add(line);
-                }
-            }
-        }
-        if !is_at_home {
-            sums.elsewhere = self.count_elsewhere();
-        }
-        self.sums = Sums { plain: self.count_plain(), ..sums };
     }
 
     pub fn plain(&self) -> Plain {
@@ -394,19 +327,9 @@ impl Segments {
         }
     }
 
-    fn count_elsewhere(&self) -> Elsewhere {
-        let index = self.index.values().map(|one| (one.name.number, one.name.pg, one.live, one.live));
-        let data = self.lines().map(|line| (line.number, line.pg, line.live.saturating_mul(BLOCK_BYTES), 0));
-        let elsewhere = index.chain(data).filter(|(number, pg, ..)| self.is_elsewhere(*number, *pg));
-        elsewhere.fold(Elsewhere::default(), |sum, (_, _, live, pages)| Elsewhere {
-            segments: sum.segments + 1,
-            live_bytes: sum.live_bytes.saturating_add(live),
-            page_bytes: sum.page_bytes.saturating_add(pages),
-        })
-    }
-
     pub fn set_home(&mut self, home: PoolId, index_pool: Option<PoolId>) {
         (self.home, self.index_pool) = (Some(home), index_pool);
+        self.running = self.sum_of_all_lines();
         self.sums.elsewhere = self.count_elsewhere();
     }
 
@@ -522,6 +445,20 @@ impl Segments {
         &self.lines
     }
 
+    pub fn lines_in(&self, numbers: &RangeInclusive<u64>) -> &[Line] {
+        let rest = &self.lines[self.lines.partition_point(|line| line.number < *numbers.start())..];
+        &rest[..rest.partition_point(|line| line.number <= *numbers.end())]
+    }
+
+    /// Entries of the installed trees, including hidden ones.
+    pub fn entries(&self) -> u64 {
+        self.tally.entries
+    }
+
+    pub fn member_count(&self) -> usize {
+        self.members.len()
+    }
+
     pub fn members_of(&self, pack: u64) -> impl Iterator<Item = &Line> {
         self.members.range((pack, 0)..(pack, pack)).filter_map(|(_, member)| self.line(*member))
     }
@@ -546,7 +483,7 @@ impl Segments {
         Some(&self.lines[self.position(number).ok()?])
     }
 
-    /// Only for the fields that no page stores.
+    /// Only for the fields that neither pages nor sums include.
     pub fn line_mut(&mut self, number: u64) -> Option<&mut Line> {
         let at = self.position(number).ok()?;
         Some(&mut self.lines[at])
@@ -630,6 +567,7 @@ impl Segments {
         };
         self.lines.insert(at, line);
         self.tally.add(&line);
+        self.count(at, 1);
         self.schedule(at);
         self.sums.bytes = self.sums.bytes.saturating_add(line.bytes);
         self.sums.fresh.add(&line);
@@ -657,11 +595,8 @@ impl Segments {
 
     /// A freeze: what is listed now is known to the checkpoint that follows.
     pub fn freeze(&mut self) {
-        for &number in &self.pending.due {
-            if let Ok(at) = self.position(number) {
-                self.lines[at].fresh = false;
-            }
-        }
+        let due: Vec<usize> = self.pending.due.iter().filter_map(|number| self.position(*number).ok()).collect();
+        due.into_iter().for_each(|at| self.change(at, |line| line.fresh = false));
     }
 
     pub fn set_holes(&mut self, number: u64, holes: &[ShardIndex]) {

@@ -279,12 +279,13 @@ impl Segments {
         let mut at = 0;
         for (pack, change) in changes {
             if self.seek(&mut at, pack).is_some_and(Line::is_pack) {
-                self.lines[at].visible = self.lines[at].visible.wrapping_add(change);
+                self.change(at, |line| line.visible = line.visible.wrapping_add(change));
             }
         }
     }
 
     fn install_line(&mut self, at: usize, written: &Changed) {
+        self.count(at, -1);
         let (line, number) = (&mut self.lines[at], written.line.number);
         self.tally.remove(line);
         (line.live, line.held) = (written.line.live, written.line.held);
@@ -302,6 +303,7 @@ impl Segments {
         line.unsaved = differences(&line.row(self.missing.get(number)), &written.row());
         self.pending.due.remove(&number);
         self.pending.minor.remove(&number);
+        self.count(at, 1);
         self.schedule(at);
     }
 
@@ -311,6 +313,7 @@ impl Segments {
         for &number in numbers {
             let Some(&line) = self.seek(&mut at, number) else { continue };
             self.tally.remove(&line);
+            self.count(at, -1);
             self.members.remove(&(line.pack, number));
             self.pending.due.remove(&number);
             self.pending.minor.remove(&number);

@@ -186,6 +186,51 @@ fn what_a_checkpoint_writes_of_the_live_list_does_not_grow_with_the_volume() {
     }
 }
 
+/// The figures, once they are up to date.
+fn figures(index: &Index) -> (SpaceUse, u64, u64) {
+    now(index.add_up());
+    (index.space_use(0), index.held_bytes(), index.pinned_garbage_bytes())
+}
+
+#[test]
+fn the_lines_that_a_checkpoint_adds_up_do_not_grow_with_the_volume() {
+    for lines in [500, 4000] {
+        let mut long = Long::new(lines);
+        long.index.allow_corrections();
+        long.index.allow_packing();
+        let summed = |long: &Long| long.index.state().usage.ledger.summed_lines;
+        for round in 0..8 {
+            if round == 4 {
+                long.pin();
+            }
+            figures(&long.index);
+            let before = summed(&long);
+            long.pack();
+            long.write((0..20).map(|at| (round / 2 * 20 + at + round % 2 * 7919) % (lines * SEGMENT_BLOCKS)));
+            long.checkpoint(Upkeep::All);
+            assert!(summed(&long) - before <= 2 * policy().slice_lines() as u64, "under the lock of the checkpoint");
+            let (lagging, updated) = (long.index.space_use(0), figures(&long.index));
+            assert!(summed(&long) - before <= 400, "{} lines in all", summed(&long) - before);
+            let bounds = lagging.needed_bytes - lagging.uncounted_bytes..=lagging.needed_bytes;
+            assert!(bounds.contains(&updated.0.needed_bytes), "{lagging:?} against {updated:?}");
+            long.index.state().update_usage();
+            assert_eq!(figures(&long.index), updated, "a pass over all lines finds the same");
+        }
+    }
+}
+
+#[test]
+fn the_cleaner_finds_the_few_victims_of_a_long_list() {
+    let mut long = Long::new(4000);
+    let blocks = [17, 3001, 7000];
+    let expected: BTreeSet<u64> = blocks.iter().map(|lba| long.model[*lba]).collect();
+    long.write(blocks.into_iter().map(|lba| lba as u64).chain([17]));
+    long.settle(Upkeep::All);
+    figures(&long.index);
+    let victims = long.index.victims(&BTreeSet::new(), PassLimits::default(), |_| true);
+    assert!(BTreeSet::from_iter(victims).is_superset(&expected));
+}
+
 #[test]
 fn released_lines_go_in_bounded_steps_and_the_sweep_ends() {
     let mut long = Long::new(1200);

@@ -79,6 +79,8 @@ pub(super) enum CleanEvent {
     PacingReport,
     /// The live lists of the pins were read.
     PinsCounted,
+    /// The figures of a long live list were added up.
+    AddedUp,
     /// A scan of the index has ended.
     Scanned { has_failed: bool },
     /// A step of the pass with this number has ended.
@@ -121,12 +123,16 @@ pub(super) struct Cleaner {
     failure: Option<String>,
     pace: Pace,
     recount: Recount,
+    /// [`CleanEvent::AddedUp`] will follow.
+    is_adding_up: bool,
     /// The next batch of writes waits for [`CleanEvent::WritesResume`].
     delays_writes: bool,
     /// Writes were delayed since the last [`CleanEvent::PacingReport`].
     has_delayed_writes: bool,
     /// Bytes that the last complete pass has gained.
     gained_bytes: u64,
+    /// A pass has gained space or evened out devices, as soon as a checkpoint frees its victims.
+    was_useful: bool,
     /// No pass begins before this time, or before [`CleanEvent::Deleted`]: it would not see the space that the last one freed.
     deleted_by: Moment,
     /// The pool's need for space when the pass began.
@@ -199,7 +205,7 @@ impl Cleaner {
 
     /// Whether it may find more garbage soon.
     pub(super) fn is_counting(&self, shared: &Shared) -> bool {
-        self.recount.is_scanning() || shared.is_counting_pins.load(Ordering::Relaxed)
+        self.recount.is_scanning() || self.is_adding_up || shared.is_counting_pins.load(Ordering::Relaxed)
     }
 
     /// Whether a change of nodes may give it work. Each pass begins by asking all nodes for their free space.
@@ -271,6 +277,7 @@ impl Cleaner {
 
     /// A checkpoint has freed segments, which are deleted next.
     pub(super) fn await_deletion(&mut self, cx: &Context) {
+        count(&cx.shared.counters.useful_passes, std::mem::take(&mut self.was_useful).into());
         if self.is_under_pressure() {
             self.deleted_by = cx.shared.env.now().after(DELETION_TIMEOUT);
             cx.after(DELETION_TIMEOUT, Event::Clean(CleanEvent::Timer));
@@ -281,6 +288,7 @@ impl Cleaner {
     pub(super) fn start(&mut self, cx: &Context) {
         self.begins_at = cx.shared.env.now().after(cx.shared.tuning.clean_after);
         cx.after(cx.shared.tuning.clean_after, Event::Clean(CleanEvent::Timer));
+        self.add_up(cx);
         let (index, plenty) = (&cx.shared.index, Need { copy_bytes: u64::MAX, ..Need::default() });
         let limits = limits(&cx.shared, plenty, has_garbage(index));
         cx.shared
@@ -298,6 +306,7 @@ impl Cleaner {
     /// Begins a pass if one is worthwhile.
     pub(super) fn wake(&mut self, volume: &mut Handles) {
         self.count_pins(volume.cx);
+        self.add_up(volume.cx);
         self.begin_pass(volume);
     }
 
@@ -313,6 +322,15 @@ impl Cleaner {
             let index = Arc::clone(&cx.shared.index);
             let counted = || Event::Clean(CleanEvent::PinsCounted);
             cx.spawn("volume-pin-counts", counted(), async move { index.count_pins().map(|()| counted()).await });
+        }
+    }
+
+    /// Brings the figures of a long live list up to date in the background.
+    pub(super) fn add_up(&mut self, cx: &Context) {
+        if !self.is_adding_up && cx.shared.index.has_lagging_figures() {
+            self.is_adding_up = true;
+            let (index, ended) = (Arc::clone(&cx.shared.index), || Event::Clean(CleanEvent::AddedUp));
+            cx.spawn("volume-figures", ended(), async move { index.add_up().map(|()| ended()).await });
         }
     }
 
@@ -357,7 +375,12 @@ impl Cleaner {
             CleanEvent::Timer => self.wake(volume),
             CleanEvent::PinsCounted => {
                 volume.cx.shared.is_counting_pins.store(false, Ordering::Relaxed);
+                self.add_up(volume.cx);
                 self.begin_pass(volume);
+            }
+            CleanEvent::AddedUp => {
+                self.is_adding_up = false;
+                self.wake(volume);
             }
             CleanEvent::Scanned { has_failed } => {
                 self.recount.scanned(&volume.cx.shared, has_failed);
@@ -605,6 +628,7 @@ impl Cleaner {
             self.emptied.extend(victims.values().filter_map(|victim| victim.emptied));
             self.gained_bytes = stored.values().sum::<u64>().saturating_sub(copied_bytes);
 
+            self.was_useful |= self.gained_bytes > 0 || matches!(self.purpose, Purpose::Move(_));
             self.has_failed = self.gained_bytes == 0 && self.needs_garbage();
             volume.cx.shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
             if self.has_failed {

@@ -1,7 +1,7 @@
 //! Why a pass runs, and the victims of the passes that gain no known garbage: moves and samples (docs/design/space.md).
 
 use super::Cleaner;
-use crate::index::{Cleanable, PassLimits};
+use crate::index::{Cleanable, PassLimits, Sample};
 use crate::volume::shared::Shared;
 use std::sync::atomic::Ordering;
 use xsan_types::PgId;
@@ -24,8 +24,8 @@ pub(super) enum Purpose {
 }
 
 impl Cleaner {
-    fn cleanable(&self, shared: &Shared, limits: PassLimits) -> Vec<Cleanable> {
-        let (mut all, home) = (shared.index.cleanable(), shared.store.home().pool);
+    fn cleanable(&self, shared: &Shared, limits: PassLimits, of: Sample) -> Vec<Cleanable> {
+        let (mut all, home) = (shared.index.cleanable(of), shared.store.home().pool);
         let is_skipped = |number| self.emptied.contains(&number) || self.unreadable.contains(&number);
         all.retain(|one| one.pg.pool == home && one.bytes <= limits.space_bytes_max && !is_skipped(one.number));
         all
@@ -33,7 +33,7 @@ impl Cleaner {
 
     /// The victims of a move. If it must wait for another volume, there are none, but the purpose is set.
     pub(super) fn plan_move(&mut self, shared: &Shared, limits: PassLimits) -> Vec<u64> {
-        let all = self.cleanable(shared, limits);
+        let all = self.cleanable(shared, limits, Sample::Segments);
         let sizes: Vec<_> = all.iter().map(|one| (one.pg, one.bytes)).collect();
         let count_max = (limits.copied_bytes_max / shared.tuning.segment_bytes) as usize;
         let Some(plan) = shared.store.plan_move(&sizes, count_max) else { return Vec::new() };
@@ -53,7 +53,7 @@ impl Cleaner {
         if self.need.stand_in_part > 0.0 && self.is_urgent() {
             return Vec::new();
         }
-        let all = self.cleanable(shared, limits);
+        let all = self.cleanable(shared, limits, Sample::Doubtful);
         let stride = all.iter().map(|one| one.doubtful_bytes).sum::<u64>() / SAMPLE_SEGMENTS + 1;
         let mut sum = stride / 2;
         let is_hit = |one: &Cleanable| {

@@ -19,5 +19,6 @@ pub mod rules;
 pub mod space;
 pub mod stand_ins;
 pub mod tier;
+pub mod unsealed;
 pub mod volume;
 pub mod witness;

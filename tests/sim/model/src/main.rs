@@ -20,6 +20,7 @@ use xsan_model::rules::{Rule, Ruled, Rules, judge};
 use xsan_model::space::Space;
 use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
+use xsan_model::unsealed::Unsealed;
 use xsan_model::volume::Volume;
 use xsan_model::witness::Witness;
 
@@ -67,6 +68,7 @@ fn main() -> ExitCode {
         Recovery::NAME => run::<Recovery>(&request),
         Space::NAME => run::<Space>(&request),
         Balance::NAME => run::<Balance>(&request),
+        Unsealed::NAME => run::<Unsealed>(&request),
         Tier::NAME => run::<Tier>(&request),
         "help" | "--help" | "-h" => {
             help();
@@ -126,6 +128,7 @@ fn help() {
     help_for::<Delays>();
     help_for::<Space>();
     help_for::<Balance>();
+    help_for::<Unsealed>();
     help_for::<Tier>();
 }
 

@@ -39,7 +39,9 @@ rules! {
         VictimsGain = "victims-gain", "a victim is larger than its copy";
         CleansInOutage = "cleans-in-outage", "cleaning continues during an outage";
         WeightedVictims = "weighted-victims", "victims and copies are compared with their stand-ins";
-        WaivesWhenExhausted = "waives-when-exhausted", "stand-ins that may fit are waived only in an exhausted pool";
+        WaivesWhenExhausted = "waives-when-exhausted", "stand-ins that fit by the upper bound are waived only in an exhausted pool";
+        WaiverEnds = "waiver-ends", "a waiver ends when a count shows that they fit";
+        OpensToEndWaiver = "opens-to-end-waiver", "the round of a waiver recounts closed volumes";
         FailureIsRetried = "failure-is-retried", "one failed attempt does not make a volume count as stuck";
     }
 }
@@ -296,8 +298,10 @@ impl Ruled for Space {
         (SpaceRule::VictimsGain, "over=3"),
         (SpaceRule::CleansInOutage, "wait over=2 trim=1 down=1"),
         (SpaceRule::WeightedVictims, "wait over=1 trim=2 down=1"),
-        (SpaceRule::WaivesWhenExhausted, "over=2 trim=1 down=1"),
-        (SpaceRule::FailureIsRetried, "over=2 trim=1 down=1 fail=1"),
+        (SpaceRule::WaivesWhenExhausted, "full=10 over=2 trim=2 down=1"),
+        (SpaceRule::WaiverEnds, "full=10 over=2 trim=2 down=1"),
+        (SpaceRule::OpensToEndWaiver, "full=10 over=2 trim=2 close=1 down=1"),
+        (SpaceRule::FailureIsRetried, "full=10 over=2 trim=2 down=1 fail=1"),
     ];
 
     fn build(words: &[&str], rules: Rules<SpaceRule>) -> Result<Self, String> {
@@ -451,17 +455,21 @@ impl Space {
         }
         let is_exhausted = state.volumes.iter().all(|volume| volume.is_stuck || !self.may_gain(state, volume));
         if state.outage == Outage::Protected && !self.waits {
-            let exceeds =
-                |figure: fn(&Volume) -> u8| state.volumes.iter().map(figure).sum::<u8>() * OUTAGE_WEIGHT > self.full;
-            if is_exhausted || exceeds(Volume::lower_bound) || !self.hold(SpaceRule::WaivesWhenExhausted) {
-                let broken = (!state.is_overfull && !exceeds(Volume::needed))
-                    .then_some("stand-ins are waived although they fit (R1)");
+            let is_estimated = !self.fits_with_stand_ins(state, Volume::upper_bound);
+            if is_exhausted || is_estimated || !self.hold(SpaceRule::WaivesWhenExhausted) {
+                let broken =
+                    (!state.is_overfull && !is_estimated).then_some("stand-ins are waived although they fit (R1)");
                 work.push((State { broken, ..state.without_stand_ins(Outage::Waived) }, at, "has stand-ins waived"));
             }
         // The delay before a refusal outlasts any retry, so `is_stuck` does not count here.
         } else if !state.volumes.iter().any(|volume| self.may_gain(state, volume)) {
             work.push((self.refuse(state, at, write), at, "refuses its write: the pool is exhausted"));
         }
+    }
+
+    /// Whether all data, and one more block, would fit with stand-ins.
+    fn fits_with_stand_ins(&self, state: &State, figure: fn(&Volume) -> u8) -> bool {
+        (state.volumes.iter().map(figure).sum::<u8>() + 1) * OUTAGE_WEIGHT <= self.full
     }
 
     fn is_victim(&self, state: &State, segment: &Segment) -> bool {
@@ -490,7 +498,10 @@ impl Space {
             false => self.hold(SpaceRule::OpensToRecount) && write.is_new && volume.uncounted > 0,
         };
         // No figure shows orphans, and they may hold the space that another volume needs to recount.
-        if state.writes().any(helps) || volume.orphans > 0 && self.hold(SpaceRule::OpensAfterCrash) {
+        let has_orphans = volume.orphans > 0 && self.hold(SpaceRule::OpensAfterCrash);
+        let may_end_waiver =
+            state.outage == Outage::Waived && volume.uncounted > 0 && self.hold(SpaceRule::OpensToEndWaiver);
+        if state.writes().any(helps) || has_orphans || may_end_waiver {
             let orphans = if self.hold(SpaceRule::TakeoverDeletesFirst) { 0 } else { volume.orphans };
             work.push((state.with(at, |it| (it.is_closed, it.orphans) = (false, orphans)), at, "is opened"));
         }
@@ -536,6 +547,14 @@ impl Space {
         // Progress assumes a quorum, so the silence ends.
         if state.is_leader_silent {
             work.push((State { is_leader_silent: false, ..*state }, 0, "and v1 reach the leader again"));
+        }
+        if state.outage == Outage::Waived
+            && !state.is_leader_silent
+            && state.writes().next().is_none()
+            && self.fits_with_stand_ins(state, Volume::upper_bound)
+            && self.hold(SpaceRule::WaiverEnds)
+        {
+            work.push((self.judged(State { outage: Outage::Protected, ..*state }), 0, "and v1 write stand-ins again"));
         }
         for (at, volume) in state.volumes.iter().enumerate() {
             if volume.is_closed {
@@ -665,6 +684,12 @@ impl Model for Space {
         let is_lost = |segment: &Segment| segment.copy.unwrap_or(segment.stored).blocks < segment.live;
         if state.volumes.iter().flat_map(|volume| &volume.segments).any(is_lost) {
             return Some("a needed block is freed (R5)");
+        }
+        if state.outage == Outage::Waived
+            && self.fits_with_stand_ins(state, Volume::needed)
+            && self.work(state).is_empty()
+        {
+            return Some("stand-ins stay waived although they fit (R1)");
         }
         if state.broken.is_some() || state.writes().next().is_none() {
             return state.broken;

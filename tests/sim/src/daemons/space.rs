@@ -22,21 +22,41 @@ const PIECE_BYTES: u64 = 64 << 10;
 const FULL_PERCENT: u64 = 90;
 /// With stand-ins, 2+1 on two hosts holds half as much. This leaves space for journals and garbage.
 const PROTECTED_PERCENT: u64 = 39;
+/// A waiver has ended at this share, however much the index and the footers add.
+const RESTORED_PERCENT: u64 = 35;
 const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 const HEALED_WITHIN: Duration = Duration::from_secs(400);
-const SMALL_VOLUMES: usize = 8;
-const SMALL_PIECES: u64 = 16;
-/// With these bits in the seed, the small volumes are larger, and write all at once more than the device reserves hold.
-const BURST_BITS: u64 = 0x30;
-const BURST_PIECES: u64 = 56;
 /// The volumes before the small ones.
 const LARGE: usize = 0;
 const COMPRESSED: usize = 1;
 const RESERVED: usize = 2;
 const FILLER: usize = 3;
 const RESERVED_PIECES: u64 = 64;
+/// Seeds with this bit end with [`Scenario::shrink_in_outage`].
+const SHRINKS_BIT: u64 = 0x100;
 /// One round counts as so many faults.
 const FAULTS_PER_ROUND: u64 = 4;
+
+/// The small volumes.
+#[derive(Clone, Copy)]
+struct Crowd {
+    volumes: usize,
+    pieces: u64,
+    /// Each overwrites all its data with one request.
+    writes_at_once: bool,
+}
+
+impl Crowd {
+    fn of(seed: u64) -> Self {
+        match seed >> 4 & 7 {
+            // Their data is more than the device reserves hold.
+            3 | 7 => Self { volumes: 8, pieces: 56, writes_at_once: true },
+            // So are their open segments, even the empty ones.
+            5 => Self { volumes: 32, pieces: 6, writes_at_once: true },
+            _ => Self { volumes: 8, pieces: 16, writes_at_once: false },
+        }
+    }
+}
 
 /// The stamp of each piece that has data.
 type Stamps = BTreeMap<u64, u64>;
@@ -49,6 +69,7 @@ struct Disk {
     dice: Dice,
     stamps: Stamps,
     snapshot: Option<Stamps>,
+    writes_at_once: bool,
     longest_request: Duration,
 }
 
@@ -128,7 +149,7 @@ impl Disk {
 
     /// Overwrites random pieces that its snapshot does not share.
     async fn overwrite(&mut self, fleet: &Fleet, percent: usize) {
-        if self.number > FILLER && self.stamps.len() as u64 == BURST_PIECES {
+        if self.writes_at_once {
             return self.overwrite_at_once(fleet).await;
         }
         let is_shared =
@@ -155,6 +176,13 @@ impl Disk {
                 return;
             }
         }
+    }
+
+    async fn trim_any(&mut self, fleet: &Fleet) {
+        let at = self.dice.below(self.stamps.len() as u64) as usize;
+        let piece = *self.stamps.keys().nth(at).expect("a piece");
+        self.stamps.remove(&piece);
+        self.change(fleet, piece, None).await;
     }
 
     async fn trim_all(&mut self, fleet: &Fleet) {
@@ -211,9 +239,9 @@ impl Scenario {
         self.disks.iter().map(Disk::needed_bytes).sum::<u64>() * 100 / self.usable_bytes
     }
 
-    async fn create_volumes(&mut self, small_pieces: u64) {
+    async fn create_volumes(&mut self, crowd: Crowd) {
         let fleet = &self.fleet;
-        for number in 0..=FILLER + SMALL_VOLUMES {
+        for number in 0..=FILLER + crowd.volumes {
             let (name, home, dice) = (format!("d{number}"), self.story.machine(), Dice::new(self.story.dice.word()));
             fleet.make_volume(&name, if number == RESERVED { RESERVED_PIECES * PIECE_BYTES } else { 1 << 30 }).await;
             self.disks.push(Disk {
@@ -224,6 +252,7 @@ impl Scenario {
                 dice,
                 stamps: Stamps::new(),
                 snapshot: None,
+                writes_at_once: number > FILLER && crowd.writes_at_once,
                 longest_request: Duration::ZERO,
             });
         }
@@ -232,7 +261,7 @@ impl Scenario {
         fleet.request(&format!("PATCH /v1/options/volume/d{RESERVED}"), json!({ "space-reservation": "100" })).await;
         self.disks[COMPRESSED].fill(fleet, self.usable_bytes / 10 / PIECE_BYTES).await;
         for disk in &mut self.disks[FILLER + 1..] {
-            disk.fill(fleet, small_pieces).await;
+            disk.fill(fleet, crowd.pieces).await;
         }
     }
 
@@ -345,7 +374,39 @@ impl Scenario {
         self.disks[COMPRESSED].expand(&self.fleet).await;
         self.disks[RESERVED].fill(&self.fleet, RESERVED_PIECES).await;
         self.overwrite(6).await;
+        let fleet = &self.fleet;
+        let trims: Vec<_> = self.disks[FILLER + 1..].iter_mut().map(|disk| disk.trim_any(fleet)).collect();
+        join_all(trims).await;
         self.disks[FILLER].trim_all(&self.fleet).await;
+    }
+
+    /// Stand-ins are waived, and then trims make the data fit with them. The garbage is scattered, so the devices stay full.
+    async fn shrink_in_outage(&mut self) {
+        if self.disks[LARGE].snapshot.is_some() {
+            self.toggle_snapshot().await;
+        }
+        let home = Arc::clone(&self.disks[LARGE].home);
+        let machine = self.story.other_than(&home);
+        self.stop(&machine).await;
+        self.disks[LARGE].overwrite(&self.fleet, 50).await;
+        while self.percent() > RESTORED_PERCENT && self.disks[LARGE].stamps.len() > 1 {
+            self.disks[LARGE].trim_any(&self.fleet).await;
+        }
+        let began = self.fleet.env.now();
+        while self.percent() <= RESTORED_PERCENT
+            && self.fleet.status().await.problems.iter().any(|it| it.code == "WRITES_UNPROTECTED")
+        {
+            assert!(
+                self.fleet.env.now().since(began) < HEALED_WITHIN,
+                "stand-ins fit; {}",
+                describe(&self.fleet).await
+            );
+            self.disks[LARGE].overwrite(&self.fleet, 2).await;
+            self.fleet.env.sleep(Duration::from_secs(2)).await;
+        }
+        self.story.note(|| format!("at {} %, after {:.0?}", self.percent(), self.fleet.env.now().since(began)));
+        self.fleet.start(&machine).await;
+        self.heal().await;
     }
 }
 
@@ -357,7 +418,7 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
         status.pools.iter().find(|pool| pool.name == POOL).and_then(|pool| pool.room.usable_bytes).expect("a pool");
     let mut scenario =
         Scenario { story: Story::new(&fleet, dice), fleet: Arc::clone(&fleet), disks: Vec::new(), usable_bytes };
-    scenario.create_volumes(if seed & BURST_BITS == BURST_BITS { BURST_PIECES } else { SMALL_PIECES }).await;
+    scenario.create_volumes(Crowd::of(seed)).await;
     if scenario.story.dice.chance(300) {
         scenario.fill_to(PROTECTED_PERCENT).await;
         scenario.overwrite(200).await;
@@ -383,6 +444,9 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
         scenario.close_large().await;
     }
     scenario.fill_up().await;
+    if seed & SHRINKS_BIT != 0 {
+        scenario.shrink_in_outage().await;
+    }
     for disk in &mut scenario.disks {
         disk.check(&fleet).await;
     }
