@@ -1,7 +1,7 @@
 //! The used and free space of pools, computed from the reports of nodes. No I/O.
 
 use crate::budget::Budget;
-use crate::redundancy::Known;
+use crate::redundancy::{Condition, Known};
 use crate::report::Space;
 use crate::usage::Usage;
 use raft_meta::{MetaState, Pool, UnprotectedWrites};
@@ -81,12 +81,20 @@ impl Room {
         let most_bytes = if all_answer && pool.next.is_none() { most.min(taken) } else { most };
         let budget = Budget { limit_bytes: usable_bytes, least_bytes: least.min(most_bytes), most_bytes };
         let lasting = taken.saturating_sub(if keeps_garbage { 0 } else { garbage });
+        // After an outage, devices hold stand-ins and deleted shards until the volumes are checked and repaired.
+        let is_repairing = || {
+            let mut volumes = view.live_volumes().filter(|volume| view.share_devices(pool.id, volume.pool));
+            devices.keys().all(|device| known.is_present(*device))
+                && pool.next.is_none()
+                && volumes.any(|volume| matches!(known.condition(volume), Condition::Unchecked | Condition::Lacks(_)))
+        };
+        let lasting = if lasting > most_bytes && !is_repairing() { lasting } else { most_bytes };
         Self {
             raw_bytes,
             reserved_bytes: raw_bytes - fillable
                 + (total - usable_bytes) / pool.scheme.k() as u64 * pool.scheme.width() as u64,
             usable_bytes,
-            free_bytes: usable_bytes.saturating_sub(lasting.max(most_bytes)),
+            free_bytes: usable_bytes.saturating_sub(lasting),
             keeps_garbage,
             all_answer,
             volumes: known.pool_space(pool),

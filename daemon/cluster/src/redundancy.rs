@@ -261,6 +261,12 @@ impl<'a> Known<'a> {
         })
     }
 
+    /// Whether an idle volume had no space for some stand-ins, or has given them up.
+    #[must_use]
+    pub fn lacks_stand_ins(&self, volume: &Volume) -> bool {
+        self.last_word(volume).is_some_and(|word| word.protection.unprotected > 0)
+    }
+
     /// Whether an idle volume has garbage that an owner would reclaim.
     #[must_use]
     pub fn needs_cleaning(&self, volume: &Volume) -> bool {

@@ -290,7 +290,9 @@ pub fn candidates_in(
         |volume: &Volume| view.tiers.get(&volume.pool).is_some_and(|tier| known.cools(volume, tier, now_millis));
     let has_work = |volume: &Volume| {
         let rewrites = known.changes_pool(volume) || known.needs_encryption(volume) || known.needs_cleaning(volume);
-        wants_owner(view, volume.id) || is_to_cool(volume) || rewrites || known.may_gain_stand_ins(volume)
+        let protects = known.may_gain_stand_ins(volume)
+            || known.lacks_stand_ins(volume) && spaces.fits_with_stand_ins(volume.pool);
+        wants_owner(view, volume.id) || is_to_cool(volume) || rewrites || protects
     };
     let wants_one = |volume: &Volume| !known.is_served(volume) && (has_work(volume) || shortage_of(volume).is_some());
     let needs_one = |volume: &Volume| known.needs_owner(volume) || wants_one(volume);

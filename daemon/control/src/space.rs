@@ -59,6 +59,10 @@ struct Count {
 }
 
 impl Count {
+    fn fits_with_stand_ins(&self) -> bool {
+        !self.is_partial && self.percent_with_stand_ins.is_some_and(|percent| percent <= RESTORED_AT_PERCENT)
+    }
+
     fn of(view: &MetaState, known: &Known<'_>, usage: &Usage, pool: &Pool) -> Self {
         let (room, (least_bytes, most_bytes)) = (Room::of(view, known, pool), usage.needed_bounds(pool));
         let of_reserve =
@@ -123,10 +127,10 @@ impl PoolSpace {
 
     /// Whether any waiver ends now. So does a stalled round, because it would waive stand-ins again.
     fn restores_stand_ins(&mut self, now: Moment) -> bool {
-        let fits =
-            !self.count.is_partial && self.count.percent_with_stand_ins.is_some_and(|it| it <= RESTORED_AT_PERCENT);
         let is_awaited = self.round.is_some_and(|round| now.since(round.needed_at) < RESTORED_AFTER);
-        let is_due = fits && !is_awaited && self.restored_at.is_none_or(|at| now.since(at) >= RESTORED_EVERY);
+        let is_due = self.count.fits_with_stand_ins()
+            && !is_awaited
+            && self.restored_at.is_none_or(|at| now.since(at) >= RESTORED_EVERY);
         if is_due {
             (self.restored_at, self.round) =
                 (Some(now), self.round.filter(|round| round.shortage != Shortage::Stalled));
@@ -256,6 +260,11 @@ impl Spaces {
     /// Whether figures of some volume are unknown although all devices respond. A round then opens it.
     pub(crate) fn lacks_figures(&self, pool: PoolId) -> bool {
         self.pools.get(&pool).is_some_and(|space| space.partial_since.is_some())
+    }
+
+    /// Whether closed volumes should write the stand-ins that they lack.
+    pub(crate) fn fits_with_stand_ins(&self, pool: PoolId) -> bool {
+        self.pools.get(&pool).is_some_and(|space| space.count.fits_with_stand_ins())
     }
 
     /// When the running round of a pool began.

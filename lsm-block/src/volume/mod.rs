@@ -522,19 +522,7 @@ impl Volume {
 
     /// Seals the segments that are open now, however small they are.
     pub fn seal(&self) -> Outcome<()> {
-        const CHECK_EVERY: Duration = Duration::from_millis(2);
-        let (shared, end) = (Arc::clone(&self.shared), self.shared.next_number());
-        let frozen = shared.submit(Operation::Seal);
-        Box::pin(async move {
-            frozen.await?;
-            while shared.open.has_any_below(end) {
-                if shared.is_stopped() {
-                    return Err(shared.final_error());
-                }
-                shared.env.sleep(CHECK_EVERY).await;
-            }
-            Ok(())
-        })
+        self.shared.submit(Operation::Seal)
     }
 
     /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.

@@ -12,7 +12,7 @@ use super::recover::Recovered;
 use super::register::{Purpose, RegisterClient};
 use super::repair::ShardRepair;
 use super::repair::reconcile::{self, Reconciler};
-use super::request::{Operation, Request};
+use super::request::{Done, Operation, Request};
 use super::resize::Resizer;
 use super::shared::{Health, Shared};
 use super::snapshot::barrier::Barrier;
@@ -56,6 +56,8 @@ pub(super) struct Owner {
     resizer: Resizer,
     pins: Pins,
     barrier: Barrier,
+    /// They are answered when no frozen segment is left.
+    seal_waiters: Vec<Done>,
     has_idle_timer: bool,
     /// [`Event::SealSmallSegment`] is scheduled.
     has_seal_timer: bool,
@@ -76,6 +78,7 @@ impl Owner {
             resizer: Resizer::default(),
             pins: Pins::default(),
             barrier: Barrier::default(),
+            seal_waiters: Vec::new(),
             has_idle_timer: false,
             has_seal_timer: false,
             shared,
@@ -230,6 +233,9 @@ impl Owner {
             self.wake_cleaner();
         }
         self.writer.start_seals();
+        if !self.seal_waiters.is_empty() && self.writer.sealing() == 0 {
+            self.seal_waiters.drain(..).for_each(|done| done.send(Ok(())));
+        }
         self.writer.advance_flushes();
         self.advance_checkpoint();
         // A snapshot keeps the size that the volume had at its cut.
@@ -281,7 +287,7 @@ impl Owner {
         match operation {
             Operation::Seal => {
                 self.writer.rotate_all();
-                done.send(Ok(()));
+                self.seal_waiters.push(done);
             }
             Operation::Resize { size, only_grows } => {
                 self.resizer.enqueue(size, only_grows, done);
@@ -569,6 +575,7 @@ impl Owner {
         waiting.extend(self.checkpoints.take_waiters());
         waiting.extend(self.pins.take_waiters());
         waiting.extend(self.writer.closing.take());
+        waiting.append(&mut self.seal_waiters);
         waiting.extend(self.resizer.take_waiters());
         waiting.extend(self.shared.close_queue().into_iter().map(|request| request.done));
         waiting.into_iter().for_each(|done| done.send(Err(self.shared.final_error())));

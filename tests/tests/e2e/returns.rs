@@ -96,6 +96,28 @@ async fn a_host_that_returns_full_of_garbage_of_idle_volumes_gets_its_share() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_data_on_a_returning_host_does_not_make_the_pool_look_full() {
+    let mut hosts = Hosts::with_devices_of(3, "128MiB");
+    hosts.ok(1, &["pool", "create", "narrow", "--ec", "2+1"]);
+    hosts.ok(1, &["pool", "delete", "default", "--yes"]);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB", "--pool", "narrow"]);
+    fill(&hosts, 128 * MIB, 1).await;
+    hosts.kill(3);
+    hosts.connect(1, "vm1").await.expect("served").command(command::TRIM, 0, 128 * MIB, 0).await.expect("a trim");
+    fill(&hosts, 48 * MIB, 2).await;
+    eventually(60, "the trim is counted", || match &hosts.status(1)["pools"][0] {
+        pool if pool["live_bytes"] == 48 * MIB => Ok(()),
+        pool => Err(pool.to_string()),
+    });
+    hosts.restart(3);
+    eventually(120, "the volume is repaired", || {
+        let status = hosts.status(1);
+        assert!(!status["problems"].to_string().contains("POOL_FULL"), "{}", status["reasons"]);
+        if status["volumes"][0]["redundancy"] == "whole" { Ok(()) } else { Err(status["reasons"].to_string()) }
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_is_away_while_another_returns_is_not_called_rebuilt() {
     let mut hosts = hosts_with_volume("2GiB");
     fill(&hosts, 32 * MIB, 7).await;
@@ -326,6 +348,11 @@ async fn a_rebuild_that_lacks_room_turns_back_when_its_host_returns() {
     eventually(180, "n4 has its share, and no data moves", || match hosts.status(1) {
         now if now["moves"] == json!([]) && now["pools"][0]["raw_bytes"] == raw_bytes => Ok(()),
         now => Err(now["jobs"].to_string()),
+    });
+    // In the full pool, the cleaner may have copied old data without stand-ins.
+    eventually(180, "the volume is repaired", || match &hosts.status(1)["volumes"][0] {
+        volume if volume["redundancy"] == "whole" => Ok(()),
+        volume => Err(volume.to_string()),
     });
     hosts.kill(3);
     expect(&hosts, BEFORE, 7).await;

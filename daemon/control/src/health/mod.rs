@@ -24,6 +24,7 @@ pub(crate) mod writers;
 
 use crate::survival::Survival;
 use lsm_block::StoreError;
+use lsm_block::volume::FREEING_SPACE;
 use raft_meta::{Job, NodeState, OnFull};
 use std::collections::BTreeMap;
 use xsan_api::text::in_words;
@@ -712,7 +713,9 @@ impl Found {
             let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
             let effect =
                 effect(volume, lacks_room, lacks_room && volume.engine.is_some() && seen.pools.iter().any(refuses));
-            let waits_for_nodes = !away.is_empty() && !lacks_room;
+            // With a quorum, that ends without the offline nodes.
+            let is_reclaiming = reason == FREEING_SPACE && seen.metadata_answers;
+            let waits_for_nodes = !away.is_empty() && !lacks_room && !is_reclaiming;
             let text = match waits_for_nodes {
                 false => format!("volume {}: {effect}: {reason}", volume.name),
                 true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),
@@ -727,6 +730,10 @@ impl Found {
                     Some(pool) => unprotected::advice_for_waiting(view, pool),
                     None => more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
                 },
+                _ if is_reclaiming => {
+                    "writes resume when space has been freed; to avoid such pauses, delete data or add disks \
+                     (`xsan device add PATH`)"
+                }
                 _ if view.pool_named(&volume.pool).is_some_and(|pool| give_up::cannot_store(view, pool)) => &format!(
                     "its pool has too few hosts with disks to store anything, and it may have lost data; add disks \
                      (`xsan device add PATH`) or hosts, then run `xsan volume lost {} --read`",

@@ -23,7 +23,10 @@ fn newest(facts: &Facts) -> BTreeMap<VolumeId, ((Generation, bool), Protection)>
 
 fn remedy(view: &MetaState, pool: &Pool) -> String {
     let place = view.witness().filter(|_| pool.scheme.k() == 1).map(|node| format!(" on the witness {}", node.name));
-    format!("bring offline hosts and disks back, or add space{} (`xsan device add PATH`)", place.unwrap_or_default())
+    format!(
+        "bring offline hosts and disks back, delete data, or add space{} (`xsan device add PATH`)",
+        place.unwrap_or_default()
+    )
 }
 
 /// For writes that wait for space for their stand-ins. Opening a volume writes too.

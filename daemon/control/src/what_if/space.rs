@@ -95,7 +95,9 @@ pub(super) fn during_outage(
         let when = if needed >= usable { "at once".to_owned() } else { format!("after about {amount} of overwrites") };
         let setting = view.unprotected_writes(pool.id);
         let effect = match setting {
-            UnprotectedWrites::Allow => "new data, and old data that the cleaner moves, would lose redundancy",
+            UnprotectedWrites::Allow => {
+                "writes would pause for some seconds, and then new data, and old data that the cleaner moves, would lose redundancy"
+            }
             UnprotectedWrites::Wait => "writes would fail with ENOSPC or wait",
         };
         format!(

@@ -160,10 +160,6 @@ impl OpenSegments {
         self.segments().get(&number).map(|segment| segment.tags().clone()).unwrap_or_default()
     }
 
-    pub fn has_any_below(&self, number: u64) -> bool {
-        self.segments().range(..number).next().is_some()
-    }
-
     /// How many there are, and their bytes.
     pub fn size(&self) -> (usize, u64) {
         let segments = self.segments();

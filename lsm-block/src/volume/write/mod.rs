@@ -259,7 +259,7 @@ impl Writer {
     }
 
     /// The number of segments that are frozen and not sealed.
-    fn sealing(&self) -> usize {
+    pub fn sealing(&self) -> usize {
         self.segments.values().filter(|segment| segment.frozen).count()
             + self.row_segments.values().filter(|rows| rows.frozen).count()
     }

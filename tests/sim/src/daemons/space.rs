@@ -52,7 +52,7 @@ impl Crowd {
             // Their data is more than the device reserves hold.
             3 | 7 => Self { volumes: 8, pieces: 56, writes_at_once: true },
             // So are their open segments, even the empty ones.
-            5 => Self { volumes: 32, pieces: 6, writes_at_once: true },
+            6 => Self { volumes: 32, pieces: 6, writes_at_once: true },
             _ => Self { volumes: 8, pieces: 16, writes_at_once: false },
         }
     }
@@ -404,7 +404,8 @@ impl Scenario {
             self.disks[LARGE].overwrite(&self.fleet, 2).await;
             self.fleet.env.sleep(Duration::from_secs(2)).await;
         }
-        self.story.note(|| format!("at {} %, after {:.0?}", self.percent(), self.fleet.env.now().since(began)));
+        let waited = self.fleet.env.now().since(began);
+        self.story.note(|| format!("at {} %, after {waited:.0?}", self.percent()));
         self.fleet.start(&machine).await;
         self.heal().await;
     }
