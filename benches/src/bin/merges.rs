@@ -4,7 +4,7 @@
 use clap::Parser;
 use futures::future::try_join_all;
 use lsm_block::memory_store::{MemoryConfig, MemoryStore};
-use lsm_block::{Volume, VolumeConfig, VolumeError};
+use lsm_block::{Tuning, Volume, VolumeConfig, VolumeError};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use xsan_benches::volume_in_memory;
@@ -68,7 +68,10 @@ async fn is_merging(volume: &Volume) -> bool {
 
 /// The pauses of snapshots, and those of handovers.
 async fn measure(size: u64) -> Result<[Vec<Duration>; 2], VolumeError> {
-    let config = volume_in_memory(&MemoryStore::new(MemoryConfig::default()), size / BLOCK_BYTES);
+    // The store would list its segments on the only thread, which nodes do on their own.
+    let tuning = Tuning { reconcile_after: Duration::from_secs(24 * 3600), ..Tuning::default() };
+    let store = MemoryStore::new(MemoryConfig::default());
+    let config = VolumeConfig { tuning, ..volume_in_memory(&store, size / BLOCK_BYTES) };
     let (mut volume, mut random) = (open(&config).await?, Random::new(size));
     let data = Buf::copied(&vec![b'x'; FILL_BYTES as usize]);
     let (piece, block) = (data.slice(..OVERWRITE_BYTES as usize), data.slice(..BLOCK_BYTES as usize));
