@@ -1,6 +1,6 @@
 //! The memory budget of a host: its default, its valid range, and how it is divided (docs/plan/hardware.md).
 //!
-//! A part of a large budget is [left for other uses](shared_bytes). The rest is shared:
+//! A part of a large budget is left for other uses. The rest is shared:
 //!
 //! | Use | Share |
 //! |---|---|
