@@ -1,7 +1,7 @@
 //! A client that has lost its connection still uses its volume (RFC 0047).
 
 use serde_json::Value;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Stdio};
 use xsan_env::net::Stream;
 use xsan_gateway::client::{Client, Connect};
@@ -17,13 +17,11 @@ fn idle_qemu(cluster: &Cluster) -> Child {
     let disk = format!("driver=nbd,server.type=unix,server.path={},export=vm1,reconnect-delay=1", socket.display());
     let mut qemu = tool("qemu-io");
     let mut qemu =
-        qemu.args(["--image-opts", &disk]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("qemu-io");
+        qemu.args(["--image-opts", &disk]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("qemu-io");
     writeln!(qemu.stdin.as_ref().expect("its input"), "write -f 0 4k").expect("a command");
-    eventually(30, "it has written", || {
-        assert!(qemu.try_wait().expect("a child").is_none(), "qemu-io has exited");
-        let volume = cluster.ok(&["volume", "stat", "vm1"]);
-        if volume["engine"]["writes"] == 1 { Ok(()) } else { Err(volume.to_string()) }
-    });
+    // With a request still in flight, it would reconnect.
+    let output = BufReader::new(qemu.stdout.as_mut().expect("its output"));
+    assert!(output.lines().map_while(Result::ok).any(|line| line.contains("wrote 4096/4096")), "qemu-io has exited");
     qemu
 }
 
