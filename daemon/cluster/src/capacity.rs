@@ -3,7 +3,7 @@
 use crate::budget::Budget;
 use crate::redundancy::{Condition, Known};
 use crate::report::Space;
-use crate::usage::Usage;
+use crate::usage::{Usage, without_overhead};
 use raft_meta::{MetaState, Pool, UnprotectedWrites};
 use std::collections::BTreeMap;
 use xsan_types::DeviceId;
@@ -20,7 +20,7 @@ const HEADROOM_DIVISOR: u64 = 24;
 pub struct Room {
     /// Of all its devices.
     pub raw_bytes: u64,
-    /// Of them what guests' data never fills: their reserve (RFC 0010), and the pool's headroom.
+    /// Of them what guests' data never fills: their reserve (RFC 0010), the pool's headroom, and the overhead of its data.
     pub reserved_bytes: u64,
     /// What finds room in it while it is empty.
     pub usable_bytes: u64,
@@ -33,7 +33,7 @@ pub struct Room {
     pub all_answer: bool,
     /// What its volumes take; `None`: of some nobody knows it.
     pub volumes: Option<Space>,
-    /// Its needed data against the usable bytes.
+    /// Its needed data against the limit, which is the usable bytes with their overhead.
     pub budget: Budget,
     /// Every placement group has a full device.
     pub are_devices_full: bool,
@@ -60,7 +60,8 @@ impl Room {
             fitting_bytes(pool, &devices.iter().map(|(device, fill)| (*device, room(fill))).collect())
         };
         let (total, left, usage) = (fits(true), fits(false), Usage::of(view, known));
-        let usable_bytes = total - total / HEADROOM_DIVISOR;
+        let limit_bytes = total - total / HEADROOM_DIVISOR;
+        let usable_bytes = without_overhead(limit_bytes);
         let keeps_garbage = !all_answer && view.unprotected_writes(pool.id) == UnprotectedWrites::Wait;
         let ((least, most), unfilled) = (usage.needed_bounds(pool), usage.unfilled_bytes(pool));
         let garbage = usage.stored_bytes(pool).saturating_add(unfilled).saturating_sub(most);
@@ -79,7 +80,7 @@ impl Room {
         };
         // The sums assume that other pools are spread like this one. Devices know better, unless data is moving.
         let most_bytes = if all_answer && pool.next.is_none() { most.min(taken) } else { most };
-        let budget = Budget { limit_bytes: usable_bytes, least_bytes: least.min(most_bytes), most_bytes };
+        let budget = Budget { limit_bytes, least_bytes: least.min(most_bytes), most_bytes };
         let lasting = taken.saturating_sub(if keeps_garbage { 0 } else { garbage });
         // After an outage, devices hold stand-ins and deleted shards until the volumes are checked and repaired.
         let is_repairing = || {
@@ -106,7 +107,7 @@ impl Room {
     /// What fits, garbage included, before its devices are full.
     #[must_use]
     pub fn with_headroom(&self) -> u64 {
-        self.usable_bytes + self.usable_bytes / (HEADROOM_DIVISOR - 1)
+        self.budget.limit_bytes + self.budget.limit_bytes / (HEADROOM_DIVISOR - 1)
     }
 
     /// What is taken of the usable bytes.
@@ -186,6 +187,7 @@ impl Held {
 mod tests {
     use super::*;
     use crate::report::{DeviceReport, NodeReport};
+    use crate::usage::with_overhead;
     use raft_meta::{AckPolicy, Command, NodeState, Outcome};
     use xsan_api::{DeviceIo, EngineStatus};
     use xsan_types::{ClusterId, NodeId, Scheme};
@@ -241,16 +243,17 @@ mod tests {
             [10, 40, 10].iter().zip(1..).map(|(used, number)| report(&state, number, *used)).collect();
         let room = room(&state, &reports);
         assert_eq!(room.raw_bytes, 300 * GIB);
-        assert!(room.reserved_bytes > 15 * GIB && room.reserved_bytes < 16 * GIB, "{room:?}");
-        assert_about(room.usable_bytes, 190);
-        assert_about(room.free_bytes, 110);
+        assert!(room.reserved_bytes > 23 * GIB && room.reserved_bytes < 25 * GIB, "{room:?}");
+        assert_about(room.usable_bytes, 184);
+        assert_about(room.free_bytes, 104);
+        assert!(room.budget.limit_bytes.abs_diff(with_overhead(room.usable_bytes)) <= 1, "{room:?}");
         assert!(room.all_answer);
     }
 
     #[test]
     fn a_pool_with_fewer_devices_than_data_shards_has_no_free_space() {
         let mut state = cluster(Scheme::rs(2, 1).expect("a scheme"), &[100, 100, 100]);
-        for (device, usable_gib) in [(3, 190), (2, 0)] {
+        for (device, usable_gib) in [(3, 184), (2, 0)] {
             state.apply(&Command::LoseDevice { device: DeviceId(device) }).expect("given up");
             assert_about(room(&state, &[]).free_bytes, usable_gib);
         }
@@ -271,7 +274,7 @@ mod tests {
         let Ok(Outcome::Volume(id)) = state.apply(&create) else { panic!("a volume") };
         let free = |used| {
             let mut reports: Vec<_> = (1..=3).map(|number| report(&state, number, used)).collect();
-            let space = Space { live_bytes: 62 * GIB / 5, stored_bytes: 2 * used * GIB, ..Space::default() };
+            let space = Space { live_bytes: 12 * GIB, stored_bytes: 2 * used * GIB, ..Space::default() };
             let volume = serde_json::json!({
                 "state": "serving", "size": GIB, "clients": 0, "space": space, "engine": EngineStatus::default(),
             });
@@ -287,7 +290,7 @@ mod tests {
         let state = cluster(Scheme::replica(2).expect("a scheme"), &[100, 100, 100, 100]);
         let room = room(&state, &[report(&state, 1, 99)]);
         // Two copies on the three others.
-        assert!(room.free_bytes > 112 * GIB && room.free_bytes < 149 * GIB, "{room:?}");
+        assert!(room.free_bytes > 106 * GIB && room.free_bytes < 149 * GIB, "{room:?}");
         assert!(!room.all_answer, "nobody has said how full those are");
     }
 }

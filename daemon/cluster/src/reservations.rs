@@ -68,7 +68,9 @@ impl Reservations {
         Demand {
             pool: pool.name.clone(),
             needed_bytes: usage.needed_bytes(pool).max(u64::try_from(reserved).unwrap_or(u64::MAX)),
-            limit_bytes: Limit::of(view, pool.id).map_or(u64::MAX, |limit| limit.limit_bytes).min(room.usable_bytes),
+            limit_bytes: Limit::of(view, pool.id)
+                .map_or(u64::MAX, |limit| limit.limit_bytes)
+                .min(room.budget.limit_bytes),
         }
     }
 

@@ -10,13 +10,19 @@ use xsan_types::PoolId;
 
 /// The most that a shard takes beyond its size: its header, and the rest of an allocation unit. Small segments have much of that.
 const SHARD_OVERHEAD_BYTES: u64 = 16 << 10;
-/// A reservation includes this fraction more, for footers and the index.
-const RESERVATION_OVERHEAD_DIVISOR: u64 = 32;
+/// Guest data is expected to take this fraction more. That covers footers, the index, and the margin of admission.
+const OVERHEAD_DIVISOR: u64 = 32;
 
 /// The stored bytes that are kept for a reservation of so many guest bytes.
 #[must_use]
 pub fn with_overhead(reserved_bytes: u64) -> u64 {
-    reserved_bytes.saturating_add(reserved_bytes / RESERVATION_OVERHEAD_DIVISOR)
+    reserved_bytes.saturating_add(reserved_bytes / OVERHEAD_DIVISOR)
+}
+
+/// The guest bytes that certainly fit below a limit.
+#[must_use]
+pub fn without_overhead(limit_bytes: u64) -> u64 {
+    limit_bytes - limit_bytes.div_ceil(OVERHEAD_DIVISOR + 1)
 }
 
 /// For each pool, what the volumes of all pools store on its disks. Unlike the usage of devices, it does not change while a host is

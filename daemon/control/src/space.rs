@@ -1,7 +1,7 @@
 //! Decides about writes that wait for space (docs/design/space.md, "Waiting for space"). The caller passes the current time.
 
 use crate::trash::may_go_early;
-use crate::what_if::space::percent_with_stand_ins;
+use crate::what_if::space::{WithStandIns, with_stand_ins};
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,8 +24,10 @@ const STALLED_AFTER: Duration = Duration::from_secs(4);
 /// The same before a write is refused: if there is no garbage that could help, and if there is.
 const REFUSED_AFTER: Duration = Duration::from_secs(8);
 const REFUSED_BESIDE_GARBAGE_AFTER: Duration = Duration::from_secs(120);
-/// How long a write waits for busy cleaners if the data cannot fit with stand-ins. Guests commonly time out after 30 s.
-const WAIVED_AFTER: Duration = Duration::from_secs(10);
+/// How long a write waits for busy cleaners if the data cannot fit with stand-ins.
+const WAIVED_AFTER: Duration = Duration::from_secs(1);
+/// The same if a recount may yet show that it fits. Guests commonly time out after 30 s.
+const WAIVED_UNCOUNTED_AFTER: Duration = Duration::from_secs(10);
 /// A waiver ends when the data with stand-ins takes at most this much of the online devices, in percent.
 const RESTORED_AT_PERCENT: u64 = 90;
 /// No write must have waited for this long. If the pool stalls all the same, guests pause at most once in the second interval.
@@ -50,8 +52,7 @@ struct Count {
     /// The figures of some volume are unknown.
     is_partial: bool,
     are_devices_online: bool,
-    /// See [`percent_with_stand_ins`].
-    percent_with_stand_ins: Option<u64>,
+    with_stand_ins: Option<WithStandIns>,
     /// Any volume may have garbage that the pool's settings permit to reclaim.
     has_garbage: bool,
     /// Its trash has a volume that may be purged.
@@ -60,17 +61,24 @@ struct Count {
 
 impl Count {
     fn fits_with_stand_ins(&self) -> bool {
-        !self.is_partial && self.percent_with_stand_ins.is_some_and(|percent| percent <= RESTORED_AT_PERCENT)
+        !self.is_partial && self.with_stand_ins.is_some_and(|it| it.percent <= RESTORED_AT_PERCENT)
+    }
+
+    /// Cleaners may stay busy, without a gain, for as long as the scan of a large index takes.
+    fn is_hopeless(&self, waited: Duration) -> bool {
+        self.with_stand_ins.is_some_and(|it| {
+            it.least_percent > 100 && waited >= WAIVED_AFTER || it.percent > 100 && waited >= WAIVED_UNCOUNTED_AFTER
+        })
     }
 
     fn of(view: &MetaState, known: &Known<'_>, usage: &Usage, pool: &Pool) -> Self {
         let (room, (least_bytes, most_bytes)) = (Room::of(view, known, pool), usage.needed_bounds(pool));
         let of_reserve =
             Limit::of(view, pool.id).map(|limit| Budget { limit_bytes: limit.limit_bytes, least_bytes, most_bytes });
-        let budget = of_reserve.filter(|budget| budget.limit_bytes < room.usable_bytes).unwrap_or(room.budget);
+        let budget = of_reserve.filter(|budget| budget.limit_bytes < room.budget.limit_bytes).unwrap_or(room.budget);
         let mut count =
             Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
-        count.percent_with_stand_ins = percent_with_stand_ins(view, known, usage, pool, &room);
+        count.with_stand_ins = with_stand_ins(view, known, usage, pool, &room);
         count.has_trash = view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
         let (mut open, mut own) = (0, 0);
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
@@ -146,8 +154,7 @@ impl PoolSpace {
             (round.shortage == Shortage::Stalled && !round.is_disturbed || !are_devices_full)
                 && now.since(round.began) <= waited.saturating_add(reused_for)
         };
-        // Cleaners may stay busy, without a gain, for as long as the scan of a large index takes.
-        let is_hopeless = are_devices_full && self.count.percent_with_stand_ins > Some(100) && waited >= WAIVED_AFTER;
+        let is_hopeless = are_devices_full && self.count.is_hopeless(waited);
         let shortage = match self.round(now) {
             Some(Round { shortage: Shortage::Waiting, .. }) if is_hopeless => Shortage::Stalled,
             Some(round) if idle_for < STALLED_AFTER || is_enough(round) => {
@@ -407,15 +414,19 @@ mod tests {
 
     #[test]
     fn busy_cleaners_do_not_delay_the_waiver_if_the_data_cannot_fit_with_stand_ins() {
-        let count = Count { percent_with_stand_ins: Some(101), ..Count::default() };
-        assert_eq!(outcome(count, None, true, 900), [Some(10), Some(908)]);
+        for (least_percent, waived) in [(100, 10), (101, 1)] {
+            let count =
+                Count { with_stand_ins: Some(WithStandIns { least_percent, percent: 101 }), ..Count::default() };
+            assert_eq!(outcome(count, None, true, 900), [Some(waived), Some(908)]);
+        }
     }
 
     #[test]
     fn a_waiver_ends_when_a_complete_count_shows_that_the_data_fits_and_no_write_waits() {
         let mut spaces = Spaces { pools: [(POOL, PoolSpace::default())].into(), ..Spaces::default() };
         let mut decide = |seconds, percent, is_partial, is_blocked: bool| {
-            let count = Count { percent_with_stand_ins: Some(percent), is_partial, ..Count::default() };
+            let with_stand_ins = Some(WithStandIns { least_percent: 0, percent });
+            let count = Count { with_stand_ins, is_partial, ..Count::default() };
             spaces.pools.entry(POOL).or_default().count = count;
             let waited = Duration::from_secs(seconds);
             let request = SpaceBudget { pool: POOL, new_bytes: None, blocked_for: is_blocked.then_some(waited) };

@@ -174,7 +174,7 @@ impl History {
         }
         println!("free {free}, written {written}");
         // Segments that are open when a device fills up are completed in its reserve.
-        assert!(written >= free / 10 * 9 && written <= free / 10 * 11 + 64 * MIB, "free {free}, written {written}");
+        assert!(written + MIB >= free && written <= free / 10 * 11 + 64 * MIB, "free {free}, written {written}");
     }
 }
 

@@ -120,7 +120,7 @@ impl Storage {
         let Some(Overview { status, has_quorum: true, .. }) = overview else { return Ok(Usage::default()) };
         let pool = self.pool(&status)?;
         let total = pool.room.limit_bytes.or(pool.room.usable_bytes).unwrap_or(0);
-        let free = pool.room.limit_bytes.map_or(pool.room.free_bytes, |_| pool.room.rebuildable_free_bytes);
+        let free = pool.room.free_bytes.or(pool.room.limit_bytes.and(pool.room.rebuildable_free_bytes));
         let stored =
             status.volumes.iter().filter(|volume| volume.pool == pool.name).filter_map(|volume| volume.stored_bytes);
         Ok(Usage { active: true, total, free: free.unwrap_or_else(|| total.saturating_sub(stored.sum())).min(total) })

@@ -211,7 +211,7 @@ impl Moves<'_> {
         let (view, known) = (&self.facts.view, self.known);
         Limit::of(view, pool.id).is_some() && {
             let usage = Usage::of(view, known);
-            usage.is_complete && usage.needed_bytes(pool) <= Room::of(view, known, pool).usable_bytes
+            usage.is_complete && usage.needed_bytes(pool) <= Room::of(view, known, pool).budget.limit_bytes
         }
     }
 

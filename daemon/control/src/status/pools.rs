@@ -11,6 +11,7 @@ use xsan_cluster::redundancy::{Known, most_of_a_group};
 use xsan_cluster::report::{Facts, Growth};
 use xsan_cluster::reservations::Reservations;
 use xsan_cluster::reserve::{self, Limit, RebuildSpace, Usage};
+use xsan_cluster::usage::without_overhead;
 use xsan_types::DeviceId;
 
 pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
@@ -18,8 +19,6 @@ pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
     facts.reports().filter_map(|report| report.growths.get(&pool.id)).max_by_key(|growth| growth.seconds).copied()
 }
 
-/// A pool whose devices are full counts as full from this percentage. Below it, cleaning still frees space for new writes.
-const FULL_PERCENT: u64 = 99;
 /// A pool is full if it refuses a write of this size.
 const LARGE_WRITE_BYTES: u64 = 4 << 20;
 
@@ -32,7 +31,7 @@ fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &Room) -> bool {
     let is_counted = room.all_answer
         && room.volumes.is_some()
         && room.budget.most_bytes - room.budget.least_bytes <= room.usable_bytes / 100;
-    if room.taken_percent() < FULL_PERCENT || !is_counted && !room.keeps_garbage {
+    if room.free_bytes > 0 || !is_counted && !room.keeps_garbage {
         return false;
     }
     let full = facts.reports().flat_map(|report| &report.devices).filter(|device| device.is_full());
@@ -118,7 +117,8 @@ fn with_rebuild_space(
     let used = if limit.is_some() { usage.needed_bytes(pool) } else { usage.stored_bytes(pool) };
     let counted = space.filter(|_| usage.is_complete);
     // Guests are refused by the record, which lags behind the usage.
-    let allowed = limit.map(|limit| if limit.free_bytes == 0 { 0 } else { limit.limit_bytes.saturating_sub(used) });
+    let allowed = limit
+        .map(|limit| if limit.free_bytes == 0 { 0 } else { without_overhead(limit.limit_bytes).saturating_sub(used) });
     PoolRoom {
         free_bytes: room.free_bytes.map(|free| free.min(allowed.unwrap_or(u64::MAX))),
         rebuild_covers: space.map(|space| space.covers),

@@ -47,14 +47,23 @@ impl Shards {
 }
 
 /// How much all needed data of a pool, with stand-ins, would take of what the online devices have for it, in percent. Other pools
-/// count without stand-ins. `None`: it needs none.
-pub(crate) fn percent_with_stand_ins(
+/// count without stand-ins.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WithStandIns {
+    /// By the lower bound, which says little about a large index until it is scanned.
+    pub least_percent: u64,
+    /// By the same estimate as in the prediction.
+    pub percent: u64,
+}
+
+/// `None`: the pool needs no stand-ins.
+pub(crate) fn with_stand_ins(
     view: &MetaState,
     known: &Known<'_>,
     usage: &Usage,
     pool: &Pool,
     room: &Room,
-) -> Option<u64> {
+) -> Option<WithStandIns> {
     // One missing report is no outage.
     let is_late = |it: &DeviceRecord| {
         known.device(it.id).is_none() && view.node(it.node).is_some_and(|node| node.state == NodeState::Up)
@@ -63,12 +72,14 @@ pub(crate) fn percent_with_stand_ins(
         view.devices.values().filter(|it| !known.is_present(it.id) && !is_late(it)).map(|it| it.id).collect();
     let shards = (!offline.is_empty()).then(|| Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
     shards.map(|shards| {
-        // The same estimate as in the prediction. The lower bound of a large index says little until it is scanned.
         let own = Usage::of_volumes(view, known, view.live_volumes().filter(|it| it.pool == pool.id));
-        let own = own.needed_bytes(pool).saturating_sub(own.unfilled_bytes(pool));
-        let all = usage.needed_bytes(pool).saturating_sub(usage.unfilled_bytes(pool));
-        let fitting = shards.fitting(room.with_headroom().saturating_sub(all), shards.stand_ins);
-        own.saturating_mul(100).div_ceil(fitting.max(1))
+        let percent = |needed: fn(&Usage, &Pool) -> u64| {
+            let [own, all] = [&own, usage].map(|usage| needed(usage, pool).saturating_sub(usage.unfilled_bytes(pool)));
+            let fitting = shards.fitting(room.with_headroom().saturating_sub(all), shards.stand_ins);
+            own.saturating_mul(100).div_ceil(fitting.max(1))
+        };
+        let least_percent = percent(|usage, pool| usage.needed_bounds(pool).0);
+        WithStandIns { least_percent, percent: percent(Usage::needed_bytes) }
     })
 }
 

@@ -40,7 +40,7 @@ impl VolumeManager {
             base.space = base.space.map(|space| space.with_unclassified(&attached.volume, status.size));
             // The engine knows only that devices are full. Whether a write is refused is decided here.
             base.is_refused = attached.is_refused();
-            if base.is_refused && (status.lacks_space || status.health == Health::Serving) {
+            if base.is_refused && (status.lacks_space || status.health == Health::Serving && clients > 0) {
                 (base.state, base.reason) = ("waiting".into(), Some(StoreError::NoSpace.to_string()));
             } else if status.lacks_space {
                 base.reason = Some(FREEING_SPACE.to_owned());

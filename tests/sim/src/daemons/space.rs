@@ -370,7 +370,7 @@ impl Scenario {
         let (written, percent) = (filler.needed_bytes(), self.percent());
         self.story.note(|| format!("ENOSPC at {percent} %, after {written} bytes; {shown} were shown as free"));
         assert!(percent >= FULL_PERCENT, "ENOSPC at {percent} %; {}", describe(&self.fleet).await);
-        assert!(written + self.usable_bytes / 50 >= shown, "{shown} bytes were shown as free, and {written} fit");
+        assert!(written + PIECE_BYTES >= shown, "{shown} bytes were shown as free, and {written} fit");
         self.disks[COMPRESSED].expand(&self.fleet).await;
         self.disks[RESERVED].fill(&self.fleet, RESERVED_PIECES).await;
         self.overwrite(6).await;
