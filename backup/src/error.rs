@@ -27,6 +27,12 @@ pub enum Error {
     /// There is no repository at the place.
     #[error("there is no XSAN backup repository at this location")]
     NoRepository,
+    /// The place has backups, but not the object that identifies the repository and holds its key.
+    #[error("this location has backups, but their object {} is missing", crate::format::name::HEAD)]
+    HeadMissing,
+    /// A listing lacks an object that was written just before.
+    #[error("the store's listing of {0} is incomplete")]
+    ListingIncomplete(String),
     /// Its backups are encrypted, and no key was given.
     #[error("the repository is encrypted and requires a key")]
     KeyNeeded,
@@ -46,11 +52,13 @@ pub enum Error {
     #[error("backup {0} belongs to another volume")]
     BaseOther(BackupId),
     /// The backup that the changes are counted from lacks data.
-    #[error("backup {base} is damaged ({objects} of its objects are missing or truncated); create a full backup")]
+    #[error(
+        "backup {base} is damaged ({objects} of its objects are missing, truncated or archived); create a full backup"
+    )]
     BaseDamaged {
         /// The backup.
         base: BackupId,
-        /// How many packs and parts of its index are not there in their full size.
+        /// How many packs and parts of its index are known to be unreadable.
         objects: u64,
     },
     /// A prune took this backup for dead while it was made.
@@ -83,8 +91,8 @@ impl Error {
         match self {
             Self::Store(error) => error.kind,
             Self::Damaged { .. } | Self::BaseDamaged { .. } => ErrorKind::Corrupt,
-            Self::NoRepository | Self::Unknown(_) | Self::BaseGone(_) => ErrorKind::NotFound,
-            Self::PruneRuns | Self::GivenUp(_) => ErrorKind::Unavailable,
+            Self::NoRepository | Self::HeadMissing | Self::Unknown(_) | Self::BaseGone(_) => ErrorKind::NotFound,
+            Self::PruneRuns | Self::GivenUp(_) | Self::ListingIncomplete(_) => ErrorKind::Unavailable,
             Self::Source(error) | Self::Target(error) => xsan_env::error::kind(error),
             Self::Place(error) => error.kind(),
             Self::KeyNeeded

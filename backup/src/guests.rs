@@ -5,8 +5,7 @@ use crate::error::Error;
 use crate::format::Fault;
 use crate::format::guest::{self, GUEST_BYTES_MAX, GuestBackup};
 use crate::format::name::{self, BackupId};
-use crate::repository::{self, Repository, SMALL_AT_ONCE};
-use futures::{StreamExt, TryStreamExt, stream};
+use crate::repository::{self, Repository};
 
 /// The guest records of a repository.
 #[derive(Debug, Default)]
@@ -32,21 +31,15 @@ impl Repository {
     /// # Errors
     /// Those of the store.
     pub async fn guests(&self) -> Result<Guests, Error> {
-        let listed = self.objects.list(name::GUESTS.into()).await?;
-        let ids: Vec<BackupId> =
-            listed.iter().filter_map(|object| name::parse_id(&object.name, name::GUESTS)).collect();
-        let records = stream::iter(ids).map(|id| async move {
-            let parse = |object| guest::read(&self.key, id, object);
-            let record = repository::read(&*self.objects, name::guest(id), None, GUEST_BYTES_MAX, parse).await;
-            record.map(|record| (id, record))
-        });
-        let records: Vec<_> = records.buffered(SMALL_AT_ONCE).try_collect().await?;
+        let read = |id| {
+            let parse = move |object| guest::read(&self.key, id, object);
+            repository::read(&*self.objects, name::guest(id), None, GUEST_BYTES_MAX, parse)
+        };
+        let records = self.read_listed(name::GUESTS, |_| true, read).await?;
         let mut guests = Guests::default();
         for (id, record) in records {
             match record {
                 Ok(backup) => guests.backups.push(backup),
-                // Pruned since it was listed.
-                Err(Fault::Missing) => {}
                 Err(fault) => guests.damaged.push((id, fault)),
             }
         }

@@ -31,7 +31,7 @@ impl Repository {
     }
 
     async fn marks(&self) -> Result<Vec<(BackupId, Depth)>, Error> {
-        let listed = self.objects.list(name::DAMAGED.into()).await?;
+        let listed = self.listing(name::DAMAGED).await?;
         Ok(listed.iter().filter_map(|object| name::parse_damaged(&object.name)).collect())
     }
 }

@@ -1,12 +1,12 @@
-//! Pruning: backups go, and then what nobody needs any more (docs/rfcs/0017-backups.md: why a running backup loses nothing).
+//! Pruning: backups go, and then what nobody needs any more (docs/rfcs/0017-backups.md: why a running backup loses nothing;
+//! docs/design/evidence.md: why a store that omits objects causes no loss).
 
 use crate::error::Error;
-use crate::format::Fault;
 use crate::format::name::{self, BackupId};
 use crate::format::record::{self, Backup, Record, Root, Run};
 use crate::index::needs::PackSet;
-use crate::repository::{Repository, SMALL_AT_ONCE};
-use futures::{StreamExt, TryStreamExt, stream};
+use crate::listing::{Contents, read_unlisted};
+use crate::repository::Repository;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
@@ -55,6 +55,46 @@ struct Needed {
     drafts: BTreeSet<BackupId>,
 }
 
+/// The drafts and roots that a prune has read.
+#[derive(Default)]
+struct Records {
+    drafts: BTreeSet<BackupId>,
+    roots: BTreeSet<BackupId>,
+    needed: Needed,
+    unfinished: Vec<Backup>,
+    complete: Vec<Backup>,
+    tombstones: Vec<BackupId>,
+}
+
+impl Records {
+    fn add_drafts(&mut self, drafts: Contents<Record>) -> Result<(), Error> {
+        for (id, draft) in drafts {
+            let draft = draft.map_err(Error::damaged(name::draft(id)))?;
+            self.drafts.insert(id);
+            self.needed.add(&draft.runs);
+            self.needed.drafts.extend(draft.drafts.iter().copied().chain([id]));
+            self.unfinished.push(draft.backup);
+        }
+        Ok(())
+    }
+
+    fn add_roots(&mut self, roots: Contents<Root<Record>>) -> Result<(), Error> {
+        for (id, root) in roots {
+            self.roots.insert(id);
+            match root.map_err(Error::damaged(name::root(id)))? {
+                Root::Backup(record) => {
+                    self.needed.add(&record.runs);
+                    self.needed.backups.insert(id);
+                    self.complete.push(record.backup);
+                }
+                Root::Pruned => self.tombstones.push(id),
+                Root::GivenUp => {}
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Needed {
     fn add(&mut self, runs: &[Run]) {
         for run in runs {
@@ -92,12 +132,25 @@ impl Repository {
     /// When another prune is at work, when the store fails, and when a root or draft is damaged: nobody knows what it needs, so
     /// nothing is deleted until it is pruned itself.
     pub async fn prune(&self, backups: &[BackupId], give_up_after: Duration) -> Result<Pruned, Error> {
+        self.prune_keeping(backups, &[], give_up_after).await
+    }
+
+    /// Like [`Repository::prune`], and reads the roots of `kept` even if the store does not list them.
+    ///
+    /// # Errors
+    /// As [`Repository::prune`].
+    pub async fn prune_keeping(
+        &self,
+        backups: &[BackupId],
+        kept: &[BackupId],
+        give_up_after: Duration,
+    ) -> Result<Pruned, Error> {
         let id = self.env.random_u128();
         // The first mark is never written again, so it is missing for good once another prune has replaced this one.
         let [mark, heartbeat] = [id, id ^ 1].map(|id| name::prune(BackupId(id)));
         self.objects.put(mark.clone(), Vec::new()).await?;
         let deciding = async {
-            let decided = self.decide(&mark, backups, give_up_after).await?;
+            let decided = self.with_end_marks(id as u64).decide(&mark, backups, kept, give_up_after).await?;
             let marks = self.objects.list(name::PRUNES.into()).await?;
             marks.iter().any(|object| object.name == mark).then_some(decided).ok_or(Error::PruneRuns)
         };
@@ -120,8 +173,7 @@ impl Repository {
     /// Those of the store.
     pub async fn remove_unfinished(&self) -> Result<u64, Error> {
         let mut files = Vec::new();
-        for prefix in [name::PACKS, name::INDEX, name::DRAFTS, name::BACKUPS, name::PRUNES, name::DAMAGED, name::GUESTS]
-        {
+        for prefix in name::PREFIXES {
             files.extend(self.objects.list_unfinished(prefix.into()).await?);
         }
         files.retain(|file| name::is_own(&file.object) && file.is_stale());
@@ -149,12 +201,21 @@ impl Repository {
         Ok(())
     }
 
-    async fn decide(&self, mark: &str, backups: &[BackupId], give_up_after: Duration) -> Result<Decided, Error> {
+    async fn decide(
+        &self,
+        mark: &str,
+        backups: &[BackupId],
+        kept: &[BackupId],
+        give_up_after: Duration,
+    ) -> Result<Decided, Error> {
         let now = self.only_prune(mark).await?;
-        for &id in backups {
-            // Damaged ones go as well. Those that were given up must never come to life.
-            if !matches!(self.summary(id).await?, Err(Fault::Missing) | Ok(Root::GivenUp | Root::Pruned)) {
-                self.objects.put(name::root(id), self.tombstone(id, true)).await?;
+        if !backups.is_empty() {
+            let summaries = self.read_listed(name::BACKUPS, |id| backups.contains(id), |id| self.summary(id)).await?;
+            for (id, summary) in summaries {
+                // Damaged ones go as well. Those that were given up must never come to life.
+                if !matches!(summary, Ok(Root::GivenUp | Root::Pruned)) {
+                    self.objects.put(name::root(id), self.tombstone(id, true)).await?;
+                }
             }
         }
         // In this order: what is listed first is younger than its draft, and a draft goes after its root is there.
@@ -162,41 +223,34 @@ impl Repository {
         listed.extend(self.objects.list(name::INDEX.into()).await?);
         listed.extend(self.objects.list(name::DAMAGED.into()).await?);
         let given_up = self.clear_drafts(&listed, now, give_up_after).await?;
-        let (mut needed, mut read_drafts, mut read_roots) = (Needed::default(), BTreeSet::new(), BTreeSet::new());
-        let (mut unfinished, mut tombstones, mut complete) = (Vec::new(), Vec::new(), Vec::new());
-        // A prune that was taken for dead may still remove a base that a new backup has just seen. The second pass finds that backup.
-        for _ in 0..2 {
-            for id in self.drafts().await? {
-                // Without its draft it is complete, and its root is read below.
-                if read_drafts.insert(id)
-                    && let Some(draft) = self.draft(id).await?
-                {
-                    needed.add(&draft.runs);
-                    needed.drafts.extend(draft.drafts.iter().copied().chain([id]));
-                    unfinished.push(draft.backup);
-                }
-            }
-            for (id, root) in self.roots(&read_roots).await? {
-                read_roots.insert(id);
-                match root {
-                    Root::Backup(record) => {
-                        needed.add(&record.runs);
-                        needed.backups.insert(id);
-                        complete.push(record.backup);
-                    }
-                    Root::Pruned => tombstones.push(id),
-                    Root::GivenUp => {}
-                }
-            }
-        }
+        let Records { needed, unfinished, complete, tombstones, .. } = self.all_records(&listed, kept).await?;
         listed.retain(|object| !needed.has(&object.name));
         let unfinished = unfinished.iter().filter(|draft| !is_overtaken(draft, &complete)).count();
         Ok(Decided { unneeded: listed, tombstones, pruned: Pruned { given_up, unfinished, ..Pruned::default() } })
     }
 
+    /// Drafts come before roots, because a draft is removed after its root is written.
+    async fn all_records(&self, objects: &[Listed], kept: &[BackupId]) -> Result<Records, Error> {
+        let (mut records, draft, root) = (Records::default(), |id| self.draft(id), |id| self.root(id));
+        // A prune that was taken for dead may still remove a base that a new backup has just seen. The second pass finds that backup.
+        for _ in 0..2 {
+            let drafts = self.read_listed(name::DRAFTS, |id| !records.drafts.contains(id), draft).await?;
+            records.add_drafts(drafts)?;
+            let roots = self.read_listed(name::BACKUPS, |id| !records.roots.contains(id), root).await?;
+            records.add_roots(roots)?;
+        }
+        // An end mark does not reveal a gap in the middle of a listing.
+        let unneeded = objects.iter().filter(|object| !records.needed.has(&object.name));
+        let owners = unneeded.filter_map(|object| name::owner(&object.name)).chain(kept.iter().copied());
+        let unlisted: BTreeSet<BackupId> = owners.filter(|id| !records.roots.contains(id)).collect();
+        records.add_drafts(read_unlisted(&unlisted - &records.drafts, draft).await?)?;
+        records.add_roots(read_unlisted(unlisted, root).await?)?;
+        Ok(records)
+    }
+
     /// Makes sure that no other prune decides; answers the store's time.
     async fn only_prune(&self, mark: &str) -> Result<u64, Error> {
-        let marks = self.objects.list(name::PRUNES.into()).await?;
+        let marks = self.listing(name::PRUNES).await?;
         let now = marks.iter().find(|object| object.name == mark).map(|object| object.written_at);
         // Deleted by one that took this one for dead.
         let now = now.ok_or(Error::PruneRuns)?;
@@ -226,19 +280,24 @@ impl Repository {
                 *at = object.written_at.max(*at);
             }
         }
-        let complete = if drafts.is_empty() { Vec::new() } else { self.list().await?.backups };
+        let ids: Vec<BackupId> = drafts.iter().filter_map(|it| name::parse_id(&it.name, name::DRAFTS)).collect();
+        if ids.is_empty() {
+            return Ok(0);
+        }
+        let roots = self.read_listed(name::BACKUPS, |_| true, |id| self.summary(id)).await?;
+        let complete: Vec<Backup> = roots.values().filter_map(|root| root.clone().ok()?.backup()).collect();
         let mut given_up = 0;
-        for id in drafts.iter().filter_map(|object| name::parse_id(&object.name, name::DRAFTS)) {
+        for id in ids {
             let idle = Duration::from_millis(now.saturating_sub(newest.get(&id).copied().unwrap_or(now)));
-            let is_over = match self.summary(id).await? {
-                Ok(_) => true,
-                Err(Fault::Missing) if idle >= self.patience(id, &complete, give_up_after).await? => {
+            let is_over = match roots.get(&id) {
+                Some(root) => root.is_ok(),
+                None if idle >= self.patience(id, &complete, give_up_after).await? => {
                     // Whoever is alive after all cannot write his root then. If he just has, he is complete.
                     let is_first = self.objects.create(name::root(id), self.tombstone(id, false)).await?;
                     given_up += usize::from(is_first);
                     true
                 }
-                Err(_) => false,
+                None => false,
             };
             if is_over {
                 self.objects.delete(vec![name::draft(id)]).await?;
@@ -249,29 +308,9 @@ impl Repository {
 
     /// How long a backup may have sent nothing until it is given up.
     async fn patience(&self, id: BackupId, complete: &[Backup], give_up_after: Duration) -> Result<Duration, Error> {
-        match self.draft(id).await {
-            Ok(Some(draft)) if is_overtaken(&draft.backup, complete) => Ok(give_up_after / OVERTAKEN_SOONER),
-            // Nobody knows of what it is.
-            Ok(_) | Err(Error::Damaged { .. }) => Ok(give_up_after),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// The roots and tombstones that are not `known` yet.
-    async fn roots(&self, known: &BTreeSet<BackupId>) -> Result<Vec<(BackupId, Root<Record>)>, Error> {
-        let listed = self.objects.list(name::BACKUPS.into()).await?;
-        let mut ids: Vec<BackupId> = listed.iter().filter_map(|it| name::parse_id(&it.name, name::BACKUPS)).collect();
-        ids.retain(|id| !known.contains(id));
-        let roots = stream::iter(ids).map(|id| async move {
-            match self.root(id).await? {
-                Ok(root) => Ok(Some((id, root))),
-                // The tombstone of a prune that has just ended.
-                Err(Fault::Missing) => Ok(None),
-                Err(fault) => Err(Error::Damaged { name: name::root(id), fault }),
-            }
-        });
-        let roots: Vec<_> = roots.buffer_unordered(SMALL_AT_ONCE).try_collect().await?;
-        Ok(roots.into_iter().flatten().collect())
+        // Of a damaged draft, the volume is unknown.
+        let is_overtaken = self.draft(id).await?.is_ok_and(|draft| is_overtaken(&draft.backup, complete));
+        Ok(if is_overtaken { give_up_after / OVERTAKEN_SOONER } else { give_up_after })
     }
 }
 

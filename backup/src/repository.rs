@@ -8,12 +8,12 @@ use crate::format::name::{self, BackupId};
 use crate::format::pack::PACK_BLOCKS;
 use crate::format::record::{self, Backup, Provenance, RECORD_BYTES_MAX, Record, Root, SUMMARY_END};
 use crate::verify::Depth;
-use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use xsan_env::Env;
-use xsan_objects::Objects;
+use xsan_objects::{Listed, Objects};
 
 /// Small requests at a time.
 pub(crate) const SMALL_AT_ONCE: usize = 16;
@@ -31,6 +31,8 @@ pub struct Repository {
     pub(crate) label: Option<String>,
     /// The provenance of new backups.
     pub(crate) provenance: Provenance,
+    /// The number of the next end mark, if listings are checked.
+    pub(crate) next_end_mark: Option<Arc<AtomicU64>>,
 }
 
 /// Backups that are there, and those that cannot be read.
@@ -55,8 +57,10 @@ impl Repository {
             let (id, salt, secret) = (env.random_u128(), env.random_u128(), random(&env));
             let user = user.clone();
             let (head, key) = env.blocking(move || Head::make(id, salt, secret, user.as_ref())).await;
-            if objects.create(name::HEAD.into(), head).await? {
-                return Ok(Self::with_key(env, objects, key));
+            let new = Self::with_key(env.clone(), Arc::clone(&objects), key);
+            // A new head would make existing backups unreadable.
+            if new.with_end_marks(id as u64).is_empty().await? && objects.create(name::HEAD.into(), head).await? {
+                return Ok(new);
             }
         }
         Self::open(env, objects, user).await
@@ -67,9 +71,17 @@ impl Repository {
     /// # Errors
     /// When there is none, when the key is not the right one, or when the store fails.
     pub async fn open(env: Env, objects: Arc<dyn Objects>, user: Option<UserKey>) -> Result<Self, Error> {
-        let head = match read(&*objects, name::HEAD.into(), None, HEAD_BYTES as u64, |bytes| Head::read(&bytes)).await?
-        {
-            Err(Fault::Missing) => return Err(Error::NoRepository),
+        let read_head = || read(&*objects, name::HEAD.into(), None, HEAD_BYTES as u64, |bytes| Head::read(&bytes));
+        let mut head = read_head().await?;
+        if matches!(head, Err(Fault::Missing)) {
+            if !has_backups(|prefix| async { Ok(objects.list(prefix).await?) }).await? {
+                return Err(Error::NoRepository);
+            }
+            // Another process may have created the repository meanwhile.
+            head = read_head().await?;
+        }
+        let head = match head {
+            Err(Fault::Missing) => return Err(Error::HeadMissing),
             head => head.map_err(Error::damaged(name::HEAD.into()))?,
         };
         let key = match (head.encrypts, user) {
@@ -87,7 +99,20 @@ impl Repository {
 
     fn with_key(env: Env, objects: Arc<dyn Objects>, key: RepositoryKey) -> Self {
         let (key, provenance) = (Arc::new(key), Provenance::default());
-        Self { env, objects, key, compress: true, pack_blocks: PACK_BLOCKS, label: None, provenance }
+        Self {
+            env,
+            objects,
+            key,
+            compress: true,
+            pack_blocks: PACK_BLOCKS,
+            label: None,
+            provenance,
+            next_end_mark: None,
+        }
+    }
+
+    async fn is_empty(&self) -> Result<bool, Error> {
+        Ok(!has_backups(|prefix| async move { self.listing(&prefix).await }).await?)
     }
 
     /// The repository's random ID, as 32 hex digits.
@@ -138,19 +163,11 @@ impl Repository {
     /// # Errors
     /// Those of the store.
     pub async fn list(&self) -> Result<List, Error> {
-        let listed = self.objects.list(name::BACKUPS.into()).await?;
-        let ids = listed.iter().filter_map(|object| Some((name::parse_id(&object.name, name::BACKUPS)?, object.bytes)));
-        let summaries = stream::iter(ids.collect::<Vec<_>>()).map(|(id, bytes)| async move {
-            let summary = if bytes < SUMMARY_END { Ok(Err(Fault::Short)) } else { self.summary(id).await };
-            summary.map(|summary| (id, summary))
-        });
-        let summaries: Vec<_> = summaries.buffer_unordered(SMALL_AT_ONCE).try_collect().await?;
+        let summaries = self.read_listed(name::BACKUPS, |_| true, |id| self.summary(id)).await?;
         let mut list = List { marked: self.marked().await?, ..List::default() };
         for (id, summary) in summaries {
             match summary {
                 Ok(root) => list.backups.extend(root.backup()),
-                // Pruned since it was listed.
-                Err(Fault::Missing) => {}
                 Err(fault) => list.damaged.push((id, fault)),
             }
         }
@@ -179,24 +196,31 @@ impl Repository {
         }
     }
 
-    /// A draft; `None` if it was removed.
-    pub(crate) async fn draft(&self, id: BackupId) -> Result<Option<Record>, Error> {
+    /// What a running backup needs.
+    pub(crate) async fn draft(&self, id: BackupId) -> Result<Result<Record, Fault>, Error> {
         let draft = |object| record::read_draft(&self.key, id, object);
-        match read(&*self.objects, name::draft(id), None, RECORD_BYTES_MAX, draft).await? {
-            Err(Fault::Missing) => Ok(None),
-            draft => draft.map(Some).map_err(Error::damaged(name::draft(id))),
-        }
-    }
-
-    /// Everybody who has a draft.
-    pub(crate) async fn drafts(&self) -> Result<Vec<BackupId>, Error> {
-        let listed = self.objects.list(name::DRAFTS.into()).await?;
-        Ok(listed.iter().filter_map(|object| name::parse_id(&object.name, name::DRAFTS)).collect())
+        read(&*self.objects, name::draft(id), None, RECORD_BYTES_MAX, draft).await
     }
 
     pub(crate) fn salt(&self) -> [u8; SALT_BYTES] {
         random(&self.env)
     }
+}
+
+/// Whether a place has any part of a backup. The shortest listings come first.
+async fn has_backups<F: Future<Output = Result<Vec<Listed>, Error>>>(
+    list: impl Fn(String) -> F,
+) -> Result<bool, Error> {
+    for prefix in [name::BACKUPS, name::DRAFTS, name::INDEX, name::PACKS] {
+        if list(prefix.to_owned())
+            .await?
+            .iter()
+            .any(|object| name::parse(&object.name, prefix).is_some() && name::is_own(&object.name))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Reads an object, or a range of it, and what it says. If that is wrong it is read once more: perhaps only the answer

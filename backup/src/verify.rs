@@ -7,8 +7,9 @@ use crate::format::pack::{PACK_BLOCKS, PIECE_BLOCKS};
 use crate::format::record::{Record, Run};
 use crate::index::needs::{Need, packs_of};
 use crate::index::{Place, Senders};
+use crate::listing::read_unlisted;
 use crate::packs::{self, Listing};
-use crate::repository::{Repository, SMALL_AT_ONCE};
+use crate::repository::Repository;
 use crate::restore::{joined, senders_of};
 use crate::view::{OnDamage, View};
 use crate::volume::{OnProgress, Progress};
@@ -112,20 +113,25 @@ impl Repository {
         only: Option<BTreeSet<BackupId>>,
         report: &mut Report,
     ) -> Result<Vec<Record>, Error> {
-        let listed = self.objects.list(name::BACKUPS.into()).await?;
-        let ids = listed.iter().filter_map(|object| Some(name::parse(&object.name, name::BACKUPS)?.0));
-        let ids: BTreeSet<BackupId> = ids.filter(|id| only.as_ref().is_none_or(|only| only.contains(id))).collect();
-        if let Some(&missing) = only.iter().flatten().find(|id| !ids.contains(id)) {
+        let read = |id| self.root(id);
+        let is_wanted = |id: &BackupId| only.as_ref().is_none_or(|only| only.contains(id));
+        let mut roots = self.read_listed(name::BACKUPS, is_wanted, read).await?;
+        // The indexes name most backups too, so a listing that omits roots does not pass for a sound repository.
+        let mut expected = match &only {
+            Some(only) => only.clone(),
+            None => {
+                self.objects.list(name::INDEX.into()).await?.iter().filter_map(|it| name::owner(&it.name)).collect()
+            }
+        };
+        expected.retain(|id| !roots.contains_key(id));
+        roots.extend(read_unlisted(expected, read).await?);
+        if let Some(&missing) = only.iter().flatten().find(|id| !roots.contains_key(id)) {
             return Err(Error::Unknown(missing));
         }
-        let roots = stream::iter(ids).map(|id| async move { self.root(id).await.map(|root| (id, root)) });
-        let roots: Vec<_> = roots.buffered(SMALL_AT_ONCE).try_collect().await?;
         let mut records = Vec::new();
         for (id, root) in roots {
             match root {
                 Ok(root) => records.extend(root.backup()),
-                // Pruned since it was listed.
-                Err(Fault::Missing) => {}
                 Err(fault) => {
                     report.objects.push(DamagedObject { name: name::root(id), fault });
                     report.damaged.push(DamagedBackup { id, ranges: Vec::new(), blocks: 0 });
@@ -175,9 +181,10 @@ impl Repository {
         }
         let mut there: BTreeMap<(BackupId, u32), u64> = needs.iter().flat_map(|need| listing.there(need)).collect();
         report.packs = there.len();
-        for (sender, pack) in self.archived(&there).await? {
+        let probes = there.iter().map(|(&(sender, pack), &bytes)| ((sender, pack), name::pack(sender, pack, bytes)));
+        for ((sender, pack), fault) in self.unreadable(probes.collect()).await? {
             there.remove(&(sender, pack));
-            report.objects.push(DamagedObject { name: name::pack_stem(sender, pack), fault: Fault::Archived });
+            report.objects.push(DamagedObject { name: name::pack_stem(sender, pack), fault });
             bad.entry(sender).or_default().push(positions(pack));
         }
         if depth == Depth::Full {
@@ -185,18 +192,6 @@ impl Repository {
         }
         bad.values_mut().for_each(|ranges| ranges.sort_unstable_by_key(|range| range.start));
         Ok(bad)
-    }
-
-    /// The packs that a lifecycle rule has archived. They are listed like all others, so one byte of each is read.
-    async fn archived(&self, packs: &BTreeMap<(BackupId, u32), u64>) -> Result<Vec<(BackupId, u32)>, Error> {
-        let probes = stream::iter(packs.clone()).map(|((sender, pack), bytes)| async move {
-            match self.objects.get(name::pack(sender, pack, bytes), Some(0..1), 1).await.map_err(Error::from) {
-                Err(error) if error.is_archived() => Ok(Some((sender, pack))),
-                read => read.map(|_| None),
-            }
-        });
-        let probed: Vec<_> = probes.buffered(SMALL_AT_ONCE).try_collect().await?;
-        Ok(probed.into_iter().flatten().collect())
     }
 
     async fn read_packs(

@@ -31,7 +31,7 @@ impl Commands {
         format!("xsan backup verify {} --full", self.repository)
     }
 
-    /// Deletes unreadable backups. An ID may be appended.
+    /// Deletes the data that no backup needs. The ID of a backup to delete may be appended.
     #[must_use]
     pub fn prune(&self) -> String {
         format!("xsan backup prune {}", self.repository)

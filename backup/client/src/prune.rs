@@ -1,8 +1,9 @@
 //! Decides which backups a retention rule deletes, and deletes them.
 
-use crate::{Catalog, Error, Store, series};
+use crate::{Catalog, Error, Store, error, series};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Pruned};
+use xsan_types::ErrorKind;
 
 /// A retention rule. It receives the dates and IDs of a series of backups, oldest first, and returns those to keep. The dates
 /// may be out of order.
@@ -19,7 +20,8 @@ pub struct PruneOptions<'a> {
     pub filter: Option<Filter<'a>>,
     /// The starts of the IDs of backups to delete regardless of the rule. A guest's backup includes its disks.
     pub ids: &'a [String],
-    /// Also delete backups with an unreadable root. While one exists, a prune fails, because its needs are unknown.
+    /// Also delete all backups with an unreadable root, and guest records without disks. They may be unreadable only for now, so
+    /// prefer to name them. While such a root stays, a prune fails, because its needs are unknown.
     pub unreadable: bool,
 }
 
@@ -35,12 +37,22 @@ pub struct Prune {
 }
 
 impl Prune {
-    /// Reads the repository and changes nothing.
+    /// Reads the repository, and deletes no backup.
     pub async fn plan(store: &Store, options: &PruneOptions<'_>) -> Result<Self, Error> {
+        let store = &Store { repository: store.repository.with_checked_listings(), ..store.clone() };
         let mut catalog = Catalog::read(store).await?;
         let lacking = store.repository.lacking().await.map_err(|cause| store.error(&cause))?;
         catalog.list.marked.extend(lacking.into_iter().map(|id| (id, Depth::Quick)));
-        Self::of(catalog, options)
+        let prune = Self::of(catalog, options)?;
+        let Some((id, fault)) = prune.catalog.list.damaged.iter().find(|(id, _)| !prune.backups.contains(id)) else {
+            return Ok(prune);
+        };
+        let text = format!("nothing was deleted: backup {id} is unreadable, and may need any data: {fault}");
+        let next = format!(
+            "check the store, and try again; if that backup is permanently lost, delete it with `{} {id}`",
+            store.commands.prune()
+        );
+        Err(error(ErrorKind::Corrupt, text, &next))
     }
 
     fn of(catalog: Catalog, options: &PruneOptions<'_>) -> Result<Self, Error> {
@@ -48,7 +60,8 @@ impl Prune {
         let mut deleted = options.retain.map_or_else(BTreeSet::new, |rule| outdated(&catalog, rule, options.filter));
         deleted.extend(&named);
         deleted.extend(catalog.guests.backups.iter().filter(|guest| named.contains(&guest.id)).flat_map(disks));
-        let unreadable = catalog.list.damaged.iter().map(|(id, _)| *id).filter(|_| options.unreadable);
+        let unreadable = catalog.list.damaged.iter().map(|(id, _)| *id);
+        let unreadable = unreadable.filter(|id| options.unreadable || deleted.contains(id));
         let backups = catalog.list.backups.iter().map(|backup| backup.id).filter(|id| deleted.contains(id));
         let backups: Vec<BackupId> = backups.chain(unreadable).collect();
         let is_deleted = |guest: &&GuestBackup| {
@@ -79,7 +92,9 @@ impl Prune {
     /// # Errors
     /// Those of the repository, such as [`xsan_backup::Error::PruneRuns`]. [`Store::error`] adds advice.
     pub async fn run(&self, store: &Store) -> Result<Pruned, xsan_backup::Error> {
-        let mut pruned = store.repository.prune(&self.backups, GIVEN_UP_AFTER).await?;
+        let all = self.catalog.list.backups.iter().map(|backup| backup.id);
+        let kept: Vec<BackupId> = all.filter(|id| !self.backups.contains(id)).collect();
+        let mut pruned = store.repository.prune_keeping(&self.backups, &kept, GIVEN_UP_AFTER).await?;
         // Last, so that a prune that is refused leaves the guests' backups complete.
         store.repository.remove_guests(&self.guests).await?;
         pruned.bytes += store.repository.remove_unfinished().await?;
@@ -106,16 +121,21 @@ fn outdated(catalog: &Catalog, rule: Retain<'_>, filter: Option<Filter<'_>>) -> 
     backups().map(|backup| backup.id).filter(|id| !kept.contains(id)).collect()
 }
 
-/// Applies the rule to each series twice: to all backups, and to the intact ones, which damaged ones must not displace.
+/// Applies the rule to each series. Only intact backups displace others, because damage may be a passing fault of the store.
 fn kept<S: Copy + Ord>(rule: Retain<'_>, all: impl Iterator<Item = (S, u64, BackupId, bool)>) -> BTreeSet<BackupId> {
-    let mut groups: BTreeMap<(S, bool), Vec<(u64, BackupId)>> = BTreeMap::new();
+    let mut groups: BTreeMap<S, Vec<(u64, BackupId, bool)>> = BTreeMap::new();
     for (series, made_at, id, is_intact) in all {
-        groups.entry((series, false)).or_default().push((made_at, id));
-        if is_intact {
-            groups.entry((series, true)).or_default().push((made_at, id));
+        groups.entry(series).or_default().push((made_at, id, is_intact));
+    }
+    let mut kept = BTreeSet::new();
+    for group in groups.values() {
+        let damaged = group.iter().filter(|(.., is_intact)| !is_intact).map(|(_, id, _)| Some(*id));
+        for extra in damaged.chain([None]) {
+            let counted = group.iter().filter(|(_, id, is_intact)| *is_intact || Some(*id) == extra);
+            kept.extend(rule(counted.map(|&(made_at, id, _)| (made_at, id)).collect()));
         }
     }
-    groups.into_values().flat_map(rule).collect()
+    kept
 }
 
 #[cfg(test)]
@@ -141,6 +161,18 @@ mod tests {
     fn retention_keeps_all_disks_of_the_guest_backups_that_it_keeps() {
         assert_eq!(plan(&PruneOptions { retain: Some(&newest), ..PruneOptions::default() }), (vec![1, 2], vec![11]));
         assert_eq!(plan(&PruneOptions::default()), (vec![], vec![]));
+    }
+
+    #[test]
+    fn only_an_intact_backup_displaces_a_damaged_one_and_an_unreadable_one_goes_only_by_name() {
+        let deleted = |ids: &[String]| {
+            let mut catalog = catalog((1..=4).map(|id| backup(id, "vm", 1, id as u64)).collect());
+            catalog.list.marked = [1, 3, 4].map(|id| (BackupId(id << 96), Depth::Quick)).into();
+            catalog.list.damaged.push((BackupId(5 << 96), xsan_backup::Fault::Missing));
+            let prune = Prune::of(catalog, &PruneOptions { retain: Some(&newest), ids, ..PruneOptions::default() });
+            prune.unwrap().backups.iter().map(|id| id.0 >> 96).collect::<Vec<_>>()
+        };
+        assert_eq!([deleted(&[]), deleted(&["00000005".to_owned()])], [vec![1], vec![1, 5]]);
     }
 
     #[test]

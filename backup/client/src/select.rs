@@ -165,9 +165,9 @@ impl Catalog {
 
     /// The ID that starts with `start`: that of a volume's backup, or of a guest's, even if that is unreadable.
     pub fn id(&self, start: &str) -> Result<BackupId, Error> {
-        let guests = self.guests.backups.iter().map(|guest| guest.id);
-        let guests = guests.chain(self.guests.damaged.iter().map(|(id, _)| *id));
-        self.by_id("backup", start, self.list.backups.iter().map(|backup| backup.id).chain(guests).map(|id| (id, id)))
+        let ids = self.list.backups.iter().map(|it| it.id).chain(self.guests.backups.iter().map(|it| it.id));
+        let unreadable = self.list.damaged.iter().chain(&self.guests.damaged).map(|(id, _)| *id);
+        self.by_id("backup", start, ids.chain(unreadable).map(|id| (id, id)))
     }
 
     /// The backup of a guest's disk, unless it was deleted or is unreadable.

@@ -141,6 +141,13 @@ fn next_step(place: &Place, commands: &Commands, cause: &RepositoryError) -> Str
         E::NoRepository => {
             format!("check the location and that it is mounted; `{}` creates a repository", commands.create("VOLUME"))
         }
+        E::HeadMissing => {
+            "put that object back, for example by completing the copy of the repository; for new backups, choose an empty location"
+                .into()
+        }
+        E::Store(cause) if cause.is_bad_listing() => {
+            "check that the endpoint is an S3 server that supports ListObjectsV2, and that no proxy alters its responses".into()
+        }
         E::KeyNeeded => "specify the key with --key-file FILE".into(),
         E::KeyWrong => {
             "specify the key file that was used for the first backup; the backups cannot be read without it".into()

@@ -7,9 +7,10 @@ use crate::format::guard::Kind;
 use crate::format::name::{self, BackupId};
 use crate::format::record::{self, Backup, Record, Root, Run};
 use crate::inventory::Inventory;
+use crate::listing::read_unlisted;
 use crate::packs::Listing;
-use crate::repository::{Repository, SMALL_AT_ONCE};
-use futures::{StreamExt, TryStreamExt, stream};
+use crate::repository::Repository;
+use std::collections::BTreeSet;
 
 /// A backup that has its draft.
 pub struct Begun {
@@ -74,17 +75,11 @@ enum Tries {
 }
 
 async fn earlier_tries(repository: &Repository, new: &Backup) -> Result<Tries, Error> {
-    let drafts = stream::iter(repository.drafts().await?).map(|id| async move {
-        match repository.draft(id).await {
-            // Nothing is lost by not knowing what it has sent.
-            Err(Error::Damaged { .. }) => Ok(None),
-            result => result,
-        }
-    });
-    let drafts: Vec<_> = drafts.buffer_unordered(SMALL_AT_ONCE).try_collect().await?;
+    // Nothing is lost by not knowing what an unreadable one has sent.
+    let drafts = read_unlisted(repository.ids(name::DRAFTS).await?, |id| repository.draft(id)).await?;
     let key = |backup: &Backup| (backup.cluster, backup.volume, backup.snapshot.clone(), backup.base, backup.bytes);
     let mut tries = Vec::new();
-    for draft in drafts.into_iter().flatten().filter(|draft| key(&draft.backup) == key(new)) {
+    for draft in drafts.into_values().flatten().filter(|draft| key(&draft.backup) == key(new)) {
         let id = draft.backup.id;
         match repository.summary(id).await? {
             Ok(Root::Backup(backup)) => {
@@ -108,7 +103,7 @@ async fn look_again(repository: &Repository, draft: Record, base_bytes: u64) -> 
         }
         look_for_needs(repository, base, &draft).await?;
     }
-    let there = if draft.drafts.is_empty() { Vec::new() } else { repository.drafts().await? };
+    let there = if draft.drafts.is_empty() { BTreeSet::new() } else { repository.ids(name::DRAFTS).await? };
     let tries: Vec<BackupId> = draft.drafts.iter().copied().filter(|id| there.contains(id)).collect();
     let sent = Listing::of(repository, tries.iter().copied().collect()).await?;
     Ok(Begun { draft, base_bytes, tries, sent })

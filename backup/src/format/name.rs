@@ -19,6 +19,8 @@ pub const PRUNES: &str = "prunes/";
 pub const DAMAGED: &str = "damaged/";
 /// Guest records.
 pub const GUESTS: &str = "guests/";
+/// All of these.
+pub const PREFIXES: [&str; 7] = [PACKS, INDEX, DRAFTS, BACKUPS, PRUNES, DAMAGED, GUESTS];
 
 /// A backup's identity: random, drawn by the process that makes it, never used twice. Written as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,6 +64,23 @@ pub fn guest(id: BackupId) -> String {
 /// Name of a prune's mark.
 pub fn prune(id: BackupId) -> String {
     format!("{PRUNES}{id}")
+}
+
+/// Name of an end mark, which sorts after all IDs below `prefix`.
+pub fn end_mark(prefix: &str, number: u64) -> String {
+    format!("{prefix}z-{number:016x}")
+}
+
+/// Whether a name is that of an end mark.
+pub fn is_end_mark(name: &str) -> bool {
+    let Some((prefix, number)) = name.rsplit_once("z-") else { return false };
+    PREFIXES.contains(&prefix) && u64::from_str_radix(number, 16).is_ok_and(|number| end_mark(prefix, number) == name)
+}
+
+/// The backup that has written a pack or a part, or that a mark of damage names.
+pub fn owner(name: &str) -> Option<BackupId> {
+    let pack = parse_pack(name).map(|(id, ..)| id);
+    pack.or_else(|| parse_part(name)).or_else(|| parse_damaged(name).map(|(id, _)| id))
 }
 
 /// The ID in a name that consists of `prefix` and an ID.
@@ -136,9 +155,8 @@ pub fn parse_part(name: &str) -> Option<BackupId> {
 /// Whether a repository writes objects of this name. Its directory may also hold other files, which are never deleted.
 pub fn is_own(name: &str) -> bool {
     [BACKUPS, DRAFTS, GUESTS, PRUNES].iter().any(|prefix| parse_id(name, prefix).is_some())
-        || parse_pack(name).is_some()
-        || parse_part(name).is_some()
-        || parse_damaged(name).is_some()
+        || owner(name).is_some()
+        || is_end_mark(name)
 }
 
 #[cfg(test)]
@@ -154,6 +172,14 @@ mod tests {
         assert_eq!(names, golden);
         assert_eq!(golden.map(parse_damaged), [Some((id, Depth::Quick)), Some((id, Depth::Full))]);
         assert_eq!(parse_damaged("damaged/0000000000000000000000000000feed-later"), None);
+    }
+
+    #[test]
+    fn an_end_mark_has_the_name_of_the_format_and_follows_every_backup() {
+        let mark = end_mark(BACKUPS, 0xfeed);
+        assert_eq!(mark, "backups/z-000000000000feed");
+        assert!(is_end_mark(&mark) && mark > root(BackupId(u128::MAX)) && parse(&mark, BACKUPS).is_none());
+        assert!(!is_end_mark("backups/z-feed") && !is_end_mark("backups/quiz-000000000000feed"));
     }
 
     #[test]

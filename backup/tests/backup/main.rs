@@ -11,6 +11,7 @@ mod faults;
 mod golden;
 mod keys;
 mod marks;
+mod misleading;
 mod races;
 mod real;
 mod store;

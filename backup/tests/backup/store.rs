@@ -23,6 +23,14 @@ pub enum Fate {
     AnswerLost,
     /// Writes are not done, since there is no room.
     Full,
+    /// A read finds no object.
+    Denied,
+    /// A listing is empty.
+    Unlisted,
+    /// Both.
+    Hidden,
+    /// A listing ends halfway.
+    Cut,
 }
 
 type Plan = Box<dyn Fn(u64) -> Fate + Send + Sync>;
@@ -55,6 +63,15 @@ impl Faulty {
     }
 
     async fn meet<T>(&self, is_write: bool, request: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
+        self.meet_or_mislead(is_write, request, |_, answer| answer).await
+    }
+
+    async fn meet_or_mislead<T>(
+        &self,
+        is_write: bool,
+        request: BoxFuture<'_, Result<T, StoreError>>,
+        mislead: fn(Fate, T) -> T,
+    ) -> Result<T, StoreError> {
         let failed = |kind, text: &str| {
             Err(StoreError { action: "meet", name: "a fault".into(), kind, source: text.to_owned().into() })
         };
@@ -62,11 +79,11 @@ impl Faulty {
         match if self.is_dead.load(Ordering::SeqCst) { Fate::Refused } else { fate } {
             Fate::Refused => failed(ErrorKind::Unavailable, "refused"),
             Fate::Full if is_write => failed(ErrorKind::NoSpace, "full"),
-            Fate::Fine | Fate::Full => request.await,
             Fate::AnswerLost => {
                 request.await?;
                 failed(ErrorKind::Unavailable, "no answer")
             }
+            fate => request.await.map(|answer| mislead(fate, answer)),
         }
     }
 }
@@ -88,15 +105,62 @@ impl Objects for Faulty {
         range: Option<Range<u64>>,
         bytes_max: u64,
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
-        Box::pin(self.meet(false, self.inner.get(name, range, bytes_max)))
+        Box::pin(self.meet_or_mislead(false, self.inner.get(name, range, bytes_max), |fate, found| {
+            found.filter(|_| !matches!(fate, Fate::Denied | Fate::Hidden))
+        }))
     }
 
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
-        Box::pin(self.meet(false, self.inner.list(prefix)))
+        Box::pin(self.meet_or_mislead(false, self.inner.list(prefix), |fate, mut listed| {
+            match fate {
+                Fate::Unlisted | Fate::Hidden => listed.clear(),
+                Fate::Cut => listed.truncate(listed.len() / 2),
+                _ => {}
+            }
+            listed
+        }))
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(self.meet(false, self.inner.delete(names)))
+    }
+}
+
+/// Omits one object from all listings, and ignores the condition of [`Objects::create`] as some servers do.
+pub struct Sloppy {
+    pub inner: Arc<dyn Objects>,
+    pub omitted: String,
+}
+
+impl Objects for Sloppy {
+    fn put(&self, name: String, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.inner.put(name, bytes)
+    }
+
+    fn create(&self, name: String, bytes: Vec<u8>) -> BoxFuture<'_, Result<bool, StoreError>> {
+        Box::pin(async move {
+            let is_new = self.inner.get(name.clone(), Some(0..1), 1).await?.is_none();
+            if is_new { self.inner.put(name, bytes).await.map(|()| true) } else { Ok(false) }
+        })
+    }
+
+    fn get(
+        &self,
+        name: String,
+        range: Option<Range<u64>>,
+        bytes_max: u64,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
+        self.inner.get(name, range, bytes_max)
+    }
+
+    fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+        Box::pin(async move {
+            Ok(self.inner.list(prefix).await?.into_iter().filter(|object| object.name != self.omitted).collect())
+        })
+    }
+
+    fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.inner.delete(names)
     }
 }
 
@@ -198,12 +262,13 @@ impl Objects for Hesitant {
     }
 }
 
-/// Names of all objects, without the head.
+/// Names of all objects, without the head and the end marks that killed processes leave for an hour.
 pub async fn names(objects: &Arc<dyn Objects>) -> Vec<String> {
     let mut names = Vec::new();
     for prefix in ["backups/", "drafts/", "packs/", "index/", "prunes/", "damaged/", "guests/"] {
         names.extend(objects.list(prefix.into()).await.unwrap().into_iter().map(|object| object.name));
     }
+    names.retain(|name| !name.contains("/z-"));
     names.sort();
     names
 }

@@ -28,6 +28,14 @@ pub trait Bucket: Send + Sync + 'static {
     /// Bytes of a segment; `None`: it is not there. `is_fresh`: nothing will do that was kept from an earlier answer.
     fn get(&self, segment: SegmentName, range: Range<u64>, is_fresh: bool) -> Answer<Option<Buf>>;
 
+    /// Whether a cold segment that [`Bucket::get`] has just not found is lost.
+    ///
+    /// # Errors
+    /// That may be a passing fault, so the reader must ask again.
+    fn confirm_missing(&self, _segment: SegmentName) -> Result<(), String> {
+        Ok(())
+    }
+
     /// Removes segments that may be there.
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()>;
 
@@ -157,7 +165,10 @@ async fn from_bucket(
 ) -> Result<Buf, StoreError> {
     let range = read.offset..read.offset + u64::from(read.length);
     for tried in 0..TRIES {
-        let answer = bucket.get(read.segment, range.clone(), tried > 0).await;
+        let answer = match bucket.get(read.segment, range.clone(), tried > 0).await {
+            Ok(None) if read.is_cold => bucket.confirm_missing(read.segment).map(|()| None),
+            answer => answer,
+        };
         match shared.cold.note(Kind::Read, shared.env.now(), answer)? {
             // No device that returns can help: too many lack the segment, or they free its shards.
             None if error == StoreError::NotFound || read.is_cold => break,

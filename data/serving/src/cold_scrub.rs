@@ -23,7 +23,8 @@ const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// The read rate of a pass that was not requested.
 const BYTES_PER_SECOND: f64 = (32 << 20) as f64;
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-const BUCKET_TRIES: usize = 3;
+/// Enough to confirm that an object is lost.
+const BUCKET_TRIES: u64 = xsan_tier::LOST_AFTER.as_secs() / RETRY_AFTER.as_secs() + 2;
 /// How often an incomplete pass that reads every object is repeated as such. Reading a bucket can cost money.
 const FULL_REPEATS: u32 = 2;
 

@@ -86,6 +86,10 @@ impl Bucket for LazyBucket {
         self.ask(|tier| tier.get(segment, range, is_fresh))
     }
 
+    fn confirm_missing(&self, segment: SegmentName) -> Result<(), String> {
+        lock(&self.tier).as_ref().map_or(Ok(()), |tier| tier.confirm_missing(segment))
+    }
+
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {
         self.ask(|tier| tier.delete(segments))
     }

@@ -4,17 +4,20 @@
 //! What the server says is checked by the pool.
 #![forbid(unsafe_code)]
 
+mod missing;
 mod names;
 mod pieces;
 mod reads;
 
+pub use missing::LOST_AFTER;
+use missing::Missing;
 pub use pieces::PIECE_BYTES;
 use pieces::Pieces;
 use reads::Reads;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_env::metrics::labelled;
 use xsan_env::{Buf, Counter, Env, Moment, Registry};
@@ -88,6 +91,7 @@ struct Inner {
     cluster: ClusterId,
     pieces: Pieces,
     reads: Reads,
+    missing: Mutex<Missing>,
     counters: Counters,
 }
 
@@ -100,7 +104,8 @@ impl Tier {
     #[must_use]
     pub fn new(env: &Env, objects: Arc<dyn Objects>, cluster: ClusterId, registry: &Registry, pool: &str) -> Self {
         let (pieces, counters) = (Pieces::new(env, pieces::KEPT_FOR), Counters::new(registry, pool));
-        Self(Arc::new(Inner { env: env.clone(), objects, cluster, pieces, reads: Reads::default(), counters }))
+        let (reads, missing) = Default::default();
+        Self(Arc::new(Inner { env: env.clone(), objects, cluster, pieces, reads, missing, counters }))
     }
 
     /// Since when reads have failed or waited without a response, and why.
@@ -176,6 +181,10 @@ pub async fn has_mark(objects: &dyn Objects, cluster: ClusterId) -> Result<(), S
 }
 
 impl Inner {
+    fn missing(&self) -> MutexGuard<'_, Missing> {
+        self.missing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn check_mark(&self) -> Result<(), String> {
         in_time(&self.env, has_mark(&*self.objects, self.cluster)).await
     }
@@ -185,6 +194,7 @@ impl Inner {
         let name = names::of_segment(self.cluster, segment);
         let found = self.objects.get(name, Some(range), SEGMENT_BYTES_MAX).await.map_err(words)?;
         let Some(bytes) = found else { return self.check_mark().await.map(|()| None) };
+        self.missing().found(segment);
         self.counters.get_bytes.add(bytes.len() as u64);
         Ok(Some(bytes))
     }
@@ -238,6 +248,14 @@ impl Bucket for Tier {
             }
             inner.get_pieces(segment, range).await
         })
+    }
+
+    fn confirm_missing(&self, segment: SegmentName) -> Result<(), String> {
+        if self.0.missing().denied(segment, self.0.env.now()) {
+            return Ok(());
+        }
+        let (name, seconds) = (names::of_segment(self.0.cluster, segment), LOST_AFTER.as_secs());
+        Err(format!("the object {name} was not found; it counts as lost if that lasts for {seconds} s"))
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {

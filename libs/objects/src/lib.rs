@@ -41,6 +41,12 @@ impl StoreError {
     pub fn is_archived(&self) -> bool {
         remote::refusal(&*self.source).is_some_and(s3::Refusal::is_of_archive)
     }
+
+    /// Whether the server has sent an incomplete or endless listing.
+    #[must_use]
+    pub fn is_bad_listing(&self) -> bool {
+        remote::bad_listing(&*self.source).is_some()
+    }
 }
 
 /// An object in a list.
@@ -79,6 +85,7 @@ impl Unfinished {
 ///
 /// What was written is there as a whole or not at all, and outlasts a crash once it was answered. Whoever lists or reads
 /// after that finds it: S3 promises this since December 2020. An error says nothing about whether a write was done.
+/// A store in trouble may still deny an object, or omit it from a list, so neither justifies a deletion (docs/design/evidence.md).
 pub trait Objects: Send + Sync + 'static {
     /// Writes an object, in place of one that has the name.
     fn put(&self, name: String, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;

@@ -1,10 +1,11 @@
 //! Any store of the crate `object_store`.
 
-use crate::s3::{Client, Refusal};
+use crate::s3::{BadListing, Client, Refusal};
 use crate::{Listed, Objects, StoreError};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use object_store::path::Path;
 use object_store::{Error, GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::ops::Range;
@@ -19,6 +20,10 @@ use xsan_types::ErrorKind;
 const PAUSE: Duration = Duration::from_secs(1);
 /// So long after its first failure a request is not tried again: a server that says nothing takes a minute each time.
 const PATIENCE: Duration = Duration::from_secs(240);
+/// A listing must name another object within this time. In a versioned bucket, many pages in a row can be empty.
+const NEXT_NAME_WITHIN: Duration = Duration::from_secs(600);
+/// The most names in one listing. So many packs hold 600 TiB.
+const NAMES_MAX: usize = 20_000_000;
 
 /// Objects on an [`ObjectStore`].
 pub struct Remote {
@@ -33,9 +38,10 @@ pub struct Remote {
 
 struct S3 {
     client: Client,
-    /// The same bucket, for servers that reject checksum headers.
-    without_checksums: Arc<dyn ObjectStore>,
+    /// The same bucket without checksum headers and bulk deletion, which some servers reject.
+    basic: Arc<dyn ObjectStore>,
     rejects_checksums: AtomicBool,
+    rejects_bulk_delete: AtomicBool,
 }
 
 impl Remote {
@@ -44,19 +50,20 @@ impl Remote {
         Self { store, env, retries, has_answered: AtomicBool::new(false), s3: None }
     }
 
-    pub(crate) fn on_s3(self, client: Client, without_checksums: Arc<dyn ObjectStore>) -> Self {
-        Self { s3: Some(S3 { client, without_checksums, rejects_checksums: AtomicBool::new(false) }), ..self }
+    pub(crate) fn on_s3(self, client: Client, basic: Arc<dyn ObjectStore>) -> Self {
+        let (rejects_checksums, rejects_bulk_delete) = Default::default();
+        Self { s3: Some(S3 { client, basic, rejects_checksums, rejects_bulk_delete }), ..self }
     }
 
     async fn write(&self, path: &Path, payload: &PutPayload, mode: PutMode) -> Result<(), Error> {
         let put = |store| ObjectStore::put_opts(store, path, payload.clone(), mode.clone().into());
         let Some(s3) = &self.s3 else { return put(&*self.store).await.map(drop) };
         if s3.rejects_checksums.load(Ordering::Relaxed) {
-            return put(&*s3.without_checksums).await.map(drop);
+            return put(&*s3.basic).await.map(drop);
         }
         match put(&*self.store).await {
             Err(error) if refusal(&error).is_some_and(Refusal::may_be_of_checksum_header) => {
-                match put(&*s3.without_checksums).await {
+                match put(&*s3.basic).await {
                     // The header was not the cause.
                     Err(second) if refusal(&second).is_some_and(|second| second.kind() == ErrorKind::Invalid) => {
                         Err(error)
@@ -68,6 +75,31 @@ impl Remote {
         }
     }
 
+    async fn remove(&self, names: &[String]) -> Result<(), Error> {
+        let Some(s3) = &self.s3 else { return delete_from(&*self.store, names).await };
+        if !s3.rejects_bulk_delete.load(Ordering::Relaxed) {
+            match delete_from(&*self.store, names).await {
+                Err(error) if refusal(&error).is_some_and(Refusal::may_be_of_bulk_delete) => {}
+                result => return result,
+            }
+        }
+        delete_from(&*s3.basic, names).await.map(|()| s3.rejects_bulk_delete.store(true, Ordering::Relaxed))
+    }
+
+    async fn list_all(&self, prefix: &Path) -> Result<Vec<Listed>, Error> {
+        let bad = |cause: BadListing| Error::Generic { store: "S3", source: cause.into() };
+        let (mut objects, mut found) = (self.store.list(Some(prefix)), BTreeMap::new());
+        loop {
+            let next = self.env.timeout(NEXT_NAME_WITHIN, objects.next()).await.filter(|_| found.len() < NAMES_MAX);
+            let Some(meta) = next.ok_or_else(|| bad(BadListing::Endless))?.transpose()? else { break };
+            let written_at = u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0);
+            if found.insert(meta.location.to_string(), (meta.size, written_at)).is_some() {
+                return Err(bad(BadListing::Repeated));
+            }
+        }
+        Ok(found.into_iter().map(|(name, (bytes, written_at))| Listed { name, bytes, written_at }).collect())
+    }
+
     async fn attempt<T, F: Future<Output = Result<T, Error>>>(
         &self,
         action: &'static str,
@@ -77,8 +109,9 @@ impl Remote {
         let (mut pause, mut failed_at) = (PAUSE, None);
         for tried in 0.. {
             let result = request().await.map_err(|error| failed(action, name, error));
-            let is_answer =
-                |error: &StoreError| error.kind != ErrorKind::Unavailable || refusal(&*error.source).is_some();
+            let is_answer = |error: &StoreError| {
+                error.kind != ErrorKind::Unavailable || refusal(&*error.source).is_some_and(|it| !it.is_foreign())
+            };
             if result.as_ref().err().is_none_or(is_answer) {
                 self.has_answered.store(true, Ordering::Relaxed);
             }
@@ -166,38 +199,34 @@ impl Objects for Remote {
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
         Box::pin(async move {
             let path = Path::from(prefix.as_str());
-            let listed = |meta: object_store::ObjectMeta| Listed {
-                name: meta.location.to_string(),
-                bytes: meta.size,
-                written_at: u64::try_from(meta.last_modified.timestamp_millis()).unwrap_or(0),
-            };
-            self.attempt("list", &prefix, || self.store.list(Some(&path)).map_ok(listed).try_collect()).await
+            self.attempt("list", &prefix, || self.list_all(&path)).await
         })
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
             let first = names.first().cloned().unwrap_or_default();
-            let request = || async {
-                let paths: Vec<_> = names.iter().map(|name| Ok(Path::from(name.as_str()))).collect();
-                let mut deleted = self.store.delete_stream(stream::iter(paths).boxed());
-                while let Some(result) = deleted.next().await {
-                    match result {
-                        Ok(_) | Err(Error::NotFound { .. }) => {}
-                        // Garage's word for one that is gone already. It is hidden in a text.
-                        Err(error) if error.to_string().contains("NoSuchKey") => {}
-                        Err(error) => return Err(error),
-                    }
-                }
-                Ok(())
-            };
-            self.attempt("delete", &first, request).await
+            self.attempt("delete", &first, || self.remove(&names)).await
         })
     }
 
     fn keeps_deleted(&self) -> bool {
         self.s3.as_ref().is_some_and(|s3| s3.client.saw_delete_marker())
     }
+}
+
+async fn delete_from(store: &dyn ObjectStore, names: &[String]) -> Result<(), Error> {
+    let paths: Vec<_> = names.iter().map(|name| Ok(Path::from(name.as_str()))).collect();
+    let mut deleted = store.delete_stream(stream::iter(paths).boxed());
+    while let Some(result) = deleted.next().await {
+        match result {
+            Ok(_) | Err(Error::NotFound { .. }) => {}
+            // Garage's word for one that is gone already. It is hidden in a text.
+            Err(error) if error.to_string().contains("NoSuchKey") => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 fn failed(action: &'static str, name: &str, error: Error) -> StoreError {
@@ -212,7 +241,10 @@ fn kind(error: &Error) -> ErrorKind {
             ErrorKind::Invalid
         }
         Error::NotSupported { .. } | Error::NotImplemented { .. } => ErrorKind::Corrupt,
-        _ => refusal(error).map(Refusal::kind).or_else(|| io_kind(error)).unwrap_or(ErrorKind::Unavailable),
+        _ => (refusal(error).map(Refusal::kind))
+            .or_else(|| bad_listing(error).map(|cause| cause.kind()))
+            .or_else(|| io_kind(error))
+            .unwrap_or(ErrorKind::Unavailable),
     }
 }
 
@@ -227,6 +259,10 @@ pub(crate) fn refusal(error: &AnyError) -> Option<&Refusal> {
     cause(error)
 }
 
+pub(crate) fn bad_listing(error: &AnyError) -> Option<&BadListing> {
+    cause(error)
+}
+
 /// What the operating system said: a full file system is not cured by trying again.
 fn io_kind(error: &AnyError) -> Option<ErrorKind> {
     let kind = xsan_env::error::kind(cause::<io::Error>(error)?);
@@ -235,10 +271,11 @@ fn io_kind(error: &AnyError) -> Option<ErrorKind> {
 
 /// What the server or the operating system said, without the story around it; else all of it.
 pub(crate) fn said(error: &AnyError) -> &dyn std::fmt::Display {
-    match (refusal(error), cause::<io::Error>(error)) {
-        (Some(refusal), _) => refusal,
-        (None, Some(error)) => error,
-        (None, None) => error,
+    match (refusal(error), bad_listing(error), cause::<io::Error>(error)) {
+        (Some(refusal), ..) => refusal,
+        (_, Some(listing), _) => listing,
+        (.., Some(error)) => error,
+        _ => error,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The bucket of the pools: a server that takes its time, is away for a while, and does not always store what it says it did.
+//! The bucket of the pools: a server that takes its time, is away or denies its objects for a while, and does not always store what it says it did.
 
 use crate::canary::Canary;
 use crate::executor::Dice;
@@ -26,6 +26,8 @@ pub struct Bucket {
     objects: Mutex<BTreeMap<String, Vec<u8>>>,
     dice: Mutex<Dice>,
     is_away: AtomicBool,
+    /// It answers, but finds no segment.
+    denies: AtomicBool,
     /// Nothing goes wrong any more.
     is_kind: AtomicBool,
     /// It loses what it had.
@@ -41,6 +43,7 @@ impl Bucket {
             objects: Mutex::default(),
             dice: Mutex::new(dice),
             is_away: AtomicBool::new(false),
+            denies: AtomicBool::new(false),
             is_kind: AtomicBool::new(false),
             forgets: canary == Canary::BucketForgets,
         })
@@ -110,7 +113,8 @@ impl Objects for Bucket {
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
         self.call(name.clone(), move |bucket| {
             let mut objects = bucket.objects();
-            let bytes = objects.get(&name)?;
+            let denies = bucket.denies.load(Ordering::Relaxed);
+            let bytes = objects.get(&name).filter(|bytes| !denies || bytes.len() <= MARK_BYTES_MAX)?;
             let range = range.unwrap_or(0..bytes.len() as u64);
             let part = |at: u64| bytes.len().min(at as usize);
             let found = bytes[part(range.start)..part(range.end)].to_vec();
@@ -125,7 +129,8 @@ impl Objects for Bucket {
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
         self.call(prefix.clone(), move |bucket| {
             let objects = bucket.objects();
-            let listed = objects.iter().filter(|(name, _)| name.starts_with(&prefix));
+            let denies = bucket.denies.load(Ordering::Relaxed);
+            let listed = objects.iter().filter(|(name, _)| !denies && name.starts_with(&prefix));
             listed
                 .map(|(name, bytes)| Listed { name: name.clone(), bytes: bytes.len() as u64, written_at: 0 })
                 .collect()
@@ -146,9 +151,11 @@ pub async fn run(world: Arc<World>, mut dice: Dice) {
         set(&world, pool, dice.below(4) as u32).await;
         world.env.sleep(Duration::from_micros(dice.skewed(10_000_000))).await;
         if dice.chance(300) {
-            world.bucket.is_away.store(true, Ordering::Relaxed);
-            world.env.sleep(Duration::from_micros(dice.skewed(8_000_000))).await;
-            world.bucket.is_away.store(false, Ordering::Relaxed);
+            let micros = dice.skewed(8_000_000);
+            let fault = if micros.is_multiple_of(2) { &world.bucket.is_away } else { &world.bucket.denies };
+            fault.store(true, Ordering::Relaxed);
+            world.env.sleep(Duration::from_micros(micros)).await;
+            fault.store(false, Ordering::Relaxed);
         }
     }
     world.bucket.is_kind.store(true, Ordering::Relaxed);

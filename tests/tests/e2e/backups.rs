@@ -180,18 +180,21 @@ async fn a_sound_backup_stays_and_none_is_built_upon_a_damaged_one() {
 
     let prune = ["backup", "prune", &place, "--keep", "2", "--yes"];
     let pruned = cluster.run(&prune);
-    assert_eq!(pruned.json()["deleted"], serde_json::json!([ids[1]]), "not the sound one: {pruned:?}");
-    assert!(pruned.stderr.contains("2 of the remaining backups are damaged"), "{pruned:?}");
+    assert_eq!(pruned.json()["deleted"], serde_json::json!([]), "damaged ones displace none: {pruned:?}");
+    assert!(pruned.stderr.contains("3 of the remaining backups are damaged"), "{pruned:?}");
     let made = cluster.run(&create);
     assert!(made.json()["sent_bytes"].as_u64() > Some(4 << 20), "all of it: {made:?}");
     assert!(made.stderr.contains("is not used as a base"), "{made:?}");
     assert_eq!(cluster.run(&["backup", "verify", &place, "--full", "vm1"]).code, 0);
 
+    let pruned = cluster.run(&[&prune[..3], &[ids[1].as_str(), "--yes"]].concat());
+    assert_eq!(pruned.json()["deleted"], serde_json::json!([ids[1]]), "{pruned:?}");
+
     // Nobody has looked, and a pack is missing.
     let id = made.json()["id"].as_str().expect("an id").to_owned();
     std::fs::remove_dir_all(PathBuf::from(&place).join("packs").join(&id)).expect("packs");
     let pruned = cluster.run(&["backup", "prune", &place, "--keep", "1", "--yes"]);
-    assert_eq!(pruned.json()["deleted"], serde_json::json!([ids[2], ids[3]]), "{pruned:?}");
+    assert_eq!(pruned.json()["deleted"], serde_json::json!([]), "{pruned:?}");
     cluster.ok(&["backup", "restore", &ids[0], "vm2", "--from", &place]);
 }
 

@@ -81,9 +81,11 @@ impl Retention {
         };
         let newest = backups.iter().find(|(_, backup)| backup.is_intact);
         let mut keep: BTreeSet<u128> = newest.map(|(_, backup)| backup.id).into_iter().collect();
-        // The second pass prevents damaged backups from displacing intact ones.
-        for only_intact in [false, true] {
-            let counted = backups.iter().filter(|(number, it)| !has_failed(*number) && (it.is_intact || !only_intact));
+        // Only intact backups displace others, because damage may be a passing fault of the store.
+        let damaged = backups.iter().filter(|(_, it)| !it.is_intact).map(|(_, it)| Some(it.id));
+        for extra in damaged.chain([None]) {
+            let counted =
+                backups.iter().filter(|(number, it)| !has_failed(*number) && (it.is_intact || Some(it.id) == extra));
             let oldest_first = Vec::from_iter(counted.rev().map(|(_, backup)| (backup.made_at, backup.id)));
             keep.extend(kept_at(&self.time, &self.zone, &self.rule, &oldest_first));
         }
@@ -115,7 +117,9 @@ mod tests {
         assert_eq!(outdated(2, 5, true, &backups), [4, 3, 1]);
         assert_eq!(outdated(2, 6, false, &backups), [4, 3]);
         backups[2..].iter_mut().for_each(|backup| backup.is_intact = false);
-        assert_eq!(outdated(5, 6, false, &backups), [3]);
+        assert!(outdated(5, 6, false, &backups).is_empty());
+        backups = [1, 2, 3, 4, 5].map(|number| Stored { is_intact: number > 3, ..backup(number) });
+        assert_eq!(outdated(5, 6, false, &backups), [3, 2, 1]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! a stalled one, and reads responses of any size.
 
 use super::Refusal;
+use super::listing::Page;
 use crate::progress::{Progress, STALLED_AFTER};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::Method;
@@ -87,12 +88,19 @@ impl Client {
         let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
         let server = format!("{}:{port}{}", uri.host().unwrap_or_default(), self.route);
         let is_delete = request.method() == Method::POST && uri.query() == Some("delete");
-        let progress = Progress::default();
+        let (page, progress) = (Page::requested_by(request.method(), uri), Progress::default());
+        let is_single_delete = request.method() == Method::DELETE;
         let exchange = progress.watch(&self.env, self.stalled_after, self.exchange(&server, request, &progress)).await;
         let stalled = || io::Error::other(format!("{server} did not respond for {} s", self.stalled_after.as_secs()));
         let (parts, body) = exchange.ok_or_else(stalled)??.into_parts();
         if let Some(refusal) = Refusal::of(parts.status, &body) {
             return Err(refusal.into());
+        }
+        if let Some(page) = page.filter(|_| parts.status.is_success()) {
+            page.check(&String::from_utf8_lossy(&body))?;
+        }
+        if is_single_delete && parts.headers.get("x-amz-delete-marker").is_some_and(|value| value == "true") {
+            self.saw_delete_marker.store(true, Ordering::Relaxed);
         }
         if is_delete {
             let body = String::from_utf8_lossy(&body);

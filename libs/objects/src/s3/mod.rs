@@ -3,11 +3,13 @@
 mod bucket;
 mod client;
 mod credentials;
+mod listing;
 mod profile;
 mod refusal;
 mod settings;
 
 pub(crate) use client::Client;
+pub(crate) use listing::BadListing;
 pub(crate) use refusal::Refusal;
 pub(crate) use settings::{Settings, Variables};
 
@@ -51,8 +53,13 @@ pub(crate) fn open(
     };
     // Buckets with Object Lock reject a PUT that has no checksum.
     let store = build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?;
-    let remote = Remote::new(store, env.clone(), retries).on_s3(client, build(builder)?);
+    let remote = Remote::new(store, env.clone(), retries).on_s3(client, build(builder.with_disable_bulk_delete(true))?);
     Ok(Bucket { env: env.clone(), remote: Arc::new(remote) })
+}
+
+/// The text of the first XML element with this name.
+fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    Some(xml.split_once(&format!("<{name}>"))?.1.split_once("</")?.0.trim())
 }
 
 #[cfg(test)]

@@ -21,12 +21,13 @@ impl Refusal {
     pub fn of(status: StatusCode, body: &[u8]) -> Option<Self> {
         let body = String::from_utf8_lossy(body);
         let code = element(&body, "Code");
-        let tells_of_object =
-            [StatusCode::NOT_FOUND, StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED, StatusCode::NOT_MODIFIED];
-        if status.is_success() || (tells_of_object.contains(&status) && code != "NoSuchBucket") {
-            return None;
-        }
-        Some(Self::new(status, &body))
+        let tells_of_object = match status {
+            // Anything else is about the bucket, or is the page of a proxy. The response to HEAD has no body.
+            StatusCode::NOT_FOUND => body.is_empty() || matches!(code.as_str(), "NoSuchKey" | "NotFound"),
+            StatusCode::PRECONDITION_FAILED | StatusCode::NOT_MODIFIED => true,
+            _ => status.is_success(),
+        };
+        (!tells_of_object).then(|| Self::new(status, &body))
     }
 
     /// A request to delete several objects succeeds with a list of those that were not deleted. This is the first of them.
@@ -52,13 +53,27 @@ impl Refusal {
         match self.status {
             StatusCode::INSUFFICIENT_STORAGE => ErrorKind::NoSpace,
             StatusCode::FORBIDDEN if speaks_of_quota => ErrorKind::NoSpace,
-            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => ErrorKind::Unavailable,
+            // A conflict means that another request for the object was running.
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS | StatusCode::CONFLICT => {
+                ErrorKind::Unavailable
+            }
+            _ if self.is_foreign() => ErrorKind::Unavailable,
             // S3 says so with 400 when a body came too slowly.
             StatusCode::BAD_REQUEST if self.code == "RequestTimeout" => ErrorKind::Unavailable,
             StatusCode::NOT_IMPLEMENTED => ErrorKind::Invalid,
             status if status.is_server_error() => ErrorKind::Unavailable,
             _ => ErrorKind::Invalid,
         }
+    }
+
+    /// Whether something other than an S3 server has responded, such as a proxy without a backend.
+    pub fn is_foreign(&self) -> bool {
+        self.status == StatusCode::NOT_FOUND && self.code.is_empty()
+    }
+
+    /// Whether the server may not support the deletion of several objects in one request.
+    pub fn may_be_of_bulk_delete(&self) -> bool {
+        matches!(self.status, StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED)
     }
 
     /// Whether the range that was asked for lies behind the end of the object.
@@ -84,8 +99,7 @@ impl Refusal {
 
 /// The text of an element, fit to be shown.
 fn element(xml: &str, name: &str) -> String {
-    let text = xml.split_once(&format!("<{name}>")).and_then(|(_, rest)| rest.split_once("</"));
-    let text = text.map_or("", |(text, _)| text.trim());
+    let text = super::element(xml, name).unwrap_or_default();
     text.chars().filter(|char| !char.is_control()).take(SHOWN_CHARS).collect()
 }
 
@@ -107,6 +121,9 @@ mod tests {
         assert_eq!(kind(403, "AccessDenied"), ErrorKind::Invalid);
         assert_eq!(kind(301, "PermanentRedirect"), ErrorKind::Invalid);
         assert_eq!(kind(404, "NoSuchBucket"), ErrorKind::Invalid);
+        assert_eq!(kind(409, "OperationAborted"), ErrorKind::Unavailable);
+        let page = Refusal::of(StatusCode::NOT_FOUND, b"404 page not found");
+        assert_eq!(page.map(|page| page.kind()), Some(ErrorKind::Unavailable));
         assert_eq!(kind(403, "QuotaExceeded"), ErrorKind::NoSpace);
         assert_eq!(kind(507, "XMinioStorageFull"), ErrorKind::NoSpace);
         assert!(refusal(404, "NoSuchKey").is_none() && refusal(412, "PreconditionFailed").is_none());

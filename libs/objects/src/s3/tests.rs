@@ -144,3 +144,53 @@ async fn an_upload_does_not_run_on_the_callers_task() {
     };
     tokio::time::timeout(std::time::Duration::from_secs(60), received).await.expect("it is sent without another poll");
 }
+
+#[tokio::test]
+async fn a_listing_that_is_cut_foreign_or_endless_is_an_error() {
+    macro_rules! page {
+        ($end:literal) => {
+            concat!(
+                "<ListBucketResult><Contents><Key>p/a/one</Key><Size>1</Size>",
+                "<LastModified>2026-01-01T00:00:00Z</LastModified></Contents>",
+                $end,
+                "</ListBucketResult>"
+            )
+        };
+    }
+    let list =
+        async |respond: Respond| Server::start(respond, None).await.open("http", &[]).await.list("a/".into()).await;
+    assert_eq!(list(|_| (200, page!("<IsTruncated>false</IsTruncated>"))).await.unwrap().len(), 1);
+    let servers: [Respond; 4] = [
+        |_| (200, page!("<IsTruncated>true</IsTruncated><NextMarker>p/a/one</NextMarker>")),
+        |_| (200, "<html><body>Welcome</body></html>"),
+        |_| (200, "<ListBucketResult><NextContinuationToken>a</NextContinuationToken></ListBucketResult>"),
+        |head| match head.contains("continuation-token=a") {
+            true => (200, page!("<NextContinuationToken>b</NextContinuationToken>")),
+            false => (200, page!("<NextContinuationToken>a</NextContinuationToken>")),
+        },
+    ];
+    for respond in servers {
+        let error = list(respond).await.unwrap_err();
+        assert!(error.is_bad_listing(), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_server_without_bulk_deletion_gets_single_deletes() {
+    let respond: Respond = |head| match &head[..4] {
+        "post" => (400, "<Error><Code>NotImplemented</Code></Error>"),
+        _ => (204, ""),
+    };
+    let server = Server::start(respond, None).await;
+    let objects = server.open("http", &[]).await;
+    for requests in [3, 2] {
+        objects.delete(vec!["one".into(), "two".into()]).await.unwrap();
+        assert_eq!(server.heads().len(), requests);
+    }
+}
+
+#[tokio::test]
+async fn the_error_page_of_a_proxy_does_not_mean_that_an_object_is_absent() {
+    let objects = Server::start(|_| (404, "404 page not found"), None).await.open("http", &[]).await;
+    assert_eq!(objects.get("one".into(), None, 1).await.unwrap_err().kind, ErrorKind::Unavailable);
+}

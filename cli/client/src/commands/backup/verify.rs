@@ -155,8 +155,8 @@ fn print(found: &Found, commands: &Commands, is_full: bool) {
     for Damaged { id, volume, schedule, lost_bytes, .. } in &found.damaged {
         let id = &id[..8];
         let Some(volume) = volume else {
-            line!("backup {id} is lost and its volume is unknown");
-            line!("  remove it: {}", commands.prune());
+            line!("backup {id} is unreadable and its volume is unknown");
+            line!("  if it stays unreadable, delete it: {} {id}", commands.prune());
             continue;
         };
         line!("backup {id} of volume {volume} is damaged: {} cannot be read", format_bytes(*lost_bytes));

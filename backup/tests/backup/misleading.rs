@@ -1,0 +1,165 @@
+//! A store that denies or omits objects, for each request in turn and for runs of requests, makes no command destroy a backup.
+
+use crate::store::{Fate, Faulty, Sloppy, memory, names};
+use crate::support::{Empty, Kept, Volume, assert_restores, back_up, env, quiet, repository};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use xsan_backup::{BackupId, Depth, Error, Objects, Repository};
+
+const HEAD: &str = "xsan-backups";
+
+/// A repository with an outdated backup, one that builds on it, a complete one that still has its draft, and a killed one.
+struct History {
+    objects: Vec<(String, Vec<u8>)>,
+    outdated: BackupId,
+    kept: Vec<Kept>,
+    /// The snapshot 9, whose backup was killed.
+    next: Volume,
+}
+
+impl History {
+    async fn new() -> Self {
+        let store = memory();
+        let sound = repository(store.clone(), 2).await;
+        let mut volume = Volume(vec![1, 2, 4, 5, 7, 8]);
+        let first = back_up(&sound, &volume, 0, None).await.unwrap();
+        // It has no object but its root.
+        let unchanged = back_up(&sound, &volume, 1, Some(&first)).await.unwrap();
+        let killed = async |volume: &Volume, snapshot| {
+            let repository = Repository::open(env(), Faulty::killed_at_root(&store), None).await.unwrap();
+            back_up(&repository.with_pack_blocks(2), volume, snapshot, None).await.unwrap_err();
+        };
+        let other = back_up(&sound, &Volume(vec![10, 11]), 2, None).await.unwrap();
+        volume.0[0] = 13;
+        killed(&volume, 9).await;
+        let mut objects = Vec::new();
+        for name in names(&store).await.into_iter().chain([HEAD.to_owned()]) {
+            objects.push((name.clone(), store.get(name, None, u64::MAX).await.unwrap().unwrap()));
+        }
+        // Nothing reads the draft of a backup that has its root.
+        objects.push((format!("drafts/{}", other.backup.id), Vec::new()));
+        Self { objects, outdated: first.backup.id, kept: vec![unchanged, other], next: volume }
+    }
+
+    async fn store(&self) -> Arc<dyn Objects> {
+        let store = memory();
+        for (name, bytes) in &self.objects {
+            store.put(name.clone(), bytes.clone()).await.unwrap();
+        }
+        store
+    }
+
+    /// Returns the backup that the command has made, if any.
+    async fn run(&self, command: Command, objects: Arc<dyn Objects>) -> Result<Option<Kept>, Error> {
+        let repository = Repository::create(env(), objects, None).await?.with_pack_blocks(2);
+        let ids: Vec<BackupId> = self.kept.iter().map(|kept| kept.backup.id).collect();
+        match command {
+            Command::Prune(give_up_after) => {
+                repository.prune_keeping(&[self.outdated], &ids, give_up_after).await?;
+            }
+            Command::BackUp => return back_up(&repository, &self.next, 10, Some(&self.kept[0])).await.map(Some),
+            Command::Resume => return back_up(&repository, &self.next, 9, None).await.map(Some),
+            Command::Restore => {
+                let target = Empty::new(self.kept[0].backup.bytes);
+                repository.restore(ids[0], target.clone(), false, quiet()).await?;
+                assert_eq!(target.differences(&self.kept[0].volume), [0; 0]);
+            }
+            Command::Verify => {
+                let report = repository.verify(Depth::Quick, None, quiet()).await?;
+                repository.remember(Depth::Quick, &report).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn assert_intact(&self, store: &Arc<dyn Objects>, command: Command, made: Option<Kept>, context: &str) {
+        let sound = Repository::open(env(), store.clone(), None).await.unwrap();
+        for kept in self.kept.iter().chain(&made) {
+            assert_restores(&sound, kept, context).await;
+        }
+        if command == Command::Prune(Duration::MAX) {
+            let resumed = back_up(&sound.with_pack_blocks(2), &self.next, 9, None).await.unwrap();
+            assert!(resumed.backup.sent_bytes < 1000, "{context}: the packs of a running backup were deleted");
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Command {
+    Prune(Duration),
+    BackUp,
+    Resume,
+    Restore,
+    Verify,
+}
+
+const PRUNES: [Command; 2] = [Command::Prune(Duration::ZERO), Command::Prune(Duration::MAX)];
+
+async fn sweep(lengths: &[u64]) {
+    let history = History::new().await;
+    for command in PRUNES.into_iter().chain([Command::BackUp, Command::Resume, Command::Restore, Command::Verify]) {
+        for fate in [Fate::Refused, Fate::Denied, Fate::Unlisted, Fate::Hidden, Fate::Cut] {
+            for &length in lengths {
+                for at in 0_u64.. {
+                    let context = format!("{command:?}, {fate:?} for {length} requests from {at}");
+                    let (store, requests) = (history.store().await, at..at.saturating_add(length));
+                    let faulty = Faulty::new(&store, move |it| if requests.contains(&it) { fate } else { Fate::Fine });
+                    let sloppy = Arc::new(Sloppy { inner: faulty.clone(), omitted: String::new() });
+                    let outcome = history.run(command, sloppy).await;
+                    let was_met = faulty.requests.load(Ordering::SeqCst) > at;
+                    assert!(was_met || outcome.is_ok(), "{context}: {outcome:?}");
+                    history.assert_intact(&store, command, outcome.ok().flatten(), &context).await;
+                    if !was_met {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_run_of_wrong_answers_destroys_a_backup() {
+    sweep(&[1, 4, u64::MAX]).await;
+}
+
+#[tokio::test]
+async fn a_prune_keeps_the_data_of_a_backup_that_no_listing_names() {
+    let history = History::new().await;
+    for (omitted, _) in &history.objects {
+        for command in PRUNES {
+            let store = history.store().await;
+            let sloppy = Arc::new(Sloppy { inner: store.clone(), omitted: omitted.clone() });
+            let outcome = history.run(command, sloppy).await;
+            history.assert_intact(&store, command, None, &format!("without {omitted}: {outcome:?}")).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_verification_checks_a_backup_whose_root_is_not_listed() {
+    let history = History::new().await;
+    let omitted = format!("backups/{}", history.kept[1].backup.id);
+    let repository = Repository::open(env(), Arc::new(Sloppy { inner: history.store().await, omitted }), None).await;
+    assert_eq!(repository.unwrap().verify(Depth::Quick, None, quiet()).await.unwrap().sound.len(), 3);
+}
+
+#[tokio::test]
+async fn no_repository_is_created_over_any_part_of_a_backup() {
+    let history = History::new().await;
+    for (name, bytes) in history.objects.iter().filter(|(name, _)| name != HEAD) {
+        let store = memory();
+        store.put(name.clone(), bytes.clone()).await.unwrap();
+        let created = Repository::create(env(), store.clone(), None).await;
+        assert!(matches!(created, Err(Error::HeadMissing)), "{name}");
+        assert_eq!(store.get(HEAD.into(), None, u64::MAX).await.unwrap(), None);
+    }
+}
+
+mod soak {
+    #[tokio::test]
+    async fn no_run_of_any_length_destroys_a_backup() {
+        super::sweep(&(1..80).collect::<Vec<_>>()).await;
+    }
+}
