@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::ClusterError;
+use xsan_cluster::connectivity::Resolver;
 use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
 use xsan_env::file::OsDirectory;
 use xsan_env::os_disk::Backend;
@@ -128,7 +129,9 @@ impl Parts {
         let endpoint = Endpoint::new(env, buffers.clone(), identity.cluster, identity.node)
             .with_tls(identity.tls(env)?)
             .with_limits(Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() });
-        let links = Links::new(endpoint.clone(), Arc::new(Tcp));
+        let names = OsDirectory::open(env, dir.join("names")).await.ok();
+        let links =
+            Links::new(endpoint.clone(), Arc::new(Resolver::open(env, names.map(|it| Arc::new(it) as _)).await));
         for (&node, address) in &identity.peers {
             links.learn_address(node, address);
         }

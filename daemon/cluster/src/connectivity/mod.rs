@@ -4,6 +4,8 @@
 pub mod links;
 mod monitor;
 mod probe;
+mod resolver;
 
 pub use monitor::Monitor;
 pub use probe::LinkProber;
+pub use resolver::Resolver;
