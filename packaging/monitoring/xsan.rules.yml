@@ -123,7 +123,7 @@ groups:
           summary: "A disk has failed or is missing. `xsan health` names it, and `xsan device replace DEVICE PATH` replaces it."
 
       - alert: XsanDiskFailing
-        expr: sum by (code) (xsan_health_problems{code=~"DEVICE_FAILING|DEVICE_SLOW"}) > 0
+        expr: sum by (code) (xsan_health_problems{code=~"DEVICE_ERRORS|DEVICE_FAILING|DEVICE_SLOW"}) > 0
         for: 5m
         labels:
           severity: warning

@@ -41,7 +41,7 @@ fn resolves(view: &MetaState, id: &str, work: &Work, problem: &Problem) -> bool 
     match (work, problem.code.as_str()) {
         (
             Work::RemoveDevice { device },
-            "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING",
+            "DEVICE_ERRORS" | "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING",
         ) => is_about(ObjectKind::Device, &device.to_string()),
         (Work::Restore { token, .. }, "VOLUME_IMPORTING" | "VOLUME_INCOMPLETE") => {
             jobs::restore_target(view, id, *token)

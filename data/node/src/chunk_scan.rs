@@ -1,5 +1,6 @@
 //! Finds the batches of the chunk that was open when a device stopped (RFC 0051).
 
+use crate::bad_sectors::read_around;
 use crate::batch::{self, CHUNK_BYTES_MAX};
 use crate::chunks::total;
 use crate::state::{State, map_range};
@@ -19,15 +20,9 @@ pub(crate) async fn close_open_chunks(disk: &Arc<dyn Disk>, buffers: &BufPool, s
             let end = range.offset + range.bytes;
             for start in (range.offset..end).step_by(WINDOW_BYTES as usize) {
                 let bytes = WINDOW_BYTES.min(end - start);
-                if let Ok(window) = disk.read(start, buffers.get(bytes as usize)).await {
-                    image.extend_from_slice(&window);
-                    continue;
-                }
-                for offset in (start..start + bytes).step_by(logical as usize) {
-                    let read = disk.read(offset, buffers.get(logical as usize)).await;
-                    unreadable += if read.is_err() { logical } else { 0 };
-                    image.extend_from_slice(&read.unwrap_or_else(|_| buffers.get_zeroed(logical as usize)));
-                }
+                let window = read_around(disk, buffers, (start, bytes), usize::MAX).await?;
+                unreadable += window.unreadable.len() as u64 * logical;
+                image.extend(window.bytes);
             }
         }
         if unreadable > 0 {

@@ -57,6 +57,8 @@ counters! {
     device_flush_micros,
     /// Frames written to the device log.
     log_frames,
+    /// Reads of data that the disk has failed.
+    read_errors,
     /// Wrong bytes found.
     corrupt_found,
 }

@@ -7,6 +7,7 @@ use crate::activity::Activity;
 use crate::allocator::{Allocator, Tenant, sum};
 use crate::counters::{Counters, count, count_time};
 use crate::error::NodeOpenError;
+use crate::faults::Faults;
 use crate::finish::spawned;
 use crate::flush::{Flushes, Unflushed};
 use crate::format::{Extent, LogRecord, ReplicaId, Superblock, Unreadable};
@@ -22,7 +23,7 @@ use crate::shard_index::count::ShardCount;
 use crate::shard_index::free_map::FreeMap;
 use crate::shard_index::load::{Loaded, load, store};
 use crate::shard_index::progress::OpenProgress;
-use crate::shard_index::{IndexResult, LogPosition, ShardIndex};
+use crate::shard_index::{IndexError, IndexResult, LogPosition, ShardIndex};
 use crate::sharing::{OpenChunk, Sharing};
 use crate::state::{IndexChange, State};
 use crate::unanswered::Unanswered;
@@ -152,7 +153,8 @@ pub(crate) struct Device {
     pub(crate) activity: Arc<Activity>,
     /// How far a flush has covered the log.
     stable: Mutex<LogPosition>,
-    failed: AtomicBool,
+    pub(crate) failed: AtomicBool,
+    pub(crate) faults: Faults,
     /// The stamp on the disk. Held while the next one is written.
     pub(crate) stamp: AsyncMutex<u64>,
     /// See [`crate::Node::set_verified`].
@@ -307,6 +309,7 @@ impl Device {
             activity,
             stable: Mutex::new(stable),
             failed: AtomicBool::new(false),
+            faults: Faults::default(),
             stamp: AsyncMutex::new(stamp),
             unverified: AtomicBool::new(false),
             unreadable: AtomicBool::new(false),
@@ -350,13 +353,6 @@ impl Device {
 
     pub(crate) fn check_alive(&self) -> Result<(), NodeError> {
         if self.dead.load(Ordering::Relaxed) { Err(NodeError::Unavailable) } else { Ok(()) }
-    }
-
-    pub(crate) fn fail(&self, what: &'static str, error: &std::io::Error) -> NodeError {
-        if !self.failed.swap(true, Ordering::Relaxed) {
-            tracing::error!(device = %self.id, %error, "{what} failed: the device takes no more writes");
-        }
-        NodeError::DeviceFailed
     }
 
     /// Space for `bytes`, as far as they may take it.
@@ -551,13 +547,13 @@ impl Device {
         let unindexed: Vec<LogRecord> = self.lock().unindexed.values().cloned().collect();
         let index = Arc::clone(&self.index);
         if let Err(error) = self.env.blocking(move || index.persist()).await {
-            return Err(self.fail("the shard index", &std::io::Error::other(error)));
+            return Err(self.fail_as(&self.faults.index, "the shard index", &std::io::Error::other(error)));
         }
         let mut snapshot = self.lock().state.snapshot();
         snapshot.extend(unindexed);
         if self.unreadable.load(Ordering::Relaxed) {
             // With the superblocks that are written now, an overwritten disk would look well again.
-            self.fail("a probe", &std::io::ErrorKind::InvalidData.into());
+            self.fail_as(&self.faults.lasting, "a probe", &std::io::ErrorKind::InvalidData.into());
         }
         log.flip(&snapshot, self.sector()).await.map_err(|error| self.fail("a log flip", &error))?;
         self.note_stable(log.position());
@@ -681,9 +677,10 @@ impl Device {
         count(&self.counters.device_read_bytes, total);
         let failed = |error: std::io::Error| {
             tracing::warn!(device = %self.id, %error, "a read failed");
+            count(&self.counters.read_errors, 1);
             if error.kind() == std::io::ErrorKind::UnexpectedEof {
                 // The disk has shrunk. Repairs would hide that until the next start refuses it.
-                self.fail("a read", &error);
+                self.fail_as(&self.faults.lasting, "a read", &error);
             }
             NodeError::Corrupt
         };
@@ -711,6 +708,7 @@ impl Device {
         let index = Arc::clone(&self.index);
         self.env.blocking_in(&self.index_calls, move || call(&*index)).await.map_err(|error| {
             tracing::error!(device = %self.id, %error, "shard index");
+            self.faults.index.fetch_or(matches!(error, IndexError::Stopped), Ordering::Relaxed);
             NodeError::DeviceFailed
         })
     }

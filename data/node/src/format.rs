@@ -301,18 +301,7 @@ impl Frame {
     /// # Errors
     /// `Absent` for anything that is not a whole frame of this device and epoch.
     pub fn decode(bytes: &[u8], device: DeviceId, epoch: u64, sector: u32) -> Result<(Self, usize), Unreadable> {
-        let header = bytes.get(..FRAME_HEADER_BYTES).ok_or(Unreadable::Absent)?;
-        let ours = header.get(..4) == Some(&FRAME_MAGIC[..])
-            && header.get(16..32) == Some(&device.0.to_le_bytes()[..])
-            && u64_at(header, 32) == Some(epoch);
-        if !ours {
-            return Err(Unreadable::Absent);
-        }
-        let payload = u32_at(header, 8).ok_or(Unreadable::Absent)? as usize;
-        let length = FRAME_HEADER_BYTES
-            .checked_add(payload)
-            .and_then(|bytes| bytes.checked_next_multiple_of(sector as usize))
-            .ok_or(Unreadable::Absent)?;
+        let (payload, length) = Self::lengths(bytes, device, epoch, sector).ok_or(Unreadable::Absent)?;
         let mut frame = bytes.get(..length).ok_or(Unreadable::Absent)?.to_vec();
         let crc = u32_at(&frame, 12).ok_or(Unreadable::Absent)?;
         frame[12..16].fill(0);
@@ -329,6 +318,16 @@ impl Frame {
         let sequence = u64_at(&frame, 40).ok_or(Unreadable::Damaged)?;
         let flushed = u64_at(&frame, 48).ok_or(Unreadable::Damaged)?;
         Ok((Self { sequence, flushed, records }, length))
+    }
+
+    /// The bytes of the payload and of the padded frame, if `bytes` begin with a header of this device and epoch.
+    pub(crate) fn lengths(bytes: &[u8], device: DeviceId, epoch: u64, sector: u32) -> Option<(usize, usize)> {
+        let header = bytes.get(..FRAME_HEADER_BYTES)?;
+        let ours = header.get(..4) == Some(&FRAME_MAGIC[..])
+            && header.get(16..32) == Some(&device.0.to_le_bytes()[..])
+            && u64_at(header, 32) == Some(epoch);
+        let payload = u32_at(header, 8).filter(|_| ours)? as usize;
+        Some((payload, FRAME_HEADER_BYTES.checked_add(payload)?.checked_next_multiple_of(sector as usize)?))
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod activity;
 pub mod allocator;
+mod bad_sectors;
 pub mod batch;
 mod chunk_scan;
 pub mod chunks;
@@ -14,6 +15,7 @@ mod damaged;
 pub mod device;
 mod discard;
 pub mod error;
+mod faults;
 mod finish;
 mod flush;
 pub mod format;
@@ -42,6 +44,7 @@ pub use activity::{Availability, DiskRequests, Requests};
 pub use counters::NodeCounters;
 pub use damaged::Symptom;
 pub use error::NodeOpenError;
+pub use faults::PassingFault;
 pub use node::{DeviceHandle, DeviceIdentity, Node, NodeConfig};
 pub use places::Assignment;
 pub use shard_index::fjall::FjallIndex;

@@ -1,5 +1,6 @@
 //! The device log: frames in one half of the log region, a fresh snapshot in the other when it is full.
 
+use crate::bad_sectors::{Image, read_around};
 use crate::error::NodeOpenError;
 use crate::format::{Frame, LogRecord, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
 use crate::shard_index::LogPosition;
@@ -9,6 +10,8 @@ use xsan_env::{BufPool, Disk, Env};
 
 /// Bytes of one frame of a snapshot at most, about.
 const SNAPSHOT_RECORDS: usize = 256;
+/// With more bad sectors in its log, the disk as a whole counts as unreadable.
+const UNREADABLE_MAX: usize = 256;
 
 /// The newest readable superblock.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -73,10 +76,17 @@ impl Log {
         let bytes = superblock.log_half_bytes;
         let half = superblock.half_offset(superblock.active_half);
         let io = |source| NodeOpenError::Io { device: superblock.device, source };
-        let image = disk.read(half, buffers.get(bytes as usize)).await.map_err(io)?;
+        let Image { bytes: image, unreadable } =
+            read_around(&disk, &buffers, (half, bytes), UNREADABLE_MAX).await.map_err(io)?;
         let Frames { records, position, sequence } = Frames::read(&image, &superblock)?;
-        // A later frame that says this one was flushed: not a torn tail but damage.
         let sector = superblock.sector as usize;
+        // The log ends here only if the place of the next frame is readable. That frame may have been flushed.
+        let next = Frame::lengths(&image[position..], superblock.device, superblock.log_epoch, superblock.sector);
+        let next = position..position.saturating_add(next.map_or(1, |(_, length)| length));
+        if let Some(at) = unreadable.iter().find(|at| next.contains(at)) {
+            return Err(io(io::Error::other(format!("cannot read the log at byte {}", half + *at as u64))));
+        }
+        // A later frame that says this one was flushed: not a torn tail but damage.
         for at in (position..image.len()).step_by(sector) {
             let frame = Frame::decode(&image[at..], superblock.device, superblock.log_epoch, superblock.sector);
             if let Ok((frame, _)) = frame

@@ -14,7 +14,7 @@ use crate::shard_index::{LocationMemory, ShardIndex};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use tokio::sync::watch;
 use xsan_env::{Buf, BufPool, Disk, Env};
@@ -93,7 +93,9 @@ pub struct Node {
     config: NodeConfig,
     incarnation: Incarnation,
     devices: RwLock<BTreeMap<DeviceId, Arc<Device>>>,
-    /// Signals that a device was added, or is online again.
+    /// A device was closed. Later ones get incarnations of their own, because it may be among them.
+    has_removed: AtomicBool,
+    /// Signals that a device was added or removed, or is online again.
     added: watch::Sender<()>,
     /// For devices that come later, and for those that are not here.
     map: RwLock<Option<Arc<dyn Assignment>>>,
@@ -159,6 +161,7 @@ impl Node {
             config,
             incarnation,
             devices: RwLock::default(),
+            has_removed: AtomicBool::new(false),
             added: watch::Sender::default(),
             map: RwLock::default(),
             damaged: Arc::default(),
@@ -188,9 +191,11 @@ impl Node {
         is_verified: bool,
         progress: &OpenProgress,
     ) -> Result<DeviceId, NodeOpenError> {
-        let Self { env, config, incarnation, .. } = self;
+        let Self { env, config, .. } = self;
+        let may_be_reopened = self.has_removed.load(Ordering::Relaxed);
+        let incarnation = if may_be_reopened { Incarnation(env.random().max(1)) } else { self.incarnation };
         let (buffers, locations) = (config.buffers.clone(), Arc::clone(&config.locations));
-        let device = Device::open(env, handle, config.cluster, *incarnation, buffers, locations, progress).await?;
+        let device = Device::open(env, handle, config.cluster, incarnation, buffers, locations, progress).await?;
         device.unverified.store(!is_verified, Ordering::Relaxed);
         let id = device.id;
         // Held over both: a map that comes meanwhile reaches it either way.
@@ -229,7 +234,10 @@ impl Node {
     pub async fn remove_device(&self, id: DeviceId) {
         let removed = self.devices.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
         if let Some(device) = removed {
+            self.has_removed.store(true, Ordering::Relaxed);
             device.dead.store(true, Ordering::Release);
+            device.progress.notify_waiters();
+            self.added.send_replace(());
             device.activity.unless_stalled(pin!(device.quiesce())).await;
         }
     }
@@ -252,7 +260,7 @@ impl Node {
         restarted.collect::<Option<_>>().unwrap_or_default()
     }
 
-    /// Changes whenever a device is added, or is online again.
+    /// Changes whenever a device is added or removed, or is online again.
     #[must_use]
     pub fn device_changes(&self) -> watch::Receiver<()> {
         self.added.subscribe()

@@ -1,11 +1,13 @@
 //! Finds the shards of a device by their headers: fills the shard index again after it was lost.
 
-use crate::format::{Extent, ShardEntry, Superblock, UNIT};
+use crate::format::{Extent, SHARD_HEADER_BYTES, ShardEntry, Superblock, UNIT};
+use crate::log::read_superblock;
 use crate::shard_index::progress::{OpenProgress, Progress};
 use crate::state::IndexChange;
 use futures::{FutureExt, StreamExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use xsan_env::{BufPool, Disk, Env};
 use xsan_types::ShardId;
@@ -56,8 +58,10 @@ pub(crate) async fn scan(
     let mut windows = futures::stream::iter((start..end).step_by(WINDOW as usize)).map(read).buffered(DEPTH);
     while let Some((at, window)) = windows.next().await {
         progress.report(at - start);
-        // A damaged place holds no shard that could be used.
-        let Ok(window) = window else { continue };
+        let Ok(window) = window else {
+            found.extend(scan_singly(disk, buffers, superblock, at..end.min(at + WINDOW)).await?);
+            continue;
+        };
         for (offset, unit) in (at..).step_by(UNIT as usize).zip(window.chunks(UNIT as usize)) {
             found.extend(ShardEntry::parse_header(unit, superblock.device, offset).ok());
         }
@@ -65,6 +69,27 @@ pub(crate) async fn scan(
     let taken = used.iter().map(|extent| (extent.offset, extent.bytes)).collect();
     // Sorting millions of entries here would hold up the host's heartbeats.
     Ok(env.blocking(move || newest(found, taken, end)).await)
+}
+
+/// Reads the headers of a damaged window one by one. One that stays unreadable is skipped, but only if the disk still responds:
+/// the space of a shard that is not found will be reused.
+async fn scan_singly(
+    disk: &Arc<dyn Disk>,
+    buffers: &BufPool,
+    superblock: &Superblock,
+    window: Range<u64>,
+) -> io::Result<Vec<(ShardId, ShardEntry)>> {
+    let mut found = Vec::new();
+    for offset in window.step_by(UNIT as usize) {
+        let mut header = disk.read(offset, buffers.get(SHARD_HEADER_BYTES)).await;
+        if header.is_err() {
+            read_superblock(disk, buffers).await?.map_err(io::Error::other)?;
+            header = disk.read(offset, buffers.get(SHARD_HEADER_BYTES)).await;
+            read_superblock(disk, buffers).await?.map_err(io::Error::other)?;
+        }
+        found.extend(header.ok().and_then(|header| ShardEntry::parse_header(&header, superblock.device, offset).ok()));
+    }
+    Ok(found)
 }
 
 /// Drops the shards whose name or place is `taken`, or claimed by a later allocation.

@@ -115,7 +115,11 @@ impl Node {
         let Ok(known) = device.stamp.try_lock() else { return };
         let block = device.disk.read(STAMP_OFFSETS[0], device.buffers.get(BLOCK_BYTES)).await;
         if block.ok().and_then(|block| Stamp::decode(&block, device.id)).is_some_and(|found| found.value > *known) {
-            device.fail("the check of the stamp", &io::Error::other("another host has adopted the disk"));
+            device.fail_as(
+                &device.faults.lasting,
+                "the check of the stamp",
+                &io::Error::other("another host has adopted the disk"),
+            );
         }
     }
 
@@ -133,12 +137,10 @@ impl Node {
         self.device(device).map_or(0, |device| device.data_writes())
     }
 
-    /// Waits until [`Node::data_writes`] is no longer `seen`; for ever if the device is not here.
+    /// Waits until [`Node::data_writes`] is no longer `seen`, or the device is removed; for ever if the device is not here.
     pub async fn next_data_write(&self, device: DeviceId, seen: u64) {
-        match self.device(device) {
-            Ok(device) => device.wait_until(|| device.data_writes() != seen).await,
-            Err(_) => std::future::pending().await,
-        }
+        let Ok(open) = self.device(device) else { return std::future::pending().await };
+        open.wait_until(|| open.data_writes() != seen || !self.has_device(device)).await;
     }
 }
 
@@ -159,6 +161,23 @@ impl Device {
         self.env.timeout(VERIFY_WAIT, self.wait_until(|| self.is_verified())).await.ok_or(NodeError::Unavailable)
     }
 
+    /// See [`Node::test_write`]. It writes only the second copy, so a host that adopts the disk meanwhile keeps the first.
+    pub(crate) async fn rewrite_stamp(&self, node: NodeId) -> Result<(), NodeError> {
+        let known = self.stamp.lock().await;
+        let test = async {
+            let found = read(&self.disk, &self.buffers, self.id).await?;
+            // The write of the next stamp may be the one that has failed.
+            let is_own = |it: Stamp| it.value == *known || it.node == node && it.value == known.saturating_add(1);
+            if !found.map_or(*known == 0, is_own) {
+                return Err(io::Error::other("the disk has another stamp"));
+            }
+            let block = found.map_or_else(|| vec![0; BLOCK_BYTES], |found| found.encode(self.id));
+            self.disk.write(STAMP_OFFSETS[1], self.buffers.copy_of(&block)).await?;
+            self.disk.flush().await
+        };
+        test.await.map_err(|_| NodeError::DeviceFailed)
+    }
+
     fn advance_stamp(self: &Arc<Self>, node: NodeId) -> NodeResult<u64> {
         self.spawn_call(|device| async move {
             let mut known = device.stamp.lock().await;
@@ -169,7 +188,7 @@ impl Device {
             let found = read(&device.disk, &device.buffers, device.id).await.ok().flatten();
             if found.is_some_and(|found| found.value != *known) {
                 let error = io::Error::other("the disk was restored from an image, or another host writes to it");
-                return Err(device.fail("the check of the stamp", &error));
+                return Err(device.fail_as(&device.faults.lasting, "the check of the stamp", &error));
             }
             let value = known.saturating_add(1);
             let block = device.buffers.copy_of(&Stamp { node, value }.encode(device.id));

@@ -85,6 +85,11 @@ impl Watermarks {
         self.words.load(SERIES)
     }
 
+    /// The disk may have lost writes that the marks cover, so the next opening must not rely on them.
+    pub(crate) fn end_series(&self) {
+        self.words.store(SERIES, 0);
+    }
+
     /// A write of the log has completed.
     pub(crate) fn log_written(&self, position: LogPosition) {
         self.words.store(LOG, log_word(position));

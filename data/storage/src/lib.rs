@@ -24,6 +24,7 @@ pub mod backfill;
 #[cfg(feature = "canary")]
 pub mod canary;
 pub mod devices;
+mod disk_errors;
 pub mod disks;
 pub mod files;
 pub mod follow;

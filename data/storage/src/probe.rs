@@ -1,10 +1,11 @@
 //! Reads a disk's superblock periodically, so that a disk that hangs, is slow or has disappeared is noticed before it is needed.
 
+use crate::disk_errors::ErrorLog;
 use crate::lock;
 use raft_meta::detector::Options;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_cluster::report::{SlowDisk, Slowness};
+use xsan_cluster::report::{DiskErrors, SlowDisk, Slowness};
 use xsan_cluster::ticks::until_next;
 use xsan_env::{BufPool, Disk, Env, Moment};
 use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
@@ -78,6 +79,7 @@ pub struct DiskProbe {
     /// The last excessive delay, and when it was seen.
     delayed: Mutex<Option<(Duration, Moment)>>,
     throughput: Mutex<Throughput>,
+    errors: Mutex<ErrorLog>,
 }
 
 impl DiskProbe {
@@ -92,7 +94,12 @@ impl DiskProbe {
             progress: Mutex::default(),
             delayed: Mutex::new(None),
             throughput: Mutex::default(),
+            errors: Mutex::default(),
         }
+    }
+
+    pub(crate) fn errors(&self) -> DiskErrors {
+        lock(&self.errors).last_day()
     }
 
     /// Age of the request that is out; zero if none is.
@@ -164,6 +171,7 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
         probe.note(None);
         let counters = node.counters_of(device);
         lock(&probe.throughput).observe(probe.env.now(), counters);
+        lock(&probe.errors).observe(probe.env.now(), counters);
         probe.env.sleep(until_next(&probe.env, PROBE_EVERY)).await;
     }
 }

@@ -137,12 +137,20 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/scrub.md",
     },
     HealthCode {
+        code: "DEVICE_ERRORS",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A disk keeps failing reads or returning damaged data.",
+        action: "Check the disk and its cable. Then run `xsan device replace` or `xsan device remove`.",
+        page: "operate/disk-health.md",
+    },
+    HealthCode {
         code: "DEVICE_FAILED",
         severities: &["warning"],
         stalls: false,
         meaning: "A device rejects writes or cannot be read.",
-        action: "Bring other offline hosts and disks back first. Then run `xsan device replace` or `xsan device \
-             remove`.",
+        action: "It returns by itself if the fault passes. Otherwise bring other offline hosts and disks back, and run \
+             `xsan device replace` or `xsan device remove`.",
         page: "recover/disk.md",
     },
     HealthCode {
@@ -161,6 +169,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
              full.",
         action: "Add devices, delete data, or free space on that file system.",
         page: "operate/capacity.md",
+    },
+    HealthCode {
+        code: "DEVICE_INDEX_FAILED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A device stores no new shards, because its index on the system disk cannot be written.",
+        action: "Free space on the system disk, or repair it. The device then returns by itself.",
+        page: "recover/metadata-replica.md",
     },
     HealthCode {
         code: "DEVICE_MISSING",

@@ -202,10 +202,29 @@ pub struct DiskHealth {
     pub read_latency_us: Option<u64>,
     /// The same for writes.
     pub write_latency_us: Option<u64>,
+    /// The reads that it has failed in the last 24 hours, or since it was opened; null: its node does not report them.
+    #[serde(default)]
+    pub read_errors: Option<u64>,
+    /// How often damaged data was found or rewritten on it in that time.
+    #[serde(default)]
+    pub damage_found: Option<u64>,
     /// Why it counts as slow; null: it does not.
     pub slow: Option<String>,
     /// Its SMART data.
     pub smart: Smart,
+}
+
+impl DiskHealth {
+    /// Its errors, in words; `None` if none are known.
+    #[must_use]
+    pub fn errors_in_words(&self) -> Option<String> {
+        let counts = [(self.read_errors, "read error"), (self.damage_found, "report")];
+        let [reads, damage] =
+            counts.map(|(count, noun)| Some(crate::text::counted(count.filter(|it| *it > 0)? as usize, noun)));
+        let parts: Vec<String> =
+            reads.into_iter().chain(damage.map(|reports| format!("{reports} of damaged data"))).collect();
+        (!parts.is_empty()).then(|| format!("{} in the last 24 hours", parts.join(" and ")))
+    }
 }
 
 /// The period of a [`History`].

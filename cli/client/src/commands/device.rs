@@ -308,7 +308,12 @@ async fn health(client: &Client, output: Output) -> Result<(), Failure> {
         let device = disk.device.get(..8).unwrap_or(&disk.device);
         let [read, write] = [disk.read_latency_us, disk.write_latency_us].map(|us| latency_in_words(us.unwrap_or(0)));
         let slow = disk.slow.as_ref().map(|why| format!("slow: {why}"));
-        let remarks = slow.into_iter().chain(disk.smart.reason.clone()).collect::<Vec<_>>().join("; ");
+        let remarks = slow
+            .into_iter()
+            .chain(disk.errors_in_words())
+            .chain(disk.smart.reason.clone())
+            .collect::<Vec<_>>()
+            .join("; ");
         [disk.node.as_str(), device, disk.kind.in_text(), &read, &write, disk.smart.state.in_text(), &remarks]
             .map(str::to_owned)
             .into()

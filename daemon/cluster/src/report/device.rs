@@ -227,6 +227,18 @@ pub struct DiskReport {
     pub minutes: Vec<BusyMinute>,
 }
 
+/// The errors of a disk in the last 24 hours, or since its device was opened.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskErrors {
+    /// Reads that the disk has failed.
+    pub read_errors: u64,
+    /// How often a check has found damaged data, or a repair has rewritten some.
+    pub damage_found: u64,
+    /// In how many different hours they occurred.
+    pub hours: u32,
+}
+
 /// A minute in which a physical disk had enough requests to be compared with others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BusyMinute {

@@ -169,6 +169,12 @@ pub struct NodeReport {
     /// The health of its disks.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub disks: BTreeMap<DeviceId, DiskReport>,
+    /// Their errors. Release 86bed269 and older report none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disk_errors: BTreeMap<DeviceId, DiskErrors>,
+    /// Its devices whose shard index cannot be used, although their disks work.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_indexes: Vec<DeviceId>,
     /// The paths of its devices.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub paths: BTreeMap<DeviceId, String>,

@@ -220,6 +220,7 @@ fn disks(cx: &Context, node: &NodeStatus, removals: &[JobInfo]) -> Markup {
                 td.small {
                     (health.map_or("not checked", |health| health.smart.state.in_text()))
                     @if let Some(reason) = health.and_then(|health| health.smart.reason.as_deref()) { p.muted { (words::sentence(reason)) } }
+                    @if let Some(errors) = health.and_then(DiskHealth::errors_in_words) { p.muted { (words::sentence(&errors)) } }
                 }
                 td.actions {
                     @let is_removing = removals.iter().any(|job| job.subject == device.id);

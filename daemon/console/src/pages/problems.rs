@@ -72,7 +72,7 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
     let id = [("id", problem.subject.as_str())];
     Some(match problem.code.as_str() {
         _ if problem.job.is_some() => html! { a.button.small href="/jobs" { "Show the job" } },
-        "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING" => {
+        "DEVICE_ERRORS" | "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING" => {
             hosts::REPLACE_DISK.in_row(cx, "Replace disk", &first("device", ObjectKind::Device)?)
         }
         "ADDRESS_FAULT" => {

@@ -1,11 +1,11 @@
-//! Disks that are much slower than their peers, or whose SMART data predicts a failure (RFC 0063).
+//! Disks that are much slower than their peers, whose errors grow, or whose SMART data predicts a failure (RFC 0063).
 
 use super::Seen;
 use std::collections::BTreeMap;
 use xsan_api::text::{counted, names};
 use xsan_api::{DeviceInfo, DiskHealth, DiskKind, ObjectKind, Problem, Smart, SmartState, latency_in_words};
 use xsan_cluster::maps::node_name;
-use xsan_cluster::report::{BusyMinute, DiskReport, Facts};
+use xsan_cluster::report::{BusyMinute, DiskErrors, DiskReport, Facts};
 use xsan_types::DeviceId;
 
 /// A disk becomes slow after this many slow minutes in a row...
@@ -18,6 +18,10 @@ const NORMAL_MINUTES: usize = 3;
 const NORMAL_TIMES: u64 = 2;
 /// With fewer peers, an unusually fast one would make a normal disk look slow.
 const PEERS_MIN: usize = 2;
+/// A disk's errors are growing if it has failed this many reads in a day. One bad sector causes a few until it is rewritten...
+const READ_ERRORS_MIN: u64 = 20;
+/// ...or if it had errors of any kind in this many different hours.
+const ERROR_HOURS_MIN: u32 = 3;
 
 /// A mean latency that a working disk of this kind stays below, unless it is overloaded.
 fn floor_micros(kind: DiskKind) -> u64 {
@@ -74,12 +78,15 @@ pub fn health(facts: &Facts) -> Vec<DiskHealth> {
                 Some(_) => Smart::not_checked("its node runs an older release"),
             };
             let disk = disks.get(&device.id);
+            let errors = node.report.as_ref().and_then(|report| report.disk_errors.get(&device.id));
             all.push(DiskHealth {
                 device: device.id.to_string(),
                 node: node_name(&facts.view, node.id),
                 kind: disk.map(|disk| disk.kind).unwrap_or_default(),
                 read_latency_us: disk.and_then(|disk| disk.read_latency_us),
                 write_latency_us: disk.and_then(|disk| disk.write_latency_us),
+                read_errors: errors.map(|errors| errors.read_errors),
+                damage_found: errors.map(|errors| errors.damage_found),
                 slow: slowness(&disks, device.id),
                 smart: disk.map_or_else(unknown, |disk| disk.smart.clone()),
             });
@@ -88,13 +95,19 @@ pub fn health(facts: &Facts) -> Vec<DiskHealth> {
     all
 }
 
-/// Adds `DEVICE_SLOW`, `DEVICE_FAILING` and the notes about SMART data and io_uring.
+fn are_growing(errors: &DiskErrors) -> bool {
+    errors.read_errors >= READ_ERRORS_MIN || errors.hours >= ERROR_HOURS_MIN
+}
+
+/// Adds `DEVICE_SLOW`, `DEVICE_ERRORS`, `DEVICE_FAILING` and the notes about SMART data and io_uring.
 pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
     let disks = health(seen.facts);
     let devices = seen.nodes.iter().flat_map(|node| &node.devices);
     // A device that has failed is reported as such.
     let states: BTreeMap<&str, &str> =
         devices.filter(|device| !device.failed).map(|device| (device.id.as_str(), device.state.as_str())).collect();
+    let errors = seen.facts.reports().flat_map(|report| &report.disk_errors);
+    let growing: Vec<String> = errors.filter(|(_, errors)| are_growing(errors)).map(|(id, _)| id.to_string()).collect();
     let mut unchecked: Vec<&DiskHealth> = Vec::new();
     for disk in &disks {
         let DiskHealth { device, node, smart, .. } = disk;
@@ -113,6 +126,12 @@ pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
                 format!("check the disk, its cable and other programs that use it; to replace it: {}", replace());
             problems
                 .push(Problem::new("DEVICE_SLOW", "warning", node, text, advice).about(ObjectKind::Device, [device]));
+        }
+        if let Some(errors) = disk.errors_in_words().filter(|_| growing.contains(device)) {
+            let text = format!("the errors of device {device} of node {node} are growing: {errors}");
+            let advice = format!("check the disk and its cable with `dmesg`; to replace it: {}", replace());
+            problems
+                .push(Problem::new("DEVICE_ERRORS", "warning", node, text, advice).about(ObjectKind::Device, [device]));
         }
         let reason = smart.reason.as_deref().unwrap_or_default();
         match smart.state {
@@ -139,6 +158,11 @@ pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
 }
 
 impl Seen<'_> {
+    /// Whether the shard index of a device cannot be used, although its disk works.
+    pub(super) fn has_failed_index(&self, device: &DeviceInfo) -> bool {
+        self.facts.reports().flat_map(|report| &report.failed_indexes).any(|failed| failed.to_string() == device.id)
+    }
+
     /// Whether a device is offline because its disk has stalled.
     pub(super) fn is_stalled(&self, device: &DeviceInfo) -> bool {
         self.facts.reports().flat_map(|report| &report.stalled_devices).any(|stalled| stalled.to_string() == device.id)
@@ -206,6 +230,12 @@ mod tests {
         assert!(!is_slow(&disk(Ssd, 2000, &[20; 5]), &[&fast, &fast]), "it has more load");
         assert!(!is_slow(&disk(Hdd, 1000, &[90; 5]), &[&fast, &fast]), "another kind");
         assert!(!is_slow(&disk(Ssd, 1000, &[9; 5]), &[&fast, &fast]), "below the floor");
+    }
+
+    #[test]
+    fn one_bad_sector_or_one_burst_of_damage_is_no_growth() {
+        let grow = |read_errors, damage_found, hours| are_growing(&DiskErrors { read_errors, damage_found, hours });
+        assert_eq!([grow(4, 3, 2), grow(0, 500, 1), grow(20, 0, 1), grow(0, 3, 3)], [false, false, true, true]);
     }
 
     #[test]

@@ -101,7 +101,10 @@ impl Seen<'_> {
         };
         match device.state.as_str() {
             _ if device.missing => format!("{back}, or {replace}{remove}"),
-            "in" => format!("on {name}, run {replace}{remove}"),
+            "in" => format!(
+                "check the disk and its cable; if the fault has passed, the device returns by itself, or at once with \
+                 `xsan device add PATH`; otherwise, on {name}, run {replace}{remove}"
+            ),
             _ => format!(
                 "run `xsan device remove {id}` to finish removing it; if that waits, give the disk up with {give_up}"
             ),

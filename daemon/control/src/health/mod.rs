@@ -454,7 +454,17 @@ impl Found {
             };
             name_offline(self.warn("DEVICE_MISSING", name, text, advice), seen, node, Some(id.as_str()));
         }
-        for failed @ DeviceInfo { id, state, path, .. } in node.devices.iter().filter(|device| device.failed) {
+        for DeviceInfo { id, .. } in node.devices.iter().filter(|device| seen.has_failed_index(device)) {
+            let text = format!(
+                "device {id} of node {name} stores no new shards, because its index on the system disk cannot be used; the \
+                 data disk is not at fault"
+            );
+            let advice =
+                format!("free space on the system disk of {name}, or repair it; the device then returns by itself");
+            name_offline(self.warn("DEVICE_INDEX_FAILED", name, text, advice), seen, node, Some(id.as_str()));
+        }
+        let has_failed = |device: &&DeviceInfo| device.failed && !seen.has_failed_index(device);
+        for failed @ DeviceInfo { id, state, path, .. } in node.devices.iter().filter(has_failed) {
             let path = path.as_ref().map_or_else(String::new, |path| format!("; its disk is {path}"));
             let rest = if state == "empty" { "; its data is now on other devices" } else { "" };
             let text =

@@ -2,14 +2,14 @@
 
 use super::messages::BroughtDisk;
 use super::{Place, discard};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::error::ClusterError;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_node::format::DEVICE_BYTES_MIN;
 use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeOpenError};
 use xsan_storage::Storage;
-use xsan_storage::disks::blank::{refuse_repeated, refuse_used};
+use xsan_storage::disks::blank::{given_twice, refuse_repeated, refuse_used};
 use xsan_storage::disks::label::{check_cluster, read_label};
 use xsan_storage::files::{index_of, share_of_space};
 use xsan_types::{ClusterId, DeviceId, NodeId};
@@ -17,13 +17,28 @@ use xsan_types::{ClusterId, DeviceId, NodeId};
 /// Bytes from a device's start in which both copies of its superblock lie (docs/format/device.md).
 const SUPERBLOCKS_BYTES: usize = 128 << 10;
 
+struct NewDisk {
+    path: PathBuf,
+    disk: Arc<dyn Disk>,
+    /// The device that it is already, by an earlier attempt.
+    known: Option<DeviceId>,
+}
+
+impl NewDisk {
+    async fn erase(&self) -> Result<(), ClusterError> {
+        let failed = || ClusterError::io(format!("cannot format {}", self.path.display()));
+        self.disk.write(0, Buf::copied(&vec![0; SUPERBLOCKS_BYTES])).await.map_err(failed())?;
+        self.disk.flush().await.map_err(failed())
+    }
+}
+
 /// The disks of a node to be. They are opened, and found fit, before anything changes here or in the cluster.
 pub(super) struct NewDisks<'a> {
     env: &'a Env,
     place: &'a Place,
     storage: Storage,
-    /// Each with the device that it is already, by an earlier attempt. None if a file is to be made.
-    named: Vec<(Arc<dyn Disk>, Option<DeviceId>)>,
+    /// None if a file is to be made.
+    named: Vec<NewDisk>,
     /// Those that hold data of the cluster. Nothing is written to them here.
     brought: Vec<BroughtDisk>,
     /// Bytes of the file that is made if no disk is named.
@@ -55,12 +70,12 @@ impl<'a> NewDisks<'a> {
                 // The file of an earlier attempt is made anew.
                 _ if !is_named => {}
                 Some(DiskLabel { identity, .. }) if cluster.zip(before) == Some((identity.cluster, identity.node)) => {
-                    disks.named.push((disk, Some(identity.device)));
+                    disks.named.push(NewDisk { path, disk, known: Some(identity.device) });
                 }
                 _ => {
                     refuse_used(&buffers, &disk, &path).await?;
                     Node::check_new(&disk).await.map_err(|error| unfit(&path, &error))?;
-                    disks.named.push((disk, None));
+                    disks.named.push(NewDisk { path, disk, known: None });
                 }
             }
         }
@@ -101,17 +116,15 @@ impl<'a> NewDisks<'a> {
 
     /// What an earlier attempt formatted was for a node that this host has not become: it is blank again. Nobody has used it.
     pub(super) async fn forget_earlier(&mut self) -> Result<(), ClusterError> {
-        let zeroes = Buf::copied(&vec![0; SUPERBLOCKS_BYTES]);
-        for (disk, known) in self.named.iter_mut().filter(|(_, known)| known.is_some()) {
-            disk.write(0, zeroes.clone()).await.map_err(ClusterError::io("cannot format the disk"))?;
-            disk.flush().await.map_err(ClusterError::io("cannot format the disk"))?;
-            *known = None;
+        for new in self.named.iter_mut().filter(|new| new.known.is_some()) {
+            new.erase().await?;
+            new.known = None;
         }
         Ok(())
     }
 
     /// Makes the blank ones devices: under new ids, or under those that the node takes over and has no disk for. Of these the
-    /// largest comes first, and their disks get `stamp`.
+    /// largest comes first, and their disks get `stamp`. After an error they are blank again, so that the command can be repeated.
     pub(super) async fn format(
         mut self,
         cluster: ClusterId,
@@ -129,24 +142,54 @@ impl<'a> NewDisks<'a> {
             for path in self.place.settings.device_paths(&self.place.dir) {
                 // Of an earlier attempt: this directory has never been a member's.
                 discard(&path)?;
-                self.named.push((self.storage.open_disk(&path, self.file_bytes).await?, None));
+                let disk = self.storage.open_disk(&path, self.file_bytes).await?;
+                self.named.push(NewDisk { path, disk, known: None });
             }
         }
         // A device keeps its share of the data, whatever disk it is on.
-        self.named.sort_by_key(|(disk, _)| std::cmp::Reverse(disk.geometry().bytes));
-        let is_there = |device: &&DeviceId| self.named.iter().any(|(_, known)| known.as_ref() == Some(*device));
+        self.named.sort_by_key(|new| std::cmp::Reverse(new.disk.geometry().bytes));
+        let is_there = |device: &&DeviceId| self.named.iter().any(|new| new.known.as_ref() == Some(*device));
         let mut left = taken.iter().filter(|device| !is_there(device)).copied();
-        for (disk, known) in &self.named {
-            let device = known.or_else(|| left.next()).unwrap_or_else(|| DeviceId(self.env.random_u128()));
-            let identity = DeviceIdentity { cluster, node, device };
-            if known.is_none() {
-                // The node that is replaced may have had this directory.
-                discard(&index_of(&self.place.dir, device))?;
-                self.storage.format(disk, identity).await?;
+        let mut formatted = Vec::new();
+        for new in &self.named {
+            let device = new.known.or_else(|| left.next()).unwrap_or_else(|| DeviceId(self.env.random_u128()));
+            if let Err(error) =
+                self.format_one(new, DeviceIdentity { cluster, node, device }, stamp, &mut formatted).await
+            {
+                for (new, _) in formatted {
+                    new.erase().await.unwrap_or_else(|error| tracing::warn!(%error, "a disk stays formatted"));
+                }
+                return Err(error);
             }
-            if stamp > 0 {
-                Node::write_stamp(disk, identity, stamp).await.map_err(ClusterError::io("cannot format the disk"))?;
+        }
+        Ok(())
+    }
+
+    /// Adds the disk to `formatted` before it writes to it.
+    async fn format_one<'b>(
+        &self,
+        new: &'b NewDisk,
+        identity: DeviceIdentity,
+        stamp: u64,
+        formatted: &mut Vec<(&'b NewDisk, DeviceId)>,
+    ) -> Result<(), ClusterError> {
+        if new.known.is_none() {
+            // Two paths of a multipath disk look alike only now.
+            if let Err(error) = Node::check_new(&new.disk).await {
+                let is_same = |device: DeviceId| matches!(error, NodeOpenError::Formatted(found) if found == device);
+                return Err(match formatted.iter().find(|(_, device)| is_same(*device)) {
+                    Some((first, _)) => given_twice(&first.path, &new.path),
+                    None => unfit(&new.path, &error),
+                });
             }
+            // The node that is replaced may have had this directory.
+            discard(&index_of(&self.place.dir, identity.device))?;
+            formatted.push((new, identity.device));
+            Node::format(self.env, &new.disk, identity).await.map_err(|error| unfit(&new.path, &error))?;
+        }
+        if stamp > 0 {
+            let failed = ClusterError::io(format!("cannot format {}", new.path.display()));
+            Node::write_stamp(&new.disk, identity, stamp).await.map_err(failed)?;
         }
         Ok(())
     }
@@ -185,7 +228,7 @@ mod tests {
         let open = async |place: &Place, node: Option<(ClusterId, NodeId)>| {
             let (cluster, node) = node.unzip();
             let disks = NewDisks::open(&env, place, cluster, node).await;
-            disks.map(|disks| disks.named.iter().map(|(_, known)| *known).collect())
+            disks.map(|disks| disks.named.iter().map(|new| new.known).collect())
         };
         let node = Some((CLUSTER, NodeId(7)));
         // The first was formatted, then the host lost power.
@@ -209,6 +252,15 @@ mod tests {
         assert_eq!(open(&place, node).await.expect("its own"), [Some(DeviceId(6)), Some(DeviceId(7))]);
         place.settings.devices = Some(vec![paths[0].clone(), paths[0].clone()]);
         assert!(open(&place, node).await.is_err(), "one disk is not two");
+
+        // Nor is one that two unrelated paths lead to, and it is blank afterwards.
+        std::fs::File::create(&paths[0]).and_then(|file| file.set_len(64 << 20)).expect("a blank file");
+        place.settings.devices = Some(paths[..1].to_vec());
+        let mut twice = NewDisks::open(&env, &place, None, None).await.expect("blank");
+        twice.named.push(NewDisk { path: paths[1].clone(), disk: Arc::clone(&twice.named[0].disk), known: None });
+        let refused = twice.format(CLUSTER, NodeId(7), &[], 0).await.expect_err("one disk");
+        assert!(refused.to_string().contains("the same disk is given twice"), "{refused}");
+        assert_eq!(open(&place, None).await.expect("blank"), [None]);
         std::fs::remove_dir_all(dir).expect("removed");
     }
 }

@@ -65,8 +65,9 @@ async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> Resul
     }
     let mut image = Vec::new();
     for request in requests(&area(slot, &header.extents)) {
-        let Ok(bytes) = disk.read(request.offset, buffers.get(request.bytes as usize)).await else { break };
-        image.extend_from_slice(&bytes);
+        let range = (request.offset, request.bytes);
+        let Ok(part) = crate::bad_sectors::read_around(disk, &buffers, range, UNREADABLE_MAX).await else { break };
+        image.extend(part.bytes);
     }
     let mut at = BLOCK_BYTES as usize;
     let mut frames = std::iter::from_fn(|| {
@@ -82,6 +83,9 @@ async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> Resul
     }
     Ok(copy)
 }
+
+/// A copy ends before a request with more bad sectors.
+const UNREADABLE_MAX: usize = 64;
 
 /// The space of a slot: its fixed part, then its extents.
 fn area(slot: usize, extents: &[Extent]) -> Vec<Extent> {

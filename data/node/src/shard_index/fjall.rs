@@ -45,6 +45,7 @@ pub struct FjallIndex {
 fn engine(error: fjall::Error) -> IndexError {
     use std::io::ErrorKind::{OutOfMemory, PermissionDenied, ReadOnlyFilesystem, ResourceBusy, StorageFull, TimedOut};
     let io = match &error {
+        fjall::Error::Poisoned => return IndexError::Stopped,
         fjall::Error::Locked => return IndexError::Unavailable(Box::new(error)),
         fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) => io,
         _ => return IndexError::Engine(Box::new(error)),

@@ -128,8 +128,9 @@ impl Device {
         if page.is_ok_and(|page| load_page(&mut self.lock(), &page, opened_at)) {
             return true;
         }
-        let advice = "it is unreadable, or two allocations overlap; restart the daemon to check and rebuild it";
-        self.fail("loading the shard index", &std::io::Error::other(advice));
+        let advice =
+            "it is unreadable, or two allocations overlap; it is checked and rebuilt when the device is reopened";
+        self.fail_as(&self.faults.index, "loading the shard index", &std::io::Error::other(advice));
         // The log keeps a new epoch from storing another map. Without one, the next start reads the index first.
         let _log = self.log.lock().await;
         let _ = self.index_call(|index| index.set_free_map(&[]).and_then(|()| index.persist())).await;

@@ -29,6 +29,9 @@ pub enum IndexError {
     /// The engine refused.
     #[error("the shard index failed: {0}")]
     Engine(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// A write has failed, and the engine takes no more until it is opened again.
+    #[error("the shard index takes no more writes after an error of the system disk")]
+    Stopped,
     /// An entry cannot be read: rebuild the index.
     #[error("the shard index holds an unreadable entry")]
     Damaged,

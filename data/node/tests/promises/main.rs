@@ -1,6 +1,7 @@
 //! What a node promises, on a disk in memory that crashes, loses power and fails as told.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test makes its own runtime")]
 
+mod bad_sectors;
 mod commits;
 mod copies;
 mod free_map;

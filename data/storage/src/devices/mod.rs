@@ -1,9 +1,10 @@
 //! The devices that a daemon serves. They are opened at its start (`inventory`), and added, adopted from other hosts (`adoption`) and
-//! removed while it runs. `stamps` keeps older copies of disks out.
+//! removed while it runs. `stamps` keeps older copies of disks out, and `reopening` brings failed ones back.
 
 mod adoption;
 mod inventory;
 mod opening;
+mod reopening;
 mod stamps;
 
 pub use inventory::{Disks, OpenDisks};
@@ -28,7 +29,7 @@ use xsan_cluster::report::NodeReport;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Disk;
 use xsan_env::runtime::TaskHandle;
-use xsan_node::{DeviceIdentity, DiskLabel, Node};
+use xsan_node::{DeviceIdentity, DiskLabel, Node, PassingFault};
 use xsan_types::DeviceId;
 use xsan_wire::node::NodeError;
 
@@ -91,9 +92,10 @@ impl Devices {
         Arc::new(devices)
     }
 
-    /// Verifies and stamps the disks, opens those that appear, and closes removed ones, until it is aborted.
+    /// Verifies and stamps the disks, opens those that appear or recover, and closes removed ones, until it is aborted.
     pub async fn run(self: Arc<Self>) {
-        futures::future::join4(
+        futures::future::join5(
+            self.reopen_failed(),
             self.serve_missing(),
             self.keep_stamps(),
             self.follow_removals(),
@@ -141,9 +143,13 @@ impl Devices {
         report.slow_disks =
             lock(&self.probes).iter().filter_map(|(id, (probe, _))| probe.slowness(&self.node, *id)).collect();
         report.unopened = lock(&self.disks).not_served();
+        let errors = |(id, (probe, _)): (&DeviceId, &(Arc<DiskProbe>, _))| (*id, probe.errors());
+        report.disk_errors = lock(&self.probes).iter().map(errors).collect();
+        report.failed_indexes = self.node.device_ids();
+        report.failed_indexes.retain(|device| self.fault(*device) == Some(PassingFault::Index));
     }
 
-    /// Formats a blank disk as a new device, reopens a missing device, or adopts one that another node no longer serves. With
+    /// Formats a blank disk as a new device, reopens a missing or failed device, or adopts one that another node no longer serves. With
     /// `accept_older`, an older copy of a missing device becomes that device. Repeating an interrupted call completes it.
     ///
     /// # Errors
@@ -158,6 +164,9 @@ impl Devices {
         if let Some(device) = device {
             // It may be being opened or closed.
             drop(self.locks.device(device).await);
+        }
+        if let Some(device) = device.filter(|device| self.fault(*device).is_some()) {
+            self.release(&path, device).await?;
         }
         let served = lock(&self.disks).served.clone();
         if let Some(&device) = served.get(&path) {
@@ -381,10 +390,12 @@ impl Devices {
             if is_awaited()
                 && let Err(error) = self.serve_appeared(&path).await
             {
-                tracing::warn!(path = %path.display(), %error, "cannot serve a disk that has appeared");
-                // Only `xsan device add` retries it.
-                let refused = Unopened { may_appear: false, ..Unopened::because(&error) };
-                lock(&self.disks).unopened.insert(path.clone(), refused);
+                // Unless the error may pass, only `xsan device add` retries it.
+                let refused = Unopened::because(&error);
+                let before = lock(&self.disks).unopened.insert(path.clone(), refused.clone());
+                if before.is_none_or(|before| before.why != refused.why) {
+                    tracing::warn!(path = %path.display(), %error, "cannot serve a disk that has appeared");
+                }
             }
             drop(locked);
             let served = lock(&self.disks).served.get(&path).copied();
@@ -493,6 +504,10 @@ impl Devices {
 
     async fn close(&self, device: DeviceId) {
         self.node.remove_device(device).await;
+        self.stop_probe(device);
+    }
+
+    fn stop_probe(&self, device: DeviceId) {
         if let Some((_, task)) = lock(&self.probes).remove(&device) {
             task.abort();
         }

@@ -76,18 +76,19 @@ pub fn refuse_repeated<'a>(path: &Path, others: impl IntoIterator<Item = &'a Pat
     for other in others {
         let theirs = media(other);
         let contains = |all: &[Medium], one: &[Medium]| one.first().is_some_and(|medium| all.contains(medium));
-        if !contains(&own, &theirs) && !contains(&theirs, &own) {
-            continue;
+        if contains(&own, &theirs) || contains(&theirs, &own) {
+            return Err(given_twice(other, path));
         }
-        let message = match other == path {
-            true => format!("the same disk is given twice: {}", path.display()),
-            false => format!("the same disk is given twice: as {} and as {}", other.display(), path.display()),
-        };
-        return Err(ClusterError::Refused {
-            kind: ErrorKind::Invalid,
-            message,
-            next_step: "give each disk once".into(),
-        });
     }
     Ok(())
+}
+
+/// The refusal of two paths to one disk.
+#[must_use]
+pub fn given_twice(first: &Path, second: &Path) -> ClusterError {
+    let message = match first == second {
+        true => format!("the same disk is given twice: {}", first.display()),
+        false => format!("the same disk is given twice: as {} and as {}", first.display(), second.display()),
+    };
+    ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step: "give each disk once".into() }
 }

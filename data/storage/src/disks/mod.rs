@@ -13,6 +13,7 @@ use xsan_env::file::Directory;
 use xsan_env::os_disk::{Backend, DiskOptions, IoDriver};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Disk, Env};
+use xsan_node::shard_index::IndexError;
 use xsan_node::{DeviceHandle, DeviceIdentity, FjallIndex, Node, NodeConfig, NodeOpenError, OpenProgress};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
@@ -188,6 +189,10 @@ impl Storage {
         };
         opened.map_err(|error| match error {
             NodeOpenError::Outdated(device) => outdated(device),
+            // These may pass, so the disk is tried again.
+            NodeOpenError::Io { .. } | NodeOpenError::Index(IndexError::Unavailable(_) | IndexError::Stopped) => {
+                ClusterError::io(format!("node {name}"))(std::io::Error::other(error))
+            }
             error => ClusterError::Node { node: name.to_owned(), reason: error.to_string() },
         })
     }

@@ -84,7 +84,7 @@ impl Copies {
 
     /// Follows the metadata on one device. Returns its id when the device was closed.
     async fn keep_current(&self, device: DeviceId) -> DeviceId {
-        let mut applied = self.group.subscribe();
+        let (mut applied, mut devices) = (self.group.subscribe(), self.node.device_changes());
         self.record(device, |progress| progress.busy_since = Some(self.env.now()));
         let Ok(mut writer) = self.node.copy_writer(device).await else { return device };
         let mut has_failed = false;
@@ -103,16 +103,21 @@ impl Copies {
                     tracing::warn!(%device, %error, "cannot write the metadata copy to a device");
                 }
                 self.record(device, |progress| progress.has_failed = true);
-                self.env.sleep(RETRY_AFTER).await;
+                self.env.timeout(RETRY_AFTER, devices.changed()).await;
                 match error {
+                    _ if !self.node.has_device(device) => break,
                     NodeError::NoSpace => continue,
                     // The device was closed. If it is open again, it needs a new writer.
                     NodeError::Unavailable => break,
                     _ => {}
                 }
             }
-            // The sender lives as long as `self.group`.
-            applied.changed().await.ok();
+            // The senders live as long as `self`. A closed device can be reopened only when its writer is dropped.
+            tokio::select! {
+                biased;
+                _ = applied.changed() => {}
+                _ = devices.changed() => {}
+            }
         }
         device
     }
