@@ -67,6 +67,9 @@ pub enum Error {
     /// Another prune decides what goes.
     #[error("another prune is running; if it was killed, its lock expires after ten minutes")]
     PruneRuns,
+    /// A backup that a prune was told to keep is not found. Another prune has deleted it, or the store denies it.
+    #[error("no data was deleted: backup {0} was found a moment ago, and now is not")]
+    KeptMissing(BackupId),
     /// The volume could not be read.
     #[error("cannot read the volume: {0}")]
     Source(io::Error),
@@ -92,7 +95,9 @@ impl Error {
             Self::Store(error) => error.kind,
             Self::Damaged { .. } | Self::BaseDamaged { .. } => ErrorKind::Corrupt,
             Self::NoRepository | Self::HeadMissing | Self::Unknown(_) | Self::BaseGone(_) => ErrorKind::NotFound,
-            Self::PruneRuns | Self::GivenUp(_) | Self::ListingIncomplete(_) => ErrorKind::Unavailable,
+            Self::PruneRuns | Self::GivenUp(_) | Self::ListingIncomplete(_) | Self::KeptMissing(_) => {
+                ErrorKind::Unavailable
+            }
             Self::Source(error) | Self::Target(error) => xsan_env::error::kind(error),
             Self::Place(error) => error.kind(),
             Self::KeyNeeded

@@ -135,10 +135,10 @@ impl Repository {
         self.prune_keeping(backups, &[], give_up_after).await
     }
 
-    /// Like [`Repository::prune`], and reads the roots of `kept` even if the store does not list them.
+    /// Like [`Repository::prune`], but deletes no data unless it has read the roots of `kept`, listed or not.
     ///
     /// # Errors
-    /// As [`Repository::prune`].
+    /// As [`Repository::prune`], and [`Error::KeptMissing`].
     pub async fn prune_keeping(
         &self,
         backups: &[BackupId],
@@ -222,7 +222,7 @@ impl Repository {
         let mut listed = self.objects.list(name::PACKS.into()).await?;
         listed.extend(self.objects.list(name::INDEX.into()).await?);
         listed.extend(self.objects.list(name::DAMAGED.into()).await?);
-        let given_up = self.clear_drafts(&listed, now, give_up_after).await?;
+        let given_up = self.clear_drafts(&listed, kept, now, give_up_after).await?;
         let Records { needed, unfinished, complete, tombstones, .. } = self.all_records(&listed, kept).await?;
         listed.retain(|object| !needed.has(&object.name));
         let unfinished = unfinished.iter().filter(|draft| !is_overtaken(draft, &complete)).count();
@@ -245,7 +245,7 @@ impl Repository {
         let unlisted: BTreeSet<BackupId> = owners.filter(|id| !records.roots.contains(id)).collect();
         records.add_drafts(read_unlisted(&unlisted - &records.drafts, draft).await?)?;
         records.add_roots(read_unlisted(unlisted, root).await?)?;
-        Ok(records)
+        kept.iter().find(|id| !records.roots.contains(id)).map_or(Ok(records), |id| Err(Error::KeptMissing(*id)))
     }
 
     /// Makes sure that no other prune decides; answers the store's time.
@@ -270,7 +270,13 @@ impl Repository {
     }
 
     /// Removes drafts of backups that are complete, or dead; answers how many were dead.
-    async fn clear_drafts(&self, listed: &[Listed], now: u64, give_up_after: Duration) -> Result<usize, Error> {
+    async fn clear_drafts(
+        &self,
+        listed: &[Listed],
+        kept: &[BackupId],
+        now: u64,
+        give_up_after: Duration,
+    ) -> Result<usize, Error> {
         let mut newest: BTreeMap<BackupId, u64> = BTreeMap::new();
         let drafts = self.objects.list(name::DRAFTS.into()).await?;
         for object in listed.iter().chain(&drafts) {
@@ -291,6 +297,7 @@ impl Repository {
             let idle = Duration::from_millis(now.saturating_sub(newest.get(&id).copied().unwrap_or(now)));
             let is_over = match roots.get(&id) {
                 Some(root) => root.is_ok(),
+                None if kept.contains(&id) => false,
                 None if idle >= self.patience(id, &complete, give_up_after).await? => {
                     // Whoever is alive after all cannot write his root then. If he just has, he is complete.
                     let is_first = self.objects.create(name::root(id), self.tombstone(id, false)).await?;

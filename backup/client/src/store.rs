@@ -159,7 +159,7 @@ fn next_step(place: &Place, commands: &Commands, cause: &RepositoryError) -> Str
         E::Unknown(_) => format!("list the backups with `{}`", commands.list()),
         E::Damaged { .. } => format!("`{}` shows which backups are affected", commands.verify()),
         E::Source(_) | E::Target(_) => "check the cluster with `xsan health`".into(),
-        E::GivenUp(_) => "run the command again".into(),
+        E::GivenUp(_) | E::KeptMissing(_) => "run the command again".into(),
         _ if cause.is_archived() => {
             "retrieve the repository's objects from the archive, and exclude them from the bucket's lifecycle rule"
                 .into()

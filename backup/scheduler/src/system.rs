@@ -264,7 +264,7 @@ impl Repository for Open {
             prune.add(outdated.into_iter().map(BackupId).collect());
             match prune.run(&this.store).await {
                 Ok(_) => Ok(true),
-                Err(xsan_backup::Error::PruneRuns) => Ok(false),
+                Err(xsan_backup::Error::PruneRuns | xsan_backup::Error::KeptMissing(_)) => Ok(false),
                 Err(error) => Err(convert(this.store.error(&error))),
             }
         }))

@@ -138,6 +138,19 @@ async fn a_prune_keeps_the_data_of_a_backup_that_no_listing_names() {
 }
 
 #[tokio::test]
+async fn a_prune_keeps_the_data_of_a_backup_whose_root_vanishes_for_a_while() {
+    let history = History::new().await;
+    for kept in &history.kept {
+        let (store, root) = (history.store().await, format!("backups/{}", kept.backup.id));
+        let bytes = store.get(root.clone(), None, u64::MAX).await.unwrap().unwrap();
+        store.delete(vec![root.clone()]).await.unwrap();
+        assert!(history.run(PRUNES[0], store.clone()).await.is_err());
+        assert!(store.create(root, bytes).await.unwrap());
+        history.assert_intact(&store, PRUNES[0], None, "its root is back").await;
+    }
+}
+
+#[tokio::test]
 async fn a_verification_checks_a_backup_whose_root_is_not_listed() {
     let history = History::new().await;
     let omitted = format!("backups/{}", history.kept[1].backup.id);

@@ -182,6 +182,8 @@ impl Host {
         let (limits, progress) = (storage.budget().work_limits(env), storage.progress_directory());
         let pools = Pools::new(env, &registry, &buffers, &peers, &volumes, parts.reach).with_limits(limits);
         pools.witness().note_power_loss(env.now(), node.devices_after_power_loss());
+        let storage_node = Arc::downgrade(&node);
+        pools.witness().watch_devices(Box::new(move |device| storage_node.upgrade()?.incarnation_of(device)));
         let addresses = AddressSettings { nbd: settings.nbd, interface: settings.service_interface.clone() };
         let serving = Serving::new(&member, volumes, pools, addresses, &dir);
         let settings_file =

@@ -542,6 +542,9 @@ impl Device {
     }
 
     async fn flip(&self, log: &mut Log) -> Result<(), NodeError> {
+        if self.failed.load(Ordering::Relaxed) {
+            return Err(NodeError::DeviceFailed);
+        }
         // The shard records of the old half live on in the index alone, those that are on their way into it in the new
         // half. (Taken first: what reaches the index from now on is repeated, which changes nothing.)
         let unindexed: Vec<LogRecord> = self.lock().unindexed.values().cloned().collect();
@@ -553,7 +556,9 @@ impl Device {
         snapshot.extend(unindexed);
         if self.unreadable.load(Ordering::Relaxed) {
             // With the superblocks that are written now, an overwritten disk would look well again.
-            self.fail_as(&self.faults.lasting, "a probe", &std::io::ErrorKind::InvalidData.into());
+            let is_overwritten = matches!(read_superblock(&self.disk, &self.buffers).await, Ok(Err(_)));
+            let fault = if is_overwritten { &self.faults.lasting } else { &self.faults.disk };
+            self.fail_as(fault, "a probe", &std::io::ErrorKind::InvalidData.into());
         }
         log.flip(&snapshot, self.sector()).await.map_err(|error| self.fail("a log flip", &error))?;
         self.note_stable(log.position());

@@ -44,7 +44,7 @@ pub use activity::{Availability, DiskRequests, Requests};
 pub use counters::NodeCounters;
 pub use damaged::Symptom;
 pub use error::NodeOpenError;
-pub use faults::PassingFault;
+pub use faults::{DiskTest, PassingFault, TestDepth};
 pub use node::{DeviceHandle, DeviceIdentity, Node, NodeConfig};
 pub use places::Assignment;
 pub use shard_index::fjall::FjallIndex;

@@ -14,7 +14,7 @@ use xsan_types::{DeviceId, ErrorKind, NodeId, crc32c};
 use xsan_wire::node::{NodeError, NodeResult};
 
 /// Where the two copies lie.
-const STAMP_OFFSETS: [u64; 2] = [32 << 10, 96 << 10];
+pub const STAMP_OFFSETS: [u64; 2] = [32 << 10, 96 << 10];
 const BLOCK_BYTES: usize = 4096;
 const MAGIC: [u8; 8] = *b"XSANSTMP";
 const VERSION: u16 = 1;
@@ -161,21 +161,17 @@ impl Device {
         self.env.timeout(VERIFY_WAIT, self.wait_until(|| self.is_verified())).await.ok_or(NodeError::Unavailable)
     }
 
-    /// See [`Node::test_write`]. It writes only the second copy, so a host that adopts the disk meanwhile keeps the first.
-    pub(crate) async fn rewrite_stamp(&self, node: NodeId) -> Result<(), NodeError> {
-        let known = self.stamp.lock().await;
-        let test = async {
-            let found = read(&self.disk, &self.buffers, self.id).await?;
-            // The write of the next stamp may be the one that has failed.
-            let is_own = |it: Stamp| it.value == *known || it.node == node && it.value == known.saturating_add(1);
-            if !found.map_or(*known == 0, is_own) {
-                return Err(io::Error::other("the disk has another stamp"));
-            }
-            let block = found.map_or_else(|| vec![0; BLOCK_BYTES], |found| found.encode(self.id));
-            self.disk.write(STAMP_OFFSETS[1], self.buffers.copy_of(&block)).await?;
-            self.disk.flush().await
+    /// The block with the newest stamp, if this node has written it.
+    pub(crate) async fn own_stamp(&self, node: NodeId) -> Result<Buf, NodeError> {
+        let known = *self.stamp.lock().await;
+        // The write of the next stamp may be the one that has failed.
+        let is_own = |it: &Stamp| it.value == known || it.node == node && it.value == known.saturating_add(1);
+        let block = match read(&self.disk, &self.buffers, self.id).await {
+            Ok(Some(found)) if is_own(&found) => found.encode(self.id),
+            Ok(None) if known == 0 => vec![0; BLOCK_BYTES],
+            _ => return Err(NodeError::DeviceFailed),
         };
-        test.await.map_err(|_| NodeError::DeviceFailed)
+        Ok(self.buffers.copy_of(&block))
     }
 
     fn advance_stamp(self: &Arc<Self>, node: NodeId) -> NodeResult<u64> {

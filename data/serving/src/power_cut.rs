@@ -27,7 +27,7 @@ xsan_cluster::request!(PowerCut -> Option<Testimony>);
 pub struct Testimony {
     /// How long it has been running.
     running_millis: u64,
-    /// The devices that it has started with.
+    /// The devices that it has started with, and has not closed since.
     own: Vec<DeviceId>,
     /// The incarnation under which it first saw each device.
     first_seen: Vec<(DeviceId, Incarnation)>,
@@ -54,13 +54,27 @@ pub struct Witness {
     maps: Arc<Maps>,
     /// When this process started, and with which devices, if its host had lost power before.
     started: OnceLock<(Moment, BTreeMap<DeviceId, Incarnation>)>,
+    incarnation_of: OnceLock<IncarnationOf>,
+}
+
+/// The present incarnation of a device of this host.
+pub type IncarnationOf = Box<dyn Fn(DeviceId) -> Option<Incarnation> + Send + Sync>;
+
+/// The devices that still have their first incarnation. Any other may have restarted for another reason than the power loss.
+fn unchanged(first: &BTreeMap<DeviceId, Incarnation>, now: Option<&IncarnationOf>) -> Vec<DeviceId> {
+    first.iter().filter(|(id, first)| now.is_none_or(|now| now(**id) == Some(**first))).map(|(id, _)| *id).collect()
 }
 
 impl Witness {
     /// Knows of no power loss yet.
     #[must_use]
     pub fn new(peers: Arc<dyn Peers>, maps: Arc<Maps>) -> Self {
-        Self { peers, maps, started: OnceLock::new() }
+        Self { peers, maps, started: OnceLock::new(), incarnation_of: OnceLock::new() }
+    }
+
+    /// From now on, it does not vouch for a device that was reopened.
+    pub fn watch_devices(&self, incarnation_of: IncarnationOf) {
+        self.incarnation_of.get_or_init(|| incarnation_of);
     }
 
     /// Records the devices, if any, which show that this process is the first since its host lost power. It starts `now`.
@@ -78,7 +92,7 @@ impl Witness {
             |device: &DeviceId| Some((*device, own.get(device).copied().or_else(|| self.maps.first_seen(*device))?));
         Some(Testimony {
             running_millis: u64::try_from(now.since(*started).as_millis()).unwrap_or(u64::MAX),
-            own: own.keys().copied().collect(),
+            own: unchanged(own, self.incarnation_of.get()),
             first_seen: devices.iter().filter_map(first_seen).collect(),
         })
     }
@@ -191,6 +205,13 @@ mod tests {
         let (scheme, two) = (Scheme::replica(3).expect("a scheme"), [(1, 20, AFTER), (2, 20, AFTER)]);
         assert_eq!([2, 3].map(|online| is_proven_for(scheme, online, BEFORE, &two)), [true, false]);
         assert!(!is_proven_for(scheme, 1, BEFORE, &two[..1]));
+    }
+
+    #[test]
+    fn a_reopened_device_does_not_count_as_restarted_by_an_earlier_power_cut() {
+        let first = [1, 2, 3].map(|number| (DeviceId(number), AFTER)).into();
+        let now: IncarnationOf = Box::new(|device| [Some(AFTER), Some(Incarnation(12)), None][device.0 as usize - 1]);
+        assert_eq!(unchanged(&first, Some(&now)), [DeviceId(1)]);
     }
 
     #[test]

@@ -71,7 +71,7 @@ impl Throughput {
 pub struct DiskProbe {
     env: Env,
     buffers: BufPool,
-    disk: Arc<dyn Disk>,
+    pub(crate) disk: Arc<dyn Disk>,
     /// When the request that is out was made.
     asked: Mutex<Option<Moment>>,
     /// How many requests the disk had completed, and since when.

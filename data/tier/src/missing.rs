@@ -7,8 +7,8 @@ use xsan_types::SegmentName;
 
 /// How long the bucket must keep denying an object.
 pub const LOST_AFTER: Duration = Duration::from_secs(60);
-/// Denials that are further apart may be two separate faults.
-const GAP_MAX: Duration = Duration::from_secs(30);
+/// Denials that are further apart may be two separate faults. The cleaner retries every 30 s.
+const GAP_MAX: Duration = Duration::from_secs(45);
 /// A loss is confirmed again after this time without a read.
 const LOSS_KEPT_FOR: Duration = Duration::from_secs(3600);
 
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn an_object_is_lost_only_after_a_minute_of_denials() {
         let missing = &mut Missing::default();
-        assert_eq!(denied(missing, 1, [0, 30, 59, 100, 130]), [false; 5], "two faults");
+        assert_eq!(denied(missing, 1, [0, 30, 59, 110, 140]), [false; 5], "two faults");
         missing.found(segment(1));
         assert_eq!(denied(missing, 1, [160, 190, 220, 1000]), [false, false, true, true]);
         assert_eq!(denied(missing, 2, [1001]), [false], "an old loss says nothing about others");

@@ -399,3 +399,50 @@ async fn a_rebuild_that_lacks_room_says_so_and_goes_on_with_new_disks() {
     hosts.kill(3);
     expect(&hosts, BEFORE, 7).await;
 }
+
+/// Makes a file reject all writes until it is dropped, also through descriptors that are open.
+struct Immutable(std::path::PathBuf);
+
+impl Immutable {
+    /// `None` without the rights of root, or on a file system that lacks the attribute.
+    fn new(path: std::path::PathBuf) -> Option<Self> {
+        let open = std::fs::OpenOptions::new().write(true).open(&path).expect("the disk");
+        let immutable = Self(path);
+        // The last byte of a device that is nearly empty is 0.
+        let last = open.metadata().expect("its size").len() - 1;
+        (immutable.set("+i") && std::os::unix::fs::FileExt::write_at(&open, &[0], last).is_err()).then_some(immutable)
+    }
+
+    fn set(&self, attribute: &str) -> bool {
+        std::process::Command::new("chattr").arg(attribute).arg(&self.0).output().is_ok_and(|it| it.status.success())
+    }
+}
+
+impl Drop for Immutable {
+    fn drop(&mut self) {
+        self.set("-i");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_rejected_writes_for_a_while_returns_without_a_restart() {
+    let mut hosts = Hosts::with_devices_of(3, "512MiB");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
+    let disk = hosts.dir(3).join("device.img");
+    let Some(fault) = Immutable::new(disk.clone()) else { return eprintln!("skipped: chattr +i has no effect here") };
+    fill(&hosts, 16 * MIB, 7).await;
+    eventually(60, "the disk has failed", || match hosts.run(1, &["health"]).stdout {
+        health if health.contains("DEVICE_FAILED") => Ok(()),
+        health => Err(health),
+    });
+    let refused = hosts.run(3, &["device", "add", &disk.display().to_string()]);
+    assert!(refused.stderr.contains("cannot be reopened yet"), "{refused:?}");
+    drop(fault);
+    eventually(120, "the disk is served", || match hosts.run(1, &["health"]).stdout {
+        health if health.contains("DEVICE_FAILED") || health.contains("DEVICE_MISSING") => Err(health),
+        _ => Ok(()),
+    });
+    hosts.wait_until_whole(1, 120);
+    hosts.kill(2);
+    expect(&hosts, 16 * MIB, 7).await;
+}

@@ -401,8 +401,15 @@ impl Found {
         let is_over = matches!(node.rebuild, Some(Rebuild::Runs | Rebuild::Done));
         if let Some(seconds) = node.maintenance_seconds.filter(|_| !is_over) {
             let (name, time) = (&node.name, in_words(seconds));
-            let text =
-                format!("node {name} is in maintenance mode: it can be offline for {time} before its data is rebuilt");
+            // For an offline node, `NODE_DOWN` says whether and when its data is rebuilt.
+            let text = match serves(node) {
+                true => format!(
+                    "node {name} is in maintenance mode: it can be offline for {time} before a rebuild may start"
+                ),
+                false => format!(
+                    "node {name} is in maintenance mode, which delays a rebuild until it has been offline for {time}"
+                ),
+            };
             let advice = match serves(node) {
                 true => format!(
                     "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it can be stopped; \

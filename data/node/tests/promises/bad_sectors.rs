@@ -1,12 +1,12 @@
 //! A bad sector costs only its own data, and a device whose fault has passed opens again in the same process.
 
-use crate::{Bench, DEVICE, EIO, VOLUME, bytes, flush_of, member, run, segment, shard};
+use crate::{Bench, DEVICE, EIO, VOLUME, bytes, member, run, segment, shard};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_env::memory::{Keep, MemoryDisk, Operation};
+use xsan_env::memory::{MemoryDisk, Operation};
 use xsan_env::{BufPool, Env};
 use xsan_node::format::{LOG_OFFSET, SHARD_HEADER_BYTES, UNIT};
-use xsan_node::{DeviceHandle, MemoryIndex, Node, NodeConfig, NodeOpenError, PassingFault};
+use xsan_node::{DeviceHandle, MemoryIndex, Node, NodeConfig, NodeOpenError, PassingFault, TestDepth};
 use xsan_types::{ClusterId, Generation, MemberState, NodeId};
 use xsan_wire::node::{NodeApi, NodeError, Room};
 
@@ -109,19 +109,34 @@ fn a_reopened_disk_claims_only_what_it_had_flushed() {
         let at = member(&node).await.unwrap();
         node.append(at, segment(1), 0, bytes(1, 4096), Room::Free).await.unwrap();
         bench.disk.set_dead(Some(EIO));
-        assert_eq!(node.flush(flush_of(at, vec![(segment(1), 4096)])).await, Err(NodeError::DeviceFailed));
+        assert_eq!(node.put_shard(shard(2)).await, Err(NodeError::DeviceFailed));
         assert_eq!(node.passing_fault(DEVICE), Some(PassingFault::Disk));
-        assert!(node.test_write(DEVICE).await.is_err());
+        assert!(node.prepare_test(DEVICE, TestDepth::Write).await.is_err());
         bench.disk.set_dead(None);
-        node.test_write(DEVICE).await.unwrap();
+        node.run_test(DEVICE, node.prepare_test(DEVICE, TestDepth::Opening).await.unwrap()).await.unwrap();
 
         node.release_device(DEVICE).await;
-        bench.disk.power_off(Keep::All);
+        bench.disk.crash_process();
         node.add_device(DeviceHandle { disk: bench.disk.open(), index: Box::new(bench.index.clone()) }).await.unwrap();
         let late = node.append(at, segment(1), 4096, bytes(2, 4096), Room::Free).await;
         assert!(matches!(late, Err(NodeError::NotLive { .. })), "{late:?}");
         let members = NodeApi::close(&*node, DEVICE, VOLUME, Generation(2)).await.unwrap();
         assert_eq!((members[0].state, node.passing_fault(DEVICE)), (MemberState::Flushed, None));
         node.put_shard(shard(1)).await.unwrap();
+    });
+}
+
+#[test]
+fn a_disk_that_could_not_be_opened_again_fails_its_test_and_stays_readable() {
+    run(|env| async move {
+        let bench = Bench::new(&env, 64 << 20).await;
+        let node = bench.open(&env).await;
+        node.put_shard(shard(1)).await.unwrap();
+        bench.disk.fail_nth(Operation::Write, 1, EIO);
+        assert_eq!(node.put_shard(shard(2)).await, Err(NodeError::DeviceFailed));
+        bench.disk.damage(LOG_OFFSET + HALF..LOG_OFFSET + HALF + SECTOR);
+        node.run_test(DEVICE, node.prepare_test(DEVICE, TestDepth::Write).await.unwrap()).await.unwrap();
+        assert!(node.prepare_test(DEVICE, TestDepth::Opening).await.is_err());
+        assert_eq!(readable_shards(&node).await, 1);
     });
 }

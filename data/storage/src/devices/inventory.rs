@@ -7,7 +7,7 @@ use crate::disks::{Storage, stable_name};
 use crate::files::index_of;
 use futures::future::MaybeDone;
 use futures::{FutureExt, future};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub type OpenDisks = BTreeMap<DeviceId, Arc<dyn Disk>>;
 pub struct Disks {
     pub(super) served: BTreeMap<PathBuf, DeviceId>,
     pub(super) unopened: BTreeMap<PathBuf, Unopened>,
-    /// The disks that were closed after a fault, and are to be opened again.
-    pub(super) released: BTreeSet<PathBuf>,
+    /// The disks that were closed after a fault, and are to be opened again. One that has not failed itself is still open.
+    pub(super) released: BTreeMap<PathBuf, Option<Arc<dyn Disk>>>,
     /// The disks that were opened before the metadata was current, with their labels at that time.
     pub(super) unverified: Vec<(PathBuf, DiskLabel)>,
     /// The disks that are being opened. An entry ends with its [`Opening`].

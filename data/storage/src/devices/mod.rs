@@ -178,7 +178,7 @@ impl Devices {
         if let Some((_, &device)) = served.iter().find(|(other, _)| refuse_repeated(&path, [*other]).is_err()) {
             return Err(ClusterError::AddedAlready { path, device });
         }
-        let disk = self.storage.open_disk(&path, None).await?;
+        let disk = self.open_disk(&path).await?;
         let own: BTreeSet<DeviceId> = self.member.view().devices_of(self.node.id()).map(|device| device.id).collect();
         let label = self.claim(&disk, &path, accept_older).await?;
         let device = label.identity.device;
@@ -408,7 +408,7 @@ impl Devices {
 
     /// Serves an awaited disk if it is present. It never takes a blank disk or another node's.
     async fn serve_appeared(&self, path: &Path) -> Result<(), ClusterError> {
-        let Ok(disk) = self.storage.open_disk(path, None).await else { return Ok(()) };
+        let Ok(disk) = self.open_disk(path).await else { return Ok(()) };
         let label = device_label(&disk, path, self.node.cluster()).await?;
         let opening = Opening::begin(&self.locks, label.identity.device).await;
         self.serve(path, &disk, &label, &opening).await
@@ -507,10 +507,11 @@ impl Devices {
         self.stop_probe(device);
     }
 
-    fn stop_probe(&self, device: DeviceId) {
-        if let Some((_, task)) = lock(&self.probes).remove(&device) {
-            task.abort();
-        }
+    /// Returns its disk.
+    fn stop_probe(&self, device: DeviceId) -> Option<Arc<dyn Disk>> {
+        let (probe, task) = lock(&self.probes).remove(&device)?;
+        task.abort();
+        Some(Arc::clone(&probe.disk))
     }
 
     /// The path of a device's disk. For a device that is not open, it is known only if no other device is missing.

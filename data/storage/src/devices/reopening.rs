@@ -7,49 +7,51 @@ use crate::lock;
 use crate::map::wait_for_newest;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::OpenOptions;
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::ticks::until_next;
-use xsan_env::Moment;
 use xsan_env::blocking::Queue;
 use xsan_env::file::{free_bytes, write_file};
 use xsan_env::quote::shell;
-use xsan_node::PassingFault;
+use xsan_env::{BufPool, Disk, Moment};
+use xsan_node::stamp::STAMP_OFFSETS;
+use xsan_node::{DiskTest, PassingFault, TestDepth};
 use xsan_types::{DeviceId, ErrorKind};
 
 /// How often a failed device is tested.
 const TEST_EVERY: Duration = Duration::from_secs(5);
 const TEST_WITHIN: Duration = Duration::from_secs(10);
-/// The least time after the first, second and any later reopening. A disk that keeps failing must stay failed until it is rebuilt.
-const DISK_BACKOFF: [Duration; 3] = [Duration::from_secs(30), Duration::from_secs(180), FORGOTTEN_AFTER];
+/// The least time after the first, second and any later attempt. A device that keeps failing must stay failed until it is rebuilt.
+const DISK_BACKOFF: [u64; 3] = [30, 180, 24 * 3600];
 /// The same if only the system disk is at fault.
-const INDEX_BACKOFF: Duration = Duration::from_secs(30);
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(24 * 3600);
+const INDEX_BACKOFF: [u64; 3] = [30, 180, 900];
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(48 * 3600);
 /// A shard index is opened only with this much free space.
 const INDEX_BYTES_MIN: u64 = 16 << 20;
 
-/// When a device was last reopened, and how often in a row because of its disk. Pure.
+/// When the last attempt to reopen a device was made, and how many were made in a row. Pure.
 #[derive(Clone, Copy, Default)]
 struct Backoff {
-    last: Option<Moment>,
-    disk_faults: usize,
+    last: Moment,
+    attempts: usize,
 }
 
 impl Backoff {
     fn is_due(&self, fault: PassingFault, now: Moment) -> bool {
-        let delay = match (fault, self.disk_faults) {
-            (PassingFault::Disk, faults @ 1..) => DISK_BACKOFF[faults.min(DISK_BACKOFF.len()) - 1],
-            _ => INDEX_BACKOFF,
-        };
-        self.last.is_none_or(|last| now.since(last) >= delay)
+        let seconds = if fault == PassingFault::Disk { DISK_BACKOFF } else { INDEX_BACKOFF };
+        self.attempts == 0 || now.since(self.last).as_secs() >= seconds[self.attempts.min(seconds.len()) - 1]
     }
 
-    fn note_reopened(&mut self, fault: PassingFault, now: Moment) {
-        let is_recent = self.last.is_some_and(|last| now.since(last) < 2 * FORGOTTEN_AFTER);
-        let earlier = if is_recent { self.disk_faults } else { 0 };
-        *self = Self { last: Some(now), disk_faults: earlier + usize::from(fault == PassingFault::Disk) };
+    fn note_attempt(&mut self, now: Moment) {
+        let earlier = if now.since(self.last) < FORGOTTEN_AFTER { self.attempts } else { 0 };
+        *self = Self { last: now, attempts: earlier + 1 };
     }
 }
 
@@ -61,10 +63,10 @@ impl Devices {
         loop {
             tokio::select! {
                 biased;
-                Some((path, reopened)) = running.next() => {
+                Some((path, attempted)) = running.next() => {
                     busy.remove(&path);
-                    if let Some((device, fault)) = reopened {
-                        backoffs.entry(device).or_default().note_reopened(fault, env.now());
+                    if let Some(device) = attempted {
+                        backoffs.entry(device).or_default().note_attempt(env.now());
                     }
                     continue;
                 }
@@ -75,7 +77,7 @@ impl Devices {
                 self.fault(*device).is_some_and(|fault| backoff.is_due(fault, env.now()))
             };
             let failed = self.served().into_iter().filter(|(_, device)| is_due(device)).map(|(path, _)| path);
-            let released = lock(&self.disks).released.clone();
+            let released: Vec<PathBuf> = lock(&self.disks).released.keys().cloned().collect();
             for path in failed.chain(released) {
                 if busy.insert(path.clone()) {
                     running.push(self.reopen(path));
@@ -84,20 +86,22 @@ impl Devices {
         }
     }
 
-    /// Returns the device and its fault if it has closed one.
-    async fn reopen(&self, path: PathBuf) -> (PathBuf, Option<(DeviceId, PassingFault)>) {
+    /// Returns the device if its fault seemed to have passed.
+    async fn reopen(&self, path: PathBuf) -> (PathBuf, Option<DeviceId>) {
         let locked = self.locks.path(&path).await;
-        let device = lock(&self.disks).served.get(&path).copied();
-        let mut reopened = device.and_then(|device| Some((device, self.fault(device)?)));
-        if let Some((device, _)) = reopened
-            && self.release(&path, device).await.is_err()
+        let (device, mut attempted) = (lock(&self.disks).served.get(&path).copied(), None);
+        if let Some(device) = device
+            && self.has_fault_passed(&path, device, TestDepth::Write).await
         {
-            reopened = None;
+            attempted = Some(device);
+            if let Err(error) = self.release(&path, device).await {
+                tracing::warn!(%error, "a failed device responds, but stays failed");
+            }
         }
         drop(locked);
         self.await_disk(path.clone()).await;
         lock(&self.disks).released.remove(&path);
-        (path, reopened)
+        (path, attempted)
     }
 
     /// Why a served device needs to be reopened. A disk that has returned as another kernel device stays unreadable until then.
@@ -108,16 +112,7 @@ impl Devices {
     /// Closes a failed device if its fault has passed. Until then it stays open, because it may still serve reads. The caller has
     /// locked the path.
     pub(super) async fn release(&self, path: &Path, device: DeviceId) -> Result<(), ClusterError> {
-        let env = &self.member.env;
-        let test = async {
-            let has_passed = self.has_fault_passed(path, device).await;
-            // Opening needs current metadata.
-            if has_passed {
-                wait_for_newest(env, &self.member.group).await;
-            }
-            has_passed
-        };
-        if env.timeout(TEST_WITHIN, test).await != Some(true) {
+        if !self.has_fault_passed(path, device, TestDepth::Opening).await {
             return Err(self.still_failed(path, device));
         }
         let _device = self.locks.device(device).await;
@@ -128,27 +123,51 @@ impl Devices {
             return Err(self.still_failed(path, device));
         }
         tracing::info!(%device, path = %path.display(), "the fault of a device has passed: reopening it");
-        self.stop_probe(device);
+        let is_disk_sound = self.fault(device) == Some(PassingFault::Index);
+        let disk = self.stop_probe(device).filter(|_| is_disk_sound);
         {
             let mut disks = lock(&self.disks);
             let why = format!("{} is being reopened after a fault", path.display());
             disks.served.remove(path);
             disks.unopened.insert(path.to_owned(), Unopened { why, may_appear: true });
-            disks.released.insert(path.to_owned());
+            disks.released.insert(path.to_owned(), disk);
         }
         self.node.release_device(device).await;
         (self.on_change)();
         Ok(())
     }
 
-    async fn has_fault_passed(&self, path: &Path, device: DeviceId) -> bool {
+    /// Opens a disk, unless it has stayed open when its device was closed.
+    pub(super) async fn open_disk(&self, path: &Path) -> Result<Arc<dyn Disk>, ClusterError> {
+        let open = lock(&self.disks).released.get_mut(path).and_then(Option::take);
+        match open {
+            Some(disk) => Ok(disk),
+            None => self.storage.open_disk(path, None).await,
+        }
+    }
+
+    /// Opening also needs current metadata.
+    async fn has_fault_passed(&self, path: &Path, device: DeviceId, depth: TestDepth) -> bool {
+        let test = async {
+            wait_for_newest(&self.member.env, &self.member.group).await;
+            self.test(path, device, depth).await
+        };
+        self.member.env.timeout(TEST_WITHIN, test).await == Some(true)
+    }
+
+    async fn test(&self, path: &Path, device: DeviceId, depth: TestDepth) -> bool {
         if self.node.is_unreadable(device) {
             // The open disk is locked, so this succeeds only if the path now leads to another kernel device.
             let Ok(disk) = self.storage.open_disk(path, None).await else { return false };
             return device_label(&disk, path, self.node.cluster()).await.is_ok_and(|it| it.identity.device == device);
         }
         match self.node.passing_fault(device) {
-            Some(PassingFault::Disk) => self.node.test_write(device).await.is_ok(),
+            Some(PassingFault::Disk) => {
+                let Ok(test) = self.node.prepare_test(device, depth).await else { return false };
+                let (path, queue) = (path.to_owned(), Queue::named(&path.to_string_lossy()));
+                self.node.run_test(device, test.clone()).await.is_ok()
+                    || self.member.env.blocking_in(&queue, move || run_separately(&path, &test).is_ok()).await
+            }
             Some(PassingFault::Index) => {
                 let dir = self.settings.dir().to_owned();
                 self.member.env.blocking_in(&Queue::named(&dir.to_string_lossy()), move || is_writable(&dir)).await
@@ -172,6 +191,22 @@ impl Devices {
     }
 }
 
+/// Tests a disk through a descriptor of its own, because the open one accepts no writes after a failed flush. It writes only if
+/// `path` still leads to the disk that has the stamp.
+fn run_separately(path: &Path, DiskTest { stamp, writes }: &DiskTest) -> io::Result<()> {
+    let open = |flags| OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
+    let file = match open(OFlags::DIRECT.bits().cast_signed()) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => open(0)?,
+        opened => opened?,
+    };
+    let mut found = BufPool::new(0, 0).get(stamp.len());
+    let mut has_stamp = |offset: &u64| file.read_exact_at(&mut found, *offset).is_ok() && *found == **stamp;
+    if stamp.iter().all(|byte| *byte == 0) || !STAMP_OFFSETS.iter().any(&mut has_stamp) {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    writes.iter().try_for_each(|(offset, bytes)| file.write_all_at(bytes, *offset).and_then(|()| file.sync_data()))
+}
+
 fn is_writable(dir: &Path) -> bool {
     let test = dir.join("write-test");
     free_bytes(dir).is_ok_and(|free| free >= INDEX_BYTES_MIN)
@@ -189,7 +224,7 @@ mod tests {
             let now = Moment(0).after(Duration::from_secs(*second));
             let is_due = backoff.is_due(fault, now);
             if is_due {
-                backoff.note_reopened(fault, now);
+                backoff.note_attempt(now);
             }
             is_due
         };
@@ -197,8 +232,25 @@ mod tests {
     }
 
     #[test]
+    fn a_test_writes_only_to_the_disk_that_has_the_stamp() {
+        let path = std::env::temp_dir().join(format!("xsan-test-write-{}", std::process::id()));
+        let [stamp, other, none] = [7, 8, 0].map(|byte| BufPool::new(0, 0).copy_of(&[byte; 4096]));
+        let mut disk = vec![0; 1 << 20];
+        disk[STAMP_OFFSETS[0] as usize..][..4096].copy_from_slice(&stamp);
+        std::fs::write(&path, &disk).expect("a file");
+        let run = |stamp: &xsan_env::Buf| {
+            run_separately(&path, &DiskTest { stamp: stamp.clone(), writes: vec![(STAMP_OFFSETS[1], stamp.clone())] })
+        };
+        assert!(run(&other).is_err() && run(&none).is_err());
+        run(&stamp).expect("its own");
+        disk[STAMP_OFFSETS[1] as usize..][..4096].copy_from_slice(&stamp);
+        assert!(std::fs::read(&path).expect("a file") == disk);
+        std::fs::remove_file(path).expect("removed");
+    }
+
+    #[test]
     fn a_disk_that_keeps_failing_is_reopened_once_a_day() {
         assert_eq!(reopenings(PassingFault::Disk, 200_000), [0, 30, 210, 86_610, 173_010]);
-        assert_eq!(reopenings(PassingFault::Index, 100), [0, 30, 60, 90]);
+        assert_eq!(reopenings(PassingFault::Index, 2100), [0, 30, 210, 1110, 2010]);
     }
 }

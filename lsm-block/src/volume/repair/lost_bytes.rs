@@ -2,18 +2,22 @@
 
 use crate::error::VolumeError;
 use crate::index::{Found, Upkeep};
-use crate::volume::read::{Stored, confirm, read_cold, try_range};
+use crate::volume::read::{Stored, confirm, read_cold, try_range, waits_for_long};
 use crate::volume::request::Operation;
 use crate::volume::shared::Shared;
 use futures::future::try_join_all;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 use xsan_types::{BLOCK_BYTES, BlockRange, ErrorKind};
 
 /// Blocks that are looked up at a time when all are.
 const LOOKED_AT_ONCE: u64 = 1 << 16;
 /// Blocks that are read at a time, each by itself.
 const READ_AT_ONCE: u64 = 16;
+/// An object that its bucket denies counts as lost only after a minute of attempts.
+const BUCKET_TRIES: u32 = 35;
+const RETRY_AFTER: Duration = Duration::from_secs(2);
 
 impl Shared {
     /// Tells the index what repair has found lost. Returns whether a checkpoint must rewrite pages.
@@ -121,6 +125,7 @@ async fn are_readable(shared: &Arc<Shared>, blocks: Range<u64>) -> Result<bool, 
     let (range, mut found) = (BlockRange::between(blocks.start, blocks.end), Vec::new());
     // Not from memory: what only a cache has is gone with the next start.
     let read = |run: Stored| if run.location.is_cold { read_cold(shared, run) } else { run.read(&shared.reader) };
+    let mut tries = 0;
     loop {
         match try_range(shared, range, &mut found, &read).await {
             // Without the key, an altered block cannot be detected.
@@ -130,6 +135,10 @@ async fn are_readable(shared: &Arc<Shared>, blocks: Range<u64>) -> Result<bool, 
             }
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => return Ok(false),
+            Err(error) if waits_for_long(&error) && tries < BUCKET_TRIES && !shared.is_stopped() => {
+                tries += 1;
+                shared.env.sleep(RETRY_AFTER).await;
+            }
             Err(error) => return Err(error),
         }
     }

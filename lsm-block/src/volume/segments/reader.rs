@@ -370,7 +370,10 @@ impl SegmentReader {
 
     /// The new location of a segment whose read has failed with `error`. If it has not moved, the error that the caller reports.
     pub async fn relocate(&self, tried: &SegmentLocation, error: StoreError) -> Result<SegmentLocation, StoreError> {
-        let has_moved = |location: &SegmentLocation| location.stored.name != tried.stored.name;
+        // A read that knows its segment to be cold waits for a bucket that denies the object.
+        let has_moved = |location: &SegmentLocation| {
+            location.stored.name != tried.stored.name || location.is_cold && !tried.is_cold
+        };
         if self.is_current(tried) {
             return Err(error);
         }
