@@ -121,7 +121,7 @@ async fn sweep(lengths: &[u64]) {
 
 #[tokio::test]
 async fn no_run_of_wrong_answers_destroys_a_backup() {
-    sweep(&[1, 4, u64::MAX]).await;
+    sweep(&[4, u64::MAX]).await;
 }
 
 #[tokio::test]

@@ -81,10 +81,10 @@ impl Budget {
         lifetime(self.free_bytes(), hosts)
     }
 
-    /// The lower bound, in percent of the limit.
+    /// The lower bound, in percent of the usable space.
     #[must_use]
     pub fn least_percent(&self) -> u64 {
-        self.least_bytes.saturating_mul(100).checked_div(self.limit_bytes).unwrap_or(0)
+        self.least_bytes.saturating_mul(100).checked_div(crate::usage::without_overhead(self.limit_bytes)).unwrap_or(0)
     }
 }
 

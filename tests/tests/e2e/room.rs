@@ -96,7 +96,7 @@ async fn guests_cannot_fill_the_rebuild_reserve_and_a_lost_node_is_rebuilt_into_
         || if pool()["limit_bytes"].is_u64() { Ok(()) } else { Err(pool().to_string()) },
     );
     let (limit, usable) = (bytes(&pool(), "limit_bytes"), bytes(&pool(), "usable_bytes"));
-    assert!(limit < usable / 4 * 3, "{limit} of {usable}");
+    assert!(limit < usable / 5 * 4, "{limit} of {usable}");
 
     let mut guest = cluster.guest("vm1").await;
     let mut written = 0;

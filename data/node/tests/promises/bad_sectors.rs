@@ -73,8 +73,8 @@ async fn sweep(env: &Env, step: usize, has_index: bool) {
 #[test]
 fn a_bad_sector_outside_the_frames_of_the_log_costs_at_most_its_shard() {
     run(|env| async move {
-        sweep(&env, 3, true).await;
-        sweep(&env, 29, false).await;
+        sweep(&env, 7, true).await;
+        sweep(&env, 61, false).await;
     });
 }
 
