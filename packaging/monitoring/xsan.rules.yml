@@ -128,7 +128,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A disk predicts its failure or is very slow. `xsan health` names it."
+          summary: "A disk predicts its failure, has growing errors, or is very slow. `xsan health` names it."
 
       - alert: XsanTargetUnreachable
         # Covers the job "xsan", and any other job in which a target exports XSAN's metrics.
