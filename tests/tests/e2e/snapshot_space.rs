@@ -111,7 +111,9 @@ impl History {
         let (needed, live) = (self.needed(), self.stored_size(self.pages.len()));
         eventually(240, "the space settles", || {
             let (stored, pool) = (stored(cluster), pool(cluster));
-            let [snapshots, garbage] = ["snapshot_bytes", "garbage_bytes"].map(|field| figure(&pool, field));
+            // They are unknown while the volume is being checked.
+            let (snapshots, garbage) =
+                pool["snapshot_bytes"].as_u64().zip(pool["garbage_bytes"].as_u64()).ok_or_else(|| pool.to_string())?;
             let seen = format!("needed {needed}, stored {stored}, snapshots {snapshots}, garbage {garbage}");
             let is_exact = is_close(snapshots, needed - live) || (self.may_have_copies && snapshots > needed - live);
             let is_counted = is_exact && is_close(live + snapshots + garbage, stored);
