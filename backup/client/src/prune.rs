@@ -48,9 +48,12 @@ impl Prune {
             return Ok(prune);
         };
         let text = format!("nothing was deleted: backup {id} is unreadable, and may need any data: {fault}");
+        // A command that named only one would be refused because of the next.
+        let all: Vec<String> = prune.catalog.list.damaged.iter().map(|(id, _)| id.to_string()).collect();
         let next = format!(
-            "check the store, and try again; if that backup is permanently lost, delete it with `{} {id}`",
-            store.commands.prune()
+            "check the store, and try again; if all unreadable backups are permanently lost, delete them with `{} {}`",
+            store.commands.prune(),
+            all.join(" ")
         );
         Err(error(ErrorKind::Corrupt, text, &next))
     }
