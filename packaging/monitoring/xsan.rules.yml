@@ -10,7 +10,7 @@ groups:
           summary: "Data is lost or damaged. `xsan health` lists the volumes, and `xsan volume lost NAME` shows what to restore."
 
       - alert: XsanGuestsWait
-        expr: sum by (code) (xsan_health_problems{code=~"POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT"}) > 0
+        expr: sum by (code) (xsan_health_problems{code=~"POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT|METADATA_DIVERGED"}) > 0
         for: 1m
         labels:
           severity: critical
@@ -21,7 +21,7 @@ groups:
         # Every error that the two rules above do not cover, such as a missing key, a full pool or an exhausted quota.
         expr: >
           sum by (code) (xsan_health_problems{severity="error",
-          code!~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED|COLD_DATA_LOST|POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT"}) > 0
+          code!~"VOLUME_LOST|VOLUME_SUSPECT|DATA_DAMAGED|COLD_DATA_LOST|POOL_STALLED|VOLUME_UNAVAILABLE|VOLUME_WAITS|METADATA_SILENT|METADATA_DIVERGED"}) > 0
         for: 1m
         labels:
           severity: critical

@@ -398,6 +398,7 @@ impl MetaState {
         if self.version >= format::CONDITIONAL_TAKE_SINCE && *change == RegisterChange::Take {
             volume.register.check_take(writer)?;
         }
+        let before = volume.register().generation;
         let register = volume.register.change(id, writer, change)?.clone();
         let is_named = self.volume_names.get(&volume.name) == Some(&id);
         if volume.is_deleted() && (is_named || self.trash.contains_key(&id)) {
@@ -415,6 +416,8 @@ impl MetaState {
             self.remove_records(id);
             self.remove_options(&Target::Volume(id));
             self.add_tombstone(id);
+        } else if *change == RegisterChange::Take && register.generation > before {
+            self.note_take(id, register.generation);
         }
         Ok(Outcome::Register(register))
     }

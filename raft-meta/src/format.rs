@@ -99,6 +99,8 @@ pub const WITNESS_SINCE: u16 = 24;
 pub const CONDITIONAL_TAKE_SINCE: u16 = 23;
 /// The feature version of space reservations.
 pub const SPACE_SINCE: u16 = 25;
+/// The feature version from which the metadata records its terms.
+pub const HISTORY_SINCE: u16 = 25;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

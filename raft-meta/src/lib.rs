@@ -34,6 +34,7 @@ pub mod incomplete;
 pub mod inspect;
 mod labels;
 pub mod limits;
+mod lineage;
 mod migration;
 pub mod moves;
 pub mod name;

@@ -6,7 +6,7 @@
 use crate::batch::NEW_VOLUME;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::{CLOCKS_SINCE, RECORDS_SINCE};
+use crate::format::{CLOCKS_SINCE, HISTORY_SINCE, RECORDS_SINCE};
 use crate::hosts::TEXT_BYTES_MAX;
 use crate::options::Target;
 use crate::state::MetaState;
@@ -76,12 +76,22 @@ pub enum Table {
     Jobs,
     /// Commands that a new client of their volume cancels.
     Intents,
+    /// The first entries of recent Raft terms.
+    Terms,
+    /// The terms in which volumes were taken.
+    Takes,
+    /// What the disks of a discarded history may hold.
+    Discarded,
 }
 
 impl Table {
     /// The feature version that introduced it.
     fn since(self) -> u16 {
-        if self < Self::BackupGuests { RECORDS_SINCE } else { CLOCKS_SINCE }
+        match self {
+            _ if self < Self::BackupGuests => RECORDS_SINCE,
+            _ if self < Self::Terms => CLOCKS_SINCE,
+            _ => HISTORY_SINCE,
+        }
     }
 }
 

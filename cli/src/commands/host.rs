@@ -347,8 +347,8 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
         }
         () = signals.wait() => false,
         () = stdin => false,
-        // What it holds of the metadata cannot be written any more: started anew, it may.
-        stopped = replica.wait_for(|status| status.faulty) => stopped.is_ok(),
+        // A halted host keeps running, to tell the operator and the other hosts.
+        stopped = replica.wait_for(|status| status.faulty && !host.group().known_history().has_diverged()) => stopped.is_ok(),
     };
     tracing::info!(is_faulty, "shutting down");
     readiness.abort();
@@ -366,7 +366,7 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
         return Err(error.into());
     }
     if is_faulty {
-        let next = "check the log: the disk that holds the node's directory has failed or is full. systemd restarts the daemon";
+        let next = "the log has the reason; if the cluster uses a newer release, upgrade this host";
         return Err(Failure::Usage("this node's metadata replica has stopped".into(), Some(next.into())));
     }
     Ok(())

@@ -55,6 +55,7 @@ pub enum Operation {
     SpaceBudget = 64,
     Reclaim = 65,
     RestoreStandIns = 66,
+    History = 67,
 }
 
 /// The body of a request to another host.

@@ -309,6 +309,7 @@ impl Host {
             env.spawn("quorum", events::follow_quorum(env.clone(), self.group().clone(), Arc::clone(&self.events))),
             env.spawn("disks", Arc::clone(&self.devices).run()),
             env.spawn("scrub", scrub::run(Arc::clone(&self.scrubber))),
+            env.spawn("history", membership().guard_history(Arc::clone(&self.node))),
             env.spawn("rejoin", membership().rejoin()),
             env.spawn("introduction", membership().introduce(Arc::<Node>::clone(&self.node))),
             env.spawn("heartbeat", membership().send_heartbeats(move || Arc::clone(&host).heartbeat_state())),
@@ -507,6 +508,8 @@ impl Host {
         let start = async { if volumes.is_none() { self.start_report(&report).await } else { None } };
         (report.system_disk, report.start) =
             futures::future::join(crate::system_disk::examine(&self.member, &self.dir), start).await;
+        let known = self.group().known_history();
+        (report.lacks_committed, report.has_diverged) = (known.is_ahead_of_replica(), known.has_diverged());
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
         report.clock_skew_millis = self.member.time().skew_millis(self.member.env.wall_millis());

@@ -147,6 +147,7 @@ impl Parts {
         let listener = Listener::tcp(settings.listen).await;
         let listener = listener.map_err(ClusterError::io(format!("cannot listen on {}", settings.listen)))?;
         links.set_group(group.clone());
+        let storage = storage.with_history(&group, &identity.authority);
         let node = storage.open_node(identity.cluster, identity.node).await?;
         let (mut disks, opened) = Disks::open(&storage, &node, &settings.name, dir, settings.device_paths(dir)).await;
         disks.use_stable_names(|renamed| crate::settings::devices::rename(dir, renamed));
@@ -211,7 +212,7 @@ async fn open_group(env: &Env, dir: &Path, identity: &Identity, links: &Arc<Link
     let path = dir.join("meta");
     let files = crate::join::meta_directory(env, dir).await?;
     let transport = Arc::new(MetaTransport(Arc::clone(links)));
-    match RaftGroup::open_or_replace(env, Arc::new(files), transport, GroupOptions::default(), identity.cluster).await {
+    match RaftGroup::open_guarded(env, Arc::new(files), transport, GroupOptions::default(), identity.cluster).await {
         Err(FormatError::Io(error)) => {
             Err(ClusterError::io(format!("cannot open the metadata replica in {}", path.display()))(error))
         }

@@ -14,6 +14,7 @@ pub mod counters;
 mod damaged;
 pub mod device;
 mod discard;
+mod erase;
 pub mod error;
 mod faults;
 mod finish;

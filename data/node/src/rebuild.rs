@@ -51,6 +51,20 @@ pub(crate) async fn scan(
     used: &[Extent],
     shown: &OpenProgress,
 ) -> io::Result<Vec<(ShardId, ShardEntry)>> {
+    let (found, end) = (headers(env, disk, buffers, superblock, shown).await?, superblock.bytes / UNIT * UNIT);
+    let taken = used.iter().map(|extent| (extent.offset, extent.bytes)).collect();
+    // Sorting millions of entries here would hold up the host's heartbeats.
+    Ok(env.blocking(move || newest(found, taken, end)).await)
+}
+
+/// All headers in the extent area, including outdated ones.
+pub(crate) async fn headers(
+    env: &Env,
+    disk: &Arc<dyn Disk>,
+    buffers: &BufPool,
+    superblock: &Superblock,
+    shown: &OpenProgress,
+) -> io::Result<Vec<(ShardId, ShardEntry)>> {
     let mut found: Vec<(ShardId, ShardEntry)> = Vec::new();
     let (start, end) = (superblock.area_offset(), superblock.bytes / UNIT * UNIT);
     let mut progress = Progress::new(env, superblock.device, "scanning for shards", end.saturating_sub(start), shown);
@@ -66,9 +80,7 @@ pub(crate) async fn scan(
             found.extend(ShardEntry::parse_header(unit, superblock.device, offset).ok());
         }
     }
-    let taken = used.iter().map(|extent| (extent.offset, extent.bytes)).collect();
-    // Sorting millions of entries here would hold up the host's heartbeats.
-    Ok(env.blocking(move || newest(found, taken, end)).await)
+    Ok(found)
 }
 
 /// Reads the headers of a damaged window one by one. One that stays unreadable is skipped, but only if the disk still responds:

@@ -305,6 +305,24 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/capacity.md",
     },
     HealthCode {
+        code: "METADATA_DIVERGED",
+        severities: &["error"],
+        stalls: true,
+        meaning: "The metadata has two different histories, usually because a host was restored from an image. The hosts \
+             have stopped all I/O.",
+        action: "Stop all daemons, and choose a history with `xsan cluster recover`.",
+        page: "recover/restored-host.md",
+    },
+    HealthCode {
+        code: "METADATA_ROLLED_BACK",
+        severities: &["error"],
+        stalls: true,
+        meaning: "A majority of the voters lacks changes that a data disk or another host has, usually because a host was \
+             restored from an image. No leader is elected.",
+        action: "Start the hosts that are down. If all are running, run `xsan cluster recover`.",
+        page: "recover/restored-host.md",
+    },
+    HealthCode {
         code: "METADATA_SILENT",
         severities: &["error"],
         stalls: true,
@@ -556,6 +574,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/capacity.md",
     },
     HealthCode {
+        code: "SYSTEM_DISK_FAILED",
+        severities: &["error"],
+        stalls: false,
+        meaning: "A node cannot write its metadata replica, so it cannot open or change volumes.",
+        action: "Repair the system disk or its file system. The node resumes automatically.",
+        page: "recover/metadata-replica.md",
+    },
+    HealthCode {
         code: "SYSTEM_DISK_FULL",
         severities: &["warning", "error"],
         stalls: false,
@@ -717,6 +743,8 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
     ("POOL_STALLED", "stalled"),
     ("WRITES_WAIT_FOR_REDUNDANCY", "writes blocked"),
     ("VOLUME_WAITS", "I/O blocked"),
+    ("METADATA_DIVERGED", "halted"),
+    ("METADATA_ROLLED_BACK", "outdated"),
     ("METADATA_SILENT", "no quorum"),
     ("LINK_BROKEN", "link broken"),
     ("NODE_DOWN", "down"),

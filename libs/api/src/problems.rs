@@ -146,7 +146,8 @@ impl Problem {
     /// Whether it keeps the daemon of this node from starting again.
     #[must_use]
     pub fn blocks_restart_of(&self, node: &str) -> bool {
-        self.subject == node && matches!(self.code.as_str(), "RESTART_BLOCKED" | "SYSTEM_DISK_FULL")
+        self.subject == node
+            && matches!(self.code.as_str(), "RESTART_BLOCKED" | "SYSTEM_DISK_FULL" | "SYSTEM_DISK_FAILED")
     }
 
     /// Whether it keeps the cluster from being `ok`.

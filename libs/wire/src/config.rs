@@ -2,8 +2,9 @@
 
 use crate::handshake::Class;
 use crate::identity::Tls;
-use std::sync::Arc;
+use crate::service::Greeter;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use xsan_env::{BufPool, Env};
 use xsan_types::{ClusterId, NodeId};
@@ -87,6 +88,7 @@ pub struct Endpoint {
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) limits: Limits,
     peers: Arc<AtomicUsize>,
+    pub(crate) greeter: Arc<OnceLock<Box<dyn Greeter>>>,
 }
 
 impl Endpoint {
@@ -103,12 +105,18 @@ impl Endpoint {
             tls: None,
             limits: Limits::default(),
             peers: Arc::default(),
+            greeter: Arc::default(),
         }
     }
 
     /// Sets the number of other nodes in the cluster, for all clones. It limits the connections to each of them.
     pub fn set_peers(&self, count: usize) {
         self.peers.store(count, Ordering::Relaxed);
+    }
+
+    /// Sets the greeter of all clones, unless they have one.
+    pub fn set_greeter(&self, greeter: impl Greeter) {
+        self.greeter.get_or_init(|| Box::new(greeter));
     }
 
     pub(crate) fn peers(&self) -> usize {

@@ -37,5 +37,5 @@ pub use node::{CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, No
 pub use peer::Peer;
 pub use remote::RemoteNode;
 pub use server::Server;
-pub use service::{PeerInfo, Service, ServiceError, ServiceId, Services};
+pub use service::{Greeter, PeerInfo, Service, ServiceError, ServiceId, Services};
 pub use transport::Connect;

@@ -24,6 +24,8 @@ impl ServiceId {
     pub const MEMBERSHIP: Self = Self(3);
     /// Probes that show whether a link carries full-size messages.
     pub const PROBE: Self = Self(4);
+    /// The messages of a [`Greeter`].
+    pub(crate) const GREETING: Self = Self(5);
 }
 
 /// The other end of a connection, as the handshake established it.
@@ -70,6 +72,16 @@ pub trait Service: Send + Sync + 'static {
 
     /// Takes note of a message that nobody waits for. May be lost, never comes twice.
     fn message(&self, from: &PeerInfo, operation: u16, body: &[u8]);
+}
+
+/// Supplies a message that precedes all requests on a connection, and judges those of peers. Older releases ignore it.
+pub trait Greeter: Send + Sync + 'static {
+    /// When it changes, the greeting is sent again before any later request. Called for every batch of requests.
+    fn revision(&self) -> u64;
+    /// The message.
+    fn greeting(&self) -> Vec<u8>;
+    /// Whether the requests that follow a peer's greeting may be served. Otherwise its connection is closed.
+    fn accepts(&self, from: NodeId, greeting: &[u8]) -> bool;
 }
 
 /// Decides who may connect, beyond certificate and cluster: a removed node is not let in.

@@ -6,6 +6,7 @@
 
 use crate::command::Outcome;
 use crate::error::{FormatError, MetaError};
+use crate::raft::elections::Guard;
 use crate::raft::entry::{LogEntry, Payload, ReplicaId, Role, Step, encode_steps};
 use crate::raft::fan_out::FanOut;
 use crate::raft::format::{HardState, encode_raft_snapshot};
@@ -92,6 +93,9 @@ pub enum Fault {
         /// Where.
         index: u64,
     },
+    /// A disk or another host has a different history.
+    #[error("the metadata has two different histories")]
+    Diverged,
     /// An entry that cannot be applied: of a newer release.
     #[error("entry {index} cannot be applied: {source}; upgrade this node")]
     Entry {
@@ -185,6 +189,7 @@ pub struct Core {
     /// A snapshot the library has taken and the owner has not written, and who sent it.
     pub(super) installing: Option<(Machine, Arc<[u8]>, ReplicaId)>,
     pub(super) automatic_voters: bool,
+    pub(super) guard: Option<Guard>,
 }
 
 /// What a replica finds on its disk.
@@ -207,6 +212,16 @@ impl Core {
     /// A replica as it was found. A single voter leads at once.
     #[must_use]
     pub fn new(stored: Stored, ticks: Ticks, seed: u64, automatic_voters: bool) -> Self {
+        Self::with_guard(stored, ticks, seed, automatic_voters, None)
+    }
+
+    pub(super) fn with_guard(
+        stored: Stored,
+        ticks: Ticks,
+        seed: u64,
+        automatic_voters: bool,
+        guard: Option<Guard>,
+    ) -> Self {
         let Stored { replica, start, machine, base, mut state, entries } = stored;
         // The snapshot is of agreed entries only.
         state.commit = state.commit.max(machine.index).min(base.0 + entries.len() as u64);
@@ -256,13 +271,10 @@ impl Core {
             incoming: None,
             installing: None,
             automatic_voters,
+            guard,
         };
         core.draw_timeout();
-        let configuration = &core.machine.configuration;
-        if configuration.voters == [replica] && !configuration.is_joint() {
-            // Nobody else could object: no reason to wait for an election timeout.
-            core.node.campaign().ok();
-        }
+        core.elect_itself();
         core
     }
 
@@ -347,7 +359,11 @@ impl Core {
         if self.fault.is_some() {
             return;
         }
-        self.node.tick();
+        if self.guard.is_some() && self.can_elect_itself() {
+            self.elect_itself();
+        } else {
+            self.node.tick();
+        }
         self.fan_out.tick();
         self.draw_timeout();
         let late = self.proposals.tick();
@@ -525,8 +541,11 @@ impl Core {
         }
         match self.check(&agreement) {
             Check::Sound => {
+                let Some(agreement) = self.restrict_votes(agreement) else { return };
+                let term = self.node.raft.term;
                 // What the library refuses is a message that came too late.
                 self.node.step(to_message(from, self.replica, agreement)).ok();
+                self.skip_terms(term);
             }
             Check::Impossible => {
                 tracing::error!(replica = %self.replica, %from, kind = ?agreement.kind, "ignored an invalid Raft message");

@@ -1,7 +1,10 @@
 //! The order of things in a replica: what is sent before and what after a write, when entries are applied, and snapshots from
 //! and for others. Every line's place matters; RFC 0004 argues it.
 
+use crate::consensus::envelope_of;
+use crate::copy::Position;
 use crate::error::MetaError;
+use crate::lineage::Lineage;
 use crate::raft::core::{Answer, Core, Fault, Write};
 use crate::raft::entry::{LogEntry, Origin, Payload, ReplicaId};
 use crate::raft::format::{HardState, LogHeader, decode_raft_snapshot};
@@ -121,6 +124,7 @@ impl Core {
                         self.changes.push((entry.index, Some(envelope)));
                     }
                     self.after(applied);
+                    self.note_history();
                 }
                 Err(source) => return self.fail(Fault::Entry { index: entry.index, source }),
             }
@@ -133,6 +137,19 @@ impl Core {
             // Removed by a change that an earlier leader proposed. The library would go on, and stop at its next entry.
             let term = self.node.raft.term;
             self.node.raft.become_follower(term, 0);
+        }
+    }
+
+    /// Records the term and the digest of the entry that was just applied.
+    fn note_history(&mut self) {
+        let Machine { term, index, digest, ref mut state, .. } = self.machine;
+        if let Some(command) = state.start_of_term(term, index)
+            && Arc::make_mut(state).apply(&command).is_ok()
+        {
+            self.changes.push((index, envelope_of(&command).ok()));
+        }
+        if let Some(guard) = &mut self.guard {
+            guard.digests.push((index, digest));
         }
     }
 
@@ -332,6 +349,10 @@ impl Core {
                 return tracing::error!(%from, index, %error, "ignored a metadata snapshot that cannot be decoded");
             }
         };
+        let lineage = |machine: &Machine| Lineage::of(&machine.state, Position::of(machine));
+        if let Some(conflict) = lineage(&self.machine).conflict(&lineage(&machine)) {
+            return self.fail(Fault::Conflict { index: conflict.index });
+        }
         let mut message = RaftMessage::default();
         message.set_msg_type(MessageType::MsgSnapshot);
         (message.from, message.to, message.term) = (from.0, self.replica.0, term);
@@ -397,6 +418,12 @@ impl Core {
             LogHeader { cluster: self.cluster, replica: self.replica, start: self.start, base_index: base, base_term };
         let state = HardState { commit: self.hard_state().commit.min(log.last()), ..log.hard_state };
         (header, state, log.tail(base + 1))
+    }
+
+    /// The log as of the last completed write.
+    pub(super) fn stored_log(&self) -> (LogHeader, HardState, Vec<LogEntry>) {
+        let (header, _, entries) = self.shorter_log(usize::MAX);
+        (header, self.node.store().hard_state, entries)
     }
 
     /// The log on disk starts behind `base_index` now.

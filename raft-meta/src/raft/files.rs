@@ -8,6 +8,7 @@ use crate::raft::format::{
     HardState, LogHeader, RAFT_LOG_FILE, RAFT_LOG_HEADER_BYTES, RAFT_SNAPSHOT_FILE, RaftLog, decode_raft_log,
     decode_raft_snapshot, encode_frames, encode_log, encode_raft_snapshot, is_intact,
 };
+use crate::raft::known::HISTORY_FILE;
 use crate::raft::machine::{Configuration, Machine, Member};
 use crate::single::{LOG_FILE, Replayed, SNAPSHOT_FILE, replay};
 use crate::state::MetaState;
@@ -149,6 +150,9 @@ pub(crate) async fn create_joining(
     cluster: ClusterId,
 ) -> Result<(), FormatError> {
     refuse_existing(directory).await?;
+    if directory.read(HISTORY_FILE).await?.is_some() {
+        directory.remove(HISTORY_FILE).await?;
+    }
     write_new(directory, empty_machine(cluster), replica).await
 }
 

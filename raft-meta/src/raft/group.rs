@@ -8,9 +8,11 @@ use crate::consensus::{Consensus, ask, envelope_of};
 use crate::copy::{History, Position, Update};
 use crate::error::{FormatError, MetaError};
 use crate::raft::core::{self, Answer, Core, Fault, MembershipError, Status, Ticks, Write};
-use crate::raft::entry::{ReplicaId, Role, Step};
+use crate::raft::elections::Guard;
+use crate::raft::entry::{LogEntry, ReplicaId, Role, Step};
 use crate::raft::files::{self, Files};
-use crate::raft::format::encode_raft_snapshot;
+use crate::raft::format::{HardState, encode_raft_snapshot};
+use crate::raft::known::{HISTORY_FILE, KnownHistory, Statement};
 use crate::raft::machine::Machine;
 use crate::raft::message::{MessageError, decode};
 use crate::raft::requests::Ticket;
@@ -18,13 +20,13 @@ use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Directory, Env, Moment};
-use xsan_types::{ClusterId, NodeId};
+use xsan_types::{ClusterId, DeviceId, NodeId};
 
 /// Requests that wait for the task; further callers wait for a place.
 const QUEUE_REQUESTS_MAX: usize = 256;
@@ -32,7 +34,7 @@ const QUEUE_REQUESTS_MAX: usize = 256;
 const QUEUE_MESSAGES_MAX: usize = 1024;
 /// Messages taken before what they ask for is done.
 const BATCH_MESSAGES_MAX: usize = 64;
-/// Until the next try when the file system is full.
+/// The pause after a failed write.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long a proposal is repeated although its future was dropped. That covers an election.
 const UNAWAITED_FOR: Duration = Duration::from_secs(2);
@@ -81,6 +83,8 @@ pub struct Condition {
     pub damage: Option<String>,
     /// It waits for free space on its file system.
     pub is_out_of_space: bool,
+    /// It repeats a write that has failed with this other error.
+    pub write_error: Option<String>,
 }
 
 /// A replica of the group; clones share it. Ends when [`RaftGroup::close`] was called or the last clone is gone.
@@ -99,6 +103,27 @@ struct Shared {
     applied: watch::Sender<u64>,
     status: watch::Sender<Status>,
     condition: Mutex<Condition>,
+    known: Arc<KnownHistory>,
+    /// See [`RaftGroup::allow_elections`].
+    has_asked: AtomicBool,
+}
+
+/// What a replica does about faults that Raft does not expect.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// It stops.
+    Plain,
+    /// See [`RaftGroup::open_or_replace`].
+    Replacing,
+    /// See [`RaftGroup::open_guarded`].
+    Guarded,
+}
+
+impl Mode {
+    fn core(self, env: &Env, stored: core::Stored, options: GroupOptions) -> Core {
+        let guard = (self == Self::Guarded).then(Guard::default);
+        Core::with_guard(stored, options.ticks, env.random(), options.automatic_voters, guard)
+    }
 }
 
 /// The state that readers see. It never goes back: while an empty replica catches up, the last known state stays.
@@ -181,7 +206,7 @@ impl RaftGroup {
         options: GroupOptions,
     ) -> Result<Self, FormatError> {
         let opened = files::open(directory).await?;
-        Ok(Self::start(env, opened, transport, options, false).await)
+        Ok(Self::start(env, opened, transport, options, Mode::Plain, Arc::default()).await)
     }
 
     /// As [`RaftGroup::open`], but a replica that is damaged or missing, or that turns out later to have lost entries, is replaced
@@ -197,15 +222,45 @@ impl RaftGroup {
         options: GroupOptions,
         cluster: ClusterId,
     ) -> Result<Self, FormatError> {
+        Self::open_repairing(env, directory, transport, options, cluster, Mode::Replacing).await
+    }
+
+    /// As [`RaftGroup::open_or_replace`], for a host that may have been restored from an image (docs/design/history.md). The replica
+    /// neither leads nor votes before [`RaftGroup::allow_elections`]. It repeats every failed write.
+    ///
+    /// # Errors
+    /// As [`RaftGroup::open_or_replace`].
+    pub async fn open_guarded(
+        env: &Env,
+        directory: Arc<dyn Directory>,
+        transport: Arc<dyn RaftTransport>,
+        options: GroupOptions,
+        cluster: ClusterId,
+    ) -> Result<Self, FormatError> {
+        Self::open_repairing(env, directory, transport, options, cluster, Mode::Guarded).await
+    }
+
+    async fn open_repairing(
+        env: &Env,
+        directory: Arc<dyn Directory>,
+        transport: Arc<dyn RaftTransport>,
+        options: GroupOptions,
+        cluster: ClusterId,
+        mode: Mode,
+    ) -> Result<Self, FormatError> {
+        let known = Arc::<KnownHistory>::default();
+        if let Some(stored) = directory.read(HISTORY_FILE).await?.as_deref().and_then(Statement::of_file) {
+            known.learn("an earlier run of this daemon", &stored);
+        }
         let damage = match files::open(Arc::clone(&directory)).await {
-            Ok(opened) => return Ok(Self::start(env, opened, transport, options, true).await),
+            Ok(opened) => return Ok(Self::start(env, opened, transport, options, mode, known).await),
             Err(error) => error,
         };
         if !files::is_damage(&directory, &damage).await {
             return Err(damage);
         }
         let replacement = files::replacement(directory, draw_replica(env), cluster);
-        let group = Self::start(env, replacement, transport, options, true).await;
+        let group = Self::start(env, replacement, transport, options, mode, known).await;
         group.shared.condition().damage = Some(damage.to_string());
         Ok(group)
     }
@@ -215,9 +270,10 @@ impl RaftGroup {
         (files, stored): (Files, core::Stored),
         transport: Arc<dyn RaftTransport>,
         options: GroupOptions,
-        replaces_damaged: bool,
+        mode: Mode,
+        known: Arc<KnownHistory>,
     ) -> Self {
-        let core = Core::new(stored, options.ticks, env.random(), options.automatic_voters);
+        let core = mode.core(env, stored, options);
         let (requests, request_queue) = mpsc::channel(QUEUE_REQUESTS_MAX);
         let (messages, message_queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
         let status = core.status();
@@ -227,6 +283,8 @@ impl RaftGroup {
             replica: AtomicU64::new(replica.0),
             view: Mutex::new(View::new(Position::of(core.machine()), Arc::clone(&core.machine().state))),
             condition: Mutex::default(),
+            known,
+            has_asked: AtomicBool::new(false),
             applied: watch::Sender::new(status.applied),
             status: watch::Sender::new(status),
         });
@@ -245,9 +303,12 @@ impl RaftGroup {
             snapshot_answers: Vec::new(),
             storing: None,
             closing: None,
-            replaces_damaged,
+            mode,
+            stored_evidence: Default::default(),
         };
         shell.drive().await;
+        // A halted host has applied only its own log. It needs the addresses of the others.
+        shell.publish_view();
         env.spawn("meta raft", shell.run());
         Self { requests, messages, shared }
     }
@@ -277,6 +338,29 @@ impl RaftGroup {
     #[must_use]
     pub fn condition(&self) -> Condition {
         self.shared.condition().clone()
+    }
+
+    /// The committed history that this host knows of.
+    #[must_use]
+    pub fn known_history(&self) -> &Arc<KnownHistory> {
+        &self.shared.known
+    }
+
+    /// Adds the copy on a data disk to the known history. `authority` is the certificate of the cluster's CA: a copy with another
+    /// one is from before or after a recovery.
+    pub fn compare_copy(&self, disk: DeviceId, position: Position, state: &MetaState, authority: &str) {
+        let disk = format!("device {disk}");
+        if state.fenced_replicas().any(|fenced| fenced == self.replica().0) {
+            self.shared.known.diverge(disk);
+        } else if state.hosts.authority.as_ref().is_none_or(|theirs| theirs.certificate == authority) {
+            self.shared.known.compare_copy(disk, position, state);
+        }
+    }
+
+    /// Lets a guarded replica lead and vote, because the host has asked its disks and peers for their history.
+    pub fn allow_elections(&self) {
+        self.shared.has_asked.store(true, Ordering::Release);
+        self.shared.known.changed.notify_one();
     }
 
     /// The position of the view.
@@ -357,6 +441,10 @@ impl RaftGroup {
     }
 }
 
+fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
 /// Never 0, which means nobody.
 fn draw_replica(env: &Env) -> ReplicaId {
     ReplicaId(env.random().max(1))
@@ -392,6 +480,15 @@ enum Waiter {
     Read(IndexAnswer),
 }
 
+impl Waiter {
+    fn give_up(self) {
+        match self {
+            Self::Proposal(answer) => drop(answer.send(Err(MetaError::NoAnswer))),
+            Self::Read(answer) => drop(answer.send(Err(MetaError::NoAnswer))),
+        }
+    }
+}
+
 type Stored = (Machine, Arc<[u8]>, io::Result<()>);
 
 /// The task's state.
@@ -413,12 +510,14 @@ struct Shell {
     /// Size of the log at which the next snapshot is due.
     snapshot_at_bytes: u64,
     closing: Option<oneshot::Sender<()>>,
-    /// Whether a replica that has lost entries is replaced by an empty one, instead of staying stopped.
-    replaces_damaged: bool,
+    mode: Mode,
+    /// What [`Shell::store_evidence`] has stored: whether the history has diverged, and where it ends.
+    stored_evidence: (bool, (u64, u64)),
 }
 
 enum Event {
     Tick,
+    History,
     Stored(Option<Stored>),
     Message((ReplicaId, Vec<u8>)),
     Request(Option<Request>),
@@ -441,6 +540,7 @@ impl Shell {
             }
             let event = self.next(&mut timer).await;
             self.withdraw_abandoned();
+            self.update_guard();
             for _ in 0..quiet {
                 let Some(passed) = due.filter(|due| *due <= self.env.now()) else { break };
                 self.core.tick();
@@ -451,6 +551,7 @@ impl Shell {
                     (timer, due, armed) = (None, None, None);
                     self.core.tick();
                 }
+                Event::History => {}
                 Event::Stored(stored) => self.stored(stored).await,
                 Event::Message(message) => self.take_messages(message),
                 Event::Request(None) => ended = true,
@@ -460,8 +561,51 @@ impl Shell {
             if let Some(damage) = self.repairable_fault().map(ToString::to_string) {
                 self.replace(damage).await;
             }
+            self.store_evidence().await;
         }
         self.end().await;
+    }
+
+    /// Tells the core what the host has learned from its disks and peers.
+    fn update_guard(&mut self) {
+        let Some(guard) = &mut self.core.guard else { return };
+        guard.has_asked |= self.shared.has_asked.load(Ordering::Acquire);
+        self.core.set_committed(self.shared.known.end());
+        if self.check_history() {
+            self.core.elect_itself();
+        }
+    }
+
+    /// Compares what the core has applied with the known history, and stops it if there are two. Returns whether there is one.
+    fn check_history(&mut self) -> bool {
+        let Some(guard) = &mut self.core.guard else { return true };
+        let (digests, known) = (std::mem::take(&mut guard.digests), &self.shared.known);
+        known.follow(self.core.machine(), digests, self.core.log_end());
+        if let Some(fault @ Fault::Conflict { .. }) = self.core.fault() {
+            known.diverge(fault);
+        }
+        let has_diverged = known.has_diverged();
+        if has_diverged && self.core.fault().is_none() {
+            // No caller may act on an entry of the other history.
+            self.core.answers.clear();
+            self.core.fail(Fault::Diverged);
+            std::mem::take(&mut self.waiting).into_values().for_each(|(_, waiter)| waiter.give_up());
+        }
+        !has_diverged
+    }
+
+    /// Stores a divergence, or committed entries that no leader supplies. The host that has shown them may be gone after a restart.
+    async fn store_evidence(&mut self) {
+        let known = &self.shared.known;
+        let evidence = (known.has_diverged(), known.end());
+        let is_needed = evidence.0 || (self.core.leader().is_none() && known.is_ahead_of_replica());
+        // After an error, the next tick tries again.
+        if is_needed
+            && evidence != self.stored_evidence
+            && self.files.directory().replace_atomic(HISTORY_FILE, known.file()).await.is_ok()
+        {
+            self.stored_evidence = evidence;
+        }
     }
 
     /// Keeps the last step of a stopped operation from taking effect when the quorum returns (RFC 0085).
@@ -475,8 +619,8 @@ impl Shell {
     }
 
     fn repairable_fault(&self) -> Option<&Fault> {
-        let is_damage = |fault: &&Fault| matches!(fault, Fault::LogLost { .. } | Fault::Conflict { .. });
-        self.core.fault().filter(is_damage).filter(|_| self.replaces_damaged)
+        let is_replaced = |_: &&Fault| self.mode != Mode::Plain && !self.shared.known.has_diverged();
+        self.core.fault().filter(|fault| matches!(fault, Fault::LogLost { .. })).filter(is_replaced)
     }
 
     /// Continues as an empty replica under a new id.
@@ -491,11 +635,11 @@ impl Shell {
         while let Err(error) = files.create().await {
             tracing::error!(%error, "cannot replace the damaged metadata replica");
             if !self.survive(error).await {
-                self.replaces_damaged = false;
+                self.mode = Mode::Plain;
                 return self.give_out();
             }
         }
-        self.core = Core::new(stored, self.options.ticks, self.env.random(), self.options.automatic_voters);
+        self.core = self.mode.core(&self.env, stored, self.options);
         self.snapshot_at_bytes = files.bytes() + self.options.log_bytes_max;
         self.files = files;
         tracing::warn!(replica = %self.core.replica, damage, "replaced the damaged metadata replica with an empty one");
@@ -510,6 +654,7 @@ impl Shell {
             biased;
             () = ready_or_never(timer.as_mut()) => Event::Tick,
             stored = ready_or_never(self.storing.as_mut()) => Event::Stored(stored.ok()),
+            () = self.shared.known.changed.notified() => Event::History,
             Some(message) = self.messages.recv() => Event::Message(message),
             request = self.requests.recv(), if !self.core.is_full() => Event::Request(request),
         }
@@ -565,7 +710,7 @@ impl Shell {
         loop {
             let write = self.core.poll();
             self.give_out();
-            let Some(write) = write else { break };
+            let Some(write) = write.filter(|_| self.core.fault().is_none()) else { break };
             if !self.persist(&write).await {
                 break;
             }
@@ -577,7 +722,9 @@ impl Shell {
 
     /// Shows the new state, answers, sends: in this order.
     fn give_out(&mut self) {
-        self.publish_view();
+        if self.check_history() {
+            self.publish_view();
+        }
         // Who the members are changes with the index only.
         let changed = {
             let shown = self.shared.status.borrow();
@@ -623,7 +770,7 @@ impl Shell {
         self.shared.applied.send_replace(position.index);
     }
 
-    /// Makes a write durable, however long the file system is full; `false`: the replica has stopped.
+    /// Makes a write durable, however long that takes; `false`: the replica has stopped.
     async fn persist(&mut self, write: &Write) -> bool {
         if matches!(write, Write::Install { .. }) {
             // A snapshot of our own that is still being written must not end up over the newer one.
@@ -632,9 +779,11 @@ impl Shell {
             }
             self.refuse_snapshots();
         }
+        let mut is_intact = true;
         loop {
             let result = match write {
-                Write::Append { state, entries } => self.files.append(state, entries).await,
+                Write::Append { state, entries } if is_intact => self.files.append(state, entries).await,
+                Write::Append { state, entries } => self.rewrite_and_append(state, entries).await,
                 Write::Install { snapshot, base, state, entries } => {
                     let result = self.files.install(Arc::clone(snapshot), *base, state, entries).await;
                     self.snapshot_at_bytes = self.files.bytes() + self.options.log_bytes_max;
@@ -643,10 +792,11 @@ impl Shell {
             };
             match result {
                 Ok(()) => {
-                    self.shared.condition().is_out_of_space = false;
+                    self.note_write(None);
                     return true;
                 }
                 Err(error) => {
+                    is_intact &= is_out_of_space(&error);
                     if !self.survive(error).await {
                         return false;
                     }
@@ -655,17 +805,30 @@ impl Shell {
         }
     }
 
-    /// After a failed write: a full file system is waited for, with all callers told that nobody knows; anything else stops
-    /// the replica, because what the disk holds is not known any more. Answers whether to try again.
+    /// After an I/O error the content of the log is unknown, and a second flush would prove nothing. So it is replaced from memory.
+    async fn rewrite_and_append(&mut self, state: &HardState, entries: &[LogEntry]) -> io::Result<()> {
+        let (header, stored_state, stored) = self.core.stored_log();
+        self.files.create().await?;
+        self.files.replace(&header, &stored_state, &stored).await?;
+        self.files.append(state, entries).await
+    }
+
+    fn note_write(&self, error: Option<&io::Error>) {
+        let mut condition = self.shared.condition();
+        condition.is_out_of_space = error.is_some_and(is_out_of_space);
+        condition.write_error = error.filter(|error| !is_out_of_space(error)).map(ToString::to_string);
+    }
+
+    /// Pauses after a failed write, and gives all callers `NoAnswer`. Returns whether to try again. A replica that is not guarded
+    /// waits only for space, and stops at any other error.
     async fn survive(&mut self, error: io::Error) -> bool {
-        let is_out_of_space = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-        self.shared.condition().is_out_of_space = is_out_of_space;
-        if !is_out_of_space {
+        self.note_write(Some(&error));
+        if !is_out_of_space(&error) && self.mode != Mode::Guarded {
             self.core.fail(Fault::Log(error));
             self.give_out();
             return false;
         }
-        tracing::error!(%error, "no free space for the metadata log; waiting for space");
+        tracing::error!(%error, "cannot write the metadata log; retrying");
         self.core.give_up();
         self.give_out();
         let mut wait = self.env.sleep(RETRY_AFTER);
@@ -741,7 +904,7 @@ impl Shell {
             let (header, state, entries) = self.core.shorter_log(keep);
             match self.files.replace(&header, &state, &entries).await {
                 Ok(()) => {
-                    self.shared.condition().is_out_of_space = false;
+                    self.note_write(None);
                     self.core.log_cut(header.base_index);
                     self.snapshot_at_bytes = self.files.bytes() + self.options.log_bytes_max;
                     for answer in self.snapshot_answers.drain(..) {

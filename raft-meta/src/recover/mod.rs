@@ -1,12 +1,14 @@
 //! Recovery from a lost quorum (RFC 0040). Pure: [`Survey`]s of the surviving hosts go in, a [`Plan`] with new metadata comes out.
 //!
-//! `survey` has what a host reports, `verdict` the rule that judges each volume, and `plan` the rest.
+//! `survey` has what a host reports, `verdict` the rule that judges each volume, `histories` the choice after a divergence, and `plan` the rest.
 
+mod histories;
 mod plan;
 mod survey;
 mod verdict;
 
-pub use plan::{Plan, Refusal, Summary, VolumeSummary, plan};
+pub use histories::History;
+pub use plan::{Plan, Refusal, Summary, VolumeSummary, plan, plan_keeping};
 pub use survey::{DiskSurvey, Metadata, SegmentTrace, Survey, Traces, new_replica_files};
 pub use verdict::Verdict;
 
@@ -47,11 +49,13 @@ impl MetaState {
     }
 
     /// Whether the cluster refuses the disk of a device. A recovery gives up the disks of the nodes that it leaves out without
-    /// having seen them, so those are accepted again until they are removed.
+    /// having seen them, so those are accepted again until they are removed, unless they may have another history.
     #[must_use]
     pub fn is_refused(&self, device: DeviceId) -> bool {
         let is_left_out = self.devices.get(&device).is_some_and(|record| self.is_left_out(record.node));
-        self.is_given_up(device) && !(is_left_out && self.version >= GIVE_UP_SINCE)
+        let is_discarded =
+            || self.discarded_disk(device).is_some_and(|disk| disk.stamp == self.witnessed_stamp(device));
+        self.is_given_up(device) && !(is_left_out && self.version >= GIVE_UP_SINCE && !is_discarded())
     }
 
     /// Takes a device of a left-out node into use again, because another node is about to serve it.
@@ -70,4 +74,8 @@ impl MetaState {
     pub fn is_held(&self, volume: VolumeId) -> bool {
         self.safeguards.recoveries.held.contains(&volume)
     }
+}
+
+fn node_name(state: &MetaState, node: NodeId) -> String {
+    state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
 }

@@ -1,5 +1,7 @@
 //! Makes the metadata of the recovered cluster from the newest that has survived.
 
+use super::histories::{Histories, History};
+use super::node_name as name;
 use super::survey::{Metadata, Survey};
 use super::verdict::{Evidence, Newer, Verdict};
 use crate::command::Command;
@@ -42,6 +44,12 @@ pub enum Refusal {
     /// The first survey is of no current node.
     #[error("this host is not a member of the cluster; run the command on a member")]
     NoMember,
+    /// The operator has not chosen one of these histories.
+    #[error("the metadata has diverged, and only one history can be kept")]
+    Diverged(Vec<History>),
+    /// The operator has chosen a history, but there is only one.
+    #[error("--keep-history-of {0}: the hosts have only one history; run the command without this option")]
+    OneHistory(String),
     /// Damage that no checksum has found.
     #[error("the recovered metadata would be inconsistent: {0}")]
     Inconsistent(String),
@@ -70,6 +78,9 @@ pub struct Summary {
     pub volumes: Vec<VolumeSummary>,
     /// Volumes that have data on the disks and are not in the metadata. That data is kept.
     pub unknown_volumes: BTreeSet<VolumeId>,
+    /// After a divergence, the histories that are not kept.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub discarded: Option<Vec<History>>,
 }
 
 /// What becomes of one volume.
@@ -115,17 +126,34 @@ impl Plan {
 /// # Errors
 /// [`Refusal`].
 pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<Plan, Refusal> {
+    plan_keeping(surveys, without, None, now_millis)
+}
+
+/// As [`plan`]. If the metadata has diverged, it continues the history of the node `keep`.
+///
+/// # Errors
+/// [`Refusal`].
+pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_millis: u64) -> Result<Plan, Refusal> {
+    let histories = Histories::of(all);
+    let choice = histories.as_ref().zip(keep).and_then(|(histories, node)| histories.keep(node));
+    let kept = choice.as_ref().map(|choice| choice.filter(all));
+    let surveys = kept.as_deref().unwrap_or(all);
     let sources = surveys.iter().filter_map(|survey| Some((survey.node, survey.metadata.as_ref()?)));
-    let (origin, source) = sources.rev().max_by_key(|(_, metadata)| metadata.rank()).ok_or(Refusal::NoMetadata)?;
+    let ((origin, source), _) = Metadata::newest(sources.rev(), |source| source.1).ok_or(Refusal::NoMetadata)?;
     let old = &source.state;
     let left_out = left_out(old, surveys, without)?;
-    refuse_quorum(source, surveys)?;
+    match (&histories, keep) {
+        (Some(histories), _) if choice.is_none() => return Err(Refusal::Diverged(histories.describe())),
+        (Some(_), _) => {}
+        (None, Some(node)) => return Err(Refusal::OneHistory(node.to_owned())),
+        (None, None) => refuse_quorum(source, surveys)?,
+    }
     let members: Vec<&Survey> = surveys.iter().filter(|survey| old.hosts.nodes.contains_key(&survey.node)).collect();
     if members.first().map(|first| first.node) != surveys.first().map(|first| first.node) {
         return Err(Refusal::NoMember);
     }
     let evidence = Evidence::new(old, surveys);
-    let is_outdated = evidence.is_outdated();
+    let is_outdated = evidence.is_outdated() || (choice.is_none() && source.is_behind(surveys));
     let is_complete = evidence.unseen.is_empty() && !is_outdated;
     let mut state = old.clone();
     state.version = state.version.max(SAFEGUARDS_SINCE);
@@ -135,7 +163,13 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
         .flat_map(|survey| &survey.stamps)
         .filter(|(device, stamp)| **stamp >= old.witnessed_stamp(**device));
     current.for_each(|(device, _)| state.readmit(*device));
-    renew_members(&mut state, surveys, &members, &left_out, now_millis);
+    if let Some(choice) = &choice {
+        choice.discard_disks(&mut state, &left_out);
+        choice.discard_writes(&mut state);
+    }
+    // The new group counts its terms from the beginning.
+    state.records.retain(|key, _| !matches!(key.table, Table::Terms | Table::Takes));
+    renew_members(&mut state, all, &members, &left_out, now_millis);
     raise_counters(&mut state, &evidence, surveys, is_complete).ok_or_else(exhausted)?;
     let mut volumes = Vec::new();
     for volume in old.live_volumes() {
@@ -165,6 +199,7 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
         missing_devices: evidence.missing.iter().map(|device| (*device, owner(device))).collect(),
         volumes,
         unknown_volumes: evidence.all().map(|(id, _)| id).filter(|id| !old.is_known(*id)).collect(),
+        discarded: choice.map(|choice| choice.discarded),
     };
     Ok(Plan {
         summary,
@@ -206,10 +241,6 @@ fn is_at_risk(state: &MetaState, volume: &Volume, missing: &BTreeSet<DeviceId>) 
     (register.set.is_some() || register.checkpoint.is_some()) && (lacks_journal || lacks_shards)
 }
 
-fn name(state: &MetaState, node: NodeId) -> String {
-    state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
-}
-
 fn exhausted() -> Refusal {
     Refusal::Inconsistent("an id or a generation is out of range".to_owned())
 }
@@ -224,7 +255,13 @@ fn refuse_quorum(source: &Metadata, surveys: &[Survey]) -> Result<(), Refusal> {
         survey.metadata.as_ref().and_then(Metadata::replica).is_some_and(|replica| source.voters().contains(&replica))
     };
     let intact: Vec<String> = surveys.iter().filter(votes).map(|survey| name(&source.state, survey.node)).collect();
-    if intact.len() * 2 > source.voters().len() { Err(Refusal::HasQuorum(intact)) } else { Ok(()) }
+    // Voters that were restored from images are intact, but none of them may be elected.
+    let may_lead = |survey: &Survey| survey.metadata.as_ref().is_some_and(|metadata| !metadata.is_behind(surveys));
+    if intact.len() * 2 > source.voters().len() && surveys.iter().filter(votes).any(may_lead) {
+        Err(Refusal::HasQuorum(intact))
+    } else {
+        Ok(())
+    }
 }
 
 /// The nodes that have not reported, if all of them were named.

@@ -1,14 +1,16 @@
 //! What a surviving host reports: its newest metadata, and what its data disks show of each volume.
 
+use crate::copy::Position;
 use crate::error::FormatError;
+use crate::lineage::Lineage;
 use crate::raft::format::{
     HardState, LogHeader, RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE, RaftLog, decode_raft_log, decode_raft_snapshot,
     encode_log, encode_raft_snapshot,
 };
-use crate::raft::{Core, GroupOptions, LogEntry, Machine, ReplicaId, Stored};
+use crate::raft::{Core, GroupOptions, LogEntry, Machine, ReplicaId, Statement, Stored};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::{ClusterId, DeviceId, Generation, Incarnation, NodeId, PoolId, SetId, VolumeId};
 
 /// One host's report.
@@ -67,6 +69,14 @@ pub struct Metadata {
     pub state: MetaState,
     /// Set if it comes from a replica whose whole log was applied.
     replica: Option<IntactReplica>,
+    /// The entries that its host knows to be committed.
+    pub(super) committed: Lineage,
+    /// Its host has seen two histories.
+    pub(super) is_halted: bool,
+    /// The committed entries that other hosts have told it of.
+    heard: Lineage,
+    /// Its disks that have another history, and their newest copy.
+    pub(super) conflicting: Option<Box<(BTreeSet<DeviceId>, Self)>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -79,7 +89,60 @@ impl Metadata {
     /// A state without a log: it may lack entries that its host has acted on.
     #[must_use]
     pub fn of_copy(state: MetaState, term: u64, index: u64) -> Self {
-        Self { term, index, state, replica: None }
+        let (replica, committed, is_halted, heard, conflicting) = Default::default();
+        let copy = Self { term, index, state, replica, committed, is_halted, heard, conflicting };
+        Self { committed: copy.lineage(), ..copy }
+    }
+
+    /// The same, as of a replica that cannot run.
+    #[must_use]
+    pub fn without_vote(self) -> Self {
+        Self { replica: None, ..self }
+    }
+
+    /// The newest metadata of a host, from its replica, the copies on its disks, and its [`HISTORY_FILE`](crate::raft::HISTORY_FILE).
+    #[must_use]
+    pub fn of_host(replica: Option<Self>, copies: BTreeMap<DeviceId, Self>, history: Option<&[u8]>) -> Option<Self> {
+        let own = replica.as_ref().or(copies.values().max_by_key(|copy| copy.rank()))?.committed.clone();
+        let (copies, others): (BTreeMap<_, _>, _) =
+            copies.into_iter().partition(|(_, copy)| own.conflict(&copy.committed).is_none());
+        let other = others.values().max_by_key(|copy| copy.rank());
+        let conflicting = other.map(|copy| Box::new((others.keys().copied().collect(), copy.clone())));
+        let (newest, committed) = Self::newest(copies.values().chain(&replica), |metadata| metadata)?;
+        let heard = history
+            .and_then(Statement::of_file)
+            .filter(|it| it.lineage.recoveries == committed.recoveries)
+            .unwrap_or_default();
+        Some(Self {
+            committed: committed.clone(),
+            is_halted: heard.has_diverged,
+            heard: heard.lineage,
+            conflicting,
+            ..newest.clone()
+        })
+    }
+
+    /// Whether it lacks an entry that one of the hosts knows to be committed.
+    pub(super) fn is_behind(&self, surveys: &[Survey]) -> bool {
+        let own = self.lineage();
+        let mut known = surveys.iter().flat_map(|survey| &survey.metadata).flat_map(|it| [&it.committed, &it.heard]);
+        known.any(|known| known.recoveries == own.recoveries && known.end() > own.end())
+    }
+
+    /// The last item of the highest rank whose log agrees with the longest committed history; and that history.
+    pub(super) fn newest<'a, T: Copy>(
+        items: impl Iterator<Item = T> + Clone,
+        metadata: fn(T) -> &'a Self,
+    ) -> Option<(T, &'a Lineage)> {
+        let committed =
+            items.clone().map(|item| &metadata(item).committed).max_by_key(|it| (it.recoveries, it.end()))?;
+        let agreeing = items.filter(|item| metadata(*item).lineage().conflict(committed).is_none());
+        Some((agreeing.max_by_key(|item| metadata(*item).rank())?, committed))
+    }
+
+    /// With the entries that may not be committed.
+    fn lineage(&self) -> Lineage {
+        Lineage::of(&self.state, Position { recoveries: self.state.recoveries(), term: self.term, index: self.index })
     }
 
     /// Applies a replica's whole log to its snapshot. An entry that is not known to be committed here may be committed
@@ -94,6 +157,7 @@ impl Metadata {
         }
         let copy = |machine: &Machine| Self::of_copy(MetaState::clone(&machine.state), machine.term, machine.index);
         let log = log.and_then(|log| decode_raft_log(log).ok());
+        let commit = log.as_ref().map_or(0, |log| log.state.commit).max(machine.index);
         let Some((replica, entries)) = log.and_then(|log| entries_after(&machine, log)) else {
             return Ok(Some(copy(&machine)));
         };
@@ -105,12 +169,14 @@ impl Metadata {
             core.written();
         }
         let machine = core.machine();
+        let applied = copy(machine);
+        let applied = Self { committed: applied.lineage().until(commit.min(index)), ..applied };
         if machine.index < index {
-            return Ok(Some(copy(machine)));
+            return Ok(Some(applied));
         }
         let voters = machine.configuration.voters.iter().map(|voter| voter.0).collect();
         // A single voter has elected itself and appended an empty entry, which must not raise its rank.
-        Ok(Some(Self { term, index, replica: Some(IntactReplica { id: replica.0, voters }), ..copy(machine) }))
+        Ok(Some(Self { term, index, replica: Some(IntactReplica { id: replica.0, voters }), ..applied }))
     }
 
     /// The greater is the newer. Of two at the same position, the intact replica is preferred.

@@ -278,3 +278,32 @@ fn a_recovery_that_reached_only_the_coordinator_can_be_repeated() {
     assert_eq!((verdict, state.recoveries(), generation(&state)), (Verdict::Current, 2, 3));
     assert!(state.fenced_replicas().any(|replica| replica == 101));
 }
+
+#[test]
+fn intact_voters_are_recovered_if_a_disk_has_entries_that_all_of_them_lack() {
+    let state = cluster("2+1");
+    let mut surveys = surveys(&state);
+    surveys[..2].iter_mut().for_each(|survey| survey.metadata = replica(&state, survey.node.0.into(), &[]));
+    assert!(matches!(plan(&surveys, &[], 0), Err(Refusal::HasQuorum(_))));
+    // They have heard of entry 11 of term 2.
+    let statement = [0, 0, 0, 0, 1, 2, 11, 0];
+    let file = [&b"XSANHIST\x01\0"[..], &xsan_types::crc32c(&statement).0.to_le_bytes(), &statement].concat();
+    surveys[0].metadata = Metadata::of_host(surveys[0].metadata.take(), [].into(), Some(&file));
+    assert_eq!(recover(&surveys[..2], &["n3"]).0, Verdict::Suspect);
+    surveys[2].metadata = Some(Metadata::of_copy(state, 2, 11));
+    assert_eq!(recover(&surveys, &[]).0, Verdict::Current);
+}
+
+#[test]
+fn a_disk_that_conflicts_with_its_host_is_a_history_that_the_operator_keeps_or_discards() {
+    let state = cluster("2+1");
+    let mut surveys = surveys(&state);
+    let copies = [(device(1), Metadata::of_copy(state.clone(), 7, 10))].into();
+    surveys[0].metadata = Metadata::of_host(replica(&state, 1, &[]), copies, None);
+    assert!(matches!(plan(&surveys, &[], 0), Err(Refusal::Diverged(histories)) if histories.len() == 2));
+    for (keep, older) in [("n1".to_owned(), [true, false, false]), (device(1).to_string(), [false, true, true])] {
+        let plan = raft_meta::recover::plan_keeping(&surveys, &[], Some(&keep), 0).unwrap();
+        assert_eq!([1, 2, 3].map(|number| machine(&plan).state.witnessed_stamp(device(number)) > 1), older);
+        assert_eq!(plan.summary.volumes[0].state, Verdict::Suspect);
+    }
+}

@@ -8,6 +8,7 @@ mod life;
 mod lives;
 mod order;
 mod repair;
+mod restored;
 mod shell;
 mod verdicts;
 mod voters;

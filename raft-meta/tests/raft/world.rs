@@ -103,6 +103,7 @@ fn genesis(nodes: u32) -> MetaState {
         pg_count: Some(2),
         ack: AckPolicy::Replicated,
     });
+    apply(Command::RaiseVersion { version: format::HISTORY_SINCE });
     let pool = xsan_types::PoolId(1);
     apply(Command::CreateVolume { name: name("v"), pool, size: 1 << 30, ack: None });
     state
@@ -207,6 +208,10 @@ impl World {
         let nodes = self.setup.nodes;
         let started = env.clone().spawn("start", async move {
             let opened = match how {
+                Start::Open if world.setup.sabotage == Sabotage::Nothing => {
+                    let opened = RaftGroup::open_guarded(&env, directory, transport, options(), CLUSTER).await;
+                    opened.inspect(RaftGroup::allow_elections)
+                }
                 Start::Open => RaftGroup::open(&env, directory, transport, options()).await,
                 Start::Create => RaftGroup::create(&env, directory, transport, options(), node, genesis(nodes)).await,
                 Start::Join => RaftGroup::join(&env, directory, transport, options(), CLUSTER).await,
@@ -263,7 +268,7 @@ impl World {
             }
         }
         for (status, group) in changed {
-            if status.faulty {
+            if status.faulty || group.as_ref().is_some_and(|group| group.condition().damage.is_some()) {
                 return Err(format!("{} stopped", status.replica));
             }
             if status.leader == Some(status.replica) {
@@ -326,6 +331,11 @@ impl RaftTransport for Wire {
                 false => 100 + state.dice.below(3000),
             };
             let (world, from, at, bytes) = (world.clone(), message.from, self.at, bytes.clone());
+            let sender = state.slots[at]
+                .group
+                .as_ref()
+                .filter(|_| micros % 16 == 0 && self.world.setup.sabotage == Sabotage::Nothing);
+            let greeting = sender.map(|sender| sender.known_history().greeting());
             self.world.spawn(async move {
                 world.env.sleep(Duration::from_micros(micros)).await;
                 let group = {
@@ -333,6 +343,7 @@ impl RaftTransport for Wire {
                     if state.blocked.contains(&(at, target)) { None } else { state.slots[target].group.clone() }
                 };
                 if let Some(group) = group {
+                    greeting.inspect(|greeting| group.known_history().compare(from, greeting));
                     group.deliver(from, bytes);
                 }
             });

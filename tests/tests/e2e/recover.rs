@@ -1,5 +1,7 @@
 //! `xsan cluster recover`, by docs/recover/quorum.md: hosts whose data disks lie outside of their directories lose the directories.
 
+mod restored;
+
 use crate::encryption::{add_setting, generate_key};
 use serde_json::Value;
 use std::collections::BTreeMap;

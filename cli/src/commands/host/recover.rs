@@ -27,7 +27,7 @@ use xsan_storage::disks::stable_name;
 )]
 pub(in crate::commands) struct RecoverArgs {
     /// The token that the command printed on the first host. Omit it on the first host.
-    #[arg(requires = "peer", conflicts_with_all = ["without", "dry_run", "yes", "accept_data_loss"])]
+    #[arg(requires = "peer", conflicts_with_all = ["without", "keep_history_of", "dry_run", "yes", "accept_data_loss"])]
     token: Option<TokenText>,
     /// The address of the first host, as HOST or HOST:PORT.
     #[arg(long, value_name = "HOST", requires = "token")]
@@ -35,6 +35,9 @@ pub(in crate::commands) struct RecoverArgs {
     /// Recover without this node. Can be repeated.
     #[arg(long, value_name = "NODE")]
     without: Vec<String>,
+    /// After METADATA_DIVERGED: continue with the metadata of this node, and discard the other history.
+    #[arg(long, value_name = "NODE")]
+    keep_history_of: Option<String>,
     /// Show the plan without changing anything on any host.
     #[arg(long)]
     dry_run: bool,
@@ -83,7 +86,7 @@ pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Outpu
     let (place, plan) = match args.token.as_ref().zip(args.peer.as_deref()) {
         Some((token, peer)) => (participate(survivor, &token.0, &with_port(peer), &output::remark).await?, None),
         None => {
-            let mut coordinator = Coordinator::new(survivor)?;
+            let mut coordinator = Coordinator::new(survivor)?.keeping_history_of(args.keep_history_of.clone());
             let agreed = agree(&env, &mut coordinator, &args, output).await;
             addresses = coordinator.moved_nodes();
             match agreed {
@@ -165,13 +168,14 @@ pub(super) fn refuse_interrupted(dir: &Path) -> Result<(), Failure> {
 
 async fn refuse_running(dir: &Path) -> Result<(), Failure> {
     let Ok(status) = node_dir::client(dir).status().await else { return Ok(()) };
-    let (message, next) = match status.problems.iter().any(|problem| problem.code == "METADATA_SILENT") {
-        true => (
-            "the daemon is running on this host",
-            "stop it on every surviving host (`systemctl stop xsan`), then run this command again",
-        ),
-        false => ("the cluster still has quorum and needs no recovery", "see `xsan health`"),
-    };
+    let (message, next) =
+        match status.problems.iter().any(|problem| matches!(&*problem.code, "METADATA_SILENT" | "METADATA_DIVERGED")) {
+            true => (
+                "the daemon is running on this host",
+                "stop it on every surviving host (`systemctl stop xsan`), then run this command again",
+            ),
+            false => ("the cluster still has quorum and needs no recovery", "see `xsan health`"),
+        };
     Err(Failure::Usage(message.to_owned(), Some(next.to_owned())))
 }
 
@@ -181,7 +185,9 @@ async fn agree(env: &Env, coordinator: &mut Coordinator, args: &RecoverArgs, out
     let doubtful = plan.summary.volumes.iter().filter(|volume| volume.state != Verdict::Current);
     let unknown = plan.summary.unknown_volumes.iter().map(ToString::to_string);
     let doubtful = doubtful.map(|volume| volume.name.clone()).chain(plan.summary.volumes_at_risk.iter().cloned());
-    let doubtful = Vec::from_iter(doubtful.chain(unknown).collect::<std::collections::BTreeSet<String>>());
+    let discarded = plan.summary.discarded.iter().flatten().flat_map(|history| history.volumes.clone());
+    let doubtful =
+        Vec::from_iter(doubtful.chain(unknown).chain(discarded).collect::<std::collections::BTreeSet<String>>());
     let is_agreed = args.dry_run || args.accept_data_loss || (args.yes && doubtful.is_empty());
     let asks = !is_agreed && std::io::stdin().is_terminal();
     match output {
@@ -220,6 +226,10 @@ fn describe(plan: &Summary) -> String {
              Changes that only they have are discarded.",
             plan.left_out.join(", ")
         ));
+    }
+    lines.extend(plan.discarded.iter().flatten().map(|history| format!("DISCARDED: {history}")));
+    if plan.discarded.is_some() && !plan.left_out.is_empty() {
+        lines.push("the left-out nodes may have another history, so they can rejoin only with blank disks".to_owned());
     }
     lines.extend(plan.missing_devices.iter().map(|(device, node)| match plan.given_up_devices.contains(device) {
         true => format!("given up: device {device} of {node}. Its data is rebuilt from the other disks where possible"),

@@ -3,6 +3,7 @@
 use super::Monitor;
 use crate::peers::Peers;
 use crate::rebuild::RemoteHelper;
+use raft_meta::raft::KnownHistory;
 use raft_meta::{RaftGroup, RaftTransport, ReplicaId};
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +15,7 @@ use xsan_pool::Helper;
 use xsan_types::NodeId;
 use xsan_wire::config::Endpoint;
 use xsan_wire::{
-    CallError, Class, Connect, ConnectError, LinkState, NodeApi, Peer, PeerInfo, Refusal, RemoteNode, Service,
+    CallError, Class, Connect, ConnectError, Greeter, LinkState, NodeApi, Peer, PeerInfo, Refusal, RemoteNode, Service,
     ServiceError, ServiceId,
 };
 
@@ -92,8 +93,9 @@ impl Links {
         self.book().peers.get(&node).is_some_and(|peer| peer.is_isolated())
     }
 
-    /// Messages of other replicas go to `group`.
+    /// Messages of other replicas go to `group`, and every connection begins with its history.
     pub fn set_group(&self, group: RaftGroup) {
+        self.endpoint.set_greeter(HistoryGreeter(Arc::clone(group.known_history())));
         // Set once, by whoever opened the group.
         let _ = self.group.set(group);
     }
@@ -245,6 +247,24 @@ fn connect(links: &Weak<Links>, node: NodeId) -> BoxFuture<'static, io::Result<S
             let unknown = io::Error::new(io::ErrorKind::NotFound, format!("the address of {node} is unknown"));
             Box::pin(std::future::ready(Err(unknown)))
         }
+    }
+}
+
+/// Keeps requests from another history of the metadata away from this host (docs/design/history.md).
+struct HistoryGreeter(Arc<KnownHistory>);
+
+impl Greeter for HistoryGreeter {
+    fn revision(&self) -> u64 {
+        self.0.revision()
+    }
+
+    fn greeting(&self) -> Vec<u8> {
+        self.0.greeting()
+    }
+
+    fn accepts(&self, from: NodeId, greeting: &[u8]) -> bool {
+        self.0.compare(from, greeting);
+        !self.0.has_diverged()
     }
 }
 

@@ -190,6 +190,12 @@ pub struct NodeReport {
     /// What is wrong with its system disk or its metadata replica, if anything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_disk: Option<SystemDiskReport>,
+    /// The log of its metadata replica lacks an entry that a disk or another host knows to be committed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_committed: bool,
+    /// It is halted, because the metadata has two histories.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_diverged: bool,
     /// Whether it can restart, and its HTTPS certificate. Release c4a0cf54 and older report none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<StartReport>,

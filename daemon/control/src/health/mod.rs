@@ -7,6 +7,7 @@ pub(crate) mod disks;
 mod domains;
 mod give_up;
 mod guests;
+mod history;
 mod incomplete;
 mod keys;
 pub mod links;
@@ -830,6 +831,9 @@ impl Found {
 /// [`all`] problems, and those of links, system disks and metadata copies, which correct the advice for their symptoms.
 #[must_use]
 pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
+    if let Some(divergence) = history::divergence(seen) {
+        return vec![divergence];
+    }
     let (facts, mut problems) = (seen.facts, all(seen));
     links::add_to(&mut problems, facts);
     if seen.scope == Scope::Cluster {
@@ -842,6 +846,7 @@ pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     }
     system_disk::add_problems(facts, &mut problems);
     problems.extend(unprotected::problems(facts));
+    history::add_rollback(seen, &mut problems);
     problems
 }
 

@@ -4,9 +4,18 @@ use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{Facts, SystemDiskReport};
 use xsan_types::format_bytes;
 
-fn space_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
+fn disk_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
     let dir = report.dir.display();
     let disk = format!("the system disk of node {name} (the file system of {dir})");
+    if let Some(error) = &report.replica.write_error {
+        let message = format!(
+            "{disk} cannot be written ({error}): its metadata replica has stopped, so {name} cannot open or change volumes"
+        );
+        let advice = format!(
+            "on {name}, see `dmesg`, and repair the disk or its file system; the node then resumes automatically"
+        );
+        return Some(Problem::new("SYSTEM_DISK_FAILED", "error", name, message, advice));
+    }
     let (code, severity, message) = match report.low_space {
         _ if report.replica.is_out_of_space => (
             "SYSTEM_DISK_FULL",
@@ -47,18 +56,19 @@ pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
     for node in &facts.nodes {
         let Some(report) = node.told().and_then(|report| report.system_disk.as_ref()) else { continue };
         let Some(name) = facts.view.nodes.get(&node.id).map(|node| node.name.as_str()) else { continue };
-        let (space, replica) = (space_problem(report, name), replica_problem(report, name));
-        let full = space.as_ref().filter(|_| report.replica.is_out_of_space);
-        if let Some(cause) = full.or(replica.as_ref()) {
+        let (disk, replica) = (disk_problem(report, name), replica_problem(report, name));
+        let state = if report.replica.is_out_of_space { "is full" } else { "has failed" };
+        let stopped = disk.as_ref().filter(|_| report.replica.is_out_of_space || report.replica.write_error.is_some());
+        if let Some(cause) = stopped.or(replica.as_ref()) {
             for symptom in problems.iter_mut() {
                 match symptom.code.as_str() {
                     // The daemon runs: without its replica it only does not know where to send heartbeats.
                     "NODE_DOWN" if symptom.subject == name => {
                         symptom.advice = format!("the node's daemon is running; see {}: {}", cause.code, cause.advice);
                     }
-                    "METADATA_SILENT" if full.is_some() => {
+                    "METADATA_SILENT" if stopped.is_some() => {
                         symptom.message = format!(
-                            "the metadata has no quorum, and the system disk of node {name} is full; this report \
+                            "the metadata has no quorum, and the system disk of node {name} {state}; this report \
                              may be out of date"
                         );
                         symptom.advice = format!("{}. If that does not help: {}", cause.advice, symptom.advice);
@@ -67,6 +77,6 @@ pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
                 }
             }
         }
-        problems.extend(space.into_iter().chain(replica).map(|problem| problem.about(ObjectKind::Node, [name])));
+        problems.extend(disk.into_iter().chain(replica).map(|problem| problem.about(ObjectKind::Node, [name])));
     }
 }

@@ -3,6 +3,7 @@
 mod contacts;
 pub mod detection;
 pub mod gate;
+mod history;
 mod introduction;
 pub(crate) mod new_addresses;
 pub(crate) mod rejoin;
@@ -68,6 +69,8 @@ impl Membership {
             Some(this.record_address(from, address).await.into())
         });
         handlers.on(self, |this, from, request| async move { Some(this.register_replica(from, request).await.into()) });
+        handlers
+            .on(self, |this, _, history::History| async move { Some(this.member.group.known_history().statement()) });
         let this = Arc::clone(self);
         handlers.on_message(Operation::Contacts, move |from, contacts| this.receive_contacts(from.node, contacts));
         let this = Arc::clone(self);

@@ -7,7 +7,7 @@ use crate::membership::new_addresses::Addresses;
 use raft_meta::Authority;
 use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::format::{MEMBERS_MAX, encode_raft_snapshot};
-use raft_meta::recover::{Plan, Refusal, Survey, plan};
+use raft_meta::recover::{History, Plan, Refusal, Survey, plan_keeping};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Listener};
-use xsan_types::ClusterId;
+use xsan_types::{ClusterId, ErrorKind};
 use xsan_wire::config::Endpoint;
 use xsan_wire::join::{JoinService, JoinToken};
 use xsan_wire::{Ca, Server, Services, Tls};
@@ -38,6 +38,8 @@ pub struct Coordinator {
     server: Option<Server>,
     /// There is no plan because enough replicas are intact.
     has_quorum: bool,
+    /// The node whose history is kept after a divergence.
+    keep: Option<String>,
 }
 
 /// Participants are known by their new replicas.
@@ -63,7 +65,13 @@ impl Coordinator {
     pub fn new(survivor: Survivor) -> Result<Self, ClusterError> {
         let ca = Ca::new(survivor.survey.cluster).map_err(invalid)?;
         let session = watch::Sender::new(Session { surveys: vec![survivor.survey.clone()], ..Session::default() });
-        Ok(Self { survivor, ca, session, server: None, has_quorum: false })
+        Ok(Self { survivor, ca, session, server: None, has_quorum: false, keep: None })
+    }
+
+    /// Chooses the node whose history is kept if the metadata has diverged.
+    #[must_use]
+    pub fn keeping_history_of(self, node: Option<String>) -> Self {
+        Self { keep: node, ..self }
     }
 
     /// Waits until every node that `without` does not name has reported, and makes the plan. It changes nothing.
@@ -76,7 +84,8 @@ impl Coordinator {
             arrivals.mark_unchanged();
             let mut planned = Err(Refusal::NoMetadata);
             self.session.send_if_modified(|session| {
-                planned = plan(&session.surveys, without, self.survivor.env.wall_millis());
+                planned =
+                    plan_keeping(&session.surveys, without, self.keep.as_deref(), self.survivor.env.wall_millis());
                 session.is_closed = planned.is_ok();
                 false
             });
@@ -88,6 +97,7 @@ impl Coordinator {
                     nodes[0]
                 ),
                 Err(refusal @ Refusal::NoMetadata) => refusal.to_string(),
+                Err(Refusal::Diverged(histories)) => return Err(ask_for_choice(histories, progress)),
                 Err(refusal) => {
                     self.has_quorum = matches!(refusal, Refusal::HasQuorum(_));
                     return Err(invalid(refusal));
@@ -147,7 +157,7 @@ impl Coordinator {
         match plan.left_out.iter().zip(answers).find(|(_, answer)| answer.is_some()) {
             Some(((name, address), _)) => Err(invalid(format!(
                 "{name} cannot be left out: a daemon of this cluster is running at {address}. If `xsan health` there does not \
-                 report METADATA_SILENT, the cluster has quorum and needs no recovery. Otherwise stop that daemon, and include the \
+                 report METADATA_SILENT or METADATA_DIVERGED, the cluster has quorum and needs no recovery. Otherwise stop that daemon, and include the \
                  host in the recovery"
             ))),
             None => Ok(()),
@@ -283,6 +293,18 @@ impl Coordinator {
             server.stop(STOP_WITHIN).await;
         }
     }
+}
+
+/// Shows the histories, and returns the error that asks for one of them.
+fn ask_for_choice(histories: Vec<History>, progress: Progress<'_>) -> ClusterError {
+    histories.iter().for_each(|history| progress(&history.to_string()));
+    let flags = histories.iter().filter_map(|history| Some(format!("`--keep-history-of {}`", history.nodes.first()?)));
+    let next_step = format!(
+        "run the command again with {}. The history of a restored host has what was written after the restore; the other one has \
+         what was written before it. See docs/recover/restored-host.md",
+        Vec::from_iter(flags).join(" or ")
+    );
+    ClusterError::Refused { kind: ErrorKind::Invalid, message: Refusal::Diverged(histories).to_string(), next_step }
 }
 
 /// Answers participants.

@@ -74,13 +74,12 @@ impl Survivor {
         let mut owner = Identity::read(dir).ok().flatten().map(|identity| (identity.cluster, identity.node));
         let replica = read_replica(dir, progress);
         // Without an identity no daemon starts here, so the replica cannot be part of a quorum.
-        let without_vote = |replica: Metadata| Metadata::of_copy(replica.state, replica.term, replica.index);
-        let mut found = Vec::from_iter(if owner.is_some() { replica } else { replica.map(without_vote) });
-        let (mut disks, mut stamps) = (BTreeMap::new(), BTreeMap::new());
+        let replica = if owner.is_some() { replica } else { replica.map(Metadata::without_vote) };
+        let (mut copies, mut disks, mut stamps) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for (path, disk) in read_disks(env, &options, settings.as_ref(), progress).await? {
             let DeviceIdentity { cluster, node, device } = disk.identity;
             check_owner(&path, *owner.get_or_insert((cluster, node)), (cluster, node))?;
-            found.extend(disk.metadata);
+            copies.extend(disk.metadata.map(|copy| (device, copy)));
             disks.insert(device, disk.volumes);
             stamps.insert(device, disk.stamp);
         }
@@ -90,7 +89,9 @@ impl Survivor {
                 dir.display()
             )));
         };
-        let metadata = found.into_iter().filter(|found| found.state.cluster == cluster).max_by_key(Metadata::rank);
+        let history = input::read(dir.join("meta").join(raft_meta::raft::HISTORY_FILE), REPLICA_FILE_BYTES_MAX).ok();
+        let metadata =
+            Metadata::of_host(replica.filter(|replica| replica.state.cluster == cluster), copies, history.as_deref());
         let address = options.address.clone().or_else(|| settings.as_ref().map(|settings| settings.address.clone()));
         let key = NodeKey::new().map_err(invalid)?;
         let (public_key, replica) = (key.public().to_vec(), env.random().max(1));

@@ -60,6 +60,11 @@ impl Devices {
     pub(super) async fn accept_copy(&self, disk: &Arc<dyn Disk>, label: &DiskLabel) -> Result<DiskLabel, ClusterError> {
         let device = label.identity.device;
         let stamp = superseding_stamp(label.stamp.max(self.member.view().witnessed_stamp(device)));
+        let discarded = self.member.view().discarded_generations(device, label.stamp);
+        if !discarded.is_empty() {
+            let erased = Node::erase_generations(&self.member.env, disk, device, &discarded).await;
+            erased.map_err(std::io::Error::other).map_err(ClusterError::io("cannot erase the discarded history"))?;
+        }
         // The volumes are marked before the disk can pass for current.
         self.member
             .propose(Command::Safeguard(SafeguardCommand::Disk(DiskCommand::AcceptCopy { device, stamp })))

@@ -6,6 +6,7 @@ pub mod scan;
 mod signatures;
 
 use crate::memory::Budget;
+use raft_meta::RaftGroup;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::ClusterError;
@@ -46,6 +47,7 @@ pub struct Storage {
     budget: Budget,
     progress_directory: Option<Arc<dyn Directory>>,
     shares_writes: bool,
+    history: Option<(RaftGroup, String)>,
 }
 
 impl Storage {
@@ -59,6 +61,7 @@ impl Storage {
             budget: Budget::default(),
             progress_directory: None,
             shares_writes: true,
+            history: None,
         }
     }
 
@@ -72,6 +75,27 @@ impl Storage {
     #[must_use]
     pub fn with_shared_writes(self, shares_writes: bool) -> Self {
         Self { shares_writes, ..self }
+    }
+
+    /// Before it opens a device, it compares the metadata on it with this replica's; see [`RaftGroup::compare_copy`].
+    #[must_use]
+    pub fn with_history(self, group: &RaftGroup, authority: &str) -> Self {
+        Self { history: Some((group.clone(), authority.to_owned())), ..self }
+    }
+
+    /// Keeps a disk closed if the metadata has two histories, so that neither overwrites the other.
+    pub(crate) async fn check_history(&self, disk: &Arc<dyn Disk>) -> Result<(), ClusterError> {
+        let Some((group, authority)) = &self.history else { return Ok(()) };
+        match crate::metadata_copy::read(disk).await {
+            Ok(Some(copy)) => group.compare_copy(copy.device.device, copy.position, &copy.state, authority),
+            Ok(None) => {}
+            Err(error @ ClusterError::Io { .. }) => return Err(error),
+            Err(error) => tracing::warn!(%error, "cannot read a metadata copy"),
+        }
+        match group.known_history().has_diverged() {
+            true => Err(ClusterError::Invalid("the metadata has diverged; see `xsan health`".to_owned())),
+            false => Ok(()),
+        }
     }
 
     /// The host saves the progress of drains in this directory.
@@ -172,6 +196,7 @@ impl Storage {
         progress: &OpenProgress,
         outdated: impl FnOnce(DeviceId) -> ClusterError,
     ) -> Result<DeviceId, ClusterError> {
+        self.check_history(&disk.0).await?;
         let opened = match self.open_device(node, disk, is_verified, progress).await {
             Err(error) if error.blames_index() => {
                 let (_, index) = disk;

@@ -170,7 +170,7 @@ impl Problem {
     #[must_use]
     pub fn stops(&self, volume: &VolumeInfo) -> bool {
         match self.code.as_str() {
-            "METADATA_SILENT" => true,
+            "METADATA_SILENT" | "METADATA_DIVERGED" => true,
             "POOL_STALLED" | "TIER_SILENT" => volume.has_data_in(&self.subject),
             "VOLUME_WAITS" | "VOLUME_LOST" | "QUOTA_REACHED" => self.subject == volume.name,
             "VOLUME_UNAVAILABLE" => {

@@ -10,7 +10,7 @@ use crate::identity::Validity;
 use crate::message::{NodeAnswer, get_error, operation};
 use crate::node::NodeError;
 use crate::payload::Payload;
-use crate::service::Status;
+use crate::service::{ServiceId, Status};
 use crate::timer::Timer;
 use crate::transport::Transport;
 use std::future::poll_fn;
@@ -44,6 +44,7 @@ pub(super) async fn run(
         unproved: false,
         pinged_at: shared.endpoint.env.now(),
         idle: true,
+        greeted: None,
         timer: Timer::new(&shared.endpoint.env),
     };
     let end = poll_fn(|context| connection.poll_run(context)).await;
@@ -86,6 +87,8 @@ struct Connection<'a> {
     pinged_at: Moment,
     /// There was nothing to listen for at the last look.
     idle: bool,
+    /// The revision of the last greeting.
+    greeted: Option<u64>,
     timer: Timer,
 }
 
@@ -104,6 +107,8 @@ impl Connection<'_> {
                 let moved = if self.leaving {
                     Moved::default()
                 } else {
+                    // Under the lock, so that no request is newer than the greeting.
+                    self.greet_if_due();
                     state.outbox.take(self.window, &mut self.output, context.waker())
                 };
                 (moved, state.outbox.unanswered())
@@ -128,6 +133,15 @@ impl Connection<'_> {
             if !self.look(context)? {
                 return Poll::Pending;
             }
+        }
+    }
+
+    fn greet_if_due(&mut self) {
+        let Some(greeter) = self.shared.endpoint.greeter.get() else { return };
+        let revision = greeter.revision();
+        if self.greeted.replace(revision) != Some(revision) {
+            let header = Header { service: ServiceId::GREETING.0, code: 1, ..Header::of(Kind::OneWay) };
+            self.output.push(&header, Payload::None, |out| out.extend(greeter.greeting()));
         }
     }
 

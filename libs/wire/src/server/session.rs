@@ -10,7 +10,7 @@ use crate::frame::{FrameError, Header, Input, Kind, Output};
 use crate::handshake::Class;
 use crate::identity::Validity;
 use crate::payload::Payload;
-use crate::service::{PeerInfo, Status};
+use crate::service::{PeerInfo, ServiceId, Status};
 use crate::timer::Timer;
 use crate::transport::Transport;
 use std::future::poll_fn;
@@ -240,6 +240,12 @@ impl Session<'_> {
                     }
                 }
                 Kind::OneWay if self.transport.validity() == Validity::PeerRetired => {}
+                Kind::OneWay if (service, frame.header.code) == (ServiceId::GREETING.0, 1) => {
+                    let greeter = self.shared.endpoint.greeter.get();
+                    if greeter.is_some_and(|greeter| !greeter.accepts(self.peer.node, frame.meta)) {
+                        return Err(ConnectError::Ended);
+                    }
+                }
                 Kind::OneWay => dispatch::message(&self.shared.services, &self.peer, &frame),
                 Kind::Ping => {
                     self.output.push(&Header::of(Kind::Pong), Payload::None, |_| {});

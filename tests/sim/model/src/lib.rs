@@ -7,6 +7,7 @@ pub mod bits;
 pub mod check;
 pub mod delays;
 mod fingerprint;
+pub mod history;
 pub mod holders;
 pub mod moves;
 pub mod packs;

@@ -8,6 +8,7 @@ use xsan_model::attachments::Attachments;
 use xsan_model::balance::Balance;
 use xsan_model::check::{Outcome, Report, Walks, search, walk};
 use xsan_model::delays::Delays;
+use xsan_model::history::History;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
 use xsan_model::packs::Packs;
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
         StandIns::NAME => run::<StandIns>(&request),
         Attachments::NAME => run::<Attachments>(&request),
         Delays::NAME => run::<Delays>(&request),
+        History::NAME => run::<History>(&request),
         Recovery::NAME => run::<Recovery>(&request),
         Space::NAME => run::<Space>(&request),
         Balance::NAME => run::<Balance>(&request),
@@ -123,6 +125,7 @@ fn help() {
     help_for::<Reconnect>();
     help_for::<StandIns>();
     help_for::<Witness>();
+    help_for::<History>();
     help_for::<Recovery>();
     help_for::<Attachments>();
     help_for::<Delays>();

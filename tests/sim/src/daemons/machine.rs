@@ -307,7 +307,7 @@ impl Machine {
         let links = Links::new(endpoint.clone(), Arc::new(port));
         peers.iter().for_each(|(&node, address)| links.learn_address(node, address));
         let (files, transport) = (Arc::new(self.files()), Arc::new(MetaTransport(Arc::clone(&links))));
-        let group = RaftGroup::open_or_replace(&env, files, transport, GroupOptions::default(), CLUSTER).await;
+        let group = RaftGroup::open_guarded(&env, files, transport, GroupOptions::default(), CLUSTER).await;
         let group = group.map_err(|error| format!("the metadata of {} does not open: {error}", self.name()))?;
         let listener = cables.listen(&self.address());
         links.set_group(group.clone());

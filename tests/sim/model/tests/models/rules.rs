@@ -5,6 +5,7 @@ use xsan_model::attachments::Attachments;
 use xsan_model::balance::Balance;
 use xsan_model::check::search;
 use xsan_model::delays::Delays;
+use xsan_model::history::History;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
 use xsan_model::packs::Packs;
@@ -80,6 +81,11 @@ fn every_rule_of_delayed_requests_is_needed() {
 #[test]
 fn every_rule_of_cluster_recovery_is_needed() {
     every_rule_is_needed::<Recovery>();
+}
+
+#[test]
+fn every_rule_of_restored_hosts_is_needed() {
+    every_rule_is_needed::<History>();
 }
 
 #[test]

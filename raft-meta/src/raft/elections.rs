@@ -1,0 +1,94 @@
+//! Keeps a voter that was restored from an image from continuing an older history (docs/design/history.md).
+
+use crate::raft::core::{Core, Fault};
+use crate::raft::message::{Agreement, Kind};
+use raft::StateRole;
+use raft::eraftpb::MessageType;
+use xsan_env::memory::mix;
+
+/// The most terms that a candidate skips. That leaves numbers for 2^38 elections.
+const SKIPPED_TERMS_MAX: u64 = 1 << 24;
+
+/// What restricts the elections of a host's replica.
+#[derive(Default)]
+pub(super) struct Guard {
+    /// The host has asked its disks and peers, or has seen a leader.
+    pub has_asked: bool,
+    /// The term and the index of the last entry that is known to be committed.
+    pub committed: (u64, u64),
+    /// The indexes and digests of applied entries, until the owner takes them.
+    pub digests: Vec<(u64, u64)>,
+}
+
+impl Core {
+    pub(super) fn log_end(&self) -> (u64, u64) {
+        let log = &self.node.raft.raft_log;
+        (log.last_term(), log.last_index())
+    }
+
+    fn may_lead(&self, log_end: (u64, u64)) -> bool {
+        self.guard.as_ref().is_none_or(|guard| guard.has_asked && log_end >= guard.committed)
+    }
+
+    /// Takes note of the last entry that is known to be committed.
+    pub(super) fn set_committed(&mut self, (term, index): (u64, u64)) {
+        let has_leader = self.leader().is_some();
+        let Some(guard) = &mut self.guard else { return };
+        guard.committed = (term, index);
+        guard.has_asked |= has_leader;
+        // Only a leader that was restored with its memory lacks an entry of its own term.
+        if self.is_leader() && term == self.node.raft.term && index > self.log_end().1 && self.fault.is_none() {
+            self.fail(Fault::Conflict { index });
+        }
+    }
+
+    /// Whether it needs no other vote, and does not lead. The library would elect it at its next timeout.
+    pub(super) fn can_elect_itself(&self) -> bool {
+        let configuration = &self.machine.configuration;
+        configuration.voters == [self.replica] && !configuration.is_joint() && !self.is_leader()
+    }
+
+    pub(super) fn elect_itself(&mut self) {
+        if self.can_elect_itself() && self.fault.is_none() && self.may_lead(self.log_end()) {
+            if self.guard.is_some() {
+                let term = self.unused_term();
+                self.node.raft.become_follower(term, 0);
+            }
+            self.node.campaign().ok();
+        }
+    }
+
+    fn unused_term(&mut self) -> u64 {
+        self.dice = mix(self.dice);
+        self.node.raft.term + self.dice % SKIPPED_TERMS_MAX
+    }
+
+    /// Moves a candidacy that has begun since term `before` to an unused term. Nothing of it has been stored or sent yet.
+    pub(super) fn skip_terms(&mut self, before: u64) {
+        let raft = &self.node.raft;
+        if self.guard.is_none() || raft.state != StateRole::Candidate || raft.term == before {
+            return;
+        }
+        let (next, unused) = (raft.term, self.unused_term());
+        self.node.raft.term = unused;
+        for message in &mut self.node.raft.msgs {
+            if message.get_msg_type() == MessageType::MsgRequestVote && message.term == next {
+                message.term = unused;
+            }
+        }
+    }
+
+    /// Removes what would elect a replica that may not lead. Requests and refusals still pass, because they spread terms.
+    pub(super) fn restrict_votes(&self, agreement: Agreement) -> Option<Agreement> {
+        match agreement.kind {
+            // The library refuses a candidate with an empty log.
+            Kind::RequestVote | Kind::RequestPreVote if !self.may_lead((agreement.log_term, agreement.index)) => {
+                Some(Agreement { log_term: 0, index: 0, ..agreement })
+            }
+            Kind::RequestVoteResponse | Kind::RequestPreVoteResponse if !agreement.reject => {
+                self.may_lead(self.log_end()).then_some(agreement)
+            }
+            _ => Some(agreement),
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! Hosts that are restored from images (docs/design/history.md): no request crosses between two histories, evidence that can be
+//! reached prevents a divergence, and the rules neither halt nor block a cluster that has lost nothing.
+//!
+//! Raft is reduced to elections and commits by a majority, each in one step, so a log has only committed entries. Any set of hosts
+//! may meet in a step, which covers outages and partitions. Hosts compare terms; the promises compare the entries themselves.
+
+use crate::check::{Model, Steps};
+use crate::rules::{Ruled, Rules, read_words, rules};
+
+rules! {
+    /// Rules for restored hosts.
+    HistoryRule {
+        UniqueTerms = "unique-terms", "no term is used twice";
+        ReadDisks = "read-disks", "a starting host reads the copy on its data disk";
+        AskPeers = "ask-peers", "a starting host asks the hosts that it reaches";
+        KnownEntries = "known-entries", "nobody votes for a log that ends before a known entry";
+        Greet = "greet", "a host compares the sender's lineage before it serves a request";
+        StayHalted = "stay-halted", "a halted host stays halted after a restart";
+        RecoverIntact = "recover-intact", "intact voters may be recovered if none has the newest entry";
+    }
+}
+
+const HOSTS_MAX: usize = 4;
+const ENTRIES_MAX: usize = 4;
+
+/// The term of each entry, and a number that identifies it.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Log {
+    entries: [(u8, u8); ENTRIES_MAX],
+    length: u8,
+}
+
+impl Log {
+    fn entries(&self) -> &[(u8, u8)] {
+        &self.entries[..self.length.into()]
+    }
+
+    fn end(&self) -> (u8, u8) {
+        (self.entries().last().map_or(0, |last| last.0), self.length)
+    }
+
+    fn has_other_terms(&self, other: &Self) -> bool {
+        self.entries().iter().zip(other.entries()).any(|(own, theirs)| own.0 != theirs.0)
+    }
+
+    fn differs(&self, other: &Self) -> bool {
+        self.entries().iter().zip(other.entries()).any(|(own, theirs)| own != theirs)
+    }
+
+    fn extend(&mut self, other: Self) {
+        if other.length > self.length {
+            *self = other;
+        }
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Host {
+    term: u8,
+    log: Log,
+    /// The copy on its data disk.
+    copy: Log,
+    known: Log,
+    leads: bool,
+    is_halted: bool,
+    /// For the promises: the length of the longest log that it could reach at its start, and whether it has halted.
+    reached: u8,
+    has_halted: bool,
+}
+
+impl Host {
+    fn learn(&mut self, log: Log, is_halted: bool) {
+        if is_halted || self.known.has_other_terms(&log) {
+            (self.is_halted, self.has_halted, self.leads) = (true, true, false);
+        } else {
+            self.known.extend(log);
+        }
+    }
+}
+
+/// Everything.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct State {
+    hosts: [Host; HOSTS_MAX],
+    /// The terms that were used, as bits.
+    terms: u8,
+    commits: u8,
+    restores: u8,
+    restarts: u8,
+    /// Two entries were committed at one index.
+    has_diverged: bool,
+    broken: Option<&'static str>,
+}
+
+/// The model with its bounds.
+pub struct History {
+    rules: Rules<HistoryRule>,
+    hosts: usize,
+    /// The first hosts vote.
+    voters: usize,
+    commits: u8,
+    restores: u8,
+    restarts: u8,
+}
+
+impl Ruled for History {
+    type Rule = HistoryRule;
+    const NAME: &'static str = "history";
+    const WORDS: &'static str = "hosts (at most 4), voters, w (entries committed, at most 4), restore, restart";
+    const NEEDED: &'static [(HistoryRule, &'static str)] = &[
+        (HistoryRule::UniqueTerms, "hosts=2 voters=1 w=3 restore=1"),
+        (HistoryRule::ReadDisks, "hosts=1 voters=1 w=3 restore=1"),
+        (HistoryRule::AskPeers, "hosts=3 voters=2 w=2 restore=2"),
+        (HistoryRule::KnownEntries, "hosts=3 voters=3 w=2 restore=1"),
+        (HistoryRule::Greet, "hosts=3 voters=3 w=3 restore=1"),
+        (HistoryRule::StayHalted, "hosts=2 voters=1 w=3 restore=1 restart=1"),
+        (HistoryRule::RecoverIntact, "hosts=2 voters=1 w=1 restore=1"),
+    ];
+
+    fn build(words: &[&str], rules: Rules<HistoryRule>) -> Result<Self, String> {
+        let mut model = Self { rules, hosts: 3, voters: 3, commits: 2, restores: 0, restarts: 0 };
+        read_words(words, |name, number| {
+            match (name, number) {
+                ("hosts", 1..=4) => model.hosts = number.into(),
+                ("voters", 1..=4) => model.voters = number.into(),
+                ("w", 0..=4) => model.commits = number,
+                ("restore", _) => model.restores = number,
+                ("restart", _) => model.restarts = number,
+                _ => return None,
+            }
+            Some(())
+        })?;
+        Ok(Self { voters: model.voters.min(model.hosts), ..model })
+    }
+}
+
+fn members(set: u8) -> impl Iterator<Item = usize> {
+    (0..HOSTS_MAX).filter(move |host| set >> host & 1 == 1)
+}
+
+impl History {
+    fn majorities(&self, with: usize) -> impl Iterator<Item = u8> {
+        (0..1_u8 << self.voters).filter(move |set| set >> with & 1 == 1 && set.count_ones() as usize * 2 > self.voters)
+    }
+
+    /// A request that may delete or overwrite data. Returns whether it is served.
+    fn request(&self, state: &mut State, from: usize, to: usize) -> bool {
+        let (sender, receiver) = (state.hosts[from], &mut state.hosts[to]);
+        if self.rules.hold(HistoryRule::Greet) {
+            receiver.learn(sender.known, sender.is_halted);
+        }
+        if !receiver.is_halted && (sender.log.differs(&receiver.log) || sender.log.differs(&receiver.copy)) {
+            state.broken = Some("a host serves a request from another history");
+        }
+        !receiver.is_halted
+    }
+
+    fn replicate(&self, state: &mut State, leader: usize, to: usize) -> bool {
+        let Host { term, log, .. } = state.hosts[leader];
+        let is_accepted = self.request(state, leader, to) && state.hosts[to].term <= term;
+        if is_accepted {
+            let host = &mut state.hosts[to];
+            (host.term, host.leads) = (term, to == leader);
+            host.log.extend(log);
+            host.copy.extend(log);
+        }
+        is_accepted
+    }
+
+    fn commit(&self, mut state: State, leader: usize, majority: u8) -> Option<State> {
+        let host = &mut state.hosts[leader];
+        state.has_diverged |= host.log.length < state.commits;
+        state.commits += 1;
+        host.log.entries[usize::from(host.log.length)] = (host.term, state.commits);
+        host.log.length += 1;
+        host.learn(host.log, false);
+        members(majority).all(|voter| self.replicate(&mut state, leader, voter)).then_some(state)
+    }
+
+    fn raft_elects(state: &State, candidate: usize, majority: u8) -> bool {
+        members(majority).all(|voter| state.hosts[voter].log.end() <= state.hosts[candidate].log.end())
+    }
+
+    fn is_elected(&self, state: &State, candidate: usize, majority: u8) -> bool {
+        let has_known = |voter: usize| state.hosts[voter].known.end() <= state.hosts[candidate].log.end();
+        Self::raft_elects(state, candidate, majority)
+            && members(majority).all(|voter| !state.hosts[voter].is_halted)
+            && (members(majority).all(has_known) || !self.rules.hold(HistoryRule::KnownEntries))
+    }
+
+    fn elections(&self, state: &State, candidate: usize, majority: u8, steps: &mut Steps<State>) {
+        let mut state = *state;
+        let meets = |voter| self.request(&mut state, candidate, voter) && self.request(&mut state, voter, candidate);
+        if !members(majority).all(meets) || !self.is_elected(&state, candidate, majority) {
+            return;
+        }
+        if members(majority).any(|voter| state.hosts[voter].reached > state.hosts[candidate].log.length) {
+            state.broken = Some("the quorum goes back although the evidence could be reached");
+            return steps.add(state, || format!("host {candidate} is elected by {majority:b}"));
+        }
+        let first = members(majority).map(|voter| state.hosts[voter].term + 1).max().unwrap_or(1);
+        let is_unique = self.rules.hold(HistoryRule::UniqueTerms);
+        for term in
+            (first..=self.commits).filter(|it| if is_unique { state.terms >> it & 1 == 0 } else { *it == first })
+        {
+            let mut next = State { terms: state.terms | 1 << term, ..state };
+            next.hosts[candidate].term = term;
+            if let Some(next) = self.commit(next, candidate, majority) {
+                steps.add(next, || format!("host {candidate} is elected by {majority:b} in term {term}, and commits"));
+            }
+        }
+    }
+
+    fn starts(&self, state: &State, at: usize, how: &str, steps: &mut Steps<State>) {
+        for reached in (0..1_u8 << self.hosts).filter(|set| set >> at & 1 == 0) {
+            let mut next = *state;
+            let host = &mut next.hosts[at];
+            (host.known, host.leads, host.reached) = (host.log, false, host.copy.length);
+            host.is_halted &= self.rules.hold(HistoryRule::StayHalted);
+            if self.rules.hold(HistoryRule::ReadDisks) {
+                host.learn(host.copy, false);
+            }
+            for peer in members(reached).map(|peer| state.hosts[peer]) {
+                host.reached = host.reached.max(peer.log.length);
+                if self.rules.hold(HistoryRule::AskPeers) {
+                    host.learn(peer.known, peer.is_halted);
+                }
+            }
+            steps.add_failure(next, || format!("host {at} {how}, and reaches {reached:b}"));
+        }
+    }
+
+    /// An image may be of any earlier entry.
+    fn restores(&self, state: &State, at: usize, steps: &mut Steps<State>) {
+        let mut log = state.hosts[at].log;
+        while log.length > 0 {
+            log.length -= 1;
+            log.entries[usize::from(log.length)] = (0, 0);
+            for (copy, how) in [(log, "is restored"), (state.hosts[at].copy, "has its system disk restored")] {
+                let mut next = State { restores: state.restores + 1, ..*state };
+                next.hosts[at] = Host { term: log.end().0, log, copy, ..Host::default() };
+                self.starts(&next, at, how, steps);
+            }
+        }
+    }
+
+    /// Whether all hosts, once they have restarted and met, elect a leader or may be recovered.
+    fn has_way_forward(&self, state: &State) -> bool {
+        let mut all = Host::default();
+        state
+            .hosts
+            .iter()
+            .for_each(|host| [host.log, host.copy].into_iter().for_each(|log| all.learn(log, host.is_halted)));
+        let met = State { hosts: state.hosts.map(|host| Host { known: all.known, ..host }), ..*state };
+        let lack_newest = state.hosts[..self.voters].iter().all(|voter| voter.log.end() < all.known.end());
+        all.is_halted
+            || (0..self.voters).any(|candidate| self.is_elected(&met, candidate, (1 << self.voters) - 1))
+            || (lack_newest && self.rules.hold(HistoryRule::RecoverIntact))
+    }
+}
+
+impl Model for History {
+    type State = State;
+
+    fn initial(&self) -> State {
+        State::default()
+    }
+
+    fn successors(&self, state: &State, steps: &mut Steps<State>) {
+        for at in 0..self.hosts {
+            for majority in self.majorities(at).filter(|_| state.commits < self.commits) {
+                self.elections(state, at, majority, steps);
+                if let Some(next) = state.hosts[at].leads.then(|| self.commit(*state, at, majority)).flatten() {
+                    steps.add(next, || format!("host {at} commits with {majority:b}"));
+                }
+            }
+            for to in (0..self.hosts).filter(|to| *to != at) {
+                let mut next = *state;
+                self.request(&mut next, at, to);
+                steps.add(next, || format!("host {at} calls host {to}"));
+                if state.hosts[at].leads && self.replicate(&mut next, at, to) {
+                    steps.add(next, || format!("host {to} catches up with host {at}"));
+                }
+            }
+            if state.restarts < self.restarts {
+                self.starts(&State { restarts: state.restarts + 1, ..*state }, at, "restarts", steps);
+            }
+            if state.restores < self.restores {
+                self.restores(state, at, steps);
+            }
+        }
+    }
+
+    fn violation(&self, state: &State) -> Option<&'static str> {
+        let is_blocked =
+            |at| self.majorities(at).any(|set| Self::raft_elects(state, at, set) && !self.is_elected(state, at, set));
+        if state.hosts.iter().any(|host| host.has_halted && !host.is_halted) {
+            Some("a host continues although it has seen two histories")
+        } else if state.hosts.iter().any(|host| host.is_halted) && !state.has_diverged {
+            Some("a host halts although there is one history")
+        } else if state.restores == 0 && (0..self.voters).any(is_blocked) {
+            Some("an election is blocked although nothing was restored")
+        } else if !self.has_way_forward(state) {
+            Some("there is no leader, and a recovery is refused")
+        } else {
+            state.broken
+        }
+    }
+}
