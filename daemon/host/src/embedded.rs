@@ -86,6 +86,7 @@ impl EmbeddedNode {
     ) {
         let Member { env, consensus, peers, .. } = member;
         let follower = Arc::new(Follower::start(env, self.id, &node, consensus, peers));
+        follower.repair_with(volumes);
         self.handle.start(Arc::<Node>::clone(&node));
         let scrubber = Arc::new(Scrubber::new(env, &node, volumes, Some(&self.dir), publish));
         follower.with(env.spawn("scrub", scrub::run(Arc::clone(&scrubber))));

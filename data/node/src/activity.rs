@@ -155,6 +155,9 @@ impl Disk for WatchedDisk {
         self.disk.physical_sector()
     }
 
+    fn announce_change(&self) {
+        self.disk.announce_change();
+    }
     fn is_write_through(&self) -> bool {
         self.disk.is_write_through()
     }

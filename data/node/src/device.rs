@@ -184,7 +184,7 @@ impl Device {
         let activity = Arc::new(Activity::default());
         let disk = activity.watch(disk);
         let unknown = |source| NodeOpenError::Io { device: DeviceId(0), source };
-        let Newest { block: superblock, offset } = match read_superblock(&disk, &buffers).await.map_err(unknown)? {
+        let newest @ Newest { block: superblock, .. } = match read_superblock(&disk, &buffers).await.map_err(unknown)? {
             Ok(newest) => newest,
             Err(Unreadable::Absent) => return Err(NodeOpenError::NotFormatted),
             Err(Unreadable::Version(version)) => {
@@ -198,7 +198,7 @@ impl Device {
         }
         // A disk may have grown. That is written down with the log's next half, below.
         let superblock = Superblock { bytes: superblock.bytes.max(disk.geometry().bytes), ..superblock };
-        let replay = Log::open(Arc::clone(&disk), buffers.clone(), Newest { block: superblock, offset }).await?;
+        let replay = Log::open(Arc::clone(&disk), buffers.clone(), Newest { block: superblock, ..newest }).await?;
         let stamp = crate::stamp::read(&disk, &buffers, superblock.device).await.map_err(unknown)?;
         let stamp = stamp.map_or(0, |stamp| stamp.value);
         let index: Arc<dyn ShardIndex> = Arc::from(index);
@@ -247,10 +247,13 @@ impl Device {
         };
         let scanned = crate::chunk_scan::close_open_chunks(&disk, &buffers, &mut state).await;
         scanned.map_err(|source| NodeOpenError::Io { device, source })?;
+        crate::signature::restore(&disk, device).await;
         // A new half, a new epoch: frames behind a torn tail can never be read as a continuation, and numbers that carry
         // the epoch never repeat.
         let mut log = replay.log;
-        log.flip(&state.snapshot(), superblock.sector).await.map_err(|source| NodeOpenError::Io { device, source })?;
+        log.flip(&state.snapshot(), &[], superblock.sector)
+            .await
+            .map_err(|source| NodeOpenError::Io { device, source })?;
         watermarks.log_written(log.position());
         let (stable, known) = (log.position(), Arc::clone(&index));
         let allocation = allocation.max(log.epoch() << 32);
@@ -317,6 +320,7 @@ impl Device {
             running: AtomicU64::new(0),
             dead: AtomicBool::new(false),
         });
+        count(&device.counters.read_errors, replay.has_bad_sectors.into());
         device.start_loading();
         device.start_reclaiming();
         Ok(device)
@@ -482,12 +486,12 @@ impl Device {
     async fn write_frame(&self, log: &mut Log, records: &[LogRecord]) -> Result<(), NodeError> {
         let _watch = self.unanswered.watch(self.env.now());
         count(&self.counters.log_frames, 1);
-        count(&self.counters.device_writes, 1);
+        count(&self.counters.device_writes, log.copies().count() as u64);
         let failed = |error: std::io::Error| self.fail("a log write", &error);
         // All frames of a half have the same padding.
         let is_outdated = log.superblock.sector < self.sector();
         if is_outdated || !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
-            self.flip(log).await?;
+            self.flip(log, records).await?;
             if !log.append(records.to_vec(), self.stable().frames).await.map_err(failed)? {
                 return Err(failed(std::io::ErrorKind::StorageFull.into()));
             }
@@ -541,7 +545,7 @@ impl Device {
         freed
     }
 
-    async fn flip(&self, log: &mut Log) -> Result<(), NodeError> {
+    async fn flip(&self, log: &mut Log, pending: &[LogRecord]) -> Result<(), NodeError> {
         if self.failed.load(Ordering::Relaxed) {
             return Err(NodeError::DeviceFailed);
         }
@@ -560,7 +564,7 @@ impl Device {
             let fault = if is_overwritten { &self.faults.lasting } else { &self.faults.disk };
             self.fail_as(fault, "a probe", &std::io::ErrorKind::InvalidData.into());
         }
-        log.flip(&snapshot, self.sector()).await.map_err(|error| self.fail("a log flip", &error))?;
+        log.flip(&snapshot, pending, self.sector()).await.map_err(|error| self.fail("a log flip", &error))?;
         self.note_stable(log.position());
         count(&self.counters.device_flushes, 4);
         if self.stores_free_map() {
@@ -599,6 +603,9 @@ impl Device {
                 (log.epoch(), log.is_on_disk(&device.env))
             };
             if is_on_disk.await {
+                if device.check_writable().is_ok() && crate::signature::restore(&device.disk, device.id).await {
+                    device.flush().await?;
+                }
                 return Ok(false);
             }
             let mut log = device.log.lock().await;
@@ -608,7 +615,8 @@ impl Device {
             if is_damaged {
                 count(&device.counters.corrupt_found, 1);
                 log.find_good_copy().await;
-                device.flip(&mut log).await?;
+                crate::signature::restore(&device.disk, device.id).await;
+                device.flip(&mut log, &[]).await?;
             }
             Ok(is_damaged)
         })
@@ -634,7 +642,7 @@ impl Device {
             let mut log = self.log.lock().await;
             if self.stores_free_map() && self.check_writable().is_ok() && !self.unreadable.load(Ordering::Relaxed) {
                 // The next start then has a current free map, and no records to replay.
-                let _ = self.flip(&mut log).await;
+                let _ = self.flip(&mut log, &[]).await;
             }
             let _ = self.write_frame(&mut log, &[]).await;
             drop(log);

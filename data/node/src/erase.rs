@@ -41,6 +41,6 @@ impl Node {
         records.iter().for_each(|record| drop(state.apply(record)));
         let members = state.members.into_keys().filter(|(volume, set)| is_erased(*volume, set.generation));
         records.extend(members.map(|(volume, set)| LogRecord::MemberFreed { volume, set }));
-        log.flip(&records, newest.block.sector).await.map_err(io)
+        log.flip(&records, &[], newest.block.sector).await.map_err(io)
     }
 }

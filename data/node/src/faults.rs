@@ -12,8 +12,8 @@ use xsan_env::Buf;
 use xsan_types::{DeviceId, Incarnation};
 use xsan_wire::node::{NodeError, NodeResult};
 
-/// How much of the unused half of the log is tested. That is the smallest half.
-const TESTED_LOG_BYTES: usize = 1 << 20;
+/// How much of each copy in the unused half of the log is tested. That is all of the smallest half.
+const TESTED_LOG_BYTES: usize = 512 << 10;
 /// How long tasks may take to let go of a closed device, and with it of the locks on its disk and index.
 const RELEASED_WITHIN: Duration = Duration::from_secs(5);
 const CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -79,11 +79,14 @@ impl Device {
         if !replay.is_ok_and(|replay| replay.log.position() >= self.stable()) {
             return Err(NodeError::DeviceFailed);
         }
-        let Newest { block, offset: good_copy } = newest;
+        let Newest { block, has_mirror, offset: good_copy } = newest;
         let mut offsets = SUPERBLOCK_OFFSETS;
         offsets.sort_by_key(|offset| *offset == good_copy);
-        let unused = (block.half_offset(block.active_half ^ 1), self.buffers.get_zeroed(TESTED_LOG_BYTES).freeze());
-        Ok(offsets.map(|offset| (offset, self.buffers.copy_of(&block.encode()))).into_iter().chain([unused]).collect())
+        let superblocks = offsets.map(|offset| (offset, self.buffers.copy_of(&block.encode_with(has_mirror))));
+        let (half, zeroes) =
+            (block.half_offset(block.active_half ^ 1), self.buffers.get_zeroed(TESTED_LOG_BYTES).freeze());
+        let unused = [half, half + crate::mirror::distance(&block)].map(|offset| (offset, zeroes.clone()));
+        Ok([superblocks, unused].concat())
     }
 }
 

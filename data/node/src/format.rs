@@ -24,6 +24,9 @@ pub const FORMAT_VERSION: u16 = 1;
 /// The version of a frame with records of chunks. Older programs would take an unknown record for a torn tail.
 const CHUNK_FRAME_VERSION: u16 = 2;
 
+/// The flag of a superblock whose active half has a mirror. Older programs ignore it, and write 0.
+const MIRRORED: u8 = 1;
+
 const SUPERBLOCK_MAGIC: [u8; 8] = *b"XSANDEV\0";
 const FRAME_MAGIC: [u8; 4] = *b"XLOG";
 const SHARD_MAGIC: [u8; 4] = *b"XSHD";
@@ -85,13 +88,24 @@ impl Superblock {
             && self.log_half_bytes < self.bytes / 4
     }
 
-    /// The copy's bytes.
+    /// Whether the bytes of a valid copy say that the active half has a [mirror](crate::mirror).
+    #[must_use]
+    pub fn has_mirror(bytes: &[u8]) -> bool {
+        bytes.get(10).is_some_and(|flags| flags & MIRRORED != 0)
+    }
+
+    /// The copy's bytes, for a log without a mirror.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_with(false)
+    }
+
+    pub(crate) fn encode_with(&self, has_mirror: bool) -> Vec<u8> {
         let payload = postcard::to_allocvec(self).unwrap_or_default();
         let mut out = vec![0; SUPERBLOCK_BYTES];
         out[..8].copy_from_slice(&SUPERBLOCK_MAGIC);
         out[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        out[10] = if has_mirror { MIRRORED } else { 0 };
         out[12..16].copy_from_slice(&(payload.len() as u32).to_le_bytes());
         out[16..16 + payload.len()].copy_from_slice(&payload);
         let crc = crc32c(&out[..SUPERBLOCK_BYTES - 4]);
@@ -369,6 +383,9 @@ mod tests {
         assert_eq!(Frame::decode(&bytes, DeviceId(3), 7, 512), Ok((frame, bytes.len())));
         let sums = [crc32c(&block[..4092]).0, crc32c(&header[..4092]).0, crc32c(&bytes).0];
         assert_eq!(sums, GOLDEN);
+        let mirrored = superblock().encode_with(true);
+        assert_eq!(mirrored[..4092], [&block[..10], &[1], &block[11..4092]].concat());
+        assert_eq!(Superblock::decode(&mirrored), Ok(superblock()));
     }
     const GOLDEN: [u32; 3] = [2_932_754_388, 1_022_816_682, 2_735_586_801];
 

@@ -3,7 +3,9 @@
 use crate::bad_sectors::{Image, read_around};
 use crate::error::NodeOpenError;
 use crate::format::{Frame, LogRecord, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
+use crate::mirror;
 use crate::shard_index::LogPosition;
+use futures::future::join_all;
 use std::io;
 use std::sync::Arc;
 use xsan_env::{BufPool, Disk, Env};
@@ -17,6 +19,7 @@ const UNREADABLE_MAX: usize = 256;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Newest {
     pub(crate) block: Superblock,
+    pub(crate) has_mirror: bool,
     /// Where it was read; the later place if both have it.
     pub(crate) offset: u64,
 }
@@ -26,6 +29,7 @@ pub(crate) struct Log {
     disk: Arc<dyn Disk>,
     buffers: BufPool,
     pub(crate) superblock: Superblock,
+    has_mirror: bool,
     /// A copy that has it. The other one may be damaged, or older.
     good_copy: u64,
     /// Next byte in the half.
@@ -38,6 +42,7 @@ pub(crate) struct Log {
 pub(crate) struct Replay {
     pub(crate) log: Log,
     pub(crate) records: Vec<LogRecord>,
+    pub(crate) has_bad_sectors: bool,
 }
 
 /// The frames at the beginning of a half that follow each other.
@@ -72,19 +77,23 @@ impl Frames {
 impl Log {
     /// Reads the active half back.
     pub(crate) async fn open(disk: Arc<dyn Disk>, buffers: BufPool, newest: Newest) -> Result<Replay, NodeOpenError> {
-        let Newest { block: superblock, offset: good_copy } = newest;
+        let Newest { block: superblock, has_mirror, offset: good_copy } = newest;
         let bytes = superblock.log_half_bytes;
         let half = superblock.half_offset(superblock.active_half);
         let io = |source| NodeOpenError::Io { device: superblock.device, source };
-        let Image { bytes: image, unreadable } =
+        let Image { bytes: mut image, mut unreadable } =
             read_around(&disk, &buffers, (half, bytes), UNREADABLE_MAX).await.map_err(io)?;
+        let has_bad_sectors = !unreadable.is_empty();
+        if has_mirror {
+            mirror::merge(&superblock, &mut image, &mut unreadable);
+        }
         let Frames { records, position, sequence } = Frames::read(&image, &superblock)?;
         let sector = superblock.sector as usize;
         // The log ends here only if the place of the next frame is readable. That frame may have been flushed.
         let next = Frame::lengths(&image[position..], superblock.device, superblock.log_epoch, superblock.sector);
         let next = position..position.saturating_add(next.map_or(1, |(_, length)| length));
-        if let Some(at) = unreadable.iter().find(|at| next.contains(at)) {
-            return Err(io(io::Error::other(format!("cannot read the log at byte {}", half + *at as u64))));
+        if let Some(at) = unreadable.iter().map(|bad| bad.start).find(|at| next.contains(at)) {
+            return Err(io(io::Error::other(format!("cannot read the log at byte {}", half + at as u64))));
         }
         // A later frame that says this one was flushed: not a torn tail but damage.
         for at in (position..image.len()).step_by(sector) {
@@ -95,13 +104,14 @@ impl Log {
                 return Err(NodeOpenError::LogDamaged { device: superblock.device, offset: half + position as u64 });
             }
         }
-        let log = Self { disk, buffers, superblock, good_copy, position: position as u64, sequence };
-        Ok(Replay { log, records })
+        let log = Self { disk, buffers, superblock, has_mirror, good_copy, position: position as u64, sequence };
+        Ok(Replay { log, records, has_bad_sectors })
     }
 
-    /// A log of a new device, not written yet.
-    pub(crate) fn fresh(disk: Arc<dyn Disk>, buffers: BufPool, superblock: Superblock) -> Self {
-        Self { disk, buffers, superblock, good_copy: SUPERBLOCK_OFFSETS[1], position: 0, sequence: 0 }
+    /// Where the copies of the frames begin.
+    pub(crate) fn copies(&self) -> impl Iterator<Item = u64> + use<> {
+        let half = self.superblock.half_offset(self.superblock.active_half);
+        std::iter::once(half).chain(self.has_mirror.then_some(half + mirror::distance(&self.superblock)))
     }
 
     /// Grows with every half begun.
@@ -114,12 +124,13 @@ impl Log {
         LogPosition { epoch: self.epoch(), frames: self.sequence }
     }
 
-    /// Whether the disk still has what was written so far: both superblocks and every frame. The log may go on meanwhile.
+    /// Whether the disk still has what was written so far: all copies of the superblock and the frames. The log may go on meanwhile.
     pub(crate) fn is_on_disk(&self, env: &Env) -> impl Future<Output = bool> + use<> {
         let (env, disk, buffers) = (env.clone(), Arc::clone(&self.disk), self.buffers.clone());
-        let Self { superblock, position, sequence, .. } = *self;
+        let Self { superblock, has_mirror, position, sequence, .. } = *self;
+        let copies = self.copies();
         async move {
-            let block = superblock.encode();
+            let block = superblock.encode_with(has_mirror);
             for offset in SUPERBLOCK_OFFSETS {
                 if !disk.read(offset, buffers.get(block.len())).await.is_ok_and(|found| *found == *block) {
                     return false;
@@ -128,9 +139,14 @@ impl Log {
             if position == 0 {
                 return true;
             }
-            let half = superblock.half_offset(superblock.active_half);
-            let Ok(image) = disk.read(half, buffers.get(position as usize)).await else { return false };
-            env.behind(move || Frames::read(&image, &superblock).is_ok_and(|found| found.sequence == sequence)).await
+            for start in copies {
+                let Ok(image) = disk.read(start, buffers.get(position as usize)).await else { return false };
+                let is_intact = move || Frames::read(&image, &superblock).is_ok_and(|found| found.sequence == sequence);
+                if !env.behind(is_intact).await {
+                    return false;
+                }
+            }
+            true
         }
     }
 
@@ -145,30 +161,48 @@ impl Log {
     pub(crate) async fn append(&mut self, records: Vec<LogRecord>, flushed: u64) -> io::Result<bool> {
         let sb = &self.superblock;
         let bytes = Frame { sequence: self.sequence, flushed, records }.encode(sb.device, sb.log_epoch, sb.sector);
-        if self.position + bytes.len() as u64 > sb.log_half_bytes {
+        self.write(&bytes).await
+    }
+
+    async fn write(&mut self, bytes: &[u8]) -> io::Result<bool> {
+        let space = if self.has_mirror { mirror::distance(&self.superblock) } else { self.superblock.log_half_bytes };
+        if self.position + bytes.len() as u64 > space {
             return Ok(false);
         }
-        let offset = sb.half_offset(sb.active_half) + self.position;
-        self.disk.write(offset, self.buffers.copy_of(&bytes)).await?;
+        let frame = self.buffers.copy_of(bytes);
+        let writes = self.copies().map(|start| self.disk.write(start + self.position, frame.clone()));
+        // Also after an error, no write may outlive the call.
+        join_all(writes).await.into_iter().collect::<io::Result<()>>()?;
         self.position += bytes.len() as u64;
         self.sequence += 1;
         Ok(true)
     }
 
     /// Goes over to the other half: snapshot, flush, superblocks, flush. A crash in between leaves the old half valid.
-    /// The frames of the new half are padded to `sector`.
-    pub(crate) async fn flip(&mut self, snapshot: &[LogRecord], sector: u32) -> io::Result<()> {
+    /// The frames of the new half are padded to `sector`. `pending` will be appended next.
+    pub(crate) async fn flip(&mut self, snapshot: &[LogRecord], pending: &[LogRecord], sector: u32) -> io::Result<()> {
         let mut next = Superblock { sector, ..self.superblock };
         next.active_half ^= 1;
         next.log_epoch += 1;
-        let mut fresh = Self::fresh(Arc::clone(&self.disk), self.buffers.clone(), next);
-        for records in snapshot.chunks(SNAPSHOT_RECORDS) {
-            if !fresh.append(records.to_vec(), 0).await? {
+        let encode = |(records, sequence): (&[LogRecord], u64)| {
+            Frame { sequence, flushed: 0, records: records.to_vec() }.encode(next.device, next.log_epoch, sector)
+        };
+        let frames: Vec<Vec<u8>> = snapshot.chunks(SNAPSHOT_RECORDS).zip(0..).map(encode).collect();
+        let bytes = frames.iter().map(Vec::len).sum::<usize>() + encode((pending, 0)).len();
+        // With less space left, the half would change every few frames.
+        let has_mirror = bytes as u64 <= mirror::distance(&next) / 4 * 3;
+        if !has_mirror {
+            tracing::warn!(device = %next.device, bytes, "the device log has no space for its second copy");
+        }
+        let (disk, buffers, good_copy) = (Arc::clone(&self.disk), self.buffers.clone(), SUPERBLOCK_OFFSETS[1]);
+        let mut fresh = Self { disk, buffers, superblock: next, has_mirror, good_copy, position: 0, sequence: 0 };
+        for frame in &frames {
+            if !fresh.write(frame).await? {
                 return Err(io::Error::new(io::ErrorKind::StorageFull, "the device log is too small for the state"));
             }
         }
         self.disk.flush().await?;
-        write_superblocks(&self.disk, &self.buffers, &next, self.good_copy).await?;
+        write_superblocks(&self.disk, &self.buffers, &next.encode_with(has_mirror), self.good_copy).await?;
         *self = fresh;
         Ok(())
     }
@@ -178,36 +212,39 @@ impl Log {
 pub(crate) async fn write_superblocks(
     disk: &Arc<dyn Disk>,
     buffers: &BufPool,
-    block: &Superblock,
+    block: &[u8],
     good_copy: u64,
 ) -> io::Result<()> {
     let mut offsets = SUPERBLOCK_OFFSETS;
     offsets.sort_by_key(|offset| *offset == good_copy);
     for offset in offsets {
-        disk.write(offset, buffers.copy_of(&block.encode())).await?;
+        disk.write(offset, buffers.copy_of(block)).await?;
         disk.flush().await?;
     }
     Ok(())
 }
 
-/// Reads both copies.
+/// Reads both copies. Fails if none is valid and one cannot be read: that one may be.
 pub(crate) async fn read_superblock(disk: &Arc<dyn Disk>, buffers: &BufPool) -> io::Result<Result<Newest, Unreadable>> {
     let bytes = disk.geometry().bytes;
     let mut best: Result<Newest, Unreadable> = Err(Unreadable::Absent);
+    let mut failure = None;
     for offset in SUPERBLOCK_OFFSETS {
         if offset + 4096 > bytes {
             continue;
         }
         let image = match disk.read(offset, buffers.get(4096)).await {
             Ok(image) => image,
-            Err(error) if best.is_err() && offset == SUPERBLOCK_OFFSETS[1] => return Err(error),
-            Err(_) => continue,
+            Err(error) => {
+                failure = Some(error);
+                continue;
+            }
         };
         match Superblock::decode(&image) {
             Ok(block) if !block.is_sound(bytes) => best = best.or(Err(Unreadable::Damaged)),
             Ok(block) => match &best {
                 Ok(known) if known.block.log_epoch >= block.log_epoch && known.block != block => {}
-                _ => best = Ok(Newest { block, offset }),
+                _ => best = Ok(Newest { block, has_mirror: Superblock::has_mirror(&image), offset }),
             },
             Err(why) => {
                 if best == Err(Unreadable::Absent) {
@@ -216,5 +253,5 @@ pub(crate) async fn read_superblock(disk: &Arc<dyn Disk>, buffers: &BufPool) -> 
             }
         }
     }
-    Ok(best)
+    failure.filter(|_| best.is_err()).map_or(Ok(best), Err)
 }

@@ -104,7 +104,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Writes a fresh superblock and an empty log.
+    /// Writes a fresh superblock, an empty log and the signature.
     ///
     /// # Errors
     /// The device is too small, or formatted already.
@@ -129,7 +129,10 @@ impl Node {
         for offset in (LOG_OFFSET..block.area_offset()).step_by(zeroes.len()) {
             disk.write(offset, zeroes.clone()).await.map_err(io)?;
         }
-        write_superblocks(disk, &buffers, &block, SUPERBLOCK_OFFSETS[1]).await.map_err(io)
+        write_superblocks(disk, &buffers, &block.encode_with(true), SUPERBLOCK_OFFSETS[1]).await.map_err(io)?;
+        // Last: a disk with only the signature would be neither blank nor a device.
+        crate::signature::restore(disk, identity.device).await;
+        disk.flush().await.map_err(io)
     }
 
     /// Whether a disk can be formatted: it is large enough, and no device yet. Changes nothing.

@@ -1,7 +1,7 @@
 //! Finds the shards of a device by their headers: fills the shard index again after it was lost.
 
+use crate::bad_sectors::read_around;
 use crate::format::{Extent, SHARD_HEADER_BYTES, ShardEntry, Superblock, UNIT};
-use crate::log::read_superblock;
 use crate::shard_index::progress::{OpenProgress, Progress};
 use crate::state::IndexChange;
 use futures::{FutureExt, StreamExt};
@@ -83,8 +83,7 @@ pub(crate) async fn headers(
     Ok(found)
 }
 
-/// Reads the headers of a damaged window one by one. One that stays unreadable is skipped, but only if the disk still responds:
-/// the space of a shard that is not found will be reused.
+/// Reads the headers of a damaged window one by one. Most of a header is zeroes, so it may survive a bad sector.
 async fn scan_singly(
     disk: &Arc<dyn Disk>,
     buffers: &BufPool,
@@ -93,13 +92,14 @@ async fn scan_singly(
 ) -> io::Result<Vec<(ShardId, ShardEntry)>> {
     let mut found = Vec::new();
     for offset in window.step_by(UNIT as usize) {
-        let mut header = disk.read(offset, buffers.get(SHARD_HEADER_BYTES)).await;
-        if header.is_err() {
-            read_superblock(disk, buffers).await?.map_err(io::Error::other)?;
-            header = disk.read(offset, buffers.get(SHARD_HEADER_BYTES)).await;
-            read_superblock(disk, buffers).await?.map_err(io::Error::other)?;
+        let header = read_around(disk, buffers, (offset, SHARD_HEADER_BYTES as u64), usize::MAX).await?;
+        match ShardEntry::parse_header(&header.bytes, superblock.device, offset) {
+            Ok(shard) => found.push(shard),
+            Err(_) if header.unreadable.is_empty() => {}
+            Err(_) => {
+                tracing::warn!(device = %superblock.device, offset, "a bad sector may hide a shard from the scan")
+            }
         }
-        found.extend(header.ok().and_then(|header| ShardEntry::parse_header(&header, superblock.device, offset).ok()));
     }
     Ok(found)
 }

@@ -3,8 +3,10 @@
 //!
 //! The log position cannot serve for this. Opening a device advances it, also when the disk is an older copy.
 
+use crate::bad_sectors::read_again;
 use crate::device::Device;
 use crate::node::{DeviceIdentity, Node};
+use futures::TryFutureExt;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -63,16 +65,30 @@ pub fn is_in(start: &[u8]) -> bool {
     STAMP_OFFSETS.iter().any(|offset| start.get(*offset as usize..).is_some_and(|rest| rest.starts_with(&MAGIC)))
 }
 
-/// The higher of the two copies. Fails only if neither can be read.
-pub(crate) async fn read(disk: &Arc<dyn Disk>, buffers: &BufPool, device: DeviceId) -> io::Result<Option<Stamp>> {
+/// The copies that have no bad sector.
+async fn read_copies(disk: &Arc<dyn Disk>, buffers: &BufPool, device: DeviceId) -> io::Result<Vec<Option<Stamp>>> {
     let mut copies = Vec::new();
     for offset in STAMP_OFFSETS {
-        copies.push(disk.read(offset, buffers.get(BLOCK_BYTES)).await.map(|block| Stamp::decode(&block, device)));
+        let block = match disk.read(offset, buffers.get(BLOCK_BYTES)).await {
+            Ok(block) => Some(block),
+            Err(_) => read_again(disk, buffers, offset, disk.geometry().sector as usize).await?,
+        };
+        copies.extend(block.map(|block| Stamp::decode(&block, device)));
     }
-    if copies.iter().all(Result::is_err) {
-        return copies.swap_remove(0);
+    Ok(copies)
+}
+
+fn highest(copies: Vec<Option<Stamp>>) -> Option<Stamp> {
+    copies.into_iter().flatten().max_by_key(|stamp| stamp.value)
+}
+
+/// The higher of the two copies. Fails if neither can be read.
+pub(crate) async fn read(disk: &Arc<dyn Disk>, buffers: &BufPool, device: DeviceId) -> io::Result<Option<Stamp>> {
+    let copies = read_copies(disk, buffers, device).await?;
+    if copies.is_empty() {
+        return Err(io::Error::other("both copies of the disk's stamp are unreadable"));
     }
-    Ok(copies.into_iter().flatten().flatten().max_by_key(|stamp| stamp.value))
+    Ok(highest(copies))
 }
 
 impl Node {
@@ -113,7 +129,8 @@ impl Node {
         let Ok(device) = self.device(device) else { return };
         // Whoever holds the lock checks the stamp too.
         let Ok(known) = device.stamp.try_lock() else { return };
-        let block = device.disk.read(STAMP_OFFSETS[0], device.buffers.get(BLOCK_BYTES)).await;
+        let read = |copy: usize| device.disk.read(STAMP_OFFSETS[copy], device.buffers.get(BLOCK_BYTES));
+        let block = read(0).or_else(|_| read(1)).await;
         if block.ok().and_then(|block| Stamp::decode(&block, device.id)).is_some_and(|found| found.value > *known) {
             device.fail_as(
                 &device.faults.lasting,
@@ -181,8 +198,9 @@ impl Device {
             if !device.is_verified() || device.unreadable.load(Ordering::Relaxed) {
                 return Err(NodeError::Unavailable);
             }
-            let found = read(&device.disk, &device.buffers, device.id).await.ok().flatten();
-            if found.is_some_and(|found| found.value != *known) {
+            // A disk that fails reads for a moment may have another host's stamp.
+            let copies = read_copies(&device.disk, &device.buffers, device.id).await;
+            if highest(copies.map_err(|_| NodeError::Unavailable)?).is_some_and(|found| found.value != *known) {
                 let error = io::Error::other("the disk was restored from an image, or another host writes to it");
                 return Err(device.fail_as(&device.faults.lasting, "the check of the stamp", &error));
             }

@@ -1,5 +1,6 @@
 //! Reads what a device holds without opening it: nothing is written, and nothing is freed (RFC 0040).
 
+use crate::bad_sectors::read_around;
 use crate::error::NodeOpenError;
 use crate::format::{LogRecord, SHARD_HEADER_BYTES, ShardEntry};
 use crate::log::{Log, read_superblock};
@@ -86,8 +87,12 @@ pub async fn first_bytes(
     entry: &ShardEntry,
 ) -> Option<[u8; 4]> {
     let offset = entry.extents.first()?.offset;
-    let bytes = disk.read(offset, BufPool::new(0, 0).get(2 * SHARD_HEADER_BYTES)).await.ok()?;
-    let (header, data) = bytes.split_at_checked(SHARD_HEADER_BYTES)?;
+    let bytes = SHARD_HEADER_BYTES as u64 + u64::from(disk.geometry().sector);
+    let image = read_around(disk, &BufPool::new(0, 0), (offset, bytes), usize::MAX).await.ok()?;
+    if image.unreadable.iter().any(|bad| bad.contains(&SHARD_HEADER_BYTES)) {
+        return None;
+    }
+    let (header, data) = image.bytes.split_at_checked(SHARD_HEADER_BYTES)?;
     let (found, _) = ShardEntry::parse_header(header, device, offset).ok()?;
     data.first_chunk().copied().filter(|_| found == shard)
 }

@@ -4,13 +4,14 @@
 //! checksums belong to other blocks): the result is, and if it is wrong, other sets of k are tried until it is right
 //! (R6). Bounds: sources of one range at a time, [`SETS_MAX`] sets.
 
-use crate::read::{BLOCK, Reading, ShardRead, Unit, UnitCheck};
+use crate::read::{BLOCK, Reading, ShardRead, Unit, UnitCheck, read_unit};
 use crate::{repair, suspects};
 use futures::stream::{FuturesUnordered, StreamExt};
 use lsm_block::store::{SegmentRead, StoreError};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
+use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, BufMut, yield_now};
 use xsan_erasure::Stripe;
 use xsan_types::{Crc32c, ShardIndex, crc32c};
@@ -23,9 +24,12 @@ pub(crate) const SETS_MAX: usize = 1024;
 const EXTRA_WAIT: Duration = Duration::from_secs(1);
 
 /// What is known of the unit's own shard.
+#[derive(Clone)]
 pub(crate) enum Own {
     /// Its device gave these bytes; some are wrong.
     Wrong(Buf),
+    /// Its device gave these bytes, as a part of something that is wrong. They serve only if the others cannot.
+    Doubtful(Buf),
     /// Its device cannot read them.
     Unreadable,
     /// It is nowhere: its device does not have it, or there is none.
@@ -213,7 +217,7 @@ pub(crate) async fn rebuild(reading: &Reading, unit: &Unit, own: Own, have: &[Co
     let mut sources = Sources::new(reading, Some(unit.index), offset, range.len(), have);
     sources.gather(k).await;
     if sources.found.len() < k {
-        return Err(sources.error(&own));
+        return around_bad_sectors(&sources, unit, &own, have).await;
     }
     let mut result = reading.shared.bufs.get(range.len());
     let set = first_set(k);
@@ -224,10 +228,45 @@ pub(crate) async fn rebuild(reading: &Reading, unit: &Unit, own: Own, have: &[Co
         .partition(|solved| item_holds(unit, &range, solved.item, &result));
     if !open.is_empty() {
         let open = open.into_iter().map(|open| open.item).collect();
-        try_sets(&mut sources, unit, &own, &range, open, &mut result, &mut solved).await?;
+        if !try_sets(&mut sources, unit, &range, open, &mut result, &mut solved).await? {
+            return around_bad_sectors(&sources, unit, &own, have).await;
+        }
     }
     repair_sources(&sources, unit, &range, &solved)?;
     Ok(merge(reading, unit, own, range, &items, result.freeze()))
+}
+
+/// The last resort when `sources` were not enough. One bad sector fails the read of a whole range, so each half is tried alone.
+fn around_bad_sectors<'a>(
+    sources: &'a Sources<'_>,
+    unit: &'a Unit,
+    own: &'a Own,
+    have: &'a [Column],
+) -> BoxFuture<'a, Result<Buf, StoreError>> {
+    Box::pin(async move {
+        let has_bad_sector = matches!(own, Own::Unreadable) || !sources.lost.unreadable.is_empty();
+        if !has_bad_sector || unit.bytes <= BLOCK {
+            return if let Own::Doubtful(bytes) = own { Ok(bytes.clone()) } else { Err(sources.error(own)) };
+        }
+        let (reading, middle) = (sources.reading, unit.bytes / BLOCK / 2 * BLOCK);
+        // A read repairs only what it meets and can prove.
+        suspects::verify(reading);
+        let mut joined = reading.shared.bufs.get(unit.bytes);
+        for range in [0..middle, middle..unit.bytes] {
+            let part = unit.part(range.clone());
+            let bytes = match own {
+                Own::Unreadable => read_unit(reading, &part, have).await?,
+                Own::Wrong(bytes) | Own::Doubtful(bytes) => match bytes.slice(range.clone()) {
+                    bytes if part.check.items() == 0 => rebuild(reading, &part, Own::Doubtful(bytes), have).await?,
+                    bytes if part.check.holds(&bytes) => bytes,
+                    bytes => rebuild(reading, &part, Own::Wrong(bytes), have).await?,
+                },
+                Own::Missing | Own::Away | Own::Pending => rebuild(reading, &part, own.clone(), have).await?,
+            };
+            joined[range].copy_from_slice(&bytes);
+        }
+        if unit.check.holds(&joined) { Ok(joined.freeze()) } else { Err(sources.error(own)) }
+    })
 }
 
 /// A checksum of the unit and the set of sources that fulfilled it.
@@ -254,16 +293,16 @@ fn item_holds(unit: &Unit, range: &Range<usize>, item: usize, result: &[u8]) -> 
     result.get(inside).is_some_and(|bytes| unit.check.item_holds(item, bytes))
 }
 
-/// The first `k` sources gave something wrong: asks everybody else and tries every set of k, checksum by checksum.
+/// The first `k` sources gave something wrong: asks everybody else and tries every set of k, checksum by checksum. Returns
+/// whether all hold.
 async fn try_sets(
     sources: &mut Sources<'_>,
     unit: &Unit,
-    own: &Own,
     range: &Range<usize>,
     mut open: Vec<usize>,
     result: &mut BufMut,
     solved: &mut Vec<Solved>,
-) -> Result<(), StoreError> {
+) -> Result<bool, StoreError> {
     sources.gather(usize::MAX).await;
     let mut set = first_set(sources.reading.shared.scheme().k());
     for _ in 0..SETS_MAX {
@@ -283,11 +322,11 @@ async fn try_sets(
         }
         open = still_open;
         if open.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
         yield_now().await;
     }
-    Err(sources.error(own))
+    Ok(false)
 }
 
 /// Compares every other source with what a set that proved itself says, and repairs those that differ or were unreadable.

@@ -8,6 +8,7 @@ use crate::encode::Encoded;
 use crate::pool::Shared;
 use crate::put::{Claim, put};
 use crate::read::Reading;
+use crate::remains::Remains;
 use crate::salvage::Found;
 use crate::stand_ins::{self, Failed};
 use futures::future::{FutureExt, join, join_all};
@@ -20,9 +21,6 @@ use xsan_env::{Buf, BufMut};
 use xsan_erasure::Stripe;
 use xsan_types::{PgId, SEGMENT_BYTES_MAX, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::{HoldShard, NodeError, ShardInfo};
-
-/// Salvage reads this much at a time, so that little is missing of a shard that cannot be read completely.
-const SALVAGE_STEP_BYTES: usize = 64 << 10;
 
 /// See `SegmentStore::survives`.
 pub(crate) fn survives(shared: &Shared, pg: PgId, holes: &[ShardIndex]) -> usize {
@@ -316,23 +314,8 @@ async fn salvage_sources(
 }
 
 async fn read_as_it_is(reading: &Reading, stripe: &Stripe, permit: &RepairPermit, source: &Source) -> Found {
-    let mut bytes = vec![0; stripe.shard_bytes() as usize];
-    let (mut unreadable, mut is_away) = (Vec::new(), false);
-    for (offset, step) in (0..).step_by(SALVAGE_STEP_BYTES).zip(bytes.chunks_mut(SALVAGE_STEP_BYTES)) {
-        // Each question to a silent device would cost a timeout.
-        let read = if is_away {
-            Err(NodeError::Unavailable)
-        } else {
-            permit.read(reading, source.index, offset, step.len()).await
-        };
-        match read {
-            Ok(found) if found.len() == step.len() => step.copy_from_slice(&found),
-            failed => {
-                is_away = failed.err() != Some(NodeError::Corrupt);
-                unreadable.push(offset as usize..offset as usize + step.len());
-            }
-        }
-    }
+    let read = |offset, bytes| permit.read(reading, source.index, offset, bytes);
+    let Remains { bytes, unreadable, .. } = Remains::read(stripe.shard_bytes() as usize, read).await;
     Found { index: source.index, hash: source.hash, bytes, unreadable }
 }
 

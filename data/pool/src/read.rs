@@ -113,7 +113,7 @@ impl UnitCheck {
         range.start..range.end / BLOCK * BLOCK
     }
 
-    fn holds(&self, unit: &[u8]) -> bool {
+    pub(crate) fn holds(&self, unit: &[u8]) -> bool {
         (0..self.items()).all(|item| unit.get(self.range(item)).is_some_and(|bytes| self.item_holds(item, bytes)))
     }
 }
@@ -127,6 +127,17 @@ pub(crate) struct Unit {
     /// Bytes, a multiple of 4096.
     pub(crate) bytes: usize,
     pub(crate) check: UnitCheck,
+}
+
+impl Unit {
+    /// Whole blocks of it. One checksum over the unit is left to whoever joins the parts.
+    pub(crate) fn part(&self, range: Range<usize>) -> Self {
+        let check = match &self.check {
+            UnitCheck::Blocks(crcs) => UnitCheck::Blocks(crcs[range.start / BLOCK..range.end / BLOCK].to_vec()),
+            UnitCheck::Whole { .. } | UnitCheck::Later => UnitCheck::Later,
+        };
+        Self { index: self.index, offset: self.offset + range.start as u64, bytes: range.len(), check }
+    }
 }
 
 /// A started read of one shard.
@@ -241,6 +252,15 @@ async fn settle(reading: &Reading, unit: &Unit, attempt: Attempt, have: &[Column
         Attempt::Failed(_) | Attempt::Away | Attempt::Late(_) => Own::Away,
     };
     degraded::rebuild(reading, unit, own, have).await
+}
+
+/// Reads a unit from its own device, however long that takes, or else from the others.
+pub(crate) async fn read_unit(reading: &Reading, unit: &Unit, have: &[Column]) -> Result<Buf, StoreError> {
+    let attempt = match start(reading, unit) {
+        Some(mut read) => judge(unit, read.wait(&reading.shared).await),
+        None => Attempt::Away,
+    };
+    settle(reading, unit, attempt, have).await
 }
 
 /// Asks the other devices as well and takes what verifies first.

@@ -68,10 +68,10 @@ pub(crate) async fn discard_index(env: &Env, dir: &Path, device: DeviceId) -> Re
     // Renamed first, and durably: neither a part of it nor all of it may be found again after a crash.
     let discard = move || {
         let aside = index.with_extension("discarded");
-        if aside.exists() {
+        if aside.try_exists()? {
             std::fs::remove_dir_all(&aside)?;
         }
-        if index.exists() {
+        if index.try_exists()? {
             std::fs::rename(&index, &aside)?;
             std::fs::File::open(dir)?.sync_all()?;
             std::fs::remove_dir_all(&aside)?;

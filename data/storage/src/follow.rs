@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use xsan_cluster::PoolAccess;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::CarryReport;
 use xsan_env::Env;
@@ -61,6 +62,11 @@ impl Follower {
             env.spawn("backfill", backfill::run(Arc::clone(&backfill))),
         ];
         Self { backfill, tasks: Mutex::new(tasks) }
+    }
+
+    /// Lets moves reconstruct damaged shards through `pools`. Otherwise those stay behind, for their owners to rebuild.
+    pub fn repair_with(&self, pools: &(impl PoolAccess + Clone)) {
+        self.backfill.pools.get_or_init(|| Box::new(pools.clone()));
     }
 
     /// Adds a task that [`Follower::end`] aborts.

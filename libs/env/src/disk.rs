@@ -40,6 +40,8 @@ pub trait Disk: Send + Sync + 'static {
     fn is_write_through(&self) -> bool {
         false
     }
+    /// Has the operating system read the disk's signatures again. Best effort.
+    fn announce_change(&self) {}
     /// Fills `into` (its whole length) from `offset`.
     fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut>;
     /// Writes all of `data` at `offset`.

@@ -216,6 +216,13 @@ impl Disk for OsDisk {
         self.file.write_cache.as_ref().is_some_and(|cache| cache.is_write_through())
     }
 
+    fn announce_change(&self) {
+        let (env, file) = (self.env.clone(), Arc::clone(&self.file));
+        drop(self.env.spawn("announce a change", async move {
+            env.blocking(move || as_disk_thread(|| file.announce_change())).await;
+        }));
+    }
+
     fn attachment(&self) -> u64 {
         self.file.attachment()
     }

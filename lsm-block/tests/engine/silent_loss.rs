@@ -155,6 +155,19 @@ fn an_unreadable_sector_does_not_hide_the_proof_that_later_records_were_flushed(
 }
 
 #[test]
+fn bad_sectors_at_different_places_of_all_members_lose_no_record() {
+    let sectors = || (RECORD as u64 - 512..2 * RECORD as u64 + 1024).step_by(512);
+    for places in sectors().flat_map(|one| sectors().filter(move |other| *other != one).map(move |other| [one, other]))
+    {
+        in_jumping_time(async |env| {
+            let (rig, devices) = with_journals(&env, [three_records(), three_records()]).await;
+            devices.iter().zip(places).for_each(|(&device, at)| rig.store.set_bad_sectors(device, at..at + 512));
+            assert_eq!(recovered(&rig).await, ([1, 2, 3], false), "{places:?}");
+        });
+    }
+}
+
+#[test]
 fn a_damaged_last_record_marks_the_volume_after_a_power_loss_if_a_member_is_lost() {
     in_jumping_time(async |env| {
         let damaged = flipped(2 * RECORD + HEADER);

@@ -4,7 +4,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use xsan_tests::load::{Shared, read_all_back, write_some};
-use xsan_tests::tools::{LoopDevice, installed};
+use xsan_tests::tools::{LoopDevice, installed, succeed};
 use xsan_tests::{Hosts, Ledger, Random, eventually};
 
 const VOLUME_BYTES: u64 = 64 << 20;
@@ -192,6 +192,37 @@ async fn a_raw_block_device_stores_like_a_file() {
     assert!(used.code != 0, "it is a device already: {used:?}");
     hosts.kill(3);
     read_back(&hosts, 1, &ledger, "from the block device").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_programs_see_a_disk_as_used_until_it_is_removed() {
+    if !installed(&["wipefs"]) {
+        return;
+    }
+    let mut hosts = Hosts::with_devices_of(3, "256MiB");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "5MiB"]);
+    let ledger = Arc::new(Mutex::new(Ledger::new(4 << 20)));
+    write_some(hosts.dir(1), "vm1", &ledger, &mut Random::of_test(), 4, 1 << 20).await;
+    let [old, new] = ["device.img", "new.img"].map(|name| hosts.dir(3).join(name).to_string_lossy().into_owned());
+    let id = hosts.ok(3, &["node", "show", "n3"])["device"].as_str().expect("an id").to_owned();
+    // It lists what libblkid finds.
+    let signatures =
+        |path: &str| succeed("wipefs", &["--noheadings", "--output", "LABEL,UUID", path]).replace(['-', ' ', '\n'], "");
+    hosts.kill(3);
+    assert_eq!(signatures(&old), format!("XSAN{id}"));
+    succeed("wipefs", &["--all", &old]);
+    assert_eq!(signatures(&old), "");
+    hosts.restart(3);
+    hosts.wait_until_whole(1, 60);
+    assert_eq!(signatures(&old), format!("XSAN{id}"));
+
+    std::fs::File::create(&new).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
+    hosts.ok(3, &["device", "replace", &id, &new]);
+    assert!(signatures(&new).starts_with("XSAN"));
+    eventually(30, "the signature is erased", || {
+        Some(signatures(&old)).filter(|it| !it.is_empty()).map_or(Ok(()), Err)
+    });
+    read_back(&hosts, 1, &ledger, "after wipefs").await;
 }
 
 #[test]

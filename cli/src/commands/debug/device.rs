@@ -48,10 +48,10 @@ pub(super) fn device_report(image: &Image) -> DeviceReport {
 /// The frames of the active half, where they end, and why there.
 pub(super) fn read_log(image: &Image, block: &Superblock) -> (Vec<FoundFrame>, u64, String) {
     let start = block.half_offset(block.active_half);
-    let bytes = match image.read(start, block.log_half_bytes.min(LOG_HALF_MAX)) {
-        Ok(bytes) => bytes,
-        Err(error) => return (Vec::new(), start, format!("cannot be read: {error}")),
-    };
+    let (mut bytes, mut unreadable) = image.read_around(start, block.log_half_bytes.min(LOG_HALF_MAX));
+    if image.has_mirror(block) && block.log_half_bytes <= LOG_HALF_MAX {
+        xsan_node::mirror::merge(block, &mut bytes, &mut unreadable);
+    }
     let decode = |at: usize| {
         let rest = bytes.get(at..).unwrap_or_default();
         Frame::decode(rest, block.device, block.log_epoch, block.sector)
@@ -76,6 +76,10 @@ pub(super) fn read_log(image: &Image, block: &Superblock) -> (Vec<FoundFrame>, u
     let later = (at..bytes.len()).step_by(block.sector as usize).filter_map(|at| decode(at).ok());
     let why = match later.map(|(frame, _)| frame).find(|frame| frame.flushed > frames.len() as u64) {
         Some(frame) => format!("DAMAGE, {why}, but frame {} records it as flushed", frame.sequence),
+        None => why,
+    };
+    let why = match unreadable.iter().find(|bad| bad.end > at) {
+        Some(bad) => format!("{why}; byte {} cannot be read", start + bad.start as u64),
         None => why,
     };
     (frames, start + at as u64, why)

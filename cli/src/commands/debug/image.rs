@@ -3,6 +3,7 @@
 use super::{Failure, unreadable};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use xsan_node::format::{Extent, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSETS, Superblock};
@@ -30,6 +31,23 @@ impl Image {
         let mut out = vec![0; usize::try_from(bytes).unwrap_or(0)];
         self.file.read_exact_at(&mut out, offset)?;
         Ok(out)
+    }
+
+    /// The same, with zeroes in place of the blocks that cannot be read, and where those are.
+    pub(super) fn read_around(&self, offset: u64, bytes: u64) -> (Vec<u8>, Vec<Range<usize>>) {
+        let (mut out, mut unreadable) = (vec![0; bytes as usize], Vec::new());
+        for (at, block) in (0..).step_by(4096).zip(out.chunks_mut(4096)) {
+            if self.file.read_exact_at(block, offset + at as u64).is_err() {
+                unreadable.push(at..at + block.len());
+            }
+        }
+        (out, unreadable)
+    }
+
+    /// Whether the log of this superblock has a mirror.
+    pub(super) fn has_mirror(&self, block: &Superblock) -> bool {
+        let mut copies = SUPERBLOCK_OFFSETS.into_iter().filter_map(|at| self.read(at, SUPERBLOCK_BYTES as u64).ok());
+        copies.any(|bytes| Superblock::decode(&bytes) == Ok(*block) && Superblock::has_mirror(&bytes))
     }
 
     pub(super) fn copy(&self, offset: u64) -> Result<Superblock, String> {

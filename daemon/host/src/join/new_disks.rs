@@ -14,7 +14,7 @@ use xsan_storage::disks::label::{check_cluster, read_label};
 use xsan_storage::files::{index_of, share_of_space};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
-/// Bytes from a device's start in which both copies of its superblock lie (docs/format/device.md).
+/// Bytes from a device's start in which both copies of its superblock and its signature lie (docs/format/device.md).
 const SUPERBLOCKS_BYTES: usize = 128 << 10;
 
 struct NewDisk {
@@ -61,14 +61,15 @@ impl<'a> NewDisks<'a> {
         let paths = place.settings.device_paths(&place.dir);
         paths.iter().enumerate().try_for_each(|(at, path)| refuse_repeated(path, &paths[..at]))?;
         for path in paths {
-            if !is_named && std::fs::metadata(&path).ok().is_none_or(|file| file.len() < DEVICE_BYTES_MIN) {
+            if !is_named && !may_be_device(&path)? {
                 continue;
             }
             let disk = disks.storage.open_disk(&path, None).await?;
             match read_label(&disk, &path).await? {
                 Some(label) if !label.is_new => disks.bring(&label, &path, cluster)?,
                 // The file of an earlier attempt is made anew.
-                _ if !is_named => {}
+                Some(_) if !is_named => {}
+                None if !is_named => refuse_used(&buffers, &disk, &path).await?,
                 Some(DiskLabel { identity, .. }) if cluster.zip(before) == Some((identity.cluster, identity.node)) => {
                     disks.named.push(NewDisk { path, disk, known: Some(identity.device) });
                 }
@@ -195,6 +196,15 @@ impl<'a> NewDisks<'a> {
     }
 }
 
+/// Whether the default file exists, and is large enough. Otherwise it will be replaced.
+fn may_be_device(path: &Path) -> Result<bool, ClusterError> {
+    match std::fs::metadata(path) {
+        Ok(file) => Ok(file.len() >= DEVICE_BYTES_MIN),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(ClusterError::io(format!("cannot read {}", path.display()))(error)),
+    }
+}
+
 fn unfit(path: &Path, error: &NodeOpenError) -> ClusterError {
     ClusterError::Invalid(format!("{}: {error}", path.display()))
 }
@@ -261,6 +271,13 @@ mod tests {
         let refused = twice.format(CLUSTER, NodeId(7), &[], 0).await.expect_err("one disk");
         assert!(refused.to_string().contains("the same disk is given twice"), "{refused}");
         assert_eq!(open(&place, None).await.expect("blank"), [None]);
+
+        // The default file is not replaced just because it has no superblock.
+        place.settings.devices = None;
+        std::fs::write(&paths[0], b"data").expect("written");
+        std::fs::File::options().write(true).open(&paths[0]).and_then(|file| file.set_len(64 << 20)).expect("grown");
+        std::fs::rename(&paths[0], &place.settings.device_paths(&place.dir)[0]).expect("renamed");
+        assert!(matches!(open(&place, None).await, Err(ClusterError::Used(_))));
         std::fs::remove_dir_all(dir).expect("removed");
     }
 }

@@ -7,6 +7,7 @@ pub mod format;
 use self::format::{BLOCK_BYTES, EXTENTS_MAX, Header, Position, SLOT_BYTES, SLOT_OFFSETS};
 use self::format::{decode_frame, encode_frame, frame_bytes};
 use crate::allocator::{self, sum};
+use crate::bad_sectors::read_around;
 use crate::device::Device;
 use crate::format::{Extent, LogRecord, Unreadable};
 use crate::state::map_range;
@@ -38,11 +39,11 @@ pub struct StoredCopy {
 /// Damage ends a copy early: the result is then an older version, with the position of that version.
 ///
 /// # Errors
-/// The copy was written in a newer format.
+/// The copy was written in a newer format; or `Damaged` if the disk fails all reads, which may pass.
 pub async fn read(disk: &Arc<dyn Disk>, device: DeviceId) -> Result<Option<StoredCopy>, Unreadable> {
     let mut newest: Option<StoredCopy> = None;
     for slot in 0..SLOT_OFFSETS.len() {
-        match read_slot(disk, device, slot).await {
+        match read_slot(disk, device, slot).await.map_err(|_| Unreadable::Damaged)? {
             Ok(copy) if newest.as_ref().is_none_or(|known| known.position < copy.position) => newest = Some(copy),
             Err(newer @ Unreadable::Version(_)) => return Err(newer),
             _ => {}
@@ -51,24 +52,40 @@ pub async fn read(disk: &Arc<dyn Disk>, device: DeviceId) -> Result<Option<Store
     Ok(newest)
 }
 
-async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> Result<StoredCopy, Unreadable> {
+/// The outer error says that the disk fails all reads, so that nothing is known of the slot.
+async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> io::Result<Result<StoredCopy, Unreadable>> {
     let buffers = BufPool::new(0, 0);
-    let block = disk.read(SLOT_OFFSETS[slot], buffers.get(BLOCK_BYTES as usize)).await;
-    let header = Header::decode(&block.map_err(|_| Unreadable::Damaged)?)?;
+    let block = read_around(disk, &buffers, (SLOT_OFFSETS[slot], BLOCK_BYTES), usize::MAX).await?;
+    let header = match checked_header(&block.bytes, device, disk.geometry().bytes) {
+        Ok(header) => header,
+        Err(why) => return Ok(Err(why)),
+    };
+    let (mut image, mut unreadable) = (Vec::new(), 0);
+    for request in requests(&area(slot, &header.extents)) {
+        let part = read_around(disk, &buffers, (request.offset, request.bytes), usize::MAX).await?;
+        image.extend(part.bytes);
+        unreadable += part.unreadable.len();
+        if unreadable > UNREADABLE_MAX {
+            break;
+        }
+    }
+    Ok(decode_area(&image, &header))
+}
+
+/// Decodes the header of a slot on a disk that ends at `end`.
+fn checked_header(block: &[u8], device: DeviceId, end: u64) -> Result<Header, Unreadable> {
+    let header = Header::decode(block)?;
     if header.device != device {
         return Err(Unreadable::Absent);
     }
-    let end = disk.geometry().bytes;
     let is_inside = |extent: &Extent| extent.bytes <= AREA_BYTES_MAX && extent.offset <= end;
     if !header.extents.iter().all(is_inside) || sum(&header.extents) > AREA_BYTES_MAX {
         return Err(Unreadable::Damaged);
     }
-    let mut image = Vec::new();
-    for request in requests(&area(slot, &header.extents)) {
-        let range = (request.offset, request.bytes);
-        let Ok(part) = crate::bad_sectors::read_around(disk, &buffers, range, UNREADABLE_MAX).await else { break };
-        image.extend(part.bytes);
-    }
+    Ok(header)
+}
+
+fn decode_area(image: &[u8], header: &Header) -> Result<StoredCopy, Unreadable> {
     let mut at = BLOCK_BYTES as usize;
     let mut frames = std::iter::from_fn(|| {
         let (position, payload) = decode_frame(image.get(at..)?, header.salt)?;
@@ -84,7 +101,7 @@ async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> Resul
     Ok(copy)
 }
 
-/// A copy ends before a request with more bad sectors.
+/// A slot is not read beyond so many bad sectors.
 const UNREADABLE_MAX: usize = 64;
 
 /// The space of a slot: its fixed part, then its extents.
@@ -121,6 +138,8 @@ pub struct CopyWriter {
     device: Arc<Device>,
     /// The slot with the newest copy, and its position.
     newest: Option<(usize, Position)>,
+    /// Both slots were read. Until then, either may hold a newer copy than the caller has.
+    has_read: bool,
     /// `None` until this writer has stored a base, and after an error: nothing is appended behind a frame that may be torn.
     tail: Option<Tail>,
 }
@@ -128,15 +147,22 @@ pub struct CopyWriter {
 impl CopyWriter {
     /// Finds the newest copy on the device.
     pub(crate) async fn open(device: Arc<Device>) -> Self {
-        let mut newest = None;
+        let mut writer = Self { device, newest: None, has_read: false, tail: None };
+        // The first write tries again.
+        drop(writer.find_newest().await);
+        writer
+    }
+
+    async fn find_newest(&mut self) -> io::Result<()> {
         for slot in 0..SLOT_OFFSETS.len() {
-            if let Ok(copy) = read_slot(&device.disk, device.id, slot).await
-                && newest.is_none_or(|(_, known)| known < copy.position)
+            if let Ok(copy) = read_slot(&self.device.disk, self.device.id, slot).await?
+                && self.position() < Some(copy.position)
             {
-                newest = Some((slot, copy.position));
+                self.newest = Some((slot, copy.position));
             }
         }
-        Self { device, newest, tail: None }
+        self.has_read = true;
+        Ok(())
     }
 
     /// The position of the newest copy on stable storage; `None` if there is none.
@@ -165,6 +191,13 @@ impl CopyWriter {
     /// The device takes no writes, or has no space for the base. The previous copy is intact.
     pub async fn replace(&mut self, position: Position, base: &[u8]) -> Result<(), NodeError> {
         self.tail = None;
+        if !self.has_read {
+            self.device.check_writable()?;
+            self.find_newest().await.map_err(|_| NodeError::Unavailable)?;
+            if self.position() >= Some(position) {
+                return Ok(());
+            }
+        }
         let slot = self.newest.map_or(0, |(slot, _)| slot ^ 1);
         let bytes = BLOCK_BYTES + frame_bytes(base.len());
         let extents = self.device.reserve_for_copy(slot, bytes).await?;

@@ -1,14 +1,13 @@
 //! A bad sector costs only its own data, and a device whose fault has passed opens again in the same process.
 
-use crate::{Bench, DEVICE, EIO, VOLUME, bytes, member, run, segment, shard};
-use std::collections::BTreeSet;
+use crate::{Bench, DEVICE, EIO, VOLUME, bytes, line, member, run, segment, set, shard};
 use std::sync::Arc;
 use xsan_env::memory::{MemoryDisk, Operation};
 use xsan_env::{BufPool, Env};
-use xsan_node::format::{LOG_OFFSET, SHARD_HEADER_BYTES, UNIT};
+use xsan_node::format::{LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock};
 use xsan_node::{DeviceHandle, MemoryIndex, Node, NodeConfig, NodeOpenError, PassingFault, TestDepth};
 use xsan_types::{ClusterId, Generation, MemberState, NodeId};
-use xsan_wire::node::{NodeApi, NodeError, Room};
+use xsan_wire::node::{CreateMember, NodeApi, NodeError, Room};
 
 const SECTOR: u64 = 512;
 const SHARDS: u64 = 3;
@@ -26,7 +25,7 @@ async fn used(env: &Env) -> Bench {
     bench
 }
 
-async fn open_without_index(env: &Env, disk: &MemoryDisk) -> Result<Arc<Node>, NodeOpenError> {
+pub(super) async fn open_without_index(env: &Env, disk: &MemoryDisk) -> Result<Arc<Node>, NodeOpenError> {
     let handle = DeviceHandle { disk: disk.open(), index: Box::new(MemoryIndex::default()) };
     Node::open(env, NodeConfig::new(ClusterId(1), NodeId(1), BufPool::new(0, 32 << 20)), vec![handle]).await
 }
@@ -39,53 +38,102 @@ async fn readable_shards(node: &Node) -> u64 {
     readable
 }
 
-/// The sectors that hold the headers and bytes of the shards.
-fn sectors_of_shards(disk: &MemoryDisk) -> BTreeSet<u64> {
-    let headers = (0..64 << 20).step_by(UNIT as usize).filter(|at| disk.peek(*at, 4) == b"XSHD");
-    headers.flat_map(|at| (at..at + SHARD_HEADER_BYTES as u64 + 8192).step_by(SECTOR as usize)).collect()
-}
-
-/// Opens a device with one bad sector, for every `step`-th one that is used or lies beside one.
-async fn sweep(env: &Env, step: usize, has_index: bool) {
-    let sample = used(env).await.disk;
-    let of_shards = sectors_of_shards(&sample);
-    let (first, last) = (of_shards.first().unwrap(), of_shards.last().unwrap());
-    let halves = [LOG_OFFSET, LOG_OFFSET + HALF];
-    let log = halves.into_iter().flat_map(|at| [at..at + 8 * SECTOR, at + HALF - 2 * SECTOR..at + HALF]);
-    let ranges = log.chain([0..132 << 10, *first..last + 16 * SECTOR]);
-    let mut refused = Vec::new();
-    for at in ranges.flat_map(|range| range.step_by(SECTOR as usize).step_by(step)) {
-        let bench = used(env).await;
-        bench.disk.damage(at..at + SECTOR);
-        let opened = if has_index { bench.try_open(env).await } else { open_without_index(env, &bench.disk).await };
-        match opened {
-            Ok(node) => {
-                assert!(readable_shards(&node).await >= SHARDS - u64::from(of_shards.contains(&at)), "byte {at}")
-            }
-            Err(_) => refused.push(at),
-        }
-    }
-    // The frames of the log have one copy. This device has one frame, and the next would follow it.
-    let is_frame = |at: &u64| (LOG_OFFSET..LOG_OFFSET + 2 * SECTOR).contains(at);
-    assert!(refused.iter().all(is_frame) && !refused.is_empty(), "{refused:?}");
+/// Rewrites the superblocks as release 0.2.0 does.
+fn clear_mirror_flag(disk: &MemoryDisk) {
+    let block = Superblock::decode(&disk.peek(0, 4096)).unwrap();
+    SUPERBLOCK_OFFSETS.into_iter().for_each(|at| disk.poke(at, &block.encode()));
 }
 
 #[test]
-fn a_bad_sector_outside_the_frames_of_the_log_costs_at_most_its_shard() {
+fn a_disk_of_an_older_release_gets_the_mirror_and_the_signature_when_it_is_opened() {
     run(|env| async move {
-        sweep(&env, 7, true).await;
-        sweep(&env, 61, false).await;
+        let bench = used(&env).await;
+        let signature = bench.disk.peek(8192, 4096);
+        clear_mirror_flag(&bench.disk);
+        [8192, LOG_OFFSET + HALF / 2].into_iter().for_each(|at| bench.disk.poke(at, &[0; 4096]));
+        let node = bench.open(&env).await;
+        member(&node).await.unwrap();
+        node.kill().await;
+        assert!(signature.starts_with(b"OracleCFS") && bench.disk.peek(8192, 4096) == signature);
+        bench.disk.damage(LOG_OFFSET + HALF..LOG_OFFSET + HALF + 4096);
+        assert_eq!(bench.open(&env).await.devices().await.unwrap()[0].members, 1);
     });
 }
 
-mod soak {
-    #[test]
-    fn every_bad_sector_outside_the_frames_of_the_log_costs_at_most_its_shard() {
-        crate::run(|env| async move {
-            super::sweep(&env, 1, true).await;
-            super::sweep(&env, 1, false).await;
-        });
-    }
+#[test]
+fn the_log_never_ends_at_a_place_that_no_copy_can_read() {
+    run(|env| async move {
+        for has_mirror in [false, true] {
+            let bench = used(&env).await;
+            let end = LOG_OFFSET + SECTOR;
+            bench.disk.damage(end..end + 1);
+            if has_mirror {
+                bench.disk.damage(end + HALF / 2..end + HALF / 2 + 1)
+            } else {
+                clear_mirror_flag(&bench.disk)
+            }
+            assert!(matches!(bench.try_open(&env).await.err(), Some(NodeOpenError::Io { .. })));
+        }
+    });
+}
+
+/// A device whose log is one frame, of a member with so many lines in its manifest.
+async fn with_manifest(env: &Env, lines: u64) -> Bench {
+    let bench = Bench::new(env, 64 << 20).await;
+    let node = bench.open(env).await;
+    let manifest = (0..lines).map(line).collect();
+    node.create_member(CreateMember { device: DEVICE, volume: VOLUME, set: set(1), manifest }).await.unwrap();
+    node.kill().await;
+    bench
+}
+
+#[test]
+fn a_frame_survives_rot_in_one_copy_and_different_bad_sectors_in_both() {
+    run(|env| async move {
+        for is_rot in [false, true] {
+            let (bench, frame) = (with_manifest(&env, 200).await, LOG_OFFSET + HALF);
+            match is_rot {
+                true => bench.disk.flip_bit(frame + 100, 0),
+                false => [frame, frame + HALF / 2 + SECTOR].into_iter().for_each(|at| bench.disk.damage(at..at + 1)),
+            }
+            assert_eq!(bench.open(&env).await.devices().await.unwrap()[0].members, 1);
+        }
+    });
+}
+
+#[test]
+fn a_state_that_leaves_no_space_for_the_mirror_still_fits() {
+    run(|env| async move {
+        let bench = with_manifest(&env, 50_000).await;
+        assert_eq!(bench.open(&env).await.devices().await.unwrap()[0].members, 1);
+        assert!(!Superblock::has_mirror(&bench.disk.peek(0, 4096)));
+    });
+}
+
+#[test]
+fn a_disk_whose_last_superblock_is_unreadable_is_not_new() {
+    run(|env| async move {
+        for [bad, wiped] in [[0, 1], [1, 0]].map(|copies| copies.map(|copy| SUPERBLOCK_OFFSETS[copy])) {
+            let disk = used(&env).await.disk;
+            disk.poke(wiped, &[0; 4096]);
+            disk.damage(bad..bad + 1);
+            assert!(Node::check_new(&disk.open()).await.is_err() && Node::read_label(&disk.open()).await.is_err());
+        }
+    });
+}
+
+#[test]
+fn a_metadata_copy_that_was_unreadable_for_a_moment_is_not_replaced_by_an_older_one() {
+    run(|env| async move {
+        let bench = used(&env).await;
+        let node = bench.open(&env).await;
+        node.copy_writer(DEVICE).await.unwrap().replace([0, 1, 9], b"new").await.unwrap();
+        bench.disk.set_dead(Some(EIO));
+        let mut writer = node.copy_writer(DEVICE).await.unwrap();
+        bench.disk.set_dead(None);
+        writer.replace([0, 1, 2], b"old").await.unwrap();
+        assert_eq!(xsan_node::metadata_copy::read(&bench.disk.open(), DEVICE).await.unwrap().unwrap().base, b"new");
+    });
 }
 
 #[test]
@@ -134,7 +182,9 @@ fn a_disk_that_could_not_be_opened_again_fails_its_test_and_stays_readable() {
         node.put_shard(shard(1)).await.unwrap();
         bench.disk.fail_nth(Operation::Write, 1, EIO);
         assert_eq!(node.put_shard(shard(2)).await, Err(NodeError::DeviceFailed));
-        bench.disk.damage(LOG_OFFSET + HALF..LOG_OFFSET + HALF + SECTOR);
+        for copy in [LOG_OFFSET + HALF, LOG_OFFSET + HALF + HALF / 2] {
+            bench.disk.damage(copy..copy + SECTOR);
+        }
         node.run_test(DEVICE, node.prepare_test(DEVICE, TestDepth::Write).await.unwrap()).await.unwrap();
         assert!(node.prepare_test(DEVICE, TestDepth::Opening).await.is_err());
         assert_eq!(readable_shards(&node).await, 1);

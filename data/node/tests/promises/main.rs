@@ -16,6 +16,7 @@ mod scrub;
 mod sectors;
 mod sharing;
 mod stalls;
+mod sweep;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -619,9 +620,9 @@ fn a_device_of_another_cluster_and_a_damaged_log_are_refused() {
         assert!(matches!(open(2).await.err(), Some(xsan_node::NodeOpenError::OtherCluster { .. })));
         // The first frame of the half that the node began at its start, with flushed ones behind it: not a torn tail.
         let half = xsan_node::format::LOG_OFFSET + (1 << 20);
-        bench.disk.flip_bit(half + 100, 3);
+        [half, half + (512 << 10)].into_iter().for_each(|copy| bench.disk.flip_bit(copy + 100, 3));
         assert!(matches!(open(1).await.err(), Some(xsan_node::NodeOpenError::LogDamaged { .. })));
-        bench.disk.flip_bit(half + 100, 3);
+        [half, half + (512 << 10)].into_iter().for_each(|copy| bench.disk.flip_bit(copy + 100, 3));
         for offset in xsan_node::format::SUPERBLOCK_OFFSETS {
             bench.disk.flip_bit(offset + 20, 1);
             assert!(open(1).await.is_ok(), "one superblock is enough, and writes the other anew");

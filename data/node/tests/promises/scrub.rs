@@ -10,7 +10,7 @@ use xsan_wire::node::{NodeApi, Room};
 fn a_device_whose_superblocks_or_log_have_rotted_opens_again_when_they_are_mended() {
     // The first frame of either half, each 1 MiB long.
     let halves = [LOG_OFFSET, LOG_OFFSET + (1 << 20)];
-    for places in [&SUPERBLOCK_OFFSETS[..], &SUPERBLOCK_OFFSETS[1..], &halves[..]] {
+    for places in [&SUPERBLOCK_OFFSETS[..], &SUPERBLOCK_OFFSETS[1..], &halves[..], &halves.map(|at| at + (512 << 10))] {
         run(|env| async move {
             let bench = Bench::new(&env, 64 << 20).await;
             let node = bench.open(&env).await;

@@ -9,7 +9,7 @@ use xsan_node::format::{SUPERBLOCK_BYTES, Superblock};
 const RECORD: u64 = 4608;
 
 /// The map of a cluster that allows shared writes and physical sectors.
-struct Upgraded;
+pub(super) struct Upgraded;
 
 impl Assignment for Upgraded {
     fn epoch(&self) -> Epoch {

@@ -203,6 +203,58 @@ async fn rotten_bits_and_unreadable_sectors_on_a_disk_are_repaired_there() {
     }
 }
 
+/// The sectors are in neighbouring blocks, so that every larger read fails on every disk.
+#[tokio::test]
+async fn bad_sectors_at_different_places_of_all_shards_lose_no_block() {
+    let mut dice = Random::new(9);
+    for scheme in [Scheme::replica(2), Scheme::replica(3), Scheme::rs(2, 1), Scheme::rs(4, 2)].map(Result::unwrap) {
+        let mut real = Real::new(scheme).await;
+        let body = dice.bytes(scheme.k() * 2 * UNIT);
+        // With redundancy to spare, the first shard is missing as well.
+        let missing = scheme.tolerates() - 1;
+        for number in 0..missing {
+            real.kill(number, true).await;
+        }
+        let holes = real.pool.seal(segment(1), vec![aligned(&body)]).await.unwrap();
+        let shard = |index: usize| ShardId { segment: segment(1), index: ShardIndex(index as u8) };
+        let mut places = Vec::new();
+        for index in missing..scheme.width() {
+            let block = real.nodes[index].read_shard(device(index), shard(index), index as u64 * 4096, 4096).await;
+            places.push((real.disks[index].clone(), real.find(index, &block.unwrap())));
+        }
+        let damage = || places.iter().for_each(|(disk, at)| disk.damage(*at..at + 1));
+
+        damage();
+        for index in missing..scheme.width() {
+            let (hash, bytes, _) = real.hash(segment(1), index).await;
+            let computed = real.pool.compute_shard(shard(index), bytes).await;
+            assert_eq!(computed.map(|(_, hash)| hash), Ok(hash), "{scheme}: scrub or move of {index}");
+        }
+        for wanted in [&body[..UNIT - 100], &body] {
+            damage();
+            let read = SegmentRead {
+                segment: segment(1),
+                segment_bytes: body.len() as u64,
+                offset: 0,
+                length: wanted.len() as u32,
+                check: Check::Whole(crc32c(wanted)),
+                wanted_by: WantedBy::Guest,
+                may_be_cold: false,
+                is_cold: false,
+            };
+            assert!(real.pool.read(read).await.as_deref() == Ok(wanted), "{scheme}: one checksum");
+        }
+        damage();
+        real.check_reads(segment(1), &body, &mut dice, &scheme.to_string()).await;
+        for number in 0..missing {
+            real.restart(number).await;
+        }
+        damage();
+        assert_eq!(real.pool.fill_holes(segment(1), body.len() as u64, holes).await, Ok(Holes::default()), "{scheme}");
+        assert_eq!(real.pool.stats().corrupt_reads, 0);
+    }
+}
+
 #[tokio::test]
 async fn rows_on_real_nodes_end_as_the_shards_of_a_seal() {
     let mut dice = Random::new(3);

@@ -32,10 +32,11 @@ use progress::Progress;
 use raft_meta::{Consensus, Job, MetaState, Pool};
 use slots::{Limits, Slots};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use transfer::Target;
+use xsan_cluster::PoolAccess;
 use xsan_cluster::maps::awaits_its_positions;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::CarryReport;
@@ -92,6 +93,8 @@ pub struct Backfill {
     node: Arc<Node>,
     meta: Arc<dyn Consensus>,
     peers: Arc<dyn Peers>,
+    /// They reconstruct damaged shards.
+    pub(crate) pools: OnceLock<Box<dyn PoolAccess>>,
     memory_bytes: u64,
     is_paused: watch::Sender<bool>,
     slots: Slots,
@@ -194,6 +197,7 @@ impl Backfill {
             node,
             meta,
             peers,
+            pools: OnceLock::new(),
             memory_bytes,
             is_paused: watch::Sender::new(false),
             slots: Slots::new(Limits::new(memory_bytes, 1, 1)),

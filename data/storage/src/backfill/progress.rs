@@ -21,7 +21,7 @@ pub(super) enum Outcome {
     Sent,
     /// It was deleted meanwhile.
     Gone,
-    /// It is corrupt, and must be rebuilt from the other shards.
+    /// It is corrupt, and could not be reconstructed.
     Damaged,
 }
 

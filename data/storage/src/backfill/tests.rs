@@ -6,7 +6,8 @@ use futures::FutureExt;
 use raft_meta::{Command, NodeState};
 use xsan_env::file::MemoryDirectory;
 use xsan_env::memory::{Fault, Operation};
-use xsan_env::{Buf, OsRuntime};
+use xsan_env::{Buf, BufPool, OsRuntime};
+use xsan_pool::{DeviceView, PoolConfig, PoolView};
 use xsan_types::{ShardId, ShardIndex};
 use xsan_wire::node::{HoldShard, ShardInfo};
 
@@ -214,4 +215,67 @@ async fn copying_starts_over_when_a_target_is_lost_though_the_map_stays() {
     let before = copies(&view).expect("its position moves");
     view.lost_devices.insert(bench.target.device);
     assert!(copies(&view).is_some_and(|after| after != before));
+}
+
+struct OnePool(Arc<MetaState>, Arc<xsan_pool::Pool>);
+
+impl PoolAccess for OnePool {
+    fn view(&self) -> Arc<MetaState> {
+        Arc::clone(&self.0)
+    }
+
+    fn pool(&self, _: PoolId) -> Option<Arc<xsan_pool::Pool>> {
+        Some(Arc::clone(&self.1))
+    }
+}
+
+/// Moves one of two replicas, each of which has a bad sector in one of its two blocks. Returns what the target has.
+async fn move_with_bad_blocks(bad: [u64; 2]) -> (Bench, Buf) {
+    let bench = Bench::new(1).await;
+    let (other, shard) = (TestNode::new(&bench.env, 3).await, bench.moved[0]);
+    other.put(numbered_shard(1, shard.index.0 ^ 1)).await;
+    for (test, block) in [&bench.source, &other].into_iter().zip(bad) {
+        let first = (0..).step_by(4096).find(|at| test.disk.peek(*at, 8) == [7; 8]).expect("the shard");
+        test.disk.damage(first + block * 4096..first + block * 4096 + 1);
+    }
+    let table = |holder: &TestNode| {
+        vec![[0, 1].map(|at| Some(if at == shard.index.0 { holder } else { &other }.device)).to_vec()]
+    };
+    let devices = [&bench.source, &bench.target, &other].map(|test| {
+        let (node, domain) = (Arc::<Node>::clone(&test.node), test.device.to_string().into());
+        let view = DeviceView {
+            node,
+            domain,
+            up: true,
+            leaving: false,
+            free: 0,
+            is_full: false,
+            is_local: false,
+            helper: None,
+        };
+        (test.device, view)
+    });
+    let (meta, before) = (bench.meta.view(), vec![table(&bench.source)]);
+    let view = PoolView {
+        epoch: meta.epoch,
+        table: table(&bench.target),
+        before,
+        devices: devices.into(),
+        ..PoolView::default()
+    };
+    let config = PoolConfig::new(POOL, "p", meta.pools[&POOL].scheme);
+    let pool = xsan_pool::Pool::new(bench.env.clone(), config, Arc::new(view), BufPool::new(0, 0)).expect("a pool");
+    let pass = bench.drain();
+    pass.backfill.pools.get_or_init(|| Box::new(OnePool(meta, Arc::new(pool))));
+    copy::copy_all(&pass).await;
+    let moved = bench.target.node.read_shard(bench.target.device, shard, 0, 8192).await.expect("it has moved");
+    (bench, moved)
+}
+
+#[tokio::test]
+async fn a_move_loses_no_block_that_any_replica_can_read() {
+    assert!(*move_with_bad_blocks([0, 1]).await.1 == [7; 8192]);
+    let (bench, moved) = move_with_bad_blocks([0, 0]).await;
+    assert!(moved[4096..] == [7; 4096]);
+    assert!(bench.target.node.next_damaged().now_or_never().is_some(), "the target reports the damage");
 }

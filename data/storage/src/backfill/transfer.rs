@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 use xsan_cluster::maps::{node_name, stand_in_successor};
-use xsan_env::Moment;
+use xsan_env::{Buf, Moment};
+use xsan_pool::Remains;
 use xsan_types::{DeviceId, Epoch, NodeId, PgId, PoolId, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::{HoldShard, NodeApi, NodeError, Priority, PutShard, Room, ShardInfo};
 
@@ -163,23 +164,70 @@ impl<'a> Transfer<'a> {
         let data = match backfill.node.read_shard_with(source, shard, 0, length, Priority::Rebuild).await {
             Ok(data) => data,
             Err(NodeError::NotFound | NodeError::StaleEpoch { .. }) => return Ok(Outcome::Gone),
-            Err(NodeError::Corrupt) => return Ok(Outcome::Damaged),
+            Err(NodeError::Corrupt) => return self.send_damaged().await,
             Err(error) => return Err(self.pass.failed(&error)),
         };
         slot.release_source();
         let (found, data) = backfill.env.behind(move || (blake3::hash(&data), data)).await;
         if *found.as_bytes() != hash {
-            tracing::warn!(%shard, device = %source, "shard is corrupt; it will be rebuilt from the other shards");
-            return Ok(Outcome::Damaged);
+            drop(data);
+            return self.send_damaged().await;
         }
-        let epoch = self.pass.view.epoch;
-        let put = PutShard { device: self.device, shard, epoch, hash, data: vec![data], room: Room::Free };
-        let stored = self.api.put_shard_with(put, Priority::Rebuild).await;
-        *lock(&self.target.full_until) =
-            (stored == Err(NodeError::NoSpace)).then(|| backfill.env.now().after(RETRY_MAX));
-        stored.map_err(|error| self.failed(&error))?;
+        self.put(vec![data]).await?;
         self.note_confirmed();
         Ok(Outcome::Sent)
+    }
+
+    /// Reconstructs the shard while its intact blocks still count: the other shards may be damaged elsewhere.
+    async fn send_damaged(&self) -> Result<Outcome, String> {
+        let ShardInfo { shard, hash, bytes, .. } = self.info;
+        let (backfill, source) = (&self.pass.backfill, self.pass.work.device);
+        tracing::warn!(%shard, device = %source, "shard is corrupt; it will be rebuilt from the other shards");
+        // A disk that reads nothing adds nothing, and owners rebuild with the help of all hosts.
+        let Some(pools) = backfill.pools.get().filter(|_| !backfill.node.is_unreadable(source)) else {
+            return Ok(Outcome::Damaged);
+        };
+        let pool = pools.pool(self.pass.work.pool).ok_or("the pool is not open on this host yet")?;
+        match pool.compute_shard(shard, bytes).await {
+            Ok((data, found)) if found == hash => self.put(data).await?,
+            _ => return self.send_remains().await,
+        }
+        self.note_confirmed();
+        Ok(Outcome::Sent)
+    }
+
+    /// Moves a shard with its damage, which then costs no more than it did here. Readers verify every block.
+    async fn send_remains(&self) -> Result<Outcome, String> {
+        let (node, source, shard) = (&self.pass.backfill.node, self.pass.work.device, self.info.shard);
+        // Reads may have repaired parts of an earlier copy.
+        if !self.is_listed().await? {
+            let read = |offset, bytes| node.read_shard_with(source, shard, offset, bytes as u32, Priority::Rebuild);
+            let Remains { bytes, unreadable, failure } = Remains::read(self.info.bytes as usize, read).await;
+            match (node.check_shard(source, shard).await, failure) {
+                (Err(NodeError::Corrupt), None) => {}
+                (Err(NodeError::NotFound), _) => return Ok(Outcome::Gone),
+                (_, Some(error)) | (Err(error), _) => return Err(self.pass.failed(&error)),
+                (Ok(()), None) => return Err(format!("shard {shard} was unreadable for a moment")),
+            }
+            if unreadable.iter().map(ExactSizeIterator::len).sum::<usize>() == bytes.len() {
+                return Ok(Outcome::Damaged);
+            }
+            self.put(vec![Buf::copied(&bytes)]).await?;
+        }
+        // The target then reports the damage, and retries the repair.
+        match self.api.verify_shard(self.device, shard).await {
+            Ok(()) | Err(NodeError::Corrupt) => Ok(Outcome::Damaged),
+            Err(error) => Err(self.failed(&error)),
+        }
+    }
+
+    async fn put(&self, data: Vec<Buf>) -> Result<(), String> {
+        let (ShardInfo { shard, hash, .. }, epoch) = (self.info, self.pass.view.epoch);
+        let put = PutShard { device: self.device, shard, epoch, hash, data, room: Room::Free };
+        let stored = self.api.put_shard_with(put, Priority::Rebuild).await;
+        *lock(&self.target.full_until) =
+            (stored == Err(NodeError::NoSpace)).then(|| self.pass.backfill.env.now().after(RETRY_MAX));
+        stored.map_err(|error| self.failed(&error))
     }
 
     fn note_confirmed(&self) {

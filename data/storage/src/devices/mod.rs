@@ -474,8 +474,16 @@ impl Devices {
     }
 
     async fn remove_or_log(&self, device: DeviceId) {
+        let disk = lock(&self.probes).get(&device).map(|(probe, _)| Arc::clone(&probe.disk));
         if let Err(error) = self.remove(device).await {
             tracing::error!(%device, %error, "cannot delete a removed device from the settings of this node");
+        }
+        // One that is lost, or has moved to another host, may hold data that is needed.
+        let view = self.member.view();
+        if let Some(disk) = disk.filter(|_| view.removed_devices.contains(&device) && !view.is_in_use(device))
+            && let Err(error) = xsan_node::signature::erase(&disk, device).await
+        {
+            tracing::warn!(%device, %error, "cannot erase the signature of a removed disk; `wipefs -a` does that");
         }
     }
 

@@ -15,13 +15,15 @@ use xsan_types::{ClusterId, DeviceId, NodeId};
 /// # Errors
 /// It cannot be read, or it is a device whose superblocks cannot be used.
 pub async fn read_label(disk: &Arc<dyn Disk>, path: &Path) -> Result<Option<DiskLabel>, ClusterError> {
-    let label = Node::read_label(disk).await.map_err(ClusterError::io(format!("cannot read {}", path.display())))?;
+    let failed = || ClusterError::io(format!("cannot read {}", path.display()));
+    let label = Node::read_label(disk).await.map_err(failed())?;
     if label.is_some() {
         return Ok(label);
     }
     let why = match Node::check_new(disk).await {
         Err(NodeOpenError::SuperblockDamaged) => "the disk has shrunk, or both of its superblocks are damaged",
         Err(NodeOpenError::Version { .. }) => "a newer release wrote it",
+        Err(NodeOpenError::Io { source, .. }) => return Err(failed()(source)),
         _ => return Ok(None),
     };
     let owner = format!("an XSAN cluster, but {why} (see `xsan debug device`)");

@@ -12,7 +12,7 @@ use xsan_cluster::ClusterError;
 use xsan_env::Env;
 use xsan_env::blocking::Queue;
 use xsan_env::exit_monitor::as_disk_thread;
-use xsan_node::format::DEVICE_BYTES_MIN;
+use xsan_node::format::{DEVICE_BYTES_MIN, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSETS, Superblock};
 use xsan_types::{ClusterId, format_bytes};
 
 const SYSFS: &str = "/sys/class/block";
@@ -141,15 +141,28 @@ fn judge(read: io::Result<Content>, own: Option<ClusterId>) -> Option<(State, St
 fn read_content(path: &Path) -> io::Result<Content> {
     let mut file = File::open(path)?;
     let bytes = file.seek(SeekFrom::End(0))?;
-    let length = bytes.min(END_BYTES);
-    let (mut head, mut tail) = (vec![0; length as usize], vec![0; length as usize]);
-    file.read_exact_at(&mut head, 0)?;
-    file.read_exact_at(&mut tail, bytes - length)?;
-    let content = Ends { bytes, head: &head, tail: &tail }.content();
+    let content = content_of(bytes, |into, offset| file.read_exact_at(into, offset))?;
     if content == Content::Blank {
         OpenOptions::new().read(true).custom_flags(rustix::fs::OFlags::EXCL.bits().cast_signed()).open(path)?;
     }
     Ok(content)
+}
+
+/// What a disk of `bytes` holds. One superblock identifies a device, but any other answer needs all of both ends.
+fn content_of(bytes: u64, read: impl Fn(&mut [u8], u64) -> io::Result<()>) -> io::Result<Content> {
+    for offset in SUPERBLOCK_OFFSETS {
+        let mut block = [0; SUPERBLOCK_BYTES];
+        if read(&mut block, offset).is_ok()
+            && let Ok(Superblock { cluster, device, .. }) = Superblock::decode(&block)
+        {
+            return Ok(Content::Device { cluster, device });
+        }
+    }
+    let length = bytes.min(END_BYTES);
+    let (mut head, mut tail) = (vec![0; length as usize], vec![0; length as usize]);
+    read(&mut head, 0)?;
+    read(&mut tail, bytes - length)?;
+    Ok(Ends { bytes, head: &head, tail: &tail }.content())
 }
 
 /// The sysfs directory of a block device.
@@ -223,6 +236,42 @@ fn mount_point(mounts: &str, number: &str, path: &Path) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disks::blank::refuse_used;
+    use crate::testing::TestNode;
+    use xsan_env::{BufPool, MemoryDisk, OsRuntime};
+
+    #[tokio::test]
+    async fn a_bad_sector_neither_hides_a_device_nor_counts_as_blank() {
+        sweep(32 << 10).await;
+    }
+
+    mod soak {
+        #[tokio::test]
+        async fn no_bad_sector_hides_a_device_or_counts_as_blank() {
+            super::sweep(512).await;
+        }
+    }
+
+    async fn sweep(step: usize) {
+        let (device, buffers) = (TestNode::new(&OsRuntime::current(), 1).await.disk, BufPool::new(0, 4 << 20));
+        let bytes = DEVICE_BYTES_MIN;
+        for bad in [0..END_BYTES, bytes - END_BYTES..bytes].into_iter().flat_map(|end| end.step_by(step)) {
+            let scan = |disk: &MemoryDisk| {
+                content_of(bytes, |into, offset| {
+                    if (offset..offset + into.len() as u64).contains(&bad) {
+                        return Err(io::Error::other("a bad sector"));
+                    }
+                    into.copy_from_slice(&disk.peek(offset, into.len()));
+                    Ok(())
+                })
+            };
+            assert!(matches!(scan(&device), Ok(Content::Device { .. })), "byte {bad}");
+            let blank = MemoryDisk::new(bytes, 512);
+            blank.damage(bad..bad + 1);
+            assert!(scan(&blank).is_err(), "byte {bad}");
+            assert!(refuse_used(&buffers, &blank.open(), Path::new("disk")).await.is_err(), "byte {bad}");
+        }
+    }
 
     #[test]
     fn a_mount_is_found_by_number_or_by_name() {

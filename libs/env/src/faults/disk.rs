@@ -270,6 +270,10 @@ impl Disk for HeldDisk {
         self.0.disk.physical_sector()
     }
 
+    fn announce_change(&self) {
+        self.0.disk.announce_change();
+    }
+
     fn is_write_through(&self) -> bool {
         self.0.disk.is_write_through()
     }

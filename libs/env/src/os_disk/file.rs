@@ -99,6 +99,15 @@ impl DiskFile {
         self.numa_node
     }
 
+    /// udev examines a block device when a writer closes it. The daemon's unit forbids the other way, a write to sysfs.
+    pub(crate) fn announce_change(&self) {
+        if self.file.metadata().is_ok_and(|found| found.file_type().is_block_device())
+            && let Err(error) = OpenOptions::new().write(true).open(&self.path)
+        {
+            tracing::warn!(disk = %self.path.display(), %error, "cannot notify udev; run `udevadm trigger` on this disk");
+        }
+    }
+
     /// Refuses every later write and flush (P4: a repeated flush may lie).
     pub(crate) fn poison(&self) {
         if !self.poisoned.swap(true, Ordering::AcqRel) {

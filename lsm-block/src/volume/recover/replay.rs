@@ -1,5 +1,5 @@
 //! Replays the records of an open replica (P10, step 4). Each record comes from the first member that has it intact, and the log
-//! ends where none has.
+//! ends where none has. The other members stand in for a member's bad sectors.
 
 use crate::error::VolumeError;
 use crate::segment::tags::Tags;
@@ -53,6 +53,8 @@ pub struct Scan<'a> {
 struct Window {
     start: u64,
     bytes: Buf,
+    /// A read up to here has failed. Reading ahead would meet the same bad sector for every record.
+    failed_until: u64,
 }
 
 impl<'a> Scan<'a> {
@@ -64,8 +66,14 @@ impl<'a> Scan<'a> {
     /// The next record; `None` at the end of the log.
     pub async fn next(&mut self) -> Result<Option<Replayed>, VolumeError> {
         let mut away = None;
-        for source in 0..self.sources.len() {
-            match self.record_from(source).await {
+        let count = self.sources.len();
+        for turn in 0..2 * count {
+            // Patching reads sector by sector, so it comes last.
+            let (source, may_patch) = (turn % count, turn >= count);
+            if may_patch && self.sources[source].1.failed_until <= self.offset {
+                continue;
+            }
+            match self.record_from((source, may_patch)).await {
                 Ok(Some(record)) => {
                     self.offset += record.header.record_bytes();
                     return Ok(Some(record));
@@ -122,11 +130,11 @@ impl<'a> Scan<'a> {
         Ok(tail)
     }
 
-    /// The record at the current offset, if this source has it whole.
-    async fn record_from(&mut self, source: usize) -> Result<Option<Replayed>, VolumeError> {
-        let Some(first) = self.bytes(source, self.offset, SECTOR_BYTES).await? else { return Ok(None) };
+    /// The record at the current offset, if this source has it whole. See [`Scan::patched`].
+    async fn record_from(&mut self, source: (usize, bool)) -> Result<Option<Replayed>, VolumeError> {
+        let Some(first) = self.patched(source, self.offset, SECTOR_BYTES).await? else { return Ok(None) };
         let Some(header_bytes) = RecordHeader::peek_header_bytes(&first) else { return Ok(None) };
-        let Some(header) = self.bytes(source, self.offset, header_bytes as u64).await? else { return Ok(None) };
+        let Some(header) = self.patched(source, self.offset, header_bytes as u64).await? else { return Ok(None) };
         let (header, tags) = match RecordHeader::parse_tagged(&header, self.segment, self.offset) {
             Ok(parsed) => parsed,
             Err(RecordError::Absent) => return Ok(None),
@@ -140,9 +148,38 @@ impl<'a> Scan<'a> {
         if length == 0 {
             return Ok(Some(Replayed { header, tags, data: Buf::new() }));
         }
-        let Some(data) = self.bytes(source, start, length).await? else { return Ok(None) };
+        let Some(data) = self.patched(source, start, length).await? else { return Ok(None) };
         let whole = data.chunks(BLOCK_BYTES as usize).zip(&header.crcs).all(|(block, &crc)| crc32c(block) == crc);
         Ok(whole.then_some(Replayed { header, tags, data }))
+    }
+
+    /// Bytes of a source. With `may_patch`, the sectors that it cannot read come from the next source that can. The caller verifies them.
+    async fn patched(
+        &mut self,
+        (source, may_patch): (usize, bool),
+        offset: u64,
+        length: u64,
+    ) -> Result<Option<Buf>, VolumeError> {
+        let own = self.bytes(source, offset, length).await?;
+        if own.is_some() || !may_patch || offset + length > self.sources[source].0.length {
+            return Ok(own);
+        }
+        let mut joined = Vec::new();
+        'sectors: for at in (offset..offset + length).step_by(SECTOR_BYTES as usize) {
+            let mut away = None;
+            for other in (source..self.sources.len()).chain(0..source) {
+                match self.bytes(other, at, SECTOR_BYTES.min(offset + length - at)).await {
+                    Ok(Some(sector)) => {
+                        joined.extend_from_slice(&sector);
+                        continue 'sectors;
+                    }
+                    Ok(None) => {}
+                    Err(error) => away = Some(error),
+                }
+            }
+            return away.map_or(Ok(None), Err);
+        }
+        Ok(Some(Buf::copied(&joined)))
     }
 
     /// Bytes of a source; `None` if it does not have them.
@@ -153,18 +190,24 @@ impl<'a> Scan<'a> {
             if offset + length > at.length {
                 return Ok(None);
             }
-            let ahead = WINDOW_BYTES.max(length).min(at.length - offset);
-            let read = |bytes: u64| {
-                let (volume, segment) = (self.segment.volume, self.segment);
-                self.config.store.read_replica(at.device, volume, at.set, segment, offset, bytes as u32)
-            };
-            let mut answer = read(ahead).await;
-            if answer.as_ref().is_err_and(|error| error.kind() != ErrorKind::Unavailable) && ahead > length {
-                // A bad sector further on must not hide what is wanted now. (Nodes read whole sectors, of 4 KiB at most.)
-                answer = read(length.next_multiple_of(BLOCK_BYTES).min(ahead)).await;
+            let (end, segment) = (offset + length, self.segment);
+            let ahead = (offset >= window.failed_until).then(|| offset..end.max(offset + WINDOW_BYTES).min(at.length));
+            // A bad sector nearby must not hide what is wanted. Nodes read whole sectors, of either size.
+            let sectors =
+                [BLOCK_BYTES, SECTOR_BYTES].map(|size| offset / size * size..end.next_multiple_of(size).min(at.length));
+            let mut answer = Err(StoreError::Internal);
+            for range in ahead.into_iter().chain(sectors) {
+                let bytes = (range.end - range.start) as u32;
+                let read =
+                    self.config.store.read_replica(at.device, segment.volume, at.set, segment, range.start, bytes);
+                answer = read.await.map(|bytes| (range.start, bytes));
+                if !answer.as_ref().is_err_and(|error| error.kind() != ErrorKind::Unavailable) {
+                    break;
+                }
+                window.failed_until = range.end.max(window.failed_until);
             }
             match answer {
-                Ok(bytes) => *window = Window { start: offset, bytes },
+                Ok(found) => (window.start, window.bytes) = found,
                 Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NotFound) => {
                     return Err(VolumeError::ReplicaGone { device: at.device, segment: self.segment });
                 }
