@@ -86,7 +86,7 @@ fn name(text: &str) -> Name {
 }
 
 /// Six commands' worth of cluster: nodes on hosts of their own, a pool, volume 1.
-fn genesis(nodes: u32) -> MetaState {
+fn genesis(Setup { nodes, sabotage, .. }: Setup) -> MetaState {
     let mut state = MetaState::new(CLUSTER, false);
     let mut apply = |command| state.apply(&command).unwrap();
     for number in 1..=nodes {
@@ -103,7 +103,9 @@ fn genesis(nodes: u32) -> MetaState {
         pg_count: Some(2),
         ack: AckPolicy::Replicated,
     });
-    apply(Command::RaiseVersion { version: format::HISTORY_SINCE });
+    if sabotage == Sabotage::Nothing {
+        apply(Command::RaiseVersion { version: format::HISTORY_SINCE });
+    }
     let pool = xsan_types::PoolId(1);
     apply(Command::CreateVolume { name: name("v"), pool, size: 1 << 30, ack: None });
     state
@@ -205,7 +207,6 @@ impl World {
         let transport = Arc::new(Wire { world: self.clone(), at });
         let world = self.clone();
         // In a task of the process, which may be killed in the middle of it.
-        let nodes = self.setup.nodes;
         let started = env.clone().spawn("start", async move {
             let opened = match how {
                 Start::Open if world.setup.sabotage == Sabotage::Nothing => {
@@ -213,7 +214,9 @@ impl World {
                     opened.inspect(RaftGroup::allow_elections)
                 }
                 Start::Open => RaftGroup::open(&env, directory, transport, options()).await,
-                Start::Create => RaftGroup::create(&env, directory, transport, options(), node, genesis(nodes)).await,
+                Start::Create => {
+                    RaftGroup::create(&env, directory, transport, options(), node, genesis(world.setup)).await
+                }
                 Start::Join => RaftGroup::join(&env, directory, transport, options(), CLUSTER).await,
             };
             match opened {

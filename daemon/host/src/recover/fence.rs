@@ -5,6 +5,8 @@
 
 use crate::join::identity;
 use crate::settings::Settings;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use raft_meta::{Consensus, NodeState};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -72,8 +74,12 @@ pub async fn fenced(member: &Member, node: NodeId, settings: &Settings, dir: &Pa
         let is_down = |node| view.node(node).is_some_and(|node| node.state == NodeState::Down);
         let doubtful = view.hosts.nodes.iter().filter(|(id, _)| **id != node && (asks_all || is_down(**id)));
         let doubtful: Vec<&str> = doubtful.map(|(_, record)| record.address.as_str()).collect();
-        let asked = doubtful.iter().map(|address| inquire(&member.env, view.cluster, address));
-        for (address, notice) in doubtful.iter().zip(futures::future::join_all(asked).await) {
+        // A silent host must not delay the notice of another, because this host may elect a leader meanwhile.
+        let mut asked = FuturesUnordered::new();
+        for address in &doubtful {
+            asked.push(inquire(&member.env, view.cluster, address).map(move |notice| (address, notice)));
+        }
+        while let Some((address, notice)) = asked.next().await {
             if notice.is_some_and(|notice| notice.fenced.contains(&own)) {
                 let name = member.view().node(node).map_or_else(|| settings.name.clone(), |node| node.name.to_string());
                 return advice(&name, settings, dir, address);

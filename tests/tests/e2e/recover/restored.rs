@@ -19,7 +19,13 @@ impl Site {
         std::fs::rename(self.path(&format!("image/h{host}")), self.dir(host)).expect("restored");
     }
 
-    fn restore(&self, host: usize) {
+    /// Kills a daemon, and restores its whole host. The host forgets its watermarks, as in a reboot.
+    fn restore(&mut self, host: usize) {
+        let maps = std::fs::read_to_string(format!("/proc/{}/maps", self.daemons[&host].id())).expect("it runs");
+        self.kill(&[host]);
+        for watermarks in maps.split_whitespace().filter(|path| path.starts_with("/dev/shm/xsan-")) {
+            std::fs::remove_file(watermarks).expect("removed");
+        }
         self.restore_directory(host);
         std::fs::rename(self.path(&format!("image/disk{host}")), self.disk(host)).expect("restored");
     }
@@ -77,7 +83,7 @@ async fn hosts_with_two_histories_halt_and_continue_with_the_chosen_one() {
     site.take_image(2);
     let kept = site.fill(1, 2).await;
     site.ok(1, &["volume", "create", "new", "--size", "1MiB"]);
-    site.kill(&[1, 2]);
+    site.kill(&[1]);
     site.restore(2);
     site.start(&[2, 3]);
     site.fill(2, 3).await;
