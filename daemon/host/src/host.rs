@@ -250,6 +250,7 @@ impl Host {
             tasks: Mutex::default(),
             lock: parts.lock,
         });
+        host.follower.repair_with(host.serving.volumes());
         host.learn(&host.view());
         host.pools().follow(&host.view())?;
         Ok((host, NodeInputs { listener, heard, prober }))

@@ -39,6 +39,9 @@ pub async fn read(disk: &Arc<dyn Disk>) -> Result<Option<MetadataCopy>, ClusterE
         ClusterError::Invalid(format!("the metadata copy on device {} cannot be used: {reason}", device.device))
     };
     let stored = xsan_node::metadata_copy::read(disk, device.device).await;
+    if stored == Err(xsan_node::format::Unreadable::Damaged) {
+        return Err(ClusterError::io("cannot read the metadata copy")(std::io::Error::other("the disk fails reads")));
+    }
     let Some(stored) = stored.map_err(|error| invalid(error.to_string()))? else { return Ok(None) };
     let state = raft_meta::copy::decode(&stored.base, &stored.updates).map_err(|error| invalid(error.to_string()))?;
     if state.cluster != device.cluster {
