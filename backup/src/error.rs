@@ -67,7 +67,7 @@ pub enum Error {
     /// Another prune decides what goes.
     #[error("another prune is running; if it was killed, its lock expires after ten minutes")]
     PruneRuns,
-    /// A backup that a prune was told to keep is not found. Another prune has deleted it, or the store denies it.
+    /// A backup that a prune has seen, or was told to keep, is not found. Another prune has deleted it, or the store denies it.
     #[error("no data was deleted: backup {0} was found a moment ago, and now is not")]
     KeptMissing(BackupId),
     /// The volume could not be read.

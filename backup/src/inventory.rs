@@ -92,7 +92,7 @@ impl Repository {
     /// # Errors
     /// Those of the store.
     pub async fn lacking(&self) -> Result<BTreeSet<BackupId>, Error> {
-        let records = self.records(None, &mut Report::default()).await?;
+        let records = self.records(None, BTreeSet::new(), &mut Report::default()).await?;
         let runs: Vec<&Run> = records.iter().flat_map(|record| &record.runs).collect();
         let there = Inventory::of(self, &runs).await?;
         let lacks = |runs: &[Run]| runs.iter().any(|run| there.lacking(run) > 0);

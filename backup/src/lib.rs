@@ -2,7 +2,7 @@
 //!
 //! [`Place`] says where, [`Repository`] does everything: [`Repository::back_up`] from a [`Source`],
 //! [`Repository::restore`] to a [`Target`], [`Repository::verify`], [`Repository::prune`]. Reading order: `volume`,
-//! `repository`, `listing`, `create`, `view`, `restore`, `verify`, `marks`, `prune`, `guests`; below them, without I/O, `order`, `plan`, `index` and `format`.
+//! `repository`, `listing`, `create`, `view`, `restore`, `verify`, `marks`, `owners`, `prune`, `guests`; below them, without I/O, `needed`, `order`, `plan`, `index` and `format`.
 #![forbid(unsafe_code)]
 
 mod create;
@@ -13,7 +13,9 @@ mod index;
 mod inventory;
 mod listing;
 mod marks;
+mod needed;
 mod order;
+mod owners;
 mod packs;
 mod plan;
 mod prune;

@@ -2,11 +2,14 @@
 //! docs/design/evidence.md: how it guards against a store that omits objects).
 
 use crate::error::Error;
+use crate::format::Fault;
 use crate::format::name::{self, BackupId};
-use crate::format::record::{self, Backup, Record, Root, Run};
-use crate::index::needs::PackSet;
+use crate::format::record::{self, Backup, Record, Root};
 use crate::listing::{Contents, read_unlisted};
-use crate::repository::Repository;
+use crate::needed::Needed;
+use crate::owners::{Unrecorded, completed, owners};
+use crate::repository::{Repository, SMALL_AT_ONCE};
+use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::time::Duration;
@@ -44,17 +47,6 @@ struct Decided {
     pruned: Pruned,
 }
 
-/// What must stay.
-#[derive(Default)]
-struct Needed {
-    packs: BTreeMap<BackupId, Vec<PackSet>>,
-    runs: BTreeSet<BackupId>,
-    /// Their marks stay.
-    backups: BTreeSet<BackupId>,
-    /// Of these everything: they are being made.
-    drafts: BTreeSet<BackupId>,
-}
-
 /// The drafts and roots that a prune has read.
 #[derive(Default)]
 struct Records {
@@ -71,8 +63,7 @@ impl Records {
         for (id, draft) in drafts {
             let draft = draft.map_err(Error::damaged(name::draft(id)))?;
             self.drafts.insert(id);
-            self.needed.add(&draft.runs);
-            self.needed.drafts.extend(draft.drafts.iter().copied().chain([id]));
+            self.needed.add_draft(&draft);
             self.unfinished.push(draft.backup);
         }
         Ok(())
@@ -83,8 +74,7 @@ impl Records {
             self.roots.insert(id);
             match root.map_err(Error::damaged(name::root(id)))? {
                 Root::Backup(record) => {
-                    self.needed.add(&record.runs);
-                    self.needed.backups.insert(id);
+                    self.needed.add_root(&record);
                     self.complete.push(record.backup);
                 }
                 Root::Pruned => self.tombstones.push(id),
@@ -92,32 +82,6 @@ impl Records {
             }
         }
         Ok(())
-    }
-}
-
-impl Needed {
-    fn add(&mut self, runs: &[Run]) {
-        for run in runs {
-            self.runs.insert(run.writer);
-            for need in &run.needs {
-                let sets = self.packs.entry(need.sender).or_default();
-                if !sets.contains(&need.packs) {
-                    sets.push(need.packs.clone());
-                }
-            }
-        }
-    }
-
-    fn has(&self, name: &str) -> bool {
-        if let Some((sender, pack, _)) = name::parse_pack(name) {
-            let sets = self.packs.get(&sender).into_iter().flatten();
-            return self.drafts.contains(&sender) || sets.into_iter().any(|set| set.contains(pack, pack));
-        }
-        if let Some((id, _)) = name::parse_damaged(name) {
-            return self.backups.contains(&id);
-        }
-        // What has a name of another form was not written by a backup.
-        name::parse_part(name).is_none_or(|writer| self.drafts.contains(&writer) || self.runs.contains(&writer))
     }
 }
 
@@ -129,7 +93,7 @@ impl Repository {
     /// how much has to be sent again, not what is safe.
     ///
     /// # Errors
-    /// When another prune is at work, when the store fails, and when a root or draft is damaged: nobody knows what it needs, so
+    /// When another prune is at work, when the store fails, and when a root or draft is damaged or missing: nobody knows what it needs, so
     /// nothing is deleted until it is pruned itself.
     pub async fn prune(&self, backups: &[BackupId], give_up_after: Duration) -> Result<Pruned, Error> {
         self.prune_keeping(backups, &[], give_up_after).await
@@ -209,24 +173,60 @@ impl Repository {
         give_up_after: Duration,
     ) -> Result<Decided, Error> {
         let now = self.only_prune(mark).await?;
-        if !backups.is_empty() {
-            let summaries = self.read_listed(name::BACKUPS, |id| backups.contains(id), |id| self.summary(id)).await?;
-            for (id, summary) in summaries {
-                // Damaged ones go as well. Those that were given up must never come to life.
-                if !matches!(summary, Ok(Root::GivenUp | Root::Pruned)) {
-                    self.objects.put(name::root(id), self.tombstone(id, true)).await?;
-                }
-            }
-        }
         // In this order: what is listed first is younger than its draft, and a draft goes after its root is there.
-        let mut listed = self.objects.list(name::PACKS.into()).await?;
-        listed.extend(self.objects.list(name::INDEX.into()).await?);
-        listed.extend(self.objects.list(name::DAMAGED.into()).await?);
-        let given_up = self.clear_drafts(&listed, kept, now, give_up_after).await?;
-        let Records { needed, unfinished, complete, tombstones, .. } = self.all_records(&listed, kept).await?;
+        let mut listed = self.data().await?;
+        let damage_marks = self.objects.list(name::DAMAGED.into()).await?;
+        let Unrecorded { missing, deleted } = self.unrecorded(&listed).await?;
+        if let Some(&id) = missing.iter().find(|id| !backups.contains(id)) {
+            let damaged = Error::Damaged { name: name::root(id), fault: Fault::Missing };
+            return Err(if kept.contains(&id) { Error::KeptMissing(id) } else { damaged });
+        }
+        // Before the roots go that show this.
+        self.put_marks(deleted, name::deleted).await?;
+        self.write_tombstones(backups, missing).await?;
+        let existing: Vec<BackupId> = kept.iter().copied().chain(completed(&listed)).collect();
+        let given_up = self.clear_drafts(&listed, &existing, now, give_up_after).await?;
+        let records = self.all_records(&listed, kept).await?;
+        self.update_marks(&listed, &records).await?;
+        let Records { needed, unfinished, complete, tombstones, .. } = records;
+        listed.extend(damage_marks);
         listed.retain(|object| !needed.has(&object.name));
         let unfinished = unfinished.iter().filter(|draft| !is_overtaken(draft, &complete)).count();
         Ok(Decided { unneeded: listed, tombstones, pruned: Pruned { given_up, unfinished, ..Pruned::default() } })
+    }
+
+    async fn write_tombstones(&self, backups: &[BackupId], missing: BTreeSet<BackupId>) -> Result<(), Error> {
+        if backups.is_empty() {
+            return Ok(());
+        }
+        let mut roots = self.read_listed(name::BACKUPS, |id| backups.contains(id), |id| self.summary(id)).await?;
+        // Damaged ones go as well. Those that were given up must never come to life.
+        roots.retain(|_, root| !matches!(root, Ok(Root::GivenUp | Root::Pruned)));
+        for id in roots.into_keys().chain(missing) {
+            self.objects.put(name::root(id), self.tombstone(id, true)).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the marks of completion and deletion agree with the roots. Fails if unneeded data has no record of its owner.
+    async fn update_marks(&self, data: &[Listed], records: &Records) -> Result<(), Error> {
+        let marked = self.ids(name::DELETED).await?;
+        let losers = owners(data.iter().filter(|object| !records.needed.has(&object.name)));
+        if let Some(&id) = losers.iter().find(|id| !records.roots.contains(id) && !marked.contains(id)) {
+            return Err(Error::KeptMissing(id));
+        }
+        let complete: BTreeSet<BackupId> = records.complete.iter().map(|backup| backup.id).collect();
+        let pruned: BTreeSet<BackupId> = records.tombstones.iter().copied().collect();
+        self.put_marks(&complete - &completed(data), name::completed).await?;
+        self.put_marks(&pruned - &marked, name::deleted).await?;
+        // A mark outlives its objects by one prune, because deleted files may come back when a directory loses power.
+        let wanted = &(&owners(data) | &pruned) - &complete;
+        self.delete(marked.difference(&wanted).copied().map(name::deleted).collect()).await
+    }
+
+    async fn put_marks(&self, ids: BTreeSet<BackupId>, name: fn(BackupId) -> String) -> Result<(), Error> {
+        let puts = stream::iter(ids).map(|id| self.objects.put(name(id), Vec::new()));
+        Ok(puts.buffer_unordered(SMALL_AT_ONCE).try_collect().await?)
     }
 
     /// Drafts come before roots, because a draft is removed after its root is written.
@@ -273,7 +273,7 @@ impl Repository {
     async fn clear_drafts(
         &self,
         listed: &[Listed],
-        kept: &[BackupId],
+        existing: &[BackupId],
         now: u64,
         give_up_after: Duration,
     ) -> Result<usize, Error> {
@@ -297,7 +297,7 @@ impl Repository {
             let idle = Duration::from_millis(now.saturating_sub(newest.get(&id).copied().unwrap_or(now)));
             let is_over = match roots.get(&id) {
                 Some(root) => root.is_ok(),
-                None if kept.contains(&id) => false,
+                None if existing.contains(&id) => false,
                 None if idle >= self.patience(id, &complete, give_up_after).await? => {
                     // Whoever is alive after all cannot write his root then. If he just has, he is complete.
                     let is_first = self.objects.create(name::root(id), self.tombstone(id, false)).await?;

@@ -83,7 +83,8 @@ impl Repository {
         on_progress: OnProgress,
     ) -> Result<Report, Error> {
         let mut report = Report::default();
-        let records = self.records(only, &mut report).await?;
+        let missing = if only.is_none() { self.missing().await? } else { BTreeSet::new() };
+        let records = self.records(only, missing, &mut report).await?;
         // Each run is looked at once, whoever shares it.
         let runs: BTreeMap<BackupId, &Run> =
             records.iter().flat_map(|record| &record.runs).map(|run| (run.writer, run)).collect();
@@ -111,6 +112,7 @@ impl Repository {
     pub(crate) async fn records(
         &self,
         only: Option<BTreeSet<BackupId>>,
+        missing: BTreeSet<BackupId>,
         report: &mut Report,
     ) -> Result<Vec<Record>, Error> {
         let read = |id| self.root(id);
@@ -127,6 +129,9 @@ impl Repository {
         roots.extend(read_unlisted(expected, read).await?);
         if let Some(&missing) = only.iter().flatten().find(|id| !roots.contains_key(id)) {
             return Err(Error::Unknown(missing));
+        }
+        for id in missing {
+            roots.entry(id).or_insert(Err(Fault::Missing));
         }
         let mut records = Vec::new();
         for (id, root) in roots {

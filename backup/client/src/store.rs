@@ -58,7 +58,13 @@ impl Location {
     pub async fn connect(env: Env, place: Place, key: Option<UserKey>) -> Result<Self, Error> {
         let commands = Commands::new(&place, None);
         let objects = place.open(&env).await.map_err(|cause| describe(&place, &commands, &cause.into()))?;
-        Ok(Self { env, place, objects, key, commands })
+        Ok(Self::with_objects(env, place, objects, key))
+    }
+
+    /// A place whose objects the caller provides.
+    #[must_use]
+    pub fn with_objects(env: Env, place: Place, objects: Arc<dyn Objects>, key: Option<UserKey>) -> Self {
+        Self { commands: Commands::new(&place, None), env, place, objects, key }
     }
 
     /// Sets the path that the key was read from, for the commands that messages suggest.

@@ -83,6 +83,7 @@ async fn earlier_tries(repository: &Repository, new: &Backup) -> Result<Tries, E
         let id = draft.backup.id;
         match repository.summary(id).await? {
             Ok(Root::Backup(backup)) => {
+                repository.objects.put(name::completed(id), Vec::new()).await?;
                 repository.objects.delete(vec![name::draft(id)]).await?;
                 return Ok(Tries::Complete(Box::new(backup)));
             }

@@ -74,7 +74,7 @@ impl Repository {
         }
     }
 
-    /// Writes the root, with which the backup exists, and removes the draft.
+    /// Writes the root, with which the backup exists, and its completion mark, and removes the draft.
     async fn commit(&self, record: Record) -> Result<Backup, Error> {
         let id = record.backup.id;
         let root = record::encode(&self.key, Kind::Root, &record, self.salt());
@@ -90,6 +90,7 @@ impl Repository {
                 }
             }
         }
+        self.objects.put(name::completed(id), Vec::new()).await?;
         // The backup is complete. A draft that stays is removed by the next backup or prune.
         if let Err(error) = self.objects.delete(vec![name::draft(id)]).await {
             tracing::warn!(backup = %id, %error, "cannot remove the draft of a completed backup");

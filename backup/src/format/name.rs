@@ -19,8 +19,10 @@ pub const PRUNES: &str = "prunes/";
 pub const DAMAGED: &str = "damaged/";
 /// Guest records.
 pub const GUESTS: &str = "guests/";
+/// Deletion marks.
+pub const DELETED: &str = "deleted/";
 /// All of these.
-pub const PREFIXES: [&str; 7] = [PACKS, INDEX, DRAFTS, BACKUPS, PRUNES, DAMAGED, GUESTS];
+pub const PREFIXES: [&str; 8] = [PACKS, INDEX, DRAFTS, BACKUPS, PRUNES, DAMAGED, GUESTS, DELETED];
 
 /// A backup's identity: random, drawn by the process that makes it, never used twice. Written as 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -64,6 +66,21 @@ pub fn guest(id: BackupId) -> String {
 /// Name of a prune's mark.
 pub fn prune(id: BackupId) -> String {
     format!("{PRUNES}{id}")
+}
+
+/// Name of a backup's deletion mark.
+pub fn deleted(id: BackupId) -> String {
+    format!("{DELETED}{id}")
+}
+
+/// Name of its completion mark. Older releases take it for an unneeded pack, so it does not outlive a root that they delete.
+pub fn completed(id: BackupId) -> String {
+    pack(id, u32::MAX, 0)
+}
+
+/// The backup in the name of a completion mark.
+pub fn parse_completed(name: &str) -> Option<BackupId> {
+    parse_pack(name).and_then(|(id, number, bytes)| (number == u32::MAX && bytes == 0).then_some(id))
 }
 
 /// Name of an end mark, which sorts after all IDs below `prefix`.
@@ -154,7 +171,7 @@ pub fn parse_part(name: &str) -> Option<BackupId> {
 
 /// Whether a repository writes objects of this name. Its directory may also hold other files, which are never deleted.
 pub fn is_own(name: &str) -> bool {
-    [BACKUPS, DRAFTS, GUESTS, PRUNES].iter().any(|prefix| parse_id(name, prefix).is_some())
+    [BACKUPS, DRAFTS, GUESTS, PRUNES, DELETED].iter().any(|prefix| parse_id(name, prefix).is_some())
         || owner(name).is_some()
         || is_end_mark(name)
 }
@@ -180,6 +197,13 @@ mod tests {
         assert_eq!(mark, "backups/z-000000000000feed");
         assert!(is_end_mark(&mark) && mark > root(BackupId(u128::MAX)) && parse(&mark, BACKUPS).is_none());
         assert!(!is_end_mark("backups/z-feed") && !is_end_mark("backups/quiz-000000000000feed"));
+    }
+
+    #[test]
+    fn marks_of_completion_and_deletion_have_the_names_of_the_format() {
+        let id = BackupId(0xfeed);
+        assert_eq!(completed(id), "packs/0000000000000000000000000000feed/ffffffff-0");
+        assert_eq!(deleted(id), "deleted/0000000000000000000000000000feed");
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! A store that denies or omits objects, for each request in turn and for runs of requests, makes no command destroy a backup.
 
-use crate::store::{Fate, Faulty, Sloppy, memory, names};
+use crate::store::{Fate, Faulty, Sloppy, all_names, is_mark, memory, names};
 use crate::support::{Empty, Kept, Volume, assert_restores, back_up, env, quiet, repository};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
-use xsan_backup::{BackupId, Depth, Error, Objects, Repository};
+use xsan_backup::{BackupId, Depth, Error, Objects, Place, Repository};
+use xsan_backup_client::{Location, Prune, PruneOptions};
 
 const HEAD: &str = "xsan-backups";
 
@@ -24,7 +25,7 @@ impl History {
         let sound = repository(store.clone(), 2).await;
         let mut volume = Volume(vec![1, 2, 4, 5, 7, 8]);
         let first = back_up(&sound, &volume, 0, None).await.unwrap();
-        // It has no object but its root.
+        // It has no pack and no index of its own.
         let unchanged = back_up(&sound, &volume, 1, Some(&first)).await.unwrap();
         let killed = async |volume: &Volume, snapshot| {
             let repository = Repository::open(env(), Faulty::killed_at_root(&store), None).await.unwrap();
@@ -34,7 +35,7 @@ impl History {
         volume.0[0] = 13;
         killed(&volume, 9).await;
         let mut objects = Vec::new();
-        for name in names(&store).await.into_iter().chain([HEAD.to_owned()]) {
+        for name in all_names(&store).await.into_iter().chain([HEAD.to_owned()]) {
             objects.push((name.clone(), store.get(name, None, u64::MAX).await.unwrap().unwrap()));
         }
         // Nothing reads the draft of a backup that has its root.
@@ -51,15 +52,30 @@ impl History {
     }
 
     /// Returns the backup that the command has made, if any.
-    async fn run(&self, command: Command, objects: Arc<dyn Objects>) -> Result<Option<Kept>, Error> {
-        let repository = Repository::create(env(), objects, None).await?.with_pack_blocks(2);
+    async fn run(
+        &self,
+        command: Command,
+        objects: Arc<dyn Objects>,
+    ) -> Result<Option<Kept>, Box<dyn std::error::Error>> {
+        let repository = Repository::create(env(), objects.clone(), None).await?.with_pack_blocks(2);
         let ids: Vec<BackupId> = self.kept.iter().map(|kept| kept.backup.id).collect();
         match command {
             Command::Prune(give_up_after) => {
                 repository.prune_keeping(&[self.outdated], &ids, give_up_after).await?;
             }
-            Command::BackUp => return back_up(&repository, &self.next, 10, Some(&self.kept[0])).await.map(Some),
-            Command::Resume => return back_up(&repository, &self.next, 9, None).await.map(Some),
+            Command::BackUp => return Ok(Some(back_up(&repository, &self.next, 10, Some(&self.kept[0])).await?)),
+            Command::Resume => return Ok(Some(back_up(&repository, &self.next, 9, None).await?)),
+            Command::Retain => {
+                let location = Location::with_objects(env(), Place::Directory("/memory".into()), objects, None);
+                let store = location.open().await?;
+                // Backups of one millisecond have no order of their own here.
+                let newest_two = |mut made: Vec<(u64, BackupId)>| {
+                    made.sort_by_key(|(_, id)| *id == self.outdated);
+                    made.into_iter().take(2).map(|(_, id)| id).collect()
+                };
+                let options = PruneOptions { retain: Some(&newest_two), ..PruneOptions::default() };
+                Prune::plan(&store, &options).await?.run(&store).await?;
+            }
             Command::Restore => {
                 let target = Empty::new(self.kept[0].backup.bytes);
                 repository.restore(ids[0], target.clone(), false, quiet()).await?;
@@ -78,7 +94,8 @@ impl History {
         for kept in self.kept.iter().chain(&made) {
             assert_restores(&sound, kept, context).await;
         }
-        if command == Command::Prune(Duration::MAX) {
+        assert_eq!(sound.missing().await.unwrap(), [].into(), "{context}: the next prune would be refused");
+        if matches!(command, Command::Prune(Duration::MAX) | Command::Retain) {
             let resumed = back_up(&sound.with_pack_blocks(2), &self.next, 9, None).await.unwrap();
             assert!(resumed.backup.sent_bytes < 1000, "{context}: the packs of a running backup were deleted");
         }
@@ -88,32 +105,41 @@ impl History {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Command {
     Prune(Duration),
+    /// Plans a retention, and applies it.
+    Retain,
     BackUp,
     Resume,
     Restore,
     Verify,
 }
 
-const PRUNES: [Command; 2] = [Command::Prune(Duration::ZERO), Command::Prune(Duration::MAX)];
+const PRUNES: [Command; 3] = [Command::Prune(Duration::ZERO), Command::Prune(Duration::MAX), Command::Retain];
 
-async fn sweep(lengths: &[u64]) {
+/// Returns the requests that the fault has affected.
+async fn try_run(history: &History, command: Command, fate: Fate, requests: RangeInclusive<u64>) -> Vec<u64> {
+    let (store, context) = (history.store().await, format!("{command:?}, {fate:?} for the requests {requests:?}"));
+    let faulty = Faulty::new(&store, move |it| if requests.contains(&it) { fate } else { Fate::Fine });
+    let outcome = history.run(command, Arc::new(Sloppy { inner: faulty.clone(), omitted: String::new() })).await;
+    let affected = faulty.affected.lock().unwrap().clone();
+    assert!(!affected.is_empty() || outcome.is_ok(), "{context}: {outcome:?}");
+    history.assert_intact(&store, command, outcome.ok().flatten(), &context).await;
+    affected
+}
+
+/// From each request on, tries the endless run and up to `short_runs` of the shortest. Runs that affect the same requests count
+/// as one.
+async fn sweep(fates: &[Fate], short_runs: usize) {
     let history = History::new().await;
     for command in PRUNES.into_iter().chain([Command::BackUp, Command::Resume, Command::Restore, Command::Verify]) {
-        for fate in [Fate::Refused, Fate::Denied, Fate::Unlisted, Fate::Hidden, Fate::Cut] {
-            for &length in lengths {
-                for at in 0_u64.. {
-                    let context = format!("{command:?}, {fate:?} for {length} requests from {at}");
-                    let (store, requests) = (history.store().await, at..at.saturating_add(length));
-                    let faulty = Faulty::new(&store, move |it| if requests.contains(&it) { fate } else { Fate::Fine });
-                    let sloppy = Arc::new(Sloppy { inner: faulty.clone(), omitted: String::new() });
-                    let outcome = history.run(command, sloppy).await;
-                    let was_met = faulty.requests.load(Ordering::SeqCst) > at;
-                    assert!(was_met || outcome.is_ok(), "{context}: {outcome:?}");
-                    history.assert_intact(&store, command, outcome.ok().flatten(), &context).await;
-                    if !was_met {
-                        break;
-                    }
+        for &fate in fates {
+            let mut from = 0;
+            loop {
+                let affected = try_run(&history, command, fate, from..=u64::MAX).await;
+                let Some(&first) = affected.iter().min() else { break };
+                for &last in affected.iter().take(short_runs.min(affected.len() - 1)) {
+                    try_run(&history, command, fate, first..=last).await;
                 }
+                from = first + 1;
             }
         }
     }
@@ -121,7 +147,7 @@ async fn sweep(lengths: &[u64]) {
 
 #[tokio::test]
 async fn no_run_of_wrong_answers_destroys_a_backup() {
-    sweep(&[4, u64::MAX]).await;
+    sweep(&[Fate::Refused, Fate::Denied, Fate::Hidden, Fate::Cut], 2).await;
 }
 
 #[tokio::test]
@@ -144,10 +170,39 @@ async fn a_prune_keeps_the_data_of_a_backup_whose_root_vanishes_for_a_while() {
         let (store, root) = (history.store().await, format!("backups/{}", kept.backup.id));
         let bytes = store.get(root.clone(), None, u64::MAX).await.unwrap().unwrap();
         store.delete(vec![root.clone()]).await.unwrap();
-        assert!(history.run(PRUNES[0], store.clone()).await.is_err());
+        for command in PRUNES {
+            assert!(history.run(command, store.clone()).await.is_err(), "{command:?}");
+        }
+        let unaware = repository(store.clone(), 2).await;
+        unaware.prune(&[history.outdated], Duration::ZERO).await.unwrap_err();
+        assert_eq!(unaware.verify(Depth::Quick, None, quiet()).await.unwrap().damaged[0].id, kept.backup.id);
         assert!(store.create(root, bytes).await.unwrap());
         history.assert_intact(&store, PRUNES[0], None, "its root is back").await;
     }
+}
+
+#[tokio::test]
+async fn what_an_older_release_has_left_is_freed_with_the_last_backup_that_needs_it_or_by_name() {
+    let store = memory();
+    let sound = repository(store.clone(), 2).await;
+    let base = back_up(&sound, &Volume(vec![1, 2, 4, 5]), 0, None).await.unwrap();
+    let later = back_up(&sound, &Volume(vec![1, 2, 4, 7]), 1, Some(&base)).await.unwrap();
+    let lost = back_up(&sound, &Volume(vec![8]), 2, None).await.unwrap().backup.id;
+    sound.prune(&[base.backup.id], Duration::MAX).await.unwrap();
+    let marks = all_names(&store).await.into_iter().filter(|name| is_mark(name));
+    store.delete(marks.chain([format!("backups/{lost}")]).collect()).await.unwrap();
+
+    let before = names(&store).await;
+    assert_eq!(sound.missing().await.unwrap(), [lost].into());
+    sound.prune(&[later.backup.id], Duration::MAX).await.unwrap_err();
+    assert_eq!(all_names(&store).await, before);
+    sound.prune(&[lost], Duration::MAX).await.unwrap();
+    assert_restores(&sound, &later, "its base was deleted").await;
+    assert!(all_names(&store).await.contains(&format!("packs/{}/ffffffff-0", later.backup.id)));
+    sound.prune(&[later.backup.id], Duration::MAX).await.unwrap();
+    assert_eq!(names(&store).await, [""; 0]);
+    sound.prune(&[], Duration::MAX).await.unwrap();
+    assert_eq!(all_names(&store).await, [""; 0]);
 }
 
 #[tokio::test]
@@ -173,6 +228,7 @@ async fn no_repository_is_created_over_any_part_of_a_backup() {
 mod soak {
     #[tokio::test]
     async fn no_run_of_any_length_destroys_a_backup() {
-        super::sweep(&(1..80).collect::<Vec<_>>()).await;
+        use crate::store::Fate::{AnswerLost, Cut, Denied, Hidden, Refused, Unlisted};
+        super::sweep(&[Refused, AnswerLost, Denied, Unlisted, Hidden, Cut], usize::MAX).await;
     }
 }

@@ -1,12 +1,12 @@
 //! Backups and prunes at the same time, in random order.
 
-use crate::store::{Before, Faulty, Hesitant, memory, names};
+use crate::store::{Before, Faulty, Hesitant, copy, memory, names};
 use crate::support::{Kept, Snapshot, Volume, assert_restores, back_up, env, new_backup, quiet, repository};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use xsan_backup::{Change, Error, Objects, Repository, Source};
+use xsan_backup::{BackupId, Change, Error, Objects, Repository, Source};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{BlockRange, Lba, Random};
 
@@ -123,6 +123,23 @@ impl Source for Paused {
     }
 }
 
+/// Has something happen before a prune's second listing of the roots. The first only looks for missing backups.
+fn before_roots_are_read(objects: &Arc<dyn Objects>, happens: BoxFuture<'static, ()>) -> Arc<Before> {
+    Before::nth(1, objects, "list backups/", happens)
+}
+
+/// What a prune writes over a root.
+async fn tombstone(objects: &Arc<dyn Objects>, id: BackupId) -> Vec<u8> {
+    let (objects, (found, root)) = (copy(objects).await, tokio::sync::oneshot::channel());
+    let marks = objects.list("prunes/".into()).await.unwrap();
+    objects.delete(marks.into_iter().map(|mark| mark.name).collect()).await.unwrap();
+    let store = objects.clone();
+    let read = async move { drop(found.send(store.get(format!("backups/{id}"), None, u64::MAX).await)) };
+    let watched = Before::nth(1, &objects, "list deleted/", Box::pin(read));
+    Repository::open(env(), watched, None).await.unwrap().prune(&[id], Duration::MAX).await.unwrap();
+    root.await.unwrap().unwrap().unwrap()
+}
+
 /// Two prunes together could miss a draft that is younger than the first one's look at them, and a root that the second
 /// one has taken.
 #[tokio::test]
@@ -146,8 +163,7 @@ async fn only_one_prune_decides_at_a_time() {
         let refused = second.prune(&[id], Duration::MAX).await;
         assert!(matches!(refused, Err(Error::PruneRuns)), "{refused:?}");
     };
-    let first =
-        Repository::open(env(), Before::new(&objects, "list backups/", Box::pin(meanwhile)), None).await.unwrap();
+    let first = Repository::open(env(), before_roots_are_read(&objects, Box::pin(meanwhile)), None).await.unwrap();
     first.prune(&[], Duration::MAX).await.unwrap();
     source.go.add_permits(1000);
     let backup = making.await.unwrap().unwrap();
@@ -218,9 +234,9 @@ async fn a_backup_keeps_the_data_of_a_base_that_a_replaced_prune_removes() {
         let reading = paused.clone();
         tokio::spawn(async move { made.send(backup.back_up(reading, new_backup(1, Some(id)), quiet()).await) });
         drop(paused.reached.acquire().await.unwrap());
-        store.delete(vec![format!("backups/{id}")]).await.unwrap();
+        store.put(format!("backups/{id}"), tombstone(&store, id).await).await.unwrap();
     };
-    let pruning = Before::new(&objects, "list backups/", Box::pin(meanwhile));
+    let pruning = before_roots_are_read(&objects, Box::pin(meanwhile));
     Repository::open(env(), pruning, None).await.unwrap().prune(&[], Duration::MAX).await.unwrap();
     source.go.add_permits(1000);
     let backup = making.await.unwrap().unwrap();

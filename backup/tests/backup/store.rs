@@ -43,6 +43,8 @@ pub struct Faulty {
     dies_with_root: bool,
     is_dead: AtomicBool,
     pub requests: AtomicU64,
+    /// The numbers of the requests that have failed or got a wrong answer.
+    pub affected: Mutex<Vec<u64>>,
     /// Names that were written.
     pub written: Mutex<Vec<String>>,
 }
@@ -59,23 +61,37 @@ impl Faulty {
 
     fn with_plan(inner: &Arc<dyn Objects>, plan: Plan) -> Self {
         let (requests, written) = (AtomicU64::new(0), Mutex::new(Vec::new()));
-        Self { inner: inner.clone(), plan, dies_with_root: false, is_dead: AtomicBool::new(false), requests, written }
+        Self {
+            inner: inner.clone(),
+            plan,
+            dies_with_root: false,
+            is_dead: AtomicBool::new(false),
+            requests,
+            affected: Mutex::default(),
+            written,
+        }
     }
 
-    async fn meet<T>(&self, is_write: bool, request: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
+    async fn meet<T: Clone + PartialEq>(
+        &self,
+        is_write: bool,
+        request: BoxFuture<'_, Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
         self.meet_or_mislead(is_write, request, |_, answer| answer).await
     }
 
-    async fn meet_or_mislead<T>(
+    async fn meet_or_mislead<T: Clone + PartialEq>(
         &self,
         is_write: bool,
         request: BoxFuture<'_, Result<T, StoreError>>,
         mislead: fn(Fate, T) -> T,
     ) -> Result<T, StoreError> {
+        let number = self.requests.fetch_add(1, Ordering::SeqCst);
         let failed = |kind, text: &str| {
+            self.affected.lock().unwrap().push(number);
             Err(StoreError { action: "meet", name: "a fault".into(), kind, source: text.to_owned().into() })
         };
-        let fate = (self.plan)(self.requests.fetch_add(1, Ordering::SeqCst));
+        let fate = (self.plan)(number);
         match if self.is_dead.load(Ordering::SeqCst) { Fate::Refused } else { fate } {
             Fate::Refused => failed(ErrorKind::Unavailable, "refused"),
             Fate::Full if is_write => failed(ErrorKind::NoSpace, "full"),
@@ -83,7 +99,13 @@ impl Faulty {
                 request.await?;
                 failed(ErrorKind::Unavailable, "no answer")
             }
-            fate => request.await.map(|answer| mislead(fate, answer)),
+            Fate::Fine => request.await,
+            fate => {
+                let right = request.await?;
+                let answer = mislead(fate, right.clone());
+                self.affected.lock().unwrap().extend((answer != right).then_some(number));
+                Ok(answer)
+            }
         }
     }
 }
@@ -168,16 +190,35 @@ impl Objects for Sloppy {
 pub struct Before {
     inner: Arc<dyn Objects>,
     request: &'static str,
+    skipped: u64,
+    seen: AtomicU64,
     happens: Mutex<Option<BoxFuture<'static, ()>>>,
 }
 
 impl Before {
     pub fn new(inner: &Arc<dyn Objects>, request: &'static str, happens: BoxFuture<'static, ()>) -> Arc<Self> {
-        Arc::new(Self { inner: inner.clone(), request, happens: Mutex::new(Some(happens)) })
+        Self::nth(0, inner, request, happens)
+    }
+
+    /// The same after so many such requests.
+    pub fn nth(
+        skipped: u64,
+        inner: &Arc<dyn Objects>,
+        request: &'static str,
+        happens: BoxFuture<'static, ()>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            inner: inner.clone(),
+            request,
+            skipped,
+            seen: AtomicU64::new(0),
+            happens: Mutex::new(Some(happens)),
+        })
     }
 
     async fn meet<T>(&self, kind: &str, name: String, request: BoxFuture<'_, T>) -> T {
-        let is_it = format!("{kind} {name}").starts_with(self.request);
+        let is_it = format!("{kind} {name}").starts_with(self.request)
+            && self.seen.fetch_add(1, Ordering::SeqCst) == self.skipped;
         let happens = if is_it { self.happens.lock().unwrap().take() } else { None };
         if let Some(happens) = happens {
             happens.await;
@@ -262,10 +303,30 @@ impl Objects for Hesitant {
     }
 }
 
-/// Names of all objects, without the head and the end marks that killed processes leave for an hour.
+/// Names of all objects, without the head and the marks of completion and deletion.
 pub async fn names(objects: &Arc<dyn Objects>) -> Vec<String> {
+    let mut names = all_names(objects).await;
+    names.retain(|name| !is_mark(name));
+    names
+}
+
+/// Whether it is a mark of completion or deletion, which release 0.2.0 does not write.
+pub fn is_mark(name: &str) -> bool {
+    name.starts_with("deleted/") || name.ends_with("/ffffffff-0")
+}
+
+pub async fn copy(objects: &Arc<dyn Objects>) -> Arc<dyn Objects> {
+    let copy = memory();
+    for Listed { name, .. } in objects.list(String::new()).await.unwrap() {
+        copy.put(name.clone(), objects.get(name, None, u64::MAX).await.unwrap().unwrap()).await.unwrap();
+    }
+    copy
+}
+
+/// Names of all objects, without the head and the end marks that killed processes leave for an hour.
+pub async fn all_names(objects: &Arc<dyn Objects>) -> Vec<String> {
     let mut names = Vec::new();
-    for prefix in ["backups/", "drafts/", "packs/", "index/", "prunes/", "damaged/", "guests/"] {
+    for prefix in ["backups/", "drafts/", "packs/", "index/", "prunes/", "damaged/", "guests/", "deleted/"] {
         names.extend(objects.list(prefix.into()).await.unwrap().into_iter().map(|object| object.name));
     }
     names.retain(|name| !name.contains("/z-"));

@@ -25,11 +25,11 @@ pub fn noise(bytes: usize) -> Vec<u8> {
     Random::of_test().bytes(bytes)
 }
 
-/// All packs that are there as a whole; others have a `#` in their names.
+/// All packs that are there as a whole; others have a `#` in their names. Completion marks are omitted.
 fn packs(place: &str) -> Vec<PathBuf> {
     let below = |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let packs = below(PathBuf::from(place).join("packs")).flat_map(below);
-    packs.filter(|pack| !pack.to_string_lossy().contains('#')).collect()
+    packs.filter(|pack| !pack.to_string_lossy().contains('#') && !pack.ends_with("ffffffff-0")).collect()
 }
 
 pub async fn content(cluster: &Cluster, volume: &str, bytes: usize) -> Vec<u8> {
@@ -271,4 +271,27 @@ async fn the_cost_of_a_backup_does_not_depend_on_the_size_of_a_thin_volume() {
     for offset in offsets {
         assert!(restored.read(offset, 4096).await.expect("a read") == [9; 4096]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_advice_for_several_unreadable_backups_works_as_printed() {
+    let cluster = Cluster::started();
+    cluster.create_volume("vm1", "8MiB");
+    let (place, mut guest, mut roots) = (place(&cluster), cluster.guest("vm1").await, Vec::new());
+    for at in 0..4 {
+        guest.write(at << 20, &noise(4096), 0).await.expect("a write");
+        let made = cluster.ok(&["backup", "create", "vm1", "--to", &place]);
+        roots.push(format!("{place}/backups/{}", made["id"].as_str().expect("an ID")));
+    }
+    std::fs::remove_file(&roots[0]).expect("a root");
+    roots[1..3].iter().for_each(|root| std::fs::write(root, "damaged").expect("a root"));
+    let refused = cluster.run(&["backup", "prune", &place, "--keep", "1", "--yes"]);
+    let is_named = |root: &String| refused.stderr.contains(&root[root.len() - 32..]);
+    assert!(refused.code == CORRUPT && roots[..3].iter().all(is_named), "{refused:?}");
+
+    let socket = cluster.dir().join("admin.sock");
+    let verified = outcome(Command::new(program()).arg("--admin").arg(socket).args(["backup", "verify", &place]));
+    let advice = verified.stdout.lines().find_map(|line| line.split_once(": xsan ")).expect("advice").1;
+    cluster.ok(&advice.split(' ').chain(["--yes"]).collect::<Vec<_>>());
+    assert_eq!(cluster.ok(&["backup", "verify", &place, "--full"])["backups"], 1);
 }

@@ -152,13 +152,16 @@ fn print(found: &Found, commands: &Commands, is_full: bool) {
     for object in &found.objects {
         line!("{}: {}", object.name, object.fault);
     }
+    let unreadable: Vec<&str> = found.damaged.iter().filter(|it| it.volume.is_none()).map(|it| &it.id[..8]).collect();
+    for id in &unreadable {
+        line!("backup {id} is unreadable and its volume is unknown");
+    }
+    if !unreadable.is_empty() {
+        line!("  no other backup can be deleted meanwhile; check the store, and verify again");
+        line!("  if all unreadable backups are lost, delete them: {} {}", commands.prune(), unreadable.join(" "));
+    }
     for Damaged { id, volume, schedule, lost_bytes, .. } in &found.damaged {
-        let id = &id[..8];
-        let Some(volume) = volume else {
-            line!("backup {id} is unreadable and its volume is unknown");
-            line!("  if it stays unreadable, delete it: {} {id}", commands.prune());
-            continue;
-        };
+        let (id, Some(volume)) = (&id[..8], volume) else { continue };
         line!("backup {id} of volume {volume} is damaged: {} cannot be read", format_bytes(*lost_bytes));
         if found.archived_objects == found.objects.len() {
             continue;
