@@ -55,6 +55,7 @@ const BANNED_CALLS_IN: &[&str] = &[
     "daemon/access/src/sockets.rs",
     "libs/objects/src/os/",
     "backup/client/src/os",
+    "virt/proxmox/src/os.rs",
     "daemon/admin/src/os.rs",
     "daemon/keys/src/os.rs",
     "daemon/telemetry/src/os.rs",

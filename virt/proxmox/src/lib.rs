@@ -6,7 +6,9 @@
 
 mod monitor;
 mod names;
+mod os;
 mod storage;
 
 pub use names::Disk;
+pub use os::Installation;
 pub use storage::{Activation, Image, Storage, Usage};

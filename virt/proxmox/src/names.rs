@@ -34,6 +34,14 @@ pub(crate) fn snapshot_name(snapshot: &str) -> Result<String, ApiError> {
     checked(format!("{SNAPSHOT_PREFIX}{snapshot}"), "choose another name for the snapshot")
 }
 
+/// The names of the disks of a storage in the configuration of a guest, including its snapshots and pending changes.
+pub(crate) fn disks_in_configuration(storage: &str, text: &str) -> Vec<String> {
+    let settings = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(':'));
+    let words = settings.flat_map(|(_, value)| value.split([',', '=']));
+    let names = words.filter_map(|word| word.trim().strip_prefix(storage)?.strip_prefix(':'));
+    names.filter_map(|name| Some(name.parse::<Disk>().ok()?.name())).collect()
+}
+
 impl Disk {
     fn parse(name: &str) -> Option<Self> {
         let (kind, rest) = name.split_once('-')?;
@@ -43,7 +51,7 @@ impl Disk {
         is_valid.then(|| Self { template: None, is_template: kind == "base", guest, label: label.to_owned() })
     }
 
-    /// The disk that a volume holds, if it belongs to the storage with this prefix.
+    /// The disk that a volume holds, if its name has this prefix.
     pub(crate) fn of_volume(prefix: &str, volume: &str) -> Option<Self> {
         Self::parse(volume.strip_prefix(prefix)?.strip_prefix('.')?)
     }

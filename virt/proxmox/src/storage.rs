@@ -1,7 +1,10 @@
 //! The operations of one storage.
 
+mod ownership;
+
 use crate::monitor::Monitor;
 use crate::names::{Disk, TEMPLATE_SNAPSHOT, invalid, snapshot_name};
+use crate::os::Installation;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +46,8 @@ pub struct Storage {
     pub pool: Option<String>,
     /// Proxmox has the disk's guest on this host, so it cannot be running on another.
     pub is_guest_local: bool,
+    /// `None`, for the plugin of release 0.2.0: it owns all volumes with its prefix.
+    pub installation: Option<Installation>,
 }
 
 /// The space of a storage, in bytes.
@@ -108,16 +113,19 @@ impl Storage {
     /// The space of the pool. Also unmaps the unused devices of `remote_guests`, which Proxmox leaves behind when it migrates a
     /// stopped guest.
     pub async fn status(&self, remote_guests: &[u32]) -> Result<Usage, ApiError> {
+        let overview =
+            self.env.timeout(STATUS_TIMEOUT, self.client.get::<Overview>("/v1/overview")).await.transpose()?;
+        let Some(Overview { status, has_quorum: true, .. }) = overview else { return Ok(Usage::default()) };
         let has_left = |name: &ExportName| {
             Disk::of_volume(&self.prefix, name.volume()).is_some_and(|disk| remote_guests.contains(&disk.guest))
         };
         for name in ExportName::mapped().into_iter().filter(has_left) {
+            if self.is_foreign(name.volume()).await {
+                continue;
+            }
             // One that is in use is tried again next time.
             let _ = control::unmap_abandoned(&self.env, &name, UNOPENED_FOR).await;
         }
-        let overview =
-            self.env.timeout(STATUS_TIMEOUT, self.client.get::<Overview>("/v1/overview")).await.transpose()?;
-        let Some(Overview { status, has_quorum: true, .. }) = overview else { return Ok(Usage::default()) };
         let pool = self.pool(&status)?;
         let total = pool.room.limit_bytes.or(pool.room.usable_bytes).unwrap_or(0);
         let free = pool.room.free_bytes.or(pool.room.limit_bytes.and(pool.room.rebuildable_free_bytes));
@@ -130,8 +138,10 @@ impl Storage {
     pub async fn list(&self) -> Result<Vec<Image>, ApiError> {
         let (snapshots, base) =
             (self.client.get::<Vec<SnapshotInfo>>("/v1/snapshots").await?, snapshot_name(TEMPLATE_SNAPSHOT)?);
-        let mut templates = BTreeMap::new();
-        for snapshot in snapshots.into_iter().filter(|snapshot| snapshot.name == base) {
+        let (owned, mut templates) = (self.owned().await?, BTreeMap::new());
+        for snapshot in
+            snapshots.into_iter().filter(|snapshot| snapshot.name == base && owned.contains(&snapshot.volume))
+        {
             let template = Disk::of_volume(&self.prefix, &snapshot.volume).filter(|disk| disk.is_template);
             templates.extend(snapshot.clones.into_iter().filter_map(|clone| Some((clone, template.as_ref()?.name()))));
         }
@@ -140,11 +150,20 @@ impl Storage {
                 Disk { template: templates.remove(&volume.name), ..Disk::of_volume(&self.prefix, &volume.name)? };
             Some(Image { name: disk.to_string(), vmid: disk.guest, size: volume.size, used: volume.live_bytes })
         };
-        Ok(self.client.status().await?.volumes.into_iter().filter_map(image).collect())
+        Ok(self
+            .client
+            .status()
+            .await?
+            .volumes
+            .into_iter()
+            .filter(|it| owned.contains(&it.name))
+            .filter_map(image)
+            .collect())
     }
 
     /// One disk.
     pub async fn image(&self, disk: &Disk) -> Result<Image, ApiError> {
+        self.check_owner(disk).await?;
         let volume = self.client.volume(&disk.volume(&self.prefix)?).await?;
         Ok(Image { name: disk.to_string(), vmid: disk.guest, size: volume.size, used: volume.live_bytes })
     }
@@ -169,8 +188,13 @@ impl Storage {
     /// Creates a disk.
     pub async fn create(&self, guest: u32, name: Option<Disk>, size: u64) -> Result<Disk, ApiError> {
         let disk = self.new_disk(guest, name).await?;
-        let request =
-            CreateVolume { name: disk.volume(&self.prefix)?, size, pool: self.pool.clone(), ..Default::default() };
+        let request = CreateVolume {
+            name: disk.volume(&self.prefix)?,
+            size,
+            pool: self.pool.clone(),
+            labels: self.labels().await?,
+            ..Default::default()
+        };
         let _: Done = self.client.post("/v1/volumes", &request).await?;
         Ok(disk)
     }
@@ -181,8 +205,12 @@ impl Storage {
             return Err(invalid(format!("{source} is not a template, so its clone needs a snapshot"), ""));
         }
         let disk = Disk { template: snapshot.is_none().then(|| source.name()), ..self.new_disk(guest, None).await? };
-        let (volume, snapshot) = (source.volume(&self.prefix)?, snapshot_name(snapshot.unwrap_or(TEMPLATE_SNAPSHOT))?);
-        let request = CloneSnapshot { name: disk.volume(&self.prefix)?, ..CloneSnapshot::default() };
+        let (volume, snapshot) = (self.claim(source).await?, snapshot_name(snapshot.unwrap_or(TEMPLATE_SNAPSHOT))?);
+        let request = CloneSnapshot {
+            name: disk.volume(&self.prefix)?,
+            labels: self.labels().await?,
+            ..CloneSnapshot::default()
+        };
         let _: Done =
             self.client.post(&route!("/v1/volumes/{}/snapshots/{}/clone", volume, snapshot), &request).await?;
         Ok(disk)
@@ -199,7 +227,7 @@ impl Storage {
 
     /// Prepares an operation that needs the volume of a disk to be unused, and returns its name.
     async fn vacate(&self, disk: &Disk) -> Result<String, ApiError> {
-        let volume = self.client.volume(&disk.volume(&self.prefix)?).await?;
+        let volume = self.client.volume(&self.claim(disk).await?).await?;
         for name in ExportName::mapped().iter().filter(|name| name.volume() == volume.name) {
             or_missing(control::unmap(&self.env, name, false).await)?;
         }
@@ -248,6 +276,7 @@ impl Storage {
         if disk.is_template {
             return Err(invalid(format!("{disk} belongs to a template, and cannot be changed"), "resize its clones"));
         }
+        self.claim(disk).await?;
         let export = disk.export(&self.prefix, None)?;
         let request = ChangeVolume { size: Some(size), ..Default::default() };
         let _: Done = self.client.patch(&route!("/v1/volumes/{}", export), &request).await?;
@@ -279,7 +308,7 @@ impl Storage {
 
     /// Creates a snapshot.
     pub async fn snapshot(&self, disk: &Disk, snapshot: &str) -> Result<(), ApiError> {
-        let (volumes, name) = (vec![disk.volume(&self.prefix)?], Some(snapshot_name(snapshot)?));
+        let (name, volumes) = (Some(snapshot_name(snapshot)?), vec![self.claim(disk).await?]);
         let _: CreatedSnapshot =
             self.client.post("/v1/snapshots", &CreateSnapshot { volumes, name, ..CreateSnapshot::default() }).await?;
         Ok(())
@@ -293,6 +322,7 @@ impl Storage {
 
     /// Deletes a snapshot, if it exists.
     pub async fn delete_snapshot(&self, disk: &Disk, snapshot: &str) -> Result<(), ApiError> {
+        or_missing(self.claim(disk).await.map(drop))?;
         self.unmap(disk, Some(snapshot)).await?;
         self.remove_snapshot(&disk.volume(&self.prefix)?, &snapshot_name(snapshot)?).await
     }
@@ -308,6 +338,7 @@ impl Storage {
     /// Lets clients of this host open a disk.
     pub async fn activate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<Activation, ApiError> {
         let export = disk.export(&self.prefix, snapshot)?;
+        self.claim(disk).await?;
         if export.is_snapshot() {
             return Ok(Activation::default());
         }
@@ -330,6 +361,7 @@ impl Storage {
 
     /// Maps a disk, and returns its path.
     pub async fn map(&self, disk: &Disk, snapshot: Option<&str>) -> Result<PathBuf, ApiError> {
+        self.check_owner(disk).await?;
         let (source, patience) = (Source::Node { dir: self.dir.clone() }, ABANDONED_GONE_AFTER);
         let request = Request { source, read_only: false, persist: false, automatic: true, patience };
         Ok(control::map(&self.env, &disk.export(&self.prefix, snapshot)?, request).await?.path)
@@ -337,11 +369,16 @@ impl Storage {
 
     /// Unmaps a disk, if it is mapped. Other hosts are not affected.
     pub async fn unmap(&self, disk: &Disk, snapshot: Option<&str>) -> Result<(), ApiError> {
-        or_missing(control::unmap(&self.env, &disk.export(&self.prefix, snapshot)?, false).await)
+        let export = disk.export(&self.prefix, snapshot)?;
+        if ExportName::mapped().contains(&export) && self.is_foreign(export.volume()).await {
+            return Ok(());
+        }
+        or_missing(control::unmap(&self.env, &export, false).await)
     }
 
     /// The options of QEMU's `-blockdev`. QEMU connects directly, unless another program has the device open.
     pub async fn qemu_options(&self, disk: &Disk, snapshot: Option<&str>) -> Result<Value, ApiError> {
+        self.check_owner(disk).await?;
         // A device that has written would remain the volume's only writer.
         match self.unmap(disk, snapshot).await {
             Ok(()) => Ok(json!({

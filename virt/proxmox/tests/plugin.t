@@ -5,6 +5,7 @@
 use strict;
 use warnings;
 
+use File::Path qw(make_path);
 use JSON::PP qw(decode_json);
 use Scalar::Util qw(tainted);
 use Sub::Util qw(set_subname);
@@ -183,6 +184,72 @@ sub templates_are_cloned_and_copied {
     return;
 }
 
+sub installation {
+    my ($name) = @_;
+    return TestPlugin->configure($program, "$scratch/$name");
+}
+
+sub storages_use_only_their_own_disks {
+    my $disk = allocate(500);
+    $plugin->volume_snapshot($scfg, $id, $disk, 'one');
+    $plugin->alloc_image('store.vm-500-x', $scfg, 1, 'raw', undef, 4);
+    is_deeply disks(500), ["store:$disk"], 'an overlapping prefix adds no disk';
+    xsan(qw(pool create other --replicas 3));
+
+    installation('second');
+    for my $pool (undef, 'other') {
+        like error_of(sub { $plugin->on_add_hook($id, { %{$scfg}, pool => $pool }) }), qr/another[ ]storage/x, 'the prefix is taken';
+    }
+    is_deeply disks(), [], 'a storage that was added earlier lists nothing';
+    my %calls = (
+        (map { $_ => [$id, $scfg, $disk] } qw(activate_volume create_base free_image PVE::Storage::Custom::XsanPlugin::map_volume)),
+        (map { $_ => [$scfg, $id, $disk, 'one'] } qw(volume_snapshot volume_snapshot_delete volume_snapshot_rollback)),
+        (map { $_ => [$scfg, $id, $disk] } qw(qemu_blockdev_options volume_size_info)),
+        clone_image => [$scfg, $id, $disk, 501, 'one'],
+        rename_volume => [$scfg, $id, $disk, 501],
+        volume_resize => [$scfg, $id, $disk, 12 * $MIB],
+    );
+    for my $method (sort keys %calls) {
+        like error_of(sub { $plugin->$method(@{ $calls{$method} }) }), qr/belongs[ ]to[ ]another/x, "$method is refused";
+    }
+    is allocate(500), 'vm-500-disk-1', 'it has disks of its own';
+
+    installation('reinstalled');
+    my ($owner) = error_of(sub { $plugin->on_add_hook($id, $scfg) }) =~ /--xsan-owner[ ](\w+)/x;
+    $plugin->on_add_hook($id, { %{$scfg}, 'xsan-owner' => $owner });
+    $plugin->free_image($id, $scfg, $disk);
+    xsan(qw(volume restore), "store.$disk");
+    xsan(qw(volume set), "store.$disk", qw(--pool other));
+    $plugin->on_update_hook_full($id, $scfg, { pool => 'other' });
+    is_deeply disks(500), ["store:$disk"], 'a disk stays after a reinstallation, the trash and a move';
+    return;
+}
+
+# Release 0.2.0, restores and imports create such volumes.
+sub disks_without_an_owner_belong_to_the_guest_that_has_them {
+    xsan(qw(volume create), "store.vm-600-disk-$_", qw(--size 8MiB)) for 0 .. 2;
+    installation('second');
+    is_deeply disks(600), [], 'another installation does not list them';
+    like error_of(sub { $plugin->free_image($id, $scfg, 'vm-600-disk-0') }), qr/no[ ]owner/x, 'or delete them';
+
+    installation('upgraded');
+    my $guests = $plugin->config_dir . '/nodes/n2/qemu-server';
+    make_path($guests);
+    open my $file, '>', "$guests/600.conf" or die "cannot create a guest: $!\n";
+    print {$file} "#was: store:vm-600-disk-2\nscsi0: store:vm-600-disk-0,size=8M\nscsi1: store2:vm-600-disk-2\n",
+        "[one]\nscsi1: file=store:base-1-disk-0/vm-600-disk-1\n";
+    close $file or die "cannot write a guest: $!\n";
+    is_deeply disks(600), [map {"store:vm-600-disk-$_"} 0, 1], 'the disks of a guest are listed';
+    $plugin->activate_volume($id, $scfg, 'vm-600-disk-0');
+    unlink "$guests/600.conf";
+    my ($advice) = error_of(sub { $plugin->activate_volume($id, $scfg, 'vm-600-disk-2') }) =~ /`xsan[ ](.*)`/x;
+    like $advice, qr{[ ]proxmox/owner=[0-9a-f]{32}\z}x, 'the format of the label';
+    is -s $plugin->config_dir . '/priv/storage/store.xsan-owner', 33, 'and of the file';
+    xsan(split q{ }, $advice);
+    is_deeply disks(600), [map {"store:vm-600-disk-$_"} 0, 2], 'an activation or the advice records the owner';
+    return;
+}
+
 sub guests_migrate_live {
     PVE::Cluster::assign(300, 'n1');
     my $disk = allocate(300);
@@ -262,9 +329,11 @@ on('n1');
 xsan(qw(grant default deny --yes)) if $> == 0;
 for my $name (qw(
     options_and_names_are_checked disks_have_snapshots_and_grow templates_are_cloned_and_copied guests_migrate_live
+    storages_use_only_their_own_disks disks_without_an_owner_belong_to_the_guest_that_has_them
     only_imports_activate_by_path guests_restart_after_a_failure the_status_needs_no_quorum
 )) {
     on('n1');
+    installation(q{.});
     subtest $name => __PACKAGE__->can($name);
 }
 done_testing;

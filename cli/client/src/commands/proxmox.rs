@@ -6,13 +6,19 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use xsan_api::client::Client;
 use xsan_env::os::OsRuntime;
-use xsan_proxmox::{Disk, Storage};
+use xsan_proxmox::{Disk, Installation, Storage};
 
 #[derive(Debug, Args)]
 pub struct ProxmoxArgs {
     /// Prefix of the storage's volumes.
     #[arg(long)]
     prefix: String,
+    /// ID of the storage. Without it, all volumes with the prefix count as its own.
+    #[arg(long, requires = "config_dir")]
+    storage: Option<String>,
+    /// Proxmox's cluster file system.
+    #[arg(long, requires = "storage")]
+    config_dir: Option<PathBuf>,
     /// Pool for new disks.
     #[arg(long)]
     pool: Option<String>,
@@ -57,6 +63,12 @@ struct NewDisk {
 enum Operation {
     /// Check the options.
     Check,
+    /// Check a new storage, and give it an owner ID.
+    Add {
+        /// Owner ID of a former storage, whose disks it takes over.
+        #[arg(long)]
+        owner: Option<String>,
+    },
     /// Show the space, and unmap the unused devices of guests that are on other hosts.
     Status {
         #[arg(long, value_delimiter = ',')]
@@ -130,15 +142,18 @@ enum Operation {
 
 /// The result is JSON in both output formats, because only the plugin reads it.
 pub async fn run(client: Client, args: ProxmoxArgs) -> Result<(), Failure> {
-    let ProxmoxArgs { prefix, pool, local_guest, operation } = args;
+    let ProxmoxArgs { prefix, storage, config_dir, pool, local_guest, operation } = args;
+    let installation = config_dir.zip(storage).map(|(dir, storage)| Installation { dir, storage });
     // Confirming the metadata takes seconds without quorum, and the status reports that itself.
     let is_status = matches!(operation, Operation::Status { .. });
     let client = if is_status { client } else { client.on_stale_response(crate::stale::note) };
     let dir = super::mapping::node_directory(&client)?;
-    let storage = Storage { env: OsRuntime::current(), client, dir, prefix, pool, is_guest_local: local_guest };
+    let storage =
+        Storage { env: OsRuntime::current(), client, dir, prefix, pool, is_guest_local: local_guest, installation };
     let (named, done) = (|disk: Disk| json!({ "name": disk.to_string() }), |()| json!({}));
     let result: Value = match operation {
         Operation::Check => done(storage.check().await?),
+        Operation::Add { owner } => done(storage.add(owner).await?),
         Operation::Status { remote_guests } => json!(storage.status(&remote_guests).await?),
         Operation::List => json!(storage.list().await?),
         Operation::Show { disk } => json!(storage.image(&disk).await?),

@@ -18,6 +18,8 @@ sub configure {
 
 sub program { return $program }
 
+sub config_dir { return "$dir/pve" }
+
 sub monitor_socket {
     my ($class, $vmid) = @_;
     return "$dir/" . PVE::INotify::nodename() . "-$vmid.qmp";

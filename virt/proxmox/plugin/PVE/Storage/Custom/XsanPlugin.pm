@@ -45,6 +45,11 @@ sub plugindata {
 
 sub properties {
     return {
+        'xsan-owner' => {
+            description => 'Owner ID of a storage that no longer exists, whose disks the new one takes over.',
+            type => 'string',
+            pattern => '[0-9a-f]{32}',
+        },
         'xsan-prefix' => {
             description => 'Prefix of the names of the XSAN volumes. Default: the ID of the storage.',
             type => 'string',
@@ -61,11 +66,13 @@ sub properties {
 sub options {
     return {
         (map { $_ => { optional => 1 } } qw(bwlimit content disable nodes pool xsan-socket)),
-        'xsan-prefix' => { optional => 1, fixed => 1 },
+        (map { $_ => { optional => 1, fixed => 1 } } qw(xsan-owner xsan-prefix)),
     };
 }
 
 sub program { return 'xsan' }
+
+sub config_dir { return '/etc/pve' }
 
 sub monitor_socket {
     my ($class, $vmid) = @_;
@@ -120,6 +127,7 @@ sub xsan {
         $flags->(admin => $scfg->{'xsan-socket'} // '/var/lib/xsan/admin.sock', output => 'json'),
         'proxmox',
         $flags->(prefix => $scfg->{'xsan-prefix'} // $storeid, pool => $scfg->{pool}),
+        $flags->(storage => $storeid, 'config-dir' => $class->config_dir),
         defined $node && $node eq PVE::INotify::nodename() ? '--local-guest' : (),
         $operation,
         $flags->(%arguments),
@@ -134,7 +142,9 @@ sub xsan {
 
 sub on_add_hook {
     my ($class, $storeid, $scfg) = @_;
-    $class->xsan($storeid, $scfg, 'check') if !$scfg->{disable};
+    # An older plugin would not accept this option in storage.cfg.
+    my $owner = delete $scfg->{'xsan-owner'};
+    $class->xsan($storeid, $scfg, 'add', owner => $owner) if !$scfg->{disable} || defined $owner;
     return;
 }
 
@@ -144,7 +154,8 @@ sub on_update_hook_full {
     my %changed = (%{$scfg}, %{$update});
     delete @changed{ @{ $delete // [] } };
     my $needs_check = any { ($changed{$_} // q{}) ne ($scfg->{$_} // q{}) } qw(pool xsan-socket);
-    return $needs_check ? $class->on_add_hook($storeid, \%changed) : ();
+    $class->xsan($storeid, \%changed, 'check') if $needs_check && !$changed{disable};
+    return;
 }
 
 sub activate_storage { return 1 }

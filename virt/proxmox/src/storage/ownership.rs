@@ -1,0 +1,126 @@
+//! Which volumes a storage owns (docs/design/evidence.md, "Proxmox storages").
+
+use super::{STATUS_TIMEOUT, Storage};
+use crate::names::{Disk, invalid};
+use crate::os::Installation;
+use std::collections::BTreeSet;
+use xsan_api::{ApiError, ChangeLabels, Labels, UpgradeStatus, VolumeSummary, route};
+use xsan_env::quote;
+
+/// See docs/format/proxmox.md.
+const LABEL: &str = "proxmox/owner";
+/// The feature version that introduced labels.
+const LABELS_SINCE: u16 = 24;
+
+fn owner_of(volume: &VolumeSummary) -> Option<&String> {
+    volume.labels.labels.get(LABEL)
+}
+
+impl Storage {
+    /// Checks a new storage, and gives it a new owner ID, or the `former` one of a storage whose disks it takes over.
+    pub async fn add(&self, former: Option<String>) -> Result<(), ApiError> {
+        self.check().await?;
+        let Some(installation) = &self.installation else { return Ok(()) };
+        let volumes = self.with_prefix().await?;
+        let owned: Vec<_> = volumes.iter().filter_map(|(_, it)| Some((&it.name, owner_of(it)?))).collect();
+        if let Some((name, owner)) = owned.first()
+            && owned.iter().all(|(_, owner)| Some(*owner) != former.as_ref())
+        {
+            let advice = format!(
+                "choose another `--xsan-prefix`; if that storage no longer exists, take over its disks with `--xsan-owner {}`",
+                quote::shell(owner)
+            );
+            return Err(invalid(format!("the volume {name} belongs to another storage with this prefix"), &advice));
+        }
+        installation.set_owner(&former.unwrap_or_else(|| self.new_owner()), true)
+    }
+
+    fn new_owner(&self) -> String {
+        format!("{:032x}", self.env.random_u128())
+    }
+
+    /// A storage that an older release has added gets its ID here.
+    fn owner(&self, installation: &Installation) -> Result<String, ApiError> {
+        if installation.owner()?.is_none() {
+            installation.set_owner(&self.new_owner(), false)?;
+        }
+        let empty = || format!("{} is empty", installation.owner_file().display());
+        installation.owner()?.ok_or_else(|| invalid(empty(), "try again; if it stays empty, delete it"))
+    }
+
+    async fn with_prefix(&self) -> Result<Vec<(Disk, VolumeSummary)>, ApiError> {
+        let volumes: Vec<VolumeSummary> = self.client.get("/v1/volumes").await?;
+        Ok(volumes.into_iter().filter_map(|it| Some((Disk::of_volume(&self.prefix, &it.name)?, it))).collect())
+    }
+
+    async fn summary(&self, volume: &str) -> Result<VolumeSummary, ApiError> {
+        Ok(self.client.get(&route!("/v1/volumes/{}", volume)).await?)
+    }
+
+    async fn supports_labels(&self) -> Result<bool, ApiError> {
+        Ok(self.client.get::<UpgradeStatus>("/v1/upgrade").await?.feature_version >= LABELS_SINCE)
+    }
+
+    /// The labels of a new volume.
+    pub(super) async fn labels(&self) -> Result<Labels, ApiError> {
+        let mut labels = Labels::default();
+        if let Some(installation) = &self.installation
+            && self.supports_labels().await?
+        {
+            labels.labels.insert(LABEL.to_owned(), self.owner(installation)?);
+        }
+        Ok(labels)
+    }
+
+    /// The names of its volumes.
+    pub(super) async fn owned(&self) -> Result<BTreeSet<String>, ApiError> {
+        let mut volumes = self.with_prefix().await?;
+        if let Some(installation) = &self.installation {
+            let are_labeled = volumes.iter().all(|(_, volume)| owner_of(volume).is_some());
+            let configured = if are_labeled { BTreeSet::new() } else { installation.configured_disks()? };
+            let own = installation.owner()?;
+            volumes.retain(|(disk, volume)| match owner_of(volume) {
+                None => configured.contains(&disk.name()),
+                owner => owner == own.as_ref(),
+            });
+        }
+        Ok(volumes.into_iter().map(|(_, volume)| volume.name).collect())
+    }
+
+    /// Fails unless the storage owns the disk. Returns whether its volume still needs the label.
+    pub(super) async fn check_owner(&self, disk: &Disk) -> Result<bool, ApiError> {
+        let Some(installation) = &self.installation else { return Ok(false) };
+        let name = disk.volume(&self.prefix)?;
+        let reason = match owner_of(&self.summary(&name).await?) {
+            Some(owner) if Some(owner) == installation.owner()?.as_ref() => return Ok(false),
+            Some(_) => "belongs to another storage",
+            None if !self.supports_labels().await? => return Ok(false),
+            None if installation.configured_disks()?.contains(&disk.name()) => return Ok(true),
+            None => "has no owner, and no guest here has it",
+        };
+        let own = self.owner(installation)?;
+        let advice = format!("if no other storage uses it, take it over with `xsan volume label {name} {LABEL}={own}`");
+        Err(invalid(format!("the volume {name} {reason}"), &advice))
+    }
+
+    /// Precedes every use or change of a disk. Returns the name of its volume.
+    pub(super) async fn claim(&self, disk: &Disk) -> Result<String, ApiError> {
+        let name = disk.volume(&self.prefix)?;
+        // A guest does not depend on the label, because its configuration names the disk. The next use tries again.
+        if self.check_owner(disk).await?
+            && let Ok(Labels { labels, .. }) = self.labels().await
+        {
+            let labels = labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
+            let request = ChangeLabels { labels, ..ChangeLabels::default() };
+            let _ = self.client.patch::<Labels>(&route!("/v1/volumes/{}/labels", name), &request).await;
+        }
+        Ok(name)
+    }
+
+    /// Whether a volume is known to have another owner. An unused device must be removable while the daemon is down.
+    pub(super) async fn is_foreign(&self, volume: &str) -> bool {
+        let Some(Ok(own)) = self.installation.as_ref().map(Installation::owner) else { return false };
+        let Some(Ok(volume)) = self.env.timeout(STATUS_TIMEOUT, self.summary(volume)).await else { return false };
+        owner_of(&volume).is_some_and(|owner| Some(owner) != own.as_ref())
+    }
+}
