@@ -168,6 +168,20 @@ fn bad_sectors_at_different_places_of_all_members_lose_no_record() {
 }
 
 #[test]
+fn a_last_record_that_no_member_can_read_is_not_dropped_silently() {
+    in_jumping_time(async |env| {
+        for (unreadable, expected) in [(1, ([1, 2, 3], false)), (2, ([1, 2, 0], true))] {
+            let (mut rig, devices) = with_journals(&env, [three_records(), three_records()]).await;
+            let last = (2 * RECORD + HEADER) as u64..3 * RECORD as u64;
+            devices[..unreadable].iter().for_each(|&device| rig.store.set_bad_sectors(device, last.clone()));
+            rig.store.power_loss_everywhere();
+            rig.restart_all();
+            assert_eq!(recovered(&rig).await, expected);
+        }
+    });
+}
+
+#[test]
 fn a_damaged_last_record_marks_the_volume_after_a_power_loss_if_a_member_is_lost() {
     in_jumping_time(async |env| {
         let damaged = flipped(2 * RECORD + HEADER);

@@ -55,6 +55,9 @@ impl Recovery<'_> {
             while let Some(record) = scan.next().await.ok()? {
                 numbers.extend(record.header.rows.map(|rows| rows.number));
             }
+            if scan.ends_unreadable() {
+                return None;
+            }
         }
         self.still_say(journal).await.then_some(numbers)
     }

@@ -6,6 +6,7 @@ use crate::segment::tags::Tags;
 use crate::segment::{RecordError, RecordHeader};
 use crate::store::StoreError;
 use crate::volume::VolumeConfig;
+use std::collections::BTreeSet;
 use xsan_env::Buf;
 use xsan_types::{BLOCK_BYTES, DeviceId, ErrorKind, SegmentName, SetId, crc32c};
 
@@ -46,6 +47,8 @@ pub struct Scan<'a> {
     segment: SegmentName,
     sources: Vec<(Source, Window)>,
     offset: u64,
+    /// The devices that have failed a read since the last record.
+    unreadable: BTreeSet<DeviceId>,
 }
 
 /// What was last read of a source.
@@ -60,7 +63,7 @@ struct Window {
 impl<'a> Scan<'a> {
     pub fn new(config: &'a VolumeConfig, segment: SegmentName, sources: Vec<Source>) -> Self {
         let sources = sources.into_iter().map(|source| (source, Window::default())).collect();
-        Self { config, segment, sources, offset: 0 }
+        Self { config, segment, sources, offset: 0, unreadable: BTreeSet::new() }
     }
 
     /// The next record; `None` at the end of the log.
@@ -76,6 +79,7 @@ impl<'a> Scan<'a> {
             match self.record_from((source, may_patch)).await {
                 Ok(Some(record)) => {
                     self.offset += record.header.record_bytes();
+                    self.unreadable.clear();
                     return Ok(Some(record));
                 }
                 Ok(None) => {}
@@ -101,6 +105,11 @@ impl<'a> Scan<'a> {
     /// The least length that a member knows. Nothing beyond it was acknowledged.
     pub fn known_length(&self) -> Option<u64> {
         self.sources.iter().map(|(source, _)| source.complete).filter(|complete| *complete > 0).min()
+    }
+
+    /// Whether only failed reads suggest the end that [`Scan::next`] has just found.
+    pub fn ends_unreadable(&self) -> bool {
+        self.known_length().is_none() && self.unreadable.len() == self.sources.len()
     }
 
     /// Examines the rest of every source, after [`Scan::next`] has found the end.
@@ -214,6 +223,7 @@ impl<'a> Scan<'a> {
                 Err(error) => {
                     // Damaged there: another member may have it.
                     tracing::warn!(segment = %self.segment, device = %at.device, offset, %error, "a replica cannot be read");
+                    self.unreadable.insert(at.device);
                     return Ok(None);
                 }
             }

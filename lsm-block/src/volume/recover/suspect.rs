@@ -44,14 +44,15 @@ impl Recovery<'_> {
         if journal.has(MemberState::Live) || scan.known_length().is_some() {
             return Ok(());
         }
+        let is_unreadable = scan.ends_unreadable();
         let tail = scan.tail().await?;
         if tail.was_flushed && journal.silent > 0 {
             // The silent member has those flushed records.
             return Err(scan.damaged());
         }
         // A power loss can tear the record in flight on every member. One that is not read may have had it.
-        let is_damaged =
-            journal.is_incomplete() && journal.members.iter().all(|(device, _)| tail.damaged.contains(device));
+        let is_damaged = is_unreadable
+            || journal.is_incomplete() && journal.members.iter().all(|(device, _)| tail.damaged.contains(device));
         let suspicion = if tail.was_flushed { Some(JOURNAL_CUT) } else { is_damaged.then_some(JOURNAL_DAMAGED) };
         self.suspicion = self.suspicion.or(suspicion);
         Ok(())
