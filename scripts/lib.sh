@@ -135,6 +135,21 @@ ensure_garage() {
   note "no garage on this machine: tests with an S3 server are not run. $how"
 }
 
+# with_seaweedfs COMMAND...: runs it with XSAN_SEAWEEDFS naming the second S3 server: the one on PATH, else that of conda-forge.
+with_seaweedfs() {
+  local dir=$BUILT/seaweedfs weed
+  ensure_packages curl:curl
+  weed=$(command -v weed) || weed=$dir/bin/weed
+  if [[ ! -x $weed ]]; then
+    say "installing SeaweedFS (micromamba, into $dir)"
+    if ! micromamba create --quiet --yes --prefix "$dir" --override-channels --channel conda-forge seaweedfs </dev/null >/dev/null; then
+      note "SeaweedFS could not be installed. Put weed on PATH, or install micromamba."
+      return 1
+    fi
+  fi
+  XSAN_SEAWEEDFS=$weed "$@"
+}
+
 # ensure_web_tools: axe-core, ESLint and tsc, below the target folder. Sets XSAN_AXE, and adds the programs to PATH.
 ensure_web_tools() {
   local dir=$BUILT/web

@@ -1,4 +1,6 @@
-//! A real S3 server on this machine: Garage, as a program beside the tests.
+//! A real S3 server on this machine: Garage, or the SeaweedFS that `XSAN_SEAWEEDFS` names.
+
+mod seaweedfs;
 
 use crate::cluster::{Outcome, outcome};
 use crate::proxy::Proxy;
@@ -36,10 +38,25 @@ impl S3Server {
     /// It does not start, or there is none in CI.
     #[must_use]
     pub fn start() -> Option<Self> {
+        let Some(program) = std::env::var_os("XSAN_SEAWEEDFS") else { return Self::start_garage() };
+        let mut server = Self::launch(program.into(), seaweedfs::run);
+        (server.access_key, server.secret_key) = (seaweedfs::ACCESS_KEY.into(), seaweedfs::SECRET_KEY.into());
+        Some(server)
+    }
+
+    /// As [`Self::start`], for a test that needs the quotas of Garage.
+    #[must_use]
+    pub fn start_garage() -> Option<Self> {
         let Some(program) = program() else {
             tools::skipped("no Garage, so nothing is tried against an S3 server: scripts/test says how to install it");
             return None;
         };
+        let mut server = Self::launch(program, run);
+        server.make_bucket();
+        Some(server)
+    }
+
+    fn launch(program: PathBuf, run: fn(&Path, &Path) -> Option<Child>) -> Self {
         let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let dir = base.join(format!("xsan-s3-{}-{number}", std::process::id()));
@@ -47,10 +64,8 @@ impl S3Server {
         drop(std::fs::remove_dir_all(&dir));
         std::fs::create_dir(&dir).expect("a directory for the server");
         let child = (0..STARTS).find_map(|_| run(&program, &dir));
-        let child = child.unwrap_or_else(|| panic!("Garage does not start:\n{}", log(&dir)));
-        let mut server = Self { program, dir, child, access_key: String::new(), secret_key: String::new() };
-        server.make_bucket();
-        Some(server)
+        let child = child.unwrap_or_else(|| panic!("the S3 server does not start:\n{}", log(&dir)));
+        Self { program, dir, child, access_key: String::new(), secret_key: String::new() }
     }
 
     fn make_bucket(&mut self) {
@@ -70,7 +85,7 @@ impl S3Server {
     ///
     /// # Panics
     /// It failed.
-    pub fn garage(&self, arguments: &[&str]) -> String {
+    fn garage(&self, arguments: &[&str]) -> String {
         let outcome = outcome(command(&self.program, &self.dir).args(arguments));
         assert_eq!(outcome.code, 0, "garage {arguments:?}: {outcome:?}\n{}", log(&self.dir));
         outcome.stdout
@@ -134,6 +149,7 @@ impl Drop for S3Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        seaweedfs::remove_sockets(&self.dir);
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
@@ -162,15 +178,21 @@ fn command(program: &Path, dir: &Path) -> Command {
 fn run(program: &Path, dir: &Path) -> Option<Child> {
     let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
     std::fs::write(dir.join("garage.toml"), settings(dir, &free.to_string())).expect("its settings");
+    spawn(command(program, dir).arg("server"), dir, || outcome(command(program, dir).arg("status")).code == 0)
+}
+
+fn spawn(server: &mut Command, dir: &Path, mut is_ready: impl FnMut() -> bool) -> Option<Child> {
     let log = || File::options().create(true).append(true).open(dir.join("log")).expect("the log file");
-    let mut server = command(program, dir);
-    let mut child = server.arg("server").stdin(Stdio::null()).stdout(log()).stderr(log()).spawn().expect("it starts");
+    let mut child = server.stdin(Stdio::null()).stdout(log()).stderr(log()).spawn().expect("it starts");
     let begun = Instant::now();
-    while outcome(command(program, dir).arg("status")).code != 0 {
+    while !is_ready() {
         if child.try_wait().expect("state of the process").is_some() {
             return None;
         }
-        assert!(begun.elapsed() < READY_WITHIN, "Garage does not answer:\n{}", self::log(dir));
+        if begun.elapsed() > READY_WITHIN {
+            drop(child.kill().and_then(|()| child.wait()));
+            panic!("the S3 server does not answer:\n{}", self::log(dir));
+        }
         // tidy-allow(sleep): the pause between two looks at another process
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -130,10 +130,11 @@ async fn guests_read_cold_data_whatever_an_s3_server_does() {
     for fault in faults {
         cluster.ok(&["volume", "delete", &format!("{fault:?}"), "--now", "--yes", "--force"]);
     }
+    let objects = crate::objects::objects(&place, &server.variables(&proxy)).await;
     eventually(60, "nothing of deleted volumes is left there", || {
-        let info = server.garage(&["bucket", "info", "backups"]);
-        let words: Vec<&str> = info.split_whitespace().collect();
-        if words.windows(2).any(|pair| pair == ["Objects:", "1"]) { Ok(()) } else { Err(info) }
+        let list = || tokio::runtime::Handle::current().block_on(objects.list(String::new()));
+        let left = tokio::task::block_in_place(list).expect("a listing");
+        if left.len() == 1 { Ok(()) } else { Err(format!("{left:?}")) }
     });
 }
 
