@@ -22,6 +22,7 @@ pub mod ledger;
 pub mod linearizable;
 pub mod load;
 pub mod machine;
+pub mod name_servers;
 pub mod network;
 pub mod proxy;
 pub mod random;

@@ -98,7 +98,7 @@ async fn a_request_that_hears_nothing_for_a_minute_is_repeated() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_bucket_and_a_missing_one_are_told_apart() {
-    let Some(server) = S3Server::start() else { return };
+    let Some(server) = S3Server::start_garage() else { return };
     let (proxy, name) = (server.proxy(), || "one".to_owned());
     let variables = server.variables(&proxy);
     server.set_quota(1 << 20);
@@ -130,4 +130,21 @@ async fn a_profile_reaches_a_virtual_host_through_a_proxy() {
     objects.delete(vec!["one".into()]).await.unwrap();
     assert_eq!(objects.list(String::new()).await.unwrap(), []);
     std::fs::remove_file(config).expect("it exists");
+}
+
+mod soak {
+    use super::*;
+    use xsan_tests::name_servers::with_slow_names;
+
+    #[test]
+    fn a_bucket_is_reached_while_only_the_third_name_server_responds() {
+        with_slow_names(|| {
+            let Some(server) = S3Server::start() else { return };
+            let proxy = server.proxy();
+            let variables = server.variables(&proxy).map(|(name, value)| (name, value.replace("127.0.0.1", "s3.test")));
+            tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+                objects(&server.place("p"), &variables).await.put("one".into(), vec![7]).await.expect("stored");
+            });
+        });
+    }
 }

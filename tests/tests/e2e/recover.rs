@@ -39,6 +39,12 @@ impl Site {
     }
 
     fn with_witness(hosts: usize, scheme: [&str; 2], witness: Option<usize>) -> Self {
+        Self::at("127.0.0.1", hosts, scheme, witness)
+    }
+
+    /// The hosts reach each other by the name or address `machine`.
+    fn at(machine: &str, hosts: usize, scheme: [&str; 2], witness: Option<usize>) -> Self {
+        let advertised = |address: &str| address.replace("127.0.0.1", machine);
         let port = |_| {
             let socket = TcpSocket::new_v4().expect("a socket");
             socket.set_reuseaddr(true).expect("an option");
@@ -60,8 +66,9 @@ impl Site {
             let mut command = Command::new(program());
             match host {
                 1 => command.args(["cluster", "init"]),
-                _ => command.args(["node", "join", &site.token(1), "--peer", &site.address(1)]),
+                _ => command.args(["node", "join", &site.token(1), "--peer", &advertised(&site.address(1))]),
             };
+            command.args(["--address", &advertised(&address)]);
             command.args(["--name", &name, "--host", &name, "--listen", &address, "--device", &disk, "--no-start"]);
             command.args((witness == Some(host)).then_some("--witness"));
             let made = outcome(command.arg("--dir").arg(site.dir(host)));
@@ -564,4 +571,23 @@ async fn the_disk_of_the_witness_restores_what_the_surviving_host_has_missed() {
     site.check(2).await;
     assert!(site.read(2, "v@first").await == snapshot);
     assert_eq!(site.ok(2, &["node", "show", "h3"])["witness"], true);
+}
+
+mod soak {
+    use super::*;
+    use xsan_tests::name_servers::with_slow_names;
+
+    #[test]
+    fn hosts_join_and_recover_while_only_the_third_name_server_responds() {
+        with_slow_names(|| {
+            let mut site = Site::at("hosts.test", 2, ["--replicas", "2"], None);
+            site.kill(&[2]);
+            let alone = outcome(&mut site.recover_command(2, &["--without", "h1", "--accept-data-loss"]));
+            assert_refused(&alone, "h1 cannot be left out");
+            site.kill(&[1]);
+            site.lose_directories(&[1]);
+            site.recover(&[2, 1], &["--yes"]);
+            site.start(&[1, 2]);
+        });
+    }
 }

@@ -8,4 +8,4 @@ mod resolver;
 
 pub use monitor::Monitor;
 pub use probe::LinkProber;
-pub use resolver::Resolver;
+pub use resolver::{Resolved, Resolver};

@@ -92,7 +92,7 @@ impl Resolver {
             true => drop(self.0.env.timeout(LOOKUP_WITHIN, lookup).await),
             false => lookup.await.map_err(io::Error::other)?,
         }
-        self.state().names.get(name).cloned().ok_or_else(|| io::Error::other("the name has no address"))
+        Ok(self.state().names.get(name).cloned().unwrap_or_default())
     }
 
     fn begin_lookup(&self, name: &str) -> Shared<BoxFuture<'static, Result<(), String>>> {
@@ -127,16 +127,57 @@ impl Resolver {
     }
 
     async fn connect_to(&self, name: &str) -> io::Result<Stream> {
-        let attempts = (0..).zip(self.resolve(name).await?).map(|(number, address)| {
+        Resolved { env: self.0.env.clone(), addresses: self.resolve(name).await? }.open().await
+    }
+}
+
+/// The addresses of one host. Looking them up first keeps a slow name server out of the deadline of a connection.
+#[derive(Clone)]
+pub struct Resolved {
+    env: Env,
+    addresses: Vec<SocketAddr>,
+}
+
+impl Resolved {
+    /// Looks up `host:port`, for as long as the system's resolver takes.
+    ///
+    /// # Errors
+    /// Those of the resolver.
+    pub async fn look_up(env: &Env, name: &str) -> io::Result<Self> {
+        let name = name.to_owned();
+        let addresses = match name.parse() {
+            Ok(address) => vec![address],
+            Err(_) => env.blocking(move || name.to_socket_addrs().map(Vec::from_iter)).await?,
+        };
+        Ok(Self { env: env.clone(), addresses })
+    }
+
+    /// Connects to the first address that accepts.
+    ///
+    /// # Errors
+    /// That of the last attempt.
+    pub async fn open(&self) -> io::Result<Stream> {
+        if self.addresses.is_empty() {
+            return Err(io::Error::other("the name has no address"));
+        }
+        let attempts = (0..).zip(self.addresses.clone()).map(|(number, address)| {
             let attempt = async move {
                 if number > 0 {
-                    self.0.env.sleep(NEXT_ADDRESS_AFTER * number).await;
+                    self.env.sleep(NEXT_ADDRESS_AFTER * number).await;
                 }
                 Stream::connect_tcp(address).await
             };
             attempt.boxed()
         });
         Ok(select_ok(attempts).await?.0)
+    }
+}
+
+/// For links to this host alone.
+impl Network for Resolved {
+    fn connect(&self, _: String) -> BoxFuture<'static, io::Result<Stream>> {
+        let this = self.clone();
+        Box::pin(async move { this.open().await })
     }
 }
 

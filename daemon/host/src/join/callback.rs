@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
+use xsan_cluster::connectivity::Resolved;
 use xsan_env::{Env, Listener, Stream};
 
 /// How long each of the two steps may take.
@@ -35,8 +36,10 @@ pub(super) enum CallFailure {
 
 /// Connects to `address`, where [`answer`] should be running with the same nonce.
 pub(super) async fn call(env: &Env, address: &str, nonce: Nonce) -> Result<(), CallFailure> {
+    let unreachable = |error: io::Error| CallFailure::Unreachable(error.to_string());
+    let host = Resolved::look_up(env, address).await.map_err(unreachable)?;
     let greet = async {
-        let stream = connect(address).await.map_err(CallFailure::Unreachable)?;
+        let stream = host.open().await.map_err(unreachable)?;
         let mut reply = Nonce::default();
         let is_answered = stream.write_all(&nonce).await.is_ok() && stream.read_exact(&mut reply).await.is_ok();
         if is_answered && reply == nonce.map(|byte| !byte) { Ok(stream) } else { Err(CallFailure::Stranger) }
@@ -49,13 +52,7 @@ pub(super) async fn call(env: &Env, address: &str, nonce: Nonce) -> Result<(), C
         stream.read_exact(&mut block).await
     };
     let exchanged = env.timeout(STEP_WITHIN, exchange).await.ok_or(CallFailure::LargePacketsLost)?;
-    exchanged.map_err(|error| CallFailure::Unreachable(error.to_string()))
-}
-
-/// The error does not repeat the address.
-pub(super) async fn connect(address: &str) -> Result<Stream, String> {
-    let without_address = |text: String| text.strip_prefix(&format!("{address}: ")).unwrap_or(&text).to_owned();
-    Stream::connect_host(address).await.map_err(|error| without_address(error.to_string()))
+    exchanged.map_err(unreachable)
 }
 
 pub(super) fn no_answer(within: Duration) -> String {

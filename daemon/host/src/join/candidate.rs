@@ -1,6 +1,6 @@
 //! A host that joins with a token.
 
-use super::callback::{connect, no_answer};
+use super::callback::no_answer;
 use super::identity::{Identity, write_secret};
 use super::messages::{Admitted, JoinAnswer, JoinRequest, WitnessRequest};
 use super::new_disks::NewDisks;
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_cluster::connectivity::links::{Links, Tcp};
+use xsan_cluster::connectivity::Resolved;
+use xsan_cluster::connectivity::links::Links;
 use xsan_cluster::error::ClusterError;
 use xsan_env::{BufPool, Env, input};
 use xsan_types::{ClusterId, DeviceId, NodeId};
@@ -168,8 +169,10 @@ fn explain_old_release(error: ClusterError) -> ClusterError {
 /// A host that reaches nobody where the cluster says that its nodes are would wait for them for ever.
 async fn find_others(env: &Env, identity: &Identity) -> Result<(), ClusterError> {
     let endpoint = Endpoint::new(env, BufPool::new(0, 4 << 20), identity.cluster, identity.node);
-    let links = Links::new(endpoint.with_tls(identity.tls(env)?), Arc::new(Tcp));
+    let endpoint = endpoint.with_tls(identity.tls(env)?);
     for (&node, address) in &identity.peers {
+        let Ok(host) = Resolved::look_up(env, address).await else { continue };
+        let links = Links::new(endpoint.clone(), Arc::new(host));
         links.learn_address(node, address);
         if links.is_there(env, node, FOUND_WITHIN).await {
             return Ok(());
@@ -220,8 +223,10 @@ pub(super) async fn exchange(
     body: &[u8],
     patience: Duration,
 ) -> Result<Vec<u8>, String> {
-    let connected = env.timeout(patience, connect(peer)).await.unwrap_or_else(|| Err(no_answer(patience)));
-    let stream = connected.map_err(|error| format!("cannot reach {peer}: {error}"))?;
+    let unreachable = |error: std::io::Error| format!("cannot reach {peer}: {error}");
+    let host = Resolved::look_up(env, peer).await.map_err(unreachable)?;
+    let connected = env.timeout(patience, host.open()).await;
+    let stream = connected.unwrap_or_else(|| Err(std::io::Error::other(no_answer(patience)))).map_err(unreachable)?;
     xsan_wire::join::join(env, stream, token, body, patience).await.map_err(|error| format!("{peer}: {error}"))
 }
 

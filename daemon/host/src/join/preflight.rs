@@ -237,7 +237,9 @@ impl Checker<'_> {
     /// `None`: the member runs an older release.
     async fn ask(&self, peer: &str, call_back: Option<CallBack>) -> Result<Option<CheckAnswer>, String> {
         let (number, secret, public_key) = (self.token.number(), self.token.secret(), self.public_key.clone());
-        let patience = if call_back.is_some() { 3 * STEP_WITHIN } else { JOIN_FOR };
+        // The member must look up a name before it can call back.
+        let is_quick = call_back.as_ref().is_some_and(|call| call.address.parse::<SocketAddr>().is_ok());
+        let patience = if is_quick { 3 * STEP_WITHIN } else { JOIN_FOR };
         let request = CheckRequest { check: Check { number, secret, public_key, call_back } };
         let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
         Ok(serde_json::from_slice(&exchange(self.env, self.token, peer, &body, patience).await?).ok())

@@ -13,10 +13,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::Member;
+use xsan_cluster::connectivity::Resolved;
 use xsan_cluster::error::ClusterError;
+use xsan_env::Env;
 use xsan_env::quote::shell;
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, Stream};
 use xsan_types::{ClusterId, NodeId};
 use xsan_wire::join::JoinService;
 
@@ -56,7 +57,8 @@ impl<S: JoinService> JoinService for FenceService<S> {
 
 /// Asks the daemon at `address`; `None`: none of this cluster runs there.
 pub(super) async fn inquire(env: &Env, cluster: ClusterId, address: &str) -> Option<Notice> {
-    let stream = env.timeout(ANSWER_WITHIN, Stream::connect_host(address)).await?.ok()?;
+    let host = Resolved::look_up(env, address).await.ok()?;
+    let stream = env.timeout(ANSWER_WITHIN, host.open()).await?.ok()?;
     let answer = xsan_wire::join::inquire(env, stream, cluster, QUESTION, ANSWER_WITHIN).await.ok()?;
     serde_json::from_slice(&answer).ok()
 }

@@ -6,8 +6,9 @@ use crate::join::Place;
 use raft_meta::format::FEATURE_VERSION;
 use raft_meta::raft::format::decode_raft_snapshot;
 use std::time::Duration;
+use xsan_cluster::connectivity::Resolved;
 use xsan_cluster::error::ClusterError;
-use xsan_env::{Env, Stream};
+use xsan_env::Env;
 use xsan_wire::join::{JoinError, JoinToken};
 
 /// Pause between two questions for the decision, and before a failed request is repeated.
@@ -28,7 +29,11 @@ pub async fn participate(
     if survivor.survey.cluster != token.cluster() {
         return Err(invalid("this host belongs to a different cluster than the token"));
     }
-    let link = Link { env: survivor.env.clone(), token, peer, replica: survivor.survey.replica, progress };
+    // Only once: with a slow lookup for each request, this host would miss the coordinator's roll call.
+    let host = Resolved::look_up(&survivor.env, peer).await;
+    let host =
+        host.map_err(|error| invalid(format!("cannot look up {peer}: {error}. Pass its IP address as --peer")))?;
+    let link = Link { env: survivor.env.clone(), token, peer, host, replica: survivor.survey.replica, progress };
     let survey = encode(&survivor.survey);
     for offset in (0..survey.len()).step_by(CHUNK_BYTES) {
         link.ask(Step::Upload(Chunk::of(&survey, offset))).await?;
@@ -51,6 +56,7 @@ struct Link<'a> {
     env: Env,
     token: &'a JoinToken,
     peer: &'a str,
+    host: Resolved,
     replica: u64,
     progress: Progress<'a>,
 }
@@ -105,7 +111,7 @@ impl Link<'_> {
     }
 
     async fn try_ask(&self, request: &[u8]) -> Result<Vec<u8>, JoinError> {
-        let stream = self.env.timeout(PATIENCE, Stream::connect_host(self.peer)).await.ok_or(JoinError::Silent)?;
+        let stream = self.env.timeout(PATIENCE, self.host.open()).await.ok_or(JoinError::Silent)?;
         xsan_wire::join::join(&self.env, stream.map_err(JoinError::Ended)?, self.token, request, PATIENCE).await
     }
 

@@ -19,7 +19,8 @@ use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
 
 /// The time for the TCP and TLS handshakes.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Includes the lookup, which takes 10 s if only the third name server responds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A request may take long, so only the kernel's probes detect a host that has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 

@@ -20,7 +20,8 @@ use std::time::Duration;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Includes the lookup, which takes 10 s if only the third name server responds.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// More than the largest object, a pack of a backup. A list has at most 1,000 names.
 const RESPONSE_BYTES_MAX: usize = 80 << 20;
 const IDLE_CONNECTIONS_MAX: usize = 16;
