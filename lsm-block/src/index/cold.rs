@@ -61,6 +61,11 @@ impl Index {
         Some((coolest.touched, state.segments.get(coolest.number)?))
     }
 
+    /// Whether a segment that was last touched by `time` needs another checkpoint before [`Index::coolest`] considers it.
+    pub(crate) fn has_unsettled(&self, time: u64) -> bool {
+        self.state().segments.lines().any(|line| line.fresh && (1..=time).contains(&line.touched))
+    }
+
     /// The pool's bucket has a segment.
     pub fn note_cold(&self, number: u64) {
         let mut state = self.state();

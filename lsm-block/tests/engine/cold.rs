@@ -198,3 +198,16 @@ fn a_loss_ends_soon_after_its_bytes_are_written_anew() {
         assert_eq!(volume.status().segments_lost, 0);
     });
 }
+
+#[test]
+fn a_segment_that_the_last_checkpoint_has_sealed_is_offloaded() {
+    in_jumping_time(async |env| {
+        let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+        rig.store.set_cooling(Cooling::After(AFTER));
+        let volume = rig.open_tuned(tuning()).await;
+        volume.write(0, Buf::copied(&vec![1; 64 << 10]), false).await.expect("a write");
+        volume.checkpoint().await.expect("a checkpoint");
+        env.sleep(AFTER * 3).await;
+        assert_eq!(volume.status().cold.live_bytes, 64 << 10);
+    });
+}

@@ -131,7 +131,8 @@ impl Tiering {
             let work = async move { event(upload(&shared, &sealed).await) };
             return cx.spawn("volume-cooling", event(Err(VolumeError::Closed)), work);
         }
-        if !self.uploaded.is_empty() {
+        // A checkpoint does not settle the segments that it seals, and an idle volume has no other reason for the next.
+        if !self.uploaded.is_empty() || cx.shared.index.has_unsettled(now.saturating_sub(age.as_secs())) {
             checkpoints.schedule(cx, Duration::ZERO);
         }
         let delay = if left.is_zero() { age } else { left };
