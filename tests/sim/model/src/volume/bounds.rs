@@ -27,6 +27,8 @@ pub struct Budget {
     pub rot: u8,
     /// A process crashes, and its members lose their newest records, as when the disk is restored from an image.
     pub restores: u8,
+    /// A failed device is opened again, while its host keeps running.
+    pub reopenings: u8,
     /// Changes of the journal set (P5).
     pub set_changes: u8,
     /// Segments that are frozen and sealed (P6).
@@ -118,6 +120,11 @@ impl Bounds {
         if self.few { self.members() } else { self.nodes() }
     }
 
+    /// Whether hosts can lose power.
+    pub fn has_reboots(&self) -> bool {
+        self.budget.power_losses + self.budget.blackouts > 0
+    }
+
     /// Reads words such as `f=2 w=2 take=1 reads`; `WORDS` says what they mean.
     ///
     /// # Errors
@@ -144,6 +151,7 @@ impl Bounds {
             "blackout" => &mut budget.blackouts,
             "rot" => &mut budget.rot,
             "restore" => &mut budget.restores,
+            "reopen" => &mut budget.reopenings,
             "sc" => &mut budget.set_changes,
             "seal" => &mut budget.seals,
             "flush" => &mut budget.flushes,
@@ -182,7 +190,7 @@ impl Bounds {
 pub const WORDS: &str = "\
 f failures that the scheme tolerates (1 or 2), w guest writes, trim (TRIMs), blocks they go to (1 or 2), take take-overs, oc owner crashes, pc crashes of nodes' processes, power losses
 of single nodes, lost nodes, disk back empty, blackout (power loss of everything), rot of a record on one member,
-restore (a process crashes and its disk is restored from an image), sc set changes,
+restore (a process crashes and its disk is restored from an image), reopen (a device, with or without its cache), sc set changes,
 seal, flush, ck checkpoints, clean (segments of copies), over (hand-overs); flags: reads, window (confirmations count for T),
 inflight (appends and `sealed` take time on a node), slow (answers of the register come late), garbage (nodes free old sets),
 shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (stand-ins are waived: copies may miss positions on nodes that are down),

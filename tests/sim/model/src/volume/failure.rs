@@ -1,7 +1,7 @@
 //! What goes wrong with nodes, and what guests may still rely on then (the table of R7).
 
-use super::Volume;
 use super::state::{Condition, InFlight, Owner, Read, State, Told};
+use super::{Volume, VolumeRule as Rule};
 use crate::bits::Bits;
 use crate::check::Steps;
 
@@ -38,6 +38,7 @@ impl Volume {
                 self.stops(state, node, steps);
                 self.rot(state, node, steps);
                 self.restore(state, node, steps);
+                self.reopen(state, node, steps);
             } else if !state.node(node).is_lost {
                 let mut next = *state;
                 start(&mut next, node);
@@ -121,6 +122,28 @@ impl Volume {
             }
             self.count_failure(&mut next, Bits::one(node));
             steps.add_failure(next, || format!("n{node} crashes; its disk goes back to before record {first}"));
+        }
+    }
+
+    /// A device is closed and opened by its running host. After a fault of its disk, the host cannot tell what the cache has kept.
+    fn reopen(&self, state: &State, node: u8, steps: &mut Steps<State>) {
+        if state.left.reopenings == 0 {
+            return;
+        }
+        let of_disk = Kept::ALL.map(|(kept, words)| (Stop::PowerLoss(kept), words));
+        for (how, words) in of_disk.into_iter().chain([(Stop::Crash, "its cache and its watermarks")]) {
+            let mut next = *state;
+            next.left.reopenings -= 1;
+            stop(&mut next, node, how);
+            start(&mut next, node);
+            if !self.hold(Rule::ReopenedIsNew) {
+                next.nodes[usize::from(node)].incarnation = state.node(node).incarnation;
+            }
+            self.note_reopening(&mut next, node);
+            if let Stop::PowerLoss(_) = how {
+                self.count_failure(&mut next, Bits::one(node));
+            }
+            steps.add_failure(next, || format!("the device of n{node} is reopened, and keeps {words}"));
         }
     }
 

@@ -67,6 +67,9 @@ rules! {
         OutageOverlaps = "outage-overlaps", "P10.3: a host counts only if it has not heard from the member between both power losses";
         SurvivorIsTold = "survivor-is-told", "P10.4: the volume is suspect if unflushed writes may be lost and its guest may still run";
         Watermarks = "watermarks", "P3: a restarted member knows how far it had written, by marks that are not on its disk";
+        ReopenedIsNew = "reopened-is-new", "P3: a reopened device has a new incarnation, although its process is the same";
+        ReopenedIsFlushed = "reopened-is-flushed", "P3: after a fault of its disk, a reopened member counts as after a power loss";
+        ReopeningIsNoOutage = "reopening-is-no-outage", "P10.3, P10.4: a host that has only reopened a device is no witness of a power cut";
         WaitForShards = "wait-for-shards", "P10.4: fewer than k shards of a name mean wait, never skip";
         StraysIgnored = "strays-ignored", "P6, P10.4: shards alone prove nothing";
         CommitTogether = "commit-together", "P10.6: checkpoint and set are registered in one write";

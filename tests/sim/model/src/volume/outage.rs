@@ -13,6 +13,8 @@ const GUEST_HOST: u8 = 0;
 pub struct Outage {
     /// Nodes whose process is, or will be, the first since a power loss.
     witnesses: Bits,
+    /// Those of them that have reopened their device since.
+    reopened: Bits,
     /// For each of them, the incarnation under which it first saw each node.
     first_seen: [[Option<u8>; NODES_MAX]; NODES_MAX],
     /// By block, the newest write that the running guest was promised before R7 withdrew that promise.
@@ -36,6 +38,7 @@ impl Volume {
         }
         let outage = &mut state.outage;
         outage.first_seen[usize::from(node)] = [None; NODES_MAX];
+        outage.reopened.remove(node);
         if has_lost_power {
             outage.witnesses.add(node);
         } else {
@@ -46,6 +49,15 @@ impl Volume {
         let running = self.running(state);
         if running.count() <= self.bounds.f.into() {
             self.count_failure(state, Bits::below(self.bounds.hosts()) - running);
+        }
+    }
+
+    /// A host has reopened its device. It remembers what it saw, and its guest keeps running.
+    pub(super) fn note_reopening(&self, state: &mut State, node: u8) {
+        if state.outage.witnesses.has(node) {
+            state.outage.reopened.add(node);
+        } else if self.bounds.outage && !self.hold(Rule::ReopeningIsNoOutage) {
+            state.outage.witnesses.add(node);
         }
     }
 
@@ -79,7 +91,7 @@ impl Volume {
 
     /// P10.3: whether more than f nodes have lost power together with this member.
     pub(super) fn is_outage_proven(&self, state: &State, member: &Member) -> bool {
-        if !self.bounds.outage {
+        if !self.bounds.outage || state.outage.reopened.has(member.node) {
             return false;
         }
         let first_seen = |witness: u8| state.outage.first_seen[usize::from(witness)][usize::from(member.node)];

@@ -158,6 +158,8 @@ impl Volume {
         let told = if self.hold(Rule::StateInEveryAnswer) { now } else { at_close.condition };
         match told {
             Condition::Unknown if !self.hold(Rule::UnknownIsLost) => Condition::Whole,
+            // Only a new boot id would tell.
+            Condition::Flushed if !self.hold(Rule::ReopenedIsFlushed) && !self.bounds.has_reboots() => Condition::Whole,
             told => told,
         }
     }

@@ -14,7 +14,7 @@ use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
 use xsan_model::resume::Resume;
 use xsan_model::rows::Rows;
-use xsan_model::rules::{Rule, Ruled, Rules, judge};
+use xsan_model::rules::{Rule, Ruled, Rules};
 use xsan_model::space::Space;
 use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
@@ -29,11 +29,21 @@ fn every_rule_is_needed<M: Ruled>() {
     for rule in M::Rule::ALL {
         assert!(M::NEEDED.iter().any(|(needed, _)| needed == rule), "{}: no bounds for {}", M::NAME, rule.name());
     }
+    // Rules with the same bounds share the search with all rules.
+    let mut searched = std::collections::BTreeSet::new();
     for (rule, words) in M::NEEDED {
-        let verdict = judge::<M>(*rule, words, STATES_MAX).unwrap();
-        let story = verdict.with.story().map_or(String::new(), ToString::to_string);
-        assert!(verdict.with.is_clean(), "{}: {words}: {} states\n{story}", M::NAME, verdict.with.states);
-        assert!(verdict.without.story().is_some(), "{}: nothing breaks without {}", M::NAME, rule.name());
+        let run = |rules| search(&M::build(&Vec::from_iter(words.split_whitespace()), rules).unwrap(), STATES_MAX);
+        if searched.insert(words) {
+            let with = run(Rules::all());
+            let story = with.story().map_or(String::new(), ToString::to_string);
+            assert!(with.is_clean(), "{}: {words}: {} states\n{story}", M::NAME, with.states);
+        }
+        assert!(
+            run(Rules::all().without(*rule)).story().is_some(),
+            "{}: nothing breaks without {}",
+            M::NAME,
+            rule.name()
+        );
     }
 }
 

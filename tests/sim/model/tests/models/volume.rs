@@ -45,7 +45,9 @@ const EVERYTHING: &str =
 
 #[test]
 fn walks_through_everything_break_nothing() {
-    for failures in ["f=1 power=3 lost=1", "f=1 blackout=1", "f=1 disk=1 garbage", "f=2 lost=2", "f=2 power=2 window"] {
+    for failures in
+        ["f=1 power=2 reopen=2 lost=1", "f=1 blackout=1", "f=1 disk=1 garbage", "f=2 lost=2", "f=2 power=2 window"]
+    {
         let model = volume(&format!("{EVERYTHING} {failures}"), Rules::all());
         let report = walk(&model, Walks { count: 1_000, steps_max: 200, seed: 1 });
         if let Outcome::Violation(story) = report.outcome {
