@@ -1,5 +1,6 @@
 //! Opens the stored logs, and records the events that follow from changes of the metadata and from losing its leader.
 
+use crate::lazy_directory::LazyDirectory;
 use raft_meta::{Consensus, RaftGroup};
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +9,6 @@ use xsan_audit::Stored;
 use xsan_cluster::ClusterError;
 use xsan_control::events::{differences, unreported_suspects};
 use xsan_env::Env;
-use xsan_env::file::OsDirectory;
 #[doc(hidden)]
 pub use {
     xsan_api::Event,
@@ -22,7 +22,7 @@ const LEADERLESS_FOR: Duration = Duration::from_secs(5);
 /// Reads the audit log and the events of the daemon in `dir`.
 pub(crate) async fn open(env: &Env, dir: &Path) -> Result<Stored, ClusterError> {
     let path = dir.join("log");
-    let opened = async { Stored::open(Arc::new(OsDirectory::open(env, &path).await?)).await };
+    let opened = Stored::open(Arc::new(LazyDirectory::new(env, path.clone())));
     opened.await.map_err(ClusterError::io(format!("cannot read the audit log and the events in {}", path.display())))
 }
 

@@ -48,6 +48,7 @@ pub mod events;
 pub mod host;
 pub mod join;
 mod keys;
+mod lazy_directory;
 pub mod leader;
 pub mod membership;
 pub mod parts;

@@ -1,6 +1,7 @@
 //! The resources that a daemon is built from. `xsan node run` opens those of the machine, and the simulator provides its own.
 
 use crate::join::identity::Identity;
+use crate::lazy_directory::LazyDirectory;
 use crate::membership::rejoin;
 use crate::settings::{Settings, changes};
 use lsm_block::Tuning;
@@ -11,7 +12,6 @@ use std::sync::Arc;
 use xsan_cluster::ClusterError;
 use xsan_cluster::connectivity::Resolver;
 use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
-use xsan_env::file::OsDirectory;
 use xsan_env::os_disk::Backend;
 use xsan_env::{BufPool, Disk, Env, Listener};
 use xsan_node::Node;
@@ -124,14 +124,12 @@ impl Parts {
         let buffers = budget.buffers(env, options.arena_bytes);
         let storage = Storage::start(env, options.backend, &buffers)?.with_budget(budget);
         let storage = storage.with_shared_writes(options.shares_writes);
-        // A full system disk must not keep the daemon from starting.
-        let storage = storage.with_progress_directory(OsDirectory::open(env, dir.join("backfill")).await.ok());
+        let storage = storage.with_progress_directory(Some(LazyDirectory::new(env, dir.join("backfill"))));
         let endpoint = Endpoint::new(env, buffers.clone(), identity.cluster, identity.node)
             .with_tls(identity.tls(env)?)
             .with_limits(Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() });
-        let names = OsDirectory::open(env, dir.join("names")).await.ok();
-        let links =
-            Links::new(endpoint.clone(), Arc::new(Resolver::open(env, names.map(|it| Arc::new(it) as _)).await));
+        let names = Arc::new(LazyDirectory::new(env, dir.join("names")));
+        let links = Links::new(endpoint.clone(), Arc::new(Resolver::open(env, Some(names)).await));
         for (&node, address) in &identity.peers {
             links.learn_address(node, address);
         }

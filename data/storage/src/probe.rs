@@ -160,11 +160,20 @@ impl DiskProbe {
 
 /// Probes until it is aborted. A round begins only after the previous one has ended, so that no requests pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
+    let mut has_failed_flush = false;
     loop {
+        let was_unreadable = node.is_unreadable(device);
         probe.note(Some(probe.env.now()));
         // Together, so that both reads share the wake-ups of the disk's worker and of this thread.
         let check_superblock = async { node.set_unreadable(device, !probe.finds_superblock().await) };
         futures::future::join(check_superblock, node.check_stamp(device)).await;
+        match (was_unreadable, node.is_unreadable(device)) {
+            // It may have lost its cache. A flush either saves that, or fails and makes the disk refuse all writes (P4).
+            (false, true) => has_failed_flush = probe.disk.flush().await.is_err(),
+            // This write then fails, so that even an idle device is reopened.
+            (true, false) if has_failed_flush => drop(node.advance_stamp(device).await),
+            _ => {}
+        }
         if let Some(delay) = probe.excessive_delay(&node, device, probe.silent_for()) {
             *lock(&probe.delayed) = Some((delay, probe.env.now()));
         }

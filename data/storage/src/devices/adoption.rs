@@ -2,7 +2,6 @@
 
 use super::Devices;
 use crate::disks::label::{assigned_node, older_copy};
-use crate::files::discard_index;
 use crate::probe::NOTICED_WITHIN;
 use raft_meta::disks::{next_era, superseding_stamp};
 use raft_meta::{Command, DiskCommand, NodeState, SafeguardCommand};
@@ -76,7 +75,7 @@ impl Devices {
     /// Labels a disk as this node's, in a new era. An index from an earlier stay on this host would lack shards, so it goes first.
     pub(super) async fn relabel(&self, disk: &Arc<dyn Disk>, label: &DiskLabel) -> Result<DiskLabel, ClusterError> {
         let (identity, stamp) = (DeviceIdentity { node: self.node.id(), ..label.identity }, next_era(label.stamp));
-        discard_index(&self.member.env, self.settings.dir(), identity.device).await?;
+        self.platform.discard_index(self.settings.dir(), identity.device).await?;
         Node::write_stamp(disk, identity, stamp).await.map_err(ClusterError::io("cannot label the disk"))?;
         if label.identity.node != identity.node {
             // On shared storage the former node may be cut off, not dead. It stops writing when it sees the label.

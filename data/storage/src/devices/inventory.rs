@@ -1,10 +1,10 @@
 //! The disks that the settings list, and how they are opened when the daemon starts.
 
 use super::opening::{Locks, Opening};
+use super::platform::{Addition, Os, Platform};
 use crate::disks::blank::refuse_repeated;
 use crate::disks::label::device_label;
 use crate::disks::{Storage, stable_name};
-use crate::files::index_of;
 use futures::future::MaybeDone;
 use futures::{FutureExt, future};
 use std::collections::BTreeMap;
@@ -41,6 +41,8 @@ pub struct Disks {
     /// The disks that are being opened. An entry ends with its [`Opening`].
     opening: BTreeMap<PathBuf, (DeviceId, Weak<OpenProgress>)>,
     pub(super) locks: Locks,
+    /// What they were opened with.
+    pub(super) platform: Option<Arc<dyn Platform>>,
     /// What the start did not wait for. It continues when [`super::Devices`] runs.
     pub(super) late: Vec<Late>,
 }
@@ -83,14 +85,28 @@ impl Disks {
         dir: &Path,
         paths: Vec<PathBuf>,
     ) -> (Self, OpenDisks) {
-        let (mut disks, mut opened) = (Self::default(), OpenDisks::new());
+        Self::open_on(Arc::new(Os(storage.clone())), storage, node, name, dir, paths).await
+    }
+
+    /// As [`Disks::open`], on any platform.
+    #[doc(hidden)]
+    pub async fn open_on(
+        platform: Arc<dyn Platform>,
+        storage: &Storage,
+        node: &Arc<Node>,
+        name: &str,
+        dir: &Path,
+        paths: Vec<PathBuf>,
+    ) -> (Self, OpenDisks) {
+        let (mut disks, mut opened) =
+            (Self { platform: Some(Arc::clone(&platform)), ..Self::default() }, OpenDisks::new());
         let (mut devices, mut adding) = (Vec::new(), Vec::new());
         for (device, copies) in disks.read_labels(storage, node, paths).await {
             let opening = Opening::begin(&disks.locks, device).await;
-            let (storage, node, name, index) =
-                (storage.clone(), Arc::clone(node), name.to_owned(), index_of(dir, device));
+            let (platform, node, name, dir) =
+                (Arc::clone(&platform), Arc::clone(node), name.to_owned(), dir.to_owned());
             adding.push(future::maybe_done(
-                add_each(storage, node, name, index, copies.clone(), opening.progress()).boxed(),
+                add_each(platform, node, name, dir, copies.clone(), opening.progress()).boxed(),
             ));
             devices.push((copies, opening));
         }
@@ -280,18 +296,19 @@ async fn open_own(storage: Storage, node: Arc<Node>, path: PathBuf) -> Result<Op
 
 /// Adds the disks of one device to the node, one after the other.
 async fn add_each(
-    storage: Storage,
+    platform: Arc<dyn Platform>,
     node: Arc<Node>,
     name: String,
-    index: PathBuf,
+    dir: PathBuf,
     disks: Vec<OwnDisk>,
     progress: OpenProgress,
 ) -> Vec<Added> {
     let mut results = Vec::new();
-    for OwnDisk { path, disk, .. } in disks {
-        let outdated = |device| ClusterError::OlderCopy { path, device, volumes: Vec::new() };
-        let opened = (disk, index.clone());
-        results.push(storage.add_unless_outdated(&node, &name, &opened, false, &progress, outdated).await);
+    for OwnDisk { path, disk, label } in disks {
+        let outdated = &|device| ClusterError::OlderCopy { path: path.clone(), device, volumes: Vec::new() };
+        let (node, name, dir, device, progress) = (&*node, &*name, &*dir, label.identity.device, progress.clone());
+        let addition = Addition { node, name, dir, device, disk, is_verified: false, progress, outdated };
+        results.push(platform.open_device(addition).await);
     }
     results
 }

@@ -4,15 +4,17 @@
 mod adoption;
 mod inventory;
 mod opening;
+mod platform;
 mod reopening;
 mod stamps;
 
 pub use inventory::{Disks, OpenDisks};
+#[doc(hidden)]
+pub use platform::{Addition, Platform, check_history};
 
 use crate::disks::blank::{refuse_repeated, refuse_used};
 use crate::disks::label::{check_cluster, check_servable, device_label, older_copy, read_label};
 use crate::disks::{Storage, stable_name};
-use crate::files::{discard_index, index_of};
 use crate::follow::free_outdated;
 use crate::lock;
 use crate::map::wait_for_newest;
@@ -62,6 +64,7 @@ pub trait DeviceSettings: Send + Sync + 'static {
 pub struct Devices {
     member: Member,
     storage: Storage,
+    platform: Arc<dyn Platform>,
     node: Arc<Node>,
     settings: Arc<dyn DeviceSettings>,
     on_change: Box<dyn Fn() + Send + Sync>,
@@ -86,8 +89,9 @@ impl Devices {
         let (member, node, on_change) = (member.clone(), Arc::clone(node), Box::new(on_change));
         let (probes, editing) = Default::default();
         let locks = disks.locks.clone();
-        let devices =
-            Self { member, storage, node, settings, on_change, disks: Mutex::new(disks), probes, locks, editing };
+        let platform = disks.platform.clone().unwrap_or_else(|| Arc::new(platform::Os(storage.clone())));
+        let (settings, disks) = (platform.settings().unwrap_or(settings), Mutex::new(disks));
+        let devices = Self { member, storage, platform, node, settings, on_change, disks, probes, locks, editing };
         opened.iter().for_each(|(device, disk)| devices.start_probe(*device, disk));
         Arc::new(devices)
     }
@@ -179,6 +183,7 @@ impl Devices {
             return Err(ClusterError::AddedAlready { path, device });
         }
         let disk = self.open_disk(&path).await?;
+        self.release_renamed(&disk, &path).await?;
         let own: BTreeSet<DeviceId> = self.member.view().devices_of(self.node.id()).map(|device| device.id).collect();
         let label = self.claim(&disk, &path, accept_older).await?;
         let device = label.identity.device;
@@ -267,10 +272,12 @@ impl Devices {
         if label.identity.node != self.node.id() {
             self.relabel(disk, label).await?;
         }
-        let opened = (Arc::clone(disk), index_of(self.settings.dir(), device));
-        let outdated = |device| older_copy(&self.member.view(), device, path);
+        let (node, dir, progress) = (&*self.node, self.settings.dir(), opening.progress());
+        let outdated = &|device| older_copy(&self.member.view(), device, path);
         lock(&self.disks).show(path, opening);
-        self.storage.add_unless_outdated(&self.node, name, &opened, true, &opening.progress(), outdated).await?;
+        let addition =
+            Addition { node, name, dir, device, disk: Arc::clone(disk), is_verified: true, progress, outdated };
+        self.platform.open_device(addition).await?;
         {
             let mut disks = lock(&self.disks);
             disks.unopened.remove(path);
@@ -437,17 +444,34 @@ impl Devices {
     async fn close_refused(&self, device: DeviceId, why: Unopened) {
         let _device = self.locks.device(device).await;
         self.close(device).await;
-        // The index now describes the refused disk, and would be wrong for the current one when that returns.
-        if let Err(error) = discard_index(&self.member.env, self.settings.dir(), device).await {
-            tracing::error!(%device, %error, "cannot delete the index of a refused disk");
+        {
+            let mut disks = lock(&self.disks);
+            if let Some(path) = disks.path_of_served(device) {
+                disks.served.remove(&path);
+                disks.unopened.insert(path, why);
+            }
         }
-        let mut disks = lock(&self.disks);
-        if let Some(path) = disks.path_of_served(device) {
-            disks.served.remove(&path);
-            disks.unopened.insert(path, why);
-        }
-        drop(disks);
         (self.on_change)();
+        // The index now describes the refused disk, and would be wrong for the current one when that returns.
+        let discard = || self.platform.discard_index(self.settings.dir(), device);
+        self.retry(device, "cannot delete the index of a refused disk", discard).await;
+    }
+
+    /// Repeats a change of the system disk for as long as it fails with an I/O error.
+    async fn retry<F>(&self, device: DeviceId, failure: &str, change: impl Fn() -> F)
+    where
+        F: Future<Output = Result<(), ClusterError>>,
+    {
+        let mut is_first = true;
+        while let Err(error) = change().await {
+            if std::mem::take(&mut is_first) {
+                tracing::error!(%device, %error, "{failure}");
+            }
+            if !matches!(error, ClusterError::Io { .. }) {
+                return;
+            }
+            self.member.env.sleep(LOOK_EVERY).await;
+        }
     }
 
     /// Removes the devices that the metadata no longer assigns to this node, or has marked lost.
@@ -475,9 +499,11 @@ impl Devices {
 
     async fn remove_or_log(&self, device: DeviceId) {
         let disk = lock(&self.probes).get(&device).map(|(probe, _)| Arc::clone(&probe.disk));
-        if let Err(error) = self.remove(device).await {
-            tracing::error!(%device, %error, "cannot delete a removed device from the settings of this node");
-        }
+        let locked = self.locks.device(device).await;
+        self.close(device).await;
+        let forget = || async { self.forget(device) };
+        self.retry(device, "cannot delete a removed device from the settings of this node", forget).await;
+        drop(locked);
         // One that is lost, or has moved to another host, may hold data that is needed.
         let view = self.member.view();
         if let Some(disk) = disk.filter(|_| view.removed_devices.contains(&device) && !view.is_in_use(device))
@@ -487,10 +513,8 @@ impl Devices {
         }
     }
 
-    /// Closes a device, and deletes its disk from the settings.
-    async fn remove(&self, device: DeviceId) -> Result<(), ClusterError> {
-        let _device = self.locks.device(device).await;
-        self.close(device).await;
+    /// Deletes the disk of a closed device from the settings.
+    fn forget(&self, device: DeviceId) -> Result<(), ClusterError> {
         let path = match self.path_of(device) {
             Some(path) => path,
             // Another disk has replaced it already.

@@ -2,27 +2,20 @@
 
 use super::Devices;
 use super::inventory::Unopened;
-use crate::disks::label::device_label;
+use crate::disks::label::{check_servable, device_label, read_label};
 use crate::lock;
 use crate::map::wait_for_newest;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::OpenOptions;
-use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::ticks::until_next;
-use xsan_env::blocking::Queue;
-use xsan_env::file::{free_bytes, write_file};
 use xsan_env::quote::shell;
-use xsan_env::{BufPool, Disk, Moment};
-use xsan_node::stamp::STAMP_OFFSETS;
-use xsan_node::{DiskTest, PassingFault, TestDepth};
+use xsan_env::{Disk, Moment};
+use xsan_node::{PassingFault, TestDepth};
 use xsan_types::{DeviceId, ErrorKind};
 
 /// How often a failed device is tested.
@@ -33,8 +26,6 @@ const DISK_BACKOFF: [u64; 3] = [30, 180, 24 * 3600];
 /// The same if only the system disk is at fault.
 const INDEX_BACKOFF: [u64; 3] = [30, 180, 900];
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(48 * 3600);
-/// A shard index is opened only with this much free space.
-const INDEX_BYTES_MIN: u64 = 16 << 20;
 
 /// When the last attempt to reopen a device was made, and how many were made in a row. Pure.
 #[derive(Clone, Copy, Default)]
@@ -58,23 +49,25 @@ impl Backoff {
 impl Devices {
     /// Runs until it is aborted.
     pub(super) async fn reopen_failed(&self) {
-        let (env, mut backoffs) = (&self.member.env, BTreeMap::<DeviceId, Backoff>::new());
+        let (env, mut backoffs) = (&self.member.env, BTreeMap::<_, Backoff>::new());
+        // The faults of the system disk do not count against a data disk.
+        let key = |device: DeviceId, fault| (device, fault == PassingFault::Disk);
         let (mut running, mut busy) = (FuturesUnordered::new(), BTreeSet::<PathBuf>::new());
         loop {
             tokio::select! {
                 biased;
                 Some((path, attempted)) = running.next() => {
                     busy.remove(&path);
-                    if let Some(device) = attempted {
-                        backoffs.entry(device).or_default().note_attempt(env.now());
+                    if let Some((device, fault)) = attempted {
+                        backoffs.entry(key(device, fault)).or_default().note_attempt(env.now());
                     }
                     continue;
                 }
                 () = env.sleep(until_next(env, TEST_EVERY)) => {}
             }
             let is_due = |device: &DeviceId| {
-                let backoff = backoffs.get(device).copied().unwrap_or_default();
-                self.fault(*device).is_some_and(|fault| backoff.is_due(fault, env.now()))
+                let backoff = |fault| backoffs.get(&key(*device, fault)).copied().unwrap_or_default();
+                self.fault(*device).is_some_and(|fault| backoff(fault).is_due(fault, env.now()))
             };
             let failed = self.served().into_iter().filter(|(_, device)| is_due(device)).map(|(path, _)| path);
             let released: Vec<PathBuf> = lock(&self.disks).released.keys().cloned().collect();
@@ -86,14 +79,15 @@ impl Devices {
         }
     }
 
-    /// Returns the device if its fault seemed to have passed.
-    async fn reopen(&self, path: PathBuf) -> (PathBuf, Option<DeviceId>) {
+    /// Returns the device and its fault, if that seemed to have passed.
+    async fn reopen(&self, path: PathBuf) -> (PathBuf, Option<(DeviceId, PassingFault)>) {
         let locked = self.locks.path(&path).await;
         let (device, mut attempted) = (lock(&self.disks).served.get(&path).copied(), None);
         if let Some(device) = device
+            && let Some(fault) = self.fault(device)
             && self.has_fault_passed(&path, device, TestDepth::Write).await
         {
-            attempted = Some(device);
+            attempted = Some((device, fault));
             if let Err(error) = self.release(&path, device).await {
                 tracing::warn!(%error, "a failed device responds, but stays failed");
             }
@@ -115,6 +109,21 @@ impl Devices {
         if !self.has_fault_passed(path, device, TestDepth::Opening).await {
             return Err(self.still_failed(path, device));
         }
+        self.close_failed(path, device).await
+    }
+
+    /// Closes an unreadable device if `disk` is its disk, which has returned under another path.
+    pub(super) async fn release_renamed(&self, disk: &Arc<dyn Disk>, path: &Path) -> Result<(), ClusterError> {
+        let Some(label) = read_label(disk, path).await? else { return Ok(()) };
+        let device = label.identity.device;
+        let old_path = lock(&self.disks).path_of_served(device);
+        let Some(old_path) = old_path.filter(|_| self.node.is_unreadable(device)) else { return Ok(()) };
+        check_servable(&*self.member.newest_view().await?, self.node.id(), &label, path)?;
+        let _path = self.locks.path(&old_path).await;
+        self.close_failed(&old_path, device).await
+    }
+
+    async fn close_failed(&self, path: &Path, device: DeviceId) -> Result<(), ClusterError> {
         let _device = self.locks.device(device).await;
         // It may have been removed or adopted meanwhile.
         let view = self.member.view();
@@ -164,14 +173,9 @@ impl Devices {
         match self.node.passing_fault(device) {
             Some(PassingFault::Disk) => {
                 let Ok(test) = self.node.prepare_test(device, depth).await else { return false };
-                let (path, queue) = (path.to_owned(), Queue::named(&path.to_string_lossy()));
-                self.node.run_test(device, test.clone()).await.is_ok()
-                    || self.member.env.blocking_in(&queue, move || run_separately(&path, &test).is_ok()).await
+                self.node.run_test(device, test.clone()).await.is_ok() || self.platform.passes(path, test).await
             }
-            Some(PassingFault::Index) => {
-                let dir = self.settings.dir().to_owned();
-                self.member.env.blocking_in(&Queue::named(&dir.to_string_lossy()), move || is_writable(&dir)).await
-            }
+            Some(PassingFault::Index) => self.platform.is_writable(self.settings.dir()).await,
             None => false,
         }
     }
@@ -191,28 +195,6 @@ impl Devices {
     }
 }
 
-/// Tests a disk through a descriptor of its own, because the open one accepts no writes after a failed flush. It writes only if
-/// `path` still leads to the disk that has the stamp.
-fn run_separately(path: &Path, DiskTest { stamp, writes }: &DiskTest) -> io::Result<()> {
-    let open = |flags| OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
-    let file = match open(OFlags::DIRECT.bits().cast_signed()) {
-        Err(error) if error.kind() == io::ErrorKind::InvalidInput => open(0)?,
-        opened => opened?,
-    };
-    let mut found = BufPool::new(0, 0).get(stamp.len());
-    let mut has_stamp = |offset: &u64| file.read_exact_at(&mut found, *offset).is_ok() && *found == **stamp;
-    if stamp.iter().all(|byte| *byte == 0) || !STAMP_OFFSETS.iter().any(&mut has_stamp) {
-        return Err(io::ErrorKind::NotFound.into());
-    }
-    writes.iter().try_for_each(|(offset, bytes)| file.write_all_at(bytes, *offset).and_then(|()| file.sync_data()))
-}
-
-fn is_writable(dir: &Path) -> bool {
-    let test = dir.join("write-test");
-    free_bytes(dir).is_ok_and(|free| free >= INDEX_BYTES_MIN)
-        && write_file(&test, &[0]).and_then(|()| std::fs::remove_file(&test)).is_ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -229,23 +211,6 @@ mod tests {
             is_due
         };
         (0..seconds).step_by(10).filter(reopens).collect()
-    }
-
-    #[test]
-    fn a_test_writes_only_to_the_disk_that_has_the_stamp() {
-        let path = std::env::temp_dir().join(format!("xsan-test-write-{}", std::process::id()));
-        let [stamp, other, none] = [7, 8, 0].map(|byte| BufPool::new(0, 0).copy_of(&[byte; 4096]));
-        let mut disk = vec![0; 1 << 20];
-        disk[STAMP_OFFSETS[0] as usize..][..4096].copy_from_slice(&stamp);
-        std::fs::write(&path, &disk).expect("a file");
-        let run = |stamp: &xsan_env::Buf| {
-            run_separately(&path, &DiskTest { stamp: stamp.clone(), writes: vec![(STAMP_OFFSETS[1], stamp.clone())] })
-        };
-        assert!(run(&other).is_err() && run(&none).is_err());
-        run(&stamp).expect("its own");
-        disk[STAMP_OFFSETS[1] as usize..][..4096].copy_from_slice(&stamp);
-        assert!(std::fs::read(&path).expect("a file") == disk);
-        std::fs::remove_file(path).expect("removed");
     }
 
     #[test]
