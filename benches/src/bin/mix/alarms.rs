@@ -3,7 +3,7 @@
 use crate::world::{TIME_LIMIT, World};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Seek};
 use std::time::{Duration, Instant};
 use xsan_benches::cluster::items;
 use xsan_benches::process::Result;
@@ -14,8 +14,11 @@ const OF_SLOW_HOSTS: [&str; 4] = ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT",
 /// Further warnings that are true while a host has failed.
 const OF_FAILURES: [&str; 5] =
     ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE", "COLD_SCRUB_INCOMPLETE"];
+/// Warnings and errors that are true while its disks reject writes.
+const OF_DISK_FAULTS: [&str; 5] =
+    ["DEVICE_FAILED", "DEVICE_INDEX_FAILED", "DEVICE_MISSING", "METADATA_COPY_STALE", "SYSTEM_DISK_FAILED"];
 const FALSE_EVENTS: [&str; 5] = ["data_lost", "damage_found", "volume_write_conflict", "volume_full", "device_full"];
-const FALSE_LOG_LINES: [&str; 4] = [" ERROR ", "panicked", "is corrupt", "TLS handshake failed"];
+const FALSE_LOG_LINES: [&str; 3] = ["panicked", "is corrupt", "TLS handshake failed"];
 
 /// The warnings and errors that a host reports.
 pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
@@ -47,7 +50,8 @@ pub fn watch(world: &World) -> Result<()> {
             });
             let is_true = (OF_SLOW_HOSTS.contains(&&*code) && since.elapsed() < TIME_LIMIT)
                 || (OF_FAILURES.contains(&&*code) && world.has_failure_since(asked));
-            if (!is_true || problem["severity"] == "error") && reported.insert(code) {
+            let is_of_disks = OF_DISK_FAULTS.contains(&&*code) && world.has_disk_fault_since(asked);
+            if (!is_true || problem["severity"] == "error") && !is_of_disks && reported.insert(code) {
                 world.report(NAME, &format!("false alarm at n{host}: {problem}"));
             }
         }
@@ -74,15 +78,21 @@ struct Logs(Vec<BufReader<std::fs::File>>);
 
 impl Logs {
     fn open(world: &World) -> Result<Self> {
-        let open = |host| std::fs::File::open(world.host_dir(host).join("xsan.log")).map(BufReader::new);
+        let open = |host| std::fs::File::open(world.daemon_log(host)).map(BufReader::new);
         Ok(Self((0..world.nodes()).map(open).collect::<std::io::Result<_>>()?))
     }
 
     /// Reports the first false line of each.
     fn check(&mut self, world: &World) -> Result<()> {
         for (host, log) in self.0.iter_mut().enumerate() {
+            let mut end = log.stream_position()?;
             let lines = log.lines().collect::<std::io::Result<Vec<_>>>()?;
-            if let Some(line) = lines.iter().find(|line| FALSE_LOG_LINES.iter().any(|text| line.contains(text))) {
+            let is_false = |line: &&String| {
+                end += line.len() as u64 + 1;
+                FALSE_LOG_LINES.iter().any(|text| line.contains(text))
+                    || line.contains(" ERROR ") && !world.had_disk_fault_at(host, end - 1)
+            };
+            if let Some(line) = lines.iter().find(is_false) {
                 world.report(NAME, &format!("in the log of n{host}: {line}"));
             }
         }

@@ -8,6 +8,7 @@ mod alarms;
 mod client;
 mod closing;
 mod command;
+mod disk_faults;
 mod full;
 mod guest;
 mod hold;
@@ -77,6 +78,7 @@ impl Options {
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    disk_faults::prepare();
     process::main(|| mix(options))
 }
 

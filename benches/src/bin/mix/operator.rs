@@ -3,7 +3,7 @@
 use crate::hold::Hold;
 use crate::mapped::Mapped;
 use crate::world::{POOLS, World, key_file};
-use crate::{DISK_BYTES, alarms, word};
+use crate::{DISK_BYTES, alarms, disk_faults, word};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -33,6 +33,7 @@ const FAILURES: &[Action] = &[
     ("clean-restart", |operator| restart(operator, libc::SIGTERM)),
     ("freeze", freeze),
     ("freeze", freeze),
+    ("disk-fault", fail_disks),
 ];
 
 struct Operator<'a> {
@@ -139,10 +140,8 @@ fn rotate_key(operator: &mut Operator<'_>) -> Result<()> {
     Ok(std::fs::rename(new, file)?)
 }
 
-/// Takes a host offline as soon as the cluster says that it can do without it, and waits for the recovery afterwards.
-fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_max: usize) -> Result<()> {
+fn wait_until_dispensable(operator: &mut Operator<'_>, host: usize) -> Result<()> {
     let world = operator.world;
-    let mut mapped = Mapped::on(world, host % world.hosts, &mut operator.random)?;
     // While clients keep creating and moving volumes, some are always unchecked, and `what-if` has no answer.
     world.hold_clients(true);
     let is_ready = world.wait_for("full redundancy", || {
@@ -151,7 +150,14 @@ fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_ma
     });
     world.hold_clients(false);
     is_ready?;
-    world.pause(Duration::from_millis(operator.random.index(1500) as u64))?;
+    world.pause(Duration::from_millis(operator.random.index(1500) as u64))
+}
+
+/// Takes a host offline as soon as the cluster says that it can do without it, and waits for the recovery afterwards.
+fn fail(operator: &mut Operator<'_>, host: usize, begin: libc::c_int, seconds_max: usize) -> Result<()> {
+    let world = operator.world;
+    let mut mapped = Mapped::on(world, host % world.hosts, &mut operator.random)?;
+    wait_until_dispensable(operator, host)?;
     world.note(NAME, format_args!("n{host} gets signal {begin}"));
     world.set_offline(Some(host));
     if begin == libc::SIGSTOP {
@@ -189,6 +195,27 @@ fn restart(operator: &mut Operator<'_>, signal: libc::c_int) -> Result<()> {
 fn freeze(operator: &mut Operator<'_>) -> Result<()> {
     let host = operator.random.index(operator.world.nodes());
     fail(operator, host, libc::SIGSTOP, 12)
+}
+
+/// The data disks and the system disk of a host reject writes. It must recover without a restart.
+fn fail_disks(operator: &mut Operator<'_>) -> Result<()> {
+    let (world, host) = (operator.world, operator.random.index(operator.world.nodes()));
+    wait_until_dispensable(operator, host)?;
+    world.note(NAME, format_args!("the disks of n{host} reject writes"));
+    world.set_offline(Some(host));
+    let is_repeated = world.begin_disk_fault(host)?;
+    disk_faults::set_writable(world, host, false)?;
+    let waited = operator.wait(1, 12);
+    world.note(NAME, format_args!("the disks of n{host} work again"));
+    disk_faults::set_writable(world, host, true).and(waited)?;
+    world.set_offline(None);
+    if is_repeated {
+        disk_faults::end_backoff(world, host)?;
+    }
+    let recovered = wait_until_healthy(world);
+    world.set_recovered();
+    world.note(NAME, "the cluster has recovered");
+    recovered.and(world.end_disk_fault(host))
 }
 
 /// Until no host reports a warning or an error.

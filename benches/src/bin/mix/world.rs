@@ -51,9 +51,18 @@ struct State {
     disconnects: BTreeMap<String, Instant>,
     /// The exports whose host may have failed before it recorded a disconnect.
     unrecorded: BTreeSet<String>,
+    disk_faults: Vec<DiskFault>,
     log: std::fs::File,
     counts: BTreeMap<&'static str, u64>,
     findings: Vec<String>,
+}
+
+/// It lasts until the cluster has recovered.
+struct DiskFault {
+    host: usize,
+    /// What that host has logged meanwhile.
+    log_bytes: std::ops::Range<u64>,
+    ended: Option<Instant>,
 }
 
 impl World {
@@ -68,6 +77,7 @@ impl World {
             calm_since: Some(Instant::now()),
             disconnects: BTreeMap::new(),
             unrecorded: BTreeSet::new(),
+            disk_faults: Vec::new(),
             log: std::fs::File::create(dir.join("steps.log"))?,
             counts: BTreeMap::new(),
             findings: Vec::new(),
@@ -195,6 +205,34 @@ impl World {
 
     pub fn set_recovered(&self) {
         self.state().calm_since = Some(Instant::now());
+    }
+
+    pub fn daemon_log(&self, host: usize) -> PathBuf {
+        self.host_dir(host).join("xsan.log")
+    }
+
+    /// Returns whether this host has had one before.
+    pub fn begin_disk_fault(&self, host: usize) -> Result<bool> {
+        let (log_bytes, faults) = (self.daemon_log(host).metadata()?.len()..u64::MAX, &mut self.state().disk_faults);
+        let is_repeated = faults.iter().any(|fault| fault.host == host);
+        faults.push(DiskFault { host, log_bytes, ended: None });
+        Ok(is_repeated)
+    }
+
+    pub fn end_disk_fault(&self, host: usize) -> Result<()> {
+        if let Some(fault) = self.state().disk_faults.last_mut() {
+            (fault.log_bytes.end, fault.ended) = (self.daemon_log(host).metadata()?.len(), Some(Instant::now()));
+        }
+        Ok(())
+    }
+
+    pub fn has_disk_fault_since(&self, moment: Instant) -> bool {
+        self.state().disk_faults.last().is_some_and(|fault| fault.ended.is_none_or(|ended| ended > moment))
+    }
+
+    /// Whether a host had a disk fault when it wrote this byte of its log.
+    pub fn had_disk_fault_at(&self, host: usize, offset: u64) -> bool {
+        self.state().disk_faults.iter().any(|fault| fault.host == host && fault.log_bytes.contains(&offset))
     }
 
     pub fn is_offline(&self, host: usize) -> bool {
