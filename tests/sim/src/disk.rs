@@ -14,12 +14,15 @@ use xsan_node::{DeviceHandle, LogPosition, MemoryIndex, ShardIndex};
 use xsan_types::{Generation, PgId, SegmentName, ShardId, VolumeId};
 
 /// What a disk answers that cannot.
-const EIO: i32 = 5;
+pub(crate) const EIO: i32 = 5;
+/// An image leaves out the pieces of this size that hold only zeroes.
+const PIECE_BYTES: usize = 64 << 10;
 
-/// A host's storage.
+/// A host's storage. Clones share it.
+#[derive(Clone)]
 pub struct HostStorage {
-    make: Box<dyn Fn() -> MemoryDisk + Send + Sync>,
-    held: Mutex<Held>,
+    make: Arc<dyn Fn() -> MemoryDisk + Send + Sync>,
+    held: Arc<Mutex<Held>>,
 }
 
 /// The disk of now.
@@ -27,6 +30,12 @@ pub struct HostStorage {
 struct Held {
     disk: MemoryDisk,
     index: Arc<KeptIndex>,
+}
+
+/// A copy of a disk and of its index.
+pub(crate) struct StorageImage {
+    pieces: Vec<(u64, Vec<u8>)>,
+    index: MemoryIndex,
 }
 
 impl HostStorage {
@@ -37,13 +46,13 @@ impl HostStorage {
         let bytes = shape.device_bytes() + (number << 20);
         let (world, sector, delay_max) = (world.clone(), shape.sector, shape.disk_delay_max);
         let is_write_through = shape.write_through >> (number % 8) & 1 == 1;
-        let make = Box::new(move || {
+        let make = Arc::new(move || {
             let delay = Duration::from_micros(5)..delay_max;
             let disk = MemoryDisk::with_latency(&format!("disk of n{number}"), bytes, sector, &world, delay);
             disk.report_write_through(is_write_through);
             disk
         });
-        let held = Mutex::new(Held { disk: make(), index: Arc::default() });
+        let held = Arc::new(Mutex::new(Held { disk: make(), index: Arc::default() }));
         Self { make, held }
     }
 
@@ -68,6 +77,29 @@ impl HostStorage {
         let mut held = self.held();
         let watermarks = Arc::clone(&held.index.watermarks);
         held.index = Arc::new(KeptIndex { state: Mutex::new(state), watermarks, observer: None });
+    }
+
+    pub(crate) fn medium(&self) -> MemoryDisk {
+        self.held().disk.clone()
+    }
+
+    /// Copies the disk and the index as they can be read at this moment.
+    pub(crate) fn image(&self) -> StorageImage {
+        let (Held { disk, index }, zeroes) = (self.held().clone(), vec![0; PIECE_BYTES]);
+        let pieces = (0..disk.geometry().bytes).step_by(PIECE_BYTES).map(|at| (at, disk.peek(at, PIECE_BYTES)));
+        let index = copy(&index.state().now);
+        StorageImage { pieces: pieces.filter(|(_, bytes)| *bytes != zeroes).collect(), index }
+    }
+
+    pub(crate) fn restore_index(&self, image: &StorageImage) {
+        let state = IndexState { now: copy(&image.index), stable: copy(&image.index), ..IndexState::default() };
+        self.held().index = Arc::new(KeptIndex { state: Mutex::new(state), ..KeptIndex::default() });
+    }
+
+    pub(crate) fn restore_disk(&self, image: &StorageImage) {
+        let disk = self.spare();
+        image.pieces.iter().for_each(|(at, bytes)| disk.poke(*at, bytes));
+        self.held().disk = disk;
     }
 
     /// All but `room` bytes of the disk belongs to a volume that nobody reads.

@@ -10,7 +10,7 @@ mod hardware_command;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
-use xsan_sim::daemons::simulate_hold;
+use xsan_sim::daemons::{simulate_hold, simulate_images, simulate_passing_faults};
 use xsan_sim::{Canary, Dice, Failure, Options, Report, Shape, first_seen, simulate, simulate_daemons};
 
 /// A long hunt says how far it is.
@@ -36,6 +36,8 @@ xsan-sim: deterministic simulation of an XSAN cluster
   --daemons        Simulate complete daemons, including membership and failover; with --beyond, hosts also
                    lose system disks, and a simulated operator follows the advice of `xsan health`
   --hold           Simulate complete daemons whose feature version is held, and then finalized
+  --passing        Simulate complete daemons whose data disks and system disks fail for a while
+  --images         Simulate complete daemons whose hosts are restored from images
   --scale H V      Count the calls, bytes and memory of idling, a restart and a lost host, with H hosts
                    (at least 4) and V volumes
   --hardware       Measure background jobs on modelled hardware (see below)
@@ -54,7 +56,8 @@ struct Arguments {
     full: bool,
     idle: bool,
     daemons: bool,
-    hold: bool,
+    /// A scenario of daemons that runs with every seed, and its option.
+    scenario: Option<(Run, &'static str)>,
     scale: Option<(u64, u64)>,
     canaries: Vec<Canary>,
     options: Options,
@@ -84,7 +87,7 @@ fn parse() -> Result<Arguments, String> {
         full: false,
         idle: false,
         daemons: false,
-        hold: false,
+        scenario: None,
         scale: None,
         canaries: Vec::new(),
         options: Options::default(),
@@ -107,7 +110,9 @@ fn parse() -> Result<Arguments, String> {
             "--full" => arguments.full = true,
             "--idle" => arguments.idle = true,
             "--daemons" => arguments.daemons = true,
-            "--hold" => arguments.hold = true,
+            "--hold" => arguments.scenario = Some((simulate_hold, " --hold")),
+            "--passing" => arguments.scenario = Some((simulate_passing_faults, " --passing")),
+            "--images" => arguments.scenario = Some((simulate_images, " --images")),
             "--scale" => match (number(words.next())?, number(words.next())?) {
                 (..4, _) => return Err("--scale needs at least 4 hosts".to_owned()),
                 size => arguments.scale = Some(size),
@@ -136,8 +141,11 @@ type Run = fn(u64, Options) -> Result<Report, Box<Failure>>;
 
 /// The fewest faults with which the seed still fails: one run is the beginning of another with more.
 fn least_faults(run: Run, seed: u64, options: Options) -> u64 {
-    let quiet = Options { print: false, ..options };
-    (0..options.faults).find(|&faults| run(seed, Options { faults, ..quiet }).is_err()).unwrap_or(options.faults)
+    // A traced run repeats a failure that is known.
+    if options.print {
+        return options.faults;
+    }
+    (0..options.faults).find(|&faults| run(seed, Options { faults, ..options }).is_err()).unwrap_or(options.faults)
 }
 
 /// Breaks rules in turn. Fails if one is not noticed.
@@ -213,10 +221,10 @@ fn main() -> ExitCode {
     let (mut packed, mut shared, mut evacuated) = (0, 0, 0);
     let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
     let limit = arguments.seconds.map(Duration::from_secs);
-    let (run, mode): (Run, _) = match (arguments.hold, arguments.daemons) {
-        (true, _) => (simulate_hold, " --hold"),
-        (false, true) => (simulate_daemons, " --daemons"),
-        (false, false) => (simulate, ""),
+    let (run, mode): (Run, _) = match (arguments.scenario, arguments.daemons) {
+        (Some(scenario), _) => scenario,
+        (None, true) => (simulate_daemons, " --daemons"),
+        (None, false) => (simulate, ""),
     };
     for seed in first.. {
         let over = match limit {

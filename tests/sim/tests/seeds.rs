@@ -154,6 +154,20 @@ fn a_backup_schedule_survives_the_faults_of_daemons() {
 }
 
 #[test]
+fn disks_that_fail_for_a_while_return_without_a_restart() {
+    if let Err(failure) = xsan_sim::daemons::simulate_passing_faults(8, SMALL) {
+        panic!("{failure}\nagain: cargo xtask sim --passing --seed 8 --faults 4 --trace");
+    }
+}
+
+#[test]
+fn a_host_that_is_restored_from_an_image_undoes_no_write() {
+    if let Err(failure) = xsan_sim::daemons::simulate_images(4, SMALL) {
+        panic!("{failure}\nagain: cargo xtask sim --images --seed 4 --faults 4 --trace");
+    }
+}
+
+#[test]
 fn a_delayed_request_does_not_disturb_a_later_guest() {
     if let Err(failure) = xsan_sim::daemons::simulate_delayed_requests(2) {
         panic!("{failure}");

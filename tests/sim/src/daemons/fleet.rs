@@ -14,7 +14,7 @@ use crate::volume::TestVolume;
 use crate::world::Tally;
 use lsm_block::{AckPolicy, Tuning};
 use raft_meta::{Candidacy, Command, Consensus, MetaState, NodeState, Outcome};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -34,6 +34,14 @@ const VOLUME_BYTES: u64 = 1 << 20;
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
+/// The hardware of a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Layout {
+    pub roles: &'static [Role],
+    pub disks_per_host: u64,
+    pub has_small_disks: bool,
+}
+
 pub(super) struct Fleet {
     pub executor: Executor,
     pub env: Env,
@@ -43,6 +51,7 @@ pub(super) struct Fleet {
     shape: Shape,
     scheme: Scheme,
     has_small_witness: bool,
+    pub has_chassis: bool,
     /// The machines that the pool needs. A new machine takes the first role that is vacant.
     pub roles: &'static [Role],
     pub disks_per_host: u64,
@@ -95,6 +104,27 @@ impl Fleet {
         let fleet = Arc::new(Self { roles, scheme, is_upgraded: false, ..Self::new(executor, dice, shape, options) });
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(roles.len() as u64).await;
+        fleet
+    }
+
+    /// A new cluster with a pool and guests, whose daemons open their disks themselves.
+    pub(super) async fn with_chassis(executor: &Executor, dice: &mut Dice, layout: Layout) -> Arc<Self> {
+        let Layout { roles, disks_per_host, has_small_disks } = layout;
+        let mut shape = Shape::draw(dice);
+        shape.tuning.reconcile_every = Tuning::default().reconcile_every;
+        let mut fleet = Self::new(executor, dice, shape, Options::default());
+        if roles.iter().filter(|role| **role == Role::Host).count() == 2 {
+            fleet.scheme = Scheme::replica(2).expect("a scheme");
+        }
+        if has_small_disks {
+            fleet.shape.room = Some(xsan_node::format::DEVICE_BYTES_MIN);
+            fleet.shape.tuning = Tuning { segment_bytes: 2 << 20, clean_gain_bytes: 2 << 20, ..Tuning::default() };
+        }
+        executor.note(|| format!("the cluster is {layout:?}"));
+        let fleet = Arc::new(Self { roles, disks_per_host, has_chassis: true, is_upgraded: false, ..fleet });
+        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
+        fleet.form(roles.len() as u64).await;
+        fleet.seat_guests().await;
         fleet
     }
 
@@ -188,6 +218,7 @@ impl Fleet {
             scheme: Scheme::rs(2, 1).expect("a scheme"),
             roles: &[Role::Host; 3],
             has_small_witness: !options.beyond,
+            has_chassis: false,
             disks_per_host: 1,
             rack: None,
             is_upgraded: dice.chance(150) && !options.beyond,
@@ -298,6 +329,7 @@ impl Fleet {
         }
         Arc::new(match &self.rack {
             Some(rack) => machine.with_modelled(rack.disks_of(number)),
+            None if self.has_chassis => machine.with_disks(&self.env, &self.shape, self.disks_per_host).with_chassis(),
             None => machine.with_disks(&self.env, &self.shape, self.disks_per_host),
         })
     }
@@ -420,7 +452,20 @@ impl Fleet {
         id
     }
 
-    async fn seat_guest(self: &Arc<Self>, number: u64) {
+    /// Clones the volume of `seat` from a new snapshot, and gives the clone a guest.
+    pub(super) async fn seat_clone(self: &Arc<Self>, seat: &Seat, home: Arc<Machine>) {
+        let (parent, name) = (&seat.volume.name, format!("vm{}", self.seats().len()));
+        seat.pause().await;
+        self.request("POST /v1/snapshots", json!({"volumes": [parent], "name": name})).await;
+        self.request(&format!("POST /v1/volumes/{parent}/snapshots/{name}/clone"), json!({"name": name})).await;
+        let id = self.view().volume_named(&name).expect("it was created").id;
+        let clone = Arc::new(TestVolume::new(id, name, seat.volume.shape, false));
+        *clone.model() = seat.volume.model().clone();
+        seat.boot(self, seat.home());
+        lock(&self.seats).push(Seat::taken(self, clone, home));
+    }
+
+    pub(super) async fn seat_guest(self: &Arc<Self>, number: u64) {
         let name = format!("vm{number}");
         let id = self.make_volume(&name, VOLUME_BYTES).await;
         let shape = VolumeShape {

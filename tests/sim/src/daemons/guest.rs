@@ -4,6 +4,7 @@
 
 use super::fleet::Fleet;
 use super::machine::Machine;
+use super::reserve::connect;
 use crate::executor::Dice;
 use crate::model::{SECTOR, Ticket, content};
 use crate::volume::TestVolume;
@@ -17,6 +18,8 @@ use xsan_gateway::client::{Client, ClientError, Connect};
 
 /// Longest pause between two requests.
 const PAUSE_US: u64 = 400_000;
+/// The same in the scenarios that wait for minutes.
+const LONG_PAUSE_US: u64 = 3_000_000;
 /// As QEMU, after each failure.
 const AGAIN_AFTER: [u64; 5] = [0, 1, 2, 4, 8];
 
@@ -72,6 +75,24 @@ impl Seat {
         *lock(&self.stopped) = Arc::clone(&guest.stopped);
         let task = fleet.env.spawn("guest", guest.run(client));
         *lock(&self.home) = (home, Some(task));
+    }
+
+    /// The guest restarts at `home`, and first reads its entire volume.
+    pub(super) async fn verify_at(&self, fleet: &Arc<Fleet>, home: Arc<Machine>) {
+        self.pause().await;
+        let (guest, mut client) = (self.guest(fleet, &home), connect(fleet, &home, &self.volume.name).await);
+        if let Err(error) = guest.read_at(&mut client, 0, self.volume.shape.bytes).await {
+            fleet.executor.fail(format!("{} cannot read its volume: {error}", guest.name()));
+        }
+        self.sit(fleet, guest, Some(client), home);
+    }
+
+    /// Reads the entire volume at `host`, while its guest is paused. That may fail, but must not return wrong data.
+    pub(super) async fn try_to_read(&self, fleet: &Arc<Fleet>, host: &Arc<Machine>) {
+        let guest = self.guest(fleet, host);
+        if let Some(mut client) = guest.connect().await {
+            drop(guest.read_at(&mut client, 0, self.volume.shape.bytes).await);
+        }
     }
 
     /// It ends at once, with its host.
@@ -153,7 +174,8 @@ impl Guest {
                 }
             }
             self.answered.fetch_add(1, Ordering::Relaxed);
-            self.fleet.env.sleep(Duration::from_micros(self.dice.skewed(PAUSE_US))).await;
+            let pause_max = if self.fleet.has_chassis { LONG_PAUSE_US } else { PAUSE_US };
+            self.fleet.env.sleep(Duration::from_micros(self.dice.skewed(pause_max))).await;
         }
         Ok(())
     }
@@ -180,6 +202,10 @@ impl Guest {
 
     pub(super) async fn read(&mut self, client: &mut Client<Stream>) -> Result<(), ClientError> {
         let (offset, length) = self.place();
+        self.read_at(client, offset, length).await
+    }
+
+    async fn read_at(&self, client: &mut Client<Stream>, offset: u64, length: u64) -> Result<(), ClientError> {
         let ticket = self.volume.model().reading(offset);
         let bytes = match client.read(offset, length).await {
             Ok(bytes) => bytes,

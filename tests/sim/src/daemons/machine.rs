@@ -1,5 +1,6 @@
 //! A host: what it keeps, and the daemon that runs there.
 
+use super::chassis::Chassis;
 use super::hardware::ModelDisk;
 use super::network::{Cables, Port};
 use crate::canary::Canary;
@@ -131,6 +132,8 @@ pub(super) struct Machine {
     pub more: Vec<(DeviceId, HostStorage)>,
     /// In the hardware model, these are its only disks.
     pub modelled: Vec<ModelDisk>,
+    /// With it, the daemon opens its disks itself, by their paths. Otherwise it is given open devices.
+    chassis: Option<Chassis>,
     canary: Canary,
     state: Mutex<State>,
 }
@@ -156,6 +159,7 @@ impl Machine {
             storage,
             more: Vec::new(),
             modelled: Vec::new(),
+            chassis: None,
             canary,
             state: Mutex::new(state),
         }
@@ -176,6 +180,22 @@ impl Machine {
         Self { modelled, ..self }
     }
 
+    /// The same host, whose daemon opens its disks itself.
+    pub(super) fn with_chassis(self) -> Self {
+        let disks = std::iter::once(&self.storage).chain(self.more.iter().map(|(_, storage)| storage));
+        let chassis = Some(Chassis::new(self.name(), self.dir(), disks.cloned()));
+        Self { chassis, ..self }
+    }
+
+    pub(super) fn chassis(&self) -> &Chassis {
+        self.chassis.as_ref().expect("the fleet has them")
+    }
+
+    /// It does not exist, so the daemon has more to do after a start.
+    fn dir(&self) -> PathBuf {
+        PathBuf::from("/nowhere").join(self.name())
+    }
+
     fn open_devices(&self) -> Vec<(DeviceId, DeviceHandle)> {
         let first = self.has_disk().then(|| (self.device(), self.storage.open()));
         let more = self.more.iter().map(|(device, storage)| (*device, storage.open()));
@@ -194,6 +214,7 @@ impl Machine {
     }
 
     pub(super) async fn restore(&self, image: &SystemImage) {
+        self.new_replica_directory();
         for (name, bytes) in &image.files {
             self.files().replace_atomic(name, bytes.clone()).await.expect("a directory in memory");
         }
@@ -306,12 +327,14 @@ impl Machine {
         let port = Port { cables: Arc::clone(cables), address: self.address() };
         let links = Links::new(endpoint.clone(), Arc::new(port));
         peers.iter().for_each(|(&node, address)| links.learn_address(node, address));
-        let (files, transport) = (Arc::new(self.files()), Arc::new(MetaTransport(Arc::clone(&links))));
+        let system_disk = self.chassis.as_ref().map(|chassis| chassis.system_disk.clone()).unwrap_or_default();
+        let (files, transport) =
+            (Arc::new(system_disk.directory(self.files())), Arc::new(MetaTransport(Arc::clone(&links))));
         let group = RaftGroup::open_guarded(&env, files, transport, GroupOptions::default(), CLUSTER).await;
         let group = group.map_err(|error| format!("the metadata of {} does not open: {error}", self.name()))?;
         let listener = cables.listen(&self.address());
         links.set_group(group.clone());
-        let devices = self.open_devices();
+        let devices = if self.chassis.is_some() { Vec::new() } else { self.open_devices() };
         let probed = devices.iter().filter(|_| self.canary != Canary::NeverProbes);
         let opened = probed.map(|(device, handle)| (*device, Arc::clone(&handle.disk))).collect();
         let devices = devices.into_iter().map(|(_, handle)| handle).collect();
@@ -320,20 +343,26 @@ impl Machine {
         let ahead = (self.canary == Canary::WritesNeverAge).then(|| executor.env_ahead(owner, boot_id));
         let node = Node::open(ahead.as_ref().unwrap_or(&env), config, devices).await;
         let node = node.map_err(|error| format!("{} does not open: {error}", self.name()))?;
-        // There is none: it has more to do after a start.
-        let dir = PathBuf::from("/nowhere").join(self.name());
+        let (storage, (disks, opened)) = match &self.chassis {
+            Some(chassis) => {
+                let storage = Storage::new(&env, chassis.clone(), &buffers).with_history(&group, "");
+                (storage.clone(), chassis.open_disks(&storage, &node).await)
+            }
+            None => (Storage::new(&env, NoMoreDisks, &buffers), (Disks::default(), opened)),
+        };
+        let dir = self.dir();
         let (authority, certificate, key) = Default::default();
         let identity = Identity { cluster: CLUSTER, node: node_id, authority, certificate, key, peers };
         prepare_repair(&dir, &identity, &group, &opened).await.map_err(|error| error.to_string())?;
         let budget =
             if is_modelled { Budget::simulated(SERVER_BUDGET_BYTES, SERVER_WORKERS) } else { Budget::default() };
-        let progress = Some(self.state().progress.clone());
+        let progress = Some(system_disk.directory(self.state().progress.clone()));
         let parts = Parts {
             lock: None,
             dir,
             settings: self.settings(),
             identity,
-            storage: Storage::new(&env, NoMoreDisks, &buffers).with_budget(budget).with_progress_directory(progress),
+            storage: storage.with_budget(budget).with_progress_directory(progress),
             buffers: buffers.clone(),
             endpoint,
             links,
@@ -341,7 +370,7 @@ impl Machine {
             listener,
             node,
             opened,
-            disks: Disks::default(),
+            disks,
             reach: Arc::new(|_| Err("nobody reaches a bucket from here".to_owned())),
         };
         // On small disks, an index that is merged in steps also exceeds the cache.
@@ -374,6 +403,7 @@ impl Machine {
         if let Some(daemon) = gone {
             executor.kill(daemon.owner);
         }
+        self.chassis.iter().for_each(Chassis::end_process);
         self.storage.crash_process();
         self.more.iter().for_each(|(_, storage)| storage.crash_process());
         self.files().crash_process();

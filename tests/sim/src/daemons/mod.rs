@@ -8,6 +8,7 @@ mod admin;
 mod automation;
 mod backups;
 mod beyond;
+mod chassis;
 mod classes;
 mod clocks;
 mod delays;
@@ -17,10 +18,12 @@ mod guest;
 pub mod hardware;
 mod healing;
 mod idle;
+mod images;
 mod jobs;
 mod links;
 mod machine;
 mod network;
+mod passing;
 mod reserve;
 mod scale;
 mod space;
@@ -31,7 +34,9 @@ mod upgrade;
 mod witness;
 
 pub use delays::simulate_delayed_requests;
+pub use images::simulate_images;
 pub use jobs::{simulate_drain_after_changes, simulate_missed_report};
+pub use passing::simulate_passing_faults;
 pub use scale::{Cost, simulate_scale};
 pub use stalls::simulate_stalled_disk;
 pub use traffic::{Count, Purpose};
@@ -63,6 +68,8 @@ const DEVICES_EVERY: u64 = 16;
 const CLASSES_EVERY: u64 = 16;
 /// With one seed in so many, the cluster is two hosts and a witness.
 const WITNESS_EVERY: u64 = 16;
+/// With one seed in so many, disks fail for a while.
+const PASSING_EVERY: u64 = 16;
 /// One seed in so many has a program that repeats its requests.
 const AUTOMATION_EVERY: u64 = 16;
 /// With one seed in so many, volumes keep changing their worker.
@@ -123,6 +130,9 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
     }
     if is_plain && seed % CLASSES_EVERY == CLASSES_EVERY - 4 {
         return classes::run(&executor, seed, options.faults).await.report();
+    }
+    if is_plain && seed % PASSING_EVERY == PASSING_EVERY - 8 {
+        return passing::run(&executor, seed, options.faults).await;
     }
     if is_plain && seed % TWO_DISKS_EVERY == TWO_DISKS_EVERY - 1 {
         return stalls::run(&executor, seed, options.faults).await.report();

@@ -7,11 +7,11 @@ fn commands(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Whether the advice has a command in backticks that contains all of these words.
-pub(super) fn suggests(problem: &Problem, words: &str) -> bool {
+pub(in crate::daemons) fn suggests(problem: &Problem, words: &str) -> bool {
     commands(&problem.advice).any(|command| words.split(' ').all(|word| command.split(' ').any(|found| found == word)))
 }
 
 /// The argument of the first command in backticks that begins with `command`.
-pub(super) fn argument_of<'a>(text: &'a str, command: &str) -> Option<&'a str> {
+pub(in crate::daemons) fn argument_of<'a>(text: &'a str, command: &str) -> Option<&'a str> {
     commands(text).find_map(|found| found.strip_prefix(command)?.split_whitespace().next())
 }

@@ -7,10 +7,10 @@
 //! - A volume loses data only if more disks were destroyed than that, and a command has named it and asked for consent.
 //! - The advice leads to a healthy cluster without unfinished jobs.
 
-mod advice;
+pub(super) mod advice;
 mod audit;
 mod operator;
-mod recovery;
+pub(super) mod recovery;
 mod salvage;
 mod strike;
 mod workload;

@@ -3,8 +3,9 @@
 use super::workload::Tracked;
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::{CLUSTER, Machine};
+use raft_meta::raft::HISTORY_FILE;
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
-use raft_meta::recover::{Metadata, Refusal, Survey, new_replica_files, plan};
+use raft_meta::recover::{Metadata, Refusal, Survey, new_replica_files, plan_keeping};
 use raft_meta::{Authority, ReplicaId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +16,15 @@ use xsan_storage::metadata_copy;
 /// Stops all daemons, recovers the cluster on the hosts that have any disk left, and starts those. The operator consents
 /// to the loss of the volumes that the plan names.
 pub(super) async fn recover(fleet: &Fleet, volumes: &[Arc<Tracked>]) {
+    recover_with(fleet, volumes, None).await;
+}
+
+/// A recovery without consent to any loss. If it asks for a history, it gets that of the node `keep`.
+pub(in crate::daemons) async fn recover_keeping(fleet: &Fleet, keep: &str) {
+    recover_with(fleet, &[], Some(keep)).await;
+}
+
+async fn recover_with(fleet: &Fleet, volumes: &[Arc<Tracked>], keep: Option<&str>) {
     let (survivors, lost): (Vec<_>, Vec<_>) =
         fleet.machines().into_iter().partition(|machine| machine.has_disk() || machine.has_system_disk());
     let mut surveys = Vec::new();
@@ -25,7 +35,9 @@ pub(super) async fn recover(fleet: &Fleet, volumes: &[Arc<Tracked>]) {
         surveys.push(survey(&fleet.env, machine).await);
     }
     let without: Vec<String> = lost.iter().map(|machine| machine.name()).collect();
-    match plan(&surveys, &without, fleet.env.wall_millis()) {
+    let plan = |keep| plan_keeping(&surveys, &without, keep, fleet.env.wall_millis());
+    match plan(None).or_else(|refusal| if matches!(refusal, Refusal::Diverged(_)) { plan(keep) } else { Err(refusal) })
+    {
         Ok(plan) => {
             fleet.executor.note(|| format!("the cluster is recovered: {:?}", plan.summary));
             let at_risk = volumes.iter().filter(|volume| plan.summary.volumes_at_risk.contains(&volume.name));
@@ -74,7 +86,10 @@ async fn add_disk(env: &Env, machine: &Machine, survey: &mut Survey) {
     let index = machine.has_system_disk().then_some(handle.index);
     let contents = xsan_node::survey::read(env, &handle.disk, index).await.expect("a disk that was not damaged");
     let label = xsan_node::Node::read_label(&handle.disk).await.expect("a disk that was not damaged");
-    survey.stamps.extend(label.map(|label| (machine.device(), label.stamp)));
-    survey.metadata = survey.metadata.take().into_iter().chain(copy).max_by_key(Metadata::rank);
-    survey.disks.insert(machine.device(), traces(&handle.disk, machine.device(), &contents).await);
+    let label = label.expect("a formatted disk");
+    let (device, history) = (label.identity.device, machine.files().read(HISTORY_FILE).await.ok().flatten());
+    survey.stamps.insert(device, label.stamp);
+    let copies = copy.map(|copy| (device, copy)).into_iter().collect();
+    survey.metadata = Metadata::of_host(survey.metadata.take(), copies, history.as_deref());
+    survey.disks.insert(device, traces(&handle.disk, device, &contents).await);
 }
