@@ -20,7 +20,8 @@ pub(super) struct Log {
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = io::stderr().write(bytes)?;
+        // A line that a full disk refuses is dropped. The caller would report the error on stderr too, and panic when that fails.
+        let written = io::stderr().write_all(bytes).map_or(0, |()| bytes.len());
         self.since_look += written;
         if self.since_look >= LOOK_EVERY {
             self.since_look = 0;
@@ -29,7 +30,7 @@ impl Write for Log {
                 let _ = keep_short(&log, BYTES_MAX);
             }
         }
-        Ok(written)
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
