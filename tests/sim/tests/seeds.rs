@@ -155,8 +155,8 @@ fn a_backup_schedule_survives_the_faults_of_daemons() {
 
 #[test]
 fn disks_that_fail_for_a_while_return_without_a_restart() {
-    if let Err(failure) = xsan_sim::daemons::simulate_passing_faults(8, SMALL) {
-        panic!("{failure}\nagain: cargo xtask sim --passing --seed 8 --faults 4 --trace");
+    if let Err(failure) = xsan_sim::daemons::simulate_passing_faults(12, SMALL) {
+        panic!("{failure}\nagain: cargo xtask sim --passing --seed 12 --faults 4 --trace");
     }
 }
 
