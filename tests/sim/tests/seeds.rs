@@ -326,3 +326,32 @@ fn a_drain_on_modelled_hardware_keeps_its_data_and_is_no_faster_than_its_bound()
     measure(&selection, &NoImages, |row| rows.push(row));
     assert!(matches!(&rows[..], [row] if row.value.is_some_and(|ratio| ratio >= 1.0)), "{rows:?}");
 }
+
+mod cold_tier {
+    use xsan_sim::daemons::{BucketFault, simulate_returning_objects, sweep_cold_tier};
+
+    #[test]
+    fn no_run_of_wrong_answers_fails_a_read_or_stops_the_tier() {
+        for (first, fault) in (0..).zip(BucketFault::ALL) {
+            sweep_cold_tier(fault, 4, (first..).step_by(7)).unwrap_or_else(|failure| panic!("{failure}"));
+        }
+    }
+
+    #[test]
+    fn objects_that_counted_as_lost_are_used_when_they_return() {
+        simulate_returning_objects(1).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+
+    mod soak {
+        use super::*;
+
+        #[test]
+        fn no_run_from_any_request_fails_a_read_or_stops_the_tier() {
+            for length in [1, 2, 3, 4, 6, 10, u64::MAX] {
+                for fault in BucketFault::ALL {
+                    sweep_cold_tier(fault, length, 0..).unwrap_or_else(|failure| panic!("{failure}"));
+                }
+            }
+        }
+    }
+}

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use xsan_env::file::MemoryDirectory;
 use xsan_env::os_disk::DiskOptions;
 use xsan_env::runtime::BoxFuture;
@@ -134,6 +134,8 @@ pub(super) struct Machine {
     pub modelled: Vec<ModelDisk>,
     /// With it, the daemon opens its disks itself, by their paths. Otherwise it is given open devices.
     chassis: Option<Chassis>,
+    /// The cold tier, if it reaches one.
+    pub bucket: Arc<OnceLock<Arc<dyn xsan_objects::Objects>>>,
     canary: Canary,
     state: Mutex<State>,
 }
@@ -160,6 +162,7 @@ impl Machine {
             more: Vec::new(),
             modelled: Vec::new(),
             chassis: None,
+            bucket: Arc::default(),
             canary,
             state: Mutex::new(state),
         }
@@ -357,6 +360,7 @@ impl Machine {
         let budget =
             if is_modelled { Budget::simulated(SERVER_BUDGET_BYTES, SERVER_WORKERS) } else { Budget::default() };
         let progress = Some(system_disk.directory(self.state().progress.clone()));
+        let bucket = Arc::clone(&self.bucket);
         let parts = Parts {
             lock: None,
             dir,
@@ -371,7 +375,9 @@ impl Machine {
             node,
             opened,
             disks,
-            reach: Arc::new(|_| Err("nobody reaches a bucket from here".to_owned())),
+            reach: Arc::new(move |_| {
+                bucket.get().cloned().ok_or_else(|| "nobody reaches a bucket from here".to_owned())
+            }),
         };
         // On small disks, an index that is merged in steps also exceeds the cache.
         let scaled =

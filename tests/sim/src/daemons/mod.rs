@@ -11,6 +11,7 @@ mod beyond;
 mod chassis;
 mod classes;
 mod clocks;
+mod cold_sweep;
 mod delays;
 mod devices;
 mod fleet;
@@ -33,6 +34,7 @@ mod traffic;
 mod upgrade;
 mod witness;
 
+pub use cold_sweep::{BucketFault, simulate_returning_objects, sweep_cold_tier};
 pub use delays::simulate_delayed_requests;
 pub use images::simulate_images;
 pub use jobs::{simulate_drain_after_changes, simulate_missed_report};
