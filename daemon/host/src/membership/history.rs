@@ -33,7 +33,7 @@ impl Membership {
     /// Runs until it is aborted.
     pub async fn guard_history(self: Arc<Self>, storage: Arc<Node>) {
         let group = &self.member.group;
-        self.exchange_histories().await;
+        self.exchange_histories(ASK_FOR / 8).await;
         group.allow_elections();
         if group.status().wait_for(|_| group.known_history().has_diverged()).await.is_err() {
             return;
@@ -41,12 +41,12 @@ impl Membership {
         loop {
             // Open volumes need no quorum, so only this stops them.
             let close = join_all(storage.device_ids().into_iter().map(|device| storage.remove_device(device)));
-            futures::future::join3(close, self.exchange_histories(), self.member.env.sleep(ASK_FOR)).await;
+            futures::future::join3(close, self.exchange_histories(ASK_FOR / 2), self.member.env.sleep(ASK_FOR)).await;
         }
     }
 
     /// The peers learn this host's history from the greeting that precedes the request.
-    async fn exchange_histories(&self) {
+    async fn exchange_histories(&self, retry_after: Duration) {
         let (env, known) = (&self.member.env, self.member.group.known_history());
         let ask = |node| {
             env.timeout(ASK_FOR, async move {
@@ -59,7 +59,7 @@ impl Membership {
                     {
                         Ok(statement) => return known.compare(node, &statement),
                         // Its daemon, or the network, may be about to start.
-                        Err(CallError::Unavailable) => env.sleep(ASK_FOR / 8).await,
+                        Err(CallError::Unavailable) => env.sleep(retry_after).await,
                         Err(_) => return,
                     }
                 }
