@@ -181,11 +181,11 @@ impl Device {
     /// The block with the newest stamp, if this node has written it.
     pub(crate) async fn own_stamp(&self, node: NodeId) -> Result<Buf, NodeError> {
         let known = *self.stamp.lock().await;
-        // The write of the next stamp may be the one that has failed.
-        let is_own = |it: &Stamp| it.value == known || it.node == node && it.value == known.saturating_add(1);
+        // A failed write may have stored the next stamp, and a failed flush may have lost the last one.
+        let is_own = |it: &Stamp| it.value == known || it.node == node && it.value.abs_diff(known) == 1;
         let block = match read(&self.disk, &self.buffers, self.id).await {
             Ok(Some(found)) if is_own(&found) => found.encode(self.id),
-            Ok(None) if known == 0 => vec![0; BLOCK_BYTES],
+            Ok(None) if known <= 1 => vec![0; BLOCK_BYTES],
             _ => return Err(NodeError::DeviceFailed),
         };
         Ok(self.buffers.copy_of(&block))
