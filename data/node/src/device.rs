@@ -23,7 +23,7 @@ use crate::shard_index::count::ShardCount;
 use crate::shard_index::free_map::FreeMap;
 use crate::shard_index::load::{Loaded, load, store};
 use crate::shard_index::progress::OpenProgress;
-use crate::shard_index::{IndexError, IndexResult, LogPosition, ShardIndex};
+use crate::shard_index::{IndexError, IndexResult, LogPosition, ShardIndex, end_epoch, is_outdated};
 use crate::sharing::{OpenChunk, Sharing};
 use crate::state::{IndexChange, State};
 use crate::unanswered::Unanswered;
@@ -203,13 +203,18 @@ impl Device {
         let stamp = stamp.map_or(0, |stamp| stamp.value);
         let index: Arc<dyn ShardIndex> = Arc::from(index);
         let known = Arc::clone(&index);
-        let (indexed, words) = env.blocking(move || (known.log_position(), known.watermarks())).await;
+        let read = move || (known.log_position(), known.watermarks(), is_outdated(&*known, superblock.log_epoch));
+        let (indexed, words, is_index_outdated) = env.blocking(read).await;
         let (device, position) = (superblock.device, replay.log.position());
         // What was written in an earlier era of the stamp counts as after a power loss.
         let boot = boot(env.boot_id(), disk.attachment()) ^ u128::from(stamp >> 32);
         // Removing the index accepts an older copy (RFC 0027).
         if position < indexed? || (Watermarks::is_ahead(&words, device, boot, position) && !index.is_new()) {
             return Err(NodeOpenError::Outdated(device));
+        }
+        if is_index_outdated? {
+            tracing::warn!(%device, "the shard index is older than the device; the system disk may have been restored");
+            return Err(IndexError::Damaged.into());
         }
         let is_same_boot = Watermarks::is_same_boot(&words, device, boot);
         let watermarks = Watermarks::open(words, device, boot, position, incarnation);
@@ -239,7 +244,7 @@ impl Device {
             let used: Vec<Extent> = state.extents().collect();
             env.blocking(move || {
                 let built = load(&clock, &*index, changes, used, &superblock, &locations, &progress)?;
-                index.persist()?;
+                end_epoch(&*index, position)?;
                 index.filled()?;
                 Ok::<_, NodeOpenError>(built)
             })
@@ -552,8 +557,8 @@ impl Device {
         // The shard records of the old half live on in the index alone, those that are on their way into it in the new
         // half. (Taken first: what reaches the index from now on is repeated, which changes nothing.)
         let unindexed: Vec<LogRecord> = self.lock().unindexed.values().cloned().collect();
-        let index = Arc::clone(&self.index);
-        if let Err(error) = self.env.blocking(move || index.persist()).await {
+        let (index, stable) = (Arc::clone(&self.index), self.stable());
+        if let Err(error) = self.env.blocking(move || end_epoch(&*index, stable)).await {
             return Err(self.fail_as(&self.faults.index, "the shard index", &std::io::Error::other(error)));
         }
         let mut snapshot = self.lock().state.snapshot();

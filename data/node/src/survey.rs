@@ -5,7 +5,7 @@ use crate::error::NodeOpenError;
 use crate::format::{LogRecord, SHARD_HEADER_BYTES, ShardEntry};
 use crate::log::{Log, read_superblock};
 use crate::rebuild::{places_of, scan};
-use crate::shard_index::{IndexResult, ShardIndex};
+use crate::shard_index::{IndexResult, ShardIndex, is_outdated};
 use crate::state::{IndexChange, State};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,8 +42,14 @@ pub async fn read(
     let replay = Log::open(Arc::clone(disk), buffers.clone(), newest).await?;
     let mut state = State::default();
     let changes: Vec<IndexChange> = replay.records.iter().filter_map(|record| state.apply(record).1).collect();
-    let index = index.filter(|index| !index.is_new());
-    let indexed = env.blocking(move || index.and_then(|index| Some((index.log_position().ok()?, list(&*index).ok()?))));
+    let is_usable = move |index: &dyn ShardIndex| {
+        !index.is_new() && matches!(is_outdated(index, newest.block.log_epoch), Ok(false))
+    };
+    let indexed = env.blocking(move || {
+        index
+            .filter(|index| is_usable(&**index))
+            .and_then(|index| Some((index.log_position().ok()?, list(&*index).ok()?)))
+    });
     let mut shards = match indexed.await {
         Some((position, _)) if replay.log.position() < position => return Err(NodeOpenError::Outdated(device)),
         Some((_, shards)) => shards,

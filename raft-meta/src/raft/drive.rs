@@ -211,6 +211,7 @@ impl Core {
                 self.outgoing.clear();
             }
         }
+        self.pass_forgotten_starts();
         self.send_proposals();
         self.send_reads();
         if self.is_leader() && self.machine.configuration.is_joint() && !self.node.raft.has_pending_conf() {

@@ -6,8 +6,8 @@ use raft::StateRole;
 use raft::eraftpb::MessageType;
 use xsan_env::memory::mix;
 
-/// The most terms that a candidate skips. That leaves numbers for 2^38 elections.
-const SKIPPED_TERMS_MAX: u64 = 1 << 24;
+/// The most terms that a candidate skips, and the most start counts that a replica skips. That leaves numbers for 2^38 of each.
+pub(super) const SKIPPED_MAX: u64 = 1 << 24;
 
 /// What restricts the elections of a host's replica.
 #[derive(Default)]
@@ -51,16 +51,25 @@ impl Core {
     pub(super) fn elect_itself(&mut self) {
         if self.can_elect_itself() && self.fault.is_none() && self.may_lead(self.log_end()) {
             if self.guard.is_some() {
-                let term = self.unused_term();
+                let term = self.skip(self.node.raft.term);
                 self.node.raft.become_follower(term, 0);
             }
             self.node.campaign().ok();
         }
     }
 
-    fn unused_term(&mut self) -> u64 {
+    fn skip(&mut self, from: u64) -> u64 {
         self.dice = mix(self.dice);
-        self.node.raft.term + self.dice % SKIPPED_TERMS_MAX
+        from.saturating_add(self.dice % SKIPPED_MAX)
+    }
+
+    /// A restored replica has forgotten starts, and the group would skip all its proposals as outdated.
+    pub(super) fn pass_forgotten_starts(&mut self) {
+        let recorded = self.machine.sessions.get(&self.replica).map_or(0, |session| session.start);
+        if self.guard.is_some() && recorded > self.start {
+            self.start = self.skip(recorded.saturating_add(1));
+            self.give_up();
+        }
     }
 
     /// Moves a candidacy that has begun since term `before` to an unused term. Nothing of it has been stored or sent yet.
@@ -69,7 +78,7 @@ impl Core {
         if self.guard.is_none() || raft.state != StateRole::Candidate || raft.term == before {
             return;
         }
-        let (next, unused) = (raft.term, self.unused_term());
+        let (next, unused) = (raft.term, self.skip(raft.term));
         self.node.raft.term = unused;
         for message in &mut self.node.raft.msgs {
             if message.get_msg_type() == MessageType::MsgRequestVote && message.term == next {

@@ -33,6 +33,11 @@ impl Files {
         &self.directory
     }
 
+    /// The start count in the header.
+    pub(crate) fn start(&self) -> u64 {
+        self.header.start
+    }
+
     /// Whether the files in the directory belong to this replica.
     pub(crate) fn exist(&self) -> bool {
         self.log.is_some()
@@ -217,7 +222,7 @@ async fn write_new(directory: &Arc<dyn Directory>, machine: Machine, replica: Re
 ///
 /// # Errors
 /// `Absent` (nothing here: create or join); everything else needs a person, and nothing was changed but the start count.
-pub(crate) async fn open(directory: Arc<dyn Directory>) -> Result<(Files, Stored), FormatError> {
+pub(crate) async fn open(directory: Arc<dyn Directory>, skipped_starts: u64) -> Result<(Files, Stored), FormatError> {
     let snapshot = directory.read(RAFT_SNAPSHOT_FILE).await?;
     let log = directory.read(RAFT_LOG_FILE).await?;
     let Some(snapshot) = snapshot else {
@@ -234,7 +239,7 @@ pub(crate) async fn open(directory: Arc<dyn Directory>) -> Result<(Files, Stored
         return Err(FormatError::Cluster { log: log.header.cluster, snapshot: machine.state.cluster });
     }
     let (mut header, state, entries) = joined(&machine, log)?;
-    header.start += 1;
+    header.start += 1 + skipped_starts;
     let (log, frames) = replace_log(&directory, &header, &state, &entries).await?;
     // Left over from a migration that was cut short.
     remove_single(&directory).await?;

@@ -7,6 +7,7 @@ use crate::consensus::{Consensus, ask, envelope_of};
 use crate::copy::{History, Position, Update};
 use crate::error::{FormatError, MetaError};
 use crate::raft::core::{MembershipError, Status, Ticks};
+use crate::raft::elections::SKIPPED_MAX;
 use crate::raft::entry::{ReplicaId, Role, Step};
 use crate::raft::files;
 use crate::raft::known::{HISTORY_FILE, KnownHistory, Statement};
@@ -179,7 +180,7 @@ impl RaftGroup {
         transport: Arc<dyn RaftTransport>,
         options: GroupOptions,
     ) -> Result<Self, FormatError> {
-        let opened = files::open(directory).await?;
+        let opened = files::open(directory, 0).await?;
         Ok(Self::start(env, opened, transport, options, Mode::Plain, Arc::default()).await)
     }
 
@@ -226,7 +227,9 @@ impl RaftGroup {
         if let Some(stored) = directory.read(HISTORY_FILE).await?.as_deref().and_then(Statement::of_file) {
             known.learn("an earlier run of this daemon", &stored);
         }
-        let damage = match files::open(Arc::clone(&directory)).await {
+        // Otherwise a restored replica could take the outcome of a forgotten proposal for that of a new one.
+        let skipped_starts = if mode == Mode::Guarded { env.random() % SKIPPED_MAX } else { 0 };
+        let damage = match files::open(Arc::clone(&directory), skipped_starts).await {
             Ok(opened) => return Ok(Self::start(env, opened, transport, options, mode, known).await),
             Err(error) => error,
         };

@@ -2,7 +2,7 @@
 
 use crate::shell::{CLUSTER, Nowhere, add_node, create, in_a_world};
 use raft_meta::format::HISTORY_SINCE;
-use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE};
+use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE, decode_raft_log, encode_log};
 use raft_meta::raft::{Condition, HISTORY_FILE};
 use raft_meta::{Command, Consensus, GroupOptions, RaftGroup};
 use std::sync::Arc;
@@ -113,5 +113,22 @@ fn a_replica_resumes_after_an_io_error_and_keeps_what_it_has_acknowledged() {
             again.read_barrier().await.unwrap();
             assert_eq!((again.replica(), &again.view().nodes), (group.replica(), &group.view().nodes));
         }
+    });
+}
+
+#[test]
+fn a_replica_whose_start_count_went_back_can_still_propose() {
+    in_a_world(|env| async move {
+        let disk = image(&env).await.0;
+        for (number, count) in [(1, 1 << 40), (2, 1)] {
+            let mut log = decode_raft_log(&disk.read(RAFT_LOG_FILE).await.unwrap().unwrap()).unwrap();
+            log.header.start = count;
+            disk.replace_atomic(RAFT_LOG_FILE, encode_log(&log.header, &log.state, &log.entries)).await.unwrap();
+            let group = start(&env, &disk, &[]).await;
+            env.sleep(Duration::from_secs(1)).await;
+            group.propose(add_node(number)).await.unwrap();
+            group.close().await;
+        }
+        assert!(decode_raft_log(&disk.read(RAFT_LOG_FILE).await.unwrap().unwrap()).unwrap().header.start > 1 << 40);
     });
 }

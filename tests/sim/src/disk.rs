@@ -255,6 +255,7 @@ enum Change {
     Put(ShardId, Box<ShardEntry>),
     Remove(Vec<ShardId>),
     Log(LogPosition),
+    Complete(u64),
     FreeMap(Vec<u8>),
 }
 
@@ -336,6 +337,7 @@ impl Apply for MemoryIndex {
             Change::Put(shard, entry) => self.put(shard, &entry),
             Change::Remove(shards) => self.remove(&shards),
             Change::Log(position) => self.set_log_position(position),
+            Change::Complete(epoch) => self.set_complete_epoch(epoch),
             Change::FreeMap(bytes) => self.set_free_map(&bytes),
         };
         assert!(done.is_ok(), "an index in memory does not fail");
@@ -348,6 +350,7 @@ fn copy(index: &MemoryIndex) -> MemoryIndex {
         fresh.apply(Change::Put(shard, Box::new(entry)));
     }
     fresh.apply(Change::Log(index.log_position().unwrap_or_default()));
+    fresh.apply(Change::Complete(index.complete_epoch().unwrap_or_default()));
     fresh.apply(Change::FreeMap(index.free_map().ok().flatten().unwrap_or_default()));
     fresh
 }
@@ -397,6 +400,14 @@ impl ShardIndex for OpenIndex {
     }
     fn log_position(&self) -> IndexResult<LogPosition> {
         self.0.state().now.log_position()
+    }
+    fn complete_epoch(&self) -> IndexResult<u64> {
+        self.0.state().now.complete_epoch()
+    }
+    fn set_complete_epoch(&self, epoch: u64) -> IndexResult<()> {
+        let mut state = self.0.state();
+        state.since.push(Change::Complete(epoch));
+        state.now.set_complete_epoch(epoch)
     }
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
         let mut state = self.0.state();

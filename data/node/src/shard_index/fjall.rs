@@ -22,6 +22,8 @@ const JOURNAL_BYTES: u64 = 64 << 20;
 const MADE: &str = "made";
 /// Holds a [`LogPosition`]. Earlier releases neither write nor read it.
 const LOG: &str = "log";
+/// See [`ShardIndex::complete_epoch`].
+const COMPLETE: &str = "complete";
 /// That value is written with every shard, and padded to this length. A start takes time for each entry of the journal, but only
 /// the journal's bytes can be limited.
 const LOG_VALUE_BYTES: usize = 1024;
@@ -221,6 +223,15 @@ impl ShardIndex for FjallIndex {
         let mut value = postcard::to_allocvec(&(epoch, frames)).map_err(|_| IndexError::Damaged)?;
         value.resize(LOG_VALUE_BYTES, 0);
         insert(&self.marks, LOG.as_bytes(), &value)
+    }
+
+    fn complete_epoch(&self) -> IndexResult<u64> {
+        let Some(value) = self.marks.get(COMPLETE).map_err(engine)? else { return Ok(0) };
+        value.first_chunk().map(|bytes| u64::from_le_bytes(*bytes)).ok_or(IndexError::Damaged)
+    }
+
+    fn set_complete_epoch(&self, epoch: u64) -> IndexResult<()> {
+        insert(&self.marks, COMPLETE.as_bytes(), &epoch.to_le_bytes())
     }
 
     fn free_map(&self) -> IndexResult<Option<Vec<u8>>> {

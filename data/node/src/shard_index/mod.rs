@@ -77,6 +77,16 @@ pub trait ShardIndex: Send + Sync + 'static {
     /// Notes that the log is stable so far.
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()>;
 
+    /// The epoch of the log before which it has all changes; 0 if that is not recorded.
+    fn complete_epoch(&self) -> IndexResult<u64> {
+        Ok(0)
+    }
+
+    /// Records that epoch. It must be lost whenever earlier changes are.
+    fn set_complete_epoch(&self, _epoch: u64) -> IndexResult<()> {
+        Ok(())
+    }
+
     /// The stored free map (RFC 0074). A device whose index keeps none reads all entries before it serves.
     fn free_map(&self) -> IndexResult<Option<Vec<u8>>> {
         Ok(None)
@@ -112,11 +122,28 @@ pub trait ShardIndex: Send + Sync + 'static {
     }
 }
 
+/// Makes an index stable before the log leaves the epoch of `stable`, whose records then exist only in the index.
+pub(crate) fn end_epoch(index: &dyn ShardIndex, stable: LogPosition) -> IndexResult<()> {
+    index.set_log_position(stable)?;
+    index.set_complete_epoch(stable.epoch.saturating_add(1))?;
+    index.persist()
+}
+
+/// Whether an index lacks changes that a log in `epoch` no longer has, as after a restore of the system disk. The space of the
+/// shards that it lacks would count as free.
+pub(crate) fn is_outdated(index: &dyn ShardIndex, epoch: u64) -> IndexResult<bool> {
+    let (complete, seen) = (index.complete_epoch()?, index.log_position()?.epoch);
+    // An older release records only the position, and may have crashed just after it has begun an epoch.
+    let complete = if complete < seen { seen.saturating_add(1) } else { complete };
+    Ok(!index.is_new() && (1..epoch).contains(&complete))
+}
+
 /// In memory; for the simulator and for tests.
 #[derive(Debug, Default)]
 pub struct MemoryIndex {
     entries: Mutex<BTreeMap<ShardId, ShardEntry>>,
     log_position: Mutex<LogPosition>,
+    complete_epoch: Mutex<u64>,
     free_map: Mutex<Option<Vec<u8>>>,
     watermarks: Arc<Scratch>,
 }
@@ -168,6 +195,13 @@ impl ShardIndex for MemoryIndex {
     }
     fn log_position(&self) -> IndexResult<LogPosition> {
         Ok(*self.log_position.lock().expect("index lock"))
+    }
+    fn complete_epoch(&self) -> IndexResult<u64> {
+        Ok(*self.complete_epoch.lock().expect("index lock"))
+    }
+    fn set_complete_epoch(&self, epoch: u64) -> IndexResult<()> {
+        *self.complete_epoch.lock().expect("index lock") = epoch;
+        Ok(())
     }
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
         *self.log_position.lock().expect("index lock") = position;

@@ -399,10 +399,11 @@ impl Shell {
             }
             self.refuse_snapshots();
         }
-        let mut is_intact = true;
+        // The header must get a start count that the core has raised.
+        let mut may_append = self.files.start() == self.core.start;
         loop {
             let result = match write {
-                Write::Append { state, entries } if is_intact => self.files.append(state, entries).await,
+                Write::Append { state, entries } if may_append => self.files.append(state, entries).await,
                 Write::Append { state, entries } => self.rewrite_and_append(state, entries).await,
                 Write::Install { snapshot, base, state, entries } => {
                     let result = self.files.install(Arc::clone(snapshot), *base, state, entries).await;
@@ -416,7 +417,7 @@ impl Shell {
                     return true;
                 }
                 Err(error) => {
-                    is_intact &= is_out_of_space(&error);
+                    may_append &= is_out_of_space(&error);
                     if !self.survive(error).await {
                         return false;
                     }

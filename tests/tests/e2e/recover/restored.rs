@@ -60,6 +60,9 @@ async fn a_restored_system_disk_is_recovered_from_the_data_disk_without_loss() {
     site.take_image(1);
     site.write(1).await;
     let snapshot = site.snapshot(1, "s").await;
+    // A start begins a new device log, so only the shard index lists the snapshot's shards.
+    site.kill(&[1]);
+    site.start(&[1]);
     site.kill(&[1]);
     site.restore_directory(1);
     site.spawn(1);

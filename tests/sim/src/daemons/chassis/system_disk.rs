@@ -156,6 +156,12 @@ impl ShardIndex for Stored<Arc<dyn ShardIndex>> {
     fn log_position(&self) -> IndexResult<LogPosition> {
         self.readable()?.log_position()
     }
+    fn complete_epoch(&self) -> IndexResult<u64> {
+        self.readable()?.complete_epoch()
+    }
+    fn set_complete_epoch(&self, epoch: u64) -> IndexResult<()> {
+        self.writable()?.set_complete_epoch(epoch)
+    }
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()> {
         self.writable()?.set_log_position(position)
     }
