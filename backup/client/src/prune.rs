@@ -2,7 +2,7 @@
 
 use crate::{Catalog, Error, Store, error, series};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_backup::{Backup, BackupId, Depth, Fault, GIVEN_UP_AFTER, GuestBackup, Pruned};
+use xsan_backup::{Backup, BackupId, Depth, GIVEN_UP_AFTER, GuestBackup, Pruned};
 use xsan_types::ErrorKind;
 
 /// A retention rule. It receives the dates and IDs of a series of backups, oldest first, and returns those to keep. The dates
@@ -43,9 +43,7 @@ impl Prune {
         let mut catalog = Catalog::read(store).await?;
         let lacking = store.repository.lacking().await.map_err(|cause| store.error(&cause))?;
         catalog.list.marked.extend(lacking.into_iter().map(|id| (id, Depth::Quick)));
-        let mut missing = store.repository.missing().await.map_err(|cause| store.error(&cause))?;
-        missing.retain(|id| catalog.id(&id.to_string()).is_err());
-        catalog.list.damaged.extend(missing.into_iter().map(|id| (id, Fault::Missing)));
+        catalog.add_missing(store).await?;
         let prune = Self::of(catalog, options)?;
         let Some((id, fault)) = prune.catalog.list.damaged.iter().find(|(id, _)| !prune.backups.contains(id)) else {
             return Ok(prune);
@@ -174,7 +172,7 @@ mod tests {
         let deleted = |ids: &[String]| {
             let mut catalog = catalog((1..=4).map(|id| backup(id, "vm", 1, id as u64)).collect());
             catalog.list.marked = [1, 3, 4].map(|id| (BackupId(id << 96), Depth::Quick)).into();
-            catalog.list.damaged.push((BackupId(5 << 96), Fault::Missing));
+            catalog.list.damaged.push((BackupId(5 << 96), xsan_backup::Fault::Missing));
             let prune = Prune::of(catalog, &PruneOptions { retain: Some(&newest), ids, ..PruneOptions::default() });
             prune.unwrap().backups.iter().map(|id| id.0 >> 96).collect::<Vec<_>>()
         };

@@ -3,7 +3,7 @@
 use crate::{Commands, Error, Store, error};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::time_of;
-use xsan_backup::{Backup, BackupId, GuestBackup, GuestDisk, Guests, List, Place};
+use xsan_backup::{Backup, BackupId, Fault, GuestBackup, GuestDisk, Guests, List, Place};
 use xsan_types::ErrorKind::{Invalid, NotFound};
 
 /// The start of an ID, which is enough to name a backup.
@@ -44,6 +44,28 @@ impl Catalog {
         let mut catalog = Self { list: store.list().await?, guests, place, commands };
         catalog.sort_guests();
         Ok(catalog)
+    }
+
+    /// Adds the backups whose root is missing, as unreadable ones. That lists all packs.
+    pub async fn add_missing(&mut self, store: &Store) -> Result<(), Error> {
+        let mut missing = store.repository.missing().await.map_err(|cause| store.error(&cause))?;
+        missing.retain(|id| self.id(&id.to_string()).is_err());
+        self.list.damaged.extend(missing.into_iter().map(|id| (id, Fault::Missing)));
+        Ok(())
+    }
+
+    /// The warning for a backup that was selected as the newest, if one that cannot be read may be newer.
+    pub async fn warning_of_newer(&self, store: &Store) -> Option<String> {
+        let mut ids = match store.repository.missing().await {
+            Ok(missing) => missing,
+            Err(cause) => return Some(format!("warning: cannot check whether a newer backup is missing: {cause}")),
+        };
+        ids.extend(self.list.damaged.iter().chain(&self.guests.damaged).map(|(id, _)| *id));
+        let ids = Vec::from_iter(ids.into_iter().map(short_id)).join(", ");
+        let list = self.commands.list();
+        (!ids.is_empty()).then(|| {
+            format!("warning: this may not be the newest backup, because others are unreadable: {ids}; see `{list}`")
+        })
     }
 
     fn sort_guests(&mut self) {

@@ -573,8 +573,8 @@ impl ClusterError {
                      as missing")
             }
             Self::OlderCopy { path, .. } => format!(
-                "keep this disk, and add the current disk or replace the device (docs/recover/disk.md). If no \
-                 other copy of its data exists, run `xsan device add {} --accept-data-loss`",
+                "if the current disk still exists, add that instead (docs/recover/disk.md); otherwise run `xsan device add {} \
+                 --accept-data-loss`, which rebuilds what this copy lacks",
                 shell(path)
             ),
             Self::HoldsCluster { .. } => {
@@ -665,6 +665,9 @@ impl ClusterError {
             }
             // An error of this host's operating system says nothing about the cluster.
             Self::Io { .. } if self.kind() == ErrorKind::Unavailable => return None,
+            Self::Io { .. } | Self::Format(_) if self.kind() == ErrorKind::NoSpace => {
+                "free space on that file system, or enlarge it, and try again; delete nothing in a node's directory".into()
+            }
             _ => match self.kind() {
                 ErrorKind::Unavailable => "run `xsan status` to see what is offline, then try again".into(),
                 ErrorKind::NoSpace => ADD_SPACE.into(),

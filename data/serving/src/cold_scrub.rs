@@ -119,7 +119,9 @@ impl Scrubber {
         }
         let now_millis = self.member.time().millis;
         let Some(scrub) = ColdScrub::of(view) else {
-            return Ok(ColdScrub { began_millis: now_millis, ..ColdScrub::default() });
+            // A recovery deletes the record, because another history may have deleted objects.
+            let first = ColdScrub { began_millis: now_millis, ..ColdScrub::default() };
+            return Ok(if view.recoveries() > 0 { first.begin(now_millis, false) } else { first });
         };
         let Some(mut pass) = scrub.running else {
             let incomplete = scrub.last.map(|(pass, _)| pass).filter(|pass| pass.unchecked > 0);

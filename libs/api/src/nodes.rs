@@ -57,6 +57,9 @@ pub struct UnopenedDisk {
     /// The estimated time until that step ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seconds_left: Option<u64>,
+    /// The device of which it is an older copy, if that is the reason.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub older_copy_of: Option<String>,
 }
 
 /// The status of a node.

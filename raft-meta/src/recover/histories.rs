@@ -2,6 +2,7 @@
 
 use super::node_name;
 use super::survey::{Metadata, Survey};
+use super::verdict::is_at_risk;
 use crate::disks::superseding_stamp;
 use crate::format::HISTORY_SINCE;
 use crate::records::{Record, Table};
@@ -57,12 +58,18 @@ pub struct History {
     pub volumes: Vec<String>,
     /// The volumes that no other history has.
     pub unique_volumes: Vec<String>,
+    /// The volumes that may lose data if it is kept, because another history may have freed that.
+    pub volumes_at_risk: Vec<String>,
 }
 
 impl fmt::Display for History {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the history of {}, up to log entry {}", self.nodes.join(", "), self.last_index)?;
-        let lists = [("only it has", &self.unique_volumes), ("it may have written", &self.volumes)];
+        let lists = [
+            ("only it has", &self.unique_volumes),
+            ("it may have written", &self.volumes),
+            ("may LOSE DATA if it is kept", &self.volumes_at_risk),
+        ];
         let mut lists = lists.into_iter().filter(|(_, volumes)| !volumes.is_empty());
         lists.try_for_each(|(which, volumes)| write!(f, "\n  volumes that {which}: {}", volumes.join(", ")))
     }
@@ -140,7 +147,16 @@ impl<'a> Histories<'a> {
             let names = |is_meant: &dyn Fn(&&Volume) -> bool| {
                 own.state.live_volumes().filter(is_meant).map(|volume| volume.name.to_string()).collect()
             };
+            let lost = others().flatten().filter(|other| !other.is_in(group)).flat_map(Source::devices).collect();
+            let freed = own.state.live_volumes().filter(|volume| states().any(|other| may_have_freed(other, volume)));
+            let freed: BTreeSet<VolumeId> =
+                freed.flat_map(|it| own.state.readers_of(it.id).into_iter().chain([it.id])).collect();
+            let is_exposed = |volume: &Volume| {
+                let mut pools = own.state.pools_of(volume).chain(own.state.pools_read_by(volume));
+                pools.any(|pool| own.state.tiers.contains_key(&pool)) || is_at_risk(&own.state, volume, &lost)
+            };
             History {
+                volumes_at_risk: names(&|volume| freed.contains(&volume.id) && is_exposed(volume)),
                 nodes: group.iter().filter(|it| !others().any(|other| it.is_in(other))).map(Source::name).collect(),
                 last_index: own.index,
                 volumes: names(&|volume| states().any(|other| may_differ(volume, other))),
@@ -154,10 +170,10 @@ impl<'a> Histories<'a> {
     pub fn keep(&self, node: &str) -> Option<Choice<'a>> {
         let mut discarded = self.describe();
         let at = discarded.iter().position(|history| history.nodes.iter().any(|name| name == node))?;
-        discarded.remove(at);
+        let volumes_at_risk = discarded.remove(at).volumes_at_risk;
         let kept = self.0[at].clone();
         let others = self.0.iter().flatten().filter(|source| !source.is_in(&kept)).copied().collect();
-        Some(Choice { kept, others, discarded })
+        Some(Choice { kept, others, discarded, volumes_at_risk })
     }
 }
 
@@ -169,6 +185,11 @@ fn twin<'a>(volume: &Volume, other: &'a MetaState) -> Option<&'a Volume> {
 /// Writes to the journal of an open volume do not change its register.
 fn may_differ(volume: &Volume, other: &MetaState) -> bool {
     volume.register().set.is_some() || twin(volume, other).map(Volume::register) != Some(volume.register())
+}
+
+/// Whether another history may have deleted segments or cold objects that this volume needs, or has never had them.
+fn may_have_freed(other: &MetaState, volume: &Volume) -> bool {
+    other.volume(volume.id).map(Volume::register) != Some(volume.register())
 }
 
 /// The generation with which both histories have continued a volume after they have diverged, if that is known.
@@ -184,6 +205,7 @@ pub(super) struct Choice<'a> {
     kept: Vec<Source<'a>>,
     others: Vec<Source<'a>>,
     pub discarded: Vec<History>,
+    pub volumes_at_risk: Vec<String>,
 }
 
 impl Choice<'_> {

@@ -3,7 +3,7 @@
 use super::histories::{Histories, History};
 use super::node_name as name;
 use super::survey::{Metadata, Survey};
-use super::verdict::{Evidence, Newer, Verdict};
+use super::verdict::{Evidence, Newer, Verdict, is_at_risk};
 use crate::command::Command;
 use crate::format::{GIVE_UP_SINCE, NUMBER_MAX, SAFEGUARDS_SINCE};
 use crate::hosts::Authority;
@@ -70,7 +70,7 @@ pub struct Summary {
     pub left_out: Vec<String>,
     /// The devices of those nodes, which are given up.
     pub given_up_devices: BTreeSet<DeviceId>,
-    /// The volumes that may lose data with them.
+    /// The volumes that may lose data with them, or because of a discarded history.
     pub volumes_at_risk: Vec<String>,
     /// Devices that were not surveyed, or only as an older copy, each with its node.
     pub missing_devices: BTreeMap<DeviceId, String>,
@@ -167,8 +167,8 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
         choice.discard_disks(&mut state, &left_out);
         choice.discard_writes(&mut state);
     }
-    // The new group counts its terms from the beginning.
-    state.records.retain(|key, _| !matches!(key.table, Table::Terms | Table::Takes));
+    // The new group counts its terms from the beginning. The cold tier may lack objects that this metadata needs, so it is scrubbed.
+    state.records.retain(|key, _| !matches!(key.table, Table::Terms | Table::Takes | Table::ColdScrub));
     renew_members(&mut state, all, &members, &left_out, now_millis);
     raise_counters(&mut state, &evidence, surveys, is_complete).ok_or_else(exhausted)?;
     let mut volumes = Vec::new();
@@ -181,9 +181,10 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
         volumes.push(recover_volume(&mut state, volume, generation, newer, doubt));
     }
     let given_up_devices = give_up(&mut state, &left_out, &evidence.missing)?;
-    let at_risk = state
-        .live_volumes()
-        .filter(|volume| !given_up_devices.is_empty() && is_at_risk(&state, volume, &evidence.missing));
+    let at_risk = state.live_volumes().filter(|volume| {
+        (!given_up_devices.is_empty() && is_at_risk(&state, volume, &evidence.missing))
+            || choice.as_ref().is_some_and(|choice| choice.volumes_at_risk.contains(&volume.name.to_string()))
+    });
     let volumes_at_risk = at_risk.map(|volume| volume.name.to_string()).collect();
     state.check().map_err(|rule| Refusal::Inconsistent(rule.to_string()))?;
     let owner = |device: &DeviceId| name(old, old.devices[device].node);
@@ -222,23 +223,6 @@ fn give_up(
         state.apply(&Command::LoseDevice { device }).map_err(|error| Refusal::Inconsistent(error.to_string()))?;
     }
     Ok(devices)
-}
-
-/// Whether a volume has no journal member, or too few positions in a placement group, without the lost and the `missing` devices.
-fn is_at_risk(state: &MetaState, volume: &Volume, missing: &BTreeSet<DeviceId>) -> bool {
-    let (register, is_gone) =
-        (volume.register(), |device: &DeviceId| state.is_given_up(*device) || missing.contains(device));
-    let lacks_journal =
-        register.set.as_ref().is_some_and(|set| set.members.iter().all(|member| is_gone(&member.device)));
-    let mut pools = state.pools_of(volume).chain(state.pools_read_by(volume)).filter_map(|pool| state.pools.get(&pool));
-    let lacks_witness = missing.iter().any(|device| state.is_on_witness(*device));
-    let lacks_shards = pools.any(|pool| {
-        // The last replica may have missed what only the others and the witness had.
-        let tolerates = pool.scheme.tolerates().saturating_sub(usize::from(lacks_witness && pool.scheme.k() == 1));
-        let gone = |group: &Vec<Option<DeviceId>>| group.iter().flatten().filter(|device| is_gone(device)).count();
-        state.tables_of(pool).flat_map(|table| &table.positions).any(|group| gone(group) > tolerates)
-    });
-    (register.set.is_some() || register.checkpoint.is_some()) && (lacks_journal || lacks_shards)
 }
 
 fn exhausted() -> Refusal {

@@ -172,3 +172,20 @@ impl<'a> Evidence<'a> {
         found + self.missing.len() >= wanted.min(2)
     }
 }
+
+/// Whether a volume has no journal member, or too few positions in a placement group, without the lost and the `missing` devices.
+pub(super) fn is_at_risk(state: &MetaState, volume: &Volume, missing: &BTreeSet<DeviceId>) -> bool {
+    let (register, is_gone) =
+        (volume.register(), |device: &DeviceId| state.is_given_up(*device) || missing.contains(device));
+    let lacks_journal =
+        register.set.as_ref().is_some_and(|set| set.members.iter().all(|member| is_gone(&member.device)));
+    let mut pools = state.pools_of(volume).chain(state.pools_read_by(volume)).filter_map(|pool| state.pools.get(&pool));
+    let lacks_witness = missing.iter().any(|device| state.is_on_witness(*device));
+    let lacks_shards = pools.any(|pool| {
+        // The last replica may have missed what only the others and the witness had.
+        let tolerates = pool.scheme.tolerates().saturating_sub(usize::from(lacks_witness && pool.scheme.k() == 1));
+        let gone = |group: &Vec<Option<DeviceId>>| group.iter().flatten().filter(|device| is_gone(device)).count();
+        state.tables_of(pool).flat_map(|table| &table.positions).any(|group| gone(group) > tolerates)
+    });
+    (register.set.is_some() || register.checkpoint.is_some()) && (lacks_journal || lacks_shards)
+}

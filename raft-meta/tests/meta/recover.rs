@@ -298,12 +298,15 @@ fn intact_voters_are_recovered_if_a_disk_has_entries_that_all_of_them_lack() {
 fn a_disk_that_conflicts_with_its_host_is_a_history_that_the_operator_keeps_or_discards() {
     let state = cluster("2+1");
     let mut surveys = surveys(&state);
-    let copies = [(device(1), Metadata::of_copy(state.clone(), 7, 10))].into();
+    let mut other = state.clone();
+    ask(&mut other, change(1, 2, 3, RegisterChange::Checkpoint(checkpoint(1, 9, 9)))).unwrap();
+    let copies = [(device(1), Metadata::of_copy(other, 7, 10))].into();
     surveys[0].metadata = Metadata::of_host(replica(&state, 1, &[]), copies, None);
     assert!(matches!(plan(&surveys, &[], 0), Err(Refusal::Diverged(histories)) if histories.len() == 2));
     for (keep, older) in [("n1".to_owned(), [true, false, false]), (device(1).to_string(), [false, true, true])] {
         let plan = raft_meta::recover::plan_keeping(&surveys, &[], Some(&keep), 0).unwrap();
         assert_eq!([1, 2, 3].map(|number| machine(&plan).state.witnessed_stamp(device(number)) > 1), older);
+        assert_eq!(plan.summary.volumes_at_risk.is_empty(), keep == "n1", "one disk has too few shards");
         assert_eq!(plan.summary.volumes[0].state, Verdict::Suspect);
     }
 }

@@ -288,6 +288,10 @@ async fn the_advice_for_several_unreadable_backups_works_as_printed() {
     let refused = cluster.run(&["backup", "prune", &place, "--keep", "1", "--yes"]);
     let is_named = |root: &String| refused.stderr.contains(&root[root.len() - 32..]);
     assert!(refused.code == CORRUPT && roots[..3].iter().all(is_named), "{refused:?}");
+    let missing = &roots[0][roots[0].len() - 32..][..8];
+    assert!(cluster.run(&["backup", "list", &place]).stdout.contains(missing));
+    let restored = cluster.run(&["backup", "restore", "vm1", "copy", "--from", &place]);
+    assert!(restored.code == 0 && restored.stderr.contains(missing), "{restored:?}");
 
     let socket = cluster.dir().join("admin.sock");
     let verified = outcome(Command::new(program()).arg("--admin").arg(socket).args(["backup", "verify", &place]));

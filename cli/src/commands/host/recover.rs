@@ -5,7 +5,7 @@ use super::start::start_daemon;
 use crate::commands::node_dir::DIR;
 use crate::commands::{Failure, Output, node_dir, output};
 use clap::Args;
-use raft_meta::recover::{Plan, Summary, Verdict};
+use raft_meta::recover::{History, Plan, Summary, Verdict};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -227,7 +227,18 @@ fn describe(plan: &Summary) -> String {
             plan.left_out.join(", ")
         ));
     }
-    lines.extend(plan.discarded.iter().flatten().map(|history| format!("DISCARDED: {history}")));
+    lines.extend(
+        plan.discarded
+            .iter()
+            .flatten()
+            .map(|history| format!("DISCARDED: {}", History { volumes_at_risk: Vec::new(), ..history.clone() })),
+    );
+    if plan.discarded.is_some() && !plan.volumes_at_risk.is_empty() {
+        lines.push(
+            "to keep a version of each volume, export the other history's first; see docs/recover/restored-host.md"
+                .to_owned(),
+        );
+    }
     if plan.discarded.is_some() && !plan.left_out.is_empty() {
         lines.push("the left-out nodes may have another history, so they can rejoin only with blank disks".to_owned());
     }
@@ -235,7 +246,9 @@ fn describe(plan: &Summary) -> String {
         true => format!("given up: device {device} of {node}. Its data is rebuilt from the other disks where possible"),
         false => format!("missing, or an older copy: device {device} of {node}. Volumes that need it wait for it"),
     }));
-    let at_risk = |name| format!("volume {name}: may LOSE DATA, because the remaining disks may not hold all of it");
+    let at_risk = |name| {
+        format!("volume {name}: may LOSE DATA, because the remaining disks or the cold tier may not hold all of it")
+    };
     lines.extend(plan.volumes_at_risk.iter().map(at_risk));
     lines.extend(plan.volumes.iter().map(|volume| match &volume.reason {
         Some(reason) => format!("volume {}: SUSPECT, {reason}", volume.name),

@@ -78,6 +78,14 @@ impl Seen<'_> {
         }
         let replace = format!("`xsan device replace {id} PATH` with a blank disk");
         let give_up = device_command(id);
+        if let Some(copy) = node.unopened.iter().find(|disk| disk.older_copy_of.as_ref() == Some(id)) {
+            let or_replace = if self.loss_without(id).is_none() { format!(", or {replace}") } else { String::new() };
+            return format!(
+                "on {name}, run `xsan device add {} --accept-data-loss` to use this copy and rebuild what it lacks{or_replace}; but if the \
+                 current disk still exists, add that instead",
+                xsan_env::quote::shell(&copy.path)
+            );
+        }
         let back = match device.missing {
             true if self.is_stalled(device) => format!(
                 "check the disk and its cable (the device returns by itself when the disk has responded for up to 32 s); on \

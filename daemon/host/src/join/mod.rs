@@ -121,7 +121,6 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         return Err(ClusterError::Invalid("the metadata returned an unexpected result".into()));
     };
     assert_eq!(admitted, node, "the first node of a cluster");
-    disks.format(cluster, node, &[], 0).await?;
     let token = new_token(env, &group, cluster, TOKEN_FOR, uses).await?;
     group.close().await;
     let identity = Identity {
@@ -132,8 +131,9 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         key: key.pem(),
         peers: BTreeMap::new(),
     };
-    write_settings(place)?;
-    identity.write(&place.dir)?;
+    disks
+        .format_then(cluster, node, &[], 0, || write_settings(place).and_then(|()| identity.write(&place.dir)))
+        .await?;
     Ok(token)
 }
 

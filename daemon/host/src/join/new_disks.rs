@@ -127,16 +127,28 @@ impl<'a> NewDisks<'a> {
     /// Makes the blank ones devices: under new ids, or under those that the node takes over and has no disk for. Of these the
     /// largest comes first, and their disks get `stamp`. After an error they are blank again, so that the command can be repeated.
     pub(super) async fn format(
-        mut self,
+        self,
         cluster: ClusterId,
         node: NodeId,
         taken: &[DeviceId],
         stamp: u64,
     ) -> Result<(), ClusterError> {
+        self.format_then(cluster, node, taken, stamp, || Ok(())).await
+    }
+
+    /// As [`NewDisks::format`], and also undone if `finish` fails.
+    pub(super) async fn format_then(
+        mut self,
+        cluster: ClusterId,
+        node: NodeId,
+        taken: &[DeviceId],
+        stamp: u64,
+        finish: impl FnOnce() -> Result<(), ClusterError>,
+    ) -> Result<(), ClusterError> {
         let is_absent = |device: &DeviceId| self.brought.iter().all(|disk| disk.device != *device);
         let taken: Vec<DeviceId> = taken.iter().copied().filter(is_absent).collect();
         match self.count() - self.brought.len() {
-            0 if !self.brought.is_empty() => return Ok(()),
+            0 if !self.brought.is_empty() => return finish(),
             blanks => check_count(taken.len(), blanks)?,
         }
         if self.file_bytes.is_some() {
@@ -152,18 +164,18 @@ impl<'a> NewDisks<'a> {
         let is_there = |device: &&DeviceId| self.named.iter().any(|new| new.known.as_ref() == Some(*device));
         let mut left = taken.iter().filter(|device| !is_there(device)).copied();
         let mut formatted = Vec::new();
-        for new in &self.named {
-            let device = new.known.or_else(|| left.next()).unwrap_or_else(|| DeviceId(self.env.random_u128()));
-            if let Err(error) =
-                self.format_one(new, DeviceIdentity { cluster, node, device }, stamp, &mut formatted).await
-            {
-                for (new, _) in formatted {
-                    new.erase().await.unwrap_or_else(|error| tracing::warn!(%error, "a disk stays formatted"));
-                }
-                return Err(error);
+        let format = async {
+            for new in &self.named {
+                let device = new.known.or_else(|| left.next()).unwrap_or_else(|| DeviceId(self.env.random_u128()));
+                self.format_one(new, DeviceIdentity { cluster, node, device }, stamp, &mut formatted).await?;
             }
+            finish()
+        };
+        let Err(error) = format.await else { return Ok(()) };
+        for (new, _) in formatted {
+            new.erase().await.unwrap_or_else(|error| tracing::warn!(%error, "a disk stays formatted"));
         }
-        Ok(())
+        Err(error)
     }
 
     /// Adds the disk to `formatted` before it writes to it.
@@ -271,6 +283,11 @@ mod tests {
         let refused = twice.format(CLUSTER, NodeId(7), &[], 0).await.expect_err("one disk");
         assert!(refused.to_string().contains("the same disk is given twice"), "{refused}");
         assert_eq!(open(&place, None).await.expect("blank"), [None]);
+
+        // A later step of `cluster init` fails.
+        std::fs::create_dir_all(place.dir.join(crate::settings::FILE)).expect("an obstacle");
+        assert!(matches!(super::super::found(&env, &place, false, 1).await, Err(ClusterError::Io { .. })));
+        assert_eq!(open(&place, None).await.expect("blank again"), [None]);
 
         // The default file is not replaced just because it has no superblock.
         place.settings.devices = None;

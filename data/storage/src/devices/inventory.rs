@@ -63,6 +63,7 @@ pub(super) struct Unopened {
     pub why: String,
     /// Whether it is retried: it or its index was unreadable or absent, or the metadata has yet to confirm its owner.
     pub may_appear: bool,
+    pub older_copy_of: Option<DeviceId>,
 }
 
 impl Unopened {
@@ -71,7 +72,8 @@ impl Unopened {
             (ClusterError::Foreign { .. } | ClusterError::OlderCopy { .. }, Some(next)) => format!("{error} ({next})"),
             _ => error.to_string(),
         };
-        Self { why, may_appear: matches!(error, ClusterError::Disk(_) | ClusterError::Io { .. }) }
+        let older_copy_of = if let ClusterError::OlderCopy { device, .. } = error { Some(*device) } else { None };
+        Self { why, older_copy_of, may_appear: matches!(error, ClusterError::Disk(_) | ClusterError::Io { .. }) }
     }
 }
 
@@ -157,7 +159,7 @@ impl Disks {
                          and then serves it",
                         path.display()
                     );
-                    self.unopened.insert(path, Unopened { why, may_appear: true });
+                    self.unopened.insert(path, Unopened { why, may_appear: true, older_copy_of: None });
                 }
                 MaybeDone::Done(Err(error)) => self.note_failure(path, &error),
                 MaybeDone::Future(reading) => {
@@ -190,7 +192,7 @@ impl Disks {
     fn note_late(&mut self, path: &Path, state: &str) {
         let why = format!("{} {state}", path.display());
         tracing::warn!("the node starts without a disk: {why}");
-        self.unopened.insert(path.to_owned(), Unopened { why, may_appear: false });
+        self.unopened.insert(path.to_owned(), Unopened { why, may_appear: false, older_copy_of: None });
     }
 
     /// Includes the progress of `opening` in [`Disks::not_served`] for as long as it lasts.
@@ -202,7 +204,16 @@ impl Disks {
     /// The disks that are not served, with the reason or the progress of each.
     pub(super) fn not_served(&self) -> Vec<UnopenedDisk> {
         let closed = self.unopened.iter().map(|(path, disk)| {
-            (path, UnopenedDisk { path: path.clone(), why: disk.why.clone(), percent: None, seconds_left: None })
+            (
+                path,
+                UnopenedDisk {
+                    path: path.clone(),
+                    why: disk.why.clone(),
+                    percent: None,
+                    seconds_left: None,
+                    older_copy_of: disk.older_copy_of.map(|device| device.to_string()),
+                },
+            )
         });
         let opening = self.opening.iter().filter(|(path, _)| !self.served.contains_key(*path)).filter_map(
             |(path, (_, progress))| {
@@ -214,7 +225,13 @@ impl Disks {
                 );
                 Some((
                     path,
-                    UnopenedDisk { path: path.clone(), why, percent: Some(percent), seconds_left: Some(seconds_left) },
+                    UnopenedDisk {
+                        path: path.clone(),
+                        why,
+                        percent: Some(percent),
+                        seconds_left: Some(seconds_left),
+                        older_copy_of: None,
+                    },
                 ))
             },
         );

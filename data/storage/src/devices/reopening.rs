@@ -138,7 +138,7 @@ impl Devices {
             let mut disks = lock(&self.disks);
             let why = format!("{} is being reopened after a fault", path.display());
             disks.served.remove(path);
-            disks.unopened.insert(path.to_owned(), Unopened { why, may_appear: true });
+            disks.unopened.insert(path.to_owned(), Unopened { why, may_appear: true, older_copy_of: None });
             disks.released.insert(path.to_owned(), disk);
         }
         self.node.release_device(device).await;

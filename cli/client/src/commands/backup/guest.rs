@@ -158,6 +158,11 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
 async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (store, catalog) = read(&args.from.place, &args.from.key).await?;
     let (guest, status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
+    if guest.name == args.backup
+        && let Some(warning) = catalog.warning_of_newer(&store).await
+    {
+        output::remark(&warning);
+    }
     let (id, mut backups, mut disks) = (short_id(guest.id), Vec::new(), Vec::new());
     for disk in &guest.disks {
         let volume = format!("{}{}", disk.volume, args.suffix.as_deref().unwrap_or_default());

@@ -108,7 +108,8 @@ pub(super) fn consistency(guest: &GuestBackup) -> &'static str {
 }
 
 pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> {
-    let (store, catalog) = read(&args.place, &args.key).await?;
+    let (store, mut catalog) = read(&args.place, &args.key).await?;
+    catalog.add_missing(&store).await?;
     let has_guests = !catalog.guests.backups.is_empty() || !catalog.guests.damaged.is_empty();
     if args.guests {
         let text = || if has_guests { print_guests(&catalog) } else { output::put("no backups of guests") };
