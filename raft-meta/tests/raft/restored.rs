@@ -3,7 +3,7 @@
 use crate::shell::{CLUSTER, Nowhere, add_node, create, in_a_world};
 use raft_meta::format::HISTORY_SINCE;
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_SNAPSHOT_FILE, decode_raft_log, encode_log};
-use raft_meta::raft::{Condition, HISTORY_FILE};
+use raft_meta::raft::{Condition, HISTORY_FILE, KnownHistory};
 use raft_meta::{Command, Consensus, GroupOptions, RaftGroup};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,5 +130,21 @@ fn a_replica_whose_start_count_went_back_can_still_propose() {
             group.close().await;
         }
         assert!(decode_raft_log(&disk.read(RAFT_LOG_FILE).await.unwrap().unwrap()).unwrap().header.start > 1 << 40);
+    });
+}
+
+#[test]
+fn whatever_a_peer_states_can_be_passed_on() {
+    in_a_world(|env| async move {
+        let statement = image(&env).await.1;
+        for (at, byte) in (0..statement.len()).flat_map(|at| [0, 1, 0x7f, 0xff].map(|byte| (at, byte))) {
+            let huge = [&statement[..at], &[0xff; 9], &[byte], &statement[at + 1..]].concat();
+            for damaged in [[&statement[..at], &[byte], &statement[at + 1..]].concat(), huge] {
+                let (first, second) = (KnownHistory::default(), KnownHistory::default());
+                first.compare("a peer", &damaged);
+                second.compare("a peer", &first.statement());
+                assert_eq!(first.statement(), second.statement());
+            }
+        }
     });
 }
