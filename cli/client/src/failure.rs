@@ -3,7 +3,7 @@
 use crate::output::{self, Output};
 use crate::stale;
 use std::process::ExitCode;
-use xsan_api::{ADD_SPACE, AVOID_DATA_LOSS, ApiError};
+use xsan_api::{ADD_FILE_SPACE, AVOID_DATA_LOSS, ApiError};
 use xsan_types::ErrorKind;
 
 /// The exit code of a check that found problems.
@@ -64,7 +64,7 @@ impl Failure {
         let what: String = what.into();
         move |error| {
             let kind = xsan_env::error::kind(&error);
-            let next_step = if kind == ErrorKind::NoSpace { ADD_SPACE } else { "" };
+            let next_step = if kind == ErrorKind::NoSpace { ADD_FILE_SPACE } else { "" };
             Self::Error(ApiError::new(kind, format!("{what}: {error}"), next_step))
         }
     }

@@ -7,7 +7,7 @@ use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
 use xsan_api::text::counted;
-use xsan_api::{ADD_SPACE, AVOID_DATA_LOSS, ApiError, DeleteVolume, DisconnectedClient};
+use xsan_api::{ADD_FILE_SPACE, ADD_SPACE, AVOID_DATA_LOSS, ApiError, DeleteVolume, DisconnectedClient};
 use xsan_env::quote::shell;
 use xsan_pool::PoolError;
 use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
@@ -666,7 +666,7 @@ impl ClusterError {
             // An error of this host's operating system says nothing about the cluster.
             Self::Io { .. } if self.kind() == ErrorKind::Unavailable => return None,
             Self::Io { .. } | Self::Format(_) if self.kind() == ErrorKind::NoSpace => {
-                "free space on that file system, or enlarge it, and try again; delete nothing in a node's directory".into()
+                ADD_FILE_SPACE.into()
             }
             _ => match self.kind() {
                 ErrorKind::Unavailable => "run `xsan status` to see what is offline, then try again".into(),

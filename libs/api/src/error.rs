@@ -6,6 +6,9 @@ use xsan_types::ErrorKind;
 
 /// The advice for an error of the kind [`ErrorKind::NoSpace`], unless there is a more specific one.
 pub const ADD_SPACE: &str = "delete volumes or add space; see `xsan status`";
+/// The advice if a file system of the host is full.
+pub const ADD_FILE_SPACE: &str =
+    "free space on that file system, or enlarge it, and try again; delete nothing in a node's directory";
 /// The advice for a command that was refused because it would lose data.
 pub const AVOID_DATA_LOSS: &str =
     "no device was marked lost; bring back the hosts and disks that `xsan health` lists, or pass --accept-data-loss";
