@@ -321,7 +321,7 @@ async fn read_as_it_is(reading: &Reading, stripe: &Stripe, permit: &RepairPermit
 
 /// The positions that hold a finished shard of the right length; and how many could not be asked.
 async fn find_sources(reading: &Reading, stripe: &Stripe, except: &BTreeSet<usize>) -> (Vec<Source>, usize) {
-    let may_serve = |index: &usize| !except.contains(index) || reading.substitutes.iter().any(|(of, _)| of == index);
+    let may_serve = |index: &usize| !except.contains(index) || reading.substitutes.iter().any(|(of, ..)| of == index);
     let candidates: Vec<usize> = (0..stripe.scheme().width()).filter(may_serve).collect();
     let infos = candidates.into_iter().map(|index| async move {
         let Some((places, shard)) = reading.source(index) else {

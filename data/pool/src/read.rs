@@ -8,7 +8,6 @@ use crate::repair;
 use crate::stand_ins::{self, Failed, Substitutes};
 use crate::view::{Places, View};
 use futures::future::{Either, join_all, poll_immediate, select};
-use lsm_block::store::stand_ins::id_of;
 use lsm_block::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::future::poll_fn;
 use std::ops::Range;
@@ -56,8 +55,8 @@ impl Reading {
     /// Whom to ask for the shard of a position, and under which id; `None`: none of them is up.
     pub(crate) fn source(&self, index: usize) -> Option<(Places<'_>, ShardId)> {
         let (segment, position) = (self.segment, ShardIndex(index as u8));
-        match self.substitutes.iter().find(|(of, _)| *of == index) {
-            Some((_, holder)) => Some((Places::only(holder, self.view.epoch), id_of(segment, position))),
+        match self.substitutes.iter().find(|(of, ..)| *of == index) {
+            Some((_, holder, id)) => Some((Places::only(holder, self.view.epoch), *id)),
             None => Some((self.view.readable(segment.pg, index)?, ShardId { segment, index: position })),
         }
     }

@@ -5,11 +5,11 @@ use crate::pool::Shared;
 use crate::view::Link;
 use futures::future::join_all;
 use lsm_block::store::StoreError;
-use lsm_block::store::stand_ins::{StandIn, original};
+use lsm_block::store::stand_ins::{StandIn, id_of, original};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_types::{DeviceId, ErrorKind, SegmentName, ShardId, ShardIndex};
+use xsan_types::{DeviceId, ErrorKind, PgId, PoolId, SegmentName, ShardId, ShardIndex};
 use xsan_wire::node::NodeError;
 
 /// How long a device may take to list them.
@@ -17,21 +17,25 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Attempts after the first. Each uses other holders, in case one is damaged or has just freed its stand-in.
 const ROUNDS: usize = 3;
 
-/// Devices that are read instead of their positions.
-pub(crate) type Substitutes = Vec<(usize, Arc<Link>)>;
+/// Devices that are read instead of their positions, each with the id under which it has the shard.
+pub(crate) type Substitutes = Vec<(usize, Arc<Link>, ShardId)>;
 
 /// What devices said.
 pub(super) struct Found {
     pub(super) stand_ins: BTreeSet<StandIn>,
+    /// Shards that only a device outside their position has. A scan finds them again after they have moved and were freed.
+    strays: BTreeSet<StandIn>,
     /// A device that did not answer, or is offline and expected back.
     silent: Option<DeviceId>,
 }
 
 pub(super) async fn find(shared: &Shared, segment: SegmentName) -> Found {
     let (view, width) = (shared.view(), shared.scheme().width());
-    let after = Some(ShardId { segment, index: ShardIndex(u8::MAX) });
+    // The segment's own shards sort just before its stand-ins.
+    let first = SegmentName { pg: PgId { pool: PoolId(0), index: 0 }, ..segment };
+    let after = Some(ShardId { segment: first, index: ShardIndex(0) });
     let lists = view.links().iter().filter(|link| link.up).map(|link| async move {
-        let list = link.node.list_shards(link.device, segment.volume, after, width as u32);
+        let list = link.node.list_shards(link.device, segment.volume, after, 2 * width as u32);
         let answer = shared.env.timeout(ANSWER_WITHIN, unless_offline(shared, link.device, list)).await;
         (link.device, answer.unwrap_or(Err(NodeError::Unavailable)))
     });
@@ -39,15 +43,32 @@ pub(super) async fn find(shared: &Shared, segment: SegmentName) -> Found {
         .links()
         .iter()
         .find(|link| !link.up && (!link.leaving || link.is_witness() || view.is_holder(link.device)));
-    let mut found = Found { stand_ins: BTreeSet::new(), silent: offline.map(|link| link.device) };
+    let mut found =
+        Found { stand_ins: BTreeSet::new(), strays: BTreeSet::new(), silent: offline.map(|link| link.device) };
+    let mut placed = BTreeSet::new();
     for (device, answer) in join_all(lists).await {
         if matches!(answer, Err(NodeError::Unavailable)) {
             found.silent = Some(device);
         }
-        let shards = answer.into_iter().flatten().filter_map(|info| original(info.shard.segment));
-        let own = shards.filter(|shard| shard.segment == segment && usize::from(shard.index.0) < width);
-        found.stand_ins.extend(own.map(|shard| StandIn { index: shard.index, device }));
+        for info in answer.into_iter().flatten() {
+            let shard = original(info.shard.segment).unwrap_or(info.shard);
+            let (position, one) = (usize::from(shard.index.0), StandIn { index: shard.index, device });
+            if shard.segment != segment || position >= width {
+                continue;
+            }
+            let mut holders =
+                view.position(segment.pg, position).into_iter().chain(view.positions_before(segment.pg, position));
+            if shard != info.shard {
+                found.stand_ins.insert(one);
+                placed.insert(shard.index);
+            } else if holders.any(|holder| holder.device == device) {
+                placed.insert(shard.index);
+            } else if !info.open {
+                found.strays.insert(one);
+            }
+        }
     }
+    found.strays.retain(|stray| !placed.contains(&stray.index));
     found
 }
 
@@ -80,13 +101,16 @@ pub(crate) async fn retry<T, F: Future<Output = Result<T, StoreError>>>(
     let (mut tried, mut silent) = ((!may_be_outdated).then(Vec::new), None);
     for round in 0..ROUNDS {
         let found = find(shared, segment).await;
-        let chosen = choose(&found.stand_ins, round);
+        let chosen = choose(&(&found.stand_ins | &found.strays), round);
         silent = found.silent;
         if tried.as_ref() == Some(&chosen) {
             break;
         }
         let view = shared.view();
-        let substitute = |one: &StandIn| Some((usize::from(one.index.0), Arc::clone(view.link(one.device)?)));
+        let substitute = |one @ &StandIn { index, device }: &StandIn| {
+            let id = if found.strays.contains(one) { ShardId { segment, index } } else { id_of(segment, index) };
+            Some((usize::from(index.0), Arc::clone(view.link(device)?), id))
+        };
         match attempt(chosen.iter().filter_map(substitute).collect()).await {
             Ok(done) => return Ok(done),
             Err(_) if chosen.is_empty() => break,

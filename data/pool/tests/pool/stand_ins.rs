@@ -241,3 +241,14 @@ async fn stand_ins_are_deleted_with_their_segment() {
     outage.store.delete(vec![segment(1)]).await.unwrap();
     assert_eq!((outage.stand_ins(), outage.store.protection()), (0, Protection::default()));
 }
+
+#[tokio::test]
+async fn a_shard_outside_its_position_keeps_a_segment_from_being_lost() {
+    let outage = Outage::sealed(rs(2, 1), 1, &[]).await;
+    let moved = outage.cluster.shard(segment(1), 1).unwrap();
+    [1, 2].into_iter().for_each(|node| outage.wipe(node));
+    assert!(outage.read().await.is_err());
+    outage.cluster.nodes[3].state().shards.insert(ShardId { segment: segment(1), index: ShardIndex(1) }, moved);
+    assert_eq!(outage.read().await, Ok(()));
+    assert_eq!(outage.fill(&[1, 2]).await, Ok(holes(&[])));
+}
