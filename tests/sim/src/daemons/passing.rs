@@ -158,7 +158,8 @@ impl Passing {
             None if dice.chance(300) => bay.detach(format!("{}x", path.display()).into(), cache_loss),
             None => bay.detach(path.clone(), cache_loss),
         }
-        let what = operation.map_or("is detached".to_owned(), |operation| format!("fails ({operation:?})"));
+        let detached = format!("is detached, and will return as {}", bay.path().display());
+        let what = operation.map_or(detached, |operation| format!("fails ({operation:?})"));
         self.story.note(|| format!("{} {what}; loss of its cache: {cache_loss:?}", path.display()));
         self.meanwhile(machine, true, || bay.mend()).await;
         if self.count(bay, Part::Disk) || bay.path() != path {
