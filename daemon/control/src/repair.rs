@@ -21,7 +21,7 @@ const CONCURRENT_MAX: usize = 64;
 /// How long a volume must be idle before the leader opens it: guests that restart on another host take priority.
 const IDLE_FOR: Duration = Duration::from_secs(5);
 
-/// How long a node that is marked down keeps its volumes: a restart or a broken link ends sooner. A node that is up keeps
+/// How long a node that is marked down keeps its volumes if no host reaches it: a restart ends sooner. A node that is up keeps
 /// them indefinitely, because only the request for its report has failed.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
@@ -225,6 +225,19 @@ impl SilentNodes {
         for node in silent {
             self.since.entry(*node).or_insert(now);
         }
+    }
+
+    /// Whether a silent node is about to lose volumes. [`Self::hear`] must come first.
+    #[must_use]
+    pub fn gives_up_a_server(&self, now: Moment, view: &MetaState) -> bool {
+        let silent = view.hosts.served.values().filter(|served| self.since.contains_key(&served.node));
+        silent.filter_map(|served| view.node(served.node)).any(|node| !self.may_serve(now, node))
+    }
+
+    /// Restarts the time of the nodes that other hosts still reach. The reports must be new.
+    pub fn hear(&mut self, now: Moment, reports: &Reports) {
+        let is_reached = |node: NodeId| reports.all().any(|report| report.links.reaches(node));
+        self.since.iter_mut().filter(|(node, _)| is_reached(**node)).for_each(|(_, since)| *since = now);
     }
 
     /// Whether a silent node may still serve its volumes.
@@ -463,6 +476,10 @@ mod tests {
             node.state = NodeState::Down;
             assert_eq!(silence.may_serve(at(second), &node), second < 60, "after {second} s");
         }
+        let mut reports = Reports::default();
+        reports.nodes.entry(NodeId(9)).or_default().links.running.insert(node.id);
+        silence.hear(at(100), &reports);
+        assert!(silence.may_serve(at(159), &node), "another host reaches it");
         silence.learn(at(100), &BTreeSet::new());
         assert!(!silence.may_serve(at(100), &node), "it answers, and says what it serves");
     }

@@ -192,7 +192,7 @@ impl Host {
         let (pools, file) = (Arc::clone(serving.pools()), Arc::<SettingsFile>::clone(&settings_file));
         let devices =
             Devices::new(&member, storage, &node, (parts.disks, parts.opened), file, move || pools.poll_soon());
-        let prober = link_prober(&serving, &links);
+        let prober = crate::membership::link_prober(&serving, &links);
         let (beats, heard) = Beats::new();
         let (address, instance) = (settings.address.clone(), endpoint.instance());
         let membership = Arc::new(Membership {
@@ -833,18 +833,6 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers
 }
 
-/// Reroutes the pools when a link fails or recovers.
-fn link_prober(serving: &Arc<Serving>, links: &Arc<Links>) -> Arc<LinkProber> {
-    let (member, serving) = (serving.member().clone(), Arc::clone(serving));
-    let on_change = Box::new(move || {
-        if let Err(error) = serving.pools().follow(&serving.member().view()) {
-            tracing::error!(%error, "cannot open a pool");
-        }
-        serving.pools().poll_soon();
-    });
-    Arc::new(LinkProber { member, links: Arc::clone(links), on_change })
-}
-
 fn admitter(host: &Weak<Host>, member: &Member, devices: &Arc<Devices>) -> Admitter {
     let host = Weak::clone(host);
     let facts = move || -> BoxFuture<'static, Option<Facts>> {
@@ -867,7 +855,9 @@ fn services(
     // A node that this replica has not heard of yet has a certificate all the same.
     let admission =
         move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);
+    let links = Arc::clone(&membership.links);
     Services::new()
+        .with_tunnels(move |node| links.connector(node))
         .with_node(storage)
         .with(ServiceId::META, Arc::new(MetaService(Arc::clone(&membership.links))))
         .with(ServiceId::PROBE, Arc::<LinkProber>::clone(prober))

@@ -5,6 +5,7 @@ use crate::codec::WireVersion;
 use crate::config::Endpoint;
 use crate::handshake::Class;
 use crate::link::{Allowance, Link, LinkState, PeerVersion, SharedWindow, Siblings};
+use crate::route::Route;
 use crate::transport::Connect;
 use std::sync::{Arc, OnceLock};
 use xsan_types::NodeId;
@@ -34,11 +35,13 @@ impl Lanes {
         connect: &Arc<dyn Connect>,
         peer_version: &Arc<PeerVersion>,
         window: &Arc<SharedWindow>,
+        route: &Arc<Route>,
     ) -> Self {
         let siblings = Siblings {
             peer_version: Arc::clone(peer_version),
             queued_bytes: Arc::default(),
             window: Arc::clone(window),
+            route: Arc::clone(route),
         };
         let (endpoint, connect) = (endpoint.clone(), Arc::clone(connect));
         Self { endpoint, target, class, connect, siblings, links: OnceLock::new() }
@@ -84,6 +87,10 @@ impl Lanes {
             LinkState::Down { until, .. } => (3, Some(*until)),
         };
         self.created().map(Link::state).max_by_key(rank).unwrap_or(LinkState::Idle)
+    }
+
+    pub(crate) fn follow_route(&self) {
+        self.created().for_each(Link::follow_route);
     }
 
     pub(crate) fn end_backoff(&self) {

@@ -15,6 +15,7 @@ use crate::error::{CallError, ConnectError};
 use crate::frame::{Bounds, FLAG_PIECES, Header, Input, Kind, Output};
 use crate::handshake::{Class, Hello, Refusal, Welcome};
 use crate::payload::Payload;
+use crate::route::{Relay, Route, TUNNEL};
 use crate::service::ServiceId;
 use crate::timer::Timer;
 use crate::transport::{Connect, Transport};
@@ -28,11 +29,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 pub(crate) use window::{Allowance, SharedWindow};
-use xsan_env::Moment;
+use xsan_env::{Moment, Stream};
 use xsan_types::{DeviceId, NodeId};
 
 /// An idle connection is looked after by the kernel, so that it costs no timer here.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
+/// A connection that takes longer to be established casts doubt on its route.
+const SLOW_AFTER: Duration = Duration::from_millis(100);
 
 /// How a connection to a peer fares.
 #[derive(Clone, Debug)]
@@ -72,6 +75,7 @@ pub(crate) struct Siblings {
     pub(crate) queued_bytes: Arc<AtomicU64>,
     /// What all links of the class borrow from.
     pub(crate) window: Arc<SharedWindow>,
+    pub(crate) route: Arc<Route>,
 }
 
 /// What the task and the callers share.
@@ -95,6 +99,7 @@ struct Shared {
     /// Number of this link, the same for all its connections.
     number: u64,
     connect: Arc<dyn Connect>,
+    route: Arc<Route>,
     peer_version: Arc<PeerVersion>,
     /// Divided by the number of peers, it limits the window that the server offers.
     allowance: Allowance,
@@ -151,6 +156,7 @@ impl Link {
             class,
             number: endpoint.env.random(),
             connect: Arc::clone(connect),
+            route: Arc::clone(&siblings.route),
             peer_version: Arc::clone(&siblings.peer_version),
             allowance,
             state: Mutex::new(state),
@@ -167,6 +173,13 @@ impl Link {
         if matches!(state.link, LinkState::Down { .. }) {
             state.link = LinkState::Idle;
         }
+    }
+
+    /// The route has changed, so earlier failures no longer count.
+    pub(crate) fn follow_route(&self) {
+        self.0.state().failures = 0;
+        self.end_backoff();
+        self.0.task.wake();
     }
 
     /// See [`Outbox::large_bytes`].
@@ -233,20 +246,23 @@ impl Shared {
 
     async fn run(self: Arc<Self>) {
         while self.work().await {
-            let connected = self.connected().await;
+            let relay = self.route.relay();
+            let via = relay.as_ref().map(|relay| relay.node);
+            let connected = self.connected(relay).await;
             let end = match connected {
-                None => break,
+                None => None,
                 Some(Ok((transport, input, welcome))) => {
                     {
                         let mut state = self.state();
                         (state.link, state.first_unknown) = (LinkState::Up, u16::MAX);
                     }
                     tracing::info!(node = %self.target, class = ?self.class, version = welcome.version, "connected");
-                    connection::run(&self, transport, input, &welcome).await
+                    connection::run(&self, transport, input, &welcome, via).await
                 }
                 Some(Err(error)) => Some(error),
             };
-            self.ended(end);
+            // After a change of the route, queued calls go over the new one.
+            self.ended(end.filter(|_| self.route.is(via)));
         }
         let failed = {
             let mut state = self.state();
@@ -272,16 +288,24 @@ impl Shared {
         .await
     }
 
-    /// Connects, with an eye on the deadlines of those who wait already. `None`: nobody waits any more for anything.
-    async fn connected(self: &Arc<Self>) -> Option<Result<(Transport, Input, Welcome), ConnectError>> {
+    /// Connects, with an eye on the deadlines of those who wait already. `None`: the link was closed, or the route has changed.
+    async fn connected(&self, relay: Option<Relay>) -> Option<Result<(Transport, Input, Welcome), ConnectError>> {
         self.state().link = LinkState::Connecting;
         let env = &self.endpoint.env;
         let mut timer = Timer::new(env);
         let limit = self.endpoint.limits.connect_for;
-        let mut connecting = pin!(env.timeout(limit, self.connect()));
+        let via = relay.as_ref().map(|relay| relay.node);
+        let mut connecting = pin!(env.timeout(limit, async {
+            let mut connecting = pin!(self.connect(relay));
+            if let Some(result) = env.timeout(SLOW_AFTER, connecting.as_mut()).await {
+                return result;
+            }
+            self.route.trouble.notify_one();
+            connecting.await
+        }));
         poll_fn(|context| {
             self.task.register(context.waker());
-            if self.state().closed {
+            if self.state().closed || !self.route.is(via) {
                 return Poll::Ready(None);
             }
             if let Poll::Ready(result) = connecting.as_mut().poll(context) {
@@ -299,11 +323,29 @@ impl Shared {
         .await
     }
 
-    async fn connect(&self) -> Result<(Transport, Input, Welcome), ConnectError> {
+    async fn connect(&self, relay: Option<Relay>) -> Result<(Transport, Input, Welcome), ConnectError> {
+        let stream = match relay {
+            Some(relay) => self.open_tunnel(relay).await,
+            None => self.connect.connect().await,
+        };
+        let (transport, mut input, welcome) = self.shake(stream.map_err(ConnectError::Connect)?, self.target).await?;
+        let version = WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
+        self.peer_version.0.store(version.number(), Ordering::Relaxed);
+        input.set_bounds(Bounds::PEERS);
+        Ok((transport, input, welcome))
+    }
+
+    /// A refusal of the relay is not one of the target, so it counts as a failure to connect.
+    async fn open_tunnel(&self, relay: Relay) -> std::io::Result<Stream> {
+        let shaken = self.shake(relay.connect.connect().await?, relay.node).await;
+        Ok(shaken.map_err(std::io::Error::other)?.0.into_stream())
+    }
+
+    /// The handshake with `server`, which is the target or a relay.
+    async fn shake(&self, stream: Stream, server: NodeId) -> Result<(Transport, Input, Welcome), ConnectError> {
         let endpoint = &self.endpoint;
-        let stream = self.connect.connect().await.map_err(ConnectError::Connect)?;
         stream.keep_alive(KEEP_ALIVE);
-        let mut transport = Transport::client(endpoint, stream, self.target).await?;
+        let mut transport = Transport::client(endpoint, stream, server).await?;
         let hello = Hello {
             versions: (WireVersion::OLDEST.number(), WireVersion::NEWEST.number()),
             cluster: endpoint.cluster,
@@ -314,7 +356,8 @@ impl Shared {
             link: self.number,
         };
         let mut output = Output::default();
-        output.push(&Header::of(Kind::Hello), Payload::None, |out| hello.put(out));
+        let code = if server == self.target { 0 } else { TUNNEL };
+        output.push(&Header { code, ..Header::of(Kind::Hello) }, Payload::None, |out| hello.put(out));
         transport.send_all(&mut output).await.map_err(ConnectError::Io)?;
         let mut input = Input::new(endpoint.pool.clone(), Bounds::HANDSHAKE, transport.is_buffered());
         let welcome = {
@@ -325,12 +368,9 @@ impl Shared {
                 _ => return Err(crate::frame::FrameError::Unexpected.into()),
             }
         };
-        if welcome.node != self.target {
-            return Err(ConnectError::WrongNode { wanted: self.target, found: welcome.node });
+        if welcome.node != server {
+            return Err(ConnectError::WrongNode { wanted: server, found: welcome.node });
         }
-        let version = WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
-        self.peer_version.0.store(version.number(), Ordering::Relaxed);
-        input.set_bounds(Bounds::PEERS);
         Ok((transport, input, welcome))
     }
 
@@ -346,6 +386,12 @@ impl Shared {
                 }
                 Some(error) => {
                     self.note(&state, &error);
+                    if matches!(
+                        error,
+                        ConnectError::Connect(_) | ConnectError::Io(_) | ConnectError::Ended | ConnectError::Silent
+                    ) {
+                        self.route.trouble.notify_one();
+                    }
                     // The first loss costs no wait: a restarted peer is found at once.
                     let wait = self.backoff(state.failures);
                     state.failures = state.failures.saturating_add(1);

@@ -6,6 +6,7 @@ use crate::handshake::Class;
 use crate::lanes::Lanes;
 use crate::link::{Call, Link, LinkState, PeerVersion, Waiting};
 use crate::payload::Payload;
+use crate::route::{Relay, Route};
 use crate::service::ServiceId;
 use crate::transport::Connect;
 use std::fmt;
@@ -13,7 +14,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::NodeId;
 
@@ -29,6 +30,8 @@ pub struct Peer {
     /// A second guest link, on which small reads bypass large calls.
     bypass: Lanes,
     is_isolated: AtomicBool,
+    route: Arc<Route>,
+    backoff_ended: Notify,
     pub(crate) version: Arc<PeerVersion>,
 }
 
@@ -42,13 +45,13 @@ impl Peer {
     /// The node `node`, reached by `connect`. Nothing is connected yet.
     #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
-        let version = Arc::default();
+        let (version, route, is_isolated, backoff_ended) = Default::default();
         let (guest_window, bulk_window) = (Arc::default(), Arc::default());
         // Control links never borrow.
         let window = |class| if class == Class::Bulk { &bulk_window } else { &guest_window };
-        let lanes = |class| Lanes::new(endpoint, node, class, connect, &version, window(class));
+        let lanes = |class| Lanes::new(endpoint, node, class, connect, &version, window(class), &route);
         let (links, bypass) = (Class::ALL.map(lanes), lanes(Class::Guest));
-        Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated: AtomicBool::new(false), version })
+        Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated, route, backoff_ended, version })
     }
 
     /// Which node it is.
@@ -98,6 +101,29 @@ impl Peer {
     /// The peer is known to run: the next call connects at once, however many attempts have failed.
     pub fn end_backoff(&self) {
         self.links.iter().chain([&self.bypass]).for_each(Lanes::end_backoff);
+        self.backoff_ended.notify_waiters();
+    }
+
+    /// Completes at the first [`Peer::end_backoff`] after this call.
+    pub fn backoff_ended(&self) -> impl Future<Output = ()> {
+        self.backoff_ended.notified()
+    }
+
+    /// The node that new connections pass through; `None` if they are direct.
+    #[must_use]
+    pub fn relay(&self) -> Option<NodeId> {
+        self.route.relay().map(|relay| relay.node)
+    }
+
+    /// Changes the route. Existing connections follow when their requests are answered, or when they fall silent.
+    pub fn set_relay(&self, relay: Option<Relay>) {
+        self.route.set(relay);
+        self.links.iter().chain([&self.bypass]).for_each(Lanes::follow_route);
+    }
+
+    /// Waits until a connection has failed or was slow to be established since the last call. It wakes only one caller.
+    pub async fn trouble(&self) {
+        self.route.trouble.notified().await;
     }
 
     /// Asks a service. Sent at once, in the order of this thread's service calls of that class; the future only waits. The outcome is

@@ -2,6 +2,7 @@
 
 mod dispatch;
 mod session;
+mod tunnel;
 
 use crate::config::Endpoint;
 use crate::error::ConnectError;
@@ -10,6 +11,7 @@ use crate::handshake::{Class, Hello, Refusal, Welcome};
 use crate::identity::Validity;
 use crate::join::{self, JOIN_FOR, JOINS_MAX};
 use crate::payload::Payload;
+use crate::route::TUNNEL;
 use crate::service::{PeerInfo, Services};
 use crate::transport::{Arrival, ReadAhead, Transport};
 use futures::task::AtomicWaker;
@@ -21,6 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 use tokio_rustls::TlsStream;
+use tunnel::Tunnel;
 use xsan_env::descriptors::{self, Purpose};
 use xsan_env::workers::Work;
 use xsan_env::{Listener, Stream};
@@ -58,6 +61,7 @@ pub(crate) struct Entry {
     peer: Mutex<Option<PeerInfo>>,
     /// The client's node, process and link.
     link: Mutex<Option<(NodeId, u64, u64)>>,
+    is_tunnel: AtomicBool,
     cut: AtomicBool,
     /// Begins no more requests.
     quiet: AtomicBool,
@@ -236,6 +240,8 @@ impl Server {
 enum Shaken {
     /// A node that speaks frames.
     Peer(Box<(Transport, Input, PeerInfo)>),
+    /// A node that wants to reach another one.
+    Tunnel(Box<Tunnel>),
     /// A host that wants to become one, and where it is.
     Joiner(Box<TlsStream<ReadAhead>>, String),
 }
@@ -309,6 +315,7 @@ impl Shared {
         let Some(shaken) = shaken else { return Ok(()) };
         let (transport, input, peer) = match shaken.unwrap_or(Err(ConnectError::Silent))? {
             Shaken::Peer(peer) => *peer,
+            Shaken::Tunnel(tunnel) => return self.relay(entry, *tunnel).await,
             Shaken::Joiner(stream, address) => {
                 let joined = self.let_join(*stream, address);
                 return self.until_ordered(entry, joined).await.unwrap_or(Ok(()));
@@ -329,7 +336,18 @@ impl Shared {
         env.run("wire-session", async move { session::run(&shared, &entry, transport, input, peer).await }).await
     }
 
-    /// Runs a handshake; `None`: the server stops, or a newer connection has taken this one's place.
+    async fn relay(self: &Arc<Self>, entry: &Arc<Entry>, tunnel: Tunnel) -> Result<(), ConnectError> {
+        let env = &self.endpoint.env;
+        let env = match tunnel.class {
+            Class::Guest | Class::Bulk => env.on_worker(entry.number as usize % env.workers().max(1)),
+            Class::Control => env.on_control(),
+        };
+        let (shared, entry) = (Arc::clone(self), Arc::clone(entry));
+        let copy = async move { shared.until_ordered(&entry, tunnel.run(&shared.endpoint.env)).await };
+        env.run("wire-tunnel", copy).await.unwrap_or(Ok(())).map_err(ConnectError::Io)
+    }
+
+    /// Runs a handshake or a tunnel; `None`: the server stops, or a newer connection has taken this one's place.
     async fn until_ordered<T>(&self, entry: &Entry, work: impl Future<Output = T>) -> Option<T> {
         let mut work = std::pin::pin!(work);
         poll_fn(|context| {
@@ -349,10 +367,18 @@ impl Shared {
         };
         let mut input = Input::new(self.endpoint.pool.clone(), Bounds::HANDSHAKE, transport.is_buffered());
         let is_retired = transport.validity() == Validity::PeerRetired;
+        let mut onward = None;
         let judged = match transport.receive_frame(&mut input).await {
             Ok(_) if is_retired => Err(Refusal::Retired),
             Ok(frame) if frame.header.kind == Kind::Hello => {
-                self.judge(entry, &Hello::get(frame.meta).ok(), certified, address)
+                let mut hello = Hello::get(frame.meta).ok();
+                if let (TUNNEL, Some(hello), Some(connector)) = (frame.header.code, &mut hello, &self.services.tunnels)
+                {
+                    // The client is judged as if it had come for this node.
+                    onward = Some(connector(std::mem::replace(&mut hello.target, self.endpoint.node)));
+                    entry.is_tunnel.store(true, Ordering::Relaxed);
+                }
+                self.judge(entry, &hello, certified, address)
             }
             // A header that only another release could have sent: it can at least be told.
             Err(ConnectError::Frame(FrameError::Layout(_))) => Err(Refusal::version()),
@@ -365,6 +391,13 @@ impl Shared {
         };
         self.replace_older(entry).await;
         let limits = &self.endpoint.limits;
+        let target = match onward {
+            Some(onward) => {
+                let connected = self.endpoint.env.timeout(limits.connect_for, onward.connect()).await;
+                Some(connected.ok_or(ConnectError::Silent)?.map_err(ConnectError::Io)?)
+            }
+            None => None,
+        };
         let welcome = Welcome {
             version: peer.version.number(),
             node: self.endpoint.node,
@@ -375,6 +408,10 @@ impl Shared {
         let mut output = Output::default();
         output.push(&Header::of(Kind::Welcome), Payload::None, |out| welcome.put(out));
         transport.send_all(&mut output).await.map_err(ConnectError::Io)?;
+        if let Some(target) = target {
+            target.keep_alive(KEEP_ALIVE);
+            return Ok(Shaken::Tunnel(Box::new(Tunnel::new(peer.class, [transport.into_stream(), target]))));
+        }
         input.set_bounds(Bounds::PEERS);
         Ok(Shaken::Peer(Box::new((transport, input, peer))))
     }
@@ -407,8 +444,11 @@ impl Shared {
         if !self.admits(hello.node) {
             return Err(Refusal::NotAdmitted);
         }
-        let of_nodes = self.sessions().entries.values().filter(|other| other.link().is_some()).count();
-        if of_nodes >= self.endpoint.limits.connections_max {
+        // Tunnels have their own bound, so that they cannot lock nodes out. Each takes two descriptors.
+        let is_tunnel = |entry: &Entry| entry.is_tunnel.load(Ordering::Relaxed);
+        let is_alike = |other: &&Arc<Entry>| other.link().is_some() && is_tunnel(other) == is_tunnel(entry);
+        let count = self.sessions().entries.values().filter(is_alike).count();
+        if count >= self.endpoint.limits.connections_max / if is_tunnel(entry) { 2 } else { 1 } {
             descriptors::PEERS.record("too many connections from nodes");
             return Err(Refusal::Busy);
         }

@@ -4,6 +4,7 @@ use crate::codec::WireVersion;
 use crate::handshake::Class;
 use crate::join::JoinService;
 use crate::node::NodeApi;
+use crate::transport::Connect;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -87,6 +88,8 @@ pub trait Greeter: Send + Sync + 'static {
 /// Decides who may connect, beyond certificate and cluster: a removed node is not let in.
 pub type Admission = Arc<dyn Fn(NodeId) -> bool + Send + Sync>;
 
+type Connectors = Arc<dyn Fn(NodeId) -> Arc<dyn Connect> + Send + Sync>;
+
 /// What a server offers.
 #[derive(Clone, Default)]
 pub struct Services {
@@ -94,6 +97,7 @@ pub struct Services {
     pub(crate) others: BTreeMap<u8, Arc<dyn Service>>,
     pub(crate) admission: Option<Admission>,
     pub(crate) join: Option<Arc<dyn JoinService>>,
+    pub(crate) tunnels: Option<Connectors>,
 }
 
 impl fmt::Debug for Services {
@@ -127,6 +131,13 @@ impl Services {
     #[must_use]
     pub fn with_join(mut self, service: Arc<dyn JoinService>) -> Self {
         self.join = Some(service);
+        self
+    }
+
+    /// Relays connections between other nodes. `connector` reaches the target of a tunnel directly.
+    #[must_use]
+    pub fn with_tunnels(mut self, connector: impl Fn(NodeId) -> Arc<dyn Connect> + Send + Sync + 'static) -> Self {
+        self.tunnels = Some(Arc::new(connector));
         self
     }
 

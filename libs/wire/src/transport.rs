@@ -165,6 +165,17 @@ impl Transport {
         }
     }
 
+    /// Leaves TLS without closing the stream. The other end must have nothing under way.
+    pub(crate) fn into_stream(self) -> Stream {
+        match self.pipe {
+            Pipe::Plain(stream) => stream,
+            Pipe::Tls(stream) => match *stream {
+                TlsStream::Client(stream) => stream.into_inner().0.stream,
+                TlsStream::Server(stream) => stream.into_inner().0.stream,
+            },
+        }
+    }
+
     /// Whether reads are cheap, so that reading exactly what is wanted costs nothing.
     pub(crate) fn is_buffered(&self) -> bool {
         matches!(self.pipe, Pipe::Tls(_))

@@ -113,19 +113,25 @@ async fn a_leader_that_moves_no_data_is_replaced_and_its_data_is_rebuilt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_host_reports_a_blocked_pair_and_both_ends_keep_serving() {
+async fn both_ends_of_a_broken_link_to_the_leader_work_fully_and_every_host_reports_it() {
     let Some(mut hosts) = in_network(3) else { return };
-    let between = leader(&hosts);
+    let other = leader(&hosts);
     make_volume(&hosts);
-    let (one, other) = (between % 3 + 1, (between + 1) % 3 + 1);
-    write(&hosts, between, 1).await;
+    let (one, between) = (other % 3 + 1, (other + 1) % 3 + 1);
+    write(&hosts, one, 1).await;
     hosts.network().cut(one, other);
+    within(30, "writes without the link to the leader", write(&hosts, one, 2)).await;
     for at in 1..=3 {
-        wait_for_problem(&hosts, at, "LINK_BROKEN", &[&format!("n{one}"), &format!("n{other}"), "firewall"]);
+        wait_for_problem(&hosts, at, "LINK_BROKEN", &[&format!("n{one}"), &format!("n{other}"), "firewall", "relays"]);
     }
-    // An end of the link serves the volume with the one peer that it has.
-    compare(&hosts, one, 1).await;
-    write(&hosts, one, 2).await;
+    hosts.ok(one, &["snapshot", "create", "vm1"]);
+    compare(&hosts, other, 2).await;
+    eventually(60, "nothing is down or degraded", || match hosts.status(other)["problems"].take() {
+        problems if ["NODE_", "VOLUME_"].iter().any(|code| problems.to_string().contains(code)) => {
+            Err(problems.to_string())
+        }
+        _ => Ok(()),
+    });
     hosts.network().heal();
     (1..=3).for_each(|at| hosts.wait_until_whole(at, 90));
     hosts.kill(between);

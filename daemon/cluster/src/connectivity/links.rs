@@ -1,6 +1,7 @@
 //! The connections to other nodes: their addresses, which node runs which metadata replica, and one [`Peer`] for each.
 
 use super::Monitor;
+use super::routing::Route;
 use crate::peers::Peers;
 use crate::rebuild::RemoteHelper;
 use raft_meta::raft::KnownHistory;
@@ -15,8 +16,8 @@ use xsan_pool::Helper;
 use xsan_types::NodeId;
 use xsan_wire::config::Endpoint;
 use xsan_wire::{
-    CallError, Class, Connect, ConnectError, Greeter, LinkState, NodeApi, Peer, PeerInfo, Refusal, RemoteNode, Service,
-    ServiceError, ServiceId,
+    CallError, Class, Connect, ConnectError, Greeter, LinkState, NodeApi, Peer, PeerInfo, Refusal, Relay, RemoteNode,
+    Service, ServiceError, ServiceId,
 };
 
 /// The only operation of [`ServiceId::META`]: a message between replicas, behind the sender's id.
@@ -129,13 +130,25 @@ impl Links {
         if let Some(peer) = self.book().peers.get(&node) {
             return Arc::clone(peer);
         }
-        let mut book = self.book_mut();
-        let make = || {
-            let links = Weak::clone(&self.me);
-            let connect: Arc<dyn Connect> = Arc::new(move || connect(&links, node));
-            Peer::new(&self.endpoint, node, &connect)
-        };
-        Arc::clone(book.peers.entry(node).or_insert_with(make))
+        Arc::clone(self.book_mut().peers.entry(node).or_insert_with(|| self.peer_on(node, None)))
+    }
+
+    /// A new peer for a node, with connections of its own.
+    pub(super) fn peer_on(&self, node: NodeId, route: Route) -> Arc<Peer> {
+        let peer = Peer::new(&self.endpoint, node, &self.connector(node));
+        self.set_route(&peer, route);
+        peer
+    }
+
+    pub(super) fn set_route(&self, peer: &Peer, route: Route) {
+        peer.set_relay(route.map(|node| Relay { node, connect: self.connector(node) }));
+    }
+
+    /// Connects directly to the known address of a node.
+    #[must_use]
+    pub fn connector(&self, node: NodeId) -> Arc<dyn Connect> {
+        let links = Weak::clone(&self.me);
+        Arc::new(move || connect(&links, node))
     }
 
     /// The storage node of a peer; always the same handle, until [`Links::renew`].
@@ -156,7 +169,9 @@ impl Links {
 
     /// Whether a process responds as `node` at that node's known address.
     pub async fn is_there(&self, env: &Env, node: NodeId, patience: Duration) -> bool {
-        let asked = self.peer(node).request(Class::Control, ServiceId::MEMBERSHIP, NOTHING, &[], patience);
+        // A relay may know another address.
+        let peer = self.peer_on(node, None);
+        let asked = peer.request(Class::Control, ServiceId::MEMBERSHIP, NOTHING, &[], patience);
         match env.timeout(patience, asked).await {
             Some(Err(CallError::Unavailable)) | None => false,
             // A refusal is an answer as well.

@@ -1,10 +1,12 @@
-//! Which hosts can exchange full-size messages (RFC 0041). Each host probes its own links, and treats a peer behind a
-//! broken one as offline.
+//! Which hosts can exchange full-size messages (RFC 0041). Each host probes its own links, bypasses broken ones
+//! through another host (docs/design/links.md), and treats a peer without any route as offline.
 
 pub mod links;
 mod monitor;
 mod probe;
 mod resolver;
+mod router;
+mod routing;
 
 pub use monitor::Monitor;
 pub use probe::LinkProber;

@@ -58,6 +58,8 @@ struct Link {
     /// The process of the peer that last sent a probe.
     instance: Option<u64>,
     failures: Option<Failures>,
+    /// The fault of the direct link, while a relay replaces it. All other fields describe the route in use.
+    bypassed: Option<FaultReport>,
     /// When the peer last ended a silence.
     returned_at: Option<Moment>,
     /// The peer's wall clock. It still counts while the peer is offline, unless most clocks contradict it.
@@ -180,6 +182,12 @@ impl Monitor {
         }
     }
 
+    pub(super) fn set_bypassed(&mut self, peer: NodeId, fault: Option<FaultReport>) {
+        if let Some(link) = self.links.get_mut(&peer) {
+            link.bypassed = fault;
+        }
+    }
+
     /// The known wall clocks of the peers.
     pub(super) fn clocks(&self, now: Moment) -> Vec<u64> {
         self.links.values().filter_map(|link| Some(link.clock?.millis_at(now))).collect()
@@ -211,6 +219,7 @@ impl Monitor {
         };
         LinkReport {
             faults: faults.collect(),
+            bypassed: self.links.iter().filter_map(|(&peer, link)| Some((peer, link.bypassed?))).collect(),
             running: recent(|link| link.heard_at, RUNNING_FOR),
             returned: recent(|link| link.returned_at, RETURN_TAKES),
             has_resumed: self.is_stalled(now) || now.since(self.resumed_at) < RETURN_TAKES,

@@ -2,12 +2,15 @@
 
 use super::links::Links;
 use super::monitor::{Monitor, Probed};
+use super::router;
 use crate::Member;
 use crate::clock::Reading;
 use crate::report::LinkFault;
 use crate::ticks::until_next;
+use futures::future::{AbortHandle, abortable, join};
 use futures::stream::{FuturesUnordered, StreamExt};
 use raft_meta::{Consensus, NodeState};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +20,9 @@ use xsan_types::NodeId;
 use xsan_wire::{CallError, Class, PeerInfo, Service, ServiceError, ServiceId};
 
 /// The only operation of [`ServiceId::PROBE`]: the answer is the request, with the wall clock in its first 8 bytes.
-const ECHO: u16 = 1;
+pub(super) const ECHO: u16 = 1;
 /// More than two jumbo frames, so that at least one packet has the full size.
-static LARGE: [u8; 20 << 10] = [0; 20 << 10];
+pub(super) static LARGE: [u8; 20 << 10] = [0; 20 << 10];
 /// How often probes are started.
 const TICK: Duration = Duration::from_millis(500);
 /// Longer than a bulk connection may be silent: a probe that takes this long is waiting on a live connection.
@@ -28,6 +31,11 @@ const PING_EVERY: Duration = Duration::from_millis(250);
 const PING_FOR: Duration = Duration::from_secs(1);
 /// The clock in a slower answer is too inexact.
 const CLOCK_WITHIN: Duration = Duration::from_secs(3);
+
+/// An older release refuses a probe, but only after it has received all of it.
+pub(super) fn is_answer(answer: &Result<Vec<u8>, CallError>) -> bool {
+    matches!(answer, Ok(_) | Err(CallError::NotOffered))
+}
 
 /// Probes the links of this host, and answers the probes of other hosts.
 pub struct LinkProber {
@@ -62,14 +70,25 @@ impl Service for LinkProber {
 }
 
 impl LinkProber {
-    /// Probes this host's links until it is aborted.
+    /// Probes this host's links and chooses its routes until it is aborted.
     pub async fn run(self: Arc<Self>) {
         // At most one for each peer.
         let mut probes = FuturesUnordered::new();
+        let (mut routers, mut routed) = (FuturesUnordered::new(), BTreeMap::<NodeId, AbortHandle>::new());
         loop {
             let (view, now) = (self.member.view(), self.member.env.now());
             let peers = view.nodes.values().filter(|node| node.state != NodeState::Removed && !self.member.is(node.id));
             let peers: Vec<NodeId> = peers.map(|node| node.id).collect();
+            let mut removed = std::mem::take(&mut routed);
+            for &peer in &peers {
+                let start = || {
+                    let (router, handle) = abortable(router::run(&self.member, &self.links, peer));
+                    routers.push(router);
+                    handle
+                };
+                routed.insert(peer, removed.remove(&peer).unwrap_or_else(start));
+            }
+            removed.values().for_each(AbortHandle::abort);
             if peers.is_empty() {
                 // A single host has nothing to probe until another one joins.
                 self.links.monitor().forget_peers();
@@ -89,7 +108,7 @@ impl LinkProber {
                 }
                 std::future::pending::<()>().await;
             };
-            self.member.env.timeout(until_next(&self.member.env, TICK), record).await;
+            self.member.env.timeout(until_next(&self.member.env, TICK), join(record, routers.by_ref().count())).await;
         }
     }
 
@@ -99,8 +118,6 @@ impl LinkProber {
         let (env, peer) = (&self.member.env, self.links.peer(node));
         let echo =
             |class: Class, body: &[u8], patience: Duration| peer.request(class, ServiceId::PROBE, ECHO, body, patience);
-        // An older release refuses the probe, but only after it has received all of it.
-        let is_answer = |answer: &Result<Vec<u8>, CallError>| matches!(answer, Ok(_) | Err(CallError::NotOffered));
         let (began, mut pings) = (env.now(), 0);
         let mut large = pin!(echo(Class::Bulk, &LARGE, PROBE_FOR));
         loop {

@@ -30,6 +30,9 @@ pub struct FaultReport {
 pub struct LinkReport {
     /// Peers with which it exchanges no data, including those that are dead.
     pub faults: BTreeMap<NodeId, FaultReport>,
+    /// Peers that it reaches through a relay, with the fault of the direct link.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub bypassed: BTreeMap<NodeId, FaultReport>,
     /// Peers that have sent or answered a probe in the last seconds.
     pub running: BTreeSet<NodeId>,
     /// Peers that have just ended a silence. Other hosts may not have noticed yet.
@@ -38,6 +41,14 @@ pub struct LinkReport {
     /// The host itself has just started, or resumed after a stall.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_resumed: bool,
+}
+
+impl LinkReport {
+    /// Whether a peer runs and exchanges data with this host, so that its guests may be running too.
+    #[must_use]
+    pub fn reaches(&self, peer: NodeId) -> bool {
+        self.running.contains(&peer) && !self.faults.contains_key(&peer)
+    }
 }
 
 /// What is wrong with a host's system disk. Fields are added, never changed.

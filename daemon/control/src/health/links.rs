@@ -1,6 +1,6 @@
 //! Problems of hosts that run but work only in part: broken links and slow disks.
 
-use crate::survival::links::{BrokenLink, broken_links};
+use crate::survival::links::{BrokenLink, broken_links, is_bypassed};
 use raft_meta::NodeState;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -99,7 +99,9 @@ fn broken(facts: &Facts, fault: LinkFault, node: NodeId, mut peers: Vec<NodeId>)
             ),
         ),
     };
-    let message = format!("the link between {host} and {others} is broken: {symptom}");
+    let is_relayed = peers.iter().all(|peer| is_bypassed(facts, [node, *peer]));
+    let effect = if is_relayed { "; another host relays their traffic" } else { "" };
+    let message = format!("the link between {host} and {others} is broken: {symptom}{effect}");
     let problem = Problem::new("LINK_BROKEN", "warning", host, message, format!("{advice} (docs/recover/network.md)"));
     peers.push(node);
     let problem = problem.about(ObjectKind::Node, peers.iter().map(|end| name(facts, *end)));

@@ -124,8 +124,10 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
     }
     let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
     let responds = |id: NodeId| facts.nodes.iter().any(|node| node.id == id && node.told().is_some());
+    let is_reached = |id: NodeId| facts.reports().any(|report| report.links.reaches(id));
     match server {
         _ if !known.lost_its_server(volume) => None,
+        Some(server) if !responds(server.id) && is_reached(server.id) => None,
         Some(server) if !responds(server.id) => Some(format!("the serving host {} is not responding", server.name)),
         _ if facts.reports().any(|report| is_changing_hands(report, volume)) => None,
         Some(server) => Some(format!("{} stopped serving without a handover", server.name)),

@@ -1,4 +1,4 @@
-//! Which running nodes can exchange data. Nothing is relayed, so a broken link hides each end from the other.
+//! Which running nodes can exchange data. A broken link hides each end from the other, unless a third node relays.
 
 use raft_meta::NodeState;
 use std::collections::BTreeMap;
@@ -7,39 +7,54 @@ use xsan_cluster::report::Facts;
 use xsan_cluster::report::LinkFault;
 use xsan_types::NodeId;
 
-/// The broken links, each with its ends in order.
+/// The broken links, each with its ends in order, and whether a relay bypasses it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Links(pub(super) BTreeSet<[NodeId; 2]>);
+pub(super) struct Links(pub(super) BTreeMap<[NodeId; 2], bool>);
 
 impl Links {
     pub(super) fn of(facts: &Facts) -> Self {
-        Self(broken_links(facts).into_iter().map(|link| link.ends).collect())
+        Self(broken_links(facts).into_iter().map(|link| (link.ends, is_bypassed(facts, link.ends))).collect())
+    }
+
+    /// Without the links that one of the `running` nodes can keep bypassing.
+    pub(super) fn without_bypassed(&self, running: &BTreeSet<NodeId>) -> Self {
+        let has_relay = |ends: &[NodeId; 2]| running.iter().any(|relay| ends.iter().all(|end| self.work(*relay, *end)));
+        let mut links = self.clone();
+        links.0.retain(|ends, is_bypassed| !(*is_bypassed && has_relay(ends)));
+        links
     }
 
     pub(super) fn work(&self, one: NodeId, other: NodeId) -> bool {
-        !self.0.contains(&[one.min(other), one.max(other)])
+        !self.0.contains_key(&[one.min(other), one.max(other)])
     }
 
     /// Whether a node is an end of a broken link.
     pub(super) fn touch(&self, node: NodeId) -> bool {
-        self.0.iter().any(|ends| ends.contains(&node))
+        self.0.keys().any(|ends| ends.contains(&node))
     }
 
     pub(super) fn among(&self, nodes: &BTreeSet<NodeId>) -> Vec<[NodeId; 2]> {
-        self.0.iter().copied().filter(|ends| ends.iter().all(|end| nodes.contains(end))).collect()
+        self.0.keys().copied().filter(|ends| ends.iter().all(|end| nodes.contains(end))).collect()
     }
 }
 
 /// A host that has died is marked down before a link to it has been broken for this many seconds.
 const MARKED_DOWN_WITHIN: u64 = 3;
 
-/// Two running hosts that exchange neither data nor metadata.
+/// Two running hosts that cannot exchange data directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BrokenLink {
     /// The hosts, the lower id first.
     pub ends: [NodeId; 2],
     /// What is wrong.
     pub fault: LinkFault,
+}
+
+/// Whether both ends of a broken link report that they still have a route to the other.
+pub(crate) fn is_bypassed(facts: &Facts, [one, other]: [NodeId; 2]) -> bool {
+    let report = |id| facts.nodes.iter().find(|node| node.id == id)?.told();
+    let has_route = |from, to| report(from).is_some_and(|report| !report.links.faults.contains_key(&to));
+    has_route(one, other) && has_route(other, one)
 }
 
 /// All broken links that either end reports. A link to a host that may be dead is not among them.
@@ -54,7 +69,7 @@ pub fn broken_links(facts: &Facts) -> Vec<BrokenLink> {
         .collect();
     let mut broken = BTreeMap::new();
     for (node, links) in reports() {
-        for (&peer, report) in &links.faults {
+        for (&peer, report) in links.faults.iter().chain(&links.bypassed) {
             let Some(state) = facts.nodes.iter().find(|other| other.id == peer).map(|other| other.state) else {
                 continue;
             };

@@ -172,7 +172,9 @@ fn assess_among(
     let view = &*facts.view;
     let running = facts.nodes.iter().filter(|node| runs(node) && !scenario.stopped.contains(&node.id));
     let running: BTreeSet<NodeId> = running.map(|node| node.id).collect();
+    // The quorum is judged without relays, because its margin must hold when a relay fails.
     let quorum = Quorum::of(facts, &running, links);
+    let links = &links.without_bypassed(&running);
     let mut assessor = Assessor::new(facts, known, scenario, &running, links, &quorum);
     let all = || view.live_volumes();
     let judge =

@@ -249,7 +249,7 @@ fn two_shards_on_one_host_count_twice() {
 #[test]
 fn a_broken_link_makes_the_third_host_indispensable() {
     let cluster = Cluster::new(3, "2+1");
-    let (facts, links) = (cluster.facts(), Links([[NodeId(2), NodeId(3)]].into()));
+    let (facts, links) = (cluster.facts(), Links([([NodeId(2), NodeId(3)], true)].into()));
     let known = Known::new(&facts.view, facts.reports());
     let outcome = |stopped: &[u32]| {
         let survival = assess_over(&facts, &known, &stopping(stopped), &links);

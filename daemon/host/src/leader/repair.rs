@@ -150,6 +150,10 @@ async fn check(
     let now = process.env().now();
     let silent = silent(&view, &reports);
     silence.learn(now, &silent);
+    if silence.gives_up_a_server(now, &view) {
+        // The version of a cached report does not cover its links.
+        silence.hear(now, &process.reports(Arc::clone(&view)).await);
+    }
     let findings = reports.all().flat_map(|report| &report.findings).filter(|finding| finding.is_last);
     // The last owner may restart and forget its finding.
     findings.for_each(|finding| process.volumes().findings().note(finding.clone()));

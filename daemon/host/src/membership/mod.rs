@@ -24,12 +24,14 @@ use serde::{Deserialize, Serialize};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_api::MetadataRole;
+use xsan_cluster::connectivity::LinkProber;
 use xsan_cluster::connectivity::links::Links;
 use xsan_cluster::report::{NodeFacts, NodeReport, ReportVersion};
 use xsan_cluster::rpc::{self, Handlers, Operation};
 use xsan_cluster::ticks::until_next;
 use xsan_cluster::{Member, request};
 use xsan_control::leadership::Leadership;
+use xsan_serving::Serving;
 use xsan_types::NodeId;
 
 /// How long a status waits for a host that is marked down. Most of them do not respond.
@@ -44,6 +46,18 @@ const RECONNECT_WITHIN: Duration = Duration::from_millis(100);
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Scrub;
 request!(Scrub -> xsan_serving::protocol::Reply);
+
+/// Reroutes the pools when a link fails or recovers.
+pub(crate) fn link_prober(serving: &Arc<Serving>, links: &Arc<Links>) -> Arc<LinkProber> {
+    let (member, serving) = (serving.member().clone(), Arc::clone(serving));
+    let on_change = Box::new(move || {
+        if let Err(error) = serving.pools().follow(&serving.member().view()) {
+            tracing::error!(%error, "cannot open a pool");
+        }
+        serving.pools().poll_soon();
+    });
+    Arc::new(LinkProber { member, links: Arc::clone(links), on_change })
+}
 
 /// One host as a member of its cluster.
 pub(crate) struct Membership {

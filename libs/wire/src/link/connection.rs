@@ -17,9 +17,12 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use xsan_env::{BufPool, Moment};
+use xsan_types::NodeId;
 
 /// How long the goodbye of a closed link may take.
 const GOODBYE_FOR: Duration = Duration::from_secs(1);
+/// A busy connection on a former route holds back new requests in one of this many periods.
+const DRAIN_ONE_IN: u128 = 8;
 
 /// Serves the link until the connection ends. `None`: in order.
 pub(super) async fn run(
@@ -27,6 +30,7 @@ pub(super) async fn run(
     transport: Transport,
     mut input: Input,
     welcome: &Welcome,
+    relay: Option<NodeId>,
 ) -> Option<ConnectError> {
     let version = WireVersion::from_number(welcome.version).unwrap_or(WireVersion::OLDEST);
     let check = transport.payload_check(version);
@@ -40,6 +44,8 @@ pub(super) async fn run(
         window: Window { requests: welcome.requests_max.max(1), bytes: welcome.bytes_max },
         leaving: false,
         reconnect_by: None,
+        relay,
+        rerouted_at: None,
         silence: None,
         unproved: false,
         pinged_at: shared.endpoint.env.now(),
@@ -79,6 +85,10 @@ struct Connection<'a> {
     leaving: bool,
     /// After a rotation, when outstanding requests are given up so that new ones can proceed.
     reconnect_by: Option<Moment>,
+    /// The node that it passes through.
+    relay: Option<NodeId>,
+    /// Since when the peer has another route.
+    rerouted_at: Option<Moment>,
     /// `None` when nothing was unanswered for a while: an idle connection costs nothing.
     silence: Option<Silence>,
     /// Nothing was heard since a ping followed a one-way message.
@@ -99,12 +109,14 @@ impl Connection<'_> {
         self.transport.begin_turn();
         loop {
             let is_overdue = self.follow_rotation();
+            let drains = self.follow_route();
             let (moved, unanswered) = {
                 let mut state = self.shared.state();
-                if state.closed {
+                let can_move = self.rerouted_at.is_some() && state.outbox.unanswered() == 0 && self.output.is_empty();
+                if state.closed || can_move {
                     return Poll::Ready(Ok(()));
                 }
-                let moved = if self.leaving {
+                let moved = if self.leaving || drains {
                     Moved::default()
                 } else {
                     // Under the lock, so that no request is newer than the greeting.
@@ -160,6 +172,23 @@ impl Connection<'_> {
         now >= *self.reconnect_by.get_or_insert(now.after(grace))
     }
 
+    /// Returns whether new requests are held back, so that the connection becomes idle and can move to a new route. That is
+    /// intermittent, because one slow request must neither block the others nor be given up. Heartbeats are never held back.
+    fn follow_route(&mut self) -> bool {
+        let Shared { route, endpoint, class, .. } = self.shared;
+        if route.is(self.relay) {
+            self.rerouted_at = None;
+            return false;
+        }
+        if self.rerouted_at.is_none() && *class == Class::Bulk {
+            // Begins again with the shorter limit.
+            self.silence = None;
+        }
+        let (now, period) = (endpoint.env.now(), endpoint.limits.silence_for(*class));
+        let periods = now.since(*self.rerouted_at.get_or_insert(now)).as_nanos() / period.as_nanos().max(1);
+        *class != Class::Control && periods.is_multiple_of(DRAIN_ONE_IN)
+    }
+
     /// Nobody would notice that one-way messages are lost. A ping in the same write does not wake the peer again, and its
     /// pong arrives before a timer fires.
     fn ping_if_due(&mut self) {
@@ -203,7 +232,10 @@ impl Connection<'_> {
             let state = self.shared.state();
             (state.outbox.unanswered(), state.outbox.earliest())
         };
-        let half = self.shared.endpoint.limits.silence_for(self.shared.class) / 2;
+        // A route that was left for a relay has probably failed, and guests may wait for the seals on it.
+        let is_doubted = self.rerouted_at.is_some() && !self.shared.route.is(None);
+        let half =
+            self.shared.endpoint.limits.silence_for(if is_doubted { Class::Guest } else { self.shared.class }) / 2;
         let listens = unanswered > 0 || self.unproved || !self.output.is_empty();
         match &mut self.silence {
             // Guest calls follow each other closely. For others, a timer that is left to fire would wake an idle host.

@@ -17,3 +17,4 @@ mod rotation;
 mod services;
 mod strangers;
 mod support;
+mod tunnels;

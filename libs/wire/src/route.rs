@@ -1,0 +1,48 @@
+//! The route of all connections to one peer: direct, or through a tunnel at another node (docs/design/links.md).
+
+use crate::transport::Connect;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::Notify;
+use xsan_types::NodeId;
+
+/// The code in the header of a hello that asks for a tunnel to its target.
+pub(crate) const TUNNEL: u16 = 1;
+
+/// A node that passes connections on.
+#[derive(Clone)]
+pub struct Relay {
+    /// Which node it is.
+    pub node: NodeId,
+    /// Connects to it directly.
+    pub connect: Arc<dyn Connect>,
+}
+
+#[derive(Default)]
+pub(crate) struct Route {
+    relay: Mutex<Option<Relay>>,
+    /// Identifies `relay`. Connections read it in every turn.
+    key: AtomicU64,
+    /// A connection on this route has failed, or is slow to be established.
+    pub(crate) trouble: Notify,
+}
+
+fn key_of(relay: Option<NodeId>) -> u64 {
+    relay.map_or(0, |node| u64::from(node.0) + 1)
+}
+
+impl Route {
+    pub(crate) fn relay(&self) -> Option<Relay> {
+        self.relay.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set(&self, relay: Option<Relay>) {
+        let mut current = self.relay.lock().unwrap_or_else(PoisonError::into_inner);
+        self.key.store(key_of(relay.as_ref().map(|relay| relay.node)), Ordering::Release);
+        *current = relay;
+    }
+
+    pub(crate) fn is(&self, relay: Option<NodeId>) -> bool {
+        self.key.load(Ordering::Acquire) == key_of(relay)
+    }
+}
