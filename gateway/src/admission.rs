@@ -3,6 +3,8 @@
 //! Before a connection starts a read, or takes in a write's payload, it charges the bytes here; they come back when the
 //! reply has been handed to the socket. While the budget is spent, connections stop reading their sockets, which stops
 //! their clients. Waiters are served in order of arrival, so a large request is not starved by small ones.
+//!
+//! Requests that wait for long, as for offline hosts, move to a second budget, so that they do not stop other volumes.
 
 use futures::task::AtomicWaker;
 use std::collections::VecDeque;
@@ -13,6 +15,9 @@ use std::task::{Context, Poll};
 /// Bytes taken in advance by a busy connection, so that small requests rarely come to the shared lock.
 const QUANTUM: u64 = 256 << 10;
 
+/// The size of the budget for parked requests, in multiples of the main one.
+const PARKED_BUDGETS: u64 = 4;
+
 struct Waiter {
     need: u64,
     granted: AtomicBool,
@@ -21,6 +26,7 @@ struct Waiter {
 
 struct State {
     available: u64,
+    parked: u64,
     queue: VecDeque<Arc<Waiter>>,
 }
 
@@ -36,7 +42,7 @@ impl Admission {
     #[must_use]
     pub fn new(total: u64) -> Self {
         let total = total.max(QUANTUM);
-        Self { state: Arc::new(Mutex::new(State { available: total, queue: VecDeque::new() })), total }
+        Self { state: Arc::new(Mutex::new(State { available: total, parked: 0, queue: VecDeque::new() })), total }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -61,6 +67,15 @@ impl Admission {
         Account { admission: self.clone(), held: 0, waiter: None, has_waited: false }
     }
 
+    /// Charges `bytes` to the budget for parked requests, if they fit.
+    pub(crate) fn park(&self, bytes: u64) -> Option<Parked> {
+        let mut state = self.lock();
+        (state.parked + bytes <= self.total.saturating_mul(PARKED_BUDGETS)).then(|| {
+            state.parked += bytes;
+            Parked { admission: self.clone(), bytes }
+        })
+    }
+
     /// Returns bytes (maybe none: after a waiter left the queue) and serves those who wait, in order.
     fn give_back(&self, bytes: u64) {
         let mut state = self.lock();
@@ -74,6 +89,18 @@ impl Admission {
             front.granted.store(true, Ordering::Release);
             front.task.wake();
         }
+    }
+}
+
+/// The share of one request in the budget for parked requests, until it is dropped.
+pub(crate) struct Parked {
+    admission: Admission,
+    bytes: u64,
+}
+
+impl Drop for Parked {
+    fn drop(&mut self) {
+        self.admission.lock().parked -= self.bytes;
     }
 }
 
@@ -222,6 +249,15 @@ mod tests {
         assert!(!charge(&mut account, 1 << 20, 1));
         assert!(!admission.is_contended(), "it waits for itself only");
         assert!(charge(&mut account, 1 << 19, 1 << 19));
+    }
+
+    #[test]
+    fn parked_requests_are_bounded_too() {
+        let admission = Admission::new(1 << 20);
+        let all = admission.park(PARKED_BUDGETS << 20);
+        assert!(all.is_some() && admission.park(1).is_none());
+        drop(all);
+        assert!(admission.park(1).is_some());
     }
 
     #[test]

@@ -290,8 +290,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     /// # Errors
     /// [`ClientError`].
     pub async fn info(&mut self, code: u32, export: &str) -> Result<Description> {
-        let data = info_data(export, &[info::NAME, info::DESCRIPTION, info::BLOCK_SIZE]);
-        let replies = self.must(code, &data).await?;
+        self.describe(code, export, &[info::NAME, info::DESCRIPTION, info::BLOCK_SIZE]).await
+    }
+
+    async fn describe(&mut self, code: u32, export: &str, items: &[u16]) -> Result<Description> {
+        let replies = self.must(code, &info_data(export, items)).await?;
         let mut description = Description::default();
         let mut told = false;
         for reply in &replies {
@@ -302,12 +305,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
         Ok(description)
     }
 
-    /// Starts the transmission with GO.
+    /// Starts the transmission with GO. As befits a tool, it asks for an error if data stays offline; other clients wait.
     ///
     /// # Errors
     /// [`ClientError`].
     pub async fn go(mut self, export: &str) -> Result<Client<S>> {
-        let description = self.info(option::GO, export).await?;
+        let items = [info::NAME, info::DESCRIPTION, info::BLOCK_SIZE, info::TIME_LIMIT];
+        let description = self.describe(option::GO, export, &items).await?;
         Ok(Client::new(self.io, self.style, self.contexts, description))
     }
 

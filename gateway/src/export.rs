@@ -34,8 +34,8 @@ pub enum ExportError {
     /// guests.)
     #[error("the volume has moved")]
     Moved,
-    /// EIO: hosts or disks were offline for too long. For a client that [reconnects](crate::gate::RECONNECTS_SUFFIX), it is
-    /// treated like [`Self::Moved`].
+    /// Hosts or disks were offline for too long. The gateway repeats the request while its client is connected, so a change that
+    /// has failed in this way must not take effect after its repetition. Only a client that has asked for a time limit gets EIO.
     #[error("the data is offline")]
     Unavailable,
 }

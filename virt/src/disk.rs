@@ -18,8 +18,8 @@ pub const VIRTIO_FOLDER: &str = "virtio";
 pub const NAMES_FOLDER: &str = "by-name";
 /// The longest path of a unix socket, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
-/// Seconds that a guest waits for its disk: QEMU tries again after 1, 3, 7, 15, 31, 47 and 63 seconds, so less would be one attempt too few
-/// for a host that is offline for a minute.
+/// Seconds that a guest waits for a connection. QEMU tries again after 1, 3, 7 and 15 seconds, and then every 16. On an open
+/// connection it waits without a limit.
 const RECONNECT_SECONDS: u32 = 300;
 /// Time that the daemon has to create the vhost-user socket of a new volume.
 const SOCKET_APPEARS_WITHIN: Duration = Duration::from_secs(2);

@@ -5,9 +5,8 @@
 //! that came over TLS. Against abuse it is bounded in time, in options and in bytes ([`crate::Limits`]).
 
 use super::handshake::{Absent, Handshake, InfoQuery, Step, greeting};
-use super::proto::{OPTION_HEADER_BYTES, OptionHeader, option};
-use super::request::Rules;
-use super::transmission::{End, Transmission};
+use super::proto::{OPTION_HEADER_BYTES, OptionHeader, info, option};
+use super::transmission::{End, Terms, Transmission};
 use crate::export::{Export, ExportInfo, OpenError};
 use crate::server::Shared;
 use crate::sessions::{Guard, Order};
@@ -41,14 +40,14 @@ enum Agreed {
     /// Do the TLS handshake, then haggle on.
     StartTls,
     /// Serve this export.
-    Serve(Arc<dyn Export>, Rules),
+    Serve(Arc<dyn Export>, Terms),
 }
 
 /// A connection whose handshake is complete.
 struct Negotiated<S> {
     channel: Channel<S>,
     export: Arc<dyn Export>,
-    rules: Rules,
+    terms: Terms,
 }
 
 enum Channel<S> {
@@ -59,8 +58,8 @@ enum Channel<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Negotiated<S> {
     async fn transmit(self, shared: &Arc<Shared>, guard: &Arc<Guard>) {
         match self.channel {
-            Channel::Plain(stream) => transmit(shared, stream, self.export, self.rules, guard).await,
-            Channel::Tls(stream) => transmit(shared, *stream, self.export, self.rules, guard).await,
+            Channel::Plain(stream) => transmit(shared, stream, self.export, self.terms, guard).await,
+            Channel::Tls(stream) => transmit(shared, *stream, self.export, self.terms, guard).await,
         }
     }
 }
@@ -92,10 +91,11 @@ where
         state: Handshake::new(tls.mode.clone()),
         deadline: shared.env.now().after(shared.limits.handshake_for),
         options: 0,
+        has_time_limit: false,
         acceptor: tls.acceptor.clone(),
     };
     match haggling.greet(&mut stream).await {
-        Ok(Agreed::Serve(export, rules)) => Some(Negotiated { channel: Channel::Plain(stream), export, rules }),
+        Ok(Agreed::Serve(export, terms)) => Some(Negotiated { channel: Channel::Plain(stream), export, terms }),
         Ok(Agreed::StartTls) => {
             let accept = haggling.acceptor.as_ref()?.accept(BufReader::with_capacity(TLS_AHEAD_BYTES, stream));
             // Certificates of the listener's own CA mean nothing to the gate.
@@ -115,19 +115,19 @@ where
             }
             guard.session().set_encrypted();
             haggling.state.tls_started();
-            let Ok(Agreed::Serve(export, rules)) = haggling.haggle(&mut stream).await else { return None };
-            Some(Negotiated { channel: Channel::Tls(Box::new(stream)), export, rules })
+            let Ok(Agreed::Serve(export, terms)) = haggling.haggle(&mut stream).await else { return None };
+            Some(Negotiated { channel: Channel::Tls(Box::new(stream)), export, terms })
         }
         Err(Closed) => None,
     }
 }
 
-async fn transmit<S>(shared: &Arc<Shared>, mut stream: S, export: Arc<dyn Export>, rules: Rules, guard: &Arc<Guard>)
+async fn transmit<S>(shared: &Arc<Shared>, mut stream: S, export: Arc<dyn Export>, terms: Terms, guard: &Arc<Guard>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    tracing::info!(peer = guard.peer().address, style = ?rules.style, "client connected");
-    let mut transmission = Transmission::new(&mut stream, shared, export, Arc::clone(guard), rules);
+    tracing::info!(peer = guard.peer().address, style = ?terms.rules.style, "client connected");
+    let mut transmission = Transmission::new(&mut stream, shared, export, Arc::clone(guard), terms);
     let end = poll_fn(|context| transmission.poll_run(context)).await;
     guard.depart();
     let mut unfinished = transmission.into_unfinished();
@@ -157,6 +157,8 @@ struct Haggling<'a> {
     /// The client must be through with its options by then.
     deadline: Moment,
     options: u32,
+    /// The last option was a GO with [`info::TIME_LIMIT`].
+    has_time_limit: bool,
     acceptor: Option<TlsAcceptor>,
 }
 
@@ -211,7 +213,7 @@ impl Haggling<'_> {
                     let Ok((export, info)) = self.open(stream, &name).await? else { return Err(Closed) };
                     let bytes = self.state.export_name_reply(&name, &info);
                     self.send(stream, &bytes).await?;
-                    return Ok(Agreed::Serve(export, self.state.rules(&name, &info)));
+                    return Ok(Agreed::Serve(export, self.terms(&name, &info)));
                 }
             }
         }
@@ -250,7 +252,13 @@ impl Haggling<'_> {
             self.acceptor = Some(config.into());
             self.state.offer_tls();
         }
+        self.has_time_limit = code == option::GO && info::is_requested(&data, info::TIME_LIMIT);
         Ok(self.state.option(code, &data))
+    }
+
+    fn terms(&self, name: &str, export: &ExportInfo) -> Terms {
+        let has_time_limit = self.has_time_limit && !self.guard.session().reconnects();
+        Terms { rules: self.state.rules(name, export), has_time_limit }
     }
 
     /// GO: opens the export and takes the place on it; `None`: refused, haggling goes on.
@@ -268,7 +276,7 @@ impl Haggling<'_> {
         };
         let bytes = self.state.info_reply(query, Ok(&info));
         self.send(stream, &bytes).await?;
-        Ok(Some(Agreed::Serve(export, self.state.rules(&query.name, &info))))
+        Ok(Some(Agreed::Serve(export, self.terms(&query.name, &info))))
     }
 
     /// Opens an export and waits until this connection may have it.

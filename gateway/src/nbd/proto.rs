@@ -99,6 +99,14 @@ pub mod info {
     pub const DESCRIPTION: u16 = 2;
     /// Minimum, preferred and largest sizes.
     pub const BLOCK_SIZE: u16 = 3;
+    /// XSAN's own, without a reply: requests are to fail if their data stays offline. Other servers must ignore it.
+    pub(crate) const TIME_LIMIT: u16 = 0x5853;
+
+    /// Whether the data of an INFO or GO option lists `item`.
+    pub(crate) fn is_requested(data: &[u8], item: u16) -> bool {
+        let mut reader = super::Reader(data);
+        reader.string().and_then(|_| reader.u16()).is_some() && std::iter::from_fn(|| reader.u16()).any(|it| it == item)
+    }
 }
 
 /// Transmission flags.

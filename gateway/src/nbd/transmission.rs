@@ -5,6 +5,9 @@
 //! replies first, then one read of the socket, so that neither starves the other. Bounds: requests and bytes per
 //! connection ([`crate::Limits`]) and the gateway's budget ([`crate::admission`]); when one is reached the socket is
 //! not read until replies have left.
+//!
+//! The server never gives up before its client: a request whose data is offline is repeated on the open connection. Closing that
+//! would also make the client repeat it, but QEMU waits up to 16 s between its attempts to reconnect.
 
 use super::proto::{Errno, UnverifiedRequest};
 use super::reply::{self, Echo, Map, Output, SLICES_MAX};
@@ -22,6 +25,7 @@ use std::io::IoSlice;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use xsan_env::coalesce::Coalescer;
 use xsan_env::inflight::InFlight;
@@ -35,6 +39,17 @@ const CACHE_MAX: u64 = 4 << 20;
 
 /// Charged for a request without payload: more than its reply has.
 const REPLY_BYTES: u64 = 128;
+
+/// The pause before a request is repeated. The export has usually waited for a minute, but may also fail at once.
+const REPEAT_AFTER: Duration = Duration::from_millis(500);
+
+/// What the handshake has settled.
+#[derive(Clone, Copy)]
+pub(crate) struct Terms {
+    pub(crate) rules: Rules,
+    /// A request that fails as [`ExportError::Unavailable`] is not repeated.
+    pub(crate) has_time_limit: bool,
+}
 
 /// Asks the export for all maps that the client wants.
 fn status(
@@ -78,9 +93,15 @@ pub(crate) enum Work {
     Read(BoxFuture<'static, OpResult<Vec<ReadPiece>>>),
     Change(BoxFuture<'static, OpResult<()>>),
     Status(BoxFuture<'static, OpResult<Vec<Map>>>),
+    /// The wait before a repetition. It ends with the connection, so a client that has left changes nothing more.
+    Pause(BoxFuture<'static, ()>),
 }
 
 impl Work {
+    pub(crate) fn pause(env: &Env) -> Self {
+        Self::Pause(env.sleep(REPEAT_AFTER))
+    }
+
     /// Whether it must finish although its connection has ended (P12).
     pub(crate) fn is_change(&self) -> bool {
         matches!(self, Self::Change(_))
@@ -92,6 +113,21 @@ pub(crate) enum Outcome {
     Read(OpResult<Vec<ReadPiece>>),
     Change(OpResult<()>),
     Status(OpResult<Vec<Map>>),
+    Paused,
+}
+
+impl Outcome {
+    /// Whether the request has no result, because its data is offline.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        use ExportError::Unavailable;
+        matches!(
+            self,
+            Self::Read(Err(Unavailable))
+                | Self::Change(Err(Unavailable))
+                | Self::Status(Err(Unavailable))
+                | Self::Paused
+        )
+    }
 }
 
 impl Future for Work {
@@ -102,14 +138,16 @@ impl Future for Work {
             Work::Read(future) => future.as_mut().poll(context).map(Outcome::Read),
             Work::Change(future) => future.as_mut().poll(context).map(Outcome::Change),
             Work::Status(future) => future.as_mut().poll(context).map(Outcome::Status),
+            Work::Pause(future) => future.as_mut().poll(context).map(|()| Outcome::Paused),
         }
     }
 }
 
-/// What the reply needs to know of its request.
+/// What is needed to answer a request, or to repeat it.
 pub(crate) struct Note {
     echo: Echo,
     command: Command,
+    payload: Buf,
     charge: Charge,
 }
 
@@ -136,6 +174,7 @@ pub(crate) struct Transmission<'a, S> {
     export: Arc<dyn Export>,
     guard: Arc<Guard>,
     rules: Rules,
+    has_time_limit: bool,
     limits: Limits,
     account: Account,
     input: Input,
@@ -169,7 +208,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         shared: &Shared,
         export: Arc<dyn Export>,
         guard: Arc<Guard>,
-        rules: Rules,
+        Terms { rules, has_time_limit }: Terms,
     ) -> Self {
         Self {
             io,
@@ -177,6 +216,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             export,
             guard,
             rules,
+            has_time_limit,
             limits: shared.limits,
             account: shared.admission.account(),
             input: Input::new(rules.style, shared.pool.clone()),
@@ -186,7 +226,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             output: Output::default(),
             coalescer: Coalescer::default(),
             unflushed: false,
-            load: Load::default(),
+            load: Load::new(&shared.admission),
             closing: false,
             draining: false,
             moved_away: false,
@@ -387,33 +427,35 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         let used = self.used();
         // Alone, any request goes. Also one that moves no data pays a little, so that the replies waiting in `output`
         // are always covered by the budget.
-        if used > 0 && used + charge > self.limits.connection_bytes_max {
+        if !self.load.admits_bytes(self.output.len() as u64, charge, &self.limits) {
             return false;
         }
         self.load.admits_request(self.ops.len(), &self.limits)
             && self.account.poll_charge(context, used, charge.max(REPLY_BYTES)).is_ready()
     }
 
-    /// Calls the export. The first poll is done here: what is ready at once costs no place in the set.
     fn launch(&mut self, current: Current, payload: Buf) {
-        let Current { echo, verdict, mut charge, .. } = current;
+        let Current { echo, verdict, charge, .. } = current;
         let chosen = verdict.and_then(|command| match command {
             Command::StatusChoice { offset, one } => validate_status_payload(&payload, offset, one, &self.rules),
             _ => Ok(command),
         });
-        let command = match chosen {
-            Ok(command) => command,
+        match chosen {
+            Ok(command) => self.start(Note { echo, command, payload, charge }),
             Err(refusal) => {
                 self.load.remove(charge);
                 self.refuse(echo, refusal);
-                return;
             }
-        };
-        let export = &self.export;
-        let work = match command {
+        }
+    }
+
+    /// Calls the export.
+    fn start(&mut self, mut note: Note) {
+        let (export, echo) = (&self.export, note.echo);
+        let work = match note.command {
             // A read of nothing is answered in the style of reads, but no export needs to know such a thing.
             Command::Read { length: 0, .. } => {
-                self.load.remove(charge);
+                self.load.remove(note.charge);
                 reply::read(&mut self.output, self.rules.style, echo, 0, true, Vec::new());
                 self.uncounted.requests += 1;
                 return;
@@ -423,7 +465,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                 let length = u32::try_from(length.min(CACHE_MAX)).unwrap_or(0);
                 Work::Read(export.read(offset, length))
             }
-            Command::Write { offset, fua, .. } => self.change(move |export| export.write(offset, payload, fua)),
+            Command::Write { offset, fua, .. } => {
+                let payload = note.payload.clone();
+                self.change(move |export| export.write(offset, payload, fua))
+            }
             Command::Flush => Work::Change(export.flush()),
             Command::Trim { offset, length, fua } => self.change(move |export| export.trim(offset, length, fua)),
             Command::Zero { offset, length, fua, no_hole } => {
@@ -434,14 +479,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
                 Work::Status(status(&**export, offset, length, extents, maps))
             }
             Command::Nothing | Command::StatusChoice { .. } | Command::Disconnect => {
-                self.load.remove(charge);
+                self.load.remove(note.charge);
                 reply::done(&mut self.output, self.rules.style, echo);
                 self.uncounted.requests += 1;
                 return;
             }
         };
-        self.load.watch(&mut charge, !work.is_change());
-        if let Some((note, outcome)) = self.ops.start(Note { echo, command, charge }, work) {
+        self.load.watch(&mut note.charge, !work.is_change());
+        self.wait_for(note, work);
+    }
+
+    /// The first poll is done here: what is ready at once costs no place in the set.
+    fn wait_for(&mut self, note: Note, work: Work) {
+        if let Some((note, outcome)) = self.ops.start(note, work) {
             self.answer(note, outcome);
         }
     }
@@ -453,8 +503,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         Work::Change(self.guard.change(&self.env, self.limits.writer_leaves_within, &self.export, change))
     }
 
+    /// Whether the client still waits for data that is offline. A connection at its limits would not read the end of its stream.
+    fn is_patient(&self) -> bool {
+        !(self.has_time_limit || self.closing || self.draining || self.guard.session().has_hung_up())
+    }
+
     fn answer(&mut self, note: Note, outcome: Outcome) {
-        let Note { echo, command, charge } = note;
+        if outcome.is_unavailable() && self.is_patient() {
+            return match outcome {
+                Outcome::Paused => self.start(note),
+                _ => self.wait_for(note, Work::pause(&self.env)),
+            };
+        }
+        let Note { echo, command, charge, .. } = note;
         self.load.remove(charge);
         let (output, style) = (&mut self.output, self.rules.style);
         let result = match (outcome, command) {
@@ -483,6 +544,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             (Outcome::Read(result), _) => result.map(drop),
             (Outcome::Status(result), _) => result.map(drop),
             (Outcome::Change(result), _) => result,
+            (Outcome::Paused, _) => Err(ExportError::Unavailable),
         };
         match result {
             Ok(()) => {
@@ -494,7 +556,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             }
             // Who connects again sends it again.
             Err(_) if self.draining => {}
-            Err(ExportError::Unavailable) if self.guard.session().reconnects() => self.moved_away = true,
             Err(error) => match Errno::of(error) {
                 Some(errno) => self.refuse(echo, Refusal { errno, reason: reason(error) }),
                 None => self.moved_away = true,

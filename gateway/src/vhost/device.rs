@@ -170,7 +170,7 @@ async fn transmit(shared: Arc<Shared>, stream: Stream, export: Arc<dyn Export>, 
         stream,
         export,
         guard: Arc::clone(&guard),
-        load: Load::default(),
+        load: Load::new(&shared.admission),
         incoming: Incoming::default(),
         features: 0,
         protocol_features: 0,
@@ -278,7 +278,7 @@ impl Device {
             if let Some(head) = head {
                 let chain = running.queue.chain(&self.ram, head)?;
                 let (charge, used) = (Asked::bytes(&chain), self.load.bytes());
-                let is_full = used > 0 && used + charge > self.shared.limits.connection_bytes_max;
+                let is_full = !self.load.admits_bytes(0, charge, &self.shared.limits);
                 let turn = running.turn.poll(context, &*self.export, Asked::moves(&chain));
                 if turn.is_pending() || is_full || self.account.poll_charge(context, used, charge).is_pending() {
                     if !is_again {
@@ -330,6 +330,10 @@ impl Device {
             }
         };
         self.load.watch(&mut note.charge, !work.is_change());
+        self.wait_for(note, work)
+    }
+
+    fn wait_for(&mut self, note: Note, work: Work) -> Result<(), End> {
         match self.ops.start(note, work) {
             Some((note, outcome)) => self.answer(note, outcome),
             None => Ok(()),
@@ -372,6 +376,9 @@ impl Device {
 
     fn answer(&mut self, note: Note, outcome: Outcome) -> Result<(), End> {
         let result = match outcome {
+            // QEMU repeats it on its next connection.
+            _ if outcome.is_unavailable() && self.guard.session().order_now() != Order::Run => return Err(End::Cut),
+            Outcome::Paused => return self.start(note),
             Outcome::Read(result) => result,
             Outcome::Change(result) => result.map(|()| Vec::new()),
             Outcome::Status(result) => result.map(|_| Vec::new()),
@@ -380,6 +387,7 @@ impl Device {
             Ok(data) => self.finish(note, Status::Done, &data),
             // Whoever serves it now does it once QEMU has connected there.
             Err(ExportError::Moved) => Err(End::Cut),
+            Err(ExportError::Unavailable) => self.wait_for(note, Work::pause(&self.shared.env)),
             Err(ExportError::NotSupported) => self.finish(note, Status::NotSupported, &[]),
             Err(_) => self.finish(note, Status::Failed, &[]),
         }

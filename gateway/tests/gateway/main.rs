@@ -7,6 +7,7 @@ mod handshake;
 mod hostile;
 mod interop;
 mod limits;
+mod outages;
 mod sessions;
 mod slow_reads;
 mod support;

@@ -447,22 +447,6 @@ async fn a_volume_that_has_moved_ends_the_connection_without_an_answer() {
 }
 
 #[tokio::test]
-async fn a_client_that_reconnects_gets_no_error_for_data_that_is_only_offline() {
-    use ExportError::{Io, Unavailable};
-    for (suffix, error, errno) in [
-        ("", Unavailable, Some(5)),
-        ("#reconnects", Unavailable, None),
-        ("#device", Unavailable, None),
-        ("#reconnects", Io, Some(5)),
-    ] {
-        let world = World::new();
-        let mut client = world.connect_to(&format!("{NAME}{suffix}"), Style::Simple).await;
-        world.export.fail_with(Some(error));
-        assert_eq!(client.write(0, &[7; 512], 0).await.expect_err("it fails").errno(), errno);
-    }
-}
-
-#[tokio::test]
 async fn errors_come_with_words_where_the_style_has_room() {
     for style in CHUNKED {
         let mut client = World::new().connect(style).await;

@@ -15,7 +15,7 @@ impl Drop for Running {
     }
 }
 
-/// QEMU's block layer, as it writes for a guest whose disk may be away for a minute.
+/// QEMU's block layer, as it writes for a guest whose daemon may be away for a minute.
 fn writing(cluster: &Cluster) -> Running {
     let socket = cluster.dir().join("nbd.sock");
     let disk = format!("driver=nbd,server.type=unix,server.path={},export=vm1,reconnect-delay=60", socket.display());

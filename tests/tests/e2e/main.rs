@@ -57,6 +57,7 @@ mod moves;
 mod nodes;
 mod objects;
 mod outage_writes;
+mod outages;
 mod policies;
 mod power;
 mod proxmox;
