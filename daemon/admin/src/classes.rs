@@ -61,6 +61,20 @@ pub(super) async fn enable(cluster: &dyn Cluster) -> Result<(), ClusterError> {
     Ok(())
 }
 
+/// The facts as they will be when the detected classes are recorded. An inquiry must not raise the feature version.
+pub(super) async fn facts_with_detected(cluster: &dyn Cluster) -> Result<Facts, ClusterError> {
+    let facts = cluster.facts().await;
+    let detected = facts.nodes.iter().flat_map(|node| {
+        facts
+            .view
+            .devices_of(node.id)
+            .filter_map(|device| Some((device.id, node.detected_class(device.id)?.parse().ok()?)))
+    });
+    let mut view = MetaState::clone(&facts.view);
+    view.apply(&ClassCommand::Detected(detected.collect()).into())?;
+    Ok(Facts { view: view.into(), ..facts })
+}
+
 /// Waits briefly for nodes that are up but not connected yet, because their disks would count as offline.
 async fn complete_facts(cluster: &dyn Cluster) -> Facts {
     let (env, began) = (cluster.env(), cluster.env().now());

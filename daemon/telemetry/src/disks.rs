@@ -17,6 +17,8 @@ const KEPT_MINUTES: u64 = 60;
 pub(crate) struct DiskLog {
     kind: DiskKind,
     smart: Option<Smart>,
+    /// See [`DiskReport::class`].
+    pub class: Option<&'static str>,
     /// The ticks of the last minute.
     recent: VecDeque<(u64, IoCounts)>,
     minutes: VecDeque<BusyMinute>,
@@ -61,6 +63,7 @@ impl DiskLog {
             read_latency_us: io.read_latency(),
             write_latency_us: io.write_latency(),
             minutes: self.minutes.clone().into(),
+            class: self.class.map(str::to_owned),
         }
     }
 }

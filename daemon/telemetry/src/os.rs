@@ -93,14 +93,14 @@ pub(crate) fn detect_class(path: PathBuf) -> Option<&'static str> {
     Some(if is_device { class_of(&Path::new("/sys/class/block").join(real.file_name()?)) } else { "ssd" })
 }
 
-/// A device of LVM, dm-crypt or MD has the class of its slowest disk.
+/// A device of LVM, dm-crypt or MD, or a partition of one, has the class of its slowest disk.
 fn class_of(entry: &Path) -> &'static str {
     match physical_disk(entry) {
         Some((DiskKind::Hdd, _)) => "hdd",
         Some((DiskKind::Nvme, _)) => "nvme",
         _ => {
-            let below = std::fs::read_dir(entry.join("slaves")).into_iter().flatten().flatten();
-            let below: Vec<_> = below.map(|disk| class_of(&disk.path())).collect();
+            let below = whole_disk(entry).and_then(|disk| std::fs::read_dir(disk.join("slaves")).ok());
+            let below: Vec<_> = below.into_iter().flatten().flatten().map(|disk| class_of(&disk.path())).collect();
             ["hdd", "ssd", "nvme"].into_iter().find(|class| below.contains(class)).unwrap_or("ssd")
         }
     }
@@ -116,10 +116,15 @@ fn identify(path: PathBuf) -> (DiskKind, PathBuf) {
     physical_disk(&entry).unwrap_or((DiskKind::Virtual, real))
 }
 
+/// The directory in sysfs of the block device that `entry` is, or is a partition of.
+fn whole_disk(entry: &Path) -> Option<PathBuf> {
+    let entry = entry.canonicalize().ok()?;
+    if entry.join("partition").exists() { entry.parent().map(Path::to_owned) } else { Some(entry) }
+}
+
 /// The physical disk that a block device is, or is a partition of. `entry` is its directory in sysfs.
 fn physical_disk(entry: &Path) -> Option<(DiskKind, PathBuf)> {
-    let entry = entry.canonicalize().ok()?;
-    let disk = if entry.join("partition").exists() { entry.parent()? } else { &entry };
+    let disk = &whole_disk(entry)?;
     let name = disk.file_name()?.to_str()?;
     let kind = match std::fs::read_to_string(disk.join("queue/rotational")).ok()?.trim() {
         _ if name.starts_with("nvme") => DiskKind::Nvme,
@@ -167,6 +172,14 @@ mod tests {
             ["sda", "sdb", "nvme0n1", "dm-0", "vda"].map(|disk| class_of(&at(disk))),
             ["hdd", "ssd", "nvme", "hdd", "ssd"]
         );
+        for directory in ["md1/slaves", "md1/md1p1"] {
+            std::fs::create_dir_all(at(directory)).expect("a directory");
+        }
+        std::fs::write(at("md1/md1p1/partition"), "1\n").expect("a file");
+        for (target, link) in [("sda2", "md1/slaves/sda2"), ("sdb", "md1/slaves/sdb"), ("md1/md1p1", "md1p1")] {
+            symlink(at(target), at(link)).expect("a link");
+        }
+        assert_eq!(["md1", "md1p1"].map(|name| class_of(&at(name))), ["hdd"; 2], "a partition of an array");
         for (disk, vendor) in [("host3/session1/sdc", "LIO-ORG \n"), ("sdd", "VMware  \n")] {
             for (directory, file, text) in [("queue", "rotational", "1\n"), ("device", "vendor", vendor)] {
                 std::fs::create_dir_all(at(disk).join(directory)).expect("a directory");

@@ -205,14 +205,17 @@ impl Telemetry {
         }
     }
 
-    /// Records the class of each open device that has none, until it is aborted.
+    /// Records the class of each open device that has none, until it is aborted. While the feature version is too low, it only reports it.
     pub async fn detect_classes(self: Arc<Self>, source: Arc<dyn Source>) {
         let (env, mut applied) = (&self.member.env, self.member.consensus.subscribe());
         loop {
             applied.borrow_and_update();
             let view = self.member.view();
             let own = view.devices.values().filter(|device| self.member.own().is_none_or(|own| device.node == own));
-            let own = own.filter(|device| view.version() >= CLASSES_SINCE && view.class_of(device.id).is_none());
+            let may_record = view.version() >= CLASSES_SINCE;
+            let is_reported = |id| lock(&self.disks).get(&id).is_some_and(|disk| disk.class.is_some());
+            let own =
+                own.filter(|device| view.class_of(device.id).is_none() && (may_record || !is_reported(device.id)));
             let pending: Vec<DeviceId> =
                 own.filter(|device| !view.is_witness(device.node)).map(|device| device.id).collect();
             drop(view);
@@ -223,10 +226,11 @@ impl Telemetry {
             let mut classes = BTreeMap::new();
             for Device { id, path, .. } in source.open_devices().into_iter().filter(|it| pending.contains(&it.id)) {
                 let class = env.blocking(move || crate::os::detect_class(path)).await;
+                lock(&self.disks).entry(id).or_default().class = class;
                 classes.extend(class.and_then(|class| Some((id, class.parse().ok()?))));
             }
             if classes.is_empty()
-                || self.member.propose(raft_meta::ClassCommand::Detected(classes).into()).await.is_err()
+                || may_record && self.member.propose(raft_meta::ClassCommand::Detected(classes).into()).await.is_err()
             {
                 env.sleep(DETECT_AGAIN_AFTER).await;
             }

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 use xsan_tests::load::{read_all_back, write_some};
+use xsan_tests::tools::skipped;
 use xsan_tests::{Hosts, Ledger, Random, eventually};
 
 fn ok(hosts: &Hosts, command: &str) -> Value {
@@ -123,4 +124,19 @@ async fn writes_continue_while_one_host_of_a_class_is_online() {
     write_some(hosts.dir(1), "vm1", &ledger, &mut Random::of_test(), 2, 96 << 20).await;
     let mut guest = hosts.connect(3, "vm1").await.expect("the volume is handed over");
     read_all_back(&mut guest, &ledger, "with one host of the class").await;
+}
+
+#[test]
+fn a_new_cluster_knows_its_classes_before_its_first_pool() {
+    let hosts = match Hosts::in_network_without_pool(2, 0) {
+        Ok(hosts) => hosts,
+        Err(reason) => return skipped(&format!("no network namespaces here: {reason}")),
+    };
+    eventually(60, "both devices have a class", || match ok(&hosts, "device list") {
+        devices if devices[0]["class"] == "ssd" && devices[1]["class"] == "ssd" => Ok(()),
+        devices => Err(devices.to_string()),
+    });
+    ok(&hosts, "pool schemes --class ssd");
+    assert!(refusal(&hosts, "pool schemes --class hdd").contains("no device has the class hdd"));
+    assert!(hosts.status(1)["feature_version"].as_u64() < Some(24), "older hosts can still join");
 }

@@ -225,6 +225,9 @@ pub struct DiskReport {
     pub write_latency_us: Option<u64>,
     /// Its last busy minutes, oldest first.
     pub minutes: Vec<BusyMinute>,
+    /// The class that its host has detected, if the metadata had none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
 }
 
 /// The errors of a disk in the last 24 hours, or since its device was opened.

@@ -71,6 +71,12 @@ impl NodeFacts {
     pub fn told(&self) -> Option<&NodeReport> {
         self.report.as_ref().or(self.while_down.as_ref())
     }
+
+    /// The class that a device will get when the feature version permits that. A new cluster reaches it with its first pool.
+    #[must_use]
+    pub fn detected_class(&self, device: DeviceId) -> Option<&str> {
+        self.report.as_ref()?.disks.get(&device)?.class.as_deref()
+    }
 }
 
 /// What a process says of itself. Travels between nodes as JSON: fields are added, never changed.

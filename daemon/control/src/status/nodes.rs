@@ -17,7 +17,11 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         capacity: device.capacity,
         weight: facts.view.devices.get(&device.id).map_or(0, |record| record.capacity),
         used: device.used,
-        class: facts.view.class_of(device.id).map(|class| class.to_string()),
+        class: facts
+            .view
+            .class_of(device.id)
+            .map(String::from)
+            .or_else(|| node.detected_class(device.id).map(String::from)),
         failed: device.failed,
         lacks_room: device.lacks_room,
         write_through: device.write_through,
