@@ -18,6 +18,8 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(60);
 const MAPPER_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long `unmap` waits for programs that open a device briefly, such as udev's.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the daemon may take to say whether a mapper is fenced.
+const FENCE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How a volume is to be mapped.
@@ -104,8 +106,15 @@ async fn lock(env: &Env, name: &ExportName) -> Result<File, ApiError> {
     locked.map(|()| file).ok_or_else(busy)
 }
 
-/// Maps a volume or snapshot. A mapping that exists is kept, and its mapper is started if necessary. It is replaced if it is fenced
-/// or its name now belongs to another volume.
+/// Whether a device is known to be fenced, so that its users can lose nothing more. An idle mapper may not have noticed yet.
+async fn is_fenced(env: &Env, name: &ExportName) -> bool {
+    let (Ok(Some(status)), Ok(Some(mapping))) = (name.status(), name.mapping()) else { return false };
+    let is_listed = server::is_any_fenced(env, name, &mapping, &status.processes);
+    status.state == State::Fenced || matches!(env.timeout(FENCE_CHECK_TIMEOUT, is_listed).await, Some(Ok(true)))
+}
+
+/// Maps a volume or snapshot. A mapping that exists is kept, and its mapper is started if necessary. It is replaced if its name now
+/// belongs to another volume, or if it is fenced. Whoever still has a fenced device open keeps getting errors.
 pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info, ApiError> {
     let Request { source, read_only, persist, automatic, patience } = request;
     let identity = server::identify(env, &source, name).await.map_err(|(_, error)| error)?;
@@ -116,9 +125,10 @@ pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info,
     }
     let _lock = lock(env, name).await?;
     let mut mapping = Mapping { source, identity, read_only: read_only || name.is_snapshot(), automatic };
-    let is_fenced = name.status()?.is_some_and(|status| status.state == State::Fenced);
+    let is_fenced = is_fenced(env, name).await;
     match name.mapping()? {
-        Some(old) if is_fenced || old.identity != mapping.identity => remove(env, name, Some(CLOSE_TIMEOUT)).await?,
+        Some(_) if is_fenced => remove(env, name, None).await?,
+        Some(old) if old.identity != mapping.identity => remove(env, name, Some(CLOSE_TIMEOUT)).await?,
         Some(old) if (&old.source, old.read_only) != (&mapping.source, mapping.read_only) => {
             let message = format!("{name} is already mapped with other options");
             return Err(ApiError::new(ErrorKind::Exists, message, &format!("run `xsan volume unmap {name}` first")));
@@ -173,14 +183,15 @@ fn not_mapped(name: &ExportName) -> ApiError {
     ApiError::new(ErrorKind::NotFound, format!("{name} is not mapped on this host"), "see `xsan volume mappings`")
 }
 
-/// Removes a mapping, also a persistent one. Without `force`, it fails as `invalid` if the device is in use.
+/// Removes a mapping, also a persistent one. Without `force`, it fails as `invalid` if the device is in use and not fenced.
 pub async fn unmap(env: &Env, name: &ExportName, force: bool) -> Result<(), ApiError> {
     // A mapping whose file is damaged can be removed too.
     if !ExportName::mapped().contains(name) {
         return Err(not_mapped(name));
     }
     let _lock = lock(env, name).await?;
-    remove(env, name, (!force).then_some(CLOSE_TIMEOUT)).await
+    let waits_for_users = !force && !is_fenced(env, name).await;
+    remove(env, name, waits_for_users.then_some(CLOSE_TIMEOUT)).await
 }
 
 /// Removes an automatic mapping that nobody has open, and that was not asked for within `grace`. Does not wait for its users.

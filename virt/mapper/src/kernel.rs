@@ -41,6 +41,9 @@ const WITHOUT_MAPPER_SECONDS: u64 = 10 * 365 * 86_400;
 const RESIZING_SECONDS: u64 = 30;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const SYSFS: &str = "/sys/block";
+/// The numbers of XSAN's devices. Instructions and scripts for `qemu-nbd` connect and disconnect the lowest ones without checking.
+/// The driver accepts these with any `max_part`.
+const INDEXES: std::ops::Range<u32> = 1024..4096;
 
 /// Checks that the driver is loaded.
 pub(crate) fn check_driver() -> Result<(), ApiError> {
@@ -77,6 +80,18 @@ fn identifier(backend: &str) -> (u16, Vec<u8>) {
     (BACKEND_IDENTIFIER, [backend.as_bytes(), &[0]].concat())
 }
 
+/// Calls `connect` with the numbers of [`INDEXES`] that seem free, until the driver accepts one.
+fn connect_free(sysfs: &Path, mut connect: impl FnMut(u32) -> io::Result<()>) -> io::Result<u32> {
+    for index in INDEXES.filter(|index| !sysfs.join(format!("nbd{index}/pid")).exists()) {
+        match connect(index) {
+            // Another mapper was faster, or the device is disconnected but still open.
+            Err(error) if matches!(error.kind(), io::ErrorKind::ResourceBusy | io::ErrorKind::AlreadyExists) => {}
+            outcome => return outcome.map(|()| index),
+        }
+    }
+    Err(io::Error::other(format!("/dev/nbd{} to /dev/nbd{} are all in use", INDEXES.start, INDEXES.end - 1)))
+}
+
 /// A connected `/dev/nbdN`.
 #[derive(Clone, Debug)]
 pub(crate) struct Device {
@@ -96,9 +111,12 @@ impl Device {
             identifier(&backend),
             sockets(socket),
         ];
-        let index = Family::named("nbd")?.request(CONNECT, &[&arguments[..], &timeouts(false)].concat(), INDEX)?;
-        let device =
-            Self { index: u32::from_ne_bytes(*index.first_chunk().ok_or(io::ErrorKind::InvalidData)?), backend };
+        // The driver creates a device that does not exist yet.
+        let index = connect_free(Path::new(SYSFS), |index| {
+            let arguments = [&arguments[..], &timeouts(false), &[(INDEX, index.to_ne_bytes().into())]].concat();
+            Family::named("nbd")?.request(CONNECT, &arguments, INDEX).map(drop)
+        })?;
+        let device = Self { index, backend };
         if !device.exists() {
             device.request(DISCONNECT, Vec::new())?;
             return Err(io::Error::other("mapped devices need Linux 5.14 or later"));
@@ -202,5 +220,20 @@ impl Device {
             set_flags(0)?;
         }
         if self.exists() { opened.map(|()| false) } else { Ok(true) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_device_gets_the_first_free_number_beyond_those_of_other_programs() {
+        let first_free = |error: io::ErrorKind| {
+            connect_free(Path::new("/nonexistent"), |index| if index < 1026 { Err(error.into()) } else { Ok(()) }).ok()
+        };
+        assert_eq!(connect_free(Path::new("/nonexistent"), |_| Ok(())).ok(), Some(1024));
+        let errors = [io::ErrorKind::ResourceBusy, io::ErrorKind::AlreadyExists, io::ErrorKind::PermissionDenied];
+        assert_eq!(errors.map(first_free), [Some(1026), Some(1026), None]);
     }
 }

@@ -154,13 +154,24 @@ pub async fn connect(
     let export = opened.map_err(|error| failure(name, error))?;
     check(&export)?;
     // The daemon knows only this process. A fence after this check includes it, because it is attached now.
-    if let (Source::Node { dir }, false) = (&mapping.source, predecessors.is_empty() || mapping.read_only) {
-        let (client, route) =
-            (Client::new(env.clone(), dir.join("admin.sock")), route!("/v1/volumes/{}/fence", name.volume()));
-        let FencedClients { processes } = client.get(&route).await.map_err(unreachable)?;
-        if predecessors.iter().any(|process| processes.contains(process)) {
-            return Err(fenced(name));
-        }
+    if is_any_fenced(env, name, mapping, predecessors).await? {
+        return Err(fenced(name));
     }
     Ok((negotiation.into_inner(), export))
+}
+
+/// Whether the daemon has fenced one of these mappers.
+pub(crate) async fn is_any_fenced(
+    env: &Env,
+    name: &ExportName,
+    mapping: &Mapping,
+    mappers: &[String],
+) -> Result<bool, Failure> {
+    let (Source::Node { dir }, false) = (&mapping.source, mappers.is_empty() || mapping.read_only) else {
+        return Ok(false);
+    };
+    let (client, route) =
+        (Client::new(env.clone(), dir.join("admin.sock")), route!("/v1/volumes/{}/fence", name.volume()));
+    let FencedClients { processes } = client.get(&route).await.map_err(unreachable)?;
+    Ok(mappers.iter().any(|process| processes.contains(process)))
 }
