@@ -4,20 +4,23 @@
 
 use crate::definition;
 use crate::error::{Error, error};
+use futures::future::join_all;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{Done, route};
+use xsan_api::{Done, kind_name, route};
 use xsan_env::os;
-use xsan_types::ErrorKind::{Internal, Unavailable};
+use xsan_types::ErrorKind::{Internal, Invalid, NotFound, Unavailable};
 
 /// Where libvirt finds the hook.
 pub const HOOK_PATH: &str = "/etc/libvirt/hooks/qemu.d/xsan";
 const HOOK: &str = include_str!("../../packaging/libvirt-hook");
-/// Time that the daemon has for each volume.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that the daemon has to prepare each volume.
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that it has to end a standby. Every stop of a guest waits for that.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Installs the hook as the package does.
 pub fn install_hook() -> Result<(), Error> {
@@ -34,32 +37,82 @@ pub fn install_hook() -> Result<(), Error> {
 /// # Errors
 /// The kind is `unavailable` exactly if the guest has such a disk and the daemon did not prepare it. The hook relies on that.
 pub async fn prepare(domain_xml: &str) -> Result<Vec<String>, Error> {
-    let mut prepared = Vec::new();
-    for disk in definition::disks(domain_xml)? {
-        let (Some(name), Some(dir)) = (disk.export, disk.nbd_socket.as_deref().and_then(node_directory)) else {
-            continue;
-        };
-        let env = os::OsRuntime::current();
-        let client = Client::new(env.clone(), dir.join("admin.sock"));
-        let failed = |cause: &dyn std::fmt::Display| {
-            let text = format!("cannot prepare volume {name} for the migration: {cause}");
-            error(Unavailable, text, "run `xsan health` on the destination host")
-        };
-        let outcome = env.timeout(TIMEOUT, stand_by(&client, &name)).await;
-        if outcome.ok_or_else(|| failed(&"the daemon does not respond"))?.map_err(|cause| failed(&cause))? {
-            prepared.push(name);
+    let (exports, mut prepared) = (Export::of_guest(domain_xml)?, Vec::new());
+    for export in &exports {
+        match within(PREPARE_TIMEOUT, export.stand_by()).await {
+            Ok(true) => prepared.push(export.name.clone()),
+            Ok(false) => {}
+            Err(cause) => {
+                // libvirt calls no further hook for a migration that this one has cancelled.
+                join_all(exports.iter().map(Export::end_standby)).await;
+                let text = format!("cannot prepare volume {} for the migration: {cause}", export.name);
+                return Err(error(Unavailable, text, "run `xsan health` on the destination host"));
+            }
         }
     }
     Ok(prepared)
 }
 
-/// Returns `false` if the export is not a volume. A snapshot needs no standby, and QEMU reports any other name itself.
-async fn stand_by(client: &Client, name: &str) -> Result<bool, Error> {
-    let is_volume = client.status().await?.volume(name).is_ok();
-    if is_volume {
-        let _: Done = client.post(&route!("/v1/volumes/{}/standby", name), &Done {}).await?;
+/// Ends the standby that [`prepare`] has begun for a guest, if any, and returns the names of its volumes.
+pub async fn end(domain_xml: &str) -> Result<Vec<String>, Error> {
+    let (exports, mut ended) = (Export::of_guest(domain_xml)?, Vec::new());
+    let outcomes = join_all(exports.iter().map(Export::end_standby)).await;
+    for (Export { name, .. }, outcome) in exports.into_iter().zip(outcomes) {
+        let failed = |cause| {
+            let text = format!("cannot end the standby for volume {name}: {cause}");
+            error(Unavailable, text, "see `xsan health`; do not start the guest here while it runs on another host")
+        };
+        if outcome.map_err(failed)? {
+            ended.push(name);
+        }
     }
-    Ok(is_volume)
+    Ok(ended)
+}
+
+/// A disk at the NBD socket of a node, with a client of that node.
+struct Export {
+    name: String,
+    client: Client,
+}
+
+impl Export {
+    fn of_guest(domain_xml: &str) -> Result<Vec<Self>, Error> {
+        let of_disk = |disk: definition::Disk| {
+            let socket = node_directory(disk.nbd_socket.as_deref()?)?.join("admin.sock");
+            Some(Self { name: disk.export?, client: Client::new(os::OsRuntime::current(), socket) })
+        };
+        Ok(definition::disks(domain_xml)?.into_iter().filter_map(of_disk).collect())
+    }
+
+    /// Returns `false` if the export is not a volume. A snapshot needs no standby, and QEMU reports any other name itself.
+    async fn stand_by(&self) -> Result<bool, Error> {
+        let is_volume = self.client.status().await?.volume(&self.name).is_ok();
+        if is_volume {
+            let _: Done = self.client.post(&route!("/v1/volumes/{}/standby", self.name), &Done {}).await?;
+        }
+        Ok(is_volume)
+    }
+
+    /// Returns `false` if the export is not a volume, or if the daemon is older and only lets a standby expire.
+    async fn end_standby(&self) -> Result<bool, String> {
+        let end = async {
+            match self.client.delete(&route!("/v1/volumes/{}/standby", self.name), &Done {}).await {
+                Ok(Done {}) => Ok(true),
+                Err(Error::Older) => Ok(false),
+                Err(Error::Refused(refusal)) if [NotFound, Invalid].map(kind_name).contains(&&*refusal.kind) => {
+                    Ok(false)
+                }
+                Err(error) => Err(error),
+            }
+        };
+        within(END_TIMEOUT, end).await
+    }
+}
+
+/// The result of requests to the daemon, or why there is none.
+async fn within<T>(timeout: Duration, requests: impl Future<Output = Result<T, Error>> + Send) -> Result<T, String> {
+    let outcome = os::OsRuntime::current().timeout(timeout, requests).await;
+    outcome.ok_or("the daemon does not respond")?.map_err(|error| error.to_string())
 }
 
 /// The directory of the cluster node that owns this NBD socket, whether or not its daemon runs.

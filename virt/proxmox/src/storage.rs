@@ -335,8 +335,26 @@ impl Storage {
         if done.before.is_empty() { Ok(()) } else { self.remove_snapshot(&volume, &done.before).await }
     }
 
-    /// Lets clients of this host open a disk.
+    /// Lets clients of this host open a disk. Unless its guest is local, Proxmox has it on another host, from which it may migrate.
     pub async fn activate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<Activation, ApiError> {
+        self.activate_as(disk, snapshot, !self.is_guest_local).await
+    }
+
+    /// As [`Self::activate`], if it is not known which host has the guest. That permits no migration.
+    pub async fn activate_for_unknown_guest(
+        &self,
+        disk: &Disk,
+        snapshot: Option<&str>,
+    ) -> Result<Activation, ApiError> {
+        self.activate_as(disk, snapshot, false).await
+    }
+
+    async fn activate_as(
+        &self,
+        disk: &Disk,
+        snapshot: Option<&str>,
+        may_migrate: bool,
+    ) -> Result<Activation, ApiError> {
         let export = disk.export(&self.prefix, snapshot)?;
         self.claim(disk).await?;
         if export.is_snapshot() {
@@ -344,14 +362,34 @@ impl Storage {
         }
         let volume = self.client.volume(export.volume()).await?;
         let fenced = self.fence(&volume).await?;
-        // This may be the destination of a live migration. A local guest never displaces a client of a host that responds.
-        if !self.is_guest_local {
+        if may_migrate {
             let _: Done = self.client.post(&route!("/v1/volumes/{}/standby", volume.name), &Done {}).await?;
+        } else if self.is_guest_local {
+            // A local guest never displaces a client of a host that responds, whatever an earlier migration has left.
+            self.end_standby(&volume.name).await?;
         }
         let mut unfenced = volume.disconnected_clients;
         unfenced
             .retain(|client| client.state == ClientState::NodeOffline && fenced.iter().all(|it| it.id != client.id));
         Ok(Activation { fenced, unfenced })
+    }
+
+    /// Ends this host's permission to migrate a volume here. With an older daemon, it only expires.
+    async fn end_standby(&self, volume: &str) -> Result<(), ApiError> {
+        match self.client.delete(&route!("/v1/volumes/{}/standby", volume), &Done {}).await {
+            Ok(Done {}) | Err(ClientError::Older) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Ends this host's use of a disk, and a migration to it that has failed or was cancelled.
+    pub async fn deactivate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<(), ApiError> {
+        let export = disk.export(&self.prefix, snapshot)?;
+        if !export.is_snapshot() && !self.is_foreign(export.volume()).await {
+            // A guest must be able to stop while the daemon is down. Its next start here tries again.
+            self.env.timeout(STATUS_TIMEOUT, self.end_standby(export.volume())).await;
+        }
+        self.unmap(disk, snapshot).await
     }
 
     /// The path that the device of a disk has while it is mapped. Needs no daemon.

@@ -7,6 +7,7 @@ use warnings;
 
 use File::Path qw(make_path);
 use JSON::PP qw(decode_json);
+use List::Util qw(any);
 use Scalar::Util qw(tainted);
 use Sub::Util qw(set_subname);
 use Test::More;
@@ -268,9 +269,40 @@ sub guests_migrate_live {
     $target->execute('cont');
     is $target->io('read -q -P 4 0 1M', 'write -q -P 5 0 1M'), q{}, 'the target continues';
     on('n1');
-    stop($source, $disk);
+    $source->end_by('KILL');
+    $plugin->deactivate_volume($id, $scfg, $disk);
     is $target->io('write -q -P 6 1M 1M', 'read -q -P 5 0 1M'), q{}, 'the source has cleaned up only its own host';
     is xsan(qw(volume stat store.vm-300-disk-0))->{node}, 'n2', 'the volume has moved';
+    return;
+}
+
+sub only_a_guest_of_another_host_may_migrate {
+    my $disk = allocate(310);
+    my $running = start($disk);
+    is $running->io('write -q -P 1 0 4k'), q{}, 'the guest writes';
+    on('n2');
+    like error_of(sub { start($disk) }), qr/n1/x, 'a guest that Proxmox does not list is refused';
+    PVE::Cluster::assign(310, 'n2');
+    PVE::Cluster::unload();
+    like error_of(sub { start($disk) }), qr/n1/x, 'so is a local one, if the caller has not loaded the list';
+    PVE::Cluster::assign(310, 'n1');
+    PVE::Cluster::unload();
+    stop(start($disk, undef, '-incoming', 'defer'), $disk);
+    is $running->io('write -q -P 2 0 4k'), q{}, 'the guest has kept its disk';
+    on('n1');
+    return stop($running, $disk);
+}
+
+sub a_socket_without_a_process_keeps_no_device {
+    my $qemu = start(allocate(320));
+    PVE::Cluster::assign(320, 'n2');
+    my $has_left = sub {
+        $plugin->status($id, $scfg);
+        return any { $_ == 320 } $plugin->remote_guests;
+    };
+    ok !$has_left->(), 'a guest with a process here keeps its devices';
+    $qemu->end_by('KILL');
+    ok -S $plugin->monitor_socket(320) && $has_left->(), 'one that has crashed does not';
     return;
 }
 
@@ -288,6 +320,7 @@ sub guests_restart_after_a_failure {
     my $unwritten = allocate(401);
     on('n2');
     my $source = start($unwritten);
+    PVE::Cluster::assign(401, 'n2');
     on('n3');
     $plugin->activate_volume($id, $scfg, $unwritten);
     my $migrated = Qemu->start("$scratch/migrated.qmp", { %{$blockdev}, export => 'store.vm-401-disk-0', 'reconnect-delay' => 3 });
@@ -330,6 +363,7 @@ xsan(qw(grant default deny --yes)) if $> == 0;
 for my $name (qw(
     options_and_names_are_checked disks_have_snapshots_and_grow templates_are_cloned_and_copied guests_migrate_live
     storages_use_only_their_own_disks disks_without_an_owner_belong_to_the_guest_that_has_them
+    only_a_guest_of_another_host_may_migrate a_socket_without_a_process_keeps_no_device
     only_imports_activate_by_path guests_restart_after_a_failure the_status_needs_no_quorum
 )) {
     on('n1');

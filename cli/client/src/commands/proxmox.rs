@@ -25,6 +25,9 @@ pub struct ProxmoxArgs {
     /// Proxmox has the disk's guest on this host. Its clients on hosts that do not respond are fenced.
     #[arg(long)]
     local_guest: bool,
+    /// It is not known which host has the disk's guest. Without either flag it is on another host, and may migrate here.
+    #[arg(long, conflicts_with = "local_guest")]
+    unknown_guest: bool,
     #[command(subcommand)]
     operation: Operation,
 }
@@ -134,7 +137,7 @@ enum Operation {
     Path(Target),
     /// Map a disk.
     Map(Target),
-    /// Unmap a disk.
+    /// Unmap a disk, and end the permission to migrate it here.
     Unmap(Target),
     /// Print the options of QEMU's -blockdev.
     QemuOptions(Target),
@@ -142,7 +145,7 @@ enum Operation {
 
 /// The result is JSON in both output formats, because only the plugin reads it.
 pub async fn run(client: Client, args: ProxmoxArgs) -> Result<(), Failure> {
-    let ProxmoxArgs { prefix, storage, config_dir, pool, local_guest, operation } = args;
+    let ProxmoxArgs { prefix, storage, config_dir, pool, local_guest, unknown_guest, operation } = args;
     let installation = config_dir.zip(storage).map(|(dir, storage)| Installation { dir, storage });
     // Confirming the metadata takes seconds without quorum, and the status reports that itself.
     let is_status = matches!(operation, Operation::Status { .. });
@@ -168,10 +171,13 @@ pub async fn run(client: Client, args: ProxmoxArgs) -> Result<(), Failure> {
         Operation::Snapshot(it) => done(storage.snapshot(&it.disk, &it.snapshot).await?),
         Operation::Rollback(it) => done(storage.roll_back(&it.disk, &it.snapshot).await?),
         Operation::DeleteSnapshot(it) => done(storage.delete_snapshot(&it.disk, &it.snapshot).await?),
+        Operation::Activate(it) if unknown_guest => {
+            json!(storage.activate_for_unknown_guest(&it.disk, it.snapshot.as_deref()).await?)
+        }
         Operation::Activate(it) => json!(storage.activate(&it.disk, it.snapshot.as_deref()).await?),
         Operation::Path(it) => json!({ "path": storage.path(&it.disk, it.snapshot.as_deref())? }),
         Operation::Map(it) => json!({ "path": storage.map(&it.disk, it.snapshot.as_deref()).await? }),
-        Operation::Unmap(it) => done(storage.unmap(&it.disk, it.snapshot.as_deref()).await?),
+        Operation::Unmap(it) => done(storage.deactivate(&it.disk, it.snapshot.as_deref()).await?),
         Operation::QemuOptions(it) => storage.qemu_options(&it.disk, it.snapshot.as_deref()).await?,
     };
     output::show(Output::Json, &result, || {});

@@ -98,6 +98,10 @@ pub enum VirtCommand {
     ///
     /// Reads the guest's definition from standard input. The libvirt hook runs this command.
     PrepareMigration,
+    /// End the permission that `prepare-migration` has given.
+    ///
+    /// Reads the guest's definition from standard input. The libvirt hook runs this command when the guest has stopped on this host.
+    EndMigration,
 }
 
 #[derive(Debug, Args)]
@@ -183,13 +187,22 @@ pub async fn run(client: Result<Client, Failure>, command: VirtCommand, output: 
             output::done(output, &json!({ "path": HOOK_PATH }), &text);
         }
         VirtCommand::PrepareMigration => {
-            let unreadable = |error| refused("invalid", format!("cannot read the guest's definition: {error}"), "");
-            let volumes = migration::prepare(&std::io::read_to_string(std::io::stdin()).map_err(unreadable)?).await?;
+            let volumes = migration::prepare(&definition_from_stdin()?).await?;
             let text = format!("{} prepared for the migration", counted(volumes.len(), "volume"));
+            output::done(output, &json!({ "volumes": volumes }), &text);
+        }
+        VirtCommand::EndMigration => {
+            let volumes = migration::end(&definition_from_stdin()?).await?;
+            let text = format!("{} no longer expected to migrate here", counted(volumes.len(), "volume"));
             output::done(output, &json!({ "volumes": volumes }), &text);
         }
     }
     Ok(())
+}
+
+fn definition_from_stdin() -> Result<String, Failure> {
+    let unreadable = |error| refused("invalid", format!("cannot read the guest's definition: {error}"), "");
+    std::io::read_to_string(std::io::stdin()).map_err(unreadable)
 }
 
 async fn resume(client: Client, follow: bool, output: Output) -> Result<(), Failure> {

@@ -61,17 +61,25 @@ sub io {
     return join q{}, @answers, $self->messages;
 }
 
+# Ends it as Proxmox does. QEMU flushes its disk first.
 sub stop {
     my ($self) = @_;
+    $self->execute('quit');
+    return waitpid delete $self->{pid}, 0;
+}
+
+sub end_by {
+    my ($self, $signal) = @_;
     my $pid = delete $self->{pid} or return;
     local $? = 0;
-    kill 'KILL', $pid;
+    kill $signal, $pid;
     return waitpid $pid, 0;
 }
 
+# Only for the guests that a test has left behind.
 sub DESTROY {
     my ($self) = @_;
-    return $self->stop;
+    return $self->end_by('KILL');
 }
 
 1;

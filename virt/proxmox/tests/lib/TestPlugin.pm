@@ -9,7 +9,7 @@ use warnings;
 use Time::HiRes qw(sleep);
 use parent qw(PVE::Storage::Custom::XsanPlugin);
 
-my ($program, $dir, $file, $mappings);
+my ($program, $dir, $file, $mappings, $remote_guests);
 
 sub configure {
     (undef, $program, $dir) = @_;
@@ -24,6 +24,15 @@ sub monitor_socket {
     my ($class, $vmid) = @_;
     return "$dir/" . PVE::INotify::nodename() . "-$vmid.qmp";
 }
+
+sub xsan {
+    my ($class, $storeid, $scfg, $operation, %arguments) = @_;
+    $remote_guests = $arguments{'remote-guests'};
+    return $class->SUPER::xsan($storeid, $scfg, $operation, %arguments);
+}
+
+# The guests whose unused devices the last call would remove.
+sub remote_guests { return split /,/x, $remote_guests // q{} }
 
 sub map_volume {
     $mappings++;

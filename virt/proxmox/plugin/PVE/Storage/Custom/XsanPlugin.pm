@@ -5,6 +5,7 @@ package PVE::Storage::Custom::XsanPlugin;
 use strict;
 use warnings;
 
+use File::Basename qw(basename);
 use IPC::Open3 qw(open3);
 use JSON::PP ();
 use List::Util qw(any min);
@@ -105,17 +106,33 @@ sub execute {
     return ($? == 0, @texts);
 }
 
-# The hosts of all guests, by their IDs.
+# The hosts of all guests, by their IDs. The hooks of containers have not loaded that list.
 sub guest_nodes {
-    my $guests = (PVE::Cluster::get_vmlist() // {})->{ids} // {};
+    my $loaded = sub { (PVE::Cluster::get_vmlist() // {})->{ids} // {} };
+    PVE::Cluster::cfs_update() if !%{ $loaded->() };
+    my $guests = $loaded->();
     return { map { $_ => $guests->{$_}{node} } keys %{$guests} };
+}
+
+# The flag that says where the guest of a disk is. There is none for another host.
+sub guest_flag {
+    my ($class, $volname) = @_;
+    my $node = guest_nodes()->{ ($class->parse_volname($volname))[2] } // return '--unknown-guest';
+    return $node eq PVE::INotify::nodename() ? '--local-guest' : ();
+}
+
+# The file names of the unix sockets that processes have bound. A file can outlive its process, and connecting could end swtpm.
+sub bound_sockets {
+    open my $table, '<', '/proc/net/unix' or die "xsan: cannot read /proc/net/unix: $!\n";
+    my %names = map { m{/([^/\s]+)$}x ? ($1 => 1) : () } readline $table;
+    close $table or die "xsan: cannot close /proc/net/unix: $!\n";
+    return \%names;
 }
 
 # Executes an operation of `xsan proxmox`, and returns its result. Undefined arguments are omitted.
 sub xsan {
     my ($class, $storeid, $scfg, $operation, %arguments) = @_;
     my @disk = delete $arguments{disk} // ();
-    my $node = @disk ? guest_nodes()->{ ($class->parse_volname($disk[0]))[2] } : undef;
     my $flags = sub {
         my (%values) = @_;
         return map { "--$_=$values{$_}" } grep { defined $values{$_} } sort keys %values;
@@ -128,7 +145,7 @@ sub xsan {
         'proxmox',
         $flags->(prefix => $scfg->{'xsan-prefix'} // $storeid, pool => $scfg->{pool}),
         $flags->(storage => $storeid, 'config-dir' => $class->config_dir),
-        defined $node && $node eq PVE::INotify::nodename() ? '--local-guest' : (),
+        @disk ? $class->guest_flag(@disk) : (),
         $operation,
         $flags->(%arguments),
         q{--},
@@ -164,9 +181,9 @@ sub deactivate_storage { return 1 }
 
 sub status {
     my ($class, $storeid, $scfg) = @_;
-    my ($nodes, $own) = (guest_nodes(), PVE::INotify::nodename());
+    my ($nodes, $own, $sockets) = (guest_nodes(), PVE::INotify::nodename(), bound_sockets());
     # A guest that is migrating here runs already, but opens its TPM state only at the end.
-    my $has_process = sub { -e $class->monitor_socket($_) || -e "/run/qemu-server/$_.swtpm" };
+    my $has_process = sub { $sockets->{ basename($class->monitor_socket($_)) } || $sockets->{"$_.swtpm"} };
     my $remote = join q{,}, grep { $nodes->{$_} ne $own && !$has_process->() } keys %{$nodes};
     my $usage = $class->xsan($storeid, $scfg, 'status', 'remote-guests' => $remote || undef);
     return ($usage->{total}, $usage->{free}, $usage->{total} - $usage->{free}, $usage->{active} ? 1 : 0);
