@@ -71,6 +71,9 @@ pub struct State {
     /// Elections are slow and repeat themselves, and voters lose power right after they voted: a vote that was not flushed is
     /// given twice.
     pub contested: bool,
+    /// The candidate that such a voter has elected, and the millisecond until which its messages are late. Otherwise its first
+    /// entry would end the election before a second candidate is heard.
+    hushed: (ReplicaId, u64),
 }
 
 #[derive(Clone)]
@@ -142,6 +145,7 @@ impl World {
             broken: None,
             quiet: false,
             contested: false,
+            hushed: (ReplicaId(0), 0),
         };
         let env = executor.env(0);
         Self { executor, env, setup, state: Arc::new(Mutex::new(state)) }
@@ -322,7 +326,10 @@ impl RaftTransport for Wire {
         copies += u64::from(slow && copies > 0);
         if state.contested && asks(&[Kind::RequestVoteResponse]) && state.dice.per_mille(400) {
             self.power_off_soon();
+            state.hushed = (to, world.executor.millis() + 500);
         }
+        let hushed_millis =
+            if state.hushed.0 == message.from { state.hushed.1.saturating_sub(world.executor.millis()) } else { 0 };
         if state.blocked.contains(&(self.at, target)) {
             return;
         }
@@ -340,7 +347,7 @@ impl RaftTransport for Wire {
                 .filter(|_| micros % 16 == 0 && self.world.setup.sabotage == Sabotage::Nothing);
             let greeting = sender.map(|sender| sender.known_history().greeting());
             self.world.spawn(async move {
-                world.env.sleep(Duration::from_micros(micros)).await;
+                world.env.sleep(Duration::from_micros(micros + 1000 * hushed_millis)).await;
                 let group = {
                     let state = world.state();
                     if state.blocked.contains(&(at, target)) { None } else { state.slots[target].group.clone() }
