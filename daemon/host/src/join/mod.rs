@@ -27,6 +27,7 @@ use crate::settings;
 use crate::settings::Settings;
 use identity::Identity;
 use new_disks::NewDisks;
+use raft_meta::raft::format::{RAFT_SNAPSHOT_FILE, decode_raft_snapshot};
 use raft_meta::{
     Authority, Candidacy, Command, Consensus, GroupOptions, MetaState, Name, Outcome, RaftGroup, RaftTransport,
     ReplicaId, TokenRecord,
@@ -92,14 +93,15 @@ fn refused(reason: impl std::fmt::Display) -> ClusterError {
 /// The directory is a member's; a device is not blank; the operating system's.
 pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Result<JoinToken, ClusterError> {
     let _lock = begin(env, place).await?;
-    let disks = NewDisks::open(env, place, None, None).await?;
-    // A cluster whose making was cut short has no member.
+    let node = NodeId(1);
+    let mut disks = NewDisks::open_after(env, place, None, earlier_cluster(&place.dir).zip(Some(node))).await?;
+    // A cluster whose making was cut short has no member. Its replica goes last, because it identifies those disks.
+    disks.forget_earlier().await?;
     discard(&place.dir.join("meta"))?;
     let cluster = ClusterId(env.random_u128());
     let (ca, key) = (Ca::new(cluster).map_err(refused)?, NodeKey::new().map_err(refused)?);
     let genesis = MetaState::new(cluster, single_host);
     let files = Arc::new(meta_directory(env, &place.dir).await?);
-    let node = NodeId(1);
     let group = RaftGroup::create(env, files, Arc::new(Mute), GroupOptions::default(), node, genesis).await?;
     let authority = Authority { certificate: ca.certificate_pem().to_owned(), key: ca.key_pem() };
     let certificate = ca.issue(node, key.public()).map_err(refused)?;
@@ -135,6 +137,12 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         .format_then(cluster, node, &[], 0, || write_settings(place).and_then(|()| identity.write(&place.dir)))
         .await?;
     Ok(token)
+}
+
+/// The cluster of the replica in a directory that belongs to no member.
+fn earlier_cluster(dir: &Path) -> Option<ClusterId> {
+    let snapshot = std::fs::read(dir.join("meta").join(RAFT_SNAPSHOT_FILE)).ok()?;
+    Some(decode_raft_snapshot(&snapshot).ok()?.state.cluster)
 }
 
 /// Creates a token that is valid from the time of this host's clock.

@@ -54,6 +54,16 @@ impl<'a> NewDisks<'a> {
         cluster: Option<ClusterId>,
         before: Option<NodeId>,
     ) -> Result<Self, ClusterError> {
+        Self::open_after(env, place, cluster, cluster.zip(before)).await
+    }
+
+    /// As [`NewDisks::open`], after an attempt to become that node of any cluster.
+    pub(super) async fn open_after(
+        env: &'a Env,
+        place: &'a Place,
+        cluster: Option<ClusterId>,
+        before: Option<(ClusterId, NodeId)>,
+    ) -> Result<Self, ClusterError> {
         let buffers = BufPool::new(0, 4 << 20);
         let storage = Storage::start(env, place.backend, &buffers)?;
         let mut disks = Self { env, place, storage, named: Vec::new(), brought: Vec::new(), file_bytes: None };
@@ -70,7 +80,7 @@ impl<'a> NewDisks<'a> {
                 // The file of an earlier attempt is made anew.
                 Some(_) if !is_named => {}
                 None if !is_named => refuse_used(&buffers, &disk, &path).await?,
-                Some(DiskLabel { identity, .. }) if cluster.zip(before) == Some((identity.cluster, identity.node)) => {
+                Some(DiskLabel { identity, .. }) if before == Some((identity.cluster, identity.node)) => {
                     disks.named.push(NewDisk { path, disk, known: Some(identity.device) });
                 }
                 _ => {
@@ -288,6 +298,17 @@ mod tests {
         std::fs::create_dir_all(place.dir.join(crate::settings::FILE)).expect("an obstacle");
         assert!(matches!(super::super::found(&env, &place, false, 1).await, Err(ClusterError::Io { .. })));
         assert_eq!(open(&place, None).await.expect("blank again"), [None]);
+
+        // It is killed before its last step.
+        std::fs::remove_dir(place.dir.join(crate::settings::FILE)).expect("removed");
+        for _ in 0..2 {
+            super::super::found(&env, &place, false, 1).await.expect("created");
+            std::fs::remove_file(place.dir.join(super::super::identity::FILE)).expect("removed");
+        }
+        // Without the replica of that attempt, nothing shows that the cluster is unfinished.
+        std::fs::remove_dir_all(place.dir.join("meta")).expect("removed");
+        assert!(matches!(super::super::found(&env, &place, false, 1).await, Err(ClusterError::Used(_))));
+        std::fs::File::create(&paths[0]).expect("emptied");
 
         // The default file is not replaced just because it has no superblock.
         place.settings.devices = None;
