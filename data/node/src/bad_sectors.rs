@@ -62,7 +62,8 @@ pub(crate) async fn read_again(
     }
 }
 
-async fn check_responds(disk: &Arc<dyn Disk>, buffers: &BufPool) -> io::Result<()> {
+/// Fails if the disk returns neither of its superblocks.
+pub(crate) async fn check_responds(disk: &Arc<dyn Disk>, buffers: &BufPool) -> io::Result<()> {
     let read = |copy: usize| disk.read(SUPERBLOCK_OFFSETS[copy], buffers.get(disk.geometry().sector as usize));
     if read(0).await.is_err() {
         read(1).await?;

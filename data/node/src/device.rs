@@ -613,6 +613,7 @@ impl Device {
                 }
                 return Ok(false);
             }
+            device.check_responds().await?;
             let mut log = device.log.lock().await;
             device.check_writable()?;
             // Else it has gone over to the other half while it was read.
@@ -624,6 +625,25 @@ impl Device {
                 device.flip(&mut log, &[]).await?;
             }
             Ok(is_damaged)
+        })
+    }
+
+    /// See [`crate::Node::restore_mirror`].
+    pub(crate) fn restore_mirror(self: &Arc<Self>) -> NodeResult<()> {
+        if self.log.try_lock().map_or(true, |log| log.has_mirror()) {
+            return Box::pin(async { Ok(()) });
+        }
+        self.spawn_call(|device| async move {
+            let mut log = device.log.lock().await;
+            device.check_writable()?;
+            let state = {
+                let inner = device.lock();
+                Vec::from_iter(inner.state.snapshot().into_iter().chain(inner.unindexed.values().cloned()))
+            };
+            if !log.has_mirror() && log.could_mirror(&state, device.sector()) {
+                device.flip(&mut log, &[]).await?;
+            }
+            Ok(())
         })
     }
 
@@ -685,7 +705,16 @@ impl Device {
         if let Some(guest) = guest {
             guest.end(ended);
         }
+        if matches!(read, Err(NodeError::Corrupt)) {
+            // Boxed, so that every other read has a small future.
+            Box::pin(self.check_responds()).await?;
+        }
         read
+    }
+
+    /// A failed read shows damage only if the disk responds to others.
+    async fn check_responds(&self) -> Result<(), NodeError> {
+        crate::bad_sectors::check_responds(&self.disk, &self.buffers).await.map_err(|_| NodeError::Unavailable)
     }
 
     async fn read_untimed(&self, ranges: &[Extent]) -> Result<Buf, NodeError> {

@@ -178,21 +178,24 @@ impl Log {
         Ok(true)
     }
 
+    pub(crate) fn has_mirror(&self) -> bool {
+        self.has_mirror
+    }
+
+    /// Whether a half that begins with `snapshot` would have a mirror.
+    pub(crate) fn could_mirror(&self, snapshot: &[LogRecord], sector: u32) -> bool {
+        first_frames(&Superblock { sector, ..self.superblock }, snapshot, &[]).1
+    }
+
     /// Goes over to the other half: snapshot, flush, superblocks, flush. A crash in between leaves the old half valid.
     /// The frames of the new half are padded to `sector`. `pending` will be appended next.
     pub(crate) async fn flip(&mut self, snapshot: &[LogRecord], pending: &[LogRecord], sector: u32) -> io::Result<()> {
         let mut next = Superblock { sector, ..self.superblock };
         next.active_half ^= 1;
         next.log_epoch += 1;
-        let encode = |(records, sequence): (&[LogRecord], u64)| {
-            Frame { sequence, flushed: 0, records: records.to_vec() }.encode(next.device, next.log_epoch, sector)
-        };
-        let frames: Vec<Vec<u8>> = snapshot.chunks(SNAPSHOT_RECORDS).zip(0..).map(encode).collect();
-        let bytes = frames.iter().map(Vec::len).sum::<usize>() + encode((pending, 0)).len();
-        // With less space left, the half would change every few frames.
-        let has_mirror = bytes as u64 <= mirror::distance(&next) / 4 * 3;
+        let (frames, has_mirror) = first_frames(&next, snapshot, pending);
         if !has_mirror {
-            tracing::warn!(device = %next.device, bytes, "the device log has no space for its second copy");
+            tracing::warn!(device = %next.device, "the device log has no space for its second copy");
         }
         let (disk, buffers, good_copy) = (Arc::clone(&self.disk), self.buffers.clone(), SUPERBLOCK_OFFSETS[1]);
         let mut fresh = Self { disk, buffers, superblock: next, has_mirror, good_copy, position: 0, sequence: 0 };
@@ -206,6 +209,17 @@ impl Log {
         *self = fresh;
         Ok(())
     }
+}
+
+/// The frames with which a half begins, and whether they and `pending` leave space for a mirror.
+fn first_frames(block: &Superblock, snapshot: &[LogRecord], pending: &[LogRecord]) -> (Vec<Vec<u8>>, bool) {
+    let encode = |(records, sequence): (&[LogRecord], u64)| {
+        Frame { sequence, flushed: 0, records: records.to_vec() }.encode(block.device, block.log_epoch, block.sector)
+    };
+    let frames: Vec<Vec<u8>> = snapshot.chunks(SNAPSHOT_RECORDS).zip(0..).map(encode).collect();
+    let bytes = frames.iter().map(Vec::len).sum::<usize>() + encode((pending, 0)).len();
+    // With less space left, the half would change every few frames.
+    (frames, bytes as u64 <= mirror::distance(block) / 4 * 3)
 }
 
 /// Writes both copies, the one at `good_copy` when the other is flushed: one is whole at any moment.

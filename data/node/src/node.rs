@@ -339,6 +339,14 @@ impl Node {
         self.on(device, |device| device.mend_log())
     }
 
+    /// Gives the log of a device its mirror again, if the state that left no space for it has shrunk. It runs even if it is not awaited.
+    ///
+    /// # Errors
+    /// As [`Node::mend_log`].
+    pub fn restore_mirror(&self, device: DeviceId) -> NodeResult<()> {
+        self.on(device, |device| device.restore_mirror())
+    }
+
     /// What it did since it was opened.
     #[must_use]
     pub fn counters(&self) -> NodeCounters {

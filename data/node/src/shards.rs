@@ -180,8 +180,10 @@ impl Device {
             let Some(entry) = device.locate(shard).await? else { return Ok(false) };
             let header = entry.header(device.id, shard);
             let ranges = map_range(&entry.extents, 0, HEADER).ok_or(NodeError::Invalid)?;
-            if device.read_in_slices(Priority::Low.into(), &ranges).await.is_ok_and(|found| *found == *header) {
-                return Ok(false);
+            match device.read_in_slices(Priority::Low.into(), &ranges).await {
+                Ok(found) if *found == *header => return Ok(false),
+                Ok(_) | Err(NodeError::Corrupt) => {}
+                Err(error) => return Err(error),
             }
             {
                 // Until the write is done the place must stay this shard's.

@@ -18,6 +18,9 @@ const PROBE_BYTES: usize = 4096;
 /// Within this time a running host notices that another one has labelled its disk.
 pub(crate) const NOTICED_WITHIN: Duration = PROBE_EVERY.saturating_mul(4);
 
+/// How often a log without a mirror is checked for space.
+const MIRROR_EVERY: Duration = Duration::from_secs(60);
+
 /// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
 pub(crate) const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
 
@@ -160,7 +163,7 @@ impl DiskProbe {
 
 /// Probes until it is aborted. A round begins only after the previous one has ended, so that no requests pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
-    let mut has_failed_flush = false;
+    let (mut has_failed_flush, mut mirrored) = (false, probe.env.now());
     loop {
         let was_unreadable = node.is_unreadable(device);
         probe.note(Some(probe.env.now()));
@@ -178,6 +181,10 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
             *lock(&probe.delayed) = Some((delay, probe.env.now()));
         }
         probe.note(None);
+        if probe.env.now().since(mirrored) >= MIRROR_EVERY && !node.is_unreadable(device) {
+            mirrored = probe.env.now();
+            drop(node.restore_mirror(device));
+        }
         let counters = node.counters_of(device);
         lock(&probe.throughput).observe(probe.env.now(), counters);
         lock(&probe.errors).observe(probe.env.now(), counters);

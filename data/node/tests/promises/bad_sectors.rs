@@ -6,7 +6,7 @@ use xsan_env::memory::{MemoryDisk, Operation};
 use xsan_env::{BufPool, Env};
 use xsan_node::format::{LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock};
 use xsan_node::{DeviceHandle, MemoryIndex, Node, NodeConfig, NodeOpenError, PassingFault, TestDepth};
-use xsan_types::{ClusterId, Generation, MemberState, NodeId};
+use xsan_types::{ClusterId, Generation, MemberState, NodeId, RegisterView};
 use xsan_wire::node::{CreateMember, NodeApi, NodeError, Room};
 
 const SECTOR: u64 = 512;
@@ -102,11 +102,33 @@ fn a_frame_survives_rot_in_one_copy_and_different_bad_sectors_in_both() {
 }
 
 #[test]
-fn a_state_that_leaves_no_space_for_the_mirror_still_fits() {
+fn a_state_that_leaves_no_space_for_the_mirror_still_fits_and_gets_it_when_it_shrinks() {
     run(|env| async move {
         let bench = with_manifest(&env, 50_000).await;
-        assert_eq!(bench.open(&env).await.devices().await.unwrap()[0].members, 1);
+        let node = bench.open(&env).await;
+        assert_eq!(node.devices().await.unwrap()[0].members, 1);
+        node.restore_mirror(DEVICE).await.unwrap();
         assert!(!Superblock::has_mirror(&bench.disk.peek(0, 4096)));
+        node.registered(RegisterView { volume: VOLUME, generation: Generation(2), set: None, deleted: false })
+            .await
+            .unwrap();
+        node.restore_mirror(DEVICE).await.unwrap();
+        assert!(Superblock::has_mirror(&bench.disk.peek(0, 4096)), "the state has shrunk");
+    });
+}
+
+#[test]
+fn a_disk_that_reads_nothing_is_unavailable_and_has_no_damage() {
+    run(|env| async move {
+        let (bench, shard) = (used(&env).await, shard(1).shard);
+        let node = bench.open(&env).await;
+        bench.disk.set_dead(Some(EIO));
+        assert_eq!(node.read_shard(DEVICE, shard, 0, 4096).await.err(), Some(NodeError::Unavailable));
+        assert_eq!(node.check_shard(DEVICE, shard).await, Err(NodeError::Unavailable));
+        assert_eq!(node.mend_header(DEVICE, shard).await, Err(NodeError::Unavailable));
+        assert_eq!(node.mend_log(DEVICE).await, Err(NodeError::Unavailable));
+        bench.disk.set_dead(None);
+        assert_eq!((node.counters_of(DEVICE).corrupt_found, readable_shards(&node).await), (0, SHARDS));
     });
 }
 

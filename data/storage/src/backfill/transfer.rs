@@ -165,6 +165,8 @@ impl<'a> Transfer<'a> {
             Ok(data) => data,
             Err(NodeError::NotFound | NodeError::StaleEpoch { .. }) => return Ok(Outcome::Gone),
             Err(NodeError::Corrupt) => return self.send_damaged().await,
+            // The move does not wait for a disk that may never respond: owners rebuild the shard.
+            Err(_) if backfill.node.is_unreadable(source) => return Ok(Outcome::Damaged),
             Err(error) => return Err(self.pass.failed(&error)),
         };
         slot.release_source();

@@ -57,7 +57,7 @@ struct Saved<'a> {
     progress: &'a Progress,
 }
 
-/// A device has stalled or was closed.
+/// A device has stalled, cannot be read at all, or was closed.
 struct Offline;
 
 /// Scrubs the devices of one node.
@@ -194,7 +194,8 @@ impl Scrubber {
 
     /// The open devices, and the others on which the node should have data.
     async fn devices(&self) -> Devices {
-        let online = self.node.devices().await.unwrap_or_default();
+        let mut online = self.node.devices().await.unwrap_or_default();
+        online.retain(|status| !self.node.is_unreadable(status.device));
         let view = self.pools.view();
         let own = view.devices.values().filter(|record| record.node == self.node.id() && view.is_placed(record.id));
         let mut devices: Devices = own.map(|record| (record.id, None)).collect();
@@ -250,7 +251,9 @@ impl Scrubber {
                     return unfinished;
                 }
                 for (device, used) in devices {
-                    if used.is_some() && !progress.of(device).is_done && reading.insert(device) {
+                    // Its superblocks may only be damaged.
+                    let may_respond = used.is_some() || self.node.is_unreadable(device);
+                    if may_respond && !progress.of(device).is_done && reading.insert(device) {
                         readers.push(async move {
                             match self.read_device(device).await {
                                 Ok(()) => self.progress().of(device).finish(),
@@ -360,8 +363,13 @@ impl Scrubber {
         match self.node.check_shard(device, info.shard).await {
             // Or it was deleted meanwhile.
             Ok(()) | Err(NodeError::NotFound) => self.forget(device, info.shard),
+            // An overwritten disk returns wrong bytes, and is reported as failed.
+            Err(NodeError::Corrupt) if self.node.is_unreadable(device) => return Err(NodeError::Unavailable),
             Err(NodeError::Corrupt) => {
                 let left = self.repair(&pool, device, info).await.err();
+                if left.is_some() && self.node.is_unreadable(device) {
+                    return Err(NodeError::Unavailable);
+                }
                 self.note(device, info.shard, left);
             }
             Err(error) => return Err(error),
