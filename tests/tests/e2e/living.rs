@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 use xsan_tests::cluster::{Outcome, outcome, program};
-use xsan_tests::tools::{LoopDevice, installed, skipped};
+use xsan_tests::tools::{LoopDevice, installed, skipped, succeed};
 use xsan_tests::{Cluster, Hosts, Network, eventually};
 
 /// Hosts of a network that are no nodes yet. Counted from 1.
@@ -191,9 +191,14 @@ struct DiskName(PathBuf);
 
 impl DiskName {
     fn of(disk: &str) -> Self {
-        let names = Path::new("/dev/disk/by-id");
+        Self::link(disk, Path::new("/dev/disk/by-id"), &format!("xsan-test-{}", std::process::id()))
+    }
+
+    fn link(disk: &str, names: &Path, name: &str) -> Self {
         std::fs::create_dir_all(names).expect("made");
-        let name = names.join(format!("xsan-test-{}", std::process::id()));
+        let name = names.join(name);
+        // udev may have made it.
+        let _ = std::fs::remove_file(&name);
         std::os::unix::fs::symlink(disk, &name).expect("named");
         Self(name)
     }
@@ -226,5 +231,34 @@ fn a_disk_is_noted_by_the_name_that_it_keeps() {
     assert!(read().contains(&lasting), "{}", read());
     let again = site.ask(1, &["device", "add", &disk.path]);
     assert!(again.code == 2 && again.stderr.contains("already"), "{again:?}");
+    site.stop(1);
+}
+
+#[test]
+fn disks_that_return_under_other_names_are_found_by_their_labels() {
+    if !installed(&["losetup", "blkid"]) {
+        return;
+    }
+    let Some(mut site) = Site::new(1) else { return };
+    let place = |name: String| site.directory.dir().with_file_name(name);
+    let disks = [0, 1].map(|number| LoopDevice::new(place(format!("disk{number}")), 64 << 20));
+    let former = [0, 1].map(|at| DiskName::link(&disks[at].path, &place("former".into()), &at.to_string()));
+    let paths = former.each_ref().map(|name| name.0.display().to_string());
+    let made = site.enter_with(1, &["cluster", "init"], &["--device", &paths[0], "--device", &paths[1]]);
+    assert_eq!(made.code, 0, "{made:?}");
+    site.start(1, None);
+    site.wait_until(1, 1, "up");
+    site.stop(1);
+    drop(former);
+    let _links = disks.each_ref().map(|disk| {
+        let uuid = succeed("blkid", &["--probe", "--match-tag", "UUID", "--output", "value", &disk.path]);
+        DiskName::link(&disk.path, Path::new("/dev/disk/by-uuid"), uuid.trim())
+    });
+    site.start(1, None);
+    eventually(60, "both disks are served", || {
+        let settings = std::fs::read_to_string(site.dir(1).join("xsan.toml")).expect("settings");
+        let health = site.ask(1, &["health"]).stdout;
+        if settings.contains("former") || health.contains("DEVICE_MISSING") { Err(settings + &health) } else { Ok(()) }
+    });
     site.stop(1);
 }

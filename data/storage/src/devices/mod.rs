@@ -1,11 +1,12 @@
 //! The devices that a daemon serves. They are opened at its start (`inventory`), and added, adopted from other hosts (`adoption`) and
-//! removed while it runs. `stamps` keeps older copies of disks out, and `reopening` brings failed ones back.
+//! removed while it runs. `stamps` keeps older copies of disks out, `reopening` brings failed ones back, and `search` finds renamed ones.
 
 mod adoption;
 mod inventory;
 mod opening;
 mod platform;
 mod reopening;
+mod search;
 mod stamps;
 
 pub use inventory::{Disks, OpenDisks};
@@ -27,6 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::sync::Notify;
 use xsan_cluster::report::NodeReport;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Disk;
@@ -73,6 +75,8 @@ pub struct Devices {
     locks: Locks,
     /// Held while the settings are read and rewritten.
     editing: Mutex<()>,
+    /// A failed device was closed, so its disk is looked for.
+    released: Notify,
 }
 
 impl Devices {
@@ -87,11 +91,12 @@ impl Devices {
         on_change: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
         let (member, node, on_change) = (member.clone(), Arc::clone(node), Box::new(on_change));
-        let (probes, editing) = Default::default();
+        let (probes, editing, released) = Default::default();
         let locks = disks.locks.clone();
         let platform = disks.platform.clone().unwrap_or_else(|| Arc::new(platform::Os(storage.clone())));
         let (settings, disks) = (platform.settings().unwrap_or(settings), Mutex::new(disks));
-        let devices = Self { member, storage, platform, node, settings, on_change, disks, probes, locks, editing };
+        let devices =
+            Self { member, storage, platform, node, settings, on_change, disks, probes, locks, editing, released };
         opened.iter().for_each(|(device, disk)| devices.start_probe(*device, disk));
         Arc::new(devices)
     }
@@ -99,7 +104,7 @@ impl Devices {
     /// Verifies and stamps the disks, opens those that appear or recover, and closes removed ones, until it is aborted.
     pub async fn run(self: Arc<Self>) {
         futures::future::join5(
-            self.reopen_failed(),
+            futures::future::join(self.reopen_failed(), self.search_missing()),
             self.serve_missing(),
             self.keep_stamps(),
             self.follow_removals(),
@@ -187,20 +192,34 @@ impl Devices {
         let own: BTreeSet<DeviceId> = self.member.view().devices_of(self.node.id()).map(|device| device.id).collect();
         let label = self.claim(&disk, &path, accept_older).await?;
         let device = label.identity.device;
+        self.serve_and_list(path, &disk, &label, own.contains(&device), accept_older).await?;
+        self.register(device).await
+    }
+
+    /// Serves a disk, and lists it in the settings: if the device `was_here`, in place of its former path. The caller has locked
+    /// the path.
+    async fn serve_and_list(
+        &self,
+        path: PathBuf,
+        disk: &Arc<dyn Disk>,
+        label: &DiskLabel,
+        was_here: bool,
+        accept_older: bool,
+    ) -> Result<(), ClusterError> {
+        let device = label.identity.device;
         let opening = Opening::begin(&self.locks, device).await;
         let serve = async {
-            match self.serve(&path, &disk, &label, &opening).await {
+            match self.serve(&path, disk, label, &opening).await {
                 Err(ClusterError::OlderCopy { .. }) if accept_older => {
-                    self.serve(&path, &disk, &self.accept_copy(&disk, &label).await?, &opening).await
+                    self.serve(&path, disk, &self.accept_copy(disk, label).await?, &opening).await
                 }
                 served => served,
             }
         };
         if self.settings.paths()?.contains(&path) {
-            serve.await?;
-            return self.register(device).await;
+            return serve.await;
         }
-        let old_name = self.path_of(device).filter(|_| own.contains(&device));
+        let old_name = self.path_of(device).filter(|_| was_here);
         let (before, written) = self.replace_path(old_name.as_ref(), Some(&path))?;
         if let Err(error) = serve.await {
             if !self.restore_paths(before, &written)? {
@@ -211,7 +230,7 @@ impl Devices {
         if let Some(old_name) = old_name {
             lock(&self.disks).unopened.remove(&old_name);
         }
-        self.register(device).await
+        Ok(())
     }
 
     /// Deletes `old` from the settings and appends `new`. Returns the previous setting and the new one.

@@ -1,13 +1,13 @@
 //! What the devices of a host need of its operating system, apart from disk I/O. The simulator has an implementation of its own.
 
 use super::DeviceSettings;
-use crate::disks::Storage;
+use crate::disks::{Storage, scan};
 use crate::files::{discard_index, index_of};
 use rustix::fs::OFlags;
 use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use xsan_cluster::{ClusterError, Done};
 use xsan_env::blocking::Queue;
@@ -16,7 +16,7 @@ use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Disk};
 use xsan_node::stamp::STAMP_OFFSETS;
 use xsan_node::{DiskTest, Node, OpenProgress};
-use xsan_types::DeviceId;
+use xsan_types::{ClusterId, DeviceId};
 
 /// A shard index is opened only with this much free space.
 const INDEX_BYTES_MIN: u64 = 16 << 20;
@@ -59,6 +59,10 @@ pub trait Platform: Send + Sync + 'static {
     fn is_writable<'a>(&'a self, dir: &'a Path) -> BoxFuture<'a, bool>;
     /// Whether the disk at `path` passes a test through a new descriptor. The open one accepts no writes after a failed flush.
     fn passes<'a>(&'a self, path: &'a Path, test: DiskTest) -> BoxFuture<'a, bool>;
+    /// The path of a disk that has the label of a device. It writes nothing.
+    fn find_disk(&self, _: ClusterId, _: DeviceId) -> BoxFuture<'_, Option<PathBuf>> {
+        Box::pin(async { None })
+    }
     /// The settings that list the disks, if they are not in a file.
     fn settings(&self) -> Option<Arc<dyn DeviceSettings>> {
         None
@@ -101,6 +105,11 @@ impl Platform for Os {
 
     fn passes<'a>(&'a self, path: &'a Path, test: DiskTest) -> BoxFuture<'a, bool> {
         self.check(path, move |path| run_separately(path, &test).is_ok())
+    }
+
+    fn find_disk(&self, cluster: ClusterId, device: DeviceId) -> BoxFuture<'_, Option<PathBuf>> {
+        let queue = Queue::named(&scan::link_of(device).to_string_lossy());
+        Box::pin(async move { self.0.env().blocking_in(&queue, move || scan::find(cluster, device)).await })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::Devices;
 use super::inventory::Unopened;
-use crate::disks::label::{check_servable, device_label, read_label};
+use crate::disks::label::{check_servable, read_label};
 use crate::lock;
 use crate::map::wait_for_newest;
 use futures::StreamExt;
@@ -19,7 +19,7 @@ use xsan_node::{PassingFault, TestDepth};
 use xsan_types::{DeviceId, ErrorKind};
 
 /// How often a failed device is tested.
-const TEST_EVERY: Duration = Duration::from_secs(5);
+pub(super) const TEST_EVERY: Duration = Duration::from_secs(5);
 const TEST_WITHIN: Duration = Duration::from_secs(10);
 /// The least time after the first, second and any later attempt. A device that keeps failing must stay failed until it is rebuilt.
 const DISK_BACKOFF: [u64; 3] = [30, 180, 24 * 3600];
@@ -143,6 +143,7 @@ impl Devices {
         }
         self.node.release_device(device).await;
         (self.on_change)();
+        self.released.notify_one();
         Ok(())
     }
 
@@ -166,9 +167,14 @@ impl Devices {
 
     async fn test(&self, path: &Path, device: DeviceId, depth: TestDepth) -> bool {
         if self.node.is_unreadable(device) {
-            // The open disk is locked, so this succeeds only if the path now leads to another kernel device.
-            let Ok(disk) = self.storage.open_disk(path, None).await else { return false };
-            return device_label(&disk, path, self.node.cluster()).await.is_ok_and(|it| it.identity.device == device);
+            // The open disk is locked, so this succeeds only if a path now leads to another kernel device.
+            if self.open_as(path, device).await.is_ok() {
+                return true;
+            }
+            let Some(found) = self.platform.find_disk(self.node.cluster(), device).await else { return false };
+            let opened = self.open_as(&found, device).await;
+            return opened
+                .is_ok_and(|(_, it)| check_servable(&self.member.view(), self.node.id(), &it, &found).is_ok());
         }
         match self.node.passing_fault(device) {
             Some(PassingFault::Disk) => {

@@ -13,9 +13,10 @@ use xsan_env::Env;
 use xsan_env::blocking::Queue;
 use xsan_env::exit_monitor::as_disk_thread;
 use xsan_node::format::{DEVICE_BYTES_MIN, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSETS, Superblock};
-use xsan_types::{ClusterId, format_bytes};
+use xsan_types::{ClusterId, DeviceId, format_bytes};
 
 const SYSFS: &str = "/sys/class/block";
+const BY_UUID: &str = "/dev/disk/by-uuid";
 /// A hard disk may have to spin up.
 const READ_WITHIN: Duration = Duration::from_secs(15);
 
@@ -78,6 +79,22 @@ pub async fn scan(env: &Env, own: Option<ClusterId>) -> Result<Vec<ScannedDisk>,
     blocks.sort_by_key(Block::name);
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     Ok(futures::future::join_all(blocks.iter().map(|block| examine(env, block, &mounts, own))).await)
+}
+
+/// The link that udev makes from the signature of a device, whose UUID is the device's id.
+pub(crate) fn link_of(device: DeviceId) -> PathBuf {
+    let id = format!("{:032x}", device.0);
+    Path::new(BY_UUID).join([&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-"))
+}
+
+/// The block device behind [`link_of`], if nothing else uses it and its superblock agrees. No other disk is read. It may block.
+pub(crate) fn find(cluster: ClusterId, device: DeviceId) -> Option<PathBuf> {
+    let path = link_of(device).canonicalize().ok()?;
+    let block = Block(Path::new(SYSFS).join(path.file_name()?));
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let is_free = block.path() == path && block.obstacle(&mounts).is_none();
+    let holds_it = || as_disk_thread(|| read_content(&path)).is_ok_and(|it| it == Content::Device { cluster, device });
+    (is_free && holds_it()).then(|| stable_name(path))
 }
 
 async fn examine(env: &Env, block: &Block, mounts: &str, own: Option<ClusterId>) -> ScannedDisk {

@@ -162,7 +162,7 @@ impl Passing {
         let what = operation.map_or(detached, |operation| format!("fails ({operation:?})"));
         self.story.note(|| format!("{} {what}; loss of its cache: {cache_loss:?}", path.display()));
         self.meanwhile(machine, true, || bay.mend()).await;
-        if self.count(bay, Part::Disk) || bay.path() != path {
+        if self.count(bay, Part::Disk) {
             self.add(machine, bay).await;
         }
     }

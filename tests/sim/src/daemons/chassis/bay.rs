@@ -37,7 +37,16 @@ impl Bay {
 
     /// The device that the disk is formatted as.
     pub fn device(&self) -> DeviceId {
-        Superblock::decode(&self.storage.medium().peek(0, SUPERBLOCK_BYTES)).expect("a formatted disk").device
+        self.label().expect("a formatted disk")
+    }
+
+    fn label(&self) -> Option<DeviceId> {
+        Superblock::decode(&self.storage.medium().peek(0, SUPERBLOCK_BYTES)).ok().map(|block| block.device)
+    }
+
+    /// Whether udev would name it after this device.
+    pub(super) fn shows(&self, device: DeviceId) -> bool {
+        !lock(&self.state).is_detached && self.label() == Some(device)
     }
 
     pub fn path(&self) -> PathBuf {

@@ -19,7 +19,7 @@ use xsan_node::shard_index::IndexError;
 use xsan_node::{DeviceHandle, DiskTest, Node, NodeOpenError, ShardIndex};
 use xsan_storage::devices::{Addition, DeviceSettings, Disks, OpenDisks, Platform, check_history};
 use xsan_storage::disks::{DiskDriver, Storage};
-use xsan_types::DeviceId;
+use xsan_types::{ClusterId, DeviceId};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -138,6 +138,10 @@ impl Platform for Process {
             }
             true
         })
+    }
+
+    fn find_disk(&self, _: ClusterId, device: DeviceId) -> BoxFuture<'_, Option<PathBuf>> {
+        Box::pin(async move { self.chassis.bays.iter().find(|bay| bay.shows(device)).map(|bay| bay.path()) })
     }
 
     fn settings(&self) -> Option<Arc<dyn DeviceSettings>> {
