@@ -8,7 +8,7 @@ use crate::records::{Record, Table, Transaction};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use xsan_types::{Generation, VolumeId};
+use xsan_types::{CheckpointRef, Generation, VolumeId};
 
 /// The terms that the metadata and a lineage keep.
 pub(crate) const TERMS_MAX: usize = 1024;
@@ -32,6 +32,22 @@ struct Takes(Vec<(u64, Generation)>);
 
 impl Record for Takes {
     const TABLE: Table = Table::Takes;
+}
+
+/// The last checkpoints at which a volume was taken, each as the number of its segment and the checksum of its root.
+#[derive(Default, Serialize, Deserialize)]
+struct Bases(Vec<(u64, u32)>);
+
+impl Record for Bases {
+    const TABLE: Table = Table::Takes;
+}
+
+impl Bases {
+    const NAME: &str = "bases";
+
+    fn entry(checkpoint: Option<CheckpointRef>) -> (u64, u32) {
+        checkpoint.map_or((0, 0), |it| (it.segment.number, it.root_crc.0))
+    }
 }
 
 impl MetaState {
@@ -61,11 +77,32 @@ impl MetaState {
 
     pub(crate) fn note_take(&mut self, volume: VolumeId, generation: Generation) {
         let (Some(term), Takes(mut takes)) = (self.term(), self.takes(volume)) else { return };
+        if let Some(record) = self.volume(volume) {
+            self.note_base(volume, record.register().checkpoint);
+        }
         if takes.last().is_none_or(|last| last.0 < term) {
             takes.push((term, generation));
             takes.drain(..takes.len().saturating_sub(TAKES_MAX));
             self.insert_record(Some(volume), "", &Takes(takes));
         }
+    }
+
+    fn bases(&self, volume: VolumeId) -> Bases {
+        self.record(Some(volume), Bases::NAME).ok().flatten().unwrap_or_default()
+    }
+
+    fn note_base(&mut self, volume: VolumeId, checkpoint: Option<CheckpointRef>) {
+        let (Bases(mut bases), base) = (self.bases(volume), Bases::entry(checkpoint));
+        if bases.last() != Some(&base) {
+            bases.push(base);
+            bases.drain(..bases.len().saturating_sub(TAKES_MAX));
+            self.insert_record(Some(volume), Bases::NAME, &Bases(bases));
+        }
+    }
+
+    /// Whether a recent owner of the volume has continued from this checkpoint.
+    pub(crate) fn was_taken_at(&self, volume: VolumeId, checkpoint: Option<CheckpointRef>) -> bool {
+        self.bases(volume).0.contains(&Bases::entry(checkpoint))
     }
 
     /// The generation with which a volume was or would be continued from `term` on; `None` if the records do not go back so far.
@@ -249,9 +286,14 @@ mod tests {
         assert_eq!(postcard::from_bytes(&bytes), Ok(lineage));
         state.note_take(VolumeId(1), Generation(7));
         state.note_take(VolumeId(1), Generation(8));
+        state.note_base(VolumeId(1), None);
         let records = state.records.iter().map(|(key, value)| (key.table as u8, key.name.as_str(), &value[..]));
-        let expected: [(_, _, &[u8]); 3] =
-            [(28, "fffffffffffffed3", &[0xac, 2, 3]), (28, "fffffffffffffffe", &[1, 1]), (29, "", &[1, 0xac, 2, 7])];
+        let expected: [(_, _, &[u8]); 4] = [
+            (28, "fffffffffffffed3", &[0xac, 2, 3]),
+            (28, "fffffffffffffffe", &[1, 1]),
+            (29, "", &[1, 0xac, 2, 7]),
+            (29, "bases", &[1, 0, 0]),
+        ];
         assert_eq!(Vec::from_iter(records), expected);
     }
 }

@@ -366,6 +366,9 @@ pub enum ClusterError {
         /// What is wrong with it.
         damage: String,
     },
+    /// The host has seen two histories of the metadata.
+    #[error("this host is halted, because the metadata has two different histories (METADATA_DIVERGED)")]
+    Halted,
     /// Stored metadata cannot be opened.
     #[error("the metadata cannot be opened: {0}")]
     Format(#[from] FormatError),
@@ -460,7 +463,7 @@ impl ClusterError {
             Self::Node { .. } => ErrorKind::Unavailable,
             Self::Meta(error) => error.kind(),
             Self::Format(error) => error.kind(),
-            Self::ReplicaDamaged { .. } => ErrorKind::Corrupt,
+            Self::ReplicaDamaged { .. } | Self::Halted => ErrorKind::Corrupt,
             Self::Volume(error) => error.kind(),
             Self::Register(error) => error.kind(),
             Self::Store(error) => error.kind(),
@@ -567,6 +570,8 @@ impl ClusterError {
                  reports POOL_UNDERSIZED, add disks. Then try again".into(),
             Self::WouldLoseData(_) => AVOID_DATA_LOSS.into(),
             Self::NoAnswer(_) => "see `xsan status`".into(),
+            Self::Halted => "do not wipe any disk; stop the guests, stop the daemon on every host (`systemctl stop xsan`), and run \
+                 `xsan cluster recover --dry-run`; see docs/recover/restored-host.md".into(),
             Self::NoMember(_) => "create a cluster with `xsan cluster init`, or join one with `xsan node join`".into(),
             Self::Needed { node, .. } => {
                 format!("do not wipe the disk; you can add it when {node} is down or `xsan device list` shows the device \

@@ -81,6 +81,14 @@ impl Member {
         self.group.view()
     }
 
+    /// Fails on a host that has seen two histories. Waiting does not end that.
+    ///
+    /// # Errors
+    /// `Halted`.
+    pub fn check_not_halted(&self) -> Result<(), ClusterError> {
+        if self.group.known_history().has_diverged() { Err(ClusterError::Halted) } else { Ok(()) }
+    }
+
     /// The metadata with every change that was acknowledged before this call.
     ///
     /// # Errors
@@ -88,7 +96,9 @@ impl Member {
     pub async fn newest_view(&self) -> Result<Arc<MetaState>, ClusterError> {
         // A process that runs all nodes has the only replica, which is never stale.
         if self.own().is_some() {
-            self.consensus.read_barrier().await?;
+            let barrier = self.consensus.read_barrier().await;
+            self.check_not_halted()?;
+            barrier?;
         }
         Ok(self.view())
     }
@@ -98,6 +108,7 @@ impl Member {
     /// # Errors
     /// Why it was refused; `Unavailable` if there is no quorum, or a host does not support the command.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ClusterError> {
+        self.check_not_halted()?;
         self.permit(command.version()).await?;
         Ok(self.consensus.propose(command).await?)
     }

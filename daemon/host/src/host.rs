@@ -253,6 +253,7 @@ impl Host {
         host.follower.repair_with(host.serving.volumes());
         host.learn(&host.view());
         host.pools().follow(&host.view())?;
+        host.guard_pools();
         Ok((host, NodeInputs { listener, heard, prober }))
     }
 
@@ -476,7 +477,16 @@ impl Host {
         self.member.newest_view().await
     }
 
+    /// A new pool gets its guard with the next change of the metadata, which precedes its first data.
+    fn guard_pools(&self) {
+        for pool in self.volumes().pools().all().values().filter(|_| self.embedded.is_none()) {
+            let group = self.group().clone();
+            pool.keep_garbage_while(move || group.may_be_outdated());
+        }
+    }
+
     fn learn(&self, view: &MetaState) {
+        self.guard_pools();
         self.membership.learn(view);
         if let Some(tls) = self.endpoint.tls() {
             certificates::enforce(tls, self.identity(), view);

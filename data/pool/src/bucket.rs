@@ -1,7 +1,7 @@
 //! The pool's bucket (RFC 0018): where segments lie as a whole that devices need not have.
 
 use crate::pool::Shared;
-use crate::read;
+use crate::{garbage, read};
 use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -118,6 +118,12 @@ fn none<T: Send + 'static>() -> StoreResult<T> {
 pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> {
     let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
     Box::pin(async move {
+        // Another history may have an object of this name.
+        if garbage::is_protecting(&shared) {
+            return Err(StoreError::Bucket {
+                reason: "a host that may have newer metadata has not responded".to_owned(),
+            });
+        }
         let began = shared.env.now();
         shared.cold.note(Kind::Write, began, bucket.put(segment, body.clone()).await)?;
         let length = body.iter().map(|piece| piece.len() as u64).sum();
@@ -213,8 +219,11 @@ pub(crate) fn list(
 /// it is looked for again until nothing is found.
 pub(crate) fn forget(shared: &Arc<Shared>, volume: VolumeId) {
     let Some(bucket) = shared.cold.bucket() else { return };
-    let env = shared.env.clone();
+    let (env, pool) = (shared.env.clone(), Arc::downgrade(shared));
     drop(shared.env.spawn("bucket-forget", async move {
+        while pool.upgrade().is_some_and(|shared| shared.garbage.is_kept()) {
+            env.sleep(FORGET_AGAIN_AFTER).await;
+        }
         let (mut pause, mut has_waited) = (FORGET_AGAIN_AFTER, false);
         loop {
             match remove_all(&*bucket, volume).await {

@@ -8,7 +8,8 @@
 //!   [`degraded`] and [`repair`]: one shard read when all is well, any k shards when not. - [`holes`]: missing positions
 //!   rebuilt from verified shards; [`salvage`] makes such out of damaged ones; [`helper`] has other nodes do it. - [`rows`]: large
 //!   writes straight to k+m extents (P9). - [`load`]: how quick each device answers, for hedges. - [`bucket`]: cold segments (P13). -
-//!   [`stand_ins`]: copies of shards whose positions are offline. - [`home`]: all pools, as one volume sees them.
+//!   [`stand_ins`]: copies of shards whose positions are offline. - [`home`]: all pools, as one volume sees them. -
+//!   [`garbage`]: deletions that wait.
 //!
 //! Bounds: memory of seals by [`PoolConfig::encode_bytes_max`], of repairs by [`WorkLimits::bytes`]; reads and appends hold what their
 //! callers hold. Nothing is read on the write path: [`PoolStats::shard_reads`] proves it.
@@ -23,6 +24,7 @@ mod copies;
 mod degraded;
 mod encode;
 mod error;
+mod garbage;
 mod hasher;
 mod helper;
 mod holes;

@@ -6,6 +6,7 @@ use crate::bucket::{self, Bucket, Cold, Troubles};
 use crate::config::PoolConfig;
 use crate::copies::Copies;
 use crate::error::PoolError;
+use crate::garbage::{self, Garbage};
 use crate::helper::{self, Filled, Order};
 use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
@@ -71,6 +72,7 @@ pub(crate) struct Shared {
     pub(crate) full: Full,
     pub(crate) background: Background,
     pub(crate) cold: Cold,
+    pub(crate) garbage: Garbage,
 }
 
 impl Pool {
@@ -99,6 +101,7 @@ impl Pool {
                 full: Full::default(),
                 background: Background::default(),
                 cold: Cold::default(),
+                garbage: Garbage::default(),
                 env,
                 config,
                 bufs,
@@ -159,6 +162,12 @@ impl Pool {
     pub fn set_cooling(&self, cooling: Cooling, bucket: Option<Arc<dyn Bucket>>) {
         self.shared.cold.set(cooling, bucket);
         self.shared.config.news.coolings.send_modify(|count| *count += 1);
+    }
+
+    /// While `may_be_needed` is true, the pool changes nothing in its bucket, and deletes only shards that it has written since. A
+    /// lack of space overrides that, except for deletions of objects. Only the first call has an effect.
+    pub fn keep_garbage_while(&self, may_be_needed: impl Fn() -> bool + Send + Sync + 'static) {
+        self.shared.garbage.may_be_needed.get_or_init(|| Box::new(may_be_needed));
     }
 
     /// Makes the cleaner treat devices as if they had only this share of their capacity (RFC 0079).
@@ -224,6 +233,7 @@ impl Pool {
         body: Vec<Buf>,
         claim: Claim,
     ) -> StoreResult<Holes> {
+        garbage::note_written(&self.shared, segment);
         let name = if matches!(claim, Claim::Copy(_)) { "copy" } else { "seal" };
         task::run_beside(&self.shared.env, name, seal::seal(Arc::clone(&self.shared), segment, body, claim, ledger))
     }
@@ -544,8 +554,8 @@ impl SegmentStore for Pool {
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
-        let deleted = members::delete(&self.shared, &segments);
-        bucket::delete(&self.shared, segments.into_iter().filter(|name| original(*name).is_none()).collect());
+        let deleted = garbage::delete_shards(&self.shared, &segments);
+        garbage::delete_objects(&self.shared, segments.into_iter().filter(|name| original(*name).is_none()).collect());
         deleted
     }
 
@@ -562,7 +572,7 @@ impl SegmentStore for Pool {
     }
 
     fn free_shards(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
-        members::delete(&self.shared, &segments)
+        garbage::delete_shards(&self.shared, &segments)
     }
 
     fn list_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
@@ -682,6 +692,7 @@ impl SegmentStore for Pool {
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
+        garbage::note_written(&self.shared, segment);
         rows::open(&self.shared, segment)
     }
 

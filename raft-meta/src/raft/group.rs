@@ -292,6 +292,13 @@ impl RaftGroup {
         self.shared.known.changed.notify_one();
     }
 
+    /// Whether another host may have a newer history, and need the data that this one calls garbage. Only for a guarded replica.
+    #[must_use]
+    pub fn may_be_outdated(&self) -> bool {
+        let Shared { has_asked, known, .. } = &*self.shared;
+        !has_asked.load(Ordering::Acquire) || !known.unmet().borrow().is_empty() || known.has_diverged()
+    }
+
     /// The position of the view.
     #[must_use]
     pub fn position(&self) -> Position {

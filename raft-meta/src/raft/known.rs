@@ -5,12 +5,12 @@ use crate::lineage::{Lineage, TERMS_MAX};
 use crate::raft::machine::Machine;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use tokio::sync::Notify;
-use xsan_types::crc32c;
+use tokio::sync::{Notify, watch};
+use xsan_types::{NodeId, crc32c};
 
 /// The file in a replica's directory with evidence that must survive a restart.
 pub const HISTORY_FILE: &str = "history";
@@ -54,6 +54,7 @@ struct State {
 pub struct KnownHistory {
     state: Mutex<State>,
     revision: AtomicU64,
+    unmet: watch::Sender<BTreeSet<NodeId>>,
     /// Wakes the replica.
     pub(super) changed: Notify,
 }
@@ -86,10 +87,38 @@ impl KnownHistory {
 
     /// The recent part of the history, for [`KnownHistory::compare`] on a peer.
     pub fn greeting(&self) -> Vec<u8> {
-        self.encode(GREETING_TERMS)
+        let (mut greeting, unmet) = (self.encode(GREETING_TERMS), self.unmet.borrow());
+        if !unmet.is_empty() {
+            greeting.extend(postcard::to_allocvec(&*unmet).expect("only numbers"));
+        }
+        greeting
     }
 
-    /// As [`KnownHistory::greeting`], with all known terms.
+    /// The hosts that may have a newer history: a host has started without asking them, and this one has not asked them since.
+    pub fn unmet(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.unmet.subscribe()
+    }
+
+    /// Adds hosts to [`KnownHistory::unmet`].
+    pub fn add_unmet(&self, hosts: impl IntoIterator<Item = NodeId>) {
+        self.unmet.send_if_modified(|unmet| {
+            let before = unmet.len();
+            unmet.extend(hosts);
+            let has_grown = unmet.len() > before;
+            self.revision.fetch_add(has_grown.into(), Ordering::Release);
+            has_grown
+        });
+    }
+
+    /// Removes the hosts that have responded, or are no members. That wakes nobody.
+    pub fn retain_unmet(&self, keep: impl FnMut(&NodeId) -> bool) {
+        self.unmet.send_if_modified(|unmet| {
+            unmet.retain(keep);
+            false
+        });
+    }
+
+    /// The history with all known terms, and without the unmet hosts.
     pub fn statement(&self) -> Vec<u8> {
         self.encode(TERMS_MAX)
     }
@@ -108,8 +137,9 @@ impl KnownHistory {
 
     /// Adds what a peer has stated. Bytes that cannot be decoded prove nothing.
     pub fn compare(&self, peer: impl Display, bytes: &[u8]) {
-        if let Ok(statement) = postcard::from_bytes(bytes) {
+        if let Ok((statement, rest)) = postcard::take_from_bytes(bytes) {
             self.learn(peer, &statement);
+            self.add_unmet(postcard::from_bytes::<Vec<NodeId>>(rest).unwrap_or_default());
         }
     }
 

@@ -10,8 +10,7 @@ use crate::state::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use xsan_types::{DeviceId, Generation, NodeId, VolumeId};
+use xsan_types::{CheckpointRef, DeviceId, Generation, NodeId, VolumeId};
 
 /// A disk of the device that has a lower stamp may have been written by a discarded history.
 #[derive(Serialize, Deserialize)]
@@ -54,25 +53,52 @@ pub struct History {
     pub nodes: Vec<String>,
     /// The index of its last entry.
     pub last_index: u64,
-    /// The volumes that it may have written since the histories have diverged.
+    /// The time of the last dated event that another history has too, in milliseconds since 1970.
+    pub last_shared_millis: Option<u64>,
+    /// That of the first one that only it has.
+    pub first_event_millis: Option<u64>,
+    /// That of the last such event.
+    pub last_event_millis: Option<u64>,
+    /// The shared volumes of which it has a checkpoint that another history lacks.
     pub volumes: Vec<String>,
+    /// The other shared volumes that are open in it, and may therefore have writes in their journals.
+    pub open_volumes: Vec<String>,
     /// The volumes that no other history has.
     pub unique_volumes: Vec<String>,
     /// The volumes that may lose data if it is kept, because another history may have freed that.
     pub volumes_at_risk: Vec<String>,
 }
 
-impl fmt::Display for History {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the history of {}, up to log entry {}", self.nodes.join(", "), self.last_index)?;
+impl History {
+    /// Its description for the operator. `time_of` formats milliseconds since 1970.
+    #[must_use]
+    pub fn in_words(&self, time_of: fn(u64) -> String) -> String {
+        let mut lines = vec![format!("the history of {}, up to log entry {}", self.nodes.join(", "), self.last_index)];
+        lines.extend(self.last_shared_millis.map(|at| format!("last dated event that it shares: {}", time_of(at))));
+        lines.extend(
+            self.first_event_millis
+                .zip(self.last_event_millis)
+                .map(|(first, last)| format!("dated events of its own: {} to {}", time_of(first), time_of(last))),
+        );
         let lists = [
             ("only it has", &self.unique_volumes),
-            ("it may have written", &self.volumes),
+            ("it has changed", &self.volumes),
+            ("were open, so it may have written them", &self.open_volumes),
             ("may LOSE DATA if it is kept", &self.volumes_at_risk),
         ];
-        let mut lists = lists.into_iter().filter(|(_, volumes)| !volumes.is_empty());
-        lists.try_for_each(|(which, volumes)| write!(f, "\n  volumes that {which}: {}", volumes.join(", ")))
+        let lists = lists.into_iter().filter(|(_, volumes)| !volumes.is_empty());
+        lines.extend(lists.map(|(which, volumes)| format!("volumes that {which}: {}", volumes.join(", "))));
+        lines.join("\n  ")
     }
+}
+
+/// When hosts have changed their state, clients have attached, snapshots were taken and volumes were deleted. Writes have no dates.
+fn dates(state: &MetaState) -> BTreeSet<u64> {
+    let hosts = state.hosts.nodes.values().map(|host| host.since_millis);
+    let clients = state.attachments.values().flat_map(BTreeMap::values).map(|client| client.since_millis);
+    let snapshots = state.volumes.keys().flat_map(|id| state.snapshots_of(*id)).map(|(.., it)| it.created_millis);
+    let deletions = state.trash.values().map(|trashed| trashed.deleted_millis);
+    hosts.chain(clients).chain(snapshots).chain(deletions).filter(|millis| *millis > 0).collect()
 }
 
 /// A host, or those of its disks that conflict with its replica.
@@ -155,12 +181,21 @@ impl<'a> Histories<'a> {
                 let mut pools = own.state.pools_of(volume).chain(own.state.pools_read_by(volume));
                 pools.any(|pool| own.state.tiers.contains_key(&pool)) || is_at_risk(&own.state, volume, &lost)
             };
+            let theirs: BTreeSet<u64> = states().flat_map(dates).collect();
+            let (shared, events): (BTreeSet<u64>, _) =
+                dates(&own.state).into_iter().partition(|at| theirs.contains(at));
+            let is_unique = |volume: &Volume| self.0.len() > 1 && states().all(|it| twin(volume, it).is_none());
+            let is_changed = |volume: &Volume| others().any(|other| has_own_checkpoint(own, other[0].metadata, volume));
             History {
+                last_shared_millis: shared.last().copied(),
+                first_event_millis: events.first().copied(),
+                last_event_millis: events.last().copied(),
                 volumes_at_risk: names(&|volume| freed.contains(&volume.id) && is_exposed(volume)),
                 nodes: group.iter().filter(|it| !others().any(|other| it.is_in(other))).map(Source::name).collect(),
                 last_index: own.index,
-                volumes: names(&|volume| states().any(|other| may_differ(volume, other))),
-                unique_volumes: names(&|volume| self.0.len() > 1 && states().all(|it| twin(volume, it).is_none())),
+                volumes: names(&|volume| !is_unique(volume) && is_changed(volume)),
+                open_volumes: names(&|it| it.register().set.is_some() && !is_unique(it) && !is_changed(it)),
+                unique_volumes: names(&|volume| is_unique(volume)),
             }
         };
         self.0.iter().map(describe).collect()
@@ -182,6 +217,18 @@ fn twin<'a>(volume: &Volume, other: &'a MetaState) -> Option<&'a Volume> {
     other.volume(volume.id).filter(|theirs| theirs.name == volume.name)
 }
 
+/// Whether `volume` of `own` has a checkpoint that `other` neither has nor is known to have continued from.
+fn has_own_checkpoint(own: &Metadata, other: &Metadata, volume: &Volume) -> bool {
+    let Some(twin) = twin(volume, &other.state) else { return true };
+    let (Some(ours), theirs) = (volume.register().checkpoint, twin.register().checkpoint) else { return false };
+    // A generation from before the divergence had one owner, whose checkpoints follow each other.
+    let is_shared =
+        |it: &CheckpointRef| first_diverged(own, other, volume.id).is_some_and(|first| it.segment.generation < first);
+    let is_earlier =
+        theirs.is_some_and(|it| it == ours || is_shared(&it) && is_shared(&ours) && ours.border < it.border);
+    !is_earlier && !other.state.was_taken_at(volume.id, Some(ours))
+}
+
 /// Writes to the journal of an open volume do not change its register.
 fn may_differ(volume: &Volume, other: &MetaState) -> bool {
     volume.register().set.is_some() || twin(volume, other).map(Volume::register) != Some(volume.register())
@@ -189,7 +236,9 @@ fn may_differ(volume: &Volume, other: &MetaState) -> bool {
 
 /// Whether another history may have deleted segments or cold objects that this volume needs, or has never had them.
 fn may_have_freed(other: &MetaState, volume: &Volume) -> bool {
-    other.volume(volume.id).map(Volume::register) != Some(volume.register())
+    let (ours, Some(theirs)) = (volume.register(), other.volume(volume.id).map(Volume::register)) else { return true };
+    // An owner that has only opened a closed volume has freed nothing.
+    ours != theirs && (ours.set.is_some() || (ours.checkpoint, &ours.pins) != (theirs.checkpoint, &theirs.pins))
 }
 
 /// The generation with which both histories have continued a volume after they have diverged, if that is known.

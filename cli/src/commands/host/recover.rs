@@ -227,12 +227,12 @@ fn describe(plan: &Summary) -> String {
             plan.left_out.join(", ")
         ));
     }
-    lines.extend(
-        plan.discarded
-            .iter()
-            .flatten()
-            .map(|history| format!("DISCARDED: {}", History { volumes_at_risk: Vec::new(), ..history.clone() })),
-    );
+    lines.extend(plan.discarded.iter().flatten().map(|history| {
+        format!(
+            "DISCARDED: {}",
+            History { volumes_at_risk: Vec::new(), ..history.clone() }.in_words(xsan_api::text::time_of)
+        )
+    }));
     if plan.discarded.is_some() && !plan.volumes_at_risk.is_empty() {
         lines.push(
             "to keep a version of each volume, export the other history's first; see docs/recover/restored-host.md"

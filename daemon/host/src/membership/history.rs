@@ -1,16 +1,22 @@
 //! Asks the other hosts for their history of the metadata at a start, and halts this host if there are two (docs/design/history.md).
 
 use super::{Membership, rejoin};
+use futures::FutureExt;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::rpc::{Operation, Request};
 use xsan_node::Node;
+use xsan_types::NodeId;
 use xsan_wire::{CallError, ServiceId};
 
-/// How long a start waits for a host that does not respond. A later response prevents no divergence, but still reveals it.
+/// How long a start waits for a host that accepts no connection. A later response prevents no divergence, but still reveals it.
 const ASK_FOR: Duration = Duration::from_secs(2);
+/// The same for a host that accepts connections. It may be slow, or frozen for good.
+const ASK_SLOW_FOR: Duration = Duration::from_secs(10);
+const ASK_UNMET_EVERY: Duration = Duration::from_secs(1);
 
 /// Asks a host for the history that it knows of.
 #[derive(Serialize, Deserialize)]
@@ -32,39 +38,100 @@ impl Request for History {
 impl Membership {
     /// Runs until it is aborted.
     pub async fn guard_history(self: Arc<Self>, storage: Arc<Node>) {
-        let group = &self.member.group;
-        self.exchange_histories(ASK_FOR / 8).await;
+        let (env, group) = (&self.member.env, &self.member.group);
+        let ask = |node| self.ask_at_start(node).map(move |has_responded| (!has_responded).then_some(node));
+        group.known_history().add_unmet(join_all(self.peers().into_iter().map(ask)).await.into_iter().flatten());
         group.allow_elections();
-        if group.status().wait_for(|_| group.known_history().has_diverged()).await.is_err() {
-            return;
+        let mut status = group.status();
+        let halts = async { status.wait_for(|_| group.known_history().has_diverged()).await.is_ok() };
+        tokio::select! {
+            biased;
+            is_halted = halts => if !is_halted { return },
+            () = self.ask_unmet() => return,
         }
         loop {
             // Open volumes need no quorum, so only this stops them.
             let close = join_all(storage.device_ids().into_iter().map(|device| storage.remove_device(device)));
-            futures::future::join3(close, self.exchange_histories(ASK_FOR / 2), self.member.env.sleep(ASK_FOR)).await;
+            let tell = |node| env.timeout(ASK_FOR, self.ask_repeatedly(node, ASK_FOR / 2));
+            futures::future::join3(close, join_all(self.peers().into_iter().map(tell)), env.sleep(ASK_FOR)).await;
         }
     }
 
-    /// The peers learn this host's history from the greeting that precedes the request.
-    async fn exchange_histories(&self, retry_after: Duration) {
-        let (env, known) = (&self.member.env, self.member.group.known_history());
-        let ask = |node| {
-            env.timeout(ASK_FOR, async move {
-                let peer = self.links.peer(node);
-                loop {
-                    peer.end_backoff();
-                    match peer
-                        .request(History::CLASS, ServiceId::MEMBERSHIP, History::OPERATION as u16, b"null", ASK_FOR)
-                        .await
-                    {
-                        Ok(statement) => return known.compare(node, &statement),
-                        // Its daemon, or the network, may be about to start.
-                        Err(CallError::Unavailable) => env.sleep(retry_after).await,
-                        Err(_) => return,
-                    }
+    fn peers(&self) -> Vec<NodeId> {
+        rejoin::peers(&self.member.view(), &self.identity)
+    }
+
+    /// Returns whether the host has responded.
+    async fn ask_at_start(&self, node: NodeId) -> bool {
+        let env = &self.member.env;
+        let is_absent = async {
+            env.sleep(ASK_FOR / 2).await;
+            loop {
+                let connect = self.links.connector(node).connect();
+                let accepts = async { matches!(env.timeout(ASK_FOR / 2, connect).await, Some(Ok(_))) };
+                if !futures::future::join(accepts, env.sleep(ASK_FOR / 2)).await.0 {
+                    return;
                 }
-            })
+            }
         };
-        join_all(rejoin::peers(&self.member.view(), &self.identity).into_iter().map(ask)).await;
+        tokio::select! {
+            biased;
+            asked = env.timeout(ASK_SLOW_FOR, self.ask_repeatedly(node, ASK_FOR / 8)) => asked.is_some(),
+            () = is_absent => false,
+        }
+    }
+
+    /// Asks the hosts that a start has missed until they respond or are removed. Until then the pools keep their garbage.
+    async fn ask_unmet(&self) {
+        let known = self.member.group.known_history();
+        let (mut unmet, mut logged) = (known.unmet(), BTreeSet::new());
+        loop {
+            unmet.mark_unchanged();
+            let peers = self.peers();
+            known.retain_unmet(|node| peers.contains(node));
+            let ask = |node| async move {
+                if self.ask(node).await {
+                    known.retain_unmet(|other| *other != node);
+                }
+            };
+            let nodes = unmet.borrow().clone();
+            join_all(nodes.into_iter().map(ask)).await;
+            let nodes = unmet.borrow().clone();
+            if nodes != logged {
+                match nodes.is_empty() {
+                    true => tracing::info!("all hosts have the same history of the metadata; garbage is deleted again"),
+                    false => tracing::info!(?nodes, "keeping garbage until these hosts respond or are removed"),
+                }
+                logged = nodes;
+            }
+            if !logged.is_empty() {
+                self.member.env.timeout(ASK_UNMET_EVERY, unmet.changed()).await;
+            } else if unmet.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Its daemon, or the network, may be about to start.
+    async fn ask_repeatedly(&self, node: NodeId, pause: Duration) {
+        loop {
+            self.links.peer(node).end_backoff();
+            if self.ask(node).await {
+                return;
+            }
+            self.member.env.sleep(pause).await;
+        }
+    }
+
+    /// Returns whether the host has responded. It learns this host's history from the greeting that precedes the request.
+    async fn ask(&self, node: NodeId) -> bool {
+        let (peer, operation) = (self.links.peer(node), History::OPERATION as u16);
+        match peer.request(History::CLASS, ServiceId::MEMBERSHIP, operation, b"null", ASK_FOR).await {
+            Ok(statement) => self.member.group.known_history().compare(node, &statement),
+            Err(CallError::Unavailable | CallError::Full) => return false,
+            // An older release.
+            Err(_) => {}
+        }
+        true
     }
 }

@@ -297,7 +297,7 @@ impl Coordinator {
 
 /// Shows the histories, and returns the error that asks for one of them.
 fn ask_for_choice(histories: Vec<History>, progress: Progress<'_>) -> ClusterError {
-    histories.iter().for_each(|history| progress(&history.to_string()));
+    histories.iter().for_each(|history| progress(&history.in_words(xsan_api::text::time_of)));
     let flags = histories.iter().filter_map(|history| Some(format!("`--keep-history-of {}`", history.nodes.first()?)));
     let next_step = format!(
         "run the command again with {}. The history of a restored host has what was written after the restore; the other one has \

@@ -4,12 +4,12 @@ use crate::cluster::{Cluster, schemes, segment};
 use lsm_block::store::{Check, Cooling, SegmentRead, SegmentStore, StoreError, WantedBy};
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_env::Buf;
 use xsan_pool::{Answer, Bucket, StandIns};
-use xsan_types::{ErrorKind, Random, SegmentName, VolumeId, crc32c};
+use xsan_types::{ErrorKind, Random, Scheme, SegmentName, VolumeId, crc32c};
 
 /// What a server does with some of its requests.
 #[derive(Default)]
@@ -145,4 +145,30 @@ async fn a_server_that_stores_something_else_is_not_believed() {
     let stored = cluster.pool.store_cold(segment(1), body.clone()).await;
     assert!(matches!(stored, Err(StoreError::Bucket { .. })), "{stored:?}");
     cluster.pool.store_cold(segment(1), body).await.unwrap();
+}
+
+#[tokio::test]
+async fn garbage_that_another_history_may_need_is_kept_until_space_is_short() {
+    let (cluster, server) = (Cluster::new(Scheme::replica(2).unwrap(), 0), Arc::new(Server::default()));
+    let ([old, new, other], body) = ([1, 2, 3].map(segment), vec![7; 8192]);
+    cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(Arc::<Server>::clone(&server)));
+    for name in [old, other] {
+        cluster.seal(name, &body).await.unwrap();
+    }
+    cluster.pool.store_cold(old, vec![Buf::copied(&body)]).await.unwrap();
+    let is_needed = Arc::new(AtomicBool::new(true));
+    let flag = Arc::clone(&is_needed);
+    cluster.pool.keep_garbage_while(move || flag.load(Ordering::Relaxed));
+
+    cluster.seal(new, &body).await.unwrap();
+    cluster.pool.store_cold(new, vec![Buf::copied(&body)]).await.expect_err("the name may be taken");
+    cluster.pool.delete(vec![old, new]).await.unwrap();
+    cluster.pool.free_shards(vec![other]).await.unwrap();
+    assert_eq!([old, new, other].map(|name| cluster.shard(name, 0).is_some()), [true, false, true]);
+
+    cluster.nodes[0].state().used = crate::fake::CAPACITY / 100 * 99;
+    cluster.until(|cluster| [old, other].iter().all(|name| cluster.shard(*name, 0).is_none())).await;
+    assert!(server.objects.lock().unwrap().contains_key(&old), "objects take no space on the devices");
+    is_needed.store(false, Ordering::Relaxed);
+    cluster.until(|_| server.objects.lock().unwrap().is_empty()).await;
 }

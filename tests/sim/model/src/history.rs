@@ -1,5 +1,5 @@
 //! Hosts that are restored from images (docs/design/history.md): no request crosses between two histories, evidence that can be
-//! reached prevents a divergence, and the rules neither halt nor block a cluster that has lost nothing.
+//! reached prevents a divergence, no history frees what an earlier one needs, and the rules neither halt nor block a cluster that has lost nothing.
 //!
 //! Raft is reduced to elections and commits by a majority, each in one step, so a log has only committed entries. Any set of hosts
 //! may meet in a step, which covers outages and partitions. Hosts compare terms; the promises compare the entries themselves.
@@ -16,6 +16,8 @@ rules! {
         KnownEntries = "known-entries", "nobody votes for a log that ends before a known entry";
         Greet = "greet", "a host compares the sender's lineage before it serves a request";
         StayHalted = "stay-halted", "a halted host stays halted after a restart";
+        KeepGarbage = "keep-garbage", "a host frees nothing until it has asked the hosts that its start has missed";
+        PassUnmet = "pass-unmet", "a greeting names those hosts, and its receiver must ask them too";
         RecoverIntact = "recover-intact", "intact voters may be recovered if none has the newest entry";
     }
 }
@@ -47,6 +49,12 @@ impl Log {
         self.entries().iter().zip(other.entries()).any(|(own, theirs)| own != theirs)
     }
 
+    /// Whether it has committed an entry in place of one of `other`.
+    fn replaces(&self, other: &Self) -> bool {
+        let mut pairs = self.entries().iter().zip(other.entries());
+        pairs.find(|(own, theirs)| own != theirs).is_some_and(|(own, theirs)| own.1 > theirs.1)
+    }
+
     fn extend(&mut self, other: Self) {
         if other.length > self.length {
             *self = other;
@@ -63,6 +71,8 @@ struct Host {
     known: Log,
     leads: bool,
     is_halted: bool,
+    /// The hosts that it must ask before it frees anything, as bits.
+    unmet: u8,
     /// For the promises: the length of the longest log that it could reach at its start, and whether it has halted.
     reached: u8,
     has_halted: bool,
@@ -101,12 +111,15 @@ pub struct History {
     commits: u8,
     restores: u8,
     restarts: u8,
+    /// Whether hosts free garbage, which multiplies the states.
+    frees: bool,
 }
 
 impl Ruled for History {
     type Rule = HistoryRule;
     const NAME: &'static str = "history";
-    const WORDS: &'static str = "hosts (at most 4), voters, w (entries committed, at most 4), restore, restart";
+    const WORDS: &'static str =
+        "hosts (at most 4), voters, w (entries committed, at most 4), restore, restart, free (1: hosts free garbage)";
     const NEEDED: &'static [(HistoryRule, &'static str)] = &[
         (HistoryRule::UniqueTerms, "hosts=2 voters=1 w=3 restore=1"),
         (HistoryRule::ReadDisks, "hosts=1 voters=1 w=3 restore=1"),
@@ -114,11 +127,13 @@ impl Ruled for History {
         (HistoryRule::KnownEntries, "hosts=3 voters=3 w=2 restore=1"),
         (HistoryRule::Greet, "hosts=3 voters=3 w=3 restore=1"),
         (HistoryRule::StayHalted, "hosts=2 voters=1 w=3 restore=1 restart=1"),
+        (HistoryRule::KeepGarbage, "hosts=3 voters=1 w=2 restore=1 free=1"),
+        (HistoryRule::PassUnmet, "hosts=3 voters=1 w=2 restore=1 free=1"),
         (HistoryRule::RecoverIntact, "hosts=2 voters=1 w=1 restore=1"),
     ];
 
     fn build(words: &[&str], rules: Rules<HistoryRule>) -> Result<Self, String> {
-        let mut model = Self { rules, hosts: 3, voters: 3, commits: 2, restores: 0, restarts: 0 };
+        let mut model = Self { rules, hosts: 3, voters: 3, commits: 2, restores: 0, restarts: 0, frees: false };
         read_words(words, |name, number| {
             match (name, number) {
                 ("hosts", 1..=4) => model.hosts = number.into(),
@@ -126,6 +141,7 @@ impl Ruled for History {
                 ("w", 0..=4) => model.commits = number,
                 ("restore", _) => model.restores = number,
                 ("restart", _) => model.restarts = number,
+                ("free", 0..=1) => model.frees = number == 1,
                 _ => return None,
             }
             Some(())
@@ -149,6 +165,9 @@ impl History {
         if self.rules.hold(HistoryRule::Greet) {
             receiver.learn(sender.known, sender.is_halted);
         }
+        if self.rules.hold(HistoryRule::PassUnmet) {
+            receiver.unmet |= sender.unmet & !(1 << to);
+        }
         if !receiver.is_halted && (sender.log.differs(&receiver.log) || sender.log.differs(&receiver.copy)) {
             state.broken = Some("a host serves a request from another history");
         }
@@ -163,6 +182,9 @@ impl History {
             (host.term, host.leads) = (term, to == leader);
             host.log.extend(log);
             host.copy.extend(log);
+            // The acknowledgement is a message of its own, which follows a greeting.
+            let unmet = if self.rules.hold(HistoryRule::PassUnmet) { host.unmet } else { 0 };
+            state.hosts[leader].unmet |= unmet & !(1 << leader);
         }
         is_accepted
     }
@@ -216,6 +238,9 @@ impl History {
             let mut next = *state;
             let host = &mut next.hosts[at];
             (host.known, host.leads, host.reached) = (host.log, false, host.copy.length);
+            if self.frees && self.rules.hold(HistoryRule::KeepGarbage) {
+                host.unmet = ((1 << self.hosts) - 1) & !reached & !(1 << at);
+            }
             host.is_halted &= self.rules.hold(HistoryRule::StayHalted);
             if self.rules.hold(HistoryRule::ReadDisks) {
                 host.learn(host.copy, false);
@@ -278,6 +303,12 @@ impl Model for History {
                 let mut next = *state;
                 self.request(&mut next, at, to);
                 steps.add(next, || format!("host {at} calls host {to}"));
+                if state.hosts[at].unmet >> to & 1 == 1 {
+                    let (mut asked, peer) = (next, next.hosts[to]);
+                    asked.hosts[at].learn(peer.known, peer.is_halted);
+                    asked.hosts[at].unmet &= !(1 << to);
+                    steps.add(asked, || format!("host {at} asks host {to}"));
+                }
                 if state.hosts[at].leads && self.replicate(&mut next, at, to) {
                     steps.add(next, || format!("host {to} catches up with host {at}"));
                 }
@@ -294,12 +325,17 @@ impl Model for History {
     fn violation(&self, state: &State) -> Option<&'static str> {
         let is_blocked =
             |at| self.majorities(at).any(|set| Self::raft_elects(state, at, set) && !self.is_elected(state, at, set));
+        let frees_needed = |host: &Host| {
+            host.unmet == 0 && !host.is_halted && state.hosts.iter().any(|other| host.log.replaces(&other.log))
+        };
         if state.hosts.iter().any(|host| host.has_halted && !host.is_halted) {
             Some("a host continues although it has seen two histories")
         } else if state.hosts.iter().any(|host| host.is_halted) && !state.has_diverged {
             Some("a host halts although there is one history")
         } else if state.restores == 0 && (0..self.voters).any(is_blocked) {
             Some("an election is blocked although nothing was restored")
+        } else if self.frees && state.hosts.iter().any(frees_needed) {
+            Some("a host may free what a history needs that it has replaced")
         } else if !self.has_way_forward(state) {
             Some("there is no leader, and a recovery is refused")
         } else {

@@ -74,18 +74,63 @@ async fn a_restored_system_disk_is_recovered_from_the_data_disk_without_loss() {
     assert!(site.read(1, "v@s").await == snapshot);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn hosts_with_two_histories_halt_and_continue_with_the_chosen_one() {
-    let mut site = Site::new(3, ["--replicas", "3"]);
+/// Host 3 is stopped, and host 2 has an image. Both lack the volume `new` and the snapshot `v@s2`, whose data is returned.
+async fn with_newer_history_on_host_1(scheme: [&str; 2]) -> (Site, Vec<u8>) {
+    let mut site = Site::new(3, scheme);
     eventually(SECONDS, "all hosts vote", || match site.run(3, &["node", "list"]).stdout {
         nodes if nodes.contains("learner") => Err(nodes),
         _ => Ok(()),
     });
+    site.ok(1, &["volume", "create", "idle", "--size", "1MiB"]);
     site.fill(2, 1).await;
     site.kill(&[3]);
     site.take_image(2);
     let kept = site.fill(1, 2).await;
     site.ok(1, &["volume", "create", "new", "--size", "1MiB"]);
+    (site, kept)
+}
+
+mod soak {
+    use super::*;
+    use std::time::Duration;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_start_waits_for_a_current_host_that_is_slow() {
+        let (mut site, kept) = with_newer_history_on_host_1(["--replicas", "3"]).await;
+        let current = site.daemons[&1].id().to_string();
+        succeed("kill", &["-STOP", &current]);
+        site.restore(2);
+        [2, 3].into_iter().for_each(|host| site.spawn(host));
+        // The length of the fault.
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        succeed("kill", &["-CONT", &current]);
+        site.accept_disk(2);
+        assert!(site.read(3, "v@s2").await == kept);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_older_history_frees_nothing_that_the_newer_one_needs() {
+        let (mut site, _) = with_newer_history_on_host_1(["--ec", "2+1"]).await;
+        site.kill(&[1]);
+        site.restore(2);
+        site.start(&[2, 3]);
+        site.ok(2, &["snapshot", "delete", "v@s1", "--yes"]);
+        for byte in 3..6 {
+            site.fill(2, byte).await;
+        }
+        site.spawn(1);
+        (1..=3).for_each(|host| site.wait_for_problem(host, "METADATA_DIVERGED"));
+        site.kill(&[1, 2, 3]);
+        site.recover(&[2, 1, 3], &["--keep-history-of", "h1", "--accept-data-loss"]);
+        site.start(&[2, 1, 3]);
+        [2, 3].into_iter().for_each(|host| site.accept_disk(host));
+        assert!(site.read(3, "v@s1").await == vec![1; VOLUME_BYTES as usize]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_with_two_histories_halt_and_continue_with_the_chosen_one() {
+    let (mut site, kept) = with_newer_history_on_host_1(["--replicas", "3"]).await;
     site.kill(&[1]);
     site.restore(2);
     site.start(&[2, 3]);
@@ -93,6 +138,11 @@ async fn hosts_with_two_histories_halt_and_continue_with_the_chosen_one() {
 
     site.spawn(1);
     (1..=3).for_each(|host| site.wait_for_problem(host, "METADATA_DIVERGED"));
+    let image = name(&site.path("v.raw"));
+    for command in [&["volume", "create", "late", "--size", "1MiB"][..], &["volume", "export", "v", &image]] {
+        let refused = site.run(1, command);
+        assert!(refused.code != 0 && refused.stderr.contains("METADATA_DIVERGED"), "{refused:?}");
+    }
     site.kill(&[1, 2, 3]);
     site.spawn(3);
     site.wait_for_problem(3, "METADATA_DIVERGED");
@@ -101,13 +151,15 @@ async fn hosts_with_two_histories_halt_and_continue_with_the_chosen_one() {
     site.spawn_recover(2, &["--accept-data-loss"]);
     [1, 3].into_iter().for_each(|host| site.spawn_participant(host, 2));
     site.wait_for_stderr(2, "`--keep-history-of h1`");
+    let histories = site.text("err2");
+    assert!(histories.contains("dated events of its own: 2") && !histories.contains("idle"), "{histories}");
     site.commands.drain(..).for_each(|mut command| assert!(!command.wait().expect("ended").success()));
     let plan = site.recover(&[2, 1, 3], &["--keep-history-of", "h1", "--accept-data-loss"]);
     assert_eq!((&plan["source"], &plan["discarded"][0]["volumes"][0]), (&"h1".into(), &"v".into()), "{plan}");
     site.start(&[2, 1, 3]);
     [2, 3].into_iter().for_each(|host| site.accept_disk(host));
     assert!(site.read(2, "v").await == kept);
-    ["v", "new"].into_iter().for_each(|volume| drop(site.ok(1, &["volume", "clear-suspect", volume])));
+    ["v", "new", "idle"].into_iter().for_each(|volume| drop(site.ok(1, &["volume", "clear-suspect", volume])));
     site.wait_until_healthy(1);
     // Shards of the discarded history must not have passed for copies.
     site.kill(&[1]);
