@@ -25,7 +25,7 @@ pub fn unix() -> (Stream, Stream) {
     Stream::memory_pair(SOCKET_BYTES)
 }
 
-/// What a connection goes through.
+/// What one direction of a connection goes through.
 #[derive(Clone)]
 pub struct Road {
     /// The world.
@@ -43,26 +43,22 @@ const RESEND_MAX: Duration = Duration::from_millis(640);
 /// Two ends of a TCP connection through the network of `world`.
 #[must_use]
 pub fn tcp(world: &Env, weather: &Arc<Weather>, dice: &mut Dice) -> (Stream, Stream) {
-    through(&Road { world: world.clone(), weather: Arc::clone(weather), is_closed: Arc::new(|_| false) }, dice)
-}
-
-/// The same, over a road that may be closed for a while.
-#[must_use]
-pub fn through(road: &Road, dice: &mut Dice) -> (Stream, Stream) {
-    tapped(road, dice, [None, None])
+    let road = Road { world: world.clone(), weather: Arc::clone(weather), is_closed: Arc::new(|_| false) };
+    tapped([road.clone(), road], dice, [None, None])
 }
 
 /// Sees the bytes of one direction of a connection, in order.
 pub(crate) type Tap = Box<dyn FnMut(&[u8]) + Send + Sync>;
 
-/// The same, with a tap for each direction.
-pub(crate) fn tapped(road: &Road, dice: &mut Dice, taps: [Option<Tap>; 2]) -> (Stream, Stream) {
+/// The same, with a road and a tap for each direction. The first direction is from the first end.
+pub(crate) fn tapped(roads: [Road; 2], dice: &mut Dice, taps: [Option<Tap>; 2]) -> (Stream, Stream) {
     let (guest, near) = Stream::memory_pair(SOCKET_BYTES);
     let (far, gateway) = Stream::memory_pair(SOCKET_BYTES);
     let (near, far) = (Arc::new(near), Arc::new(far));
-    for ((from, to), tap) in [(Arc::clone(&near), Arc::clone(&far)), (far, near)].into_iter().zip(taps) {
+    let directions = [(Arc::clone(&near), Arc::clone(&far)), (far, near)];
+    for (((from, to), road), tap) in directions.into_iter().zip(roads).zip(taps) {
         let (on_its_way, arriving) = mpsc::channel(PIECES);
-        let (world, departure) = (&road.world, Departure { road: road.clone(), dice: Dice::new(dice.word()), tap });
+        let (world, departure) = (road.world.clone(), Departure { road, dice: Dice::new(dice.word()), tap });
         drop(world.spawn("bytes sent", departure.run(from, on_its_way)));
         drop(world.spawn("bytes received", arrive(world.clone(), to, arriving)));
     }

@@ -4,14 +4,16 @@ use super::hardware::Switch;
 use super::traffic::Traffic;
 use crate::executor::Dice;
 use crate::link::Weather;
-use crate::socket::{self, Road};
+use crate::socket::{self, Road, Tap};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::mpsc;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Listener, Stream};
 use xsan_host::membership::links::Network;
+use xsan_wire::frame::Kind;
 
 /// Connections that wait to be accepted.
 const BACKLOG: usize = 64;
@@ -27,6 +29,10 @@ const REMOTE_US: u64 = 10_000;
 pub(super) enum Breakage {
     /// Nothing passes.
     Blocked,
+    /// Nothing passes, and neither end gets a relay, as if the other hosts ran release 0.2.0.
+    Unrelayed,
+    /// The packets of the first host are lost. What the second one sends on an existing connection arrives.
+    PacketsLost,
     /// A firewall blocks the connections that the first host makes; those of the second one work.
     OneWay,
     /// Only small packets pass.
@@ -119,13 +125,20 @@ impl Cables {
         lock(&self.cut_off).is_empty() && lock(&self.broken).is_empty()
     }
 
-    /// Whether a piece is lost on a connection that `from` has made.
-    fn loses(&self, from: &str, to: &str, bytes: usize) -> bool {
+    fn has_no_relay(&self, address: &str) -> bool {
+        lock(&self.broken)
+            .iter()
+            .any(|(one, other, it)| *it == Breakage::Unrelayed && (one == address || other == address))
+    }
+
+    /// Whether a piece is lost on a connection that `from` has made. A reply is sent by `to`.
+    fn loses(&self, from: &str, to: &str, is_reply: bool, bytes: usize) -> bool {
         let is_lost = |(one, other, breakage): &(String, String, Breakage)| {
             let (is_forward, is_back) = (one == from && other == to, one == to && other == from);
             match breakage {
-                Breakage::Blocked => is_forward || is_back,
-                Breakage::OneWay => is_forward,
+                Breakage::Blocked | Breakage::Unrelayed => is_forward || is_back,
+                Breakage::PacketsLost if is_reply => is_back,
+                Breakage::OneWay | Breakage::PacketsLost => is_forward,
                 Breakage::SmallMtu => (is_forward || is_back) && bytes > SMALL_BYTES,
             }
         };
@@ -144,7 +157,7 @@ impl Network for Port {
     fn connect(&self, to: String) -> BoxFuture<'static, io::Result<Stream>> {
         let (cables, from) = (Arc::clone(&self.cables), self.address.clone());
         Box::pin(async move {
-            if cables.loses(&from, &to, 0) {
+            if cables.loses(&from, &to, false, 0) || cables.loses(&from, &to, true, 0) {
                 // No answer comes.
                 return std::future::pending().await;
             }
@@ -154,16 +167,33 @@ impl Network for Port {
                 let (ours, theirs) = switch.connect(host_number(&from), host_number(&to));
                 return listener.send(theirs).await.map(|()| ours).map_err(|_| refused());
             }
-            let way = Arc::clone(&cables);
-            let road = Road {
-                world: cables.world.clone(),
-                weather: cables.weather_between([&from, &to]),
-                is_closed: Arc::new(move |bytes| way.loses(&from, &to, bytes)),
-            };
-            let taps = cables.traffic.get().map_or([None, None], |traffic| traffic.taps().map(Some));
-            let (ours, theirs) = socket::tapped(&road, &mut lock(&cables.dice), taps);
+            let is_tunnel = Arc::<AtomicBool>::default();
+            let roads = [false, true].map(|is_reply| {
+                let (way, from, to, is_tunnel) =
+                    (Arc::clone(&cables), from.clone(), to.clone(), Arc::clone(&is_tunnel));
+                let weather = cables.weather_between([&from, &to]);
+                let is_closed = Arc::new(move |bytes| {
+                    way.loses(&from, &to, is_reply, bytes)
+                        || is_tunnel.load(Ordering::Relaxed) && way.has_no_relay(&from)
+                });
+                Road { world: cables.world.clone(), weather, is_closed }
+            });
+            let [requests, replies] = cables.traffic.get().map_or([None, None], |traffic| traffic.taps().map(Some));
+            let taps = [Some(detect_tunnel(is_tunnel, requests)), replies];
+            let (ours, theirs) = socket::tapped(roads, &mut lock(&cables.dice), taps);
             listener.send(theirs).await.map_err(|_| refused())?;
             Ok(ours)
         })
     }
+}
+
+/// Notes whether the first frame asks for a tunnel (docs/protocol/wire.md), and passes all bytes to `next`.
+fn detect_tunnel(is_tunnel: Arc<AtomicBool>, mut next: Option<Tap>) -> Tap {
+    let mut is_tunnel = Some(is_tunnel);
+    Box::new(move |bytes| {
+        if let (Some(is_tunnel), [_, _, _, _, _, kind, _, _, code, ..]) = (is_tunnel.take(), bytes) {
+            is_tunnel.store(*kind == Kind::Hello as u8 && *code == 1, Ordering::Relaxed);
+        }
+        next.iter_mut().for_each(|tap| tap(bytes));
+    })
 }

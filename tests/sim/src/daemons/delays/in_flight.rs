@@ -37,7 +37,7 @@ impl Story {
         for operation in [Operation::Shrink, Operation::Retire, Operation::Attach] {
             each_step_is_late(fleet, coordinator, home, operation).await;
         }
-        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
+        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Unrelayed);
         each_step_is_late(fleet, coordinator, home, Operation::Takeover).await;
         for kind in [4, 5, 7] {
             let mut names = (0..5).map(|attempt| format!("last{kind}-{attempt}"));

@@ -125,7 +125,7 @@ impl Story {
             Fault::Freeze => fleet.executor.freeze(delayed.owner),
             Fault::Partition => fleet.cables.cut(&machine.address()),
             Fault::BrokenLink | Fault::BrokenLeaderLink => {
-                fleet.cables.break_link(&machine.address(), &other.address(), Breakage::Blocked);
+                fleet.cables.break_link(&machine.address(), &other.address(), Breakage::Unrelayed);
             }
         }
         // The callers leave now. After a partition, that arrives with the latest possible retransmission.
@@ -165,7 +165,7 @@ impl Story {
         let name = &volumes(fleet, Some(home), "unshrunk", 1).await[0];
         let (serving, size) = (coordinator.host.serving(), BYTES as u64);
         serving.resize(name, 3 * size).await.expect("the hosts are connected");
-        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
+        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Unrelayed);
         // The first one stays in a broken connection, and the second one is repeated.
         let (route, body) = (format!("PATCH /v1/volumes/{name}"), json!({ "size": size, "shrink": true }));
         fleet.env.timeout(3 * SECOND, join(serving.resize(name, size), coordinator.call::<Value>(&route, &body))).await;
@@ -182,7 +182,7 @@ impl Story {
         let mut client = home.open_as("unix:guest", "unfenced").await.expect("it opens");
         client.write(0, &[1; BYTES], 0).await.expect("a write");
         fleet.env.sleep(SECOND).await;
-        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
+        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Unrelayed);
         let fence = async || coordinator.call::<Value>("POST /v1/volumes/unfenced/fence", &json!({})).await;
         fleet.env.timeout(SECOND / 2, fence()).await;
         fleet.env.sleep(7 * SECOND).await;
@@ -231,7 +231,7 @@ impl Story {
         let (fleet, hosts) = (&*self.fleet, followers(&self.fleet));
         let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
         let (id, view) = (fleet.make_volume(name, BYTES as u64).await, fleet.view());
-        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Blocked);
+        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Unrelayed);
         let operation = async {
             let _client = home.open_as(client, name).await.expect("its host knows no exclusion");
             // Only a renewal finds a client that has no record.

@@ -21,7 +21,7 @@ impl Story {
         let [abandoned, used, reported, unused @ ..] = &names[..] else { unreachable!("there are six") };
         let connected = home.open_as("unix:guest", used).await.expect("it opens");
         report_as_unused(fleet, coordinator, home, reported).await;
-        fleet.cables.break_link(&machine.address(), &owner.address(), Breakage::Blocked);
+        fleet.cables.break_link(&machine.address(), &owner.address(), Breakage::Unrelayed);
         let newcomers = unused.iter().zip([1, 3, 5]).map(|(name, kind)| async move {
             let [route, body] = <[_; 2]>::from(KINDS[kind]).map(|text| text.replace("NAME", name));
             let command = async {
