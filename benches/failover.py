@@ -1,393 +1,343 @@
 #!/usr/bin/python3
-"""How long a guest waits when a node dies, freezes or hands its volume over.
+"""How long running guests pause when a link, a host or the network fails.
 
-Six real processes (`xsan dev --processes`), rs(4,2), a volume full of random 4k data. A client writes 4 KiB at a time, one after the
-other, and never stops; something happens to a node; the longest time between two answers is the pause. Kinds take turns,
-so that what else happens on the machine hits all alike. See README.md here.
-Needs only the standard library, fio with the nbd engine, and a release build of xsan.
+Each host is a real daemon in its own network namespace, and has a guest that writes, flushes and verifies. See README.md here.
+It needs root, iproute2, QEMU for the row `migration`, and a release build of xsan.
 """
 
 import argparse
+import contextlib
+import itertools
 import json
 import os
 import random
-import shutil
 import signal
-import socket
-import struct
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from pathlib import Path
 
-from nbd import Launcher
+from namespaces import Hosts
+from processes import BLOCK, GIB, Connection, RequestError, say, wait_for
+from qemu import Qemu
 
-GIB = 1 << 30
-BLOCK = 4096
-VOLUME = "failover"
-WHOLE_WITHIN = 180.0
+MIB = 1 << 20
+VOLUME_BYTES = 64 * MIB
+JOURNAL_BYTES = 12 * MIB
+WITNESS_BITS_PER_SECOND = 8_000_000
+REQUEST_EVERY = 0.05
+RESUMES_WITHIN = 180
+ESHUTDOWN = 108
 
-# kind: (what happens, goal in milliseconds)
-KINDS = {
-    "storage-killed": ("kill -9 of a journal member's node that leads nothing", 500),
-    "storage-frozen": ("the same node stopped by SIGSTOP for 6 s", 1500),
-    "leader-killed": ("kill -9 of a journal member's node that leads the metadata", 3500),
-    "leader-frozen": ("the same node stopped by SIGSTOP for 6 s", 3500),
-    "gateway-killed": ("kill -9 of the serving node; the client goes to another", 5000),
-    "hand-over": ("`volume attach` at another node; the client follows", 300),
+# name: (heading, hosts, whether there is a witness, options of the pool)
+CLUSTERS = {
+    "witness": ("Two hosts and a witness", 2, True, ["--replicas", "2"]),
+    "three": ("Three hosts", 3, False, ["--ec", "2+1"]),
+    "seven": ("Seven hosts", 7, False, ["--ec", "4+2"]),
 }
-FREEZE_SECONDS = 6.0
+# name: (event, target, unit)
+ROWS = {
+    "cut": ("A link is cut", 2, "s"),
+    "one-way": ("A link loses the packets of one direction", 2, "s"),
+    "flapping": ("A link flaps", 2, "s"),
+    "killed": ("Another host is killed, the leader included", 1.3, "s"),
+    "frozen": ("Another host is frozen, the leader included", 1.3, "s"),
+    "planned": ("Planned stop of the other host, witness at 8 Mbit/s", 1, "s"),
+    "unplanned": ("The same unplanned, against sending the journals once", 1.3, "times"),
+    "outage": ("The whole network is down for {outage:g} s (from its return)", 3, "s"),
+    "migration": ("A migration's source quits (until it has ended)", 2, "s"),
+    "restart": ("The guest's host is killed, and it starts on another", 5, "s"),
+}
+NEED_A_WITNESS = {"planned", "unplanned"}
 
 
-def say(text):
-    print(text, file=sys.stderr, flush=True)
+class Guest(threading.Thread):
+    """Writes a block, flushes, and reads an earlier block. Like QEMU, it reconnects to its host and repeats the request."""
 
-
-def wait_for(condition, what, limit, every=0.05):
-    end = time.monotonic() + limit
-    while not condition():
-        if time.monotonic() > end:
-            raise RuntimeError(f"not within {limit:.0f} s: {what}")
-        time.sleep(every)
-
-
-class Connection:
-    """One NBD connection: fixed newstyle, NBD_OPT_GO, simple replies (docs of the protocol: NetworkBlockDevice/nbd)."""
-
-    def __init__(self, path, timeout, volume=VOLUME):
-        self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self.socket.settimeout(timeout)
-        self.socket.connect(str(path))
-        magic, option, _flags = struct.unpack(">8s8sH", self.take(18))
-        if (magic, option) != (b"NBDMAGIC", b"IHAVEOPT"):
-            raise OSError("not an NBD server")
-        name = volume.encode()
-        data = struct.pack(">I", len(name)) + name + struct.pack(">H", 0)
-        self.socket.sendall(struct.pack(">I", 3) + b"IHAVEOPT" + struct.pack(">II", 7, len(data)) + data)
-        while True:
-            _magic, _option, kind, length = struct.unpack(">QIII", self.take(20))
-            text = self.take(length)
-            if kind == 1:
-                break
-            if kind & 1 << 31:
-                raise OSError(f"refused: {text.decode(errors='replace')}")
-        self.handle = 0
-
-    def take(self, length):
-        parts = b""
-        while len(parts) < length:
-            part = self.socket.recv(length - len(parts))
-            if not part:
-                raise OSError("the connection ended")
-            parts += part
-        return parts
-
-    def write(self, offset, data):
-        self.request(1, offset, len(data), data)
-
-    def read(self, offset, length):
-        self.request(0, offset, length)
-        return self.take(length)
-
-    def flush(self):
-        self.request(3, 0, 0)
-
-    def request(self, kind, offset, length, data=b""):
-        self.handle += 1
-        self.socket.sendall(struct.pack(">IHHQQI", 0x25609513, 0, kind, self.handle, offset, length) + data)
-        magic, error, handle = struct.unpack(">IIQ", self.take(16))
-        if (magic, handle) != (0x67446698, self.handle):
-            raise OSError("an answer to something else")
-        if error:
-            raise OSError(error, "the request failed")
-
-    def close(self):
-        self.socket.close()
-
-
-class Writer(threading.Thread):
-    """A guest: one write after the other, repeated elsewhere if a connection ends. Never gives up."""
-
-    def __init__(self, cluster, size):
+    def __init__(self, path, volume):
         super().__init__(daemon=True)
-        self.cluster, self.blocks = cluster, size // BLOCK
-        self.data = os.urandom(BLOCK)
-        self.begun = self.answered = time.monotonic()
-        self.longest = 0.0
-        self.writes = 0
-        self.stopped = False
-        self.lock = threading.Lock()
+        self.path, self.volume, self.connection = path, volume, None
+        self.blocks, self.written_bytes = {}, 0
+        self.since, self.answered, self.longest = None, 0.0, 0.0
+        self.error, self.is_stopped = None, False
 
     def run(self):
-        connection = None
-        while not self.stopped:
-            offset = random.randrange(self.blocks) * BLOCK
-            while not self.stopped:
-                try:
-                    if connection is None:
-                        connection = self.connect()
-                    connection.write(offset, self.data)
-                    break
-                except OSError:
-                    if connection is not None:
-                        connection.close()
-                    connection = None
-                    time.sleep(0.01)
-            with self.lock:
-                now = time.monotonic()
-                self.longest = max(self.longest, now - self.answered)
-                self.answered = now
-                self.writes += 1
+        try:
+            while not self.is_stopped:
+                self.write(random.randrange(VOLUME_BYTES // BLOCK), 1)
+                self.request(Connection.flush)
+                block = random.choice(list(self.blocks))
+                if self.request(Connection.read, block * BLOCK, BLOCK) != self.blocks[block]:
+                    raise RuntimeError("wrong data")
+                time.sleep(REQUEST_EVERY)
+        except RuntimeError as error:
+            self.error = f"the guest of {self.volume}: {error}"
+        finally:
+            if self.connection:
+                with contextlib.suppress(OSError):
+                    self.connection.announce_disconnect()
+            self.disconnect()
 
-    def connect(self):
-        """At the node that served last, else at any that lets us in."""
-        refusal = OSError("no node")
-        for node in [self.cluster.serving, *self.cluster.nodes]:
-            if node in self.cluster.dead:
-                continue
+    def write(self, block, count):
+        data = os.urandom(count * BLOCK)
+        self.request(Connection.write, block * BLOCK, data)
+        self.blocks.update((block + at, data[at * BLOCK:][:BLOCK]) for at in range(count))
+        self.written_bytes += len(data)
+
+    def request(self, method, *arguments):
+        self.since = time.monotonic()
+        while not self.is_stopped:
             try:
-                connection = Connection(self.cluster.dir / node / "nbd.sock", 30)
-                self.cluster.serving = node
-                return connection
+                self.connection = self.connection or Connection(self.path, None, self.volume)
+                answer = method(self.connection, *arguments)
             except OSError as error:
-                refusal = error
-        raise refusal
+                if isinstance(error, RequestError) and error.errno != ESHUTDOWN:
+                    raise RuntimeError(os.strerror(error.errno)) from error
+                self.disconnect()
+                time.sleep(0.01)
+            else:
+                self.answered = time.monotonic()
+                self.longest, self.since = max(self.longest, self.answered - self.since), None
+                return answer
+        raise RuntimeError("it was stopped")
 
-    def forget(self):
-        """The next pause counts from here."""
-        with self.lock:
-            self.longest, self.writes = 0.0, 0
-
-    def pause(self):
-        """The longest pause since `forget`; the one that lasts included."""
-        with self.lock:
-            return max(self.longest, time.monotonic() - self.answered), self.writes
+    def disconnect(self):
+        if self.connection:
+            self.connection.close()
+        self.connection = None
 
 
-class Cluster:
-    """Processes on this machine, started again by us when we ended them."""
+def wait_for_answers(guests, after):
+    """Returns when each guest has completed a request after that time."""
+    def have_answers():
+        for guest in guests:
+            if guest.error:
+                raise RuntimeError(guest.error)
+        return all(guest.answered > after for guest in guests)
+    wait_for(have_answers, "the guests resume", RESUMES_WITHIN, every=0.01)
 
-    def __init__(self, program, scratch, device_gib, nodes=6):
-        self.program, self.dir = program, scratch / "cluster"
-        self.server = Launcher(program, self.dir, "--processes", "--nodes", str(nodes), "--device-size", f"{device_gib}GiB")
-        self.nodes = [f"n{number}" for number in range(1, nodes + 1)]
-        self.serving = "n1"
-        self.dead = set()
 
-    def xsan(self, node, *words):
-        done = subprocess.run([str(self.program), "--admin", str(self.dir / node / "admin.sock"), *words], capture_output=True,
-                              text=True, stdin=subprocess.DEVNULL, timeout=120, check=False)
-        if done.returncode != 0:
-            raise RuntimeError(f"xsan {' '.join(words)} at {node}: {done.stderr.strip()}")
-        return done.stdout
-
-    def is_up(self):
-        try:
-            status = self.status()
-            return len(status["nodes"]) == len(self.nodes) and all(node["answers"] for node in status["nodes"]) and status["pools"]
-        except (RuntimeError, ValueError):
-            return False
-
-    def status(self):
-        node = next(node for node in self.nodes if node not in self.dead)
-        return json.loads(self.xsan(node, "status", "--output", "json"))
-
-    def is_whole(self):
-        """Nothing is missing anywhere, so that the next fault is the only one."""
-        try:
-            status = self.status()
-        except RuntimeError:
-            return False
-        volume = status["volumes"][0]
-        engine = volume["engine"]
-        return (status["health"] == "ok" and engine is not None and volume["node"] == self.serving
-                and engine["members"] == engine["members_wanted"] and engine["segments_with_holes"] == 0
-                and not engine["unchecked"])
-
-    def pid(self, node):
-        return int((self.dir / node / "pid").read_text())
-
-    def kill(self, node):
-        self.dead.add(node)
-        os.kill(self.pid(node), signal.SIGKILL)
-
-    def start(self, node):
-        self.server.start_node(node)
-        self.dead.discard(node)
-
-    def stop(self):
-        self.server.stop()
+def longest_pause(guests, event):
+    """The longest request of any guest from the start of the event until all have resumed."""
+    for guest in guests:
+        guest.longest = 0.0
+    event()
+    wait_for_answers(guests, time.monotonic())
+    return max(guest.longest for guest in guests)
 
 
 class Bench:
-    def __init__(self, cluster, writer, rounds, kinds):
-        self.cluster, self.writer, self.rounds, self.kinds = cluster, writer, rounds, kinds
-        self.pauses = {kind: [] for kind in kinds}
-        self.skipped = {kind: 0 for kind in kinds}
-        self.errors = []
+    """Each row is a generator of samples, with what they were taken of. Every sample has new volumes in a healthy cluster."""
 
-    def run(self):
-        for number in range(self.rounds):
-            for kind in self.kinds:
-                try:
-                    self.sample(kind)
-                except KeyboardInterrupt:
-                    say("interrupted: what was measured so far is told")
-                    return
-                except (RuntimeError, subprocess.TimeoutExpired, OSError, KeyError, ValueError) as error:
-                    self.errors.append(f"{kind}: {error}")
-                    say(f"  {kind}: {error}")
-            if number % 5 == 4:
-                say(f"{number + 1} of {self.rounds} rounds")
+    def __init__(self, hosts, options):
+        self.hosts, self.options, self.numbers = hosts, options, itertools.count()
 
-    def sample(self, kind):
-        wait_for(self.cluster.is_whole, "the volume is whole", WHOLE_WITHIN)
-        victim = self.victim(kind)
-        if victim is None:
-            self.skipped[kind] += 1
-            return
-        self.writer.forget()
-        began = time.monotonic()
-        if kind == "hand-over":
-            self.cluster.xsan(victim, "volume", "attach", VOLUME)
-            self.cluster.serving = victim
-            self.watch(1.0)
-        elif kind.endswith("frozen"):
-            pid = self.cluster.pid(victim)
-            os.kill(pid, signal.SIGSTOP)
+    @contextlib.contextmanager
+    def volumes(self, count):
+        self.hosts.wait_until_healthy()
+        names = [f"v{next(self.numbers)}" for _ in range(count)]
+        for name in names:
+            self.hosts.xsan(1, "volume", "create", name, "--size", VOLUME_BYTES)
+        yield names
+        self.hosts.wait_until_healthy()
+        for name in names:
+            self.hosts.xsan(1, "volume", "delete", name, "--now", "--force", "--yes")
+
+    @contextlib.contextmanager
+    def guests(self, homes, journal_bytes=0):
+        with self.volumes(len(homes)) as names:
+            guests = [Guest(self.hosts.socket(home), name) for home, name in zip(homes, names)]
             try:
-                self.watch(FREEZE_SECONDS)
+                for guest in guests:
+                    for block in range(0, journal_bytes // BLOCK, 4):
+                        # With gaps, because sequential writes bypass the journal.
+                        guest.write(block * 2, 4)
+                    guest.start()
+                wait_for_answers(guests, time.monotonic() + 1)
+                yield guests
             finally:
-                os.kill(pid, signal.SIGCONT)
-        else:
-            self.cluster.kill(victim)
-            self.watch(KINDS[kind][1] / 1000 + 1.0)
-            self.cluster.start(victim)
-        pause, writes = self.writer.pause()
-        self.pauses[kind].append(pause * 1000)
-        say(f"  {kind:<15} {victim}  pause {pause * 1000:>6.0f} ms  ({writes} writes in {time.monotonic() - began:.1f} s)")
+                for guest in guests:
+                    guest.is_stopped = True
 
-    def victim(self, kind):
-        """The node it happens to. `None`: no node has this part now."""
-        status = self.cluster.status()
-        nodes = {node["name"]: node for node in status["nodes"]}
-        serving = status["volumes"][0]["node"]
-        leader = next((name for name, node in nodes.items() if node["metadata"] == "leader"), None)
-        if kind == "gateway-killed":
-            return serving
-        if kind == "hand-over":
-            return random.choice([name for name in nodes if name != serving])
-        members = [name for name, node in nodes.items() if node["members"] > 0 and name != serving]
-        if kind.startswith("leader"):
-            return self.leading_member(leader, members)
-        others = [name for name in members if name != leader]
-        return random.choice(others) if others else None
+    def each_link(self, fault):
+        for roles in itertools.combinations(range(3), 2):
+            with self.guests(self.hosts.serving) as guests:
+                by_role = self.hosts.by_role()
+                ends = random.sample([by_role[role] for role in roles], 2)
+                yield f"h{ends[0]} to h{ends[1]}, leader h{by_role[0]}", longest_pause(guests, lambda ends=ends: fault(*ends))
 
-    def leading_member(self, leader, members):
-        """A member of the journal set that leads the metadata: leaders restart until the lead has come to one."""
-        for _ in range(8):
-            if leader in members:
-                return leader
-            if leader == self.cluster.serving:
-                other = random.choice([name for name in self.cluster.nodes if name != leader])
-                self.cluster.xsan(other, "volume", "attach", VOLUME)
-                self.cluster.serving = other
-            elif leader is not None:
-                self.cluster.kill(leader)
-                self.watch(4.0)
-                self.cluster.start(leader)
-            wait_for(self.cluster.is_whole, "the volume is whole", WHOLE_WITHIN)
-            nodes = {node["name"]: node for node in self.cluster.status()["nodes"]}
-            leader = next((name for name, node in nodes.items() if node["metadata"] == "leader"), None)
-            members = [name for name, node in nodes.items() if node["members"] > 0 and name != self.cluster.serving]
-        return None
+    def break_link(self, directions, seconds):
+        for source, target in directions:
+            self.hosts.cut(source, target)
+        time.sleep(seconds)
+        self.hosts.mend()
 
-    def watch(self, seconds):
-        """That long, and until writes are answered again."""
-        end = time.monotonic() + seconds
-        limit = end + 60
-        while time.monotonic() < end or time.monotonic() - self.writer.answered > 0.5:
-            if time.monotonic() > limit:
-                raise RuntimeError("no write was answered for 60 s")
-            time.sleep(0.02)
+    def cut(self):
+        return self.each_link(lambda one, other: self.break_link([(one, other), (other, one)], self.options.seconds))
+
+    def one_way(self):
+        return self.each_link(lambda one, other: self.break_link([(one, other)], self.options.seconds))
+
+    def flapping(self):
+        def flap(one, other):
+            end = time.monotonic() + 2 * self.options.seconds
+            while time.monotonic() < end:
+                self.break_link([(one, other), (other, one)], random.uniform(0.3, 4))
+                time.sleep(random.uniform(0.3, 2))
+        return self.each_link(flap)
+
+    def each_host(self, fail, recover):
+        for role, name in enumerate(["the leader", "a voter", "the last node"]):
+            self.hosts.wait_until_healthy()
+            victim = self.hosts.by_role()[role]
+            with self.guests([host for host in self.hosts.serving if host != victim]) as guests:
+                pause = longest_pause(guests, lambda victim=victim: (fail(victim), time.sleep(self.options.seconds)))
+                recover(victim)
+                yield f"{name}, h{victim}", pause
+
+    def killed(self):
+        return self.each_host(lambda host: self.hosts.stop(host, signal.SIGKILL), self.hosts.start)
+
+    def frozen(self):
+        return self.each_host(lambda host: self.hosts.processes[host].send_signal(signal.SIGSTOP),
+                              lambda host: self.hosts.processes[host].send_signal(signal.SIGCONT))
+
+    def beside_a_slow_witness(self, stop):
+        """Returns the pause, and the time in which the guest's journal crosses the link once."""
+        with self.guests([1], JOURNAL_BYTES) as guests:
+            self.hosts.limit(self.hosts.witness, WITNESS_BITS_PER_SECOND)
+            crossing = guests[0].written_bytes * 8 / WITNESS_BITS_PER_SECOND
+            pause = longest_pause(guests, lambda: (stop(), time.sleep(self.options.seconds)))
+            self.hosts.limit(self.hosts.witness, None)
+            self.hosts.start(2)
+            self.hosts.xsan(1, "node", "maintenance", "h2", "--end")
+        return pause, crossing
+
+    def planned(self):
+        def stop():
+            self.hosts.xsan(1, "node", "maintenance", "h2", "--for", "1h")
+            self.hosts.stop(2, signal.SIGTERM)
+        yield "h2", self.beside_a_slow_witness(stop)[0]
+
+    def unplanned(self):
+        pause, crossing = self.beside_a_slow_witness(lambda: self.hosts.stop(2, signal.SIGKILL))
+        yield f"{pause:.1f} s against {crossing:.1f} s", pause / crossing
+
+    def outage(self):
+        with self.guests(self.hosts.serving) as guests:
+            self.hosts.set_switch(False)
+            time.sleep(self.options.outage)
+            returned = time.monotonic()
+            self.hosts.set_switch(True)
+            wait_for_answers(guests, returned)
+            yield "all guests", time.monotonic() - returned
+
+    def migration(self):
+        hosts, uri = self.hosts, f"unix:{self.hosts.dir}/migration"
+        with self.volumes(1) as (volume,), Qemu(hosts.dir / "source", hosts.socket(1), volume) as source:
+            source.connect()
+            source.write()
+            hosts.xsan(2, "volume", "attach", volume, "--standby")
+            with Qemu(hosts.dir / "target", hosts.socket(2), volume, "-incoming", uri) as target:
+                target.connect()
+                source.migrate(target, uri)
+                target.write()
+                if hosts.xsan(2, "volume", "stat", volume)["node"] != "h2":
+                    raise RuntimeError("the volume has not followed the migration")
+                began = time.monotonic()
+                source.send("quit")
+                wait_for(lambda: source.process.poll() is not None, "the source ends", 90, every=0.01)
+                yield "h1 to h2", time.monotonic() - began
+
+    def restart(self):
+        with self.guests([2], JOURNAL_BYTES) as guests:
+            def fail_over():
+                guests[0].path = self.hosts.socket(1)
+                self.hosts.stop(2, signal.SIGKILL)
+            pause = longest_pause(guests, fail_over)
+            self.hosts.start(2)
+            yield "h2 to h1", pause
 
 
-def percentile(values, part):
-    values = sorted(values)
-    return values[min(len(values) - 1, int(part * len(values)))] if values else None
+def measure(cluster, options):
+    """Returns the samples of each row, or its error. The cluster is formed again after an error."""
+    _, count, has_witness, pool = CLUSTERS[cluster]
+    rows, results = [row for row in options.rows if has_witness or row not in NEED_A_WITNESS], {}
+    while rows:
+        with tempfile.TemporaryDirectory(prefix="failover-", dir=options.dir) as scratch, \
+                Hosts(options.xsan, Path(scratch), count, has_witness) as hosts:
+            hosts.form(4 * GIB)
+            hosts.xsan(1, "pool", "create", "default", *pool)
+            bench = Bench(hosts, options)
+            try:
+                while rows:
+                    row = rows.pop(0)
+                    results[row] = []
+                    for _ in range(options.rounds):
+                        for what, value in getattr(bench, row.replace("-", "_"))():
+                            say(f"{cluster:8} {row:10} {value:6.2f} {ROWS[row][2]:5}  {what}")
+                            results[row].append(value)
+            except (RuntimeError, OSError, subprocess.TimeoutExpired) as error:
+                say(f"{cluster:8} {row:10} {error}")
+                results[row] = str(error)
+    return results
 
 
-def fill(program_dir, gib):
-    began = time.monotonic()
-    command = ["fio", "--name=fill", "--ioengine=nbd", f"--uri=nbd+unix:///{VOLUME}?socket={program_dir / 'n1' / 'nbd.sock'}",
-               "--thread", "--rw=randwrite", "--bs=4k", "--iodepth=64", f"--size={gib}g", "--random_generator=lfsr",
-               "--randrepeat=0", "--end_fsync=1", "--output-format=json"]
-    done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, check=False)
-    if done.returncode != 0:
-        raise RuntimeError(f"fio: {done.stderr.strip()[-400:]}")
-    say(f"{gib} GiB of random 4k writes in {time.monotonic() - began:.0f} s")
+def cell(result, target, unit):
+    if not isinstance(result, list):
+        return "" if result is None else "**error**"
+    return f"{max(result):.2f} {unit}" + (", **missed**" if max(result) > target else "")
 
 
-def report(bench, gib, rounds):
-    lines = ["# Failover", "",
-             f"{time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime())}; {os.cpu_count()} CPUs for six nodes and the client, Linux {os.uname().release}; "
-             f"rs(4,2), a volume with {gib:g} GiB of random 4k data, {rounds} rounds, load {os.getloadavg()[0]:.1f}.",
-             "Pause of a client that writes 4 KiB at a time, in milliseconds:", "",
-             "| kind | what happens | runs | p50 | p99 | most | wanted |", "|---|---|--:|--:|--:|--:|--:|"]
-    for kind, pauses in bench.pauses.items():
-        what, goal = KINDS[kind]
-        found = [f"{percentile(pauses, part):.0f}" if pauses else "-" for part in (0.5, 0.99)]
-        most = f"{max(pauses):.0f}" if pauses else "-"
-        lines.append(f"| {kind} | {what} | {len(pauses)} | {found[0]} | {found[1]} | {most} | <= {goal} |")
-    if any(bench.skipped.values()):
-        left = ", ".join(f"{kind} {count}" for kind, count in bench.skipped.items() if count)
-        lines += ["", f"Left out, because no node had the part: {left}."]
-    if bench.errors:
-        lines += ["", "Errors:", "", *(f"- {error}" for error in bench.errors)]
-    return "\n".join(lines) + "\n"
+def report(results, options):
+    lines = [f"{os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}, Linux {os.uname().release}. The worst sample of each row:", "",
+             f"| Event | {' | '.join(CLUSTERS[cluster][0] for cluster in results)} | Target |", "|---|" + "--:|" * (len(results) + 1)]
+    for row in options.rows:
+        event, target, unit = ROWS[row]
+        cells = " | ".join(cell(found.get(row), target, unit) for found in results.values())
+        lines.append(f"| {event.format(outage=options.outage)} | {cells} | {target} {unit} |")
+    errors = [f"- {cluster}, {row}: {result}" for cluster, found in results.items() for row, result in found.items()
+              if isinstance(result, str)]
+    return "\n".join([*lines, *(["", *errors] if errors else [])]) + "\n", bool(errors)
+
+
+def some_of(table):
+    def parse(text):
+        if not set(text.split(",")) <= set(table):
+            raise argparse.ArgumentTypeError(f"choose from {','.join(table)}")
+        return list(dict.fromkeys(text.split(",")))
+    return {"type": parse, "default": list(table), "metavar": "LIST", "help": f"some of {', '.join(table)} (default: all)"}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--dir", required=True, type=Path, help="scratch folder; made and emptied")
-    parser.add_argument("--xsan", help="the xsan program (default: the release build)")
-    parser.add_argument("--rounds", type=int, default=30)
-    parser.add_argument("--gib", type=int, default=20, help="random 4k data in the volume")
-    parser.add_argument("--kinds", default=",".join(KINDS), help="only these (comma)")
+    parser.add_argument("--dir", type=Path, default="/var/tmp", help="where the disks are created (default: /var/tmp)")
+    parser.add_argument("--xsan", type=Path, default=Path(__file__).resolve().parent.parent / "target/release/xsan",
+                        help="the xsan program (default: the release build)")
+    parser.add_argument("--clusters", **some_of(CLUSTERS))
+    parser.add_argument("--rows", **some_of(ROWS))
+    parser.add_argument("--rounds", type=int, default=1, help="how often each row is repeated (default: 1)")
+    parser.add_argument("--seconds", type=float, default=8, help="how long a link or a host fails (default: 8)")
+    parser.add_argument("--outage", type=float, default=240, help="how long the whole network is down (default: 240 seconds)")
     parser.add_argument("--out", type=Path, help="write PATH.md and PATH.json")
-    arguments = parser.parse_args()
-    program = Path(arguments.xsan or Path(__file__).resolve().parent.parent / "target/release/xsan").resolve()
-    scratch = arguments.dir.resolve() / "failover-bench"
-    shutil.rmtree(scratch, ignore_errors=True)
-    scratch.mkdir(parents=True)
-    # Shards 1.5 times, and room for journals, checkpoints and what is not freed yet.
-    # What is written meanwhile stays: there is no cleaning yet.
-    needed = (arguments.gib * 1.5 + arguments.rounds + 10) * GIB
-    if shutil.disk_usage(scratch).free < needed:
-        sys.exit(f"{scratch} needs {needed / GIB:.0f} GiB of room")
-    cluster = Cluster(program, scratch, max(4, arguments.gib * 2 // 4 + arguments.rounds // 4))
-    try:
-        cluster.xsan("n1", "volume", "create", VOLUME, "--size", f"{max(arguments.gib, 1)}GiB")
-        cluster.xsan("n1", "volume", "attach", VOLUME)
-        if arguments.gib:
-            fill(cluster.dir, arguments.gib)
-        writer = Writer(cluster, max(arguments.gib, 1) * GIB)
-        writer.start()
-        bench = Bench(cluster, writer, arguments.rounds, arguments.kinds.split(","))
-        bench.run()
-        writer.stopped = True
-        writer.join(60)
-        text = report(bench, arguments.gib, arguments.rounds)
-        print(text)
-        if arguments.out:
-            arguments.out.with_suffix(".md").write_text(text, encoding="utf-8")
-            record = {"gib": arguments.gib, "pauses_ms": bench.pauses, "errors": bench.errors}
-            arguments.out.with_suffix(".json").write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
-        return 1 if bench.errors else 0
-    finally:
-        cluster.stop()
-        shutil.rmtree(scratch, ignore_errors=True)
+    options = parser.parse_args()
+    if os.geteuid() != 0:
+        parser.error("it creates network namespaces, so run it as root")
+    if options.rounds < 1:
+        parser.error("--rounds must be at least 1")
+    options.xsan, options.dir = options.xsan.resolve(), options.dir.resolve()
+    options.dir.mkdir(parents=True, exist_ok=True)
+    # Cleans up as after Ctrl-C.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    results = {cluster: measure(cluster, options) for cluster in options.clusters}
+    text, has_errors = report(results, options)
+    print(text, end="")
+    if options.out:
+        options.out.with_suffix(".md").write_text(text, encoding="utf-8")
+        options.out.with_suffix(".json").write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+    return int(has_errors)
 
 
 if __name__ == "__main__":

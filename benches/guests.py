@@ -18,7 +18,7 @@ import threading
 import time
 from pathlib import Path
 
-from failover import Cluster, percentile, say, wait_for
+from processes import Cluster, percentile, say, wait_for
 
 VOLUME = "vm1"
 MIB = 1 << 20

@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from failover import Cluster, Connection, say, wait_for
+from processes import Cluster, Connection, say, wait_for
 from rebuild import rebuild_of
 
 BYTES = 64 << 10

@@ -18,7 +18,7 @@ import threading
 import time
 from pathlib import Path
 
-from failover import BLOCK, GIB, VOLUME, Cluster, Connection, percentile, say, wait_for
+from processes import BLOCK, GIB, VOLUME, Cluster, Connection, percentile, say, wait_for
 
 MIB = 1 << 20
 K, WIDTH = 4, 6

@@ -14,7 +14,7 @@ import threading
 import time
 from pathlib import Path
 
-from failover import BLOCK, GIB, VOLUME, Cluster, Connection, percentile, wait_for
+from processes import BLOCK, GIB, VOLUME, Cluster, Connection, percentile, wait_for
 from rebuild import MIB, NOISE, content, fill, is_back
 
 # Pools, and the bytes that devices have for a byte there.

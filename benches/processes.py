@@ -1,0 +1,149 @@
+"""A cluster of `xsan dev --processes` and a minimal NBD client, shared by the benchmarks."""
+
+import json
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import time
+
+from nbd import Launcher
+
+GIB = 1 << 30
+BLOCK = 4096
+VOLUME = "bench"
+
+
+def say(text):
+    print(text, file=sys.stderr, flush=True)
+
+
+def wait_for(condition, what, limit, every=0.05):
+    end = time.monotonic() + limit
+    while not condition():
+        if time.monotonic() > end:
+            raise RuntimeError(f"not within {limit:.0f} s: {what}")
+        time.sleep(every)
+
+
+class RequestError(OSError):
+    """The server has answered a request with this error."""
+
+
+class Connection:
+    """One NBD connection: fixed newstyle, NBD_OPT_GO, simple replies (docs of the protocol: NetworkBlockDevice/nbd)."""
+
+    def __init__(self, path, timeout, volume=VOLUME):
+        self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self.socket.settimeout(timeout)
+        self.socket.connect(str(path))
+        magic, option, _flags = struct.unpack(">8s8sH", self.take(18))
+        if (magic, option) != (b"NBDMAGIC", b"IHAVEOPT"):
+            raise OSError("not an NBD server")
+        name = volume.encode()
+        data = struct.pack(">I", len(name)) + name + struct.pack(">H", 0)
+        self.socket.sendall(struct.pack(">I", 3) + b"IHAVEOPT" + struct.pack(">II", 7, len(data)) + data)
+        while True:
+            _magic, _option, kind, length = struct.unpack(">QIII", self.take(20))
+            text = self.take(length)
+            if kind == 1:
+                break
+            if kind & 1 << 31:
+                raise OSError(f"refused: {text.decode(errors='replace')}")
+        self.handle = 0
+
+    def take(self, length):
+        parts = b""
+        while len(parts) < length:
+            part = self.socket.recv(length - len(parts))
+            if not part:
+                raise OSError("the connection ended")
+            parts += part
+        return parts
+
+    def write(self, offset, data):
+        self.request(1, offset, len(data), data)
+
+    def read(self, offset, length):
+        self.request(0, offset, length)
+        return self.take(length)
+
+    def flush(self):
+        self.request(3, 0, 0)
+
+    def request(self, kind, offset, length, data=b""):
+        self.handle += 1
+        self.socket.sendall(struct.pack(">IHHQQI", 0x25609513, 0, kind, self.handle, offset, length) + data)
+        magic, error, handle = struct.unpack(">IIQ", self.take(16))
+        if (magic, handle) != (0x67446698, self.handle):
+            raise OSError("an answer to something else")
+        if error:
+            raise RequestError(error, "the request failed")
+
+    def announce_disconnect(self):
+        self.socket.sendall(struct.pack(">IHHQQI", 0x25609513, 0, 2, 0, 0, 0))
+
+    def close(self):
+        self.socket.close()
+
+
+class Cluster:
+    """Processes on this machine, started again by us when we ended them."""
+
+    def __init__(self, program, scratch, device_gib, nodes=6):
+        self.program, self.dir = program, scratch / "cluster"
+        self.server = Launcher(program, self.dir, "--processes", "--nodes", str(nodes), "--device-size", f"{device_gib}GiB")
+        self.nodes = [f"n{number}" for number in range(1, nodes + 1)]
+        self.serving = "n1"
+        self.dead = set()
+
+    def xsan(self, node, *words):
+        done = subprocess.run([str(self.program), "--admin", str(self.dir / node / "admin.sock"), *words], capture_output=True,
+                              text=True, stdin=subprocess.DEVNULL, timeout=120, check=False)
+        if done.returncode != 0:
+            raise RuntimeError(f"xsan {' '.join(words)} at {node}: {done.stderr.strip()}")
+        return done.stdout
+
+    def is_up(self):
+        try:
+            status = self.status()
+            return len(status["nodes"]) == len(self.nodes) and all(node["answers"] for node in status["nodes"]) and status["pools"]
+        except (RuntimeError, ValueError):
+            return False
+
+    def status(self):
+        node = next(node for node in self.nodes if node not in self.dead)
+        return json.loads(self.xsan(node, "status", "--output", "json"))
+
+    def is_whole(self):
+        """Nothing is missing anywhere, so that the next fault is the only one."""
+        try:
+            status = self.status()
+        except RuntimeError:
+            return False
+        volume = status["volumes"][0]
+        engine = volume["engine"]
+        return (status["health"] == "ok" and engine is not None and volume["node"] == self.serving
+                and engine["members"] == engine["members_wanted"] and engine["segments_with_holes"] == 0
+                and not engine["unchecked"])
+
+    def pid(self, node):
+        return int((self.dir / node / "pid").read_text())
+
+    def kill(self, node):
+        self.dead.add(node)
+        os.kill(self.pid(node), signal.SIGKILL)
+
+    def start(self, node):
+        self.server.start_node(node)
+        self.dead.discard(node)
+
+    def stop(self):
+        self.server.stop()
+
+
+def percentile(values, part):
+    values = sorted(values)
+    return values[min(len(values) - 1, int(part * len(values)))] if values else None

@@ -1,0 +1,56 @@
+"""A QEMU that has a volume as its disk and runs no guest system. Its monitor reads and writes in the guest's place."""
+
+import json
+import socket
+import subprocess
+
+from processes import wait_for
+
+
+class Qemu:
+    """Leaving the context kills it."""
+
+    def __init__(self, monitor, nbd_socket, volume, *options):
+        disk = {"driver": "raw", "node-name": "top", "file": {
+            "driver": "nbd", "server": {"type": "unix", "path": str(nbd_socket)}, "export": volume, "reconnect-delay": 300}}
+        self.path, self.stream = monitor, None
+        self.process = subprocess.Popen(
+            ["qemu-system-x86_64", "-accel", "tcg", "-m", "16", "-nodefaults", "-display", "none", "-S",
+             "-qmp", f"unix:{monitor},server=on,wait=off", "-blockdev", json.dumps(disk),
+             "-device", "virtio-blk-pci,id=disk,drive=top", *options], stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.wait()
+        self.path.unlink(missing_ok=True)
+
+    def connect(self):
+        with socket.socket(socket.AF_UNIX) as monitor:
+            monitor.settimeout(60)
+            wait_for(lambda: monitor.connect_ex(str(self.path)) == 0, "QEMU starts", 30)
+            self.stream = monitor.makefile("rw")
+        self.execute("qmp_capabilities")
+
+    def send(self, command, arguments=None):
+        print(json.dumps({"execute": command, "arguments": arguments or {}}), file=self.stream, flush=True)
+
+    def execute(self, command, arguments=None):
+        self.send(command, arguments)
+        for message in map(json.loads, self.stream):
+            if "error" in message:
+                raise RuntimeError(f"QEMU refuses {command}: {message['error']['desc']}")
+            if "return" in message:
+                return message["return"]
+        raise RuntimeError(f"QEMU has ended during {command}")
+
+    def write(self):
+        self.execute("human-monitor-command", {"command-line": 'qemu-io -d disk/virtio-backend "write 0 64k"'})
+
+    def migrate(self, target, uri):
+        self.execute("migrate", {"uri": uri})
+        for qemu in [self, target]:
+            wait_for(lambda qemu=qemu: qemu.execute("query-migrate").get("status") == "completed", "the migration ends", 60)
+        target.execute("cont")
