@@ -1,11 +1,12 @@
 //! `xsan-sim --hardware`: prints the table of the hardware model.
 
-use crate::{number, show_logs};
+use crate::show_logs;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use xsan_sim::arguments::number;
 use xsan_sim::daemons::hardware::{
     Cache, DiskProfile, ImageStore, Job, Row, Selection, Variant, compare_classes, compare_write_paths, measure,
 };

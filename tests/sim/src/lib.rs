@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 mod absence;
+pub mod arguments;
 pub mod bucket;
 pub mod budget;
 pub mod canary;
@@ -45,7 +46,7 @@ pub mod volume;
 pub mod world;
 
 pub use canary::Canary;
-pub use daemons::{is_space_seed, simulate_daemons, simulate_failed_disk};
+pub use daemons::{simulate_daemons, simulate_failed_disk};
 pub use executor::{Dice, Executor, Limits, Owner, Stuck};
 pub use model::{Broken, Model};
 pub use run::{Failure, Options, Report, simulate};

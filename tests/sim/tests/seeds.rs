@@ -1,7 +1,9 @@
 //! The simulator's own promises: it repeats, fresh seeds hold, and it finds what is broken on purpose.
 
-use xsan_sim::daemons::{simulate_drain_after_changes, simulate_missed_report, simulate_two_failed_disks};
-use xsan_sim::{Canary, Options, first_seen, simulate, simulate_daemons, simulate_failed_disk};
+use xsan_sim::daemons::{
+    simulate_drain_after_changes, simulate_features, simulate_missed_report, simulate_two_failed_disks,
+};
+use xsan_sim::{Canary, Options, Report, first_seen, simulate, simulate_failed_disk};
 
 const SMALL: Options = Options {
     faults: 4,
@@ -13,6 +15,13 @@ const SMALL: Options = Options {
     encrypt: false,
     print: false,
 };
+
+/// Runs complete daemons with exactly these features.
+fn daemons(seed: u64, faults: u64, features: &str) -> Report {
+    simulate_features(seed, Options { faults, ..SMALL }, features.parse().expect("features")).unwrap_or_else(|failure| {
+        panic!("{failure}\nagain: cargo xtask sim --daemons --features {features} --seed {seed:#x} --faults {faults} --trace")
+    })
+}
 
 #[test]
 fn the_same_seed_twice_gives_the_same_trace() {
@@ -79,13 +88,9 @@ fn compressed_data_holds_whatever_happens() {
 
 #[test]
 fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
-    let options = Options { faults: 6, ..SMALL };
-    let run = |seed| match simulate_daemons(seed, options) {
-        Ok(report) => report,
-        Err(failure) => panic!("{failure}\nagain: cargo xtask sim --daemons --seed {seed:#x} --faults 6 --trace"),
-    };
-    let report = run(2);
-    assert_eq!(report, run(2), "two runs of one seed");
+    let run = || daemons(2, 6, "rebuilds");
+    let report = run();
+    assert_eq!(report, run(), "two runs of one seed");
     assert!(report.writes > 100, "too little happened");
 }
 
@@ -127,30 +132,22 @@ fn guests_pause_no_longer_with_a_witness_than_with_a_third_host() {
 
 #[test]
 fn shards_and_journals_follow_the_classes_of_their_pool_through_faults() {
-    if let Err(failure) = simulate_daemons(0xc, SMALL) {
-        panic!("{failure}\nagain: cargo xtask sim --daemons --seed 0xc --faults 4 --trace");
-    }
+    daemons(0xc, 4, "classes,rebuilds,workers");
 }
 
 #[test]
 fn a_write_succeeds_whenever_its_data_fits() {
-    if let Err(failure) = simulate_daemons(9, SMALL) {
-        panic!("{failure}\nagain: cargo xtask sim --daemons --seed 9 --faults 4 --trace");
-    }
+    daemons(9, 4, "space,workers");
 }
 
 #[test]
 fn a_mapped_device_outlasts_outages_and_never_writes_after_its_fence() {
-    if let Err(failure) = simulate_daemons(0xd, SMALL) {
-        panic!("{failure}\nagain: cargo xtask sim --daemons --seed 0xd --faults 4 --trace");
-    }
+    daemons(0xd, 6, "witness,mapped");
 }
 
 #[test]
 fn a_backup_schedule_survives_the_faults_of_daemons() {
-    if let Err(failure) = simulate_daemons(3, Options { snapshots: true, ..SMALL }) {
-        panic!("{failure}\nagain: cargo xtask sim --daemons --snapshots --seed 3 --faults 4 --trace");
-    }
+    daemons(3, 4, "snapshots,workers");
 }
 
 #[test]
@@ -206,10 +203,8 @@ fn two_failed_disks_can_be_given_up_while_they_are_attached() {
 #[test]
 fn following_the_advice_of_health_loses_nothing_without_consent() {
     // A power cut that two of four hosts survive, without spares; a power cut with a clone and the trash; a reinstalled host.
-    for seed in [2, 6, 14] {
-        if let Err(failure) = simulate_daemons(seed, Options { beyond: true, ..SMALL }) {
-            panic!("{failure}\nagain: cargo xtask sim --beyond --daemons --seed {seed:#x} --faults 4 --trace");
-        }
+    for (seed, features) in [(2, "beyond"), (6, "beyond,workers"), (14, "beyond")] {
+        daemons(seed, 4, features);
     }
 }
 
@@ -249,7 +244,7 @@ fn each_mode_detects_a_broken_rule() {
 
 /// Long searches, which only scripts/soak runs.
 mod soak {
-    use super::{Canary, Options, SMALL, are_seen, simulate, simulate_daemons};
+    use super::{Canary, Options, SMALL, are_seen, daemons, simulate};
 
     /// The care of idle volumes overtakes a gateway's take-over, and frees what that one is about to read.
     #[test]
@@ -261,7 +256,7 @@ mod soak {
 
     #[test]
     fn a_move_that_a_lost_volume_blocks_ends_as_advised() {
-        simulate_daemons(0x66, Options { beyond: true, ..SMALL }).unwrap_or_else(|failure| panic!("{failure}"));
+        daemons(0x66, 4, "beyond,workers");
     }
 
     #[test]
@@ -272,15 +267,12 @@ mod soak {
             let [seed, faults, mode @ ..] = words.as_slice() else { panic!("no seed and faults in `{line}`") };
             let seed = u64::from_str_radix(seed.trim_start_matches("0x"), 16).expect("a seed");
             let faults = faults.parse().expect("a number of faults");
-            let result = match mode {
-                [] => simulate(seed, Options { faults, ..SMALL }),
-                ["--daemons"] => simulate_daemons(seed, Options { faults, ..SMALL }),
-                ["--beyond", "--daemons"] => simulate_daemons(seed, Options { faults, beyond: true, ..SMALL }),
+            match mode {
+                [] => drop(simulate(seed, Options { faults, ..SMALL }).unwrap_or_else(|failure| {
+                    panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults {faults} --trace")
+                })),
+                ["--daemons", "--features", features] => drop(daemons(seed, faults, features)),
                 _ => panic!("unknown options in `{line}`"),
-            };
-            if let Err(failure) = result {
-                let mode = mode.join(" ");
-                panic!("{failure}\nagain: cargo xtask sim --seed {seed:#x} --faults {faults} --trace {mode}");
             }
             count += 1;
         }
@@ -352,6 +344,67 @@ mod cold_tier {
                     sweep_cold_tier(fault, length, 0..).unwrap_or_else(|failure| panic!("{failure}"));
                 }
             }
+        }
+    }
+}
+
+mod liveness {
+    use std::time::Duration;
+    use xsan_sim::daemons::{Case, simulate_liveness};
+
+    /// `scripts/soak` runs all cases, and for longer. The first machine leads.
+    fn holds(name: &str, seconds: u64) {
+        let case = Case::matching(name).next().expect("a case");
+        if let Err(failure) = simulate_liveness(case, 1, Duration::from_secs(seconds), false) {
+            panic!("{}\nagain: cargo xtask sim --liveness --cases {name} --lasts {seconds} --trace", failure.what);
+        }
+    }
+
+    #[test]
+    fn guests_run_and_start_however_long_a_link_to_the_leader_is_broken() {
+        holds("three/cut:1-2", 90);
+        holds("witness/flapping:1-2", 20);
+        holds("seven/oneway:7-1", 10);
+    }
+
+    #[test]
+    fn guests_run_and_start_while_a_host_or_a_disk_does_not_respond() {
+        holds("witness/frozen:1", 10);
+        holds("three/hung:2", 10);
+    }
+}
+
+mod options {
+    use xsan_sim::Canary;
+    use xsan_sim::arguments::Arguments;
+    use xsan_sim::daemons::{Coverage, Features};
+
+    #[test]
+    fn seeds_draw_every_pair_of_features_that_can_run_together_and_no_other() {
+        let mut coverage = Coverage::default();
+        for seed in 0..2_000 {
+            let features = Features::default().with_drawn(seed, Canary::Off);
+            assert_eq!(features.to_string().parse().and_then(Features::checked), Ok(features));
+            coverage.add(features);
+        }
+        assert_eq!(coverage.missing(), []);
+    }
+
+    #[test]
+    fn an_option_without_effect_is_refused() {
+        for (options, reason) in [
+            ("--hold --encrypt", "--encrypt has no effect"),
+            ("--daemons --idle", "--idle has no effect"),
+            ("--daemons --passing", "--daemons has no effect"),
+            ("--daemons --seed 1 --canary AppendLies", "--canary has no effect"),
+            ("--daemons --beyond --homes", "beyond cannot run with homes"),
+            ("--features witness", "--features has no effect"),
+            ("--seed 1 --seeds 2", "--seeds has no effect"),
+            ("--liveness --faults 1", "--faults has no effect"),
+            ("--seed 1 --seed 2", "twice"),
+        ] {
+            let error = Arguments::parse(options.split(' ').map(String::from)).err().unwrap_or_default();
+            assert!(error.contains(reason), "{options}: {error}");
         }
     }
 }

@@ -1,7 +1,6 @@
 //! A program that manages volumes during the faults. It gives up on requests early, and repeats them on any host (RFC 0085).
 
-use super::fleet::Fleet;
-use super::story::Story;
+use super::fleet::{Fleet, POOL};
 use crate::executor::Dice;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,11 +20,10 @@ struct Program<'a> {
     workers: Vec<Weak<Host>>,
 }
 
-pub(super) async fn run(mut story: Story, faults: u64) {
-    let (fleet, have_faults_ended) = (Arc::clone(&story.fleet), AtomicBool::new(false));
-    let mut program = Program { fleet: &fleet, dice: Dice::new(story.dice.word()), workers: Vec::new() };
+pub(super) async fn during(fleet: &Fleet, dice: Dice, faults: impl Future<Output = ()>) {
+    let (mut program, have_faults_ended) = (Program { fleet, dice, workers: Vec::new() }, AtomicBool::new(false));
     let faults = async {
-        story.tell(faults).await;
+        faults.await;
         have_faults_ended.store(true, Ordering::Relaxed);
     };
     let rounds = async {
@@ -36,14 +34,14 @@ pub(super) async fn run(mut story: Story, faults: u64) {
         }
     };
     futures::future::join(faults, rounds).await;
-    story.requests_are_delayed().await;
 }
 
 impl Program<'_> {
     async fn round(&mut self, name: &str) {
         let (path, clone) = (format!("/v1/volumes/{name}"), format!("{name}-clone"));
-        let volume =
-            self.change("POST /v1/volumes", json!({ "name": name, "size": 4096, "labels": { "a": "b" } })).await;
+        let volume = self
+            .change("POST /v1/volumes", json!({ "name": name, "size": 4096, "pool": POOL, "labels": { "a": "b" } }))
+            .await;
         // Without a name, a second execution would create a second snapshot.
         let snapshot = self.change("POST /v1/snapshots", json!({ "volumes": [format!("id:{}", volume["id"])] })).await;
         let snapshot = format!("{path}/snapshots/id:{}", snapshot["snapshots"][0]["id"].as_str().expect("an ID"));
@@ -57,7 +55,7 @@ impl Program<'_> {
 
     /// Sends a request to a random host, and may stop waiting while that executes it.
     async fn attempt(&mut self, route: &str, headers: &str, body: &Value) -> Option<Result<Value, xsan_api::ApiError>> {
-        let daemons: Vec<_> = self.fleet.machines().iter().filter_map(|machine| machine.daemon()).collect();
+        let daemons: Vec<_> = self.fleet.hosts().iter().filter_map(|machine| machine.daemon()).collect();
         for daemon in &daemons {
             if self.workers.iter().all(|known| known.as_ptr() != Arc::as_ptr(&daemon.host)) {
                 self.workers.push(Arc::downgrade(&daemon.host));

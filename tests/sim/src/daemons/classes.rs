@@ -1,7 +1,6 @@
 //! Device classes (RFC 0083). Each host has one disk of each class, and the pool changes its classes between faults.
 
 use super::fleet::{Fleet, POOL};
-use super::healing::Healing;
 use super::idle::Idle;
 use super::machine::Role;
 use super::stalls::disks;
@@ -18,7 +17,8 @@ use xsan_types::Scheme;
 /// Of the first and the second disk of a host. Most faults strike the first.
 const CLASSES: [&str; 2] = ["hdd", "ssd"];
 /// For data and journals.
-const CHOICES: [[&str; 2]; 5] = [CLASSES, ["ssd", "hdd"], ["hdd", "none"], ["ssd", "none"], ["any", "none"]];
+const CHOICES: [[&str; 2]; 5] = [CLASSES, ["ssd", "hdd"], ["hdd", "none"], ["ssd", "none"], NO_CLASSES];
+const NO_CLASSES: [&str; 2] = ["any", "none"];
 const IDLE_BYTES: u64 = 1 << 20;
 const DETECT_EVERY: Duration = Duration::from_secs(1);
 const SETTLED_WITHIN: Duration = Duration::from_secs(600);
@@ -27,7 +27,7 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(600);
 async fn detect(fleet: &Fleet) {
     let Some(daemon) = fleet.any() else { return };
     let (view, mut found) = (daemon.host.view(), BTreeMap::<_, Name>::new());
-    for machine in fleet.machines() {
+    for machine in fleet.hosts() {
         let classes = if let Role::Class(class) = machine.role { [class; 2] } else { CLASSES };
         found.extend(disks(&machine).zip(classes).map(|((device, _), class)| (device, class.parse().expect("a name"))));
     }
@@ -74,6 +74,19 @@ impl Story {
         self.fleet.request(&format!("POST /v1/pools/{POOL}/classes"), body).await;
     }
 
+    /// All disks may hold everything again.
+    pub(super) async fn drop_classes(&self) {
+        self.set_classes(NO_CLASSES).await;
+        let is_settled = || async {
+            self.fleet.status().await.jobs.is_empty()
+                && self.fleet.view().pools.values().all(|pool| {
+                    pool.next.is_none()
+                        && self.fleet.hosts().iter().all(|host| pool.table.devices().contains(&host.device()))
+                })
+        };
+        self.wait_for(SETTLED_WITHIN, "the pool uses all disks", is_settled).await;
+    }
+
     async fn all_is_on_its_class(&self) {
         let shards_are_placed = || async {
             let view = self.fleet.view();
@@ -94,30 +107,34 @@ impl Story {
     }
 }
 
-pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
-    let mut dice = Dice::new(seed);
-    let fleet = Fleet::with_disks(executor, &mut dice, 2).await;
-    let (mut story, mut idle) = (Story::new(&fleet, dice), Vec::new());
-    start_detection(&fleet);
-    for round in 0..faults.div_ceil(2) {
-        let choice = CHOICES[story.dice.below(CHOICES.len() as u64) as usize];
-        story.set_classes(choice).await;
-        let host = story.machine().daemon().expect("it runs").host;
-        let written = Idle::written(&fleet, &host, format!("round{round}"), IDLE_BYTES).await;
-        host.release(written.id, true).await;
-        idle.push(written);
-        story.tell(2).await;
-        if story.dice.chance(300) {
+/// The idle volumes that were written after each change.
+pub(super) struct ClassChanges(Vec<Idle>);
+
+impl ClassChanges {
+    pub(super) fn begin(fleet: &Arc<Fleet>) -> Self {
+        start_detection(fleet);
+        Self(Vec::new())
+    }
+
+    pub(super) async fn change(&mut self, story: &mut Story) {
+        if !self.0.is_empty() && story.dice.chance(300) {
             story.all_is_on_its_class().await;
         }
+        let choice = CHOICES[story.dice.below(CHOICES.len() as u64) as usize];
+        story.set_classes(choice).await;
+        let host = story.host().daemon().expect("it runs").host;
+        let written = Idle::written(&story.fleet, &host, format!("round{}", self.0.len()), IDLE_BYTES).await;
+        host.release(written.id, true).await;
+        self.0.push(written);
     }
-    story.set_classes(CLASSES).await;
-    story.all_is_on_its_class().await;
-    for idle in idle {
-        if let Err(why) = idle.check(&story.machine().daemon().expect("it runs").host).await {
-            executor.fail(format!("{} after its pool has changed classes: {why}", idle.name));
+
+    pub(super) async fn end(self, story: &mut Story) {
+        story.set_classes(CLASSES).await;
+        story.all_is_on_its_class().await;
+        for idle in self.0 {
+            if let Err(why) = idle.check(&story.host().daemon().expect("it runs").host).await {
+                story.fleet.executor.fail(format!("{} after its pool has changed classes: {why}", idle.name));
+            }
         }
     }
-    Healing::begin(story).await.tell(faults / super::FAULTS_PER_LOSS).await;
-    fleet
 }

@@ -3,7 +3,7 @@
 use super::fleet::Fleet;
 use super::machine::Machine;
 use super::story::Story;
-use crate::executor::{Dice, Executor};
+use crate::executor::Dice;
 use crate::model::content;
 use crate::world::Tally;
 use futures::future::join;
@@ -153,12 +153,10 @@ async fn fail_over(fleet: &Arc<Fleet>, story: &mut Story, old: &Machine, pid: u6
     join(map, returns).await.0
 }
 
-pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
-    let mut dice = Dice::new(seed);
-    let fleet = Fleet::without_volumes(executor, &mut dice, 1).await;
-    let mut story = Story::new(&fleet, dice);
+pub(super) async fn run(mut story: Story, faults: u64) {
+    let fleet = Arc::clone(&story.fleet);
     let id = fleet.make_volume(NAME, PIECES * PIECE_BYTES).await;
-    let mut device = Device::map(&fleet, story.machine(), 1).await;
+    let mut device = Device::map(&fleet, story.host(), 1).await;
     device.fill().await;
     for pid in 2..2 + faults {
         if story.dice.chance(500) {
@@ -166,8 +164,9 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
             written.expect("writes wait for the end of an outage");
         } else {
             let old = Arc::clone(&device.home);
-            let is_ready =
-                || async { fleet.status().await.health == "ok" && fleet.view().attachments.contains_key(&id) };
+            let is_ready = || async {
+                super::passing::is_healthy(&fleet.status().await) && fleet.view().attachments.contains_key(&id)
+            };
             story.wait_for(WITHIN, "the cluster is healthy", is_ready).await;
             let (written, (new, found)) = device.write_during(fail_over(&fleet, &mut story, &old, pid)).await;
             let (piece, stamp) = written.expect_err("a fenced device cannot write");
@@ -181,5 +180,4 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
         let found = device.read().await;
         assert!(device.has_written(&found), "the volume differs from what its device has written");
     }
-    fleet
 }

@@ -62,6 +62,10 @@ pub(super) struct Fleet {
     /// The directory for backups, if the daemons run schedules.
     pub share: Option<Arc<Share>>,
     pub clocks: WallClocks,
+    /// Unless it is zero, guests pause for up to this time with an even distribution, and also flush.
+    pub steady_pause_us: AtomicU64,
+    /// How often guests have lost their connections.
+    pub disconnects: AtomicU64,
     machines: Mutex<Vec<Arc<Machine>>>,
     seats: Mutex<Vec<Arc<Seat>>>,
     next_owner: AtomicU64,
@@ -99,16 +103,55 @@ impl Fleet {
         roles: &'static [Role],
         scheme: Scheme,
     ) -> Arc<Self> {
+        Self::with_roles_and_disks(executor, dice, options, roles, scheme, 1).await
+    }
+
+    /// The same with several disks in each host. A witness has one.
+    pub(super) async fn with_roles_and_disks(
+        executor: &Executor,
+        dice: &mut Dice,
+        options: Options,
+        roles: &'static [Role],
+        scheme: Scheme,
+        disks_per_host: u64,
+    ) -> Arc<Self> {
         let mut shape = Shape::draw(dice);
         shape.tuning.reconcile_every = Tuning::default().reconcile_every;
-        let fleet = Arc::new(Self { roles, scheme, is_upgraded: false, ..Self::new(executor, dice, shape, options) });
-        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
-        fleet.form(roles.len() as u64).await;
-        fleet
+        let fleet =
+            Self { roles, scheme, disks_per_host, is_upgraded: false, ..Self::new(executor, dice, shape, options) };
+        fleet.formed(dice, roles.len() as u64).await
+    }
+
+    /// As [`Fleet::with_roles`], and volumes have the timers of a real daemon.
+    pub(super) async fn with_real_timers(
+        executor: &Executor,
+        dice: &mut Dice,
+        roles: &'static [Role],
+        scheme: Scheme,
+    ) -> Arc<Self> {
+        let tuning = Tuning { segment_bytes: 1 << 20, clean_gain_bytes: 1 << 20, ..Tuning::default() };
+        let shape = Shape { tuning, ..Shape::draw(dice) };
+        let fleet = Self::new(executor, dice, shape, Options::default());
+        Self { roles, scheme, has_small_witness: false, is_upgraded: false, ..fleet }
+            .formed(dice, roles.len() as u64)
+            .await
+    }
+
+    async fn formed(self, dice: &mut Dice, hosts: u64) -> Arc<Self> {
+        self.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
+        self.form(hosts).await;
+        Arc::new(self)
     }
 
     /// A new cluster with a pool and guests, whose daemons open their disks themselves.
     pub(super) async fn with_chassis(executor: &Executor, dice: &mut Dice, layout: Layout) -> Arc<Self> {
+        let fleet = Self::empty_with_chassis(executor, dice, layout).await;
+        fleet.seat_guests().await;
+        fleet
+    }
+
+    /// The same without volumes.
+    pub(super) async fn empty_with_chassis(executor: &Executor, dice: &mut Dice, layout: Layout) -> Arc<Self> {
         let Layout { roles, disks_per_host, has_small_disks } = layout;
         let mut shape = Shape::draw(dice);
         shape.tuning.reconcile_every = Tuning::default().reconcile_every;
@@ -121,11 +164,9 @@ impl Fleet {
             fleet.shape.tuning = Tuning { segment_bytes: 2 << 20, clean_gain_bytes: 2 << 20, ..Tuning::default() };
         }
         executor.note(|| format!("the cluster is {layout:?}"));
-        let fleet = Arc::new(Self { roles, disks_per_host, has_chassis: true, is_upgraded: false, ..fleet });
-        fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
-        fleet.form(roles.len() as u64).await;
-        fleet.seat_guests().await;
-        fleet
+        Self { roles, disks_per_host, has_chassis: true, is_upgraded: false, ..fleet }
+            .formed(dice, roles.len() as u64)
+            .await
     }
 
     /// A cluster with a pool and no volumes, whose feature version has not risen since an upgrade.
@@ -137,11 +178,18 @@ impl Fleet {
         fleet
     }
 
-    /// As [`Fleet::found`], with several disks in each host.
-    pub(super) async fn with_disks(executor: &Executor, dice: &mut Dice, disks_per_host: u64) -> Arc<Self> {
-        let fleet = Self::without_volumes(executor, dice, disks_per_host).await;
-        fleet.seat_guests().await;
-        fleet
+    /// A cluster with a pool and no volumes. With one disk in each host, it may have been upgraded.
+    pub(super) async fn empty(
+        executor: &Executor,
+        dice: &mut Dice,
+        options: Options,
+        disks_per_host: u64,
+    ) -> Arc<Self> {
+        let shape = Shape::draw(dice);
+        let fleet = Self::new(executor, dice, shape, options);
+        Self { disks_per_host, is_upgraded: fleet.is_upgraded && disks_per_host == 1, ..fleet }
+            .formed(dice, HOSTS)
+            .await
     }
 
     /// A new cluster with a pool.
@@ -224,6 +272,8 @@ impl Fleet {
             is_upgraded: dice.chance(150) && !options.beyond,
             share: options.snapshots.then(Arc::default),
             clocks: WallClocks::default(),
+            steady_pause_us: AtomicU64::new(0),
+            disconnects: AtomicU64::new(0),
             machines: Mutex::default(),
             seats: Mutex::default(),
             next_owner: AtomicU64::new(10),
@@ -281,6 +331,11 @@ impl Fleet {
         self.any().expect("a daemon runs").host.view()
     }
 
+    /// The number of voters, as any daemon knows it.
+    pub(super) fn voters(&self) -> usize {
+        self.any().map_or(0, |daemon| daemon.host.group().status().borrow().configuration.voters.len())
+    }
+
     /// What `xsan status` says.
     pub(super) async fn status(&self) -> ClusterStatus {
         clocks::checked_status(self, &self.any().expect("a daemon runs")).await
@@ -327,10 +382,11 @@ impl Fleet {
         if machine.is_witness() {
             self.cables.make_remote(&machine.address());
         }
+        let disks = if machine.is_witness() { 1 } else { self.disks_per_host };
         Arc::new(match &self.rack {
             Some(rack) => machine.with_modelled(rack.disks_of(number)),
-            None if self.has_chassis => machine.with_disks(&self.env, &self.shape, self.disks_per_host).with_chassis(),
-            None => machine.with_disks(&self.env, &self.shape, self.disks_per_host),
+            None if self.has_chassis => machine.with_disks(&self.env, &self.shape, disks).with_chassis(),
+            None => machine.with_disks(&self.env, &self.shape, disks),
         })
     }
 
@@ -414,7 +470,8 @@ impl Fleet {
         let daemon = self.any().ok_or("no daemon runs")?;
         let view = daemon.host.view();
         let up = view.nodes.values().filter(|node| node.state == NodeState::Up).count();
-        if up.min(view.devices.len() / self.disks_per_host as usize) < self.machines().len() {
+        let disks: usize = self.machines().iter().map(|machine| 1 + machine.more.len()).sum();
+        if up < self.machines().len() || view.devices.len() < disks {
             return Err("not all are up".to_owned());
         }
         let scheme = self.scheme;

@@ -5,6 +5,7 @@
 use super::fleet::Fleet;
 use super::machine::Machine;
 use super::reserve::connect;
+use super::waits::Waits;
 use crate::executor::Dice;
 use crate::model::{SECTOR, Ticket, content};
 use crate::volume::TestVolume;
@@ -29,6 +30,7 @@ pub(super) struct Seat {
     home: Mutex<(Arc<Machine>, Option<TaskHandle>)>,
     /// Requests that were answered.
     pub answered: Arc<AtomicU64>,
+    pub waits: Arc<Waits>,
     stopped: Mutex<Arc<AtomicBool>>,
 }
 
@@ -40,7 +42,8 @@ impl Seat {
     /// A guest starts at `home`.
     pub(super) fn taken(fleet: &Arc<Fleet>, volume: Arc<TestVolume>, home: Arc<Machine>) -> Arc<Self> {
         let home = Mutex::new((home, None));
-        let seat = Arc::new(Self { volume, home, answered: Arc::default(), stopped: Mutex::default() });
+        let seat =
+            Arc::new(Self { volume, home, answered: Arc::default(), waits: Arc::default(), stopped: Mutex::default() });
         let at = seat.home();
         seat.boot(fleet, at);
         seat
@@ -64,6 +67,7 @@ impl Seat {
             volume: Arc::clone(&self.volume),
             home: Arc::clone(home),
             answered: Arc::clone(&self.answered),
+            waits: Arc::clone(&self.waits),
             stopped,
             dice: Dice::new(fleet.env.random()),
             unanswered: None,
@@ -100,6 +104,7 @@ impl Seat {
         if let Some(task) = lock(&self.home).1.take() {
             task.abort();
         }
+        self.waits.clear();
     }
 
     /// It finishes what it is at, and does nothing more.
@@ -118,6 +123,7 @@ pub(super) struct Guest {
     volume: Arc<TestVolume>,
     home: Arc<Machine>,
     answered: Arc<AtomicU64>,
+    waits: Arc<Waits>,
     stopped: Arc<AtomicBool>,
     dice: Dice,
     unanswered: Option<(u64, u64, Ticket)>,
@@ -139,6 +145,7 @@ impl Guest {
     async fn run(mut self, mut client: Option<Client<Stream>>) {
         let mut failures = 0;
         while !self.stopped.load(Ordering::Relaxed) {
+            self.waits.begin(self.fleet.executor.elapsed());
             if client.is_none() {
                 client = self.connect().await;
             }
@@ -154,18 +161,25 @@ impl Guest {
                 Err(error) if error.errno().is_some() => {
                     self.fleet.executor.fail(format!("{} sees an error: {error}", self.name()));
                 }
-                Err(error) => self.fleet.executor.note(|| format!("{} is cut off: {error}", self.name())),
+                Err(error) => {
+                    Tally::count(&self.fleet.disconnects);
+                    self.fleet.executor.note(|| format!("{} is cut off: {error}", self.name()));
+                }
             }
         }
+        self.waits.end(self.fleet.executor.elapsed());
     }
 
     async fn use_volume(&mut self, client: &mut Client<Stream>) -> Result<(), ClientError> {
         while !self.stopped.load(Ordering::Relaxed) {
+            self.waits.begin(self.fleet.executor.elapsed());
+            let steady_pause_us = self.fleet.steady_pause_us.load(Ordering::Relaxed);
             match self.unanswered.take() {
                 Some((offset, length, ticket)) => {
                     let ticket = self.volume.model().begin_again(ticket, false);
                     self.write(client, offset, length, ticket).await?;
                 }
+                None if steady_pause_us > 0 && self.dice.chance(200) => client.flush().await?,
                 None if self.dice.chance(400) => self.read(client).await?,
                 None => {
                     let (offset, length) = self.place();
@@ -174,8 +188,12 @@ impl Guest {
                 }
             }
             self.answered.fetch_add(1, Ordering::Relaxed);
-            let pause_max = if self.fleet.has_chassis { LONG_PAUSE_US } else { PAUSE_US };
-            self.fleet.env.sleep(Duration::from_micros(self.dice.skewed(pause_max))).await;
+            self.waits.end(self.fleet.executor.elapsed());
+            let pause_us = match steady_pause_us {
+                0 => self.dice.skewed(if self.fleet.has_chassis { LONG_PAUSE_US } else { PAUSE_US }),
+                most => self.dice.below(most),
+            };
+            self.fleet.env.sleep(Duration::from_micros(pause_us)).await;
         }
         Ok(())
     }

@@ -32,6 +32,7 @@ impl Idle {
     /// Writes all of it, always with the same content.
     pub(super) async fn write(&self, host: &Host) {
         let attached = host.attach(&self.name).await.expect("a volume of a healthy pool opens");
+        attached.prepare_key().await.expect("a healthy cluster stores a key");
         for offset in (0..self.bytes).step_by(PIECE_BYTES as usize) {
             let data = Buf::copied(&content(offset, PIECE_BYTES, self.id.0));
             attached.volume.write(offset, data, false).await.expect("a write to a whole pool");

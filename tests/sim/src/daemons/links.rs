@@ -9,7 +9,7 @@ use std::time::Duration;
 use xsan_api::Problem;
 use xsan_host::admin::status::cluster_status;
 
-/// Every link has been probed by then, and found broken. A guest that waits for it sees no error yet.
+/// Every link has been probed by then, and found broken.
 const NAMED_WITHIN: Duration = Duration::from_secs(25);
 /// A repaired link has been probed by then.
 const CLEARED_WITHIN: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ impl Story {
 
     pub(super) async fn link_breaks(&mut self) -> &'static str {
         let (one, breakage) = self.break_some_link();
-        self.all_name(&one, breakage).await;
+        self.without_pauses(None, self.all_name(&one, breakage)).await;
         self.fleet.cables.mend();
         "after a link was broken"
     }

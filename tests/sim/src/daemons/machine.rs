@@ -394,8 +394,9 @@ impl Machine {
     fn settings(&self) -> Settings {
         let settings =
             Settings::new(&self.name(), &format!("h{}", self.number), ([127, 0, 0, 1], 7400).into(), &self.address());
+        let key_command = Some(vec!["echo".to_owned(), "5a".repeat(32)]);
         // Small: most reads are to ask the devices.
-        Settings { block_cache: Some("256KiB".into()), ..settings }
+        Settings { block_cache: Some("256KiB".into()), key_command, ..settings }
     }
 
     /// A guest of this host connects, if its daemon runs.

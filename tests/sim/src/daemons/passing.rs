@@ -41,7 +41,7 @@ pub fn simulate_passing_faults(seed: u64, options: Options) -> Result<Report, Bo
     run_one(seed, options.print, LIMITS, |executor| async move { run(&executor, seed, options.faults).await })
 }
 
-pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Report {
+async fn run(executor: &Executor, seed: u64, faults: u64) -> Report {
     let mut dice = Dice::new(seed);
     let plain = Layout { roles: &[Role::Host; 4], disks_per_host: 1, has_small_disks: false };
     let layout = match dice.below(8) {
@@ -52,12 +52,19 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Report {
         _ => plain,
     };
     let fleet = Fleet::with_chassis(executor, &mut dice, layout).await;
-    if dice.chance(300) {
+    tell(Story::new(&fleet, dice), layout, faults).await;
+    fleet.report()
+}
+
+pub(super) async fn tell(mut story: Story, layout: Layout, faults: u64) {
+    let fleet = Arc::clone(&story.fleet);
+    let executor = &fleet.executor;
+    if story.dice.chance(300) {
         executor.note(|| "rebuilds begin after 5 s".to_owned());
         let pool = fleet.view().pool_named(POOL).expect("it was made").id;
         fleet.command(Command::SetRebuildAfter { pool, seconds: 5 }).await;
     }
-    let mut passing = Passing { story: Story::new(&fleet, dice), fleet: Arc::clone(&fleet), faults: BTreeMap::new() };
+    let mut passing = Passing { story, fleet: Arc::clone(&fleet), faults: BTreeMap::new() };
     passing.recovers().await;
     let idle = passing.write_idle_volume(layout).await;
     for _ in 0..faults.div_ceil(FAULTS_PER_ROUND) {
@@ -70,7 +77,6 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Report {
     if let Err(why) = idle.check(&fleet.any().expect("all run").host).await {
         executor.fail(format!("{} after the faults: {why}", idle.name));
     }
-    fleet.report()
 }
 
 /// Whether health is `ok`, apart from warnings that are true of these clusters.

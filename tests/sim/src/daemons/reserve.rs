@@ -4,7 +4,7 @@
 use super::fleet::{Fleet, POOL};
 use super::machine::Machine;
 use super::story::Story;
-use crate::executor::{Dice, Executor};
+use crate::executor::Dice;
 use crate::model::content;
 use futures::future::{join, join_all};
 use raft_meta::Command;
@@ -74,10 +74,9 @@ pub(super) async fn connect(fleet: &Fleet, machine: &Machine, name: &str) -> Cli
     }
 }
 
-pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
-    let mut dice = Dice::new(seed);
-    let fleet = Fleet::with_small_disks(executor, &mut dice).await;
-    let mut story = Story::new(&fleet, dice);
+pub(super) async fn run(mut story: Story, seed: u64, faults: u64) {
+    let fleet = Arc::clone(&story.fleet);
+    let executor = &fleet.executor;
     let (home, pool) = (story.machine(), fleet.view().pool_named(POOL).expect("it was made").id);
     let id = fleet.make_volume(NAME, 1 << 30).await;
     fleet.request(&format!("PATCH /v1/options/pool/{POOL}"), json!({ "rebuild-reserve": "true" })).await;
@@ -86,7 +85,7 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
     let limit = limit().expect("it is set");
 
     let mut writer = Writer { client: connect(&fleet, &home, NAME).await, stamps: Vec::new() };
-    let (mut others, has_others) = (Vec::new(), (seed / super::FULL_POOL_EVERY).is_multiple_of(ALL_HOSTS_EVERY));
+    let (mut others, has_others) = (Vec::new(), (seed >> 4).is_multiple_of(ALL_HOSTS_EVERY));
     for machine in fleet.machines().iter().filter(|machine| has_others && machine.number != home.number) {
         fleet.make_volume(&machine.name(), 1 << 30).await;
         others.push(Writer { client: connect(&fleet, machine, &machine.name()).await, stamps: Vec::new() });
@@ -126,5 +125,4 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
     story.wait_for(REBUILT_WITHIN, "the host is rebuilt into the reserve", is_rebuilt).await;
     writer.overwrite(&mut story.dice, 20, "after the rebuild").await;
     writer.check().await;
-    fleet
 }

@@ -6,7 +6,7 @@ use super::machine::Machine;
 use super::network::Breakage;
 use super::reserve::{ENOSPC, connect};
 use super::story::Story;
-use crate::executor::{Dice, Executor};
+use crate::executor::Dice;
 use futures::future::join_all;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -331,7 +331,7 @@ impl Scenario {
         self.heal().await;
     }
 
-    /// The large volume's host cannot reach another one, although both reach the leader.
+    /// The large volume's host cannot reach another one, although both reach the leader, and no host relays.
     async fn broken_link(&mut self) {
         let leads = |machine: &Machine| {
             machine.daemon().is_some_and(|daemon| {
@@ -342,7 +342,7 @@ impl Scenario {
         let home = Arc::clone(&self.disks[LARGE].home);
         let other = self.story.other_than(&home);
         if !leads(&home) && !leads(&other) {
-            self.fleet.cables.break_link(&home.address(), &other.address(), Breakage::Blocked);
+            self.fleet.cables.break_link(&home.address(), &other.address(), Breakage::Unrelayed);
             self.disks[LARGE].overwrite(&self.fleet, 30).await;
             self.fleet.cables.mend();
             self.heal().await;
@@ -411,14 +411,12 @@ impl Scenario {
     }
 }
 
-pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
-    let mut dice = Dice::new(seed);
-    let fleet = Fleet::with_scaled_limits(executor, &mut dice).await;
+pub(super) async fn run(story: Story, seed: u64, faults: u64) {
+    let fleet = Arc::clone(&story.fleet);
     let status = fleet.status().await;
     let usable_bytes =
         status.pools.iter().find(|pool| pool.name == POOL).and_then(|pool| pool.room.usable_bytes).expect("a pool");
-    let mut scenario =
-        Scenario { story: Story::new(&fleet, dice), fleet: Arc::clone(&fleet), disks: Vec::new(), usable_bytes };
+    let mut scenario = Scenario { story, fleet: Arc::clone(&fleet), disks: Vec::new(), usable_bytes };
     scenario.create_volumes(Crowd::of(seed)).await;
     if scenario.story.dice.chance(300) {
         scenario.fill_to(PROTECTED_PERCENT).await;
@@ -451,5 +449,4 @@ pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Flee
     for disk in &mut scenario.disks {
         disk.check(&fleet).await;
     }
-    fleet
 }

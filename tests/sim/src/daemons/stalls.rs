@@ -6,7 +6,7 @@ use super::idle::Idle;
 use super::machine::Machine;
 use super::story::Story;
 use crate::disk::HostStorage;
-use crate::executor::{Dice, Executor};
+use crate::executor::Dice;
 use crate::run::{Failure, Report, run_one};
 use raft_meta::{Command, NodeState};
 use serde_json::json;
@@ -31,44 +31,47 @@ const IDLE_BYTES: u64 = 2 << 20;
 /// # Errors
 /// As [`super::simulate_daemons`].
 pub fn simulate_stalled_disk(seed: u64) -> Result<Report, Box<Failure>> {
-    run_one(seed, false, LIMITS, |executor| async move { run(&executor, seed, 0).await.report() })
-}
-
-/// Injects random faults. A disk then stalls and returns, and stalls again until it is rebuilt.
-pub(super) async fn run(executor: &Executor, seed: u64, faults: u64) -> Arc<Fleet> {
-    let mut dice = Dice::new(seed);
-    let fleet = Fleet::with_disks(executor, &mut dice, 2).await;
-    let mut story = Story::new(&fleet, dice);
-    // Not one that joins later: it may have no data yet.
-    let machine = story.machine();
-    story.all_go_on("at the beginning").await;
-    for _ in 0..faults {
-        story.choose_priority().await;
-        if story.dice.chance(500) {
-            let what = story.one_disk_stalls().await;
-            story.all_go_on(what).await;
-            story.all_is_whole(what).await;
-        } else {
-            story.tell(1).await;
-        }
-    }
-    let host = machine.daemon().expect("it runs").host;
-    let kept = Idle::written(&fleet, &host, "kept".into(), IDLE_BYTES).await;
-    let deleted = Idle::written(&fleet, &host, "deleted".into(), IDLE_BYTES).await;
-    for idle in [&kept, &deleted] {
-        host.release(idle.id, true).await;
-    }
-    story.disk_returns_and_frees_what_it_missed(&machine, &deleted).await;
-    story.scrub_goes_on_beside_a_stalled_disk(&machine, &kept).await;
-    story.choose_priority().await;
-    story.stalled_disk_is_rebuilt(&machine).await;
-    if let Err(why) = kept.check(&host).await {
-        executor.fail(format!("{} after a stalled disk was rebuilt: {why}", kept.name));
-    }
-    fleet
+    run_one(seed, false, LIMITS, |executor| async move {
+        let mut dice = Dice::new(seed);
+        let fleet = Fleet::without_volumes(&executor, &mut dice, 2).await;
+        fleet.seat_guests().await;
+        let mut story = Story::new(&fleet, dice);
+        let machine = story.machine();
+        story.all_go_on("at the beginning").await;
+        story.disk_stalls_until_it_is_rebuilt(&machine).await;
+        fleet.report()
+    })
 }
 
 impl Story {
+    pub(super) async fn stall_or_other_fault(&mut self) {
+        self.choose_priority().await;
+        if self.dice.chance(500) {
+            let what = self.one_disk_stalls().await;
+            self.all_go_on(what).await;
+            self.all_is_whole(what).await;
+        } else {
+            self.tell(1).await;
+        }
+    }
+
+    /// The first disk of `machine` stalls and returns, and stalls again until it is rebuilt.
+    pub(super) async fn disk_stalls_until_it_is_rebuilt(&mut self, machine: &Machine) {
+        let host = machine.daemon().expect("it runs").host;
+        let kept = Idle::written(&self.fleet, &host, "kept".into(), IDLE_BYTES).await;
+        let deleted = Idle::written(&self.fleet, &host, "deleted".into(), IDLE_BYTES).await;
+        for idle in [&kept, &deleted] {
+            host.release(idle.id, true).await;
+        }
+        self.disk_returns_and_frees_what_it_missed(machine, &deleted).await;
+        self.scrub_goes_on_beside_a_stalled_disk(machine, &kept).await;
+        self.choose_priority().await;
+        self.stalled_disk_is_rebuilt(machine).await;
+        if let Err(why) = kept.check(&host).await {
+            self.fleet.executor.fail(format!("{} after a stalled disk was rebuilt: {why}", kept.name));
+        }
+    }
+
     pub(super) async fn choose_priority(&mut self) {
         let priority = if self.dice.chance(500) { "guests" } else { "redundancy" };
         self.note(|| format!("rebuild-priority is set to {priority}"));

@@ -20,6 +20,8 @@ use xsan_host::{Cluster, trash};
 
 /// Once everything is there again, a guest waits no longer than that: it asks again after 15 s at most.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(40);
+/// The bound of a request while a link or another host fails. Volumes may be busy with other work; `liveness` has tighter bounds.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// All that was missed meanwhile is there again.
 const WHOLE_WITHIN: Duration = Duration::from_secs(120);
 /// After an upgrade, as long as all hosts are there.
@@ -38,6 +40,11 @@ pub(super) struct Story {
 impl Story {
     pub(super) fn new(fleet: &Arc<Fleet>, dice: Dice) -> Self {
         Self { fleet: Arc::clone(fleet), dice }
+    }
+
+    /// Another story about the same cluster.
+    pub(super) fn fork(&mut self) -> Self {
+        Self::new(&self.fleet, Dice::new(self.dice.word()))
     }
 
     pub(super) async fn tell(&mut self, events: u64) {
@@ -114,7 +121,7 @@ impl Story {
         let (machine, away) = (self.machine(), self.some_time());
         self.note(|| format!("the daemon of {} is killed, for {away:?}", machine.name()));
         machine.kill(&self.fleet.executor);
-        self.fleet.env.sleep(away).await;
+        self.without_pauses(Some(&machine), self.fleet.env.sleep(away)).await;
         self.fleet.start(&machine).await;
         "after a daemon was killed"
     }
@@ -122,8 +129,8 @@ impl Story {
     async fn daemon_is_restarted(&mut self) -> &'static str {
         let (machine, away) = (self.machine(), self.some_time());
         self.note(|| format!("the daemon of {} is stopped, for {away:?}", machine.name()));
-        machine.close(&self.fleet.executor).await;
-        self.fleet.env.sleep(away).await;
+        self.without_pauses(Some(&machine), machine.close(&self.fleet.executor)).await;
+        self.without_pauses(Some(&machine), self.fleet.env.sleep(away)).await;
         self.fleet.start(&machine).await;
         "after a daemon was restarted"
     }
@@ -165,7 +172,7 @@ impl Story {
         let (machine, away) = (self.machine(), self.some_time());
         self.note(|| format!("{} is cut off for {away:?}", machine.name()));
         self.fleet.cables.cut(&machine.address());
-        self.fleet.env.sleep(away).await;
+        self.without_pauses(Some(&machine), self.fleet.env.sleep(away)).await;
         self.fleet.cables.mend();
         "after a host was cut off"
     }
@@ -324,6 +331,30 @@ impl Story {
             let lacks = self.fleet.lacks().unwrap_or_default();
             self.fleet.executor.fail(format!("{lacks}, {WHOLE_WITHIN:?} {when}"));
         }
+    }
+
+    /// While a fault lasts, no guest may wait for long, except on the `failed` host. Otherwise its end would hide the pause.
+    pub(super) async fn without_pauses(&self, failed: Option<&Machine>, fault: impl Future<Output = ()>) {
+        let mut seats = self.fleet.seats();
+        // A new cluster has a single voter at first, whose failure it does not tolerate.
+        seats.retain(|seat| self.fleet.voters() > 2 && failed.is_none_or(|it| it.number != seat.home().number));
+        for seat in &seats {
+            seat.waits.take_longest(self.fleet.executor.elapsed());
+        }
+        fault.await;
+        let longest = self.check_waits(&seats, PAUSE_MAX, "during a single fault");
+        self.note(|| format!("the longest request took {longest:.2?}"));
+    }
+
+    /// Returns the longest wait of these guests since the last check, and fails if it exceeds `bound`.
+    pub(super) fn check_waits(&self, seats: &[Arc<Seat>], bound: Duration, when: &str) -> Duration {
+        let waits = seats.iter().map(|seat| (seat.waits.take_longest(self.fleet.executor.elapsed()), seat));
+        let Some((longest, seat)) = waits.max_by_key(|(wait, _)| *wait) else { return Duration::ZERO };
+        if longest > bound {
+            let (name, home) = (&seat.volume.name, seat.home().name());
+            self.fleet.executor.fail(format!("the guest of {name} at {home} waits for {longest:.2?} {when}"));
+        }
+        longest
     }
 
     pub(super) async fn all_go_on(&mut self, when: &str) {
