@@ -29,6 +29,8 @@ pub struct Budget {
     pub restores: u8,
     /// A failed device is opened again, while its host keeps running.
     pub reopenings: u8,
+    /// Daemons that stop in order, after which their hosts reboot.
+    pub stops: u8,
     /// Changes of the journal set (P5).
     pub set_changes: u8,
     /// Segments that are frozen and sealed (P6).
@@ -122,7 +124,7 @@ impl Bounds {
 
     /// Whether hosts can lose power.
     pub fn has_reboots(&self) -> bool {
-        self.budget.power_losses + self.budget.blackouts > 0
+        self.budget.power_losses + self.budget.blackouts + self.budget.stops > 0
     }
 
     /// Reads words such as `f=2 w=2 take=1 reads`; `WORDS` says what they mean.
@@ -152,6 +154,7 @@ impl Bounds {
             "rot" => &mut budget.rot,
             "restore" => &mut budget.restores,
             "reopen" => &mut budget.reopenings,
+            "stop" => &mut budget.stops,
             "sc" => &mut budget.set_changes,
             "seal" => &mut budget.seals,
             "flush" => &mut budget.flushes,
@@ -190,7 +193,8 @@ impl Bounds {
 pub const WORDS: &str = "\
 f failures that the scheme tolerates (1 or 2), w guest writes, trim (TRIMs), blocks they go to (1 or 2), take take-overs, oc owner crashes, pc crashes of nodes' processes, power losses
 of single nodes, lost nodes, disk back empty, blackout (power loss of everything), rot of a record on one member,
-restore (a process crashes and its disk is restored from an image), reopen (a device, with or without its cache), sc set changes,
+restore (a process crashes and its disk is restored from an image), reopen (a device, with or without its cache),
+stop (a daemon stops in order, and its host reboots), sc set changes,
 seal, flush, ck checkpoints, clean (segments of copies), over (hand-overs); flags: reads, window (confirmations count for T),
 inflight (appends and `sealed` take time on a node), slow (answers of the register come late), garbage (nodes free old sets),
 shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (stand-ins are waived: copies may miss positions on nodes that are down),

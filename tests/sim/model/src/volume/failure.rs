@@ -7,7 +7,7 @@ use crate::check::Steps;
 
 /// What a device keeps of what was not flushed.
 #[derive(Clone, Copy)]
-enum Kept {
+pub(super) enum Kept {
     Nothing,
     All,
     /// Later writes may be there and earlier ones not.
@@ -24,7 +24,7 @@ impl Kept {
 
 /// What stops a node.
 #[derive(Clone, Copy)]
-enum Stop {
+pub(super) enum Stop {
     Crash,
     PowerLoss(Kept),
     DiskLost,
@@ -208,7 +208,8 @@ impl Volume {
     }
 }
 
-fn stop(state: &mut State, node: u8, how: Stop) {
+pub(super) fn stop(state: &mut State, node: u8, how: Stop) {
+    state.stopping.remove(node);
     let stopped = &mut state.nodes[usize::from(node)];
     stopped.is_up = false;
     stopped.in_flight = InFlight::Nothing;

@@ -17,6 +17,7 @@ mod outage;
 mod owner;
 mod recovery;
 mod state;
+mod stop;
 mod upkeep;
 
 pub use bounds::{Bounds, Budget};
@@ -70,6 +71,10 @@ rules! {
         ReopenedIsNew = "reopened-is-new", "P3: a reopened device has a new incarnation, although its process is the same";
         ReopenedIsFlushed = "reopened-is-flushed", "P3: after a fault of its disk, a reopened member counts as after a power loss";
         ReopeningIsNoOutage = "reopening-is-no-outage", "P10.3, P10.4: a host that has only reopened a device is no witness of a power cut";
+        StopCloses = "stop-closes", "P3: a device that stops closes its members before its last flush";
+        StopFlushes = "stop-flushes", "P3: the stop record follows a flush of all that it describes";
+        StopKeepsState = "stop-keeps-state", "P3: the stop record lists no member that has lost power before";
+        StopIsRecorded = "stop-is-recorded", "P3: a member in a stop record is whole after a reboot, so that it opens the volume alone";
         WaitForShards = "wait-for-shards", "P10.4: fewer than k shards of a name mean wait, never skip";
         StraysIgnored = "strays-ignored", "P6, P10.4: shards alone prove nothing";
         CommitTogether = "commit-together", "P10.6: checkpoint and set are registered in one write";
@@ -186,6 +191,7 @@ impl Model for Volume {
                 Bits::NONE
             },
             outage: Default::default(),
+            stopping: Bits::NONE,
             left: self.bounds.budget,
             broken: None,
         };
@@ -224,6 +230,7 @@ impl Model for Volume {
         }
         self.node_steps(state, steps);
         self.failure_steps(state, steps);
+        self.stop_steps(state, steps);
         self.observe_steps(state, steps);
     }
 
@@ -249,6 +256,9 @@ impl Model for Volume {
             Some(Broken::ReadLostSegment) => Some("a segment was deleted under a running read (R5)"),
             None if self.has_lost_segment(state) => Some("a valid segment has fewer than k shards (R2, R5)"),
             None if self.has_lost_set(state) => Some("no member of the registered journal set is left (R1)"),
+            None if self.waits_after_clean_stops(state) => {
+                Some("after clean stops, one member does not open the volume (P3)")
+            }
             None => None,
         }
     }

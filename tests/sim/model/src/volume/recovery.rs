@@ -117,6 +117,11 @@ impl Volume {
         }
     }
 
+    /// Whether a taker can continue with a member that has everything, so that nothing is suspect.
+    pub(super) fn has_whole_source(&self, state: &State, owner: &Owner) -> bool {
+        self.sources(state, owner).iter().any(|found| !found.is_partial)
+    }
+
     /// Who may be read: any one live or whole member, else all that are not lost, together.
     fn sources(&self, state: &State, owner: &Owner) -> Vec<Found> {
         let Some(set) = owner.set.map(|set| state.set(set)) else { return Vec::new() };

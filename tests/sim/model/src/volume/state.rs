@@ -393,6 +393,8 @@ pub struct State {
     pub failed: Bits,
     /// What is known of power cuts; only with the bound `outage`.
     pub outage: super::outage::Outage,
+    /// Nodes that are stopping in order: they have flushed, and have not written their stop record yet.
+    pub stopping: Bits,
     /// What may still happen.
     pub left: Budget,
     /// A promise that a step broke.
@@ -417,7 +419,7 @@ impl Hash for State {
         self.segments.iter().take(usize::from(*segment_count)).for_each(|segment| segment.hash(hasher));
         self.sets.iter().take(usize::from(*set_count)).for_each(|set| set.hash(hasher));
         (nodes, owners, register, requests, told, self.news).hash(hasher);
-        (self.failed, self.left, self.broken).hash(hasher);
+        (self.failed, self.stopping, self.left, self.broken).hash(hasher);
         // Most searches leave it empty.
         if self.outage != super::outage::Outage::default() {
             self.outage.hash(hasher);

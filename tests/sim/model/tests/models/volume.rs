@@ -45,9 +45,13 @@ const EVERYTHING: &str =
 
 #[test]
 fn walks_through_everything_break_nothing() {
-    for failures in
-        ["f=1 power=2 reopen=2 lost=1", "f=1 blackout=1", "f=1 disk=1 garbage", "f=2 lost=2", "f=2 power=2 window"]
-    {
+    for failures in [
+        "f=1 power=2 reopen=2 lost=1",
+        "f=1 blackout=1",
+        "f=1 disk=1 garbage stop=3",
+        "f=2 lost=2",
+        "f=2 power=2 window",
+    ] {
         let model = volume(&format!("{EVERYTHING} {failures}"), Rules::all());
         let report = walk(&model, Walks { count: 1_000, steps_max: 200, seed: 1 });
         if let Outcome::Violation(story) = report.outcome {
@@ -60,6 +64,14 @@ fn walks_through_everything_break_nothing() {
 fn a_power_cut_loses_no_flushed_write_although_a_member_stays_silent() {
     let report = search(&volume("outage w=1 flush=1 power=2 take=1", Rules::all()), 3_000_000);
     assert!(report.is_clean(), "{} states {:?}", report.states, report.story());
+}
+
+#[test]
+fn clean_stops_lose_nothing_and_leave_no_doubt() {
+    for words in ["few w=1 stop=2 take=1", "few w=1 stop=1 rot=1 take=1", "few outage w=1 stop=1 power=1 take=1"] {
+        let report = search(&volume(words, Rules::all()), 600_000);
+        assert!(report.is_clean(), "{words}: {} states {:?}", report.states, report.story());
+    }
 }
 
 #[test]
