@@ -133,6 +133,7 @@ impl MemoryStore {
             incarnations: u64::from(config.devices),
             random: Random::new(config.seed),
             leaving: BTreeSet::new(),
+            departing: None,
             unresponsive: BTreeSet::new(),
             write_through: BTreeSet::new(),
             group_loss: GroupLoss::Tolerated,
@@ -234,6 +235,11 @@ impl MemoryStore {
     /// Whether a device is being emptied: it carries no new members.
     pub fn set_leaving(&self, device: DeviceId, leaving: bool) {
         self.change(|state| if leaving { state.leaving.insert(device) } else { state.leaving.remove(&device) });
+    }
+
+    /// Announces that the host of a device is about to stop. That is no change of the map.
+    pub fn set_departing(&self, device: Option<DeviceId>) {
+        self.state().departing = device;
     }
 
     /// A position of all groups moves: its shards are still at the device that comes so many places after its own. `None`: the move is
@@ -576,16 +582,7 @@ impl SegmentStore for MemoryStore {
     }
 
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {
-        let state = self.state();
-        let wanted = state.scheme.tolerates() + 1;
-        let needed = wanted.min(2);
-        let count = state.order.len();
-        let chosen: Vec<_> = (0..count)
-            .map(|i| state.order[(volume.0 as usize + i) % count])
-            .filter(|device| state.device(*device).up && !state.leaving.contains(device) && !avoid.contains(device))
-            .take(wanted)
-            .collect();
-        if chosen.len() < needed { Err(StoreError::TooFew { found: chosen.len(), needed }) } else { Ok(chosen) }
+        self.state().plan_set(volume, avoid)
     }
 
     fn domains(&self, devices: &[DeviceId]) -> usize {
@@ -836,6 +833,10 @@ impl SegmentStore for MemoryStore {
 
     fn is_avoided(&self, device: DeviceId) -> bool {
         self.state().leaving.contains(&device)
+    }
+
+    fn is_departing(&self, device: DeviceId) -> bool {
+        self.state().departing == Some(device)
     }
 
     fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {

@@ -508,6 +508,11 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Whether journal members should leave a device if there are others: it is full or being emptied, or not of this pool any more.
     fn is_avoided(&self, device: DeviceId) -> bool;
 
+    /// Whether the host of a device is about to stop. It still takes shards, but [`Self::plan_set`] leaves it out if it can.
+    fn is_departing(&self, _device: DeviceId) -> bool {
+        false
+    }
+
     /// Whether the node of a device responds now. The map still shows a failed node as online for some seconds.
     fn responds(&self, _device: DeviceId) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(true))

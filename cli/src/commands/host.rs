@@ -18,10 +18,12 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{CreateToken, Done, JoinToken, TokenInfo, route};
 use xsan_cluster::error::ClusterError;
+use xsan_cluster::shutdown::Step;
 use xsan_env::net::UnixOptions;
 use xsan_env::quote::shell;
 use xsan_env::{Env, descriptors, os};
@@ -30,9 +32,12 @@ use xsan_gateway::tls::Tls;
 use xsan_host::join::{JoinOptions, Place, preflight, unfinished};
 use xsan_host::settings::Settings;
 use xsan_host::{Host, HostOptions, join, settings};
-use xsan_terminal::commands::upgrade;
+use xsan_terminal::commands::{shutdown, upgrade};
 use xsan_terminal::signals::Signals;
 use xsan_types::format_bytes;
+
+/// How long systemd lets a daemon stop, in addition to the time limit of a cluster shutdown.
+const STOP_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ClusterCommand {
@@ -49,6 +54,13 @@ pub(super) enum ClusterCommand {
     ///
     /// If the metadata is intact and the hosts have new addresses, it only tells them where the others are.
     Recover(Box<recover::RecoverArgs>),
+    /// Stop the daemons of all hosts in order, for example before the power is switched off.
+    ///
+    /// The machines keep running, and so does a witness. Start the daemons again in any order, by a reboot or with `systemctl start xsan`. Exits with 0 if
+    /// every online host has stopped cleanly, with 3 if one has not, and with 2 if nothing was stopped because clients are connected.
+    #[command(after_help = "Example, in the script of a UPS, after the guests were shut down:
+  xsan cluster shutdown --yes --force --timeout 60s")]
+    Shutdown(shutdown::ShutdownArgs),
     /// Create a join token for more hosts, or list and revoke tokens.
     #[command(args_conflicts_with_subcommands = true)]
     Token {
@@ -140,6 +152,7 @@ pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, out
     match command {
         ClusterCommand::Init(node) => init(*node, output).await,
         ClusterCommand::Recover(args) => recover::run(*args, client, output).await,
+        ClusterCommand::Shutdown(args) => shutdown::run(&client.ok_or_else(no_admin)?, args, output).await,
         ClusterCommand::Upgrade { command } => upgrade::run(&client.ok_or_else(no_admin)?, command, output).await,
         ClusterCommand::Token { command: Some(command), .. } => {
             token(&client.ok_or_else(no_admin)?, command, output).await
@@ -347,18 +360,31 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
         }
         () = signals.wait() => false,
         () = stdin => false,
+        () = host.shutdown().ordered() => false,
         // A halted host keeps running, to tell the operator and the other hosts.
         stopped = replica.wait_for(|status| status.faulty && !host.group().known_history().has_diverged()) => stopped.is_ok(),
     };
     tracing::info!(is_faulty, "shutting down");
     readiness.abort();
-    // Clients have 10 s to finish, and volumes 10 s to be handed over to the other hosts.
-    manager.notify("STOPPING=1\nSTATUS=handing over volumes\nEXTEND_TIMEOUT_USEC=60000000");
-    // Clients at service addresses go on elsewhere: they are not told that this is the end.
-    host.serving().addresses().release_all().await;
-    host.volumes().stop_waiting_for_space();
-    serving.end(&gateway).await;
-    host.close().await;
+    let cluster_limit = host.shutdown().time_for(Step::Exit, env.now());
+    let micros = (STOP_WITHIN + cluster_limit.unwrap_or_default()).as_micros();
+    manager.notify(&format!("STOPPING=1\nSTATUS=handing over volumes\nEXTEND_TIMEOUT_USEC={micros}"));
+    let mut stop = std::pin::pin!(async {
+        // Clients at service addresses go on elsewhere: they are not told that this is the end.
+        host.serving().addresses().release_all().await;
+        host.volumes().stop_waiting_for_space();
+        serving.end(&gateway).await;
+        host.close().await;
+    });
+    tokio::select! {
+        biased;
+        () = &mut stop => {}
+        // The machine is going down, and cannot wait for the other hosts.
+        () = signals.wait() => {
+            host.shutdown().open();
+            stop.await;
+        }
+    }
     // Gone already if somebody tidied up.
     let _ = std::fs::remove_file(pid);
     host.unlock().await;
@@ -368,6 +394,9 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     if is_faulty {
         let next = "the log has the reason; if the cluster uses a newer release, upgrade this host";
         return Err(Failure::Usage("this node's metadata replica has stopped".into(), Some(next.into())));
+    }
+    if cluster_limit.is_some() {
+        manager.stay_stopped();
     }
     Ok(())
 }

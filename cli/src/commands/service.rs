@@ -13,6 +13,9 @@ use xsan_host::Host;
 const READY_WITHIN: Duration = Duration::from_secs(120);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
+/// The exit status after `xsan cluster shutdown`, for which the unit does not restart the daemon.
+const STAY_STOPPED: i32 = 100;
+
 /// Who started this process, if it wants to know how it goes.
 #[derive(Clone)]
 pub(super) struct Manager(Option<Arc<UnixDatagram>>);
@@ -41,6 +44,14 @@ impl Manager {
             && let Err(error) = socket.send(state.as_bytes())
         {
             tracing::warn!(%error, state, "cannot notify systemd");
+        }
+    }
+
+    /// Ends the process so that systemd does not restart it. Without systemd it returns, and the exit status stays 0.
+    pub(super) fn stay_stopped(&self) {
+        if self.0.is_some() {
+            self.notify("STATUS=stopped by `xsan cluster shutdown`");
+            std::process::exit(STAY_STOPPED);
         }
     }
 

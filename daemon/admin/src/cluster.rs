@@ -65,6 +65,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn audit(&self) -> Option<&Arc<xsan_audit::AuditLog>> {
         None
     }
+    /// What stops this daemon in a shutdown of the cluster; `None` if it is no host.
+    fn shutdown_gate(&self) -> Option<&xsan_cluster::shutdown::Gate> {
+        None
+    }
     /// The attached volumes of this process.
     fn volume_manager(&self) -> Option<&VolumeManager> {
         self.serving().map(Serving::volumes)

@@ -40,6 +40,7 @@ mod reservations;
 mod reserve;
 pub mod salvage;
 pub mod server;
+mod shutdown;
 pub mod snapshots;
 pub mod status;
 pub mod telemetry;

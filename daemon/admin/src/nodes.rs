@@ -10,8 +10,8 @@ use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{
-    ApiError, Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, RemovedNode, RenameNode, Role, Started,
-    StopNode, TokenInfo,
+    ApiError, Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, MovingJournals, RemovedNode, RenameNode,
+    Role, Started, StopNode, TokenInfo,
 };
 use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
@@ -34,6 +34,7 @@ pub(super) fn routes() -> Routes {
         .get("/v1/nodes/{name}/data-loss", Role::Viewer, "List the volumes that depend on a node's devices", data_loss)
         .post("/v1/nodes/{name}/drain", Role::Operator, "Drain a node, or cancel that", drain_node)
         .post("/v1/nodes/{name}/maintenance", Role::Operator, "Begin or end maintenance mode", set_maintenance)
+        .get("/v1/nodes/{name}/journals", Role::Viewer, "Count the journals that are leaving a node", journals)
         .post("/v1/nodes/{name}/stop", Role::Admin, "Stop a node of a test cluster", stop_node)
         .post("/v1/nodes/{name}/start", Role::Admin, "Start a node of a test cluster", start_node)
 }
@@ -181,6 +182,12 @@ async fn set_maintenance(
         await_restart_check(&admin, node).await;
     }
     admin.apply(Command::SetMaintenance { node, seconds }).await
+}
+
+async fn journals(admin: Admin, Path(name): Path<String>) -> Answer<MovingJournals> {
+    let node = find_node(&admin, &name)?;
+    let Some(serving) = admin.cluster.serving() else { return Ok(Json(MovingJournals::default())) };
+    Ok(Json(xsan_serving::departure::moving_journals(serving, node).await))
 }
 
 /// Waits until the status has a restart check of `node` that began after this call, so that an old one cannot approve a restart.

@@ -107,6 +107,7 @@ fn routes() -> Routes {
         .merge(crate::os::routes())
         .merge(status::routes())
         .merge(nodes::routes())
+        .merge(crate::shutdown::routes())
         .merge(devices::routes())
         .merge(pools::routes())
         .merge(crate::classes::routes())

@@ -25,6 +25,7 @@ pub mod reserve;
 mod revisions;
 pub mod rpc;
 pub mod schedule;
+pub mod shutdown;
 pub mod ticks;
 mod unsealed;
 pub mod upgrade;

@@ -48,6 +48,11 @@ impl Maps {
         self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).get(&device).copied()
     }
 
+    /// The incarnation under which this process last saw a device.
+    pub fn last_seen(&self, device: DeviceId) -> Option<Incarnation> {
+        Some(self.statuses.lock().unwrap_or_else(PoisonError::into_inner).get(&device)?.incarnation)
+    }
+
     /// Whether all nodes announce the changes of their devices (RFC 0055). Otherwise they must be polled.
     #[must_use]
     pub fn nodes_announce(&self, view: &MetaState) -> bool {

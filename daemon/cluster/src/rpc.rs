@@ -56,6 +56,8 @@ pub enum Operation {
     Reclaim = 65,
     RestoreStandIns = 66,
     History = 67,
+    Departure = 80,
+    Shutdown = 81,
 }
 
 /// The body of a request to another host.

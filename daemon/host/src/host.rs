@@ -1,6 +1,8 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
 //! them, and starts and stops their tasks (RFC 0005). [`crate::join`] describes the directory.
 
+mod stop;
+
 use crate::embedded::{EmbeddedNode, EmbeddedNodes};
 use crate::join::Admitter;
 use crate::join::identity::Identity;
@@ -34,12 +36,14 @@ use xsan_cluster::member::{PartialReport, Report};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{Facts, NodeReport, Reports, StartReport};
 use xsan_cluster::rpc::{Handlers, Operation};
+use xsan_cluster::shutdown::{Gate, Shutdown};
 use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
 use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
+use xsan_serving::departure::Departure;
 use xsan_serving::pools::Pools;
 use xsan_serving::protocol::Reply;
 use xsan_serving::volumes::BudgetRequest;
@@ -57,8 +61,6 @@ use xsan_wire::{Endpoint, Server, ServiceId, Services};
 
 /// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
 const CARE_SINCE: u16 = 5;
-/// How long requests of other nodes may take to end at shutdown.
-const STOP_FOR: Duration = Duration::from_secs(5);
 
 /// A running daemon.
 pub struct Host {
@@ -88,6 +90,9 @@ pub struct Host {
     server: Server,
     endpoint: Endpoint,
     tasks: Mutex<Vec<TaskHandle>>,
+    /// They end after the others.
+    log_tasks: Mutex<Vec<TaskHandle>>,
+    shutdown: Gate,
     lock: Option<std::fs::File>,
 }
 
@@ -248,6 +253,8 @@ impl Host {
             buffers,
             node,
             tasks: Mutex::default(),
+            log_tasks: Mutex::default(),
+            shutdown: Gate::default(),
             lock: parts.lock,
         });
         host.follower.repair_with(host.serving.volumes());
@@ -270,7 +277,7 @@ impl Host {
             env.spawn("events", events),
             env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
         ]);
-        self.add_tasks(self.logs.start());
+        self.log_tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(self.logs.start());
         self.add_tasks(self.serving.start());
         self.add_tasks(leader::start(self));
         self.add_tasks([self.request_budgets()]);
@@ -612,44 +619,6 @@ impl Host {
         };
         Facts { view, metadata_answers, nodes, unplaced, io_backend: self.backend(), dir: self.dir.clone() }
     }
-
-    /// Hands the volumes over, notifies the leader, and stops.
-    pub async fn close(&self) {
-        self.serving.close().await;
-        if let Some(embedded) = &self.embedded {
-            embedded.close().await;
-        }
-        self.logs.close().await;
-        self.devices.stamp_at_stop().await;
-        self.membership.transfer_leadership().await;
-        self.copies.any_holds(self.member.group.position()).await;
-        // To the new leader.
-        self.membership.send_heartbeat(self.disk_silent_for(), true);
-        for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
-            task.abort();
-        }
-        self.follower.end();
-        self.scrubber.save().await;
-        self.devices.stop_probes();
-        self.server.stop(STOP_FOR).await;
-        self.node.close().await;
-        self.member.group.close().await;
-    }
-
-    /// Lets another daemon use the disks and the directory, after [`Host::close`]. The end of the process is not enough: a thread that
-    /// waits for a stalled disk keeps all its files open. That disk stays locked.
-    pub async fn unlock(&self) {
-        let (env, node) = (&self.member.env, Arc::clone(&self.node));
-        let close_disks = async move {
-            for device in node.device_ids() {
-                node.remove_device(device).await;
-            }
-        };
-        // Closing a shard index blocks its thread.
-        env.timeout(STOP_FOR, env.on_worker(0).run("close disks", close_disks)).await;
-        // Otherwise the kernel does it later.
-        let _ = self.lock.as_ref().map(std::fs::File::unlock);
-    }
 }
 
 impl Leader for Host {
@@ -709,6 +678,9 @@ impl Cluster for Host {
     }
     fn serving(&self) -> Option<&Serving> {
         Some(&self.serving)
+    }
+    fn shutdown_gate(&self) -> Option<&Gate> {
+        self.embedded.is_none().then_some(&self.shutdown)
     }
     fn env(&self) -> &Env {
         &self.member.env
@@ -823,6 +795,10 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     });
     handlers.on(&host, |host, _, request: ScanDisks| async move { Some(request.serve(&*host.upgrade()?).await) });
     handlers.on(&host, |host, _, request: AddDisk| async move { request.serve(host.upgrade()?).await });
+    handlers.on(serving, |serving, _, request: Departure| async move { request.serve(&serving).await });
+    handlers.on(&host, |host, _, request: Shutdown| async move {
+        host.upgrade().map(|host| host.shutdown.serve(host.env().now(), request))
+    });
     handlers.on(&host, |host, _, Scrub| async move {
         host.upgrade()?.scrubber.hurry();
         Some(Reply::Done)

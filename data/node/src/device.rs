@@ -1,5 +1,6 @@
 //! One device of a running node: its disk, log, state, free space and shard index, and what every call is made of.
 
+mod close;
 mod commit;
 mod slices;
 
@@ -217,7 +218,7 @@ impl Device {
             return Err(IndexError::Damaged.into());
         }
         let is_same_boot = Watermarks::is_same_boot(&words, device, boot);
-        let watermarks = Watermarks::open(words, device, boot, position, incarnation);
+        let mut watermarks = Watermarks::open(words, device, boot, position, incarnation);
         let boot = boot ^ u128::from(watermarks.series());
         let mut state = State::default();
         let mut changes = Vec::new();
@@ -226,6 +227,7 @@ impl Device {
             let (_, change) = state.apply(record);
             changes.extend(change);
         }
+        replay.stop.adopt(&mut state, &mut watermarks, boot);
         let used_before = superblock.log_epoch > 1 || !replay.records.is_empty();
         if used_before && index.is_new() {
             tracing::warn!(device = %superblock.device, "the shard index is missing: scanning the device for shards");
@@ -656,25 +658,6 @@ impl Device {
         let mut stable = self.stable.lock().expect("position lock");
         *stable = position.max(*stable);
         self.lock().watermarks.log_flushed(*stable);
-    }
-
-    /// Makes all stable. The log gets an empty frame, which no copy made before has (RFC 0027).
-    pub(crate) async fn close(self: &Arc<Self>) {
-        self.lock().reclaim.stop();
-        self.quiesce().await;
-        // A failed device has said so already.
-        if self.check_writable().is_ok() {
-            let mut log = self.log.lock().await;
-            if self.stores_free_map() && self.check_writable().is_ok() && !self.unreadable.load(Ordering::Relaxed) {
-                // The next start then has a current free map, and no records to replay.
-                let _ = self.flip(&mut log, &[]).await;
-            }
-            let _ = self.write_frame(&mut log, &[]).await;
-            drop(log);
-            let _ = self.flush().await;
-        }
-        let stable = self.stable();
-        let _ = self.index_call(move |index| index.set_log_position(stable).and_then(|()| index.persist())).await;
     }
 
     /// Frees space; called when the records that freed it are stable.

@@ -287,7 +287,13 @@ impl Frame {
     /// The frame's bytes, whole sectors.
     #[must_use]
     pub fn encode(&self, device: DeviceId, epoch: u64, sector: u32) -> Vec<u8> {
-        let payload = postcard::to_allocvec(&self.records).unwrap_or_default();
+        self.encode_with(device, epoch, sector, &[])
+    }
+
+    /// The same with more bytes behind the records, which [`Frame::decode`] ignores.
+    pub(crate) fn encode_with(&self, device: DeviceId, epoch: u64, sector: u32, trailer: &[u8]) -> Vec<u8> {
+        let mut payload = postcard::to_allocvec(&self.records).unwrap_or_default();
+        payload.extend_from_slice(trailer);
         let length = (FRAME_HEADER_BYTES + payload.len()).next_multiple_of(sector as usize);
         let mut out = vec![0; length];
         let is_of_chunk = |record: &LogRecord| {
@@ -332,6 +338,12 @@ impl Frame {
         let sequence = u64_at(&frame, 40).ok_or(Unreadable::Damaged)?;
         let flushed = u64_at(&frame, 48).ok_or(Unreadable::Damaged)?;
         Ok((Self { sequence, flushed, records }, length))
+    }
+
+    /// The trailer of a valid frame without records.
+    pub(crate) fn trailer(frame: &[u8]) -> &[u8] {
+        let payload = || frame.get(FRAME_HEADER_BYTES..)?.get(..u32_at(frame, 8)? as usize);
+        payload().and_then(|payload| payload.strip_prefix(&[0])).unwrap_or_default()
     }
 
     /// The bytes of the payload and of the padded frame, if `bytes` begin with a header of this device and epoch.

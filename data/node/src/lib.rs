@@ -10,6 +10,7 @@ mod bad_sectors;
 pub mod batch;
 mod chunk_scan;
 pub mod chunks;
+mod clean_stop;
 pub mod counters;
 mod damaged;
 pub mod device;

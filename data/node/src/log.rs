@@ -1,6 +1,7 @@
 //! The device log: frames in one half of the log region, a fresh snapshot in the other when it is full.
 
 use crate::bad_sectors::{Image, read_around};
+use crate::clean_stop::StopRecord;
 use crate::error::NodeOpenError;
 use crate::format::{Frame, LogRecord, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
 use crate::mirror;
@@ -43,11 +44,13 @@ pub(crate) struct Replay {
     pub(crate) log: Log,
     pub(crate) records: Vec<LogRecord>,
     pub(crate) has_bad_sectors: bool,
+    pub(crate) stop: StopRecord,
 }
 
 /// The frames at the beginning of a half that follow each other.
 struct Frames {
     records: Vec<LogRecord>,
+    stop: StopRecord,
     /// The byte behind them.
     position: usize,
     /// How many they are.
@@ -56,11 +59,14 @@ struct Frames {
 
 impl Frames {
     fn read(image: &[u8], superblock: &Superblock) -> Result<Self, NodeOpenError> {
-        let mut found = Self { records: Vec::new(), position: 0, sequence: 0 };
+        let mut found = Self { records: Vec::new(), stop: StopRecord::default(), position: 0, sequence: 0 };
         while found.position < image.len() {
             match Frame::decode(&image[found.position..], superblock.device, superblock.log_epoch, superblock.sector) {
                 Ok((frame, length)) if frame.sequence == found.sequence => {
                     found.records.extend(frame.records);
+                    if let Some(stop) = StopRecord::decode(Frame::trailer(&image[found.position..])) {
+                        found.stop = stop;
+                    }
                     found.position += length;
                     found.sequence += 1;
                 }
@@ -87,7 +93,7 @@ impl Log {
         if has_mirror {
             mirror::merge(&superblock, &mut image, &mut unreadable);
         }
-        let Frames { records, position, sequence } = Frames::read(&image, &superblock)?;
+        let Frames { records, stop, position, sequence } = Frames::read(&image, &superblock)?;
         let sector = superblock.sector as usize;
         // The log ends here only if the place of the next frame is readable. That frame may have been flushed.
         let next = Frame::lengths(&image[position..], superblock.device, superblock.log_epoch, superblock.sector);
@@ -105,7 +111,7 @@ impl Log {
             }
         }
         let log = Self { disk, buffers, superblock, has_mirror, good_copy, position: position as u64, sequence };
-        Ok(Replay { log, records, has_bad_sectors })
+        Ok(Replay { log, records, has_bad_sectors, stop })
     }
 
     /// Where the copies of the frames begin.
@@ -161,6 +167,13 @@ impl Log {
     pub(crate) async fn append(&mut self, records: Vec<LogRecord>, flushed: u64) -> io::Result<bool> {
         let sb = &self.superblock;
         let bytes = Frame { sequence: self.sequence, flushed, records }.encode(sb.device, sb.log_epoch, sb.sector);
+        self.write(&bytes).await
+    }
+
+    /// As [`Log::append`], for a stop record.
+    pub(crate) async fn append_stop(&mut self, stop: &StopRecord, flushed: u64) -> io::Result<bool> {
+        let (sb, frame) = (&self.superblock, Frame { sequence: self.sequence, flushed, records: Vec::new() });
+        let bytes = frame.encode_with(sb.device, sb.log_epoch, sb.sector, &stop.encode());
         self.write(&bytes).await
     }
 

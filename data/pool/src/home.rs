@@ -185,6 +185,7 @@ impl SegmentStore for HomeStore {
         fn coolings() -> watch::Receiver<u64>;
         fn cooling() -> Cooling;
         fn is_avoided(device: DeviceId) -> bool;
+        fn is_departing(device: DeviceId) -> bool;
         fn sector(device: DeviceId) -> Option<u32>;
         fn is_full() -> bool;
         fn has_witness() -> bool;

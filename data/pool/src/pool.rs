@@ -26,7 +26,7 @@ use lsm_block::store::{
 use std::collections::BTreeSet;
 use std::convert::identity;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use xsan_env::runtime::BoxFuture;
@@ -59,6 +59,8 @@ pub(crate) struct Shared {
     /// The resolved map, and the one it was made of (to see what a new one changes).
     view: RwLock<Arc<View>>,
     map: Mutex<Arc<PoolView>>,
+    /// See [`Pool::set_departing`].
+    departing: RwLock<BTreeSet<DeviceId>>,
     /// Nanoseconds after which a read is late.
     late_after: AtomicU64,
     pub(crate) hedges: HedgeBudget,
@@ -90,6 +92,7 @@ impl Pool {
                 stats: Stats::new(&config.registry, &config.name),
                 view: RwLock::new(Arc::new(view)),
                 map: Mutex::new(map),
+                departing: RwLock::default(),
                 late_after: AtomicU64::new(late_after),
                 hedges: HedgeBudget::new(),
                 encode_budget: Semaphore::new(permits.min(Semaphore::MAX_PERMITS)),
@@ -173,6 +176,14 @@ impl Pool {
     /// Makes the cleaner treat devices as if they had only this share of their capacity (RFC 0079).
     pub fn set_fill_percent(&self, percent: u8) {
         self.shared.full.reserved_percent.store(100_u8.saturating_sub(percent), Ordering::Relaxed);
+    }
+
+    /// Names the devices whose hosts are about to stop, and returns whether that is a change. The caller then tells the volumes:
+    /// as a change of the map, it would make all of them check their shards.
+    #[must_use]
+    pub fn set_departing(&self, devices: &BTreeSet<DeviceId>) -> bool {
+        let mut departing = self.shared.departing.write().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut *departing, devices.clone()) != *devices
     }
 
     /// Gives guests the space of stand-ins, unless the pool requires them, until the devices return or have plenty of space.
@@ -340,6 +351,26 @@ impl Shared {
         self.encode_budget.acquire_many(units).await.expect("the budget is never closed")
     }
 
+    fn departing(&self) -> RwLockReadGuard<'_, BTreeSet<DeviceId>> {
+        self.departing.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Devices for a journal set, whether or not they are departing.
+    fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {
+        let view = self.view();
+        let plan =
+            |avoid: &[DeviceId]| plan::plan_set(&view, volume, avoid, self.members_wanted(), self.members_least());
+        let planned = plan(avoid)?;
+        let mut others = avoid.to_vec();
+        others.extend(self.full.devices().iter());
+        // The witness does not replace a device that is only full.
+        if !planned.iter().filter_map(|device| view.link(*device)).any(|link| link.is_witness()) {
+            others.extend(view.links().iter().filter(|link| link.is_witness()).map(|link| link.device));
+        }
+        // Full is not away: no member is missing because of it.
+        Ok(plan(&others).ok().filter(|others| others.len() == planned.len()).unwrap_or(planned))
+    }
+
     /// Members of a full set.
     fn members_wanted(&self) -> usize {
         self.scheme().tolerates() + 1
@@ -386,7 +417,10 @@ impl SegmentStore for Pool {
     fn rows_possible(&self) -> bool {
         let view = self.shared.view();
         // A flush would wait for the rows on the slow disks.
-        view.best_up == self.shared.scheme().width() && !view.has_journal_class
+        view.best_up == self.shared.scheme().width()
+            && !view.has_journal_class
+            // When a host stops, a flush would wait until the open rows have crossed the link to the witness.
+            && (view.witness.is_none() || self.shared.departing().is_empty())
     }
 
     fn lacks_band(&self, segment: SegmentName, band: Band) -> BoxFuture<'static, bool> {
@@ -400,19 +434,17 @@ impl SegmentStore for Pool {
     }
 
     fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {
-        let shared = &self.shared;
-        let view = shared.view();
-        let plan =
-            |avoid: &[DeviceId]| plan::plan_set(&view, volume, avoid, shared.members_wanted(), shared.members_least());
-        let planned = plan(avoid)?;
-        let mut others = avoid.to_vec();
-        others.extend(shared.full.devices().iter());
-        // The witness does not replace a device that is only full.
-        if !planned.iter().filter_map(|device| view.link(*device)).any(|link| link.is_witness()) {
-            others.extend(view.links().iter().filter(|link| link.is_witness()).map(|link| link.device));
+        let planned = self.shared.plan_set(volume, avoid)?;
+        if !planned.iter().any(|device| self.is_departing(*device)) {
+            return Ok(planned);
         }
-        // Full is not away: no member is missing because of it.
-        Ok(plan(&others).ok().filter(|others| others.len() == planned.len()).unwrap_or(planned))
+        let mut others = avoid.to_vec();
+        others.extend(self.shared.departing().iter());
+        // A departing device still works, so it is better than a smaller set or a full device.
+        let is_as_good = |staying: &Vec<DeviceId>| {
+            staying.len() == planned.len() && staying.iter().all(|it| planned.contains(it) || !self.is_device_full(*it))
+        };
+        Ok(self.shared.plan_set(volume, &others).ok().filter(is_as_good).unwrap_or(planned))
     }
 
     fn domains(&self, devices: &[DeviceId]) -> usize {
@@ -590,6 +622,10 @@ impl SegmentStore for Pool {
             || view.link(device).is_none_or(|link| {
                 link.leaving || link.is_witness() || link.journal_rank != JournalRank::Preferred && has_better()
             })
+    }
+
+    fn is_departing(&self, device: DeviceId) -> bool {
+        self.shared.departing().contains(&device)
     }
 
     fn responds(&self, device: DeviceId) -> BoxFuture<'static, bool> {

@@ -31,6 +31,7 @@ pub mod cold_scrub;
 pub mod cold_tier;
 mod compat;
 pub mod data_loss;
+pub mod departure;
 pub mod export;
 pub mod group_snapshot;
 mod incomplete;

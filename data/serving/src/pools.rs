@@ -5,7 +5,7 @@ use crate::lock;
 use crate::power_cut::Witness;
 use crate::volumes::{VolumeCursor, VolumeManager};
 use raft_meta::{Consensus, MetaState};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -17,7 +17,7 @@ use xsan_cluster::reserve;
 use xsan_env::{BufPool, Env, Registry};
 use xsan_placement::DeviceState;
 use xsan_pool::{Loads, News, Pool, PoolConfig, WorkLimits};
-use xsan_types::{NodeId, PoolId};
+use xsan_types::{DeviceId, Incarnation, NodeId, PoolId};
 
 /// How often a node is polled that does not announce its changes, or did not respond.
 const POLL_EVERY: Duration = Duration::from_secs(10);
@@ -38,6 +38,8 @@ pub struct Pools {
     changed: Notify,
     /// Held while the pools get new maps, so that they get them in order.
     following: Mutex<()>,
+    /// The devices whose daemons have announced their stop.
+    stopping: Mutex<BTreeMap<DeviceId, Incarnation>>,
 }
 
 impl Pools {
@@ -67,6 +69,7 @@ impl Pools {
             tiers: ColdTiers::new(env, registry, opener),
             changed: Notify::new(),
             following: Mutex::default(),
+            stopping: Mutex::default(),
         }
     }
 
@@ -112,7 +115,27 @@ impl Pools {
         for id in served.keys().filter(|id| !view.pools.contains_key(id)) {
             self.volumes.pools().remove(*id);
         }
+        self.follow_departures([]);
         Ok(())
+    }
+
+    /// Tells the pools and volumes which devices are about to stop: those in maintenance mode, and those `announced` now or earlier.
+    pub(crate) fn follow_departures(&self, announced: impl IntoIterator<Item = (DeviceId, Incarnation)>) {
+        let mut stopping = lock(&self.stopping);
+        stopping.extend(announced);
+        stopping.retain(|device, incarnation| self.maps.last_seen(*device) == Some(*incarnation));
+        let view = self.volumes.view();
+        let in_maintenance = view.data_nodes().filter(|node| view.maintenance(node.id).is_some());
+        let mut departing: BTreeSet<DeviceId> =
+            in_maintenance.flat_map(|node| view.devices_of(node.id)).map(|device| device.id).collect();
+        departing.extend(stopping.keys());
+        // Its volumes are about to be handed over, which frees their journals.
+        if self.volumes.node().is_some_and(|own| view.maintenance(own).is_some()) {
+            departing.clear();
+        }
+        if self.volumes.pools().all().values().filter(|pool| pool.set_departing(&departing)).count() > 0 {
+            self.volumes.all_serving().iter().for_each(|attached| attached.volume.review_set());
+        }
     }
 
     /// Checks that this process can use a location as the cluster's bucket, and marks it as such if `is_new`.
@@ -184,6 +207,7 @@ pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
             .all()
             .values()
             .for_each(|pool| pool.set_fill_percent(reserve::fill_percent(&view, pool.id())));
+        pools.follow_departures([]);
         pools.volumes.follow_changes(&mut cursor, &view);
         if applied.changed().await.is_err() {
             return;

@@ -706,7 +706,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         severities: &["info"],
         stalls: false,
         meaning: "The witness holds the second copy of new writes, which run at its speed.",
-        action: "Bring the other host or the link back.",
+        action: "Bring the other host or the link back, or end maintenance mode.",
+        page: "install/witness.md",
+    },
+    HealthCode {
+        code: "WITNESS_LINK_SLOW",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "At the measured speed of the link to the witness, guests may pause for more than 10 s if a host fails.",
+        action: "Give the witness a faster link. Run `xsan node maintenance` before planned stops.",
         page: "install/witness.md",
     },
     HealthCode {

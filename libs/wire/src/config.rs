@@ -23,9 +23,9 @@ pub struct Limits {
     pub silence_for: Duration,
     /// The same for bulk connections: whole shards may be on their way.
     pub bulk_silence_for: Duration,
-    /// Deadline of a node call on a guest connection.
+    /// How long a node call on a guest connection waits while neither it nor an earlier call makes progress.
     pub guest_for: Duration,
-    /// Deadline of a node call on a bulk connection.
+    /// The same on a bulk connection.
     pub bulk_for: Duration,
     /// Requests of a connection that a server works on at a time; told to the client, who keeps to it.
     pub requests_max: u32,

@@ -219,9 +219,12 @@ impl Link {
         {
             return Err(CallError::Unavailable);
         }
+        // The caller of a service has chosen its deadline.
+        let is_node_call = matches!(call.waiting, Some(Waiting::Node { .. }));
         let request = Request {
             waiting: call.waiting,
             deadline: now.after(call.patience),
+            renewal: if is_node_call { call.patience } else { Duration::ZERO },
             answer_bytes: call.answer_bytes,
             device: call.device,
         };

@@ -92,6 +92,11 @@ impl Peer {
         self.is_isolated.store(is_isolated, Ordering::Relaxed);
     }
 
+    /// Lets guest connections be silent for as long as bulk connections. On a slow link, shards delay their packets and cause losses.
+    pub fn tolerate_congestion(&self) {
+        self.route.may_be_congested.store(true, Ordering::Relaxed);
+    }
+
     /// See [`Peer::set_isolated`].
     #[must_use]
     pub fn is_isolated(&self) -> bool {

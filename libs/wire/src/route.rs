@@ -1,7 +1,7 @@
 //! The route of all connections to one peer: direct, or through a tunnel at another node (docs/design/links.md).
 
 use crate::transport::Connect;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Notify;
 use xsan_types::NodeId;
@@ -25,6 +25,8 @@ pub(crate) struct Route {
     key: AtomicU64,
     /// A connection on this route has failed, or is slow to be established.
     pub(crate) trouble: Notify,
+    /// See [`Peer::tolerate_congestion`](crate::Peer::tolerate_congestion).
+    pub(crate) may_be_congested: AtomicBool,
 }
 
 fn key_of(relay: Option<NodeId>) -> u64 {

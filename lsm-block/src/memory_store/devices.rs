@@ -153,6 +153,8 @@ pub(super) struct State {
     pub(super) random: Random,
     /// Devices that are being emptied.
     pub(super) leaving: BTreeSet<DeviceId>,
+    /// The device whose host is about to stop.
+    pub(super) departing: Option<DeviceId>,
     /// Devices that fail a probe, although they are online.
     pub(super) unresponsive: BTreeSet<DeviceId>,
     pub(super) write_through: BTreeSet<DeviceId>,
@@ -173,6 +175,21 @@ pub(super) struct State {
 }
 
 impl State {
+    pub(super) fn plan_set(&self, volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError> {
+        let wanted = self.scheme.tolerates() + 1;
+        let needed = wanted.min(2);
+        let count = self.order.len();
+        let mut chosen: Vec<_> = (0..count)
+            .map(|i| self.order[(volume.0 as usize + i) % count])
+            .filter(|device| self.device(*device).up && !self.leaving.contains(device) && !avoid.contains(device))
+            .collect();
+        if chosen.len() > wanted {
+            chosen.retain(|device| self.departing != Some(*device));
+            chosen.truncate(wanted);
+        }
+        if chosen.len() < needed { Err(StoreError::TooFew { found: chosen.len(), needed }) } else { Ok(chosen) }
+    }
+
     pub(super) fn lose_position(&mut self, index: ShardIndex) {
         for sealed in self.segments.values_mut() {
             sealed.shards.remove(&index);

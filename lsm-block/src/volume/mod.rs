@@ -525,6 +525,18 @@ impl Volume {
         self.shared.submit(Operation::Seal)
     }
 
+    /// Replaces the journal set in the background if a better one is possible, because [`SegmentStore::is_departing`] has changed.
+    pub fn review_set(&self) {
+        drop(self.shared.submit(Operation::ReviewSet));
+    }
+
+    /// Whether the journal set has a member on a departing host, and will be replaced for that reason.
+    #[must_use]
+    pub fn is_journal_moving(&self) -> bool {
+        let set = Arc::clone(&self.shared.set.borrow());
+        write::can_leave_departing(&self.shared, &set, &[])
+    }
+
     /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
     pub fn allow_list_corrections(&self) {
         self.shared.index.allow_corrections();

@@ -289,6 +289,10 @@ impl Owner {
                 self.writer.rotate_all();
                 self.seal_waiters.push(done);
             }
+            Operation::ReviewSet => {
+                self.writer.grow_set_soon();
+                done.send(Ok(()));
+            }
             Operation::Resize { size, only_grows } => {
                 self.resizer.enqueue(size, only_grows, done);
                 self.begin_resize();

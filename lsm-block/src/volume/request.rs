@@ -34,6 +34,7 @@ pub(super) enum Operation {
     Zero { offset: u64, length: u64, fua: bool },
     Flush,
     Seal,
+    ReviewSet,
     Resize { size: u64, only_grows: bool },
     Checkpoint(Upkeep),
     Pin(oneshot::Sender<CheckpointRef>),

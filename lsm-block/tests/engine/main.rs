@@ -28,6 +28,7 @@ mod read_costs;
 mod repair;
 mod rig;
 mod salvage;
+mod set_copy;
 mod silence;
 mod silent_loss;
 mod slow_register;

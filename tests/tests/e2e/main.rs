@@ -72,6 +72,7 @@ mod room;
 mod routine;
 mod s3;
 mod salvage;
+mod shutdown;
 mod silent_loss;
 mod snapshot_space;
 mod snapshots;

@@ -31,6 +31,7 @@ mod requested_jobs;
 mod reservable;
 mod retention;
 mod salvage;
+pub mod shutdown;
 pub mod snapshot;
 pub mod status;
 pub mod tenant;

@@ -5,12 +5,17 @@ use super::consent::{self, confirm};
 use super::{Failure, Output, moves, output, warnings};
 use clap::Subcommand;
 use serde::Serialize;
-use xsan_api::client::Client;
+use std::time::Duration;
+use xsan_api::client::{Client, ClientError};
+use xsan_api::text::counted;
 use xsan_api::{
-    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, Outlook, RemovedNode, RenameNode,
-    StopNode, VolumeInfo, route,
+    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, MovingJournals, Outlook, RemovedNode,
+    RenameNode, StopNode, VolumeInfo, route,
 };
 use xsan_env::os;
+
+/// How long `node maintenance` waits for the next journal to leave the node.
+const STALLED_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -51,7 +56,8 @@ pub enum NodeCommand {
     },
     /// Put a node in maintenance mode before a planned outage.
     ///
-    /// Volumes with a service address move to other nodes, and the node's data is not rebuilt during the given time.
+    /// Journals, and volumes with a service address, move to other nodes. The command waits for the journals, so that the stop
+    /// does not pause guests. The node's data is not rebuilt during the given time.
     /// Maintenance mode ends when the node has been down and is up again. Exits with 0 if the node can be stopped
     /// safely, otherwise with 3.
     #[command(after_help = "Example:
@@ -217,6 +223,27 @@ async fn remove(
     Ok(())
 }
 
+/// Shows the progress until no journal is leaving the node, or none has left for a while.
+async fn wait_for_journals(client: &Client, name: &str) -> Result<MovingJournals, Failure> {
+    let env = os::OsRuntime::current();
+    let (mut least, mut since) = (usize::MAX, env.now());
+    loop {
+        let moving: MovingJournals = match client.get(&route!("/v1/nodes/{}/journals", name)).await {
+            // It moves no journals.
+            Err(ClientError::Older) => MovingJournals::default(),
+            moving => moving?,
+        };
+        if moving.volumes == 0 || moving.volumes >= least && env.now().since(since) >= STALLED_AFTER {
+            return Ok(moving);
+        }
+        if moving.volumes < least {
+            output::remark(&format!("moving {} off {name}", counted(moving.volumes, "journal")));
+            (least, since) = (moving.volumes, env.now());
+        }
+        env.sleep(moves::POLL_EVERY).await;
+    }
+}
+
 /// Says whether a node in maintenance may be stopped. Scripts stop it after exit code 0, so this fails if guests would then wait.
 async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
     #[derive(Serialize)]
@@ -225,11 +252,21 @@ async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Fai
         #[serde(flatten)]
         outlook: Outlook,
     }
+    let journals = wait_for_journals(client, name).await?;
     let mut outlook = client.what_if(vec![name.to_owned()]).await?;
     let status = client.status().await?;
     let guests = guests_left(&status, name);
     outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
-    let mut may_stop = outlook.survives == Some(true) && guests.is_none();
+    let mut may_stop = outlook.survives == Some(true) && guests.is_none() && journals.volumes == 0;
+    if journals.volumes > 0 {
+        let journals = counted(journals.volumes, "journal");
+        outlook.reasons.push(format!("it still has {journals} that guests would wait for (see `xsan health`)"));
+    }
+    let unknown = |node: &String| format!("node {node} did not report whether its journals have left");
+    outlook.reasons.extend(journals.silent.iter().map(unknown));
+    let on_witness =
+        status.problems.iter().filter(|problem| problem.code == "WITNESS_IN_USE" && problem.subject != name);
+    outlook.reasons.extend(on_witness.map(|problem| problem.message.clone()));
     let lacks_witness = |problem: &xsan_api::Problem| problem.code == "WITNESS_INSUFFICIENT" && problem.subject != name;
     for problem in status.problems.iter().filter(|problem| problem.blocks_restart_of(name) || lacks_witness(problem)) {
         may_stop = false;

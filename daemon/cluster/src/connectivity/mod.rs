@@ -7,6 +7,7 @@ mod probe;
 mod resolver;
 mod router;
 mod routing;
+pub mod throughput;
 
 pub use monitor::Monitor;
 pub use probe::LinkProber;

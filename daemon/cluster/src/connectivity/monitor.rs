@@ -85,6 +85,8 @@ pub struct Monitor {
     ticked_at: Option<Moment>,
     /// Since when this process has run without a stall.
     resumed_at: Moment,
+    /// See [`LinkReport::slow_witness_rate`].
+    pub(super) slow_witness_rate: Option<u64>,
 }
 
 impl Monitor {
@@ -223,6 +225,7 @@ impl Monitor {
             running: recent(|link| link.heard_at, RUNNING_FOR),
             returned: recent(|link| link.returned_at, RETURN_TAKES),
             has_resumed: self.is_stalled(now) || now.since(self.resumed_at) < RETURN_TAKES,
+            slow_witness_rate: self.slow_witness_rate,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::links::Links;
 use super::monitor::{Monitor, Probed};
-use super::router;
+use super::{router, throughput};
 use crate::Member;
 use crate::clock::Reading;
 use crate::report::LinkFault;
@@ -19,8 +19,10 @@ use xsan_env::runtime::BoxFuture;
 use xsan_types::NodeId;
 use xsan_wire::{CallError, Class, PeerInfo, Service, ServiceError, ServiceId};
 
-/// The only operation of [`ServiceId::PROBE`]: the answer is the request, with the wall clock in its first 8 bytes.
+/// An operation of [`ServiceId::PROBE`]: the answer is the request, with the wall clock in its first 8 bytes.
 pub(super) const ECHO: u16 = 1;
+/// No release offers this operation, so its answer is a short refusal.
+pub(super) const DISCARD: u16 = 0;
 /// More than two jumbo frames, so that at least one packet has the full size.
 pub(super) static LARGE: [u8; 20 << 10] = [0; 20 << 10];
 /// How often probes are started.
@@ -70,8 +72,12 @@ impl Service for LinkProber {
 }
 
 impl LinkProber {
-    /// Probes this host's links and chooses its routes until it is aborted.
+    /// Probes this host's links, chooses its routes, and measures its link to the witness, until it is aborted.
     pub async fn run(self: Arc<Self>) {
+        join(self.probe_links(), throughput::watch(&self.member, &self.links)).await;
+    }
+
+    async fn probe_links(&self) {
         // At most one for each peer.
         let mut probes = FuturesUnordered::new();
         let (mut routers, mut routed) = (FuturesUnordered::new(), BTreeMap::<NodeId, AbortHandle>::new());

@@ -41,6 +41,9 @@ pub struct LinkReport {
     /// The host itself has just started, or resumed after a stall.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_resumed: bool,
+    /// Bytes a second that it can send to the witness, if that was measured to be too few for its volumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub slow_witness_rate: Option<u64>,
 }
 
 impl LinkReport {

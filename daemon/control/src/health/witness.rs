@@ -2,9 +2,10 @@
 
 use super::{Seen, serves, these};
 use raft_meta::Volume;
-use xsan_api::text::{counted, names};
+use xsan_api::text::{counted, in_words, names};
 use xsan_api::{NodeStatus, ObjectKind, Problem, VolumeInfo};
-use xsan_cluster::maps::domain;
+use xsan_cluster::connectivity::throughput::{PAUSE_MAX, journal_bytes};
+use xsan_cluster::maps::{domain, node_name};
 use xsan_types::{NodeId, VolumeId, format_bytes};
 
 /// Three eighths of the witness are reserved for journals, and a busy volume has one or two segments there.
@@ -14,7 +15,13 @@ const BYTES_PER_WAITING_VOLUME: u64 = 8 * BYTES_PER_VOLUME;
 
 pub(super) fn problems(seen: &Seen<'_>) -> Vec<Problem> {
     let Some(witness) = seen.nodes.iter().find(|node| node.witness) else { return Vec::new() };
-    let problems = [in_use(seen, witness), too_small(seen, witness), shared_domain(seen, witness), single_copies(seen)];
+    let problems = [
+        in_use(seen, witness),
+        too_small(seen, witness),
+        shared_domain(seen, witness),
+        slow_link(seen, witness),
+        single_copies(seen),
+    ];
     problems.into_iter().flatten().collect()
 }
 
@@ -30,7 +37,9 @@ fn in_use(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
         format_bytes(witness.used.min(witness.capacity / 2)),
         format_bytes(witness.capacity / 2)
     );
-    let advice = format!("do not stop {name}; this ends by itself when both hosts are online and connected");
+    let advice = format!(
+        "do not stop {name}; this ends by itself when both hosts are online, connected and not in maintenance mode"
+    );
     (serves(witness) && !volumes.is_empty()).then(|| Problem::new("WITNESS_IN_USE", "info", name, message, advice))
 }
 
@@ -53,8 +62,37 @@ fn too_small(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
         counted(open, "open volume")
     );
     let advice = format!("on {name}, run `xsan device add PATH`");
-    let is_needed = seen.nodes.iter().filter(|node| !node.witness && node.state == "up").count() < 3;
-    (is_needed && witness.state == "up" && capacity < needed).then(|| insufficient(name, message, advice))
+    (is_needed(seen, witness) && capacity < needed).then(|| insufficient(name, message, advice))
+}
+
+/// Whether journals would move to the witness if a host failed.
+fn is_needed(seen: &Seen<'_>, witness: &NodeStatus) -> bool {
+    witness.state == "up" && seen.nodes.iter().filter(|node| !node.witness && node.state == "up").count() < 3
+}
+
+/// Names the host whose guests would pause longest.
+fn slow_link(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
+    let (view, name) = (&seen.facts.view, witness.name.as_str());
+    let pauses = seen.facts.nodes.iter().filter_map(|node| {
+        let rate = node.report.as_ref()?.links.slow_witness_rate?.max(1);
+        Some((journal_bytes(view, node.id).div_ceil(rate), rate, node.id))
+    });
+    let (seconds, rate, node) = pauses.max().filter(|(seconds, ..)| *seconds > PAUSE_MAX.as_secs())?;
+    let (host, bytes) = (node_name(view, node), journal_bytes(view, node));
+    let megabits = |rate: u64| format!("{:.1} Mbit/s", rate as f64 * 8e-6);
+    let message = format!(
+        "the link from {host} to the witness {name} was measured at {}: if the other host fails, guests may pause for {} \
+         while up to {} of journals are copied",
+        megabits(rate),
+        in_words(seconds),
+        format_bytes(bytes)
+    );
+    let advice = format!(
+        "give the witness a link of more than {}; a planned stop after `xsan node maintenance` copies no journal",
+        megabits(bytes / PAUSE_MAX.as_secs())
+    );
+    let problem = Problem::new("WITNESS_LINK_SLOW", "warning", name, message, advice).about(ObjectKind::Node, [name]);
+    is_needed(seen, witness).then_some(problem)
 }
 
 fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test makes its own runtime")]
 
 mod bad_sectors;
+mod clean_stop;
 mod commits;
 mod copies;
 mod free_map;

@@ -5,6 +5,7 @@ mod attached;
 mod budgets;
 pub mod capacity;
 mod changes;
+mod closing;
 mod cold_losses;
 mod encryption;
 pub mod findings;
@@ -52,9 +53,6 @@ use xsan_types::{
     ChangeToken, CheckpointRef, ErrorKind, Generation, PoolId, Register, RegisterChange, RegisterError, RegisterView,
     VolumeId,
 };
-
-/// How long a volume may take to be handed over.
-const HAND_OVER_FOR: Duration = Duration::from_secs(10);
 
 /// How long after its takeover a volume that is attached for repair checks its shards.
 const CHECK_AFTER: Duration = Duration::from_millis(10);
@@ -126,6 +124,8 @@ struct Inner {
     busy: AsyncRwLock<()>,
     /// Set once: no volume is attached any more, and running takeovers are cancelled.
     closing: watch::Sender<bool>,
+    /// Set once: handovers are given up.
+    abandons: watch::Sender<bool>,
     /// Counts volumes that were attached.
     arrivals: watch::Sender<u64>,
     changes: changes::Changes,
@@ -180,6 +180,7 @@ impl VolumeManager {
             takeovers: Mutex::default(),
             busy: AsyncRwLock::new(()),
             closing: watch::Sender::new(false),
+            abandons: watch::Sender::new(false),
             arrivals: watch::Sender::new(0),
             changes: changes::Changes::default(),
             growths: Growths::default(),
@@ -207,12 +208,17 @@ impl VolumeManager {
         let _ = self.0.node.set(node);
     }
 
+    /// The node that this process is; `None` if it runs all nodes.
+    pub(crate) fn node(&self) -> Option<xsan_types::NodeId> {
+        self.0.node.get().copied().flatten()
+    }
+
     /// Checks that this process may open volumes.
     ///
     /// # Errors
     /// It is the witness.
     pub fn refuse_on_witness(&self) -> Result<(), ClusterError> {
-        xsan_cluster::witness::refuse(&self.view(), self.0.node.get().copied().flatten())
+        xsan_cluster::witness::refuse(&self.view(), self.node())
     }
 
     /// Fails on the witness, and if a volume is encrypted and this process lacks the cluster key.
@@ -618,18 +624,6 @@ impl VolumeManager {
         self.hand_over(&attached).await
     }
 
-    /// Closes a volume, cleanly if that is possible in time: offline nodes or a lost quorum must not block the caller.
-    /// Acknowledged writes are in the journal either way.
-    async fn hand_over(&self, attached: &Attached) -> Result<(), ClusterError> {
-        let Some(closed) = self.0.env.timeout(HAND_OVER_FOR, attached.volume.close()).await else {
-            attached.volume.abandon();
-            return Err(ClusterError::HandOver(attached.name()));
-        };
-        closed?;
-        self.0.findings.note(self.0.findings.of(attached, true));
-        Ok(())
-    }
-
     /// Retires a volume's register and frees its data on the online nodes; the others free it when they return. The volume
     /// must have no clients.
     ///
@@ -673,23 +667,6 @@ impl VolumeManager {
     pub async fn closing(&self) {
         // The sender lives as long as `self`.
         let _ = self.0.closing.subscribe().wait_for(|&closing| closing).await;
-    }
-
-    /// Closes all volumes and refuses new clients.
-    pub async fn close(&self) {
-        self.0.closing.send_replace(true);
-        let _all = self.0.busy.write().await;
-        let attached = std::mem::take(&mut *lock(&self.0.attached));
-        let closes = attached.into_values().map(|attached| async move {
-            let name = attached.name();
-            match self.hand_over(&attached).await {
-                Ok(()) => tracing::info!(volume = name, "closed the volume cleanly"),
-                Err(error) => {
-                    tracing::warn!(volume = name, %error, "cannot close the volume cleanly; it will be recovered when it is next opened")
-                }
-            }
-        });
-        futures::future::join_all(closes).await;
     }
 }
 

@@ -1,7 +1,8 @@
 //! From bytes to frames.
 
 use super::{
-    Bounds, FLAG_PIECES, Frame, FrameError, HEADER_BYTES, PayloadCheck, UnverifiedHeader, check_beginning, head_crc,
+    Bounds, FLAG_PIECES, Frame, FrameError, HEADER_BYTES, Header, PayloadCheck, UnverifiedHeader, check_beginning,
+    head_crc,
 };
 use crate::payload::{Incoming, Payload};
 use xsan_env::BufPool;
@@ -55,6 +56,11 @@ impl Input {
     #[must_use]
     pub fn is_between_frames(&self) -> bool {
         self.taking.is_none() && self.start + self.given == self.end
+    }
+
+    /// The header of the frame whose payload is incomplete.
+    pub(crate) fn arriving(&self) -> Option<&Header> {
+        self.taking.as_ref().map(|(head, _)| &head.header)
     }
 
     /// Where the next bytes belong; never empty.

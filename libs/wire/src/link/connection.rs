@@ -14,6 +14,7 @@ use crate::service::{ServiceId, Status};
 use crate::timer::Timer;
 use crate::transport::Transport;
 use std::future::poll_fn;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use xsan_env::{BufPool, Moment};
@@ -51,6 +52,7 @@ pub(super) async fn run(
         pinged_at: shared.endpoint.env.now(),
         idle: true,
         greeted: None,
+        arriving: None,
         timer: Timer::new(&shared.endpoint.env),
     };
     let end = poll_fn(|context| connection.poll_run(context)).await;
@@ -99,6 +101,8 @@ struct Connection<'a> {
     idle: bool,
     /// The revision of the last greeting.
     greeted: Option<u64>,
+    /// The request whose answer has partly arrived since the last look.
+    arriving: Option<u64>,
     timer: Timer,
 }
 
@@ -222,6 +226,7 @@ impl Connection<'_> {
                     _ => return Err(FrameError::Unexpected.into()),
                 }
             }
+            self.arriving = self.input.arriving().map(|header| header.id);
         }
     }
 
@@ -234,8 +239,12 @@ impl Connection<'_> {
         };
         // A route that was left for a relay has probably failed, and guests may wait for the seals on it.
         let is_doubted = self.rerouted_at.is_some() && !self.shared.route.is(None);
-        let half =
-            self.shared.endpoint.limits.silence_for(if is_doubted { Class::Guest } else { self.shared.class }) / 2;
+        let class = match self.shared.class {
+            _ if is_doubted => Class::Guest,
+            Class::Guest if self.shared.route.may_be_congested.load(Ordering::Relaxed) => Class::Bulk,
+            class => class,
+        };
+        let half = self.shared.endpoint.limits.silence_for(class) / 2;
         let listens = unanswered > 0 || self.unproved || !self.output.is_empty();
         match &mut self.silence {
             // Guest calls follow each other closely. For others, a timer that is left to fire would wake an idle host.
@@ -257,7 +266,14 @@ impl Connection<'_> {
             return Ok(false);
         }
         let now = env.now();
-        let expired = self.shared.state().outbox.expire(now);
+        let expired = {
+            let outbox = &mut self.shared.state().outbox;
+            outbox.note_unsent(self.output.bytes());
+            if let Some(id) = self.arriving.take() {
+                outbox.note_arriving(id);
+            }
+            outbox.expire(now)
+        };
         if !expired.is_empty() {
             tracing::debug!(node = %self.shared.target, calls = expired.len(), "requests timed out");
         }

@@ -2,6 +2,7 @@
 //! around it.
 //!
 //! Requests leave in order, except that those for a device that has used up its part of the window are parked, and others pass them.
+//! The deadline of a node call begins anew whenever it or an earlier request makes progress (docs/design/outages.md).
 
 use super::Siblings;
 use super::window::{Allowance, SharedWindow};
@@ -15,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Waker;
+use std::time::Duration;
 use tokio::sync::oneshot;
 use xsan_env::Moment;
 use xsan_types::DeviceId;
@@ -37,6 +39,8 @@ pub(crate) struct Request {
     /// `None`: a one-way message.
     pub(crate) waiting: Option<Waiting>,
     pub(crate) deadline: Moment,
+    /// How long it still waits after progress. Zero: the deadline is fixed.
+    pub(crate) renewal: Duration,
     pub(crate) answer_bytes: u32,
     /// Calls that name no device count as one more device.
     pub(crate) device: Option<DeviceId>,
@@ -66,6 +70,8 @@ struct Flow {
     sent: u32,
     sent_bytes: u64,
     parked: VecDeque<Parked>,
+    /// The number of the first request that was answered since [`Outbox::expire`].
+    answered: Option<u64>,
 }
 
 /// Whether a frame can be sent.
@@ -82,6 +88,11 @@ struct Slot {
     /// Who waits; `None` after the deadline: the answer is taken and thrown away.
     waiting: Option<Waiting>,
     deadline: Moment,
+    renewal: Duration,
+    /// Grows with every call.
+    number: u64,
+    /// [`Outbox::taken_bytes`] at the end of its frame, once it is sent.
+    ends_at: u64,
     cost: u64,
     is_large: bool,
     used: bool,
@@ -131,6 +142,13 @@ pub(crate) struct Outbox {
     /// The part of `sent_bytes` that is not borrowed.
     own_bytes: u64,
     shared: Arc<SharedWindow>,
+    next_number: u64,
+    /// The number of the first request whose bytes have moved since [`Outbox::expire`].
+    progress: Option<u64>,
+    /// All bytes that were moved to an output.
+    taken_bytes: u64,
+    /// Those of them that the socket had accepted at the last look.
+    written_bytes: u64,
 }
 
 impl Outbox {
@@ -154,6 +172,10 @@ impl Outbox {
             allowance: Allowance::UNLIMITED,
             own_bytes: 0,
             shared: Arc::clone(&siblings.window),
+            next_number: 0,
+            progress: None,
+            taken_bytes: 0,
+            written_bytes: 0,
         }
     }
 
@@ -221,8 +243,10 @@ impl Outbox {
 
     fn take_slot(&mut self, index: u32, request: Request, cost: u64, is_large: bool) {
         self.large_bytes += if is_large { cost } else { 0 };
-        let Request { waiting, deadline, device, .. } = request;
-        let slot = Slot { waiting, deadline, cost, is_large, used: true, sent: false, device, is_borrowed: false };
+        let Request { waiting, deadline, renewal, device, .. } = request;
+        let number = self.next_number;
+        self.next_number += 1;
+        let slot = Slot { waiting, deadline, renewal, number, cost, is_large, used: true, device, ..Slot::default() };
         if self.free.pop().is_some() {
             self.slots[index as usize] = slot;
         } else {
@@ -320,6 +344,10 @@ impl Outbox {
             drop(self.give_back(index));
             return false;
         }
+        self.taken_bytes += (frame.head + frame.payload.bytes()) as u64;
+        if let Some(index) = frame.slot {
+            self.slots[index as usize].ends_at = self.taken_bytes;
+        }
         moved.any = true;
         moved.one_way |= frame.slot.is_none();
         true
@@ -350,7 +378,7 @@ impl Outbox {
         }
         self.free.push(index);
         if self.free.len() == self.slots.len() {
-            self.earliest = None;
+            (self.earliest, self.progress) = (None, None);
         }
         slot
     }
@@ -359,7 +387,29 @@ impl Outbox {
     pub(crate) fn answered(&mut self, id: u64) -> Result<Option<Waiting>, ()> {
         let index = u32::try_from(id).map_err(|_| ())?;
         self.slots.get(index as usize).filter(|slot| slot.used && slot.sent).ok_or(())?;
-        Ok(self.give_back(index).waiting)
+        let slot = self.give_back(index);
+        let first = &mut self.flows.entry(slot.device).or_default().answered;
+        *first = Some(first.map_or(slot.number, |first| first.min(slot.number)));
+        Ok(slot.waiting)
+    }
+
+    /// A part of the answer to `id` has arrived.
+    pub(crate) fn note_arriving(&mut self, id: u64) {
+        let slot = usize::try_from(id).ok().and_then(|index| self.slots.get(index)).filter(|slot| slot.sent);
+        self.note_progress(slot.map(|slot| slot.number));
+    }
+
+    /// The output still has so many bytes. If the socket has accepted others, the requests among them make progress.
+    pub(crate) fn note_unsent(&mut self, bytes: usize) {
+        let written = self.taken_bytes.saturating_sub(bytes as u64);
+        if std::mem::replace(&mut self.written_bytes, written) < written {
+            let leaving = self.slots.iter().filter(|slot| slot.ends_at > written);
+            self.note_progress(leaving.map(|slot| slot.number).min());
+        }
+    }
+
+    fn note_progress(&mut self, number: Option<u64>) {
+        self.progress = self.progress.into_iter().chain(number).min();
     }
 
     /// Takes out those whose deadline has passed. A request that was sent keeps its place in the window until its answer
@@ -368,7 +418,13 @@ impl Outbox {
     pub(crate) fn expire(&mut self, now: Moment) -> Vec<Waiting> {
         let mut expired = Vec::new();
         self.earliest = None;
+        let progress = self.progress.take();
         for slot in self.slots.iter_mut().filter(|slot| slot.waiting.is_some()) {
+            // Later requests and the answers of other disks do not count, or a busy connection would hide a stalled disk.
+            let answered = self.flows.get(&slot.device).and_then(|flow| flow.answered);
+            if progress.into_iter().chain(answered).any(|first| first <= slot.number) {
+                slot.deadline = slot.deadline.max(now.after(slot.renewal));
+            }
             if slot.deadline <= now {
                 expired.extend(slot.waiting.take());
             } else {
@@ -385,6 +441,7 @@ impl Outbox {
         // A stalled device admits nothing, so its expired requests would fill the queue for the others.
         let mut abandoned = Vec::new();
         for flow in self.flows.values_mut() {
+            flow.answered = None;
             flow.parked.retain(|Parked { frame, .. }| {
                 let slot = frame.slot.filter(|index| self.slots[*index as usize].waiting.is_none());
                 abandoned.extend(slot.map(|index| (index, frame.cost)));
@@ -408,7 +465,7 @@ impl Outbox {
         self.queued_bytes.fetch_sub(cost, Ordering::Relaxed);
         self.tidy_heads();
         self.free.clear();
-        (self.parked, self.large_bytes, self.earliest) = (0, 0, None);
+        (self.parked, self.large_bytes, self.earliest, self.progress) = (0, 0, None, None);
         failed.slots.extend(std::mem::take(&mut self.slots));
         failed
     }
@@ -437,10 +494,12 @@ mod tests {
     use crate::frame::Kind;
     use xsan_env::Buf;
 
+    const RENEWAL: Duration = Duration::from_nanos(10);
+
     /// Queues a request with 4 KiB of payload.
     fn push(outbox: &mut Outbox, deadline: u64) -> Result<(), CallError> {
         let waiting = Some(Waiting::Service(oneshot::channel().0));
-        let request = Request { waiting, deadline: Moment(deadline), answer_bytes: 0, device: None };
+        let request = Request { waiting, deadline: Moment(deadline), renewal: RENEWAL, answer_bytes: 0, device: None };
         outbox.push(Header::of(Kind::Request), Payload::One(Buf::copied(&[1; 4096])), request, |_| {})
     }
 
@@ -461,12 +520,39 @@ mod tests {
         assert_eq!(siblings.queued_bytes.load(Ordering::Relaxed), 0);
     }
 
+    /// Three requests with the deadline 10, and the bytes of their frames.
+    fn three_sent() -> (Outbox, usize) {
+        let (mut outbox, mut output) = (Outbox::new(&Limits::default(), &Siblings::default()), Output::default());
+        (0..3).for_each(|_| assert!(push(&mut outbox, 10).is_ok()));
+        outbox.take(Window { requests: 8, bytes: 1 << 20 }, &mut output, Waker::noop());
+        (outbox, output.bytes())
+    }
+
+    #[test]
+    fn an_answer_renews_the_deadlines_of_later_requests_only() {
+        let (mut outbox, _) = three_sent();
+        assert!(outbox.answered(1).is_ok());
+        assert_eq!([10, 19, 20].map(|now| outbox.expire(Moment(now)).len()), [1, 0, 1]);
+    }
+
+    #[test]
+    fn a_request_does_not_expire_while_its_bytes_or_those_of_its_answer_move() {
+        let (mut outbox, bytes) = three_sent();
+        for step in 1..=5 {
+            outbox.note_unsent(bytes - step);
+            assert!(outbox.expire(Moment(9 * step as u64)).is_empty());
+        }
+        outbox.note_unsent(bytes - 5);
+        outbox.note_arriving(2);
+        assert_eq!([55, 65].map(|now| outbox.expire(Moment(now)).len()), [2, 1]);
+    }
+
     /// Queues reads of 1 MiB for a device, sends what the windows allow, and returns the number of unanswered requests.
     fn read(outbox: &mut Outbox, device: u128, count: usize, task: &Waker) -> u32 {
         for _ in 0..count {
             let (waiting, device) = (Some(Waiting::Service(oneshot::channel().0)), Some(DeviceId(device)));
-            let request =
-                Request { waiting, deadline: Moment(1), answer_bytes: (1 << 20) - HEADER_BYTES as u32, device };
+            let answer_bytes = (1 << 20) - HEADER_BYTES as u32;
+            let request = Request { waiting, deadline: Moment(1), renewal: Duration::ZERO, answer_bytes, device };
             assert!(outbox.push(Header::of(Kind::Request), Payload::None, request, |_| {}).is_ok());
         }
         outbox.take(Window { requests: 4096, bytes: 256 << 20 }, &mut Output::default(), task);

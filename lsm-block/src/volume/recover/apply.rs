@@ -31,6 +31,7 @@ impl Recovery<'_> {
         for part in manifest.chunks(FOOTERS_AT_ONCE) {
             let reads: Vec<_> = part.iter().map(|sealed| self.read_footer(sealed)).collect();
             let footers = futures::future::try_join_all(reads).await?;
+            self.note_step();
             for (&sealed, (footer, tags)) in part.iter().zip(footers) {
                 self.largest_number = self.largest_number.max(sealed.name.number);
                 self.index.apply(&changes_of(&footer));
@@ -53,6 +54,7 @@ impl Recovery<'_> {
 
             let mut scan = replay::Scan::new(self.config, name, journal.sources(name));
             while let Some(Replayed { header, tags, data }) = self.next_record(journal, &mut scan).await? {
+                self.note_step();
                 bands.marks.extend(header.durability.mark);
                 match header.rows {
                     None => self.keep(&mut resealed, &header, &tags, vec![data]).await?,
@@ -115,6 +117,7 @@ impl Recovery<'_> {
                 Err(error) => self.wait_to_seal(error.into()).await?,
             }
         };
+        self.note_step();
         self.index.apply(&changes_of(&footer));
         self.index.list_segment(sealed, &holes, Protection::of(&footer, &content.tags));
         Ok(())

@@ -45,7 +45,11 @@ struct Recovery<'a> {
     register: Register,
     index: Arc<Index>,
     largest_number: u64,
+    /// It stops waiting for nodes then, unless it has come further.
     deadline: Moment,
+    /// The steps of the current attempt to apply the journal, and of the one that came furthest.
+    steps: u64,
+    steps_max: u64,
     /// The last reason for waiting: told once, not at every look.
     told: WaitReason,
     /// Why writes may be missing although no read will fail.
@@ -141,7 +145,27 @@ impl<'a> Recovery<'a> {
         let register = change(config, Generation(0), 0, RegisterChange::Take).await?;
         let deadline = config.env.now().after(config.tuning.io_timeout);
         let index = empty_index(config);
-        Ok(Self { config, largest_number: 0, index, register, deadline, told, suspicion: None, whole_journal: None })
+        Ok(Self {
+            config,
+            largest_number: 0,
+            index,
+            register,
+            deadline,
+            steps: 0,
+            steps_max: 0,
+            told,
+            suspicion: None,
+            whole_journal: None,
+        })
+    }
+
+    /// Footers or a record were read, or a segment was sealed. Repeated work does not count, or a takeover might never end.
+    fn note_step(&mut self) {
+        self.steps += 1;
+        if self.steps > self.steps_max {
+            self.steps_max = self.steps;
+            self.deadline = self.config.env.now().after(self.config.tuning.io_timeout);
+        }
     }
 
     /// Whether a pinned checkpoint holds the same as the registered one.
@@ -230,7 +254,7 @@ impl<'a> Recovery<'a> {
                 Some(set) => self.close_members(&set, is_retry).await?,
                 None => Journal::default(),
             };
-            (is_retry, self.suspicion) = (true, None);
+            (is_retry, self.suspicion, self.steps) = (true, None, 0);
             self.whole_journal = journal.is_whole().then(|| journal.clone());
             match self.apply(&journal).await {
                 Ok(found) if self.still_say(&journal).await => return Ok((journal, found)),

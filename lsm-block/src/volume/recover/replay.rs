@@ -207,9 +207,14 @@ impl<'a> Scan<'a> {
             let mut answer = Err(StoreError::Internal);
             for range in ahead.into_iter().chain(sectors) {
                 let bytes = (range.end - range.start) as u32;
-                let read =
-                    self.config.store.read_replica(at.device, segment.volume, at.set, segment, range.start, bytes);
-                answer = read.await.map(|bytes| (range.start, bytes));
+                let store = &self.config.store;
+                let read = || store.read_replica(at.device, segment.volume, at.set, segment, range.start, bytes);
+                let read = match read().await {
+                    // A congested link breaks connections, and the takeover would read everything again.
+                    Err(StoreError::Unavailable { .. }) if !window.bytes.is_empty() => read().await,
+                    read => read,
+                };
+                answer = read.map(|bytes| (range.start, bytes));
                 if !answer.as_ref().is_err_and(|error| error.kind() != ErrorKind::Unavailable) {
                     break;
                 }

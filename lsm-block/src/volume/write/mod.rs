@@ -9,12 +9,13 @@
 //! | [`records`], [`journal`], [`rows`] | lay the extents out in segments, and send them (P4, P9) |
 //! | [`row_flush`], [`flush`], [`commits`] | make them durable |
 //! | [`seal`] | turn a full segment into shards (P6) |
-//! | [`set_change`] | replace the journal set (P5) |
+//! | [`set_change`], [`set_copy`], [`evacuation`] | replace the journal set (P5) |
 //! | [`paced`], [`space`], [`stall`] | handle requests that cannot proceed |
 
 mod batch;
 mod ciphertext;
 mod commits;
+mod evacuation;
 mod extents;
 mod flush;
 mod gather;
@@ -26,10 +27,12 @@ mod row_flush;
 mod rows;
 mod seal;
 mod set_change;
+mod set_copy;
 mod space;
 mod stall;
 mod unsealed;
 
+pub(super) use evacuation::can_leave_departing;
 pub use seal::SealOutcome;
 pub use set_change::SetEvent;
 
@@ -42,6 +45,7 @@ use crate::store::{RowWriter, StoreError};
 use batch::{Base, Queued};
 use ciphertext::Ciphertext;
 use commits::CommitPredictor;
+use evacuation::Evacuation;
 use flush::Flushing;
 use journal::{Batch, RowSegment, Segment};
 use path_selector::PathSelector;
@@ -117,6 +121,7 @@ pub struct Writer {
     /// The set whose members are being asked whether they are live.
     confirming: Option<SetId>,
     sets: SetChanges,
+    evacuation: Evacuation,
 
     segments: BTreeMap<u64, Segment>,
     /// The journal segment that takes records.
@@ -163,6 +168,7 @@ impl Writer {
             sector: set.members.iter().map(|member| member.sector).max().unwrap_or(512),
             confirming: None,
             sets: SetChanges::new(set.id.number),
+            evacuation: Evacuation::None,
             set,
             segments: BTreeMap::new(),
             current: None,
@@ -279,7 +285,7 @@ impl Writer {
             && self.sets.is_idle()
             && self.closing.is_none()
             // A write that is partly sent continues.
-            && (!backpressure.is_held || self.in_flight.back().is_some_and(|batch| batch.more))
+            && (!(backpressure.is_held || self.evacuation.holds_writes()) || self.in_flight.back().is_some_and(|batch| batch.more))
     }
 
     /// Whether the volume may write although memory is short and its seals are running. A seal takes several round trips and

@@ -1,6 +1,6 @@
 //! Sealing (P6): writes the shards of a frozen segment, and then enters its name in the manifest of every member.
 
-use super::journal::Stage;
+use super::journal::{Segment, Stage};
 use super::{WriteEvent, Writer};
 use crate::index::Change;
 use crate::segment::compressed::Saving;
@@ -53,7 +53,9 @@ pub struct Written {
 impl Writer {
     /// Starts the seal of everything that can be sealed.
     pub fn start_seals(&mut self) {
-        let ready: Vec<u64> = self.segments.iter().filter(|(_, s)| s.can_seal()).map(|(&n, _)| n).collect();
+        // Shards would compete for the link with the copy, for which guests wait.
+        let is_ready = |segment: &Segment| segment.can_seal() && !self.sets.is_filling();
+        let ready: Vec<u64> = self.segments.iter().filter(|(_, s)| is_ready(s)).map(|(&n, _)| n).collect();
         for number in ready {
             let segment = self.segments.get_mut(&number).expect("just listed");
             if segment.end == 0 {

@@ -2,22 +2,21 @@
 //! copies the manifest and all unsealed bytes to it durably, and registers it. Meanwhile nothing is acknowledged, flushed or entered
 //! in a manifest; everything else continues.
 
+use super::evacuation::{Evacuation, can_leave_departing};
 use super::journal::Stage;
+use super::set_copy::{SetContents, fill_member, pieces};
 use super::{SealOutcome, Writer};
 use crate::error::VolumeError;
 use crate::store::StoreError;
 use crate::volume::context::{Context, Event};
 use crate::volume::register::{Purpose, RegisterClient};
-use crate::volume::segments::open::RecordMemory;
-use crate::volume::shared::{Health, Member, ServingSet, Shared, count};
+use crate::volume::shared::{Health, ServingSet, Shared, count};
 use futures::future::{join, join_all, try_join_all};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use xsan_env::{Buf, Moment};
+use xsan_env::Moment;
 use xsan_types::{
-    BLOCK_BYTES, DeviceId, FlushRequest, Generation, MemberRef, Register, RegisterChange, RegisterError, RegisterView,
-    SealedSegment, SegmentName, SetId,
+    BLOCK_BYTES, DeviceId, Generation, Register, RegisterChange, RegisterError, RegisterView, SealedSegment, SetId,
 };
 
 /// How long to wait for nodes to come back before the next try, if no change is reported.
@@ -29,46 +28,7 @@ const TRIED_MAX: usize = 64;
 const GROW_PAUSE: Duration = Duration::from_secs(1);
 const GROW_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Longest that new members may hold up a set that serves, and that the register may take to answer before it is asked for another one.
-const GROW_MAX: Duration = Duration::from_secs(2);
-
-/// Bytes of a segment by offset.
-type Pieces = Vec<(u64, Buf)>;
-
-/// What the members of the next set must hold.
-#[derive(Default)]
-struct SetContents {
-    manifest: Vec<SealedSegment>,
-    /// Unsealed segments, how long they are, and their records, in order.
-    replicas: Vec<(SegmentName, u64, Pieces)>,
-    /// The largest sector size, up to a block, to which all of these records are aligned.
-    alignment: u32,
-}
-
-impl SetContents {
-    fn lists(&self, sealed: &SealedSegment) -> bool {
-        self.manifest.iter().any(|listed| listed.name == sealed.name)
-    }
-
-    /// How much of an unsealed segment it holds.
-    fn end(&self, segment: SegmentName) -> u64 {
-        self.replicas.iter().find(|(name, ..)| *name == segment).map_or(0, |(_, end, _)| *end)
-    }
-}
-
-/// Records of small writes by the thousand, in as few pieces as their memory allows: guests wait for each call that it takes.
-fn pieces(records: &[RecordMemory]) -> Pieces {
-    let mut pieces: Pieces = Vec::new();
-    for record in records {
-        let rest = match pieces.last_mut() {
-            Some((_, piece)) => piece.extend(record.bytes.clone()),
-            None => Err(record.bytes.clone()),
-        };
-        if let Err(bytes) = rest {
-            pieces.push((record.offset, bytes));
-        }
-    }
-    pieces
-}
+pub(super) const GROW_MAX: Duration = Duration::from_secs(2);
 
 /// How far a change is.
 #[derive(Default)]
@@ -98,6 +58,8 @@ pub enum SetEvent {
     RetryGrow,
     /// Before the set is grown: whether the register answered in time, and the planned devices that did not.
     Probed(bool, Vec<DeviceId>),
+    /// Writes must no longer be held for the evacuation that has held them since then.
+    HoldEnded(Moment),
 }
 
 /// Receives the segments that become sealed because the new set has them in its manifests.
@@ -111,6 +73,8 @@ pub enum SetFailure {
     Device(DeviceId, StoreError),
     /// It took longer than a set that serves may be held up.
     Late,
+    /// A host has returned during a long copy to the witness.
+    Superseded,
 }
 
 /// What is wrong with the set that serves, and what is done about it.
@@ -121,6 +85,8 @@ pub(super) struct SetChanges {
     number: u64,
     /// Members that failed.
     failed: Vec<usize>,
+    /// Their hosts have returned, so they may be members of the next set.
+    have_returned: bool,
     /// Devices that failed as members of the next set.
     tried: Vec<DeviceId>,
     /// The siblings of devices that did not respond. If their host has failed, each would cost guests another timeout.
@@ -133,6 +99,8 @@ pub(super) struct SetChanges {
     trouble: Option<(Moment, String)>,
     /// A larger set is possible than the one that serves.
     grow: bool,
+    /// The copy to a better set has taken too long, so the journal is sealed before the next attempt.
+    was_late: bool,
     timer: bool,
     /// The register was asked, and has not answered yet.
     asks_register: bool,
@@ -158,6 +126,10 @@ impl SetChanges {
     /// Whether two sets must hold what the log holds (P5): from the first copy until the register has answered.
     pub(super) fn is_changing(&self) -> bool {
         matches!(self.change, Change::Filling(_) | Change::Registering(_))
+    }
+
+    pub(super) fn is_filling(&self) -> bool {
+        matches!(self.change, Change::Filling(_))
     }
 
     /// What a change waits for, and since when if that is known.
@@ -205,6 +177,11 @@ impl Writer {
             }
             // Guests would have to wait for a register write that is in progress.
             SetEvent::Probed(answers, silent) => self.probed(answers && !register.is_busy(), &silent),
+            SetEvent::HoldEnded(since) if self.evacuation == Evacuation::Holding(since) => {
+                (self.evacuation, self.sets.grow) = (Evacuation::None, false);
+                self.grow_later();
+            }
+            SetEvent::HoldEnded(_) => {}
         }
     }
 
@@ -238,15 +215,26 @@ impl Writer {
             return;
         }
         if !self.sets.has_failed() {
-            if std::mem::take(&mut self.sets.grow) {
-                // The map may have changed since the probe.
-                if self.can_grow_without(&self.sets.refused) { self.fill_set() } else { self.grow_set() }
+            if self.sets.grow {
+                self.begin_growing();
             }
             return;
         }
+        self.evacuation = Evacuation::None;
         self.sets.change = Change::Asking;
         let read = self.shared.registers.read(self.shared.id);
         self.cx.push(async move { Event::Set(SetEvent::RegisterRead(read.await)) });
+    }
+
+    fn begin_growing(&mut self) {
+        // The map may have changed since the probe.
+        let is_possible = self.can_grow_without(&self.sets.refused);
+        let seals_first = self.sets.was_late || can_leave_departing(&self.shared, &self.set, &self.sets.refused);
+        if is_possible && seals_first && !self.evacuate() {
+            return;
+        }
+        (self.evacuation, self.sets.grow) = (Evacuation::None, false);
+        if is_possible { self.fill_set() } else { self.grow_set() }
     }
 
     /// Nodes came back, or the pause is over.
@@ -258,7 +246,9 @@ impl Writer {
 
     /// Makes the members of the next set and copies everything to them, flushed.
     fn fill_set(&mut self) {
-        let failed = self.sets.failed.iter().map(|&member| self.set.members[member].at.device);
+        let have_returned = std::mem::take(&mut self.sets.have_returned);
+        let failed =
+            self.sets.failed.iter().filter(|_| !have_returned).map(|&member| self.set.members[member].at.device);
         let mut avoided: Vec<DeviceId> = failed.chain(self.sets.tried.iter().copied()).collect();
         if self.sets.has_failed() {
             self.sets.refused.clear();
@@ -276,11 +266,16 @@ impl Writer {
         // Guests wait for new members, but not for long if the set serves.
         let limit = (!self.sets.has_failed()).then_some(GROW_MAX);
         let env = self.shared.env.clone();
+        let returned = host_returns(Arc::clone(&self.shared), avoided.clone(), self.sets.tried.clone());
         let set = next_set(Arc::clone(&self.shared), avoided, id, contents);
         self.cx.push(async move {
             Event::Set(SetEvent::Filled(match limit {
                 Some(limit) => env.timeout(limit, set).await.unwrap_or(Err(SetFailure::Late)),
-                None => set.await,
+                None => tokio::select! {
+                    biased;
+                    set = set => set,
+                    () = returned => Err(SetFailure::Superseded),
+                },
             }))
         });
     }
@@ -295,6 +290,7 @@ impl Writer {
                 register.write(&self.cx, RegisterChange::Set(Some(set.registered())), Purpose::Set(set));
             }
             Err(failure) if !self.sets.has_failed() => {
+                self.sets.was_late |= matches!(failure, SetFailure::Late);
                 if let SetFailure::Device(device, error) = failure {
                     tracing::warn!(volume = %self.shared.id, %device, %error, "new journal member failed");
                     self.sets.refused.push(device);
@@ -332,6 +328,11 @@ impl Writer {
             }
             // A member failed while a larger set was made.
             SetFailure::Late => return,
+            SetFailure::Superseded => {
+                self.sets.doubted.clear();
+                self.sets.have_returned = true;
+                return;
+            }
         }
         self.look_for_set_later();
     }
@@ -363,7 +364,7 @@ impl Writer {
     }
 
     /// Nodes came or went: a larger set may be possible now.
-    pub(super) fn grow_set_soon(&mut self) {
+    pub fn grow_set_soon(&mut self) {
         self.sets.pause = GROW_PAUSE;
         self.grow_set();
     }
@@ -396,7 +397,7 @@ impl Writer {
             self.sets.refused.extend(self.shared.store.siblings(*device));
         }
         if is_register_ready && silent.is_empty() {
-            self.sets.grow = !self.sets.has_failed() && self.can_grow();
+            self.sets.grow |= !self.sets.has_failed() && self.can_grow();
         } else {
             // The probe costs guests nothing, so it is retried indefinitely.
             self.sets.pause = self.sets.pause.min(GROW_PAUSE_MAX);
@@ -409,6 +410,9 @@ impl Writer {
     }
 
     fn can_grow_without(&self, excluded: &[DeviceId]) -> bool {
+        if can_leave_departing(&self.shared, &self.set, excluded) {
+            return true;
+        }
         let store = &self.shared.store;
         let devices: Vec<DeviceId> = self.set.members.iter().map(|member| member.at.device).collect();
         // In another pool other things fail together.
@@ -456,7 +460,7 @@ impl Writer {
         self.sets.refused.clear();
         self.sets.tried.clear();
         self.sets.doubted.clear();
-        (self.sets.grow, self.sets.is_full, self.sets.trouble) = (false, false, None);
+        (self.sets.grow, self.sets.was_late, self.sets.is_full, self.sets.trouble) = (false, false, false, None);
         let set = Arc::new(set);
         self.set = Arc::clone(&set);
         if set.members.len() >= self.shared.store.set_size() {
@@ -518,6 +522,27 @@ impl Writer {
     }
 }
 
+/// Completes when the set that is planned without `avoided` uses the witness, and one without it has become possible. Nothing
+/// else ends a slow copy, and a restarted daemon is back long before that.
+async fn host_returns(shared: Arc<Shared>, avoided: Vec<DeviceId>, tried: Vec<DeviceId>) {
+    let store = &shared.store;
+    let is_good = |planned: &Vec<DeviceId>| !planned.iter().any(|device| store.is_avoided(*device));
+    let current = store.plan_set(shared.id, &avoided).or_else(|_| store.plan_set(shared.id, &[]));
+    let current = current.ok().filter(|planned| store.has_witness() && !is_good(planned));
+    let Some(current) = current else { return std::future::pending().await };
+    loop {
+        shared.env.sleep(GROW_MAX).await;
+        let Some(planned) =
+            store.plan_set(shared.id, &tried).ok().filter(|it| it.len() >= current.len() && is_good(it))
+        else {
+            continue;
+        };
+        if join_all(planned.iter().map(|device| store.responds(*device))).await.into_iter().all(|responds| responds) {
+            return;
+        }
+    }
+}
+
 /// Makes the next set on devices that are not avoided, with all that its members must hold, flushed.
 async fn next_set(
     shared: Arc<Shared>,
@@ -540,35 +565,4 @@ async fn next_set(
         })
     });
     Ok(ServingSet { id, members: try_join_all(fill).await? })
-}
-
-async fn fill_member(
-    shared: &Shared,
-    device: DeviceId,
-    id: SetId,
-    contents: &SetContents,
-) -> Result<Member, StoreError> {
-    let made = shared.store.create_member(device, shared.id, id, contents.manifest.clone()).await?;
-    let at = MemberRef { device, volume: shared.id, set: id, incarnation: made.incarnation };
-    let sent = shared.env.now();
-    for (name, end, pieces) in &contents.replicas {
-        let appends = pieces.iter().map(|(offset, bytes)| shared.store.append(at, *name, *offset, bytes.clone()));
-        let lengths = try_join_all(appends).await?;
-        if lengths.into_iter().max() != Some(*end) {
-            return Err(StoreError::Internal);
-        }
-    }
-    if let Some((name, ..)) = contents.replicas.first().filter(|_| made.sector > contents.alignment) {
-        // Recovery reads at record boundaries. A 512e disk can do that. A 4Kn disk cannot, even if it accepted the merged pieces.
-        shared.store.read_replica(device, shared.id, id, *name, 0, contents.alignment).await?;
-    }
-    let flush = FlushRequest {
-        device,
-        incarnation: made.incarnation,
-        member: Some(at),
-        replicas: contents.replicas.iter().map(|(name, end, _)| (*name, *end)).collect(),
-        shards: Vec::new(),
-    };
-    shared.store.flush(flush).await?;
-    Ok(Member { at, sector: made.sector, confirmed: AtomicU64::new(sent.0) })
 }

@@ -1,0 +1,65 @@
+//! Planned stops of one node, and of the cluster.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The journals that are leaving a node in maintenance mode.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct MovingJournals {
+    /// How many volumes would still have to copy their journals if the node stopped now, and will not later.
+    pub volumes: usize,
+    /// The online nodes that did not report theirs.
+    pub silent: Vec<String>,
+}
+
+/// Stops all daemons of the cluster in order.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ShutDown {
+    /// Disconnects clients. Otherwise they cause a refusal.
+    #[serde(default)]
+    pub force: bool,
+    /// The time limit, from 1 to 3600 seconds.
+    pub timeout_seconds: u32,
+    /// How long a node that starts late may be offline before its data is rebuilt.
+    pub maintenance_seconds: u32,
+}
+
+/// The response to [`ShutDown`].
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ShutdownReport {
+    /// Every host that was online has stopped cleanly.
+    pub is_complete: bool,
+    /// Those hosts are in maintenance mode. That needs a quorum.
+    pub is_in_maintenance: bool,
+    /// What became of each node.
+    pub nodes: Vec<StoppedNode>,
+    /// The volumes that were not handed over. They are recovered from their journals when they are next opened.
+    pub open_volumes: Vec<String>,
+}
+
+/// A node in a [`ShutdownReport`].
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct StoppedNode {
+    /// Its name.
+    pub name: String,
+    /// How far it has come.
+    pub result: StopResult,
+}
+
+/// The result of a shutdown on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StopResult {
+    /// Its disks are flushed and closed.
+    Stopped,
+    /// It has stopped, but a disk has failed or stalled, and may not be flushed.
+    DiskFailed,
+    /// It had not finished within the time limit, and continues by itself.
+    Stopping,
+    /// It is the witness, which keeps running: it may have its own power supply, and would then not be restarted.
+    Witness,
+    /// It is marked down, and did not respond.
+    Offline,
+    /// It did not respond, or runs an older release. It may still be running.
+    NoResponse,
+}

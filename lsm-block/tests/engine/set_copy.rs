@@ -1,0 +1,89 @@
+//! What guests wait for when the journal set changes (docs/design/outages.md).
+
+use crate::clock::in_jumping_time;
+use crate::rig::Rig;
+use lsm_block::memory_store::{Fault, MemoryConfig};
+use lsm_block::{AckPolicy, Tuning, Volume, WritePaths};
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_env::{Buf, Env};
+use xsan_types::Scheme;
+
+const WRITE_BYTES: u64 = 64 << 10;
+
+async fn write(volume: &Volume) {
+    volume.write(0, Buf::copied(&vec![7; WRITE_BYTES as usize]), false).await.expect("a write");
+}
+
+/// Two replicas on three devices, and a journal of 6 MiB.
+async fn with_journal(env: &Env, delays: bool) -> (Rig, Arc<Volume>) {
+    let scheme = Scheme::replica(2).expect("a scheme");
+    let config = MemoryConfig { scheme, devices: 3, env: delays.then(|| env.clone()), ..MemoryConfig::default() };
+    let rig = Rig::on(env, config, AckPolicy::Replicated);
+    let write_paths = WritePaths { rows: false, ..WritePaths::default() };
+    let volume = rig.open_tuned(Tuning { write_paths, ..Tuning::default() }).await;
+    for _ in 0..96 {
+        write(&volume).await;
+    }
+    assert!(volume.unsealed_bytes() >= 96 * WRITE_BYTES);
+    (rig, volume)
+}
+
+#[test]
+fn an_interrupted_copy_continues_with_the_same_members() {
+    in_jumping_time(async |env| {
+        let mut restarts = 0;
+        for call in 0..24 {
+            let (rig, volume) = with_journal(&env, false).await;
+            let old = volume.status().members[0];
+            rig.store.stop(old.device);
+            rig.store.plan(call, Fault::Refuse);
+            rig.until(&volume, |status| status.counters.set_changes > 0).await;
+            restarts += volume.status().members[0].set.number - old.set.number - 1;
+        }
+        assert!(restarts <= 4, "{restarts}: only the creation and the first append of each member may end an attempt");
+    });
+}
+
+#[test]
+fn a_busy_journal_leaves_a_departing_host_without_a_copy() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = with_journal(&env, true).await;
+        let departing = volume.status().members[0].device;
+        rig.store.set_departing(Some(departing));
+        assert!(volume.is_journal_moving());
+        volume.review_set();
+        let guest = async {
+            while volume.is_journal_moving() {
+                write(&volume).await;
+            }
+        };
+        assert!(env.timeout(Duration::from_secs(1), guest).await.is_some(), "{:?}", volume.status());
+        assert!(volume.status().members.iter().all(|member| member.device != departing));
+        assert!(volume.unsealed_bytes() < 2 * WRITE_BYTES, "the new set has more than the write that was held");
+
+        rig.store.stop(departing);
+        write(&volume).await;
+        assert_eq!(volume.status().counters.set_changes, 1);
+    });
+}
+
+#[test]
+fn guests_continue_while_the_rest_of_the_journal_cannot_be_sealed() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = with_journal(&env, true).await;
+        rig.store.set_departing(Some(volume.status().members[0].device));
+        volume.review_set();
+        // One write arrives during the first seal, and its own seal finds no space.
+        while rig.store.segments(crate::rig::VOLUME).is_empty() {
+            write(&volume).await;
+        }
+        rig.store.set_capacity(0);
+        for _ in 0..50 {
+            assert!(env.timeout(Duration::from_secs(3), write(&volume)).await.is_some(), "writes are still held");
+        }
+        assert!(volume.is_journal_moving());
+        rig.store.set_capacity(usize::MAX);
+        rig.until(&volume, |_| !volume.is_journal_moving()).await;
+    });
+}
