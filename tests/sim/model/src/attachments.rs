@@ -1,4 +1,4 @@
-//! Attachments (RFC 0047): a deletion without `--force` never succeeds while a client is served, even by an owner without a quorum.
+//! Attachments (docs/design/ownership.md#clients): a deletion without `--force` never succeeds while a client is served, even by an owner without a quorum.
 //!
 //! The owner learns of the metadata only at arbitrary times, may miss the exclusion, and restarts. Its proposals can be applied
 //! without its knowledge. One client connects and leaves any number of times. The deletion's last step can be late.

@@ -1,4 +1,4 @@
-//! Delayed requests (RFCs 0047, 0067 and 0085): a rollback, shrink, deletion or attach disturbs no guest that starts after its caller
+//! Delayed requests (docs/design/ownership.md#commands): a rollback, shrink, deletion or attach disturbs no guest that starts after its caller
 //! has left, and a rollback disturbs no connected guest.
 //!
 //! The coordinator can freeze or be cut off between any two steps, and the caller leaves only then, or while it waits for another

@@ -11,6 +11,7 @@ use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
+use xsan_model::ownership::Ownership;
 use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
         Witness::NAME => run::<Witness>(&request),
         StandIns::NAME => run::<StandIns>(&request),
         Attachments::NAME => run::<Attachments>(&request),
+        Ownership::NAME => run::<Ownership>(&request),
         Delays::NAME => run::<Delays>(&request),
         History::NAME => run::<History>(&request),
         Recovery::NAME => run::<Recovery>(&request),
@@ -128,6 +130,7 @@ fn help() {
     help_for::<History>();
     help_for::<Recovery>();
     help_for::<Attachments>();
+    help_for::<Ownership>();
     help_for::<Delays>();
     help_for::<Space>();
     help_for::<Balance>();

@@ -8,6 +8,7 @@ use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
+use xsan_model::ownership::Ownership;
 use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
@@ -76,6 +77,11 @@ fn found_a_restarted_source_trusts_an_incomplete_shard_in_a_rebuilt_index() {
 #[test]
 fn every_rule_of_rows_is_needed() {
     every_rule_is_needed::<Rows>();
+}
+
+#[test]
+fn every_rule_of_ownership_is_needed() {
+    every_rule_is_needed::<Ownership>();
 }
 
 #[test]

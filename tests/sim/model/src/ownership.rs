@@ -1,0 +1,456 @@
+//! Who may use a volume (docs/design/ownership.md): claims, handovers, clients, fences, a migration and a deletion together.
+//!
+//! Two hosts learn of the metadata at arbitrary times, restart, and take each other for dead. Clients 0 and 2 run on the first,
+//! and client 1 on the second. Every step of a claim or of the deletion can be late by any time. A write takes effect only in the
+//! newest generation (P2). Progress: from every state, the system's own steps answer each waiting client.
+
+use crate::check::{Model, Steps};
+use crate::rules::{Ruled, Rules, read_words, rules};
+
+rules! {
+    /// Rules of ownership.
+    OwnershipRule {
+        AskOwner = "ask-owner", "a host asks the recorded owner before it claims";
+        ExpectOwner = "expect-owner", "a claim names the owner that its host saw, besides the generation";
+        ExpectCounter = "expect-counter", "it names the admission counter";
+        NameSuccessor = "name-successor", "an owner records its successor before it accepts clients again";
+        SuccessorYields = "successor-yields", "a recorded owner that neither serves nor claims the volume releases it";
+        AwaitRecord = "await-record", "a client is served only when it is recorded";
+        Fence = "fence", "a first write fences the processes that are not connected to the owner";
+        SpareStandby = "spare-standby", "it spares a client on standby that was admitted later";
+        ConfirmOwner = "confirm-owner", "a fence names the generation of its owner";
+        CheckFence = "check-fence", "a connection checks its own fence before its first write";
+        GuardCounter = "guard-counter", "the step of a command names the admission counter";
+        GuardUnused = "guard-unused", "it fails if there is an attachment";
+    }
+}
+
+const CLIENTS: usize = 3;
+/// The client that migrates, if one does.
+const DESTINATION: usize = 1;
+/// Far more steps than the system needs to answer all clients.
+const SETTLED_WITHIN: usize = 60;
+
+const fn home(client: usize) -> usize {
+    client % 2
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Metadata {
+    generation: u8,
+    /// A host, and the generation of its record.
+    owner: Option<(usize, u8)>,
+    counter: u8,
+    /// The admission number of each client; 0 if it has no attachment.
+    numbers: [u8; CLIENTS],
+    fenced: [bool; CLIENTS],
+    is_deleted: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Phase {
+    #[default]
+    None,
+    Asking {
+        is_forced: bool,
+    },
+    /// `may_displace`: the owner was silent, or the move is forced.
+    Claiming {
+        may_displace: bool,
+    },
+    Releasing {
+        generation: u8,
+    },
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+struct Host {
+    /// It stays as it is while the host asks and claims.
+    view: Metadata,
+    phase: Phase,
+    /// The generation that it has open.
+    open: Option<u8>,
+    is_for_repair: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Client {
+    #[default]
+    New,
+    /// It connects or reconnects, with a write that waits.
+    Waiting,
+    Standby,
+    Served {
+        is_prepared: bool,
+    },
+    /// It has exited, or has got its final answer.
+    Ended,
+}
+
+/// Everything.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct State {
+    metadata: Metadata,
+    hosts: [Host; 2],
+    clients: [Client; CLIENTS],
+    /// It has completed a handshake, so it can have a write that waits.
+    has_opened: [bool; CLIENTS],
+    /// Another client has written since this one lost the volume.
+    is_stale: [bool; CLIENTS],
+    /// The counter that the deletion has read.
+    deletion: Option<u8>,
+    /// The host to which the volume was released.
+    successor: Option<usize>,
+    failures: u8,
+    broken: Option<Promise>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Promise {
+    LateWrite,
+    Taken,
+    TakenBack,
+    WronglyFenced,
+    Deleted,
+}
+
+/// The model with its bounds.
+pub struct Ownership {
+    rules: Rules<OwnershipRule>,
+    clients: usize,
+    generations: u8,
+    failures: u8,
+    migrates: bool,
+    repairs: bool,
+    deletes: bool,
+}
+
+impl Ruled for Ownership {
+    type Rule = OwnershipRule;
+    const NAME: &'static str = "ownership";
+    const WORDS: &'static str = "clients (2; at most 3), generations (3), failures (0: restarts and silent owners), migrate, repair, delete (1: they happen)";
+    const NEEDED: &'static [(OwnershipRule, &'static str)] = &[
+        (OwnershipRule::AskOwner, ""),
+        (OwnershipRule::ExpectOwner, "failures=1 repair"),
+        (OwnershipRule::ExpectCounter, "failures=1"),
+        (OwnershipRule::NameSuccessor, "migrate"),
+        (OwnershipRule::SuccessorYields, "failures=1"),
+        (OwnershipRule::AwaitRecord, "delete"),
+        (OwnershipRule::Fence, "migrate"),
+        (OwnershipRule::SpareStandby, "migrate failures=1"),
+        (OwnershipRule::ConfirmOwner, "failures=2"),
+        (OwnershipRule::CheckFence, "migrate"),
+        (OwnershipRule::GuardCounter, "delete"),
+        (OwnershipRule::GuardUnused, "delete"),
+    ];
+
+    fn build(words: &[&str], rules: Rules<OwnershipRule>) -> Result<Self, String> {
+        let (migrates, repairs, deletes) = Default::default();
+        let mut model = Self { rules, clients: 2, generations: 3, failures: 0, migrates, repairs, deletes };
+        read_words(words, |name, number| {
+            match (name, number) {
+                ("clients", 1..=3) => model.clients = number.into(),
+                ("generations", 1..) => model.generations = number,
+                ("failures", _) => model.failures = number,
+                ("migrate", 0..=1) => model.migrates = number == 1,
+                ("repair", 0..=1) => model.repairs = number == 1,
+                ("delete", 0..=1) => model.deletes = number == 1,
+                _ => return None,
+            }
+            Some(())
+        })?;
+        Ok(model)
+    }
+}
+
+impl State {
+    fn served(&self, host: usize) -> impl Iterator<Item = usize> + use<> {
+        let clients = self.clients;
+        (0..CLIENTS).filter(move |client| home(*client) == host && matches!(clients[*client], Client::Served { .. }))
+    }
+
+    fn is_current(&self, host: usize) -> bool {
+        self.hosts[host].open == Some(self.metadata.generation)
+    }
+
+    fn close(&mut self, host: usize) {
+        (self.hosts[host].open, self.hosts[host].is_for_repair) = (None, false);
+        self.served(host).for_each(|client| self.clients[client] = Client::Waiting);
+    }
+
+    fn catch_up(&mut self, host: usize) {
+        self.hosts[host].view = self.metadata;
+        if !self.is_current(host) {
+            self.close(host);
+        }
+    }
+
+    fn record(&mut self, client: usize) {
+        self.metadata.counter += 1;
+        self.metadata.numbers[client] = self.metadata.counter;
+        self.catch_up(home(client));
+    }
+
+    fn breaks(&mut self, is_broken: bool, promise: Promise) {
+        self.broken = self.broken.or(is_broken.then_some(promise));
+    }
+}
+
+type Step = (State, &'static str);
+
+impl Ownership {
+    fn hold(&self, rule: OwnershipRule) -> bool {
+        self.rules.hold(rule)
+    }
+
+    fn is_destination(&self, client: usize) -> bool {
+        self.migrates && client == DESTINATION
+    }
+
+    /// The next step of a host that asks, claims or releases.
+    fn transition(&self, mut next: State, host: usize) -> Option<Step> {
+        let (Host { view, phase, is_for_repair, open }, other) = (next.hosts[host], 1 - host);
+        next.hosts[host].phase = Phase::None;
+        let what = match phase {
+            Phase::None => return None,
+            Phase::Asking { is_forced } => {
+                let owner = next.hosts[other];
+                let is_busy =
+                    owner.phase != Phase::None || owner.open.is_none() && !self.hold(OwnershipRule::SuccessorYields);
+                if !is_forced && (is_busy || next.served(other).next().is_some()) {
+                    return Some((next, "finds the owner busy, or the volume in use"));
+                }
+                next.hosts[host].phase = Phase::Claiming { may_displace: is_forced };
+                if let Some(generation) = owner.open.filter(|_| !is_busy) {
+                    next.close(other);
+                    next.hosts[other].phase = Phase::Releasing { generation };
+                    next.successor = Some(host).filter(|_| generation == view.generation);
+                }
+                "may have the volume"
+            }
+            Phase::Releasing { generation } => {
+                let successor = Some((other, generation)).filter(|_| self.hold(OwnershipRule::NameSuccessor));
+                if next.metadata.owner.is_none_or(|(_, recorded)| recorded <= generation) {
+                    next.metadata.owner = successor;
+                }
+                next.catch_up(host);
+                "ends its handover"
+            }
+            Phase::Claiming { may_displace } => {
+                let now = next.metadata;
+                let is_free = now.owner.is_none_or(|(owner, _)| owner == host) || now.owner == view.owner;
+                let seen = open.filter(|_| is_for_repair).unwrap_or(view.generation);
+                let applies = now.generation == seen
+                    && (is_free || !self.hold(OwnershipRule::ExpectOwner))
+                    && (now.counter == view.counter || !self.hold(OwnershipRule::ExpectCounter))
+                    && !now.is_deleted;
+                let is_wanted_there = matches!(next.hosts[other].phase, Phase::Claiming { .. });
+                next.breaks(
+                    applies && next.successor == Some(other) && is_wanted_there && !may_displace,
+                    Promise::TakenBack,
+                );
+                if applies || next.successor == Some(host) {
+                    next.successor = None;
+                }
+                if applies {
+                    // A client may lose the volume only if the claimant knew of it, and of its generation.
+                    let is_known = |client| view.numbers[client] > 0 && view.generation == now.generation;
+                    let is_taken = next.served(other).any(|client| !(may_displace && is_known(client)));
+                    next.breaks(is_taken && next.is_current(other), Promise::Taken);
+                    next.metadata.generation += u8::from(!is_for_repair);
+                    next.metadata.owner = Some((host, next.metadata.generation));
+                    (next.hosts[host].open, next.hosts[host].is_for_repair) = (Some(next.metadata.generation), false);
+                }
+                next.catch_up(host);
+                if applies { "claims the volume" } else { "loses its claim" }
+            }
+        };
+        Some((next, what))
+    }
+
+    /// The next step that a host takes for a client.
+    fn serve(&self, mut next: State, client: usize) -> Option<Step> {
+        let (host, state) = (home(client), next.clients[client]);
+        let Host { view, phase, open, is_for_repair } = next.hosts[host];
+        let is_fenced = view.fenced[client] && self.hold(OwnershipRule::CheckFence);
+        if phase != Phase::None || matches!(state, Client::New | Client::Ended) {
+            return None;
+        }
+        let what = match state {
+            Client::Served { is_prepared: true } => return self.write(next, client),
+            _ if is_fenced || view.is_deleted => {
+                next.clients[client] = Client::Ended;
+                "gets its final answer"
+            }
+            Client::Served { .. } => return Some(self.prepare(next, client)),
+            _ if open.is_none() || is_for_repair => {
+                let must_ask = view.owner.is_some_and(|(owner, _)| owner != host) && self.hold(OwnershipRule::AskOwner);
+                let is_forced = state == Client::Standby;
+                next.hosts[host].phase =
+                    if must_ask { Phase::Asking { is_forced } } else { Phase::Claiming { may_displace: false } };
+                "needs the volume"
+            }
+            _ if view.numbers[client] == 0 && self.hold(OwnershipRule::AwaitRecord) => {
+                next.record(client);
+                "is recorded"
+            }
+            _ => {
+                next.clients[client] = Client::Served { is_prepared: false };
+                next.has_opened[client] = true;
+                next.breaks(next.metadata.is_deleted, Promise::Deleted);
+                "is served"
+            }
+        };
+        Some((next, what))
+    }
+
+    fn is_spared(&self, metadata: &Metadata, client: usize, writer: usize) -> bool {
+        self.is_destination(client) && metadata.numbers[client] > metadata.numbers[writer]
+    }
+
+    fn prepare(&self, mut next: State, writer: usize) -> Step {
+        let (host, before) = (home(writer), next);
+        let view = next.hosts[host].view;
+        let is_former = |client: &usize| {
+            let is_spared = self.is_spared(&view, *client, writer) && self.hold(OwnershipRule::SpareStandby);
+            view.numbers[*client] > 0
+                && !view.fenced[*client]
+                && !is_spared
+                && before.served(host).all(|it| it != *client)
+        };
+        let former: Vec<usize> = (0..CLIENTS).filter(is_former).filter(|_| self.hold(OwnershipRule::Fence)).collect();
+        if former.is_empty() {
+            next.clients[writer] = Client::Served { is_prepared: true };
+            return (next, "may write");
+        }
+        if next.is_current(host) || !self.hold(OwnershipRule::ConfirmOwner) {
+            for client in former {
+                let has_volume = before.is_current(1 - host) && before.served(1 - host).any(|it| it == client);
+                next.breaks(has_volume || self.is_spared(&view, client, writer), Promise::WronglyFenced);
+                next.metadata.fenced[client] = true;
+            }
+        }
+        next.catch_up(host);
+        (next, "fences the former clients")
+    }
+
+    fn write(&self, mut next: State, writer: usize) -> Option<Step> {
+        let before = next;
+        next.breaks(next.is_stale[writer], Promise::LateWrite);
+        for client in (0..CLIENTS).filter(|client| before.has_opened[*client]) {
+            // P12 orders the clients that are connected to the owner.
+            let is_connected = before.served(home(writer)).any(|it| it == client);
+            next.is_stale[client] |= !is_connected && !self.is_spared(&before.metadata, client, writer);
+        }
+        (before.is_current(home(writer)) && next != before).then_some((next, "writes"))
+    }
+
+    /// Whether a client waits although no other one has the volume.
+    fn is_waiting(state: &State, client: usize) -> bool {
+        let is_refused = state.clients[client] == Client::Waiting && state.served(1 - home(client)).next().is_some();
+        matches!(state.clients[client], Client::Waiting | Client::Standby | Client::Served { is_prepared: false })
+            && !is_refused
+    }
+
+    /// Lets the hosts complete their transitions, and then serves one client after the other.
+    fn settles(&self, mut state: State) -> bool {
+        for _ in 0..SETTLED_WITHIN {
+            if let Some((next, _)) = [0, 1].into_iter().find_map(|host| self.transition(state, host)) {
+                state = next;
+                continue;
+            }
+            [0, 1].into_iter().for_each(|host| state.catch_up(host));
+            // A client whose host has the volume comes first, as it does within a transition.
+            let waiting = (0..CLIENTS).filter(|client| Self::is_waiting(&state, *client));
+            let Some(client) = waiting.max_by_key(|client| state.is_current(home(*client))) else { return true };
+            state = self.serve(state, client).map_or(state, |(next, _)| next);
+        }
+        false
+    }
+}
+
+impl Model for Ownership {
+    type State = State;
+
+    fn initial(&self) -> State {
+        State::default()
+    }
+
+    fn successors(&self, &state: &State, steps: &mut Steps<State>) {
+        let mut add = |who: &str, number: usize, step: Option<Step>| {
+            if let Some((next, what)) = step.filter(|it| it.0 != state && it.0.metadata.generation <= self.generations)
+            {
+                steps.add(next, || format!("{who} {number} {what}"));
+            }
+        };
+        let when = |is_possible: bool, what, change: &dyn Fn(&mut State)| {
+            let mut next = state;
+            is_possible.then(|| change(&mut next)).map(|()| (next, what))
+        };
+        let may_fail = state.failures < self.failures;
+        for (host, Host { phase, open, .. }) in state.hosts.into_iter().enumerate() {
+            add("host", host, self.transition(state, host));
+            add("host", host, when(phase == Phase::None, "catches up", &|next| next.catch_up(host)));
+            let is_asking = may_fail && matches!(phase, Phase::Asking { .. });
+            let gives_up = |next: &mut State| {
+                (next.hosts[host].phase, next.failures) = (Phase::Claiming { may_displace: true }, next.failures + 1);
+            };
+            add("host", host, when(is_asking, "finds the owner down and silent", &gives_up));
+            let restarts = |next: &mut State| {
+                next.close(host);
+                next.catch_up(host);
+                (next.hosts[host].phase, next.successor, next.failures) = (Phase::None, None, next.failures + 1);
+                if home(DESTINATION) == host && next.clients[DESTINATION] == Client::Standby {
+                    next.clients[DESTINATION] = Client::Waiting;
+                }
+            };
+            add("host", host, when(may_fail, "restarts", &restarts));
+            let is_idle = state.hosts.iter().all(|it| it.phase == Phase::None && it.open.is_none());
+            let repairs = |next: &mut State| {
+                next.metadata.generation += 1;
+                (next.hosts[host].open, next.hosts[host].is_for_repair) = (Some(next.metadata.generation), true);
+                next.catch_up(host);
+            };
+            add("host", host, when(self.repairs && is_idle && open.is_none(), "opens the volume for repair", &repairs));
+        }
+        for (client, it) in state.clients.into_iter().enumerate().take(self.clients) {
+            let host = state.hosts[home(client)];
+            add("client", client, self.serve(state, client));
+            add("client", client, when(it == Client::New, "starts", &|next| next.clients[client] = Client::Waiting));
+            let is_admitted = self.is_destination(client) && it == Client::Waiting && host.view.numbers[client] == 0;
+            let stands_by = |next: &mut State| {
+                next.record(client);
+                (next.clients[client], next.has_opened[client]) = (Client::Standby, true);
+            };
+            add("client", client, when(is_admitted && host.phase == Phase::None, "is on standby", &stands_by));
+            let exits = |next: &mut State| {
+                (next.clients[client], next.metadata.numbers[client]) = (Client::Ended, 0);
+                (next.has_opened[client], next.is_stale[client], next.metadata.fenced[client]) = Default::default();
+            };
+            add("client", client, when(it != Client::New, "exits", &exits));
+        }
+        let Metadata { counter, numbers, is_deleted, .. } = state.metadata;
+        let begins = self.deletes && state.deletion.is_none();
+        add("deletion", 0, when(begins, "reads the counter", &|next| next.deletion = Some(counter)));
+        let applies = state.deletion.is_some_and(|read| read == counter || !self.hold(OwnershipRule::GuardCounter))
+            && (numbers == [0; CLIENTS] || !self.hold(OwnershipRule::GuardUnused));
+        let deletes = |next: &mut State| {
+            let is_used = state.clients.iter().any(|it| matches!(it, Client::Served { .. } | Client::Standby));
+            next.breaks(is_used || state.deletion != Some(counter), Promise::Deleted);
+            next.metadata.is_deleted = true;
+        };
+        add("deletion", 0, when(applies && !is_deleted, "is applied", &deletes));
+    }
+
+    fn violation(&self, state: &State) -> Option<&'static str> {
+        Some(match state.broken {
+            Some(Promise::LateWrite) => "the write of a displaced client overwrites newer data",
+            Some(Promise::Taken) => "a claim takes the volume from a client",
+            Some(Promise::TakenBack) => "a former owner takes the volume back during its handover",
+            Some(Promise::WronglyFenced) => "the client of the owner, or the destination of a migration, is fenced",
+            Some(Promise::Deleted) => "a deletion harms a client",
+            None if self.settles(*state) => return None,
+            None => "a client waits forever",
+        })
+    }
+}
