@@ -123,6 +123,10 @@ pub trait Export: Send + Sync + 'static {
     fn turn(&self, _bytes: u64) -> Option<BoxFuture<'static, ()>> {
         None
     }
+    /// Precedes the first change of a connection. When it completes, this process serves the export.
+    fn prepare_change(&self) -> BoxFuture<'static, Result<(), ExportError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
     /// Current description; cheap. The size grows on resize (clients learn it at their next connection).
     fn info(&self) -> ExportInfo;
     /// Reads `length` bytes. The future is dropped if the connection ends first.

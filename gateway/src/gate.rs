@@ -80,6 +80,10 @@ pub trait Pass: Send + Sync + 'static {
     fn tls(&self) -> BoxFuture<'_, Option<Arc<ServerConfig>>>;
     /// The client has proved that it has the key of this certificate (DER), in a handshake with [`Pass::tls`].
     fn identify(&self, certificate: &[u8]);
+    /// The name of the client that has identified itself.
+    fn client(&self) -> Option<&str> {
+        None
+    }
     /// A handshake with [`Pass::tls`] has failed.
     fn tls_failed(&self, reason: &str);
     /// The permission for the export with this name.

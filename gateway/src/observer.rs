@@ -1,11 +1,20 @@
-//! Reports the arrival and departure of clients, so that they can be remembered beyond their connections (RFC 0047).
+//! Reports the arrival and departure of clients, so that they can be remembered beyond their connections (docs/design/ownership.md#clients).
 
+use crate::export::{Export, ExportError};
 use crate::sessions::Peer;
 use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
 
+/// In the address of a peer that an observer gets, this precedes the name of the client's certificate.
+pub const CERTIFICATE_SEPARATOR: &str = ",client=";
+
 /// Learns of every connection before it is served.
 pub trait Observer: Send + Sync + 'static {
+    /// What a client that has permanently lost the export with this name gets instead of it, because clients take a refusal for an
+    /// outage. Mapped devices are refused.
+    fn final_answer(&self, _name: &str, _peer: &Peer) -> Option<Arc<dyn Export>> {
+        None
+    }
     /// Why a client that may write may not open the export with this name, for people; `None` if it may.
     fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>>;
     /// A client has opened the export with this key. `None`: the client has waited and cannot be served yet, or the export may have
@@ -34,6 +43,10 @@ pub trait Observer: Send + Sync + 'static {
 pub trait Connection: Send + Sync + 'static {
     /// The connection has obtained the right to write (P12). May be called more than once.
     fn writes(&self);
+    /// Precedes its first change, and is repeated until it returns true.
+    fn prepare_write(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ExportError>> {
+        Box::pin(std::future::ready(Ok(true)))
+    }
     /// The connection was served, and has ended.
     fn ended(&self, departure: Departure);
 }

@@ -445,7 +445,12 @@ impl Sessions {
             descriptors::CLIENTS
                 .record(&format!("more than {UNAUTHORIZED_MAX} TCP connections are in their handshake"));
         }
-        Ok(Arc::new(Guard { sessions: self.clone(), session, observed: OnceLock::new() }))
+        Ok(Arc::new(Guard {
+            sessions: self.clone(),
+            session,
+            observed: OnceLock::new(),
+            is_prepared: AtomicBool::new(false),
+        }))
     }
 
     /// The clients of the export with that key, oldest first.
@@ -568,6 +573,8 @@ pub(crate) struct Guard {
     sessions: Sessions,
     session: Arc<Session>,
     observed: OnceLock<Arc<dyn Connection>>,
+    /// The export and the observer are ready for its changes.
+    is_prepared: AtomicBool,
 }
 
 impl Guard {
@@ -598,12 +605,13 @@ impl Guard {
     /// [`Turned::Ended`]: close.
     pub(crate) async fn announce(&self, key: &str) -> Result<bool, Turned> {
         let Some(observer) = self.sessions.observer.get().cloned() else { return Ok(true) };
+        let peer = &self.observed_peer();
         let connection = match self.session.access.is_read_only() {
             is_read_only if self.session.is_device.load(Ordering::Relaxed) => {
-                observer.connect_device(key, self.peer(), !is_read_only)
+                observer.connect_device(key, peer, !is_read_only)
             }
-            true => observer.connect_read_only(key, self.peer()),
-            false => observer.connect(key, self.peer()),
+            true => observer.connect_read_only(key, peer),
+            false => observer.connect(key, peer),
         };
         let connection = self.unless_ended(connection).await?;
         if connection.is_none() {
@@ -685,14 +693,25 @@ impl Guard {
     where
         F: FnOnce(&dyn Export) -> BoxFuture<'static, Result<(), ExportError>> + Send + 'static,
     {
-        if self.session.goes_on(env) {
+        if self.session.goes_on(env) && self.is_prepared() {
             return change(&**export);
         }
         let (guard, export, env) = (Arc::clone(self), Arc::clone(export), env.clone());
         Box::pin(async move {
             guard.claim(&env, patience, &*export).await?;
+            while let Some(connection) = guard.observed.get().filter(|_| !guard.is_prepared()) {
+                export.prepare_change().await?;
+                let is_prepared = Arc::clone(connection).prepare_write().await?;
+                guard.is_prepared.fetch_or(is_prepared, Ordering::Relaxed);
+                // Its client may have left meanwhile.
+                guard.claim(&env, patience, &*export).await?;
+            }
             change(&*export).await
         })
+    }
+
+    fn is_prepared(&self) -> bool {
+        self.is_prepared.load(Ordering::Relaxed) || self.observed.get().is_none()
     }
 
     /// Its client has said that it sends nothing more, after all that it sent.

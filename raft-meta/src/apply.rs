@@ -58,6 +58,7 @@ impl MetaState {
             Command::Class(command) => self.apply_class(command),
             Command::AdmitWitness(candidacy) => self.admit_witness(candidacy).map(Outcome::Node),
             Command::Batch(batch) => self.apply_batch(batch),
+            Command::Ownership(command) => self.apply_ownership(command),
             Command::Create(creation) => self.apply_creation(creation),
             Command::RenameVolume { volume, name } => self.rename_volume(*volume, name),
             Command::SetVolumePolicy { volume, ack } => {

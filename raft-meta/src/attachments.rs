@@ -1,4 +1,4 @@
-//! The clients that use each volume (RFC 0047). The table survives restarts and failovers; only the deletion of a snapshot consults it.
+//! The clients that use each volume (docs/design/ownership.md#clients). The table survives restarts and failovers.
 
 use crate::command::Outcome;
 use crate::state::MetaState;
@@ -23,6 +23,35 @@ pub struct ClientId {
 impl ClientId {
     /// Precedes the root of the snapshot in the key of its device (docs/format/mappings.md).
     pub const SNAPSHOT_SEPARATOR: char = '@';
+
+    /// Begins the key of a client that may not write.
+    pub const READER_PREFIX: &str = "ro/";
+    /// Separates the origin of a client that is not known as a process from its number.
+    pub const NUMBER_SEPARATOR: char = '#';
+    /// Precedes the name of a client's certificate, in its origin and as an [identity](Self::identity).
+    pub const CERTIFICATE_PREFIX: &str = "client=";
+
+    /// Whether it may not write.
+    #[must_use]
+    pub fn is_reader(&self) -> bool {
+        self.key.starts_with(Self::READER_PREFIX)
+    }
+
+    /// Whether it is recognized exactly when it reconnects.
+    #[must_use]
+    pub fn is_process(&self) -> bool {
+        !self.key.contains(Self::NUMBER_SEPARATOR)
+    }
+
+    /// What a fence records of it: its process or its certificate. `None` if it has neither, or may not write.
+    #[must_use]
+    pub fn identity(&self) -> Option<&str> {
+        match self.key.split_once(Self::NUMBER_SEPARATOR) {
+            _ if self.is_reader() => None,
+            Some((origin, _)) => origin.find(Self::CERTIFICATE_PREFIX).map(|at| &origin[at..]),
+            None => Some(&self.key),
+        }
+    }
 
     /// The root of the snapshot that it has mapped; `None` for a client of the volume itself.
     #[must_use]
@@ -59,17 +88,24 @@ impl MetaState {
                 continue;
             }
             let clients = self.attachments.get_or_insert(*volume, BTreeMap::new());
+            let was_recorded = clients.contains_key(client);
             match attachment {
                 Some(attachment) => {
                     let fits = client.key.len().max(attachment.description.len()) <= ATTACHMENT_TEXT_MAX;
-                    if fits && (clients.len() < ATTACHMENTS_MAX || clients.contains_key(client)) {
+                    if fits && (clients.len() < ATTACHMENTS_MAX || was_recorded) {
                         clients.insert(client.clone(), attachment.clone());
                     }
                 }
                 None => drop(clients.remove(client)),
             }
+            let is_recorded = clients.contains_key(client);
             if clients.is_empty() {
                 self.attachments.remove(volume);
+            }
+            match (was_recorded, is_recorded) {
+                (false, true) => self.note_admission(*volume, client),
+                (true, false) => self.note_departure(*volume, client),
+                _ => {}
             }
         }
         Outcome::Done

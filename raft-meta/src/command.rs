@@ -349,7 +349,7 @@ pub enum Command {
     Rebalance(crate::moves::Rebalance),
     /// Backup schedules (RFC 0048).
     Backup(BackupCommand),
-    /// Clients attach to volumes or detach from them, in this order (RFC 0047). It is never refused.
+    /// Clients attach to volumes or detach from them, in this order (docs/design/ownership.md#clients). It is never refused.
     Attachments(Vec<AttachmentChange>),
     /// Volumes that an import or restore is writing (RFC 0049).
     Incomplete(IncompleteCommand),
@@ -375,6 +375,8 @@ pub enum Command {
     AdmitWitness(Candidacy),
     /// Applies several commands together or not at all (RFC 0085).
     Batch(Box<crate::Batch>),
+    /// Claims a volume, fences its former writers, or guards a batch against new clients.
+    Ownership(crate::ownership::OwnershipCommand),
 }
 
 impl Command {
@@ -394,6 +396,7 @@ impl Command {
                 crate::format::AUTOMATION_SINCE
             }
             Self::Batch(batch) => batch.version(),
+            Self::Ownership(_) => crate::format::OWNERSHIP_SINCE,
             Self::ChangeRegister {
                 change: RegisterChange::Pin | RegisterChange::Unpin(_) | RegisterChange::RollBack { .. },
                 ..

@@ -73,20 +73,27 @@ pub(crate) fn envelope_of(command: &Command) -> Result<Vec<u8>, MetaError> {
 #[derive(Clone)]
 pub struct RegisterClient {
     consensus: Arc<dyn Consensus>,
-    condition: Transaction,
+    before: Vec<Command>,
+    after: Vec<Command>,
 }
 
 impl RegisterClient {
     /// Registers kept by `consensus`.
     #[must_use]
     pub fn new(consensus: Arc<dyn Consensus>) -> Self {
-        Self { consensus, condition: Transaction::default() }
+        Self { consensus, before: Vec::new(), after: Vec::new() }
     }
 
     /// Applies `condition` together with a change. If a record has changed, the change fails as if there were a newer owner.
     #[must_use]
     pub fn only_if(self, condition: Transaction) -> Self {
-        Self { condition, ..self }
+        self.between(vec![condition.into()], Vec::new())
+    }
+
+    /// As [`RegisterClient::only_if`], with any steps. Those before the change must have no outcome.
+    #[must_use]
+    pub fn between(self, before: Vec<Command>, after: Vec<Command>) -> Self {
+        Self { before, after, ..self }
     }
 
     /// The register now, that of a deleted volume included.
@@ -109,7 +116,8 @@ impl RegisterClient {
         change: RegisterChange,
     ) -> BoxFuture<'static, Result<Register, RegisterError>> {
         let change = Command::ChangeRegister { volume, generation, version, token, change };
-        let answer = self.consensus.propose(Batch::from_iter([self.condition.clone().into(), change]).into());
+        let steps = self.before.iter().chain([&change]).chain(&self.after);
+        let answer = self.consensus.propose(steps.cloned().collect::<Batch>().into());
         Box::pin(async move {
             match answer.await {
                 Ok(Outcome::Register(register)) => Ok(register),

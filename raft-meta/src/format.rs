@@ -95,12 +95,14 @@ pub const MAPPINGS_SINCE: u16 = 24;
 pub const AUTOMATION_SINCE: u16 = 24;
 /// The witness.
 pub const WITNESS_SINCE: u16 = 24;
-/// The feature version from which a take that names a generation fences no newer owner (RFC 0067).
+/// The feature version from which a take that names a generation fences no newer owner (docs/design/ownership.md#owners).
 pub const CONDITIONAL_TAKE_SINCE: u16 = 23;
 /// The feature version of space reservations.
 pub const SPACE_SINCE: u16 = 25;
 /// The feature version from which the metadata records its terms.
 pub const HISTORY_SINCE: u16 = 25;
+/// The feature version of conditional claims and of the admission counter.
+pub const OWNERSHIP_SINCE: u16 = 25;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

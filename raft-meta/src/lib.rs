@@ -39,6 +39,8 @@ mod migration;
 pub mod moves;
 pub mod name;
 pub mod options;
+#[doc(hidden)]
+pub mod ownership;
 pub mod policies;
 mod quotas;
 pub mod raft;

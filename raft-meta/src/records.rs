@@ -50,7 +50,7 @@ pub enum Table {
     LockTimers,
     /// The limits of pools that reserve space for a rebuild.
     PoolLimits,
-    /// Processes that may never write to a volume again.
+    /// Processes and certificates that may not write to a volume.
     FencedClients,
     /// The class of each device.
     DeviceClasses,
@@ -82,6 +82,8 @@ pub enum Table {
     Takes,
     /// What the disks of a discarded history may hold.
     Discarded,
+    /// The admission counter of a volume, and the order of its clients.
+    Admissions,
 }
 
 impl Table {

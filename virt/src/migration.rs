@@ -1,4 +1,4 @@
-//! Prepares this host for an incoming live migration, from a hook of libvirt (RFC 0008).
+//! Prepares this host for an incoming live migration, from a hook of libvirt (docs/design/ownership.md#migration).
 //!
 //! libvirt waits for its hooks, so nothing here may call libvirt.
 

@@ -167,6 +167,10 @@ impl Pass for Connection {
         let _ = self.credential.set(Credential::new(&self.view(), fingerprint(certificate)));
     }
 
+    fn client(&self) -> Option<&str> {
+        self.credential.get()?.client.as_deref()
+    }
+
     fn tls_failed(&self, reason: &str) {
         self.report(None, &format!("the TLS handshake failed: {reason}"));
     }

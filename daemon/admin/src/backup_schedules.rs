@@ -1,6 +1,7 @@
 //! Requests about backup schedules (RFC 0048).
 
 use super::handler::{Admin, Answer, Refusal, Routes, detached, done, found, require};
+use crate::guards::{Guard, GuardedRoutes};
 use crate::pages::PageQuery;
 use crate::paths::Path;
 use crate::{commit, jobs};
@@ -18,6 +19,7 @@ pub(super) fn routes() -> Routes {
         .get("/v1/backup-schedules/{name}", Role::Viewer, "Show a backup schedule", show)
         .post("/v1/backup-schedules/{name}", Role::Admin, "Create or change a backup schedule", set)
         .delete("/v1/backup-schedules/{name}", Role::Admin, "Delete a backup schedule", remove)
+        .guarded(Guard::Caller)
         // Every run prunes, so repeated runs would replace all older backups.
         .post("/v1/backup-schedules/{name}/run", Role::Admin, "Run a backup schedule now", run)
 }
@@ -61,5 +63,7 @@ async fn run(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> 
 }
 
 async fn remove(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(crate::lease::destructive(&*admin.cluster, scheduler(&admin)?.remove(&name)).await)
+    let scheduler = scheduler(&admin)?;
+    crate::commit::begin(&*admin.cluster).await?;
+    done(scheduler.remove(&name).await)
 }

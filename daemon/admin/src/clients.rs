@@ -1,6 +1,6 @@
-//! Commands that need a volume to be unused, and the release of clients that will not reconnect (RFC 0047).
+//! Commands that need a volume to be unused, and releasing and fencing clients (docs/design/ownership.md).
 
-use super::handler::{Admin, Answer, detached, find_volume, invalid};
+use super::handler::{Admin, Answer, find_volume, invalid};
 use crate::cluster::Cluster;
 use crate::commit::commit;
 use crate::lease;
@@ -9,13 +9,14 @@ use axum::Json;
 use raft_meta::{Batch, Command, MetaError, Volume};
 use serde::Serialize;
 use xsan_api::text::counted;
-use xsan_api::{ClientState, FencedClients, ReleaseClients, ReleasedClients};
+use xsan_api::{Admissions, ClientState, FencedClients, ReleaseClients, ReleasedClients, UnfenceClients};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::disconnected_client;
+use xsan_serving::guard::{self, Guard};
 use xsan_serving::intent::Intent;
 use xsan_types::VolumeId;
 
-/// See [`Serving::while_unused`](xsan_serving::Serving::while_unused).
+/// See [`Serving::run_if_unused`](xsan_serving::Serving::run_if_unused).
 pub(super) async fn while_unused<T>(
     cluster: &dyn Cluster,
     volume: &Volume,
@@ -24,12 +25,12 @@ pub(super) async fn while_unused<T>(
 ) -> Result<T, ClusterError> {
     let Some(serving) = cluster.serving() else { return operation.await };
     let operation = Box::pin(operation);
-    // A caller that has left earlier may have used the volume since. One that leaves later is kept out.
+    // A caller that has left earlier may have used the volume since. The guard covers one that leaves later.
     let if_awaited = async {
         lease::check_awaited(cluster)?;
         operation.await
     };
-    serving.while_unused_and_awaited(volume, in_use, || lease::check_awaited(cluster).is_ok(), if_awaited).await
+    serving.run_if_unused(volume, in_use, || lease::check_awaited(cluster).is_ok(), if_awaited).await
 }
 
 /// As [`commit`], unless a client opens the volume before the command is applied.
@@ -43,8 +44,9 @@ pub(super) async fn commit_unless_opened(
         Some(serving) => serving.declare_intent(volume).await?,
         None => None,
     };
-    match commit(cluster, Batch::from_iter([Intent::condition(intent.as_ref()).into(), command]), response).await {
-        Err(ClusterError::Meta(MetaError::RecordChanged)) => Err(Intent::revoked()),
+    let condition = Guard::current(volume).map_or(Intent::condition(intent.as_ref()).into(), Guard::condition);
+    match commit(cluster, Batch::from_iter([condition, command]), response).await {
+        Err(ClusterError::Meta(MetaError::RecordChanged)) => Err(guard::opened()),
         outcome => outcome.map(drop),
     }
 }
@@ -98,9 +100,7 @@ pub(super) async fn release(
 ) -> Answer<ReleasedClients> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-    Ok(Json(ReleasedClients {
-        released: lease::leased(&*admin.cluster, serving.release_clients(volume, request.client)).await?,
-    }))
+    Ok(Json(ReleasedClients { released: serving.release_clients(volume, request.client).await? }))
 }
 
 pub(super) async fn fence(admin: Admin, Path(name): Path<String>) -> Answer<ReleasedClients> {
@@ -109,16 +109,28 @@ pub(super) async fn fence(admin: Admin, Path(name): Path<String>) -> Answer<Rele
     if view.is_shared(volume) {
         return invalid(format!("volume {name} is shared, so its clients must fence each other"));
     }
-    detached(admin.clone(), async move {
-        let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-        let fence = lease::cancellable(&*admin.cluster, serving.fence_clients(volume));
-        Ok(Json(ReleasedClients { released: lease::leased(&*admin.cluster, fence).await? }))
-    })
-    .await
+    let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
+    let fence = lease::cancellable(&*admin.cluster, serving.fence_clients(volume));
+    Ok(Json(ReleasedClients { released: fence.await? }))
 }
 
 pub(super) async fn fenced(admin: Admin, Path(name): Path<String>) -> Answer<FencedClients> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
     Ok(Json(serving.fenced_clients(volume)?))
+}
+
+pub(super) async fn unfence(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<UnfenceClients>,
+) -> Answer<FencedClients> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
+    Ok(Json(serving.unfence_clients(volume, request.client.as_deref()).await?))
+}
+
+pub(super) async fn admissions(admin: Admin, Path(name): Path<String>) -> Answer<Admissions> {
+    let view = admin.current_view().await;
+    Ok(Json(Admissions { admissions: view.admissions(find_volume(&view, &name)?.id) }))
 }

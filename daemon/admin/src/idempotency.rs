@@ -32,7 +32,9 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
         return Ok(next.run(request).await);
     }
     let tenant = caller.tenant.as_ref().map(|name| tenants::find(&admin.cluster.view(), name)).transpose()?;
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    // For the guard of the route.
+    head.extensions.insert(admin.clone());
     // The listener has already read and limited the body.
     let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let receipt =

@@ -1,6 +1,7 @@
 //! The cluster key (RFC 0062). No route reads or sets a key, or names its source.
 
 use crate::cluster::Cluster;
+use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Routes, done, find_volume};
 use crate::paths::Path;
 use axum::Json;
@@ -16,6 +17,7 @@ pub(super) fn routes() -> Routes {
         // Not for viewers: it runs the key command on every host, without a rate limit.
         .get("/v1/keys", Role::Admin, "Check which cluster keys the hosts have", status)
         .post("/v1/keys/rotate", Role::Admin, "Rotate the cluster key", rotate)
+        .guarded(Guard::Caller)
         .get("/v1/volumes/{name}/key", Role::Operator, "Check that this host has the key that a volume needs", check)
 }
 
@@ -36,7 +38,7 @@ async fn check(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
 
 async fn rotate(admin: Admin, Json(request): Json<RotateKey>) -> Answer<KeyRotation> {
     let to = request.key_id.map(|id| id.parse()).transpose().map_err(|why: &str| ClusterError::Invalid(why.into()))?;
-    Ok(Json(crate::lease::leased(&*admin.cluster, keyring(&*admin.cluster)?.rotate(to)).await?))
+    Ok(Json(keyring(&*admin.cluster)?.rotate(to).await?))
 }
 
 /// The volumes whose own live data is encrypted, while plain data stays until somebody acts.

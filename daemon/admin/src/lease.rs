@@ -1,7 +1,7 @@
 //! Keeps a delayed request from disturbing a volume that its caller has continued to use (RFC 0085).
 
 use crate::cluster::Cluster;
-use crate::commit::{Conditions, RUNNING_MILLIS, begin, renew};
+use crate::commit::{Conditions, RUNNING_MILLIS, renew};
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_serving::lease::{until_abandoned, while_awaited, while_renewed};
@@ -37,16 +37,4 @@ pub(crate) fn leased<T>(
     let is_awaited = move || conditions.is_awaited(&cluster.view());
     let effect = Box::pin(while_awaited(env, start, is_awaited, || cluster.catch_up(), effect));
     while_renewed(env, start, Duration::from_millis(RUNNING_MILLIS / 2), || renew(cluster), effect)
-}
-
-/// As [`leased`], after [`begin`].
-pub(crate) fn destructive<T>(
-    cluster: &dyn Cluster,
-    effect: impl Future<Output = Result<T, ClusterError>>,
-) -> impl Future<Output = Result<T, ClusterError>> {
-    let effect = Box::pin(effect);
-    leased(cluster, async {
-        begin(cluster).await?;
-        effect.await
-    })
 }

@@ -15,6 +15,7 @@ mod creation;
 mod devices;
 pub mod disks;
 mod give_up;
+mod guards;
 mod handler;
 mod idempotency;
 mod incomplete;

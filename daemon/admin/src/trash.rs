@@ -47,35 +47,30 @@ pub(super) async fn delete_volume(
     if now {
         tenants::check_purge(&admin.cluster.view(), &caller)?;
     }
-    detached(admin.clone(), async move {
-        let (cluster, view) = (&*admin.cluster, admin.cluster.view());
-        let live = find_volume(&view, &name).inspect(|volume| commit::bind_name(volume)).ok();
-        let clients = match live {
-            Some(_) if force => describe(cluster, &name).await,
-            Some(volume) => jobs::refuse_transfer(&view, volume).map(|()| Vec::new())?,
-            None => Vec::new(),
-        };
-        let deletion = delete(cluster, &name, Deletion { force, with_snapshots, now });
-        // A volume in the trash is given up with one command.
-        let deleted = if now && live.is_some() {
-            lease::destructive(cluster, deletion).await
-        } else {
-            lease::leased(cluster, deletion).await
-        };
-        let deleted = deleted.map_err(|error| {
-            let advice = error.deletion_advice(request, live.is_none());
-            let error = ApiError::from(error);
-            visibility::deletion_error(&caller, ApiError { next_step: advice.or(error.next_step), ..error })
-        })?;
-        let (kept_seconds, older_hosts) = match deleted {
-            Deleted::ForNow(seconds) => (Some(seconds), None),
-            Deleted::ForGood => (None, None),
-            Deleted::OlderHosts(hosts) => (None, Some(hosts)),
-        };
-        let is_short_of_room = kept_seconds.is_some() && is_short_of_room(&admin, &name).await;
-        Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts, clients }))
-    })
-    .await
+    let (cluster, view) = (&*admin.cluster, admin.cluster.view());
+    let live = find_volume(&view, &name).inspect(|volume| commit::bind_name(volume)).ok();
+    let clients = match live {
+        Some(_) if force => describe(cluster, &name).await,
+        Some(volume) => jobs::refuse_transfer(&view, volume).map(|()| Vec::new())?,
+        None => Vec::new(),
+    };
+    // A volume in the trash is given up with one command.
+    if now && live.is_some() {
+        commit::begin(cluster).await?;
+    }
+    let deleted = delete(cluster, &name, Deletion { force, with_snapshots, now }).await;
+    let deleted = deleted.map_err(|error| {
+        let advice = error.deletion_advice(request, live.is_none());
+        let error = ApiError::from(error);
+        visibility::deletion_error(&caller, ApiError { next_step: advice.or(error.next_step), ..error })
+    })?;
+    let (kept_seconds, older_hosts) = match deleted {
+        Deleted::ForNow(seconds) => (Some(seconds), None),
+        Deleted::ForGood => (None, None),
+        Deleted::OlderHosts(hosts) => (None, Some(hosts)),
+    };
+    let is_short_of_room = kept_seconds.is_some() && is_short_of_room(&admin, &name).await;
+    Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts, clients }))
 }
 
 /// Of the pool of a volume in the trash.
@@ -252,10 +247,10 @@ pub async fn delete(cluster: &dyn Cluster, name: &str, how: Deletion) -> Result<
     commit::bind_name(volume);
     let deletion = trash_or_retire(cluster, &view, volume, how);
     if how.force {
-        // A host that does not respond misses the exclusion, and nothing else stops a forced deletion.
+        // It can wait for a host that does not respond, and the present clients do not stop it.
         let deletion = lease::cancellable(cluster, deletion);
         let Some(serving) = cluster.serving() else { return deletion.await };
-        return serving.without_new_clients(volume.id, deletion).await;
+        return serving.run_forced(volume.id, deletion).await;
     }
     refuse_mapped_snapshots(cluster, volume, None).await?;
     while_unused(cluster, volume, |clients| ClusterError::InUse { name: name.to_owned(), clients }, deletion).await

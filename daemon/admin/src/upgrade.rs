@@ -1,7 +1,7 @@
 //! Shows the progress of an upgrade, holds the feature version, and finalizes (RFC 0071).
 
+use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Routes, invalid};
-use crate::lease::leased;
 use axum::Json;
 use xsan_api::{FinalizeUpgrade, Role, UpgradeStatus};
 use xsan_cluster::{ClusterError, Member};
@@ -10,7 +10,9 @@ pub(super) fn routes() -> Routes {
     Routes::new()
         .get("/v1/upgrade", Role::Viewer, "Show the progress of an upgrade", show)
         .post("/v1/upgrade/hold", Role::Admin, "Hold the feature version", hold)
+        .guarded(Guard::Caller)
         .post("/v1/upgrade/finalize", Role::Admin, "End a hold and raise the feature version", finalize)
+        .guarded(Guard::Caller)
 }
 
 fn member(admin: &Admin) -> Result<&Member, ClusterError> {
@@ -22,11 +24,11 @@ async fn show(admin: Admin) -> Answer<UpgradeStatus> {
 }
 
 async fn hold(admin: Admin) -> Answer<UpgradeStatus> {
-    leased(&*admin.cluster, member(&admin)?.hold_feature_version()).await?;
+    member(&admin)?.hold_feature_version().await?;
     show(admin).await
 }
 
 async fn finalize(admin: Admin, Json(request): Json<FinalizeUpgrade>) -> Answer<UpgradeStatus> {
-    leased(&*admin.cluster, member(&admin)?.finalize_upgrade(&request.without)).await?;
+    member(&admin)?.finalize_upgrade(&request.without).await?;
     show(admin).await
 }

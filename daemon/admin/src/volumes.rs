@@ -2,9 +2,10 @@
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
 use super::{clients, creation, jobs, options, tenants, trash};
-use crate::lease;
+use crate::guards::{Guard, GuardedRoutes};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
+use crate::{commit, lease};
 use axum::Json;
 use raft_meta::format::{CREATION_SINCE, RESERVATIONS_SINCE};
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, SPACE_RESERVATION, Tag, Target};
@@ -36,24 +37,36 @@ pub(super) fn routes() -> Routes {
         .post("/v1/volumes", Role::Operator, "Create a volume", create_volume)
         .for_tenants()
         .patch("/v1/volumes/{name}", Role::Operator, "Resize or rename a volume", change_volume)
+        .guarded(Guard::Clients)
         .for_tenants()
         .delete("/v1/volumes/{name}", Role::Operator, "Delete a volume", trash::delete_volume)
+        .guarded(Guard::Clients)
         .for_tenants()
         .get("/v1/volumes/{name}/status", Role::Viewer, "Show the status of a volume", volume_status)
         .for_tenants()
         .post("/v1/volumes/{name}/attach", Role::Operator, "Move a volume to this host", attach_volume)
+        .guarded(Guard::Clients)
         .post("/v1/volumes/{name}/standby", Role::Operator, "Prepare this host for a live migration", stand_by)
+        .guarded(Guard::Caller)
+        .delete("/v1/volumes/{name}/standby", Role::Operator, "End the preparation for a live migration", end_standby)
+        .get("/v1/volumes/{name}/admissions", Role::Viewer, "Show the admission counter", clients::admissions)
+        .for_tenants()
         .post(
             "/v1/volumes/{name}/reconnect",
             Role::Operator,
             "Make the clients of a volume reconnect",
             reconnect_clients,
         )
+        .guarded(Guard::Caller)
         .for_tenants()
         .post("/v1/volumes/{name}/release", Role::Operator, "Release disconnected clients", clients::release)
+        .guarded(Guard::Caller)
         .for_tenants()
         .post("/v1/volumes/{name}/fence", Role::Operator, "Fence the clients of offline nodes", clients::fence)
+        .guarded(Guard::Clients)
         .get("/v1/volumes/{name}/fence", Role::Viewer, "List the fenced clients of a volume", clients::fenced)
+        .delete("/v1/volumes/{name}/fence", Role::Operator, "Let fenced clients write again", clients::unfence)
+        .guarded(Guard::Caller)
         .post("/v1/volumes/{name}/address", Role::Admin, "Set or remove a service address", set_address)
         .post("/v1/volumes/{name}/shared", Role::Operator, "Allow or forbid multiple writers", set_shared)
         .for_tenants()
@@ -238,10 +251,6 @@ async fn change_volume(
     if request.shrink {
         require(&caller, Role::Admin, "shrink a volume")?;
     }
-    detached(admin.clone(), resize_and_rename(admin, caller, name, request)).await
-}
-
-async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: ChangeVolume) -> Answer<Done> {
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?;
     let (id, old) = (volume.id, volume.register().size);
@@ -259,11 +268,11 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
         }
         let resized = admin.cluster.change_size(name.clone(), ChangeSize { volume: id, size, only_grows: size >= old });
         let resized = async {
-            if size < old {
-                lease::destructive(&*admin.cluster, lease::cancellable(&*admin.cluster, resized)).await
-            } else {
-                lease::leased(&*admin.cluster, resized).await
+            if size >= old {
+                return resized.await;
             }
+            commit::begin(&*admin.cluster).await?;
+            lease::cancellable(&*admin.cluster, resized).await
         };
         provision::with_reserved_size(&*admin.cluster, &caller, id, size, resized).await
     };
@@ -294,22 +303,25 @@ async fn resize_and_rename(admin: Admin, caller: Caller, name: String, request: 
         Ok(())
     };
     clients::refuse_mapped_snapshots(&*admin.cluster, volume, None).await?;
-    done(lease::leased(&*admin.cluster, clients::while_unused(&*admin.cluster, volume, in_use, rename)).await)
+    done(clients::while_unused(&*admin.cluster, volume, in_use, rename).await)
 }
 
 async fn attach_volume(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    detached(admin.clone(), async move {
-        let cluster = &*admin.cluster;
-        let Some(serving) = cluster.serving() else { return done(cluster.attach(name).await) };
-        done(lease::leased(cluster, serving.attach_if(&name, || lease::check_awaited(cluster).is_ok())).await)
-    })
-    .await
+    let cluster = &*admin.cluster;
+    let Some(serving) = cluster.serving() else { return done(cluster.attach(name).await) };
+    done(serving.attach_if(&name, || lease::check_awaited(cluster).is_ok()).await)
 }
 
 async fn stand_by(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(lease::leased(&*admin.cluster, admin.cluster.stand_by(name)).await)
+    done(admin.cluster.stand_by(name).await)
+}
+
+async fn end_standby(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    admin.cluster.serving().inspect(|serving| serving.end_standby(volume));
+    Ok(Json(Done {}))
 }
 
 async fn reconnect_clients(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(lease::leased(&*admin.cluster, admin.cluster.reconnect_all_clients(name)).await)
+    done(admin.cluster.reconnect_all_clients(name).await)
 }

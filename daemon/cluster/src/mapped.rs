@@ -6,7 +6,7 @@ use xsan_api::{ClientState, MappedDevice};
 use xsan_types::VolumeId;
 
 /// Begins the key of a client that may not write, so that it is never mistaken for a writer of the same process or origin.
-pub const READER_PREFIX: &str = "ro/";
+pub const READER_PREFIX: &str = ClientId::READER_PREFIX;
 const DESCRIPTION_PREFIX: &str = "mapped device /dev/xsan/";
 /// Leaves space for an IPv6 address in a description. Names are ASCII.
 const NAME_BYTES_MAX: usize = 72;
@@ -31,10 +31,10 @@ fn device(view: &MetaState, volume: VolumeId, client: &ClientId, attachment: &At
         name: export_name(view, volume, client.snapshot())?,
         client: shown.id,
         host: remote
-            .and_then(|key| key.split([ClientId::SNAPSHOT_SEPARATOR, '#']).next())
+            .and_then(|key| key.split([ClientId::SNAPSHOT_SEPARATOR, ClientId::NUMBER_SEPARATOR, ',']).next())
             .map(str::to_owned)
             .or(shown.node),
-        read_only: client.key.starts_with(READER_PREFIX),
+        read_only: client.is_reader(),
     })
 }
 

@@ -194,6 +194,14 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         self
     }
 
+    /// Changes the handler of the last route, for example to add a layer.
+    #[must_use]
+    pub fn map_last(mut self, change: impl FnOnce(MethodRouter<S>) -> MethodRouter<S>) -> Self {
+        let last = self.declared.pop();
+        self.declared.extend(last.map(|(rule, types, route)| (rule, types, change(route))));
+        self
+    }
+
     /// Adds the routes of `other`.
     #[must_use]
     pub fn merge(mut self, other: Self) -> Self {

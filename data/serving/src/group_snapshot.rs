@@ -163,7 +163,7 @@ pub(crate) async fn coordinate(ownership: &Ownership, names: &[String]) -> Resul
             ownership.call_owner(volume, node, &Prepare { volume }, HELD_WITHIN).await;
             return Ok(Location::Node(node, volume));
         }
-        let attached = ownership.open(volume, name, Demand::Routine).await?;
+        let attached = ownership.open(volume, Demand::Routine).await?;
         ownership.prepare(volume).await;
         Ok::<_, ClusterError>(Location::Here(attached))
     }));

@@ -8,8 +8,7 @@
 //! | [`qos`] | rate limits, reservations and guest latency |
 //! | [`cold_tier`] | the buckets of pools |
 //! | [`power_cut`] | proves which hosts have lost power together |
-//! | [`lease`], [`intent`] | stop operations that are delayed, and their steps in flight |
-//! | `attachments` | the clients that use volumes, also while they are disconnected |
+//! | [`lease`], `guard` | stop operations whose caller has left, and their steps in flight |
 //! | [`volumes`] | attaches and detaches volumes in this process |
 //! | [`cold_scrub`] | verifies the objects of cold tiers |
 //! | [`pools`] | opens pools, and keeps their maps current |
@@ -18,7 +17,9 @@
 //! | [`snapshots`] | snapshot schedules, releasing pins, flattening clones |
 //! | [`data_loss`], [`rebuild`] | finds lost ranges; rebuilds shards for other hosts |
 //! | [`protocol`] | the requests to the owner of a volume |
-//! | `ownership` | takeover and handover between hosts |
+//! | `older_hosts` | what hosts of release 0.2.0 expect of owners, clients and commands |
+//! | `attachments`, `fenced` | the clients that use volumes, also while they are disconnected; those that have lost one |
+//! | `ownership` | claims and handovers between hosts |
 //! | `remote`, `routine` | reads and operations that go to the owner, and follow the volume when it moves |
 //! | `read_only` | sessions of clients that may not write |
 //! | [`standby`], [`group_snapshot`], [`addresses`] | live migration, snapshots of several volumes, service addresses |
@@ -33,10 +34,13 @@ mod compat;
 pub mod data_loss;
 pub mod departure;
 pub mod export;
+mod fenced;
 pub mod group_snapshot;
+#[doc(hidden)]
+pub mod guard;
 mod incomplete;
-pub mod intent;
 pub mod lease;
+mod older_hosts;
 mod ownership;
 pub mod pools;
 pub mod power_cut;
@@ -51,6 +55,7 @@ pub mod snapshots;
 pub mod standby;
 pub mod volumes;
 
+pub use older_hosts::intent;
 pub use service::Serving;
 pub use volumes::VolumeManager;
 

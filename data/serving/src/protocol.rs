@@ -1,9 +1,11 @@
 //! The requests that hosts send to the owner of a volume (RFC 0005). Fields are added, never changed.
 
 use crate::data_loss::KnownLoss;
+use raft_meta::{ClientId, MetaState, Volume};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::time::Duration;
 use xsan_api::{DisconnectedClient, Unreadable, kind_name};
 use xsan_cluster::rpc::{Operation, Request};
 use xsan_cluster::{ClusterError, request};
@@ -94,14 +96,17 @@ impl Request for ChangeSize {
     type Response = Reply;
 }
 
-/// A request that must not affect a client that arrives after it was sent ([`crate::intent`]).
+/// A request that must not affect a client that arrives after it was sent. Without a condition, it is executed at once.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Guarded<R> {
     #[serde(flatten)]
     pub request: R,
-    /// Without it, the request is executed at once. Older hosts ignore it.
+    /// See [`Confirmations`](crate::guard::Confirmations). Hosts before release 0.2.0 ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub intent: Option<u64>,
+    /// The admission counter of the volume must not be higher.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admissions: Option<u64>,
 }
 
 impl<R: Request> Request for Guarded<R> {
@@ -128,7 +133,7 @@ pub struct Reconnect {
 }
 request!(Reconnect -> Reply);
 
-/// Returns the receiver's clients of a volume. Any host can have some, so it goes to all (RFC 0047).
+/// Returns the receiver's clients of a volume. Any host can have some, so it goes to all.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Clients {
     /// The volume.
@@ -144,7 +149,7 @@ request!(Clients -> KnownClients);
 pub enum ClientsAction {
     /// None.
     List,
-    /// New clients wait for a limited time, which a repetition extends.
+    /// New clients wait for a limited time, which a repetition extends. It is needed below feature version 25.
     Exclude {
         /// A random number that identifies the command.
         ticket: u64,
@@ -170,6 +175,46 @@ pub struct KnownClients {
     pub connected: usize,
     /// The clients that have none.
     pub disconnected: Vec<DisconnectedClient>,
+}
+
+/// How long a host may take to respond to [`Clients`].
+pub(crate) const RESPOND_WITHIN: Duration = Duration::from_secs(3);
+
+/// The responses of all hosts to [`Clients`].
+pub(crate) struct Responses {
+    pub known: KnownClients,
+    /// Every host has responded.
+    pub is_complete: bool,
+    /// The recorded clients of the hosts that did not respond.
+    pub unreported: Vec<(ClientId, DisconnectedClient)>,
+}
+
+impl Responses {
+    /// Fails with `in_use` of the number of connected clients, or if there are disconnected ones.
+    pub fn refuse_clients(
+        self,
+        view: &MetaState,
+        volume: &Volume,
+        in_use: impl FnOnce(usize) -> ClusterError,
+    ) -> Result<(), ClusterError> {
+        if self.known.connected > 0 {
+            Err(in_use(self.known.connected))
+        } else {
+            self.refuse_disconnected(view, volume)
+        }
+    }
+
+    pub fn refuse_disconnected(self, view: &MetaState, volume: &Volume) -> Result<(), ClusterError> {
+        let mut clients = self.known.disconnected;
+        clients.extend(self.unreported.into_iter().map(|(_, client)| client));
+        let devices = xsan_cluster::mapped::devices(view, volume.id);
+        clients.retain(|client| !client.has_snapshot_among(&devices));
+        if clients.is_empty() {
+            Ok(())
+        } else {
+            Err(ClusterError::Disconnected { name: volume.name.to_string(), clients })
+        }
+    }
 }
 
 /// Pins a checkpoint: a snapshot that has no name yet.
@@ -362,8 +407,11 @@ mod tests {
     #[test]
     fn older_hosts_and_guarded_requests_understand_each_other() {
         let (old, new) = (r#"{"volume":7,"force":true}"#, r#"{"volume":7,"force":true,"intent":0}"#);
-        let Guarded::<Release> { request, intent } = serde_json::from_str(old).expect("a request");
-        assert_eq!((intent, wire(&Guarded { request, intent: Some(0) })), (None, format!("3 Control {new}")));
+        let Guarded::<Release> { request, intent, admissions } = serde_json::from_str(old).expect("a request");
+        assert_eq!(
+            (intent, wire(&Guarded { request, intent: Some(0), admissions })),
+            (None, format!("3 Control {new}"))
+        );
         assert!(serde_json::from_str::<Release>(new).expect("a request").force);
         for (reply, bytes) in [
             (GuardedReply::Executed(Reply::Done), r#""done""#),

@@ -1,4 +1,4 @@
-//! The session of a client that may not write (RFC 0067). It does not keep its volume on this node: each request goes to wherever
+//! The session of a client that may not write. It does not keep its volume on this node: each request goes to wherever
 //! the volume is served, so the client does not notice when a guest takes it.
 
 use crate::export::{Outcome, VolumeExport, export_key};
@@ -41,7 +41,7 @@ impl ReadOnlyExport {
 impl Session {
     fn here(&self) -> Option<VolumeExport> {
         let mut here = lock(&self.here);
-        let attached = here.upgrade().or_else(|| self.ownership.claim(self.volume))?;
+        let attached = here.upgrade().or_else(|| self.ownership.served(self.volume))?;
         *here = Arc::downgrade(&attached);
         Some(VolumeExport::for_reader(attached, self.transport))
     }

@@ -1,4 +1,4 @@
-//! Routine work runs where its volume is served, and follows the volume when a guest takes it elsewhere (RFC 0067).
+//! Routine work runs where its volume is served, and follows the volume when a guest takes it elsewhere (docs/design/ownership.md#owners).
 
 use crate::ownership::{Demand, Ownership, POLL_EVERY};
 use crate::volumes::Attached;
@@ -50,7 +50,7 @@ pub(crate) async fn follow<T, F: Future<Output = Result<T, ClusterError>>>(
     }
 }
 
-/// As [`Ownership::open`], but the takeover continues if the caller gives up, so that it leaves no false owner record.
+/// As [`Ownership::open`], but the takeover continues if the caller gives up, so that the next caller need not repeat it.
 pub(crate) async fn open(
     ownership: &Arc<Ownership>,
     id: VolumeId,
@@ -58,12 +58,11 @@ pub(crate) async fn open(
 ) -> Result<Arc<Attached>, ClusterError> {
     let env = &ownership.member.env;
     // Otherwise callers that give up would queue one attempt each.
-    while ownership.is_taking_over(id) {
+    while ownership.phase(id).is_some() {
         env.sleep(POLL_EVERY).await;
     }
-    let name = ownership.member.view().volume(id).map_or_else(|| id.to_string(), |volume| volume.name.to_string());
     let (ownership, (sender, opened)) = (Arc::clone(ownership), tokio::sync::oneshot::channel());
-    drop(env.spawn("open volume", async move { drop(sender.send(ownership.open(id, &name, demand).await)) }));
+    drop(env.spawn("open volume", async move { drop(sender.send(ownership.open(id, demand).await)) }));
     opened.await.unwrap_or(Err(ClusterError::Closing))
 }
 

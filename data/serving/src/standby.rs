@@ -1,7 +1,6 @@
-//! Standby for live migration (RFC 0008): QEMU opens a volume on the destination host while the source host still serves it.
-//! Reads are forwarded to the owner, and the first write moves the volume here.
+//! Standby for live migration (docs/design/ownership.md#migration): QEMU opens a volume on the destination host while the source
+//! host still serves it. Reads are forwarded to the owner, and the first write moves the volume here.
 
-use crate::attachments::Fenced;
 use crate::export::{Outcome, VolumeExport, export_key, volume_info};
 use crate::lock;
 use crate::ownership::{Demand, Ownership};
@@ -9,6 +8,7 @@ pub use crate::remote::read;
 use crate::remote::read_at_owner;
 use crate::volumes::{Attached, may_read_cold_data};
 use raft_meta::MetaState;
+use raft_meta::ownership::Fenced;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -38,7 +38,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 pub struct Grant {
     since: Moment,
     is_used: AtomicBool,
-    /// The volume's fenced clients when it was given. A later fence may concern its sessions, and ends it (RFC 0082).
+    /// The volume's fenced clients when it was given. A later fence may concern its sessions, and ends it.
     fenced: Option<Fenced>,
 }
 
@@ -69,6 +69,13 @@ impl Standby {
         let grant = Grant { since: member.env.now(), is_used: AtomicBool::new(false), fenced };
         lock(&self.grants).insert(volume, Arc::new(grant));
         Ok(())
+    }
+
+    /// Admits no further clients. An open session may be a guest that has migrated, and has not written yet.
+    pub fn withdraw(&self, volume: VolumeId) {
+        if lock(&self.grants).remove(&volume).is_some() {
+            tracing::info!(%volume, "no longer on standby for a live migration");
+        }
     }
 
     /// Opens a session on a volume that another node serves, if that was granted.
@@ -123,22 +130,13 @@ impl Session {
         self.standby.ownership.other_owner(&self.member().view(), self.volume)
     }
 
-    fn name(&self) -> Result<String, ClusterError> {
-        let view = self.member().view();
-        let volume = view.volume(self.volume).ok_or_else(|| ClusterError::NoVolume(self.volume.to_string()))?;
-        Ok(volume.name.to_string())
-    }
-
     fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
     }
 
     /// Opens the volume as for a new client, which never takes it from other clients.
     async fn opened(&self) -> Result<&VolumeExport, ClusterError> {
-        let open = || async {
-            let name = self.name()?;
-            self.serve(self.standby.ownership.open(self.volume, &name, Demand::Writer).await?)
-        };
+        let open = || async { self.serve(self.standby.ownership.open(self.volume, Demand::Writer).await?) };
         self.here.get_or_try_init(open).await
     }
 
@@ -150,7 +148,8 @@ impl Session {
         let is_wanted = || !self.has_ended();
         let move_here = || async {
             self.end_if_fenced(&*self.member().newest_view().await?)?;
-            self.serve(self.standby.ownership.move_here(self.volume, is_wanted).await?)
+            let (attached, _transition) = self.standby.ownership.move_here(self.volume, is_wanted).await?;
+            self.serve(attached)
         };
         self.here.get_or_try_init(move_here).await
     }
@@ -264,6 +263,10 @@ impl Export for StandbyExport {
 
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         self.0.here.get()?.turn(bytes)
+    }
+
+    fn prepare_change(&self) -> Outcome<()> {
+        self.change(|_| Box::pin(std::future::ready(Ok(()))))
     }
 
     fn info(&self) -> ExportInfo {

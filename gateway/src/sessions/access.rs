@@ -3,6 +3,7 @@
 use super::{Guard, Order, Peer, Session, Sessions, Table};
 use crate::export::{Export, ExportInfo, Exports, OpenError};
 use crate::gate::{DEVICE_SUFFIX, Pass, Permission, RECONNECTS_SUFFIX, requested};
+use crate::observer::CERTIFICATE_SEPARATOR;
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -140,7 +141,10 @@ impl Guard {
         self.sessions.lock().unauthorized.remove(&self.session.id);
         let export = match permission {
             Permission::ReadOnly => exports.open_read_only(name, self.peer().transport).await?,
-            Permission::ReadWrite => self.open_for_writing(exports, name).await?,
+            Permission::ReadWrite => match self.open_for_writing(exports, name).await {
+                Err(refusal @ OpenError::Unavailable(_)) => return self.final_answer(name).ok_or(refusal),
+                opened => opened?,
+            },
         };
         if let Some(pass) = pass {
             // The name may belong to another export by now. Under this lock, a concurrent review either sees the export or
@@ -158,13 +162,27 @@ impl Guard {
         let Some(observer) = self.sessions.observer.get() else {
             return exports.open(name, self.peer().transport).await;
         };
-        if let Some(why) = Arc::clone(observer).refusal(name, self.peer()).await {
+        let peer = &self.observed_peer();
+        if let Some(why) = Arc::clone(observer).refusal(name, peer).await {
             return Err(OpenError::Unavailable(why));
         }
-        let opened = exports.open(name, self.peer().transport).await;
+        let opened = exports.open(name, peer.transport).await;
         if matches!(opened, Err(OpenError::Unavailable(_))) {
-            Arc::clone(observer).refused(name, self.peer()).await;
+            Arc::clone(observer).refused(name, peer).await;
         }
         opened
+    }
+
+    fn final_answer(&self, name: &str) -> Option<Arc<dyn Export>> {
+        let observer = self.sessions.observer.get().filter(|_| !self.session.is_device.load(Ordering::Relaxed))?;
+        observer.final_answer(name, &self.observed_peer())
+    }
+
+    pub(super) fn observed_peer(&self) -> Peer {
+        let mut peer = self.peer().clone();
+        if let Some(client) = self.session.access.pass.get().and_then(|pass| pass.client()) {
+            peer.address.extend([CERTIFICATE_SEPARATOR, client]);
+        }
+        peer
     }
 }

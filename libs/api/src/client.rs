@@ -31,6 +31,9 @@ pub const KEY_HEADER: &str = "idempotency-key";
 /// The header of the response to such a repetition.
 pub const REPLAYED_HEADER: &str = "idempotent-replayed";
 
+/// The header that makes a request fail if the admission counter of its volume no longer has this value.
+pub const ADMISSIONS_HEADER: &str = "xsan-if-admissions";
+
 /// A response that takes longer counts as slow.
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// Far more than the status of the largest cluster. It protects against a socket that belongs to another program.
@@ -161,6 +164,7 @@ pub struct Client {
     transport: Arc<dyn Transport>,
     token: Option<Arc<str>>,
     key: Option<Arc<str>>,
+    admissions: Option<u64>,
     on_slow_response: fn(),
     on_stale_response: Option<fn()>,
 }
@@ -176,7 +180,7 @@ impl Client {
     #[must_use]
     pub fn new(env: Env, socket: PathBuf) -> Self {
         let transport = Arc::new(Socket { env: env.clone(), path: socket.clone() });
-        Self { env, socket, transport, token: None, key: None, on_slow_response: || {}, on_stale_response: None }
+        Self { socket, ..Self::with_transport(env, "", transport) }
     }
 
     /// Creates a client of another endpoint, which messages call `name`.
@@ -188,6 +192,7 @@ impl Client {
             transport,
             token: None,
             key: None,
+            admissions: None,
             on_slow_response: || {},
             on_stale_response: None,
         }
@@ -203,6 +208,13 @@ impl Client {
     #[must_use]
     pub fn with_idempotency_key(&self, key: &str) -> Self {
         Self { key: Some(key.into()), ..self.clone() }
+    }
+
+    /// A client whose change of a volume cannot harm a client that opens it from now on, however long the request is delayed.
+    /// If the counter cannot be read, the change itself reports why, or the daemon is too old.
+    pub async fn unless_opened(&self, volume: &str) -> Self {
+        let counter = self.get::<crate::Admissions>(&crate::route!("/v1/volumes/{}/admissions", volume)).await;
+        Self { admissions: counter.ok().and_then(|counter| counter.admissions), ..self.clone() }
     }
 
     /// Sends a POST request whose response is a file.
@@ -343,6 +355,9 @@ impl Client {
         }
         if let Some(key) = &self.key {
             request = request.header(KEY_HEADER, escape(key));
+        }
+        if let Some(admissions) = self.admissions {
+            request = request.header(ADMISSIONS_HEADER, admissions);
         }
         if self.on_stale_response.is_some() {
             request = request.header(CONFIRM_HEADER, "1");

@@ -204,7 +204,7 @@ impl fmt::Display for MappedDevice {
     }
 }
 
-/// A client that has not closed its volume, and has no known connection (RFC 0047).
+/// A client that has not closed its volume, and has no known connection (docs/design/ownership.md#clients).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DisconnectedClient {
     /// Selects it for a release.
@@ -390,10 +390,25 @@ impl VolumeInfo {
     }
 }
 
-/// The processes that may never write to a volume again (RFC 0082).
+/// The admission counter of a volume.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Admissions {
+    /// It rises whenever a new client that may write opens the volume. `None`: the feature version is below 25.
+    pub admissions: Option<u64>,
+}
+
+/// Lets fenced clients write to a volume again.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct UnfenceClients {
+    /// The name of a client that has a certificate; `None` selects all, including processes.
+    #[serde(default)]
+    pub client: Option<String>,
+}
+
+/// The clients that may not write to a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FencedClients {
-    /// Each is `BOOT_ID:PID_NAMESPACE:PID:START_TIME`. The newest come last.
+    /// Each is `BOOT_ID:PID_NAMESPACE:PID:START_TIME`, or `client=NAME` for a certificate. The newest come last.
     pub processes: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! A client that has lost its connection still uses its volume (RFC 0047).
+//! A client that has lost its connection still uses its volume (docs/design/ownership.md#clients).
 
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};

@@ -32,6 +32,7 @@ mod damage;
 mod devices;
 mod disks;
 mod encryption;
+mod fencing;
 mod file_systems;
 mod full;
 mod give_up;

@@ -1,6 +1,6 @@
-//! Only a client that may write keeps a volume on its host (RFC 0067).
+//! Only a client that may write keeps a volume on its host (docs/design/ownership.md#owners).
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 use xsan_gateway::nbd::proto::export_flag;
 use xsan_tests::tools::{installed, tool};
@@ -55,14 +55,17 @@ async fn a_read_only_client_follows_its_volume_and_only_a_writer_locks_a_guest_o
     }
     hosts.ok(2, &["volume", "attach", "vm1"]);
     let uri = format!("nbd+unix:///vm1?socket={}/nbd.sock", hosts.dir(2).display());
-    let mut rival =
-        tool("qemu-io").args(["-f", "raw", &uri]).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().expect("qemu-io");
-    writeln!(rival.stdin.as_ref().expect("its input"), "write -P 5 0 4k").expect("a command");
-    eventually(60, "the second writer has written", || {
-        let volume = hosts.ok(3, &["volume", "stat", "vm1"]);
-        if volume["engine"]["writes"] == 1 { Ok(()) } else { Err(volume.to_string()) }
-    });
-    assert_eq!(late.read(0, 4096).await.expect("it follows again"), [5; 4096]);
+    let mut rival = tool("qemu-io")
+        .args(["-f", "raw", &uri])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("qemu-io");
+    // If it wrote, the guest would be fenced.
+    writeln!(rival.stdin.as_ref().expect("its input"), "read 0 4k").expect("a command");
+    let output = BufReader::new(rival.stdout.as_mut().expect("its output"));
+    assert!(output.lines().map_while(Result::ok).any(|line| line.contains("read 4096/4096")), "qemu-io has exited");
+    assert_eq!(late.read(0, 4096).await.expect("it follows again"), [3; 4096]);
     assert!(hosts.connect(1, "vm1").await.is_err());
     let health = hosts.run(3, &["health"]).stdout;
     assert!(health.contains("on node n1 is locked out of volume vm1, which is in use on node n2"), "{health}");

@@ -1,4 +1,4 @@
-//! Guests that migrate: their disk is open on two hosts for a while (RFC 0008).
+//! Guests that migrate: their disk is open on two hosts for a while (docs/design/ownership.md#migration).
 
 use std::time::Duration;
 use xsan_gateway::nbd::proto::command;

@@ -174,7 +174,8 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
             let resize = if yes { None } else { planned_resize(client, &which).await? };
             let resize = resize.map(|change| format!(" Its size changes {change}.")).unwrap_or_default();
             confirm(yes, &format!("Roll volume {volume} back to snapshot {snapshot}? {kept}{resize}"))?;
-            let done: RolledBack = client.post(&path(&which, "/rollback"), &Done {}).await?;
+            let done: RolledBack =
+                client.unless_opened(volume).await.post(&path(&which, "/rollback"), &Done {}).await?;
             let before = &done.before;
             let text = match &done.kept_volume {
                 None => {

@@ -20,7 +20,8 @@ pub(super) async fn delete(
         let prompt = format!("Delete volume {name} ({size}) and all its data?{permanent} Type its name to confirm: ");
         consent::ask(&prompt, name, "deleting a volume requires confirmation", "deleted")?;
     }
-    let deleted = client.delete(&route!("/v1/volumes/{}", name), &request).await.map_err(Failure::from);
+    let deleted =
+        client.unless_opened(name).await.delete(&route!("/v1/volumes/{}", name), &request).await.map_err(Failure::from);
     let deleted: DeletedVolume = deleted.map_err(|failure| if yes { with_yes(failure, name) } else { failure })?;
     output::done(output, &deleted, &describe(name, &deleted));
     if !deleted.clients.is_empty() {

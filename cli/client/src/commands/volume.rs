@@ -254,6 +254,9 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Their first write moves it here.
         #[arg(long)]
         standby: bool,
+        /// End that preparation, for example after a migration has failed.
+        #[arg(long, conflicts_with = "standby")]
+        no_standby: bool,
     },
     /// Release the disconnected clients of a volume.
     ///
@@ -267,14 +270,30 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         #[arg(long, value_name = "ID")]
         client: Option<String>,
     },
-    /// Release the clients of hosts that do not respond, and keep them from ever writing to a volume again.
+    /// Release the clients of hosts that do not respond, and keep them from writing to a volume again.
     ///
     /// Use this before you start a guest or mount a file system elsewhere after its host has failed. If that host returns
-    /// without a reboot, its guest or device gets no further access. Asks for confirmation.
+    /// without a reboot, its guest or device gets I/O errors. Disconnected clients that have a certificate are fenced too.
+    /// Asks for confirmation.
     Fence {
         /// Volume name.
         #[arg(value_parser = name)]
         name: String,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// Let the fenced clients of a volume write to it again.
+    ///
+    /// First make sure that their old guests and devices have stopped, because their waiting writes would be applied. A new
+    /// process on a host of the cluster never needs this. Asks for confirmation.
+    Unfence {
+        /// Volume name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// Only the client with this certificate. `xsan client list` shows the names.
+        #[arg(long, value_name = "NAME")]
+        client: Option<String>,
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
@@ -457,7 +476,8 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Resize { name, size, shrink, reconnect } => {
             let size = resolve_size(client, &name, size).await?;
             let request = ChangeVolume { size: Some(size), shrink, name: None };
-            let done: Done = client.patch(&route!("/v1/volumes/{}", name), &request).await?;
+            let guarded = if shrink { &client.unless_opened(&name).await } else { client };
+            let done: Done = guarded.patch(&route!("/v1/volumes/{}", name), &request).await?;
             if reconnect {
                 let _: Done = client.post(&route!("/v1/volumes/{}/reconnect", name), &Done {}).await?;
             }
@@ -515,20 +535,25 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         }
         VolumeCommand::Rename { name, new_name } => {
             let request = ChangeVolume { name: Some(new_name.clone()), ..ChangeVolume::default() };
-            let done: Done = client.patch(&route!("/v1/volumes/{}", name), &request).await?;
+            let done: Done = client.unless_opened(&name).await.patch(&route!("/v1/volumes/{}", name), &request).await?;
             output::done(output, &done, &format!("volume {name} renamed to {new_name}"));
         }
-        VolumeCommand::Attach { name, standby: true } => {
+        VolumeCommand::Attach { name, no_standby: true, .. } => {
+            let done: Done = client.delete(&route!("/v1/volumes/{}/standby", name), &Done {}).await?;
+            output::done(output, &done, &format!("this node is not on standby for volume {name}"));
+        }
+        VolumeCommand::Attach { name, standby: true, .. } => {
             let done: Done = client.post(&route!("/v1/volumes/{}/standby", name), &Done {}).await?;
             let text = format!("volume {name} can now be opened on this node; the first write moves it here");
             output::done(output, &done, &text);
         }
-        VolumeCommand::Attach { name, standby: false } => {
+        VolumeCommand::Attach { name, .. } => {
             let done: Done = client.post(&route!("/v1/volumes/{}/attach", name), &Done {}).await?;
             output::done(output, &done, &format!("volume {name} is now served by this node"));
         }
         VolumeCommand::Release { name, client: id } => release(client, &name, id, output).await?,
         VolumeCommand::Fence { name, yes } => fence(client, &name, yes, output).await?,
+        VolumeCommand::Unfence { name, client: which, yes } => unfence(client, &name, which, yes, output).await?,
         VolumeCommand::Clone { which, name, size, pool, policy, labels } => {
             let request = xsan_api::CloneSnapshot { name, size, pool, policy, labels: labels.checked(client).await? };
             super::snapshot::make_clone(client, &which, request, output).await?;
@@ -568,7 +593,26 @@ async fn fence(client: &Client, name: &str, yes: bool, output: Output) -> Result
     let fenced: Vec<&str> = done.released.iter().map(|client| client.description.as_str()).collect();
     let text = match fenced.is_empty() {
         true => format!("volume {name} has no clients on hosts that do not respond"),
-        false => format!("volume {name}: released {}; the local writers among them are fenced", fenced.join("; ")),
+        false => format!(
+            "volume {name}: released {}; the processes and certificates among them are fenced",
+            fenced.join("; ")
+        ),
+    };
+    output::done(output, &done, &text);
+    Ok(())
+}
+
+async fn unfence(client: &Client, name: &str, which: Option<String>, yes: bool, output: Output) -> Result<(), Failure> {
+    crate::consent::confirm(yes, &format!("Fenced clients that are still running can overwrite volume {name}."))?;
+    let request = xsan_api::UnfenceClients { client: which };
+    let done: xsan_api::FencedClients = client.delete(&route!("/v1/volumes/{}/fence", name), &request).await?;
+    let text = match (done.processes.len(), request.client) {
+        (0, Some(which)) => {
+            let text = format!("client {which:?} is not fenced from volume {name}");
+            return Err(refused("not_found", text, "see `xsan client list` for the names of clients"));
+        }
+        (0, None) => format!("volume {name} has no fenced clients"),
+        (count, _) => format!("volume {name}: unfenced {}", xsan_api::text::counted(count, "client")),
     };
     output::done(output, &done, &text);
     Ok(())

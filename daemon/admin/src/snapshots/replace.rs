@@ -8,6 +8,7 @@ use crate::handler::find_volume;
 use raft_meta::options::{SPACE_RESERVATION, Scope, Target};
 use raft_meta::{AddressCommand, Command, MetaState, PinId, PolicyCommand, ScheduleId, SnapshotCommand};
 use xsan_cluster::error::ClusterError;
+use xsan_serving::guard::Guard;
 use xsan_types::VolumeId;
 
 /// Characters of a volume's name that leave space for a suffix.
@@ -39,7 +40,10 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
         cluster.catch_up().await;
     }
     let new = find_volume(&cluster.view(), &name)?.id;
-    let mut commands = move_settings(&view, old, new);
+    let kept = kept_names(which).find(|name| view.volume_named(name).is_none()).unwrap_or_default();
+    let mut commands = Vec::from_iter(Guard::current(old).map(Guard::condition));
+    commands.extend(move_settings(&view, old, new));
+    commands.push(Command::RenameVolume { volume: old, name: kept.parse()? });
     if view.version() >= raft_meta::format::AUTOMATION_SINCE {
         // A repetition would not find a setting that has left the old volume.
         commands = vec![raft_meta::Batch::from_iter(commands).into()];
@@ -47,8 +51,7 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
     for command in commands {
         cluster.propose(command).await?;
     }
-    let kept = kept_names(which).find(|name| view.volume_named(name).is_none()).unwrap_or_default();
-    rename(cluster, old, &kept).await?;
+    cluster.renamed(old, &kept);
     take_over(cluster, old, new, &which.volume).await?;
     Ok(kept)
 }
@@ -73,12 +76,8 @@ pub(super) async fn resume(
 /// The grants are copied while no volume has the name, so that a revocation during the rollback is not undone.
 async fn take_over(cluster: &dyn Cluster, old: VolumeId, new: VolumeId, name: &str) -> Result<(), ClusterError> {
     crate::access::copy_grants(cluster, old, new).await?;
-    rename(cluster, new, name).await
-}
-
-async fn rename(cluster: &dyn Cluster, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
-    cluster.propose(Command::RenameVolume { volume, name: name.parse()? }).await?;
-    cluster.renamed(volume, name);
+    cluster.propose(Command::RenameVolume { volume: new, name: name.parse()? }).await?;
+    cluster.renamed(new, name);
     Ok(())
 }
 

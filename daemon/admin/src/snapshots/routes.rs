@@ -1,7 +1,7 @@
 //! The routes of snapshots and clones.
 
+use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, done, find_volume, invalid, require};
-use crate::lease;
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
 use crate::snapshots::{self, Kept, Wanted, Which, list};
@@ -32,6 +32,7 @@ pub(crate) fn routes() -> Routes {
         .post("/v1/volumes/{name}/snapshots/{snapshot}/lock", Role::Operator, "Lock a snapshot", lock)
         .for_tenants()
         .post("/v1/volumes/{name}/snapshots/{snapshot}/rollback", Role::Operator, "Roll back a volume", roll_back)
+        .guarded(Guard::Clients)
         .for_tenants()
         .post("/v1/volumes/{name}/snapshots/{snapshot}/clone", Role::Operator, "Clone a snapshot", make_clone)
         .for_tenants()
@@ -80,30 +81,29 @@ async fn lock(
 }
 
 async fn roll_back(admin: Admin, caller: Caller, Path(which): Path<Which>) -> Answer<RolledBack> {
-    detached(admin.clone(), async move {
-        let view = admin.cluster.view();
-        let volume = view.volume_named(&which.volume).inspect(|volume| commit::bind_name(volume));
-        // Only their names identify its two volumes, and it gives the grants of one to the other.
-        if volume.is_none() && view.volume_named(&snapshots::replace::clone_name(&which)).is_some() {
-            require(&caller, Role::Admin, "complete an interrupted rollback")?;
+    let view = admin.cluster.view();
+    let volume = view.volume_named(&which.volume).inspect(|volume| commit::bind_name(volume));
+    // Only their names identify its two volumes, and it gives the grants of one to the other.
+    if volume.is_none() && view.volume_named(&snapshots::replace::clone_name(&which)).is_some() {
+        require(&caller, Role::Admin, "complete an interrupted rollback")?;
+    }
+    let previous_size = volume.map(|volume| volume.register().size);
+    let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
+    let rollback = async {
+        commit::begin(&*admin.cluster).await?;
+        snapshots::roll_back_or_replace(&*admin.cluster, &view, &which).await
+    };
+    let kept = match volume.zip(size) {
+        Some((volume, size)) => {
+            provision::with_reserved_size(&*admin.cluster, &caller, volume.id, size, rollback).await
         }
-        let previous_size = volume.map(|volume| volume.register().size);
-        let size = volume.and_then(|volume| Some(view.snapshot_named(volume.id, &which.snapshot)?.1.size));
-        let rollback =
-            lease::destructive(&*admin.cluster, snapshots::roll_back_or_replace(&*admin.cluster, &view, &which));
-        let kept = match volume.zip(size) {
-            Some((volume, size)) => {
-                provision::with_reserved_size(&*admin.cluster, &caller, volume.id, size, rollback).await
-            }
-            None => rollback.await,
-        };
-        let (before, kept_volume) = match kept? {
-            Kept::Snapshot(before) => (before, None),
-            Kept::Volume(kept) => (String::new(), Some(kept)),
-        };
-        Ok(Json(RolledBack { before, kept_volume, previous_size, size }))
-    })
-    .await
+        None => rollback.await,
+    };
+    let (before, kept_volume) = match kept? {
+        Kept::Snapshot(before) => (before, None),
+        Kept::Volume(kept) => (String::new(), Some(kept)),
+    };
+    Ok(Json(RolledBack { before, kept_volume, previous_size, size }))
 }
 
 async fn make_clone(

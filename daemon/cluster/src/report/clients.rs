@@ -1,4 +1,4 @@
-//! Clients that use a volume although they are not connected (RFC 0047).
+//! Clients that use a volume although they are not connected (docs/design/ownership.md#clients).
 
 use super::Facts;
 use raft_meta::{Attachment, ClientId, MetaState};
@@ -18,7 +18,7 @@ pub struct WriteConflict {
     pub writer: String,
 }
 
-/// A client that may write, and was refused because the volume is in use on another node (RFC 0067).
+/// A client that may write, and was refused because the volume is in use on another node (docs/design/ownership.md#owners).
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LockedOut {
     /// The volume.

@@ -112,13 +112,13 @@ pub struct NodeReport {
     pub take_overs_waiting: BTreeMap<VolumeId, String>,
     /// What it did.
     pub counters: ProcessCounters,
-    /// Its clients that use a volume without a connection (RFC 0047).
+    /// Its clients that use a volume without a connection (docs/design/ownership.md#clients).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub disconnected: BTreeMap<VolumeId, Vec<DisconnectedClient>>,
     /// Disconnected processes whose volume one of its clients has written to. They may have exited.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub write_conflicts: Vec<WriteConflict>,
-    /// The number of its read-only connections to each volume. It need not serve that volume (RFC 0067).
+    /// The number of its read-only connections to each volume. It need not serve that volume (docs/design/ownership.md#owners).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub readers: BTreeMap<VolumeId, usize>,
     /// The clients that it has refused, and that may still need their volume.

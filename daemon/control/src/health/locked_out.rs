@@ -1,4 +1,4 @@
-//! Guests that cannot open their volume because it is in use on another node (RFC 0067).
+//! Guests that cannot open their volume because it is in use on another node (docs/design/ownership.md#owners).
 
 use xsan_api::{ClientState, Problem};
 use xsan_cluster::report::{Facts, LockedOut, NodeReport};

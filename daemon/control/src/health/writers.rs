@@ -1,8 +1,9 @@
-//! Writes to a volume whose guest was disconnected but is still running (RFC 0047).
+//! Writes to a volume whose guest was disconnected but is still running (docs/design/ownership.md#fencing).
 
 use raft_meta::MetaState;
+use raft_meta::ownership::Fenced;
 use xsan_api::{ClientState, ObjectKind, Problem};
-use xsan_cluster::report::{NodeReport, WriteConflict};
+use xsan_cluster::report::{NodeReport, WriteConflict, disconnected_client};
 
 /// Whether the node of the disconnected client confirms that it is running, or it has reconnected there.
 fn is_running(view: &MetaState, reports: &[&NodeReport], conflict: &WriteConflict) -> bool {
@@ -23,9 +24,15 @@ pub(crate) fn problems(view: &MetaState, reports: &[&NodeReport]) -> Vec<Problem
     let problem = |WriteConflict { volume, client, writer, .. }: &WriteConflict| {
         let (name, guest) = (view.volume(*volume)?.name.to_string(), &client.description);
         let node = client.node.as_ref().map(|node| format!(" from node {node}")).unwrap_or_default();
+        let mut recorded = view.attachments.get(volume).into_iter().flatten();
+        let is_fenced = recorded.any(|(it, attachment)| {
+            disconnected_client(view, it, attachment, client.state).id == client.id
+                && Fenced::includes(view, *volume, &it.key)
+        });
+        let effect = if is_fenced { "gets I/O errors" } else { "its cached data may not match the volume" };
         let message = format!(
             "volume {name}: {writer} wrote to it while {guest} was disconnected{node}; that client is still \
-             running, and its cached data may not match the volume"
+             running, and {effect}"
         );
         let advice = format!(
             "power off {guest}, and check the file system before you start it again; if it is disconnected and no \

@@ -13,7 +13,7 @@ pub(super) fn incomplete_info(facts: &Facts, volume: VolumeId) -> Option<Incompl
     let is_silent = facts.nodes.iter().any(|node| is_online(node.id) && node.told().is_none());
     // Only the writer can connect.
     let is_connected = facts.volume(volume).is_some_and(|report| report.clients > 0);
-    // A writer that has lost its connection stays attached until its process is known to have exited (RFC 0047).
+    // A writer that has lost its connection stays attached until its process is known to have exited (docs/design/ownership.md#clients).
     let disconnected = facts.disconnected_clients(volume);
     // It also has no connection before its first one, during a resize, and after its last one.
     let has_process = facts.reports().any(|report| report.writers.contains(&mark.token));

@@ -14,7 +14,7 @@ use self::network::{LEASE, Network, is_leased, may_change_addresses, refused};
 use self::placement::{choose_server, leaves_its_server, needs_server};
 use crate::export::{VolumeExport, export_key, volume_info};
 use crate::lock;
-use crate::ownership::{Demand, Ownership};
+use crate::ownership::{Demand, Ownership, Phase};
 use crate::protocol::{Reply, Serve};
 use crate::volumes::Attached;
 use lsm_block::Health;
@@ -161,7 +161,7 @@ impl Leases {
 
     /// Whether this host should have the address of a volume now.
     fn should_hold(&self, view: &MetaState, id: VolumeId) -> bool {
-        if self.closing.load(Ordering::Relaxed) || self.ownership.is_released(id) {
+        if self.closing.load(Ordering::Relaxed) || self.ownership.phase(id) == Some(Phase::Releasing) {
             return false;
         }
         let Some(attached) = self.ownership.volumes.serving(id) else { return false };
@@ -397,7 +397,7 @@ impl Leases {
         let is_up = own.and_then(|own| view.node(own)).is_some_and(|node| node.state == NodeState::Up);
         let leaves = is_up && leaves_its_server(&view, id);
         let is_needed = leaves || needs_server(&view, id, own);
-        if self.ownership.claim(id).is_some() || self.ownership.is_taking_over(id) || !is_needed {
+        if self.ownership.served(id).is_some() || self.ownership.phase(id).is_some() || !is_needed {
             return Reply::Done;
         }
         if let Err(fault) = self.can_hold(&record.place) {
@@ -414,12 +414,11 @@ impl Leases {
         let (this, name) = (Arc::clone(self), volume.name.as_str().to_owned());
         drop(self.member().env.spawn("serve for address", async move {
             tracing::info!(volume = name, "now serving the volume for its service address");
-            let known = this.member().view().hosts.served.get(&id).copied();
             let taken = if leaves {
                 let is_needed = |view: &MetaState| leaves_its_server(view, id) || needs_server(view, id, own);
-                this.ownership.attach(&name, || is_needed(&this.member().view())).await.map(Some)
+                this.ownership.attach(&name, || is_needed(&this.member().view())).await
             } else {
-                this.ownership.take_unserved(id, known, Demand::Writer).await
+                this.ownership.open(id, Demand::Address).await
             };
             if let Err(error) = taken {
                 tracing::warn!(volume = name, %error, "cannot serve the volume for its service address");
@@ -490,11 +489,7 @@ async fn serve_own(this: &Arc<Leases>, served_at: &mut BTreeMap<VolumeId, Moment
     served_at.retain(|_, at| now.since(*at) < RETRY_AFTER);
     for &id in view.addresses.keys() {
         let is_own = this.ownership.is_recorded(&view, id);
-        let is_idle = || {
-            this.ownership.volumes.serving(id).is_none()
-                && !this.ownership.is_taking_over(id)
-                && !this.ownership.is_released(id)
-        };
+        let is_idle = || this.ownership.volumes.serving(id).is_none() && this.ownership.phase(id).is_none();
         if is_own && is_idle() && !served_at.contains_key(&id) {
             served_at.insert(id, now);
             this.serve(id).await;
@@ -595,8 +590,9 @@ impl OneVolume {
             return Err(OpenError::NotFound);
         }
         crate::incomplete::check(&self.ownership.member.view(), name)?;
-        let attached = (!self.ownership.is_released(self.id)).then(|| self.ownership.claim(self.id)).flatten();
-        attached.ok_or_else(|| {
+        let is_staying = self.ownership.phase(self.id) != Some(Phase::Releasing);
+        let attached = self.ownership.volumes.serving(self.id).filter(|it| is_staying && !it.is_for_repair());
+        attached.filter(|_| !self.ownership.member.view().is_trashed(self.id)).ok_or_else(|| {
             OpenError::Unavailable("the volume and its service address have moved to another host; reconnect".into())
         })
     }

@@ -1,4 +1,4 @@
-//! Finds the guests of a daemon that did not record them, by their command lines (RFC 0047).
+//! Finds the guests of a daemon that did not record them, by their command lines (docs/design/ownership.md#clients).
 
 use super::Attachments;
 use raft_meta::format::ATTACHMENTS_SINCE;

@@ -1,23 +1,21 @@
-//! Remembers the clients of volumes across lost connections, restarts and failovers, and keeps new ones out while a command
-//! needs a volume to be unused (RFC 0047).
+//! Remembers the clients of volumes across lost connections, restarts and failovers (docs/design/ownership.md#clients).
 
 mod discovery;
-mod fence;
+mod first_write;
 mod refusals;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::fence::Fenced;
 use self::refusals::Refusals;
-pub(crate) use self::table::is_reader;
 use self::table::{Identity, Key, Table};
-use crate::intent::{self, OwnerIntents};
+use crate::guard::Confirmations;
 use crate::lock;
-use raft_meta::{Attachment, AttachmentChange, ClientId, Command, Consensus, MetaError, MetaState};
+use crate::older_hosts::OlderHosts;
+use raft_meta::ownership::{Fenced, OwnershipCommand};
+use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,7 +28,8 @@ use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
 use xsan_env::process::Process;
 use xsan_env::runtime::BoxFuture;
-use xsan_gateway::observer::{Connection, Departure};
+use xsan_gateway::ExportError;
+use xsan_gateway::observer::{CERTIFICATE_SEPARATOR, Connection, Departure};
 use xsan_types::VolumeId;
 
 /// How long one attempt to admit a client, or a shutdown, waits for the metadata.
@@ -41,8 +40,6 @@ const DESCRIBE_FOR: Duration = Duration::from_millis(500);
 const DELAY: Duration = Duration::from_secs(1);
 /// The pause before a waiting client repeats a proposal that has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// How long new clients are kept out unless the command renews its request.
-pub(crate) const EXCLUDE_FOR: Duration = Duration::from_secs(15);
 /// How long the source of a live migration may run after the destination's first write, before that is reported as a conflict.
 const SOURCE_EXITS_WITHIN: Duration = Duration::from_secs(60);
 /// The longest name of a guest or program in a description, in bytes.
@@ -58,20 +55,10 @@ pub(crate) enum Usage {
 
 struct State {
     table: Table,
-    /// Until when each command, identified by its ticket, keeps new clients out of a volume.
-    exclusions: BTreeMap<(VolumeId, u64), Moment>,
     /// The processes that were disconnected when a client of this node wrote, and from when that is reported.
     conflicts: BTreeMap<Key, (WriteConflict, Moment)>,
     refusals: Refusals,
-    intents: OwnerIntents,
-}
-
-impl State {
-    /// How long new clients of a volume are still kept out.
-    fn excluded_for(&self, volume: VolumeId, now: Moment) -> Option<Duration> {
-        let ends = self.exclusions.range((volume, 0)..=(volume, u64::MAX)).map(|(_, until)| *until);
-        ends.max().filter(|until| *until > now).map(|until| until.since(now))
-    }
+    confirmations: Confirmations,
 }
 
 /// Whether the process with this key still runs; `None` if that is not certain, or the client is not a process.
@@ -85,24 +72,18 @@ type Proposal = BoxFuture<'static, Result<Vec<AttachmentChange>, MetaError>>;
 /// The attachments of this process's clients.
 pub(crate) struct Attachments {
     member: Member,
+    pub older_hosts: Arc<OlderHosts>,
     state: Mutex<State>,
     /// The one proposal in flight. It outlives its caller, because Raft could apply an abandoned one after its successor.
     proposing: AsyncMutex<Option<Proposal>>,
     changed: Notify,
-    exclusion_ended: Notify,
 }
 
 impl Attachments {
     pub fn new(member: &Member) -> Arc<Self> {
-        let state = Mutex::new(State {
-            table: Table::new(member.own()),
-            exclusions: BTreeMap::new(),
-            conflicts: BTreeMap::new(),
-            refusals: Refusals::default(),
-            intents: OwnerIntents::default(),
-        });
-        let (proposing, changed, exclusion_ended) = Default::default();
-        Arc::new(Self { member: member.clone(), state, proposing, changed, exclusion_ended })
+        let (conflicts, refusals, confirmations, proposing, changed) = Default::default();
+        let state = Mutex::new(State { table: Table::new(member.own()), conflicts, refusals, confirmations });
+        Arc::new(Self { member: member.clone(), older_hosts: OlderHosts::new(member), state, proposing, changed })
     }
 
     /// The number of connections to a volume, including those that are about to be served.
@@ -145,7 +126,7 @@ impl Attachments {
     /// Whether a disconnected client of this process may write to a volume, and is known to be running.
     pub fn has_running_guest(&self, volume: VolumeId) -> bool {
         let disconnected = self.disconnected(volume);
-        disconnected.iter().any(|(client, shown)| !is_reader(client) && shown.state == ClientState::Running)
+        disconnected.iter().any(|(client, shown)| !client.is_reader() && shown.state == ClientState::Running)
     }
 
     /// As [`Table::is_provisional`], unless an earlier client has written since the guest was disconnected.
@@ -204,31 +185,9 @@ impl Attachments {
         self.changed.notify_one();
     }
 
-    /// Makes new clients of a volume wait for [`EXCLUDE_FOR`], or until [`Attachments::end_exclusion`].
-    pub fn exclude(&self, volume: VolumeId, ticket: u64) {
-        let (mut state, now) = (lock(&self.state), self.member.env.now());
-        state.exclusions.retain(|_, until| *until > now);
-        state.exclusions.insert((volume, ticket), now.after(EXCLUDE_FOR));
-    }
-
-    pub fn end_exclusion(&self, volume: VolumeId, ticket: u64) {
-        lock(&self.state).exclusions.remove(&(volume, ticket));
-        self.exclusion_ended.notify_waiters();
-    }
-
-    /// See [`OwnerIntents::confirm`]. A request that names no intent needs none.
+    /// See [`Confirmations::confirm`]. A request that names no number needs none.
     pub fn confirm(&self, volume: VolumeId, named: Option<u64>) -> Result<(), u64> {
-        named.map_or(Ok(()), |named| lock(&self.state).intents.confirm(volume, named, self.member.env.random()))
-    }
-
-    /// Waits until no command keeps new clients out of a volume.
-    pub async fn wait_for_exclusion(&self, volume: VolumeId) {
-        loop {
-            let mut ended = pin!(self.exclusion_ended.notified());
-            ended.as_mut().enable();
-            let Some(left) = lock(&self.state).excluded_for(volume, self.member.env.now()) else { return };
-            self.member.env.timeout(left, ended).await;
-        }
+        named.map_or(Ok(()), |named| lock(&self.state).confirmations.confirm(volume, named, self.member.env.random()))
     }
 
     /// Brings the metadata up to date. This node's removals can be left for later, because its reports override its records.
@@ -241,11 +200,18 @@ impl Attachments {
             if with_own_removals && self.member.group.status().borrow().leader.is_none() {
                 return Err(MetaError::NoAnswer.into());
             }
-            let changes = lock(&self.state).table.changes(&self.member.view(), with_own_removals);
+            let (view, mut batch) = (self.member.view(), Batch::default());
+            let changes = lock(&self.state).table.changes(&view, with_own_removals);
             if changes.is_empty() {
                 return Ok(());
             }
-            let proposal = self.member.group.propose(Command::Attachments(changes.clone()));
+            batch.push(Command::Attachments(changes.clone()));
+            for AttachmentChange { volume, client, .. } in changes.iter().cloned() {
+                if view.admissions(volume).is_some() && lock(&self.state).table.is_standby(&(volume, client.clone())) {
+                    batch.push(OwnershipCommand::Standby { volume, client });
+                }
+            }
+            let proposal = self.member.group.propose(batch.into());
             *proposing = Some(Box::pin(async { proposal.await.map(|_| changes) }));
             self.complete(&mut proposing).await?;
         }
@@ -292,10 +258,11 @@ impl Attachments {
     /// `None` for a client in this process, which does not outlive it. `device` describes a mapped device.
     async fn identify(&self, peer: &str, device: Option<&str>) -> Option<(Identity, String)> {
         if let Some(address) = peer.strip_prefix("tcp:") {
+            let (address, certificate) = address.split_at(address.find(CERTIFICATE_SEPARATOR).unwrap_or(address.len()));
             let host = address.parse::<SocketAddr>().map(|address| address.ip().to_canonical().to_string());
             let host = host.unwrap_or_else(|_| "an unknown address".to_owned());
             return Some((
-                Identity::Anonymous(format!("tcp/{host}")),
+                Identity::Anonymous(format!("tcp/{host}{certificate}")),
                 format!("{} at {host}", device.unwrap_or("NBD client")),
             ));
         }
@@ -329,39 +296,22 @@ impl Attachments {
         // Of the clients of snapshots, only mapped devices are recorded.
         let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
         let may_write = matches!(usage, Usage::Volume { may_write: true } | Usage::MappedVolume { may_write: true });
-        // What a step with an intent changes. Readers follow a new owner.
+        // What a command may have changed before the record. Readers follow a new owner.
         let state_in = |view: &MetaState| {
             let record = view.volume(volume).filter(|_| !view.is_trashed(volume))?;
             Some((record.name.clone(), may_write.then(|| record.register().generation)))
         };
         if may_write {
-            lock(&self.state).intents.revoke(volume);
+            lock(&self.state).confirmations.revoke(volume);
         }
         let opened = state_in(&self.member.view());
         let connection = self.track(volume, peer, is_migrating, usage).await?;
         // Recording the client has brought the view up to date.
-        let Ok(view) = self.revoke_intents(volume, may_write).await else {
+        let Ok(view) = self.older_hosts.revoke_intents(volume, may_write).await else {
             self.member.env.sleep(DELAY).await;
             return None;
         };
         (state_in(&view) == opened).then_some(connection)
-    }
-
-    /// Returns a view in which no intent concerns a new client of a volume.
-    pub async fn revoke_intents(&self, volume: VolumeId, may_write: bool) -> Result<Arc<MetaState>, MetaError> {
-        loop {
-            let view = self.member.view();
-            let Some(revocation) = intent::revocation(&view, volume, may_write) else { return Ok(view) };
-            // A command that still runs has priority.
-            if lock(&self.state).excluded_for(volume, self.member.env.now()).is_some() {
-                self.wait_for_exclusion(volume).await;
-                continue;
-            }
-            match self.member.group.propose(revocation.into()).await {
-                Ok(_) | Err(MetaError::RecordChanged | MetaError::NoVolume(_)) => {}
-                Err(error) => return Err(error),
-            }
-        }
     }
 
     /// Returns `None` after it has waited for the end of an exclusion or in vain for the record, and for a fenced writer or a deleted
@@ -387,23 +337,26 @@ impl Attachments {
             _ if may_write => identity,
             _ => identity.read_only(),
         };
-        // A takeover has just fetched the newest metadata, which the check before it may have lacked.
-        if matches!(&identity, Identity::Process(key) if may_write && Fenced::includes(&self.member.view(), volume, key))
-        {
+        // A claim has just fetched the newest metadata, which the check before it may have lacked.
+        if may_write && is_fenced(&self.member.view(), volume, &peer) {
             return None;
         }
         let env = &self.member.env;
-        // Under one lock, so that a command either sees this client or keeps it out.
+        // Under the lock, so that a command of an older host either counts this client or keeps it out.
         let admitted = {
             let mut state = lock(&self.state);
-            state.excluded_for(volume, env.now()).is_none().then(|| {
+            self.older_hosts.excluded_for(volume).is_none().then(|| {
                 state.refusals.admit(volume, identity.peer());
                 let attachment = Attachment { description, since_millis: env.wall_millis() };
-                state.table.connect(&self.member.view(), volume, identity, attachment)
+                let connected = state.table.connect(&self.member.view(), volume, identity, attachment);
+                if is_migrating {
+                    state.table.mark_standby(&connected.0);
+                }
+                connected
             })
         };
         let Some((key, is_recorded)) = admitted else {
-            self.wait_for_exclusion(volume).await;
+            self.older_hosts.wait_for_exclusion(volume).await;
             return None;
         };
         let connection =
@@ -444,6 +397,14 @@ fn program(arguments: &[String]) -> String {
     printable.char_indices().take_while(|(at, _)| *at < NAME_BYTES_MAX).map(|(_, letter)| letter).collect()
 }
 
+/// Whether the process or the certificate of a peer is fenced.
+pub(crate) fn is_fenced(view: &MetaState, volume: VolumeId, peer: &str) -> bool {
+    let certificate =
+        peer.split_once(CERTIFICATE_SEPARATOR).map(|(_, name)| [ClientId::CERTIFICATE_PREFIX, name].concat());
+    let identity = certificate.or_else(|| process_of(peer).map(|process| process.to_string()));
+    identity.is_some_and(|identity| Fenced::includes(view, volume, &identity))
+}
+
 /// The process at a unix socket, if it is in this PID namespace. The simulator names its processes itself.
 pub(crate) fn process_of(peer: &str) -> Option<Process> {
     peer.strip_prefix("process:").map_or_else(|| Process::with_id(pid_of(peer)?), Process::parse)
@@ -478,6 +439,10 @@ impl Connection for Tracked {
         drop(self.attachments.member.env.spawn("replaced client", async move {
             this.member.env.timeout(RECORD_FOR, this.record(false)).await;
         }));
+    }
+
+    fn prepare_write(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ExportError>> {
+        Box::pin(async move { self.attachments.prepare_write(&self.key, self.is_migrating).await })
     }
 
     fn ended(&self, departure: Departure) {

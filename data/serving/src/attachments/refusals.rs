@@ -1,7 +1,8 @@
-//! The clients that this node has refused because their volume is in use elsewhere (RFC 0067). No I/O.
+//! The clients that this node has refused because their volume is in use elsewhere. No I/O.
 
 use super::table::{Table, peer_of};
 use raft_meta::MetaState;
+use raft_meta::ownership::Fenced;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_cluster::report::LockedOut;
@@ -33,7 +34,7 @@ impl Refusals {
         self.0.remove(&(volume, peer.to_owned()));
     }
 
-    /// The clients that still need their volume. Forgets those that have exited, given up, or connected to another node.
+    /// The clients that still need their volume. Forgets those that have exited, are fenced, have given up, or have connected to another node.
     pub fn locked_out(
         &mut self,
         view: &MetaState,
@@ -47,7 +48,8 @@ impl Refusals {
             let is_elsewhere = recorded.any(|(client, _)| client.node != own && peer_of(client) == peer);
             // An idle guest tries again only with its next request.
             let is_attached = table.disconnected(view, *volume).iter().any(|(client, _)| peer_of(client) == peer);
-            (is_attached || now.since(*tried) < REMEMBERED_FOR) && !is_elsewhere && !has_exited(peer)
+            let is_over = has_exited(peer) || Fenced::includes(view, *volume, peer);
+            (is_attached || now.since(*tried) < REMEMBERED_FOR) && !is_elsewhere && !is_over
         });
         self.0.iter().map(|((volume, _), (client, _))| LockedOut { volume: *volume, client: client.clone() }).collect()
     }

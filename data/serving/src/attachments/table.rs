@@ -11,8 +11,6 @@ use xsan_types::{NodeId, VolumeId};
 
 /// Most changes in one proposal.
 const BATCH_MAX: usize = 128;
-/// Separates the origin of an anonymous client from its number, in a key.
-const NUMBER_SEPARATOR: char = '#';
 
 pub(super) type Key = (VolumeId, ClientId);
 
@@ -20,7 +18,7 @@ pub(super) type Key = (VolumeId, ClientId);
 pub(super) enum Identity {
     /// A local process, which is recognized when it reconnects.
     Process(String),
-    /// Only its origin, which it may share with other clients: an IP address, or the sockets of a node.
+    /// Only its origin, which it may share with other clients: an IP address and certificate, or the sockets of a node.
     Anonymous(String),
 }
 
@@ -52,11 +50,6 @@ pub(super) fn peer_of(client: &ClientId) -> &str {
     origin(client).unwrap_or(&client.key)
 }
 
-/// Whether a client may not write.
-pub(crate) fn is_reader(client: &ClientId) -> bool {
-    client.key.starts_with(READER_PREFIX)
-}
-
 #[derive(Default)]
 struct Entry {
     attachment: Option<Attachment>,
@@ -68,6 +61,8 @@ struct Entry {
     /// It is a process that came while one of another node was attached.
     came_second: bool,
     has_written: bool,
+    /// It came while a migration to this node was expected.
+    is_standby: bool,
     /// The metadata has accepted it. If it is missing there later, another node has released it.
     is_recorded: bool,
     /// An insertion was proposed, and no removal has succeeded since.
@@ -94,7 +89,7 @@ fn is_recorded(view: &MetaState, (volume, client): &Key) -> bool {
 }
 
 fn origin(client: &ClientId) -> Option<&str> {
-    client.key.split_once(NUMBER_SEPARATOR).map(|(origin, _)| origin)
+    client.key.split_once(ClientId::NUMBER_SEPARATOR).map(|(origin, _)| origin)
 }
 
 impl Table {
@@ -121,6 +116,19 @@ impl Table {
         self.entries.get(key).map_or(is_recorded(view, key), Entry::is_attached)
     }
 
+    /// Whether the process with this key has a connection to a volume here.
+    pub fn is_connected(&self, volume: VolumeId, key: &str) -> bool {
+        self.of(volume).any(|(client, entry)| client.key == key && entry.connections > 0)
+    }
+
+    pub fn mark_standby(&mut self, key: &Key) {
+        self.entries.get_mut(key).into_iter().for_each(|entry| entry.is_standby = true);
+    }
+
+    pub fn is_standby(&self, key: &Key) -> bool {
+        self.entries.get(key).is_some_and(|entry| entry.is_standby && entry.is_attached())
+    }
+
     /// The description of a connected client.
     pub fn describe(&self, key: &Key) -> String {
         let attachment = self.entries.get(key).and_then(|entry| entry.attachment.as_ref());
@@ -135,7 +143,7 @@ impl Table {
     /// Whether a volume is only kept here by processes that came after a guest of another node, and have written to none of their
     /// volumes.
     pub fn is_provisional(&self, volume: VolumeId) -> bool {
-        let writers = || self.of(volume).filter(|(client, entry)| entry.connections > 0 && !is_reader(client));
+        let writers = || self.of(volume).filter(|(client, entry)| entry.connections > 0 && !client.is_reader());
         let has_written =
             |process: &ClientId| self.entries.iter().any(|(key, entry)| entry.has_written && key.1 == *process);
         writers().next().is_some() && writers().all(|(client, entry)| entry.came_second && !has_written(client))
@@ -147,7 +155,7 @@ impl Table {
         for ((volume, _), entry) in self
             .entries
             .iter()
-            .filter(|(key, entry)| is_reader(&key.1) && key.1.snapshot().is_none() && entry.connections > 0)
+            .filter(|(key, entry)| key.1.is_reader() && key.1.snapshot().is_none() && entry.connections > 0)
         {
             *readers.entry(*volume).or_default() += entry.connections;
         }
@@ -252,7 +260,8 @@ impl Table {
         if let Some((client, _)) = self.of(volume).find(is_reusable) {
             return (volume, client.clone());
         }
-        let numbered = |n: u64| (volume, ClientId { node: self.own, key: format!("{origin}{NUMBER_SEPARATOR}{n}") });
+        let numbered =
+            |n: u64| (volume, ClientId { node: self.own, key: format!("{origin}{}{n}", ClientId::NUMBER_SEPARATOR) });
         let number =
             (0..).find(|n| !self.is_attached(view, &numbered(*n))).expect("there are more numbers than clients");
         if number > 0 {
@@ -265,7 +274,7 @@ impl Table {
     pub fn overwritten_by(&self, view: &MetaState, (volume, writer): &Key) -> Vec<(ClientId, Attachment)> {
         let mut others = self.unconnected(view, *volume);
         others.retain(|(client, _)| origin(client).is_none() && client.key != writer.key && !view.is_shared(*volume));
-        others.retain(|(client, _)| !is_reader(client));
+        others.retain(|(client, _)| !client.is_reader());
         others
     }
 
@@ -321,7 +330,7 @@ impl Table {
             // Another node cannot know that the client is connected. After a failover, however, a writer's connection is the stale one.
             let is_owner = view.hosts.served.get(volume).is_none_or(|served| Some(served.node) == self.own);
             if entry.connections > 0
-                && (is_owner || is_reader(client))
+                && (is_owner || client.is_reader())
                 && !is_recorded(view, key)
                 && recorded(view, *volume).count() < ATTACHMENTS_MAX
             {

@@ -1,10 +1,12 @@
-//! Keeps a volume at the node of its disconnected guest, as a connected guest does (RFC 0047).
+//! Decides about each client before it opens a volume: it may be fenced, or another node may have a disconnected guest.
 
-use crate::attachments::{Attachments, Fenced, Usage, is_reader, process_of};
-use crate::export::{snapshot_of_key, volume_of_key};
+use crate::attachments::{Attachments, Usage, is_fenced, process_of};
+use crate::export::{snapshot_of_key, volume_info, volume_of_key};
+use crate::fenced::FencedExport;
 use crate::ownership::Ownership;
 use crate::protocol::{Clients, ClientsAction};
 use crate::standby::Standby;
+use raft_meta::ownership::Fenced;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -12,10 +14,9 @@ use std::time::Duration;
 use xsan_api::{ClientState, DisconnectedClient, FencedClients};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::disconnected_client;
-use xsan_env::process::Process;
 use xsan_env::runtime::BoxFuture;
-use xsan_gateway::Peer;
 use xsan_gateway::observer::{Connection, Observer};
+use xsan_gateway::{Export, Peer};
 use xsan_types::VolumeId;
 
 /// How long a client waits for another node to confirm its guest. This delays a failover.
@@ -34,8 +35,10 @@ impl Admission {
         let (ownership, standby) = (self.ownership.upgrade()?, self.standby.upgrade()?);
         let (member, view) = (&ownership.member, ownership.member.view());
         let volume = view.volume_named(name)?.id;
-        let (readers, writers): (Vec<_>, Vec<_>) =
-            view.attachments.get(&volume)?.iter().partition(|(client, _)| is_reader(client));
+        let (readers, writers): (Vec<_>, Vec<_>) = view.attachments.get(&volume)?.iter().partition(|(client, _)| {
+            // A fenced guest has no use for the volume.
+            client.is_reader() || Fenced::includes(&view, volume, &client.key)
+        });
         let key = process_of(peer).map(|process| process.to_string());
         // A client that may be reconnecting is never refused.
         let may_be_attached =
@@ -46,7 +49,7 @@ impl Admission {
         if may_be_attached || is_served_here || view.is_shared(volume) || standby.is_granted(volume) {
             return None;
         }
-        let processes = writers.iter().map(|(client, _)| client).filter(|client| Process::parse(&client.key).is_some());
+        let processes = writers.iter().map(|(client, _)| client).filter(|client| client.is_process());
         let mut nodes: BTreeSet<_> = processes.filter_map(|client| client.node).collect();
         nodes.retain(|node| view.node(*node).is_some_and(|node| answers(node.state)));
         let request = Clients { volume, action: ClientsAction::List };
@@ -65,7 +68,7 @@ impl Admission {
     fn is_fenced(&self, name: &str, peer: &str) -> Option<bool> {
         let view = self.ownership.upgrade()?.member.view();
         let volume = view.volume_named(crate::incomplete::without_token(name))?.id;
-        Some(Fenced::includes(&view, volume, &process_of(peer)?.to_string()))
+        Some(is_fenced(&view, volume, peer))
     }
 
     fn admit(
@@ -80,11 +83,19 @@ impl Admission {
 }
 
 impl Observer for Admission {
+    fn final_answer(&self, name: &str, peer: &Peer) -> Option<Arc<dyn Export>> {
+        self.is_fenced(name, &peer.address).filter(|is_fenced| *is_fenced)?;
+        let (member, name) = (self.ownership.upgrade()?.member.clone(), crate::incomplete::without_token(name));
+        let view = member.view();
+        let (volume, info) = (view.volume_named(name)?.id, volume_info(&view, name, peer.transport)?);
+        Some(Arc::new(FencedExport { member, volume, info }))
+    }
+
     fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>> {
         let (name, peer) = (name.to_owned(), peer.address.clone());
         Box::pin(async move {
             if self.is_fenced(&name, &peer) == Some(true) {
-                tracing::warn!(volume = name, peer, "refused a fenced client");
+                tracing::warn!(volume = name, peer, "a fenced client gets no access to the volume");
                 return Some(FencedClients::REFUSAL.to_owned());
             }
             let running = self.running_elsewhere(&name, &peer).await.filter(|running| !running.is_empty())?;

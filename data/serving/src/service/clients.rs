@@ -1,102 +1,42 @@
-//! Operations that concern the clients of a volume on all hosts (RFC 0047).
+//! Operations that concern the clients of a volume on all hosts (docs/design/ownership.md#commands).
 
 use super::Serving;
-use crate::attachments::{EXCLUDE_FOR, Fenced, RECORD_FOR, is_reader};
-use crate::intent::{Intent, RevokedBy};
-use crate::lease::{stopped, unless, until_abandoned, while_renewed};
-use crate::ownership::Demand;
-use crate::protocol::{Clients, ClientsAction, KnownClients};
+use crate::attachments::RECORD_FOR;
+use crate::guard::Guard;
+use crate::older_hosts::exclusion;
+use crate::older_hosts::intent::{Intent, RevokedBy};
+use crate::ownership::{DOWN_RESPOND_WITHIN, Demand, POLL_EVERY};
+use crate::protocol::{Clients, ClientsAction, KnownClients, RESPOND_WITHIN, Responses};
 use crate::routine;
-use raft_meta::{ClientId, MetaError, MetaState, Node, NodeState};
+use raft_meta::format::OWNERSHIP_SINCE;
+use raft_meta::ownership::Fenced;
+use raft_meta::{ClientId, MetaError, Node, NodeState};
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use xsan_api::{DisconnectedClient, FencedClients};
+use xsan_api::{ClientState, DisconnectedClient, FencedClients};
 use xsan_cluster::ClusterError;
-use xsan_cluster::mapped::{devices, snapshot_device};
+use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::maps::answers;
-use xsan_cluster::report::unreported_clients;
-use xsan_env::process::Process;
+use xsan_cluster::report::{disconnected_client, unreported_clients};
 use xsan_types::{ErrorKind, VolumeId};
 
-/// How long a host may take to respond.
-const RESPOND_WITHIN: Duration = Duration::from_secs(3);
-/// The same for a host that is marked down. It may still have clients.
-const DOWN_RESPOND_WITHIN: Duration = Duration::from_millis(500);
-/// For how long, and how often, a failed request to a node that is up is repeated.
+/// For how long a failed request to a node that is up is repeated.
 const RETRY_FOR: Duration = Duration::from_secs(1);
-const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// A command stops this long before other hosts admit clients again. It covers clock drift, and requests in flight.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(2);
 /// How long a release waits for the metadata.
 const RELEASE_FOR: Duration = Duration::from_secs(10);
-/// How long it waits for its takeover, which then continues in the background.
-const TAKE_OVER_FOR: Duration = Duration::from_secs(3);
-
-/// The responses of all hosts.
-#[derive(Default)]
-struct Responses {
-    known: KnownClients,
-    /// Every host has responded.
-    is_complete: bool,
-    /// The recorded clients of the hosts that did not respond.
-    unreported: Vec<(ClientId, DisconnectedClient)>,
-}
-
-impl Responses {
-    fn refuse_disconnected(self, view: &MetaState, volume: &raft_meta::Volume) -> Result<(), ClusterError> {
-        let mut clients = self.known.disconnected;
-        clients.extend(self.unreported.into_iter().map(|(_, client)| client));
-        let devices = devices(view, volume.id);
-        clients.retain(|client| !client.has_snapshot_among(&devices));
-        if clients.is_empty() {
-            Ok(())
-        } else {
-            Err(ClusterError::Disconnected { name: volume.name.to_string(), clients })
-        }
-    }
-}
-
-fn has_new_client(before: &MetaState, view: &MetaState, volume: VolumeId) -> bool {
-    let known = |client| before.attachments.get(&volume)?.get(client);
-    view.attachments
-        .get(&volume)
-        .is_some_and(|clients| clients.iter().any(|(it, record)| it.snapshot().is_none() && known(it) != Some(record)))
-}
-
-/// Ends the exclusion of a command that is dropped, so that clients need not wait until it expires.
-struct Exclusion<'a> {
-    serving: &'a Serving,
-    volume: VolumeId,
-    ticket: Option<u64>,
-}
-
-impl Drop for Exclusion<'_> {
-    fn drop(&mut self) {
-        let Some(ticket) = self.ticket else { return };
-        let (volume, member, attachments) =
-            (self.volume, self.serving.member().clone(), self.serving.attachments.clone());
-        drop(self.serving.member().env.spawn("admit clients", async move {
-            let Ok(view) = member.newest_view().await else { return };
-            attachments.end_exclusion(volume, ticket);
-            let request = Clients { volume, action: ClientsAction::Admit { ticket } };
-            let others: Vec<_> = view.nodes.keys().copied().filter(|node| !member.is(*node)).collect();
-            futures::future::join_all(others.into_iter().map(|node| member.call(node, &request, RESPOND_WITHIN))).await;
-        }));
-    }
-}
 
 impl Serving {
     /// Handles [`Clients`]. Returns `None` without a quorum, because this node may not know all its clients then.
     pub(super) async fn clients_here(&self, Clients { volume, action }: Clients) -> Option<KnownClients> {
         let (attachments, member) = (&self.attachments, self.member());
         if let ClientsAction::Exclude { ticket } = action {
-            attachments.exclude(volume, ticket);
+            attachments.older_hosts.exclude(volume, ticket);
         }
         let is_current = matches!(member.env.timeout(2 * RECORD_FOR, member.newest_view()).await, Some(Ok(_)));
         if let ClientsAction::Admit { ticket } = action {
             // After the barrier, so that the waiting clients see the command's result.
-            attachments.end_exclusion(volume, ticket);
+            attachments.older_hosts.end_exclusion(volume, ticket);
         }
         if !is_current {
             return None;
@@ -104,8 +44,8 @@ impl Serving {
         // In this order, a connection that is interrupted meanwhile is counted twice instead of never.
         let connected = self.clients(volume).max(attachments.connections(volume));
         let mut disconnected = attachments.disconnected(volume);
-        if connected == 0 && matches!(action, ClientsAction::Exclude { .. }) {
-            // The record of a client that has left would admit it again, unnoticed by the command.
+        if connected == 0 && matches!(action, ClientsAction::Exclude { .. } | ClientsAction::Record) {
+            // The record of a client that has left would stop the command, or admit that client again.
             attachments.record_volume(volume).await.ok()?;
         }
         if let ClientsAction::Release { id } = &action {
@@ -141,7 +81,7 @@ impl Serving {
                 if !is_up() || now.since(*first_failure.get_or_insert(now)) >= RETRY_FOR {
                     return None;
                 }
-                member.env.sleep(RETRY_AFTER).await;
+                member.env.sleep(POLL_EVERY).await;
             }
         });
         let calls = futures::future::join_all(calls);
@@ -160,6 +100,56 @@ impl Serving {
             is_complete,
             unreported: unreported.map(|(client, shown)| (client.clone(), shown)).collect(),
         })
+    }
+
+    /// Runs a command if a volume has no clients. Its steps fail once one has arrived. See
+    /// [`Serving::while_unused_and_awaited`] for `is_awaited`.
+    ///
+    /// # Errors
+    /// `in_use` of the number of connected clients; `Disconnected`; there is no quorum; those of `command`.
+    #[doc(hidden)]
+    pub async fn run_if_unused<T>(
+        &self,
+        volume: &raft_meta::Volume,
+        in_use: impl FnOnce(usize) -> ClusterError,
+        is_awaited: impl Fn() -> bool,
+        command: impl Future<Output = Result<T, ClusterError>>,
+    ) -> Result<T, ClusterError> {
+        let Some(guard) = Guard::of(&self.member().view(), volume.id) else {
+            return self.while_unused_and_awaited(volume, in_use, is_awaited, command).await;
+        };
+        let responses = self.ask_all(volume.id, ClientsAction::Record).await?;
+        // This includes the removals with which the nodes have responded.
+        responses.refuse_clients(&*self.member().newest_view().await?, volume, in_use)?;
+        self.run_guarded(guard.unused(), command).await
+    }
+
+    /// As [`Serving::run_if_unused`], regardless of the clients that the volume already has.
+    ///
+    /// # Errors
+    /// There is no quorum; those of `command`.
+    #[doc(hidden)]
+    pub async fn run_forced<T>(
+        &self,
+        volume: VolumeId,
+        command: impl Future<Output = Result<T, ClusterError>>,
+    ) -> Result<T, ClusterError> {
+        match Guard::of(&self.member().view(), volume) {
+            Some(guard) => self.run_guarded(guard, command).await,
+            None => self.without_new_clients(volume, command).await,
+        }
+    }
+
+    async fn run_guarded<T>(
+        &self,
+        guard: Guard,
+        command: impl Future<Output = Result<T, ClusterError>>,
+    ) -> Result<T, ClusterError> {
+        guard.check(&self.member().view())?;
+        match guard.apply_to(command).await {
+            Err(error) if error.kind() == ErrorKind::Fenced => guard.check(&self.member().view()).and(Err(error)),
+            outcome => outcome,
+        }
     }
 
     /// Runs `operation` if a volume has no clients, and makes new ones wait until it has finished. It is dropped if they can
@@ -188,20 +178,8 @@ impl Serving {
         is_awaited: impl Fn() -> bool,
         operation: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
-        let (before, has_clients) = (self.member().view(), AtomicBool::new(false));
-        let checked = |responses: Responses| async {
-            if responses.known.connected > 0 {
-                return Err(in_use(responses.known.connected));
-            }
-            // This includes the removals with which the nodes have responded.
-            let (view, is_complete) = (self.member().newest_view().await?, responses.is_complete);
-            let operation = until_abandoned(move || is_complete || is_awaited(), operation);
-            responses.refuse_disconnected(&view, volume)?;
-            // A node that has restarted, or has missed the request, admits clients.
-            let is_used = || has_clients.load(Relaxed) || has_new_client(&before, &self.member().view(), volume.id);
-            unless(|| is_used().then(|| stopped("a client has opened the volume")), Box::pin(operation)).await
-        };
-        self.with_exclusion(volume.id, &has_clients, checked).await
+        let ask_all = |action| self.ask_all(volume.id, action);
+        exclusion::while_unused(&self.attachments.older_hosts, volume, ask_all, in_use, is_awaited, operation).await
     }
 
     /// As [`Serving::while_unused`], regardless of the clients that the volume already has.
@@ -213,40 +191,18 @@ impl Serving {
         volume: VolumeId,
         operation: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
-        self.with_exclusion(volume, &AtomicBool::default(), |_| operation).await
-    }
-
-    /// A renewal that finds a connected client sets `has_clients`.
-    async fn with_exclusion<T, F: Future<Output = Result<T, ClusterError>>>(
-        &self,
-        volume: VolumeId,
-        has_clients: &AtomicBool,
-        operation: impl FnOnce(Responses) -> F,
-    ) -> Result<T, ClusterError> {
-        let (env, ticket) = (&self.member().env, self.member().env.random());
-        let exclude = || self.ask_all(volume, ClientsAction::Exclude { ticket });
-        let mut exclusion = Exclusion { serving: self, volume, ticket: Some(ticket) };
-        let excluded = Box::pin(async { operation(exclude().await?).await });
-        let renew = || async {
-            let Ok(responses) = exclude().await else { return false };
-            has_clients.fetch_or(responses.known.connected > 0, Relaxed);
-            true
-        };
-        let outcome = while_renewed(env, env.now(), EXCLUDE_FOR.saturating_sub(EXPIRY_MARGIN), renew, excluded).await;
-        // An exclusion expires if this fails.
-        let _ = self.ask_all(volume, ClientsAction::Admit { ticket }).await;
-        exclusion.ticket = None;
-        outcome
+        let ask_all = |action| self.ask_all(volume, action);
+        exclusion::run(&self.attachments.older_hosts, volume, ask_all, &AtomicBool::default(), |_| operation).await
     }
 
     /// Precedes the last step of a command that keeps new clients out, because that step can outlast the exclusion. A volume in the
-    /// trash needs no intent.
+    /// trash needs no intent, and neither does a command that has a guard.
     ///
     /// # Errors
     /// There is no quorum.
     pub async fn declare_intent(&self, volume: VolumeId) -> Result<Option<Intent>, ClusterError> {
         let member = self.member();
-        if member.view().is_trashed(volume) {
+        if member.view().is_trashed(volume) || Guard::current(volume).is_some() {
             return Ok(None);
         }
         Intent::declare(member, volume, RevokedBy::AnyClient).await
@@ -300,7 +256,7 @@ impl Serving {
             self.ask_all(volume, ClientsAction::Release { id: id.clone() }).await?;
         let (selected, kept): (Vec<_>, Vec<_>) =
             unreported.into_iter().partition(|(_, shown)| id.as_ref().is_none_or(|id| *id == shown.id));
-        let has_writer = |clients: &[(ClientId, _)]| clients.iter().any(|(client, _)| !is_reader(client));
+        let has_writer = |clients: &[(ClientId, _)]| clients.iter().any(|(client, _)| !client.is_reader());
         // An owner that is only cut off does not learn of the release, and would admit writers that no command knows of.
         let takes_over = has_writer(&selected)
             && !has_writer(&kept)
@@ -310,48 +266,76 @@ impl Serving {
         }
         let released = self.release_unreported(volume, selected).await?;
         if takes_over {
-            // The clients of a volume that cannot be opened are released too, so that it can be salvaged.
-            self.member().env.timeout(TAKE_OVER_FOR, routine::open(&self.ownership, volume, Demand::Routine)).await;
+            // It continues in the background. The clients of a volume that cannot be opened are released too, for a salvage.
+            self.member().env.timeout(RESPOND_WITHIN, routine::open(&self.ownership, volume, Demand::Routine)).await;
         }
         Ok([known.disconnected, released].concat())
     }
 
-    /// Releases the clients of the nodes that do not respond, and returns them. The processes among them can never write to the
-    /// volume again (RFC 0082).
+    /// Releases the clients of the nodes that do not respond, and the disconnected ones that have a certificate, and returns them.
+    /// Their processes and certificates can no longer write to the volume.
     ///
     /// # Errors
     /// There is no quorum; an older host does not support it; the volume cannot be taken from such a node.
     pub async fn fence_clients(&self, volume: VolumeId) -> Result<Vec<DisconnectedClient>, ClusterError> {
         let member = self.member();
         let view = member.newest_view().await?;
+        let has_certificate = |client: &ClientId| !client.is_process() && client.identity().is_some();
         let recorded = view.attachments.get(&volume);
-        if recorded.is_none_or(|clients| clients.keys().all(|client| client.node == member.own())) {
+        if recorded.is_none_or(|clients| clients.keys().all(|it| it.node == member.own() && !has_certificate(it))) {
             return Ok(Vec::new());
         }
-        let unreported = self.ask_all(volume, ClientsAction::List).await?.unreported;
-        let writers = || unreported.iter().map(|(client, _)| client).filter(|client| !is_reader(client));
-        let processes: Vec<String> =
-            writers().map(|it| it.key.clone()).filter(|key| Process::parse(key).is_some()).collect();
-        if !processes.is_empty() {
+        let Responses { known, unreported: mut lost, .. } = self.ask_all(volume, ClientsAction::List).await?;
+        for (client, attachment) in recorded.into_iter().flatten().filter(|(client, _)| has_certificate(client)) {
+            let id = disconnected_client(&view, client, attachment, ClientState::Unknown).id;
+            lost.extend(known.disconnected.iter().find(|it| it.id == id).map(|shown| (client.clone(), shown.clone())));
+        }
+        let identities = lost.iter().filter_map(|(client, _)| client.identity().map(str::to_owned));
+        let identities = Vec::from_iter(identities.collect::<BTreeSet<_>>());
+        if !identities.is_empty() {
+            // An older host would admit the certificate.
+            if lost.iter().any(|(client, _)| has_certificate(client)) {
+                member.check_all_know(OWNERSHIP_SINCE).await?;
+            }
             let record = member.transact(|view, transaction| {
-                transaction.put(view, Some(volume), "", &Fenced::of(view, volume).unwrap_or_default().with(&processes));
+                let fenced = Fenced::of(view, volume).unwrap_or_default().with(&identities);
+                transaction.put(view, Some(volume), "", &fenced);
                 Ok(())
             });
             record.await?;
         }
-        // An interrupted takeover leaves a record of a generation that was never taken.
+        // An interrupted takeover by an older host leaves a record of a generation that was never taken.
         let view = member.view();
         let taken = view.volume(volume).map(|it| it.register().generation);
         let owner = view.hosts.served.get(&volume).filter(|it| Some(it.generation) <= taken).map(|it| it.node);
         // That node may still run, and serve them on their present connections.
-        if writers().any(|client| owner.is_none() || client.node == owner) {
-            self.ownership.move_here(volume, || true).await?;
+        if lost.iter().any(|(client, _)| !client.is_reader() && (owner.is_none() || client.node == owner)) {
+            let _moved = self.ownership.move_here(volume, || true).await?;
+            if owner == member.own() {
+                self.ownership.disconnect_writers(volume, Duration::ZERO).await;
+            }
         }
         // Last, so that a repeated request completes an interrupted one.
-        self.release_unreported(volume, unreported).await
+        self.release_unreported(volume, lost).await
     }
 
-    /// The processes that were fenced.
+    /// Lets the fenced certificate of this client write to a volume again, or all fenced clients. Returns those that were fenced.
+    ///
+    /// # Errors
+    /// There is no quorum.
+    #[doc(hidden)]
+    pub async fn unfence_clients(&self, volume: VolumeId, client: Option<&str>) -> Result<FencedClients, ClusterError> {
+        let wanted = client.map(|name| [ClientId::CERTIFICATE_PREFIX, name].concat());
+        let record = self.member().transact(|view, transaction| {
+            let Fenced(mut kept) = Fenced::of(view, volume).unwrap_or_default();
+            let processes = kept.extract_if(.., |it| wanted.as_ref().is_none_or(|wanted| it == wanted)).collect();
+            transaction.put(view, Some(volume), "", &Fenced(kept));
+            Ok(FencedClients { processes })
+        });
+        record.await
+    }
+
+    /// The clients that are fenced.
     ///
     /// # Errors
     /// The record cannot be decoded.

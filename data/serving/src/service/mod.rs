@@ -262,6 +262,7 @@ async fn confirm_opened(
 ) -> Result<Arc<MetaState>, OpenError> {
     let may_write = demand == Demand::Writer;
     let view = attachments
+        .older_hosts
         .revoke_intents(attached.id, may_write)
         .await
         .map_err(|error| OpenError::NotYet(error.to_string()))?;
@@ -295,9 +296,9 @@ impl Serving {
                 };
             }
             let (export, name) = (&name, crate::incomplete::admit(member, &name).await?);
-            // A rollback holds the volume, and the client would be refused.
+            // The rollback of an older host keeps the volume, and the client would be refused.
             if let Some(volume) = member.view().volume_named(&name).map(|volume| volume.id) {
-                attachments.wait_for_exclusion(volume).await;
+                attachments.older_hosts.wait_for_exclusion(volume).await;
             }
             let opened = ownership.open_named(&name, demand).await;
             let view = match &opened {

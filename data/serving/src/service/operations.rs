@@ -2,9 +2,11 @@
 //! through a request of [`crate::protocol`], whose handler is also here.
 
 use super::Serving;
+use crate::attachments::RECORD_FOR;
 use crate::data_loss::{KnownLoss, find_unreadable};
 use crate::export::{ANSWERED_WITHIN, reconnect_clients};
-use crate::intent::Intent;
+use crate::guard::Guard;
+use crate::older_hosts::intent::Intent;
 use crate::ownership::Demand;
 use crate::protocol::{
     FindUnreadable, Guarded, GuardedReply, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Serve,
@@ -51,10 +53,10 @@ impl Serving {
     /// Registers the handlers for the requests of other hosts.
     pub fn register(self: &Arc<Self>, handlers: &mut Handlers) {
         handlers.on(self, |this, _, Prepare { volume }| async move { Some(this.prepare_here(volume).await) });
-        handlers.on(self, |this, _, Guarded::<Release> { request, intent }| async move {
-            Some(match this.attachments.confirm(request.volume, intent) {
-                Ok(()) => GuardedReply::Executed(this.release_here(request).await),
-                Err(intent) => GuardedReply::Confirm { intent },
+        handlers.on(self, |this, from, guarded: Guarded<Release>| async move {
+            Some(match this.ownership.check_guarded(guarded.request.volume, &guarded) {
+                Ok(()) => GuardedReply::Executed(this.release_here(guarded.request, Some(from)).await),
+                Err(refusal) => refusal,
             })
         });
         handlers.on(self, |this, _, request| async move { Some(this.change_size_here(request).await) });
@@ -125,6 +127,12 @@ impl Serving {
         self.standby.grant(name).await
     }
 
+    /// Ends the permission of [`Serving::stand_by`], if there is one. It needs no quorum.
+    #[doc(hidden)]
+    pub fn end_standby(&self, volume: VolumeId) {
+        self.standby.withdraw(volume);
+    }
+
     /// Handles [`Prepare`].
     pub async fn prepare_here(&self, volume: VolumeId) -> Reply {
         self.ownership.prepare(volume).await
@@ -138,12 +146,12 @@ impl Serving {
 
     /// Handles [`Release`].
     pub async fn release(&self, volume: VolumeId, force: bool) -> Reply {
-        self.release_here(Release { volume, force, counts_readers: false, resumes: false }).await
+        self.release_here(Release { volume, force, counts_readers: false, resumes: false }, None).await
     }
 
-    async fn release_here(&self, request: Release) -> Reply {
+    async fn release_here(&self, request: Release, sender: Option<NodeId>) -> Reply {
         let drain = self.addresses.drain(request.volume);
-        self.ownership.release(request, drain).await
+        self.ownership.release(request, sender, drain).await
     }
 
     /// Makes the clients at the owner of a volume reconnect. These include all that may write.
@@ -238,10 +246,13 @@ impl Serving {
         size: u64,
         kept: CheckpointRef,
     ) -> Result<(), ClusterError> {
-        let volume = self.attach(name).await?.id;
-        self.volumes().roll_back(volume, to, size, kept).await?;
-        self.ownership.hand_over(volume).await;
-        Ok(())
+        let (volume, _) = self.ownership.locate(name).await?;
+        // Clients wait meanwhile, on all hosts.
+        let (attached, _transition) = self.ownership.move_here(volume, || true).await?;
+        let rolled_back = self.volumes().roll_back(volume, to, size, kept).await;
+        let released = self.ownership.record_successor(volume, attached.volume.status().generation, None);
+        self.member().env.timeout(RECORD_FOR, released).await;
+        rolled_back
     }
 
     /// The ranges of a volume that are known to be lost.
@@ -286,8 +297,9 @@ impl Serving {
     /// Permanently deletes a vacated volume.
     pub async fn retire(&self, volume: VolumeId) -> Result<(), ClusterError> {
         let intent = self.declare_intent(volume).await?;
-        match self.volumes().delete_if(volume, Intent::condition(intent.as_ref())).await {
-            Err(error) if error.kind() == ErrorKind::Fenced => return Err(Intent::revoked()),
+        let condition = Guard::current(volume).map_or(Intent::condition(intent.as_ref()).into(), Guard::condition);
+        match self.volumes().delete_if(volume, vec![condition]).await {
+            Err(error) if error.kind() == ErrorKind::Fenced => return Err(crate::guard::opened()),
             deleted => deleted?,
         }
         self.ownership.disconnect(volume).await;

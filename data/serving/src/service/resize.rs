@@ -2,6 +2,7 @@
 
 use super::Serving;
 use crate::export::export_key;
+use crate::guard::Guard;
 use crate::protocol::{ChangeSize, Guarded, GuardedReply, Reply, failure, moved};
 use crate::routine::follow;
 use crate::volumes::Attached;
@@ -27,6 +28,7 @@ impl Serving {
 
     /// Changes the size of a volume, if it still has this name.
     pub async fn change_size(&self, name: &str, request: ChangeSize) -> Result<(), ClusterError> {
+        let guard = Guard::of(&self.member().view(), request.volume).filter(|_| !request.only_grows);
         let attempt = || async {
             let (volume, owner) = self.ownership.locate(name).await?;
             if volume != request.volume {
@@ -35,9 +37,15 @@ impl Serving {
             let Some(owner) = owner else {
                 let attached = self.open_for_routine(volume).await?;
                 let turn = Arc::clone(&attached.resizing).lock_owned().await;
+                guard.map_or(Ok(()), |guard| guard.check(&self.member().view()))?;
                 return self.resize_attached(&attached, turn, request).await;
             };
-            let call = self.ownership.call_guarded(owner, request, !request.only_grows, RESIZE_FOR, || true);
+            let call = async {
+                match request.only_grows {
+                    true => self.member().call(owner, &request, RESIZE_FOR).await,
+                    false => self.ownership.call_guarded(owner, request, guard, RESIZE_FOR, || true).await,
+                }
+            };
             match self.ownership.unless_gone(volume, owner, call).await.flatten() {
                 Some(Reply::Done) => Ok(()),
                 Some(Reply::Failed { message, kind }) => Err(failure(message, kind.as_deref())),
@@ -51,21 +59,22 @@ impl Serving {
     /// Handles [`Resize`](crate::protocol::Resize).
     pub async fn resize_here(&self, volume: VolumeId, size: u64) -> Reply {
         let request = ChangeSize { volume, size, only_grows: false };
-        match self.change_size_here(Guarded { request, intent: None }).await {
+        match self.change_size_here(Guarded { request, intent: None, admissions: None }).await {
             GuardedReply::Executed(reply) => reply,
             GuardedReply::Confirm { .. } => unreachable!("the request names no intent"),
         }
     }
 
-    pub(super) async fn change_size_here(&self, Guarded { request, intent }: Guarded<ChangeSize>) -> GuardedReply {
+    pub(super) async fn change_size_here(&self, guarded: Guarded<ChangeSize>) -> GuardedReply {
+        let request = guarded.request;
         let Some(attached) = self.ownership.open_for_peer(request.volume).await else {
             return GuardedReply::Executed(Reply::of(Err(moved())));
         };
         let turn = Arc::clone(&attached.resizing).lock_owned().await;
         // After all waiting: the engine orders the shrink before the writes of any later client.
-        match self.attachments.confirm(request.volume, intent) {
+        match self.ownership.check_guarded(request.volume, &guarded) {
             Ok(()) => GuardedReply::Executed(Reply::of(self.resize_attached(&attached, turn, request).await)),
-            Err(intent) => GuardedReply::Confirm { intent },
+            Err(refusal) => refusal,
         }
     }
 

@@ -36,7 +36,7 @@ use lsm_block::{
     WaitReason,
 };
 use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE, SPACE_SINCE};
-use raft_meta::{Consensus, MetaError, MetaState, RegisterClient, Transaction};
+use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -630,11 +630,11 @@ impl VolumeManager {
     /// # Errors
     /// Those of the register, for example if the volume has snapshots.
     pub async fn delete(&self, id: VolumeId) -> Result<(), ClusterError> {
-        self.delete_if(id, Transaction::default()).await
+        self.delete_if(id, Vec::new()).await
     }
 
-    /// As [`Self::delete`], with a condition for [`RegisterClient::only_if`].
-    pub(crate) async fn delete_if(&self, id: VolumeId, condition: Transaction) -> Result<(), ClusterError> {
+    /// As [`Self::delete`], unless one of these steps fails.
+    pub(crate) async fn delete_if(&self, id: VolumeId, condition: Vec<Command>) -> Result<(), ClusterError> {
         let _busy = self.0.busy.read().await;
         let view = self.view();
         let pools: Vec<PoolId> = view.volume(id).into_iter().flat_map(|volume| view.pools_of(volume)).collect();
@@ -652,8 +652,8 @@ impl VolumeManager {
         Ok(())
     }
 
-    async fn retire_register(&self, id: VolumeId, condition: Transaction) -> Result<Register, RegisterError> {
-        let registers = RegisterClient::new(Arc::clone(&self.0.meta)).only_if(condition);
+    async fn retire_register(&self, id: VolumeId, condition: Vec<Command>) -> Result<Register, RegisterError> {
+        let registers = RegisterClient::new(Arc::clone(&self.0.meta)).between(condition, Vec::new());
         let (register, token) = (registers.read(id).await?, ChangeToken(self.0.env.random_u128()));
         registers.change(id, register.generation, register.version, token, RegisterChange::Retire).await
     }

@@ -1,6 +1,5 @@
 //! What a takeover needs to know about a power cut: its extent, and whether a client has outlived it (RFC 0064).
 
-use crate::attachments::is_reader;
 use crate::power_cut::Witness;
 use lsm_block::store::Outage;
 use raft_meta::{ClientId, MetaState};
@@ -20,7 +19,7 @@ pub(super) async fn assess(
     let Some(volume) = view.volume(id) else { return Outage::default() };
     let extent = witness.ask_all(env, view, volume, members).await;
     // A read-only client has no writes to miss.
-    let mut clients = view.attachments.get(&id).into_iter().flatten().filter(|(client, _)| !is_reader(client));
+    let mut clients = view.attachments.get(&id).into_iter().flatten().filter(|(client, _)| !client.is_reader());
     Outage {
         is_beyond_tolerance: extent.is_beyond_tolerance,
         has_surviving_clients: clients.any(|(client, _)| may_have_survived(view, id, client, &extent.nodes)),

@@ -1,10 +1,11 @@
 //! The volume registers (P2) for the engine, stored in the metadata.
 
+use crate::guard::Guard;
 use crate::power_cut::Witness;
 use lsm_block::Registers;
 use lsm_block::store::Outage;
-use raft_meta::format::SAFEGUARDS_SINCE;
-use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand, Transaction};
+use raft_meta::format::{AUTOMATION_SINCE, SAFEGUARDS_SINCE};
+use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand};
 use std::sync::{Arc, Weak};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
@@ -29,14 +30,17 @@ pub(super) struct MetaRegisters {
 pub(crate) struct TakeCondition {
     /// The owner is newer than this.
     pub seen: Option<Generation>,
-    /// One of these has changed.
-    pub records: Transaction,
+    /// One of these steps fails. They also precede a rollback.
+    pub before: Vec<Command>,
+    /// This step fails, which records the owner.
+    pub claim: Option<Command>,
 }
 
 impl TakeCondition {
-    /// Fences no newer owner than that of `record`.
+    /// Fences no newer owner than that of `record`, and no client that the running command does not expect.
     pub(super) fn after(record: Option<&raft_meta::Volume>) -> Self {
-        Self { seen: record.map(|record| record.register().generation), ..Self::default() }
+        let before = record.and_then(|record| Guard::current(record.id)).map(Guard::condition).into_iter().collect();
+        Self { seen: record.map(|record| record.register().generation), before, claim: None }
     }
 }
 
@@ -69,14 +73,32 @@ impl Registers for MetaRegisters {
         // A version other than 0 makes the condition apply to generation 0 too.
         let (generation, version) =
             self.take_only_if.seen.filter(|_| takes).map_or((generation, version), |seen| (seen, 1));
-        // Once the generation has changed, it decides alone: a repeated take may have changed the records itself.
-        let is_untaken = || self.meta.view().volume(volume).is_some_and(|it| it.register().generation == generation);
-        let records = if takes && is_untaken() { self.take_only_if.records.clone() } else { Transaction::default() };
-        let client = RegisterClient::new(Arc::clone(&self.meta)).only_if(records);
-        let answer = client.change(volume, generation, version, token, change);
+        let is_guarded = takes || matches!(change, RegisterChange::RollBack { .. });
+        let before = if is_guarded { self.take_only_if.before.clone() } else { Vec::new() };
+        let mut claim = self.take_only_if.claim.clone().filter(|_| takes);
+        // Older feature versions have no batches.
+        let later_claim = claim.take_if(|_| self.meta.view().version() < AUTOMATION_SINCE);
+        let has_steps = !before.is_empty() || claim.is_some();
+        let client = RegisterClient::new(Arc::clone(&self.meta));
+        let guarded = client.clone().between(before, claim.into_iter().collect());
+        let answer = guarded.change(volume, generation, version, token, change.clone());
         let (meta, pools, store) = (Arc::clone(&self.meta), self.pools.clone(), Arc::clone(&self.store));
         Box::pin(async move {
-            let register = answer.await?;
+            let has_changed = |now: &Register| if takes { now.generation > generation } else { now.version > version };
+            let register = match answer.await {
+                // The change may be a repetition of one that was applied before its steps began to fail. The register knows.
+                Err(RegisterError::NewerOwner { .. })
+                    if has_steps
+                        && meta.view().version() >= AUTOMATION_SINCE
+                        && meta.view().volume(volume).is_some_and(|it| has_changed(it.register())) =>
+                {
+                    client.change(volume, generation, version, token, change).await?
+                }
+                answer => answer?,
+            };
+            if let Some(claim) = later_claim {
+                drop(meta.propose(claim).await);
+            }
             // The volume may have migrated while the proposal was pending, and its former pool may be gone.
             if takes && !follow_pool(&store, &pools, &meta.view(), volume) {
                 // The engine repeats the request.

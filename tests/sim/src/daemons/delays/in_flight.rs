@@ -1,6 +1,6 @@
 //! Steps that were sent before their operation stopped, and arrive after a guest has started.
 
-use super::{BYTES, KINDS, SECOND, followers, guest, leader, volumes};
+use super::{BYTES, KINDS, SECOND, followers, guest, volumes};
 use crate::daemons::fleet::Fleet;
 use crate::daemons::machine::Daemon;
 use crate::daemons::network::Breakage;
@@ -8,8 +8,8 @@ use crate::daemons::story::Story;
 use futures::future::{join, poll_fn};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use raft_meta::{Command, Consensus, MetaState, Table};
-use serde_json::Value;
+use raft_meta::{Command, MetaState, Table};
+use serde_json::{Value, json};
 use std::task::Poll;
 use std::time::Duration;
 use xsan_types::VolumeId;
@@ -39,11 +39,12 @@ impl Story {
         }
         fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Unrelayed);
         each_step_is_late(fleet, coordinator, home, Operation::Takeover).await;
-        for kind in [4, 5, 7] {
-            let mut names = (0..5).map(|attempt| format!("last{kind}-{attempt}"));
-            while !last_step_is_late(fleet, coordinator, home, kind, &names.next().expect("a step is delayed")).await {}
-        }
+        last_step_is_late(fleet, coordinator, home).await;
         fleet.cables.mend();
+        fleet.env.sleep(3 * SECOND).await;
+        for kind in 1..KINDS.len() {
+            request_is_late(fleet, coordinator, home, kind).await;
+        }
         intent_is_abandoned(fleet, home).await;
         self.all_is_whole("after late steps").await;
     }
@@ -84,37 +85,34 @@ async fn each_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, o
     runs.collect::<FuturesUnordered<_>>().count().await;
 }
 
-/// The owner misses the exclusion and does not record its client, so only the intent stops the request. Returns false if the
-/// step was sent before the coordinator froze.
-async fn last_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, kind: usize, name: &str) -> bool {
-    let env = &fleet.env;
-    let volume = fleet.make_volume(name, BYTES as u64).await;
-    home.host.attach(name).await.expect("it opens");
+/// A guest comes and goes on a host that the command does not reach, so only the counter stops the step.
+async fn last_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon) {
+    let (id, serving) = (fleet.make_volume("last", BYTES as u64).await, coordinator.host.serving());
+    let deletion = async {
+        guest(fleet, home, "last", Duration::ZERO, Duration::ZERO, false).await;
+        fleet.env.sleep(3 * SECOND).await;
+        serving.retire(id).await
+    };
+    let view = serving.member().newest_view().await.expect("there is a quorum");
+    let volume = view.volume(id).expect("it was created");
+    let outcome = serving.run_if_unused(volume, |_| panic!("it has no client yet"), || true, deletion).await;
+    assert!(outcome.is_err_and(|error| error.to_string().contains("a client has opened")), "the step is applied");
+}
+
+/// The request arrives after a guest has come and gone, and its caller still waits.
+async fn request_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, kind: usize) {
+    let name = &volumes(fleet, Some(home), &format!("late{kind}"), 1).await[0];
     let [route, body] = <[_; 2]>::from(KINDS[kind]).map(|text| text.replace("NAME", name));
     let body: Value = serde_json::from_str(&body).expect("JSON");
-    let (leader, before) =
-        (leader(fleet).daemon().expect("it runs").host.serving().member().group.clone(), fleet.view());
-    let interference = async {
-        // The coordinator learns later that its intent is declared.
-        let mut applied = leader.subscribe();
-        while !has_intent(&leader.view(), &before, volume) {
-            applied.changed().await.expect("the leader runs");
-        }
-        fleet.executor.freeze(coordinator.owner);
-        env.sleep(PAUSE).await;
-        let is_opened = home.open(name).await.is_ok();
-        fleet.executor.thaw(coordinator.owner);
-        is_opened
+    let header = async || {
+        let counter = coordinator.call::<Value>(&format!("GET /v1/volumes/{name}/admissions"), &json!({})).await;
+        format!("xsan-if-admissions: {}\r\n", counter.expect("a counter")["admissions"])
     };
-    let (outcome, is_opened) =
-        join(coordinator.call::<Value>(&route, &body), env.timeout(20 * SECOND, interference)).await;
-    if is_opened == Some(false) {
-        return false;
-    }
-    let error = outcome.expect_err("the request ignores the new client");
+    let outdated = header().await;
+    guest(fleet, home, name, Duration::ZERO, Duration::ZERO, false).await;
+    let error = coordinator.call_with::<Value>(&route, &outdated, &body).await.expect_err("it ignores the guest");
     assert!(error.message.contains("a client has opened"), "{route}: {error:?}");
-    assert!(fleet.view().volume_named(name).is_some() && !has_intent(&fleet.view(), &before, volume), "{route}");
-    true
+    coordinator.call_with::<Value>(&route, &header().await, &body).await.expect("nobody has opened it since");
 }
 
 /// The rename is applied during the takeover, or while the client of an open volume is recorded.

@@ -1,4 +1,4 @@
-//! Requests that are delayed until guests use their volumes again (RFCs 0047 and 0085).
+//! Requests that are delayed until guests use their volumes again (docs/design/ownership.md#commands).
 
 mod in_flight;
 mod no_quorum;
@@ -73,6 +73,7 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
         story.takeover_is_abandoned().await;
         story.takeover_is_late().await;
         story.owner_loses_the_leader().await;
+        story.guest_is_displaced().await;
         story.exclusion_is_missed("recorded", "unix:guest").await;
         story.exclusion_is_missed("unrecorded", "guest").await;
         Report::default()
@@ -87,6 +88,7 @@ impl Story {
         let seconds =
             if matches!(fault, Fault::Partition | Fault::BrokenLeaderLink) { seconds.min(16) } else { seconds };
         self.delay(kind as usize, fault, Duration::from_secs(seconds)).await;
+        self.guest_is_displaced().await;
     }
 
     async fn delay(&mut self, kind: usize, fault: Fault, lasts: Duration) {
@@ -187,7 +189,7 @@ impl Story {
         fleet.env.timeout(SECOND / 2, fence()).await;
         fleet.env.sleep(7 * SECOND).await;
         client.write(0, &[2; BYTES], 0).await.expect("the fence has ended with its caller");
-        // One that was stopped later leaves this record.
+        // One that an older host has stopped later leaves this record.
         let generation = fleet.view().volume(volume).expect("it exists").register().generation.next();
         fleet.command(Command::VolumeServed { volume, generation, node: Some(hosts[0].node()) }).await;
         fence().await.expect("it is repeated");
@@ -253,7 +255,7 @@ impl Story {
         let [slow, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
         let volume = fleet.make_volume("late", BYTES as u64).await;
         let mut takeover = Box::pin(slow.host.serving().open_for_client("late"));
-        // It is suspended between its record and its take.
+        // It is suspended after its claim.
         while !slow.host.view().hosts.served.contains_key(&volume) {
             assert!(futures::poll!(&mut takeover).is_pending());
             fleet.env.sleep(Duration::from_micros(100)).await;
@@ -262,6 +264,7 @@ impl Story {
         assert!(takeover.await.is_err(), "a late takeover has fenced the first owner");
     }
 
+    /// A host of release 0.2.0 records itself before its take.
     async fn takeover_is_abandoned(&self) {
         let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
         let volume = fleet.make_volume("abandoned", BYTES as u64).await;
@@ -270,8 +273,7 @@ impl Story {
         let owner = || fleet.view().hosts.served.get(&volume).copied().expect("it has an owner");
         let (before, node) = (owner(), Some(hosts[1].node()));
         fleet.command(Command::VolumeServed { volume, generation: before.generation.next(), node }).await;
-        hosts[1].daemon().expect("it runs").host.serving().lost("abandoned").await.expect("it goes to the owner");
-        fleet.env.sleep(SECOND).await;
+        fleet.env.sleep(4 * SECOND).await;
         assert_eq!(owner(), before, "the owner does not restore its record");
     }
 }

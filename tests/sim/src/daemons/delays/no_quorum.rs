@@ -1,4 +1,4 @@
-//! An owner that has lost its link to the leader, and can still write to its volumes (RFC 0047).
+//! An owner that has lost its quorum, and still has clients (docs/design/ownership.md#clients).
 
 use super::{BYTES, KINDS, SECOND, followers, guest, leader, volumes};
 use crate::daemons::fleet::Fleet;
@@ -59,6 +59,36 @@ impl Story {
             .await;
         self.all_is_whole("after a broken link to the leader").await;
     }
+
+    /// A guest is restarted elsewhere while its host is cut off, and has stopped again when that returns.
+    pub(super) async fn guest_is_displaced(&mut self) {
+        let (fleet, mut hosts) = (&*self.fleet, self.fleet.hosts());
+        let [machine, other] = [(); 2].map(|()| hosts.remove(self.dice.below(hosts.len() as u64) as usize));
+        let [old, new] = [&machine, &other].map(|it| it.daemon().expect("it runs"));
+        let name = &format!("displaced{}", self.dice.word());
+        fleet.make_volume(name, BYTES as u64).await;
+        let mut client = old.open_as("process:old:1:1:1", name).await.expect("it opens");
+        client.write(0, &[1; BYTES], 0).await.expect("a write");
+        fleet.cables.cut(&machine.address());
+        let restart = async {
+            let mut client = loop {
+                match new.open_as("process:new:1:1:1", name).await {
+                    Ok(client) => break client,
+                    Err(_) => fleet.env.sleep(SECOND).await,
+                }
+            };
+            client.write(0, &[3; BYTES], 0).await.expect("the new guest writes");
+            client.disconnect().await.expect("it stops");
+            fleet.cables.mend();
+        };
+        join(client.write(0, &[2; BYTES], 0), restart).await.0.expect_err("its host was cut off");
+        let mut client = old.open_as("process:old:1:1:1", name).await.expect("it gets an answer");
+        assert_eq!(client.write(0, &[2; BYTES], 0).await.err().and_then(|error| error.errno()), Some(5));
+        let mut reader = new.open_as("unix:reader", name).await.expect("it opens");
+        assert!(reader.read(0, BYTES as u64).await.expect("a read") == [3; BYTES], "a waiting write was applied");
+        reader.disconnect().await.expect("it leaves");
+        self.all_is_whole("after a guest was restarted elsewhere").await;
+    }
 }
 
 /// A command finds the volume unused just after its last client has left.
@@ -76,7 +106,7 @@ async fn requests_are_abandoned(fleet: &Fleet, coordinator: &Daemon, name: &str)
     let (serving, view) = (coordinator.host.serving(), coordinator.host.view());
     let volume = view.volume_named(name).expect("it exists");
     let is_kept = || coordinator.host.view().hosts.served.get(&volume.id) == view.hosts.served.get(&volume.id);
-    assert!(serving.attach_if(name, is_kept).await.is_err(), "an abandoned attach continues");
+    assert!(serving.attach_if(name, || false).await.is_err(), "an abandoned attach continues");
     let command = serving.while_unused_and_awaited(volume, |_| panic!("it has no client"), || false, async { Ok(()) });
     assert!(command.await.is_err(), "an abandoned command continues without an exclusion");
     fleet.env.sleep(SECOND).await;

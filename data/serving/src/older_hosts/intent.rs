@@ -1,4 +1,4 @@
-//! Keeps a step that is delayed in flight from affecting a client that has arrived meanwhile (RFC 0085).
+//! Keeps a step that is delayed in flight from affecting a client that has arrived meanwhile, without the admission counter.
 //!
 //! The sender declares its intent where the step will be applied, and then checks that the step is still wanted. A new client
 //! revokes the intents of its volume, and a step is refused without its intent.
@@ -7,10 +7,9 @@ use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::records::{Record, Table};
 use raft_meta::{Consensus, MetaState, Transaction};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_cluster::{ClusterError, Member};
-use xsan_types::{ErrorKind, VolumeId};
+use xsan_types::VolumeId;
 
 /// An intent that is this old has lost its sender. It would keep clients waiting while there is no quorum.
 const ABANDONED_AFTER: Duration = Duration::from_secs(30);
@@ -65,14 +64,10 @@ impl Intent {
     /// The error of a step whose condition has failed.
     #[must_use]
     pub fn revoked() -> ClusterError {
-        ClusterError::Refused {
-            kind: ErrorKind::Unavailable,
-            message: "the operation was stopped, because a client has opened the volume".to_owned(),
-            next_step: "check the volume's clients, and repeat the command if it is still needed".to_owned(),
-        }
+        crate::guard::opened()
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
+    fn has_ended(&self) -> bool {
         matches!(self.member.view().record::<RevokedBy>(Some(self.volume), &self.name), Ok(None))
     }
 }
@@ -88,7 +83,7 @@ impl Drop for Intent {
 }
 
 /// The transaction that revokes the intents that concern a new client; `None` if there are none.
-pub(crate) fn revocation(view: &MetaState, volume: VolumeId, may_write: bool) -> Option<Transaction> {
+pub(super) fn revocation(view: &MetaState, volume: VolumeId, may_write: bool) -> Option<Transaction> {
     let mut revocation = Transaction::default();
     for (name, revoked_by) in view.records::<RevokedBy>(Some(volume)) {
         if may_write || revoked_by != Ok(RevokedBy::Writers) {
@@ -99,7 +94,7 @@ pub(crate) fn revocation(view: &MetaState, volume: VolumeId, may_write: bool) ->
 }
 
 /// Revokes the present intents of a volume later, if they have not changed. Its owner calls this after every change.
-pub(crate) fn expire(member: &Member, view: &MetaState, volume: VolumeId) {
+pub(super) fn expire(member: &Member, view: &MetaState, volume: VolumeId) {
     let Some(present) = revocation(view, volume, true) else { return };
     let (env, group) = (member.env.clone(), member.group.clone());
     drop(member.env.spawn("expire intents", async move {
@@ -108,29 +103,6 @@ pub(crate) fn expire(member: &Member, view: &MetaState, volume: VolumeId) {
             drop(group.propose(present.into()).await);
         }
     }));
-}
-
-/// The intents of the requests that this node executes for others. Concurrent senders share one.
-#[derive(Default)]
-pub(crate) struct OwnerIntents(BTreeMap<VolumeId, u64>);
-
-impl OwnerIntents {
-    /// No intent has this number, so a request that names it only declares one.
-    pub const NONE: u64 = 0;
-
-    /// Ends the intent that a request names. The error is the number with which the sender must repeat the request.
-    pub fn confirm(&mut self, volume: VolumeId, named: u64, random: u64) -> Result<(), u64> {
-        let current = *self.0.entry(volume).or_insert(random.max(Self::NONE + 1));
-        if named != current {
-            return Err(current);
-        }
-        self.revoke(volume);
-        Ok(())
-    }
-
-    pub fn revoke(&mut self, volume: VolumeId) {
-        self.0.remove(&volume);
-    }
 }
 
 #[cfg(test)]
@@ -143,16 +115,5 @@ mod tests {
             postcard::to_allocvec(&(RevokedBy::TABLE, RevokedBy::AnyClient, RevokedBy::Writers)).expect("bytes"),
             [27, 0, 1]
         );
-    }
-
-    #[test]
-    fn an_intent_confirms_one_request_unless_it_is_revoked() {
-        let (mut intents, volume) = (OwnerIntents::default(), VolumeId(1));
-        assert_eq!(intents.confirm(volume, OwnerIntents::NONE, 0), Err(1));
-        intents.revoke(VolumeId(2));
-        assert_eq!(intents.confirm(volume, 1, 5), Ok(()));
-        assert_eq!(intents.confirm(volume, 1, 6), Err(6));
-        intents.revoke(volume);
-        assert_eq!(intents.confirm(volume, 6, 7), Err(7));
     }
 }

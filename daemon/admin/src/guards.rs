@@ -1,0 +1,64 @@
+//! The guards that routes declare against requests that are delayed (docs/design/ownership.md#commands).
+
+use crate::handler::{Admin, Refusal, Routes, detached, invalid};
+use crate::lease::leased;
+use crate::paths::Path;
+use axum::extract::{FromRequestParts, Request};
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use axum::{Extension, Json};
+use serde_json::Value;
+use xsan_api::client::ADMISSIONS_HEADER;
+use xsan_serving::guard;
+
+/// What keeps a late request from doing harm.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Guard {
+    /// It stops when its caller has left.
+    Caller,
+    /// It can disturb the clients of its volume. After a stall it stops like the others, but otherwise it runs to its end. The caller
+    /// may name the admission counter that its steps expect.
+    Clients,
+}
+
+pub(crate) trait GuardedRoutes {
+    /// Declares the guard of the last route.
+    fn guarded(self, guard: Guard) -> Self;
+}
+
+impl GuardedRoutes for Routes {
+    fn guarded(self, guard: Guard) -> Self {
+        let layer = from_fn(move |Extension(admin), request, next| run(guard, admin, request, next));
+        self.map_last(|route| route.route_layer(layer))
+    }
+}
+
+async fn run(guard: Guard, admin: Admin, request: Request, next: Next) -> Result<Response, Refusal> {
+    let (mut head, body) = request.into_parts();
+    let mut expected = None;
+    if let Some(value) = head.headers.get(ADMISSIONS_HEADER).filter(|_| guard == Guard::Clients) {
+        let Some(admissions) = value.to_str().ok().and_then(|value| value.parse().ok()) else {
+            return invalid(format!("the header {ADMISSIONS_HEADER} must be a number"));
+        };
+        // The volume is the first parameter. The handler reports one that does not exist.
+        let Path(names) = Path::<Value>::from_request_parts(&mut head, &admin).await?;
+        let view = admin.cluster.view();
+        let volume = names.get(0).unwrap_or(&names).as_str().and_then(|name| Some(view.volume_named(name)?.id));
+        expected = volume.filter(|it| view.admissions(*it).is_some()).map(|it| guard::Guard::new(it, admissions));
+    }
+    let cluster = admin.cluster.clone();
+    let execution = async move {
+        let handled = async {
+            let response = next.run(Request::from_parts(head, body));
+            let Some(expected) = expected else { return Ok(response.await) };
+            expected.check(&cluster.view())?;
+            Ok(expected.apply_to(response).await)
+        };
+        Ok::<_, Refusal>(Json(leased(&*cluster, handled).await?))
+    };
+    let Json(response) = match guard {
+        Guard::Caller => execution.await?,
+        Guard::Clients => detached(admin, execution).await?,
+    };
+    Ok(response)
+}

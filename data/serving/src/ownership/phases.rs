@@ -1,0 +1,62 @@
+//! The volumes that this process is claiming or releasing. Each makes one such transition at a time.
+
+use crate::lock;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use tokio::sync::Notify;
+use xsan_types::VolumeId;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Claiming,
+    Releasing,
+}
+
+#[derive(Default)]
+pub(super) struct Phases {
+    of: Mutex<BTreeMap<VolumeId, Phase>>,
+    ended: Notify,
+}
+
+impl Phases {
+    pub fn of(&self, volume: VolumeId) -> Option<Phase> {
+        lock(&self.of).get(&volume).copied()
+    }
+
+    pub fn volumes(&self) -> BTreeSet<VolumeId> {
+        lock(&self.of).keys().copied().collect()
+    }
+
+    pub fn try_enter(self: &Arc<Self>, volume: VolumeId, phase: Phase) -> Option<Transition> {
+        let mut phases = lock(&self.of);
+        let Entry::Vacant(entry) = phases.entry(volume) else { return None };
+        entry.insert(phase);
+        Some(Transition { phases: Arc::clone(self), volume })
+    }
+
+    pub async fn enter(self: &Arc<Self>, volume: VolumeId, phase: Phase) -> Transition {
+        loop {
+            let mut ended = pin!(self.ended.notified());
+            ended.as_mut().enable();
+            if let Some(transition) = self.try_enter(volume, phase) {
+                return transition;
+            }
+            ended.await;
+        }
+    }
+}
+
+/// A volume stays in its phase until this is dropped.
+pub(crate) struct Transition {
+    phases: Arc<Phases>,
+    volume: VolumeId,
+}
+
+impl Drop for Transition {
+    fn drop(&mut self) {
+        lock(&self.phases.of).remove(&self.volume);
+        self.phases.ended.notify_waiters();
+    }
+}

@@ -1,0 +1,147 @@
+//! A client that has lost its volume gets a final answer, and a late command harms no client (docs/design/ownership.md).
+
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::process::{Child, ChildStdout, Stdio};
+use xsan_api::client::{Client, ClientError};
+use xsan_api::{DeleteVolume, DeletedVolume};
+use xsan_env::OsRuntime;
+use xsan_mapper::mapping::{Mapping, Source};
+use xsan_mapper::relay::Obstacle;
+use xsan_mapper::server;
+use xsan_tests::tools::{installed, tool};
+use xsan_tests::{Cluster, Hosts, eventually};
+
+/// QEMU with a disk that reconnects for an hour. It exits when it is dropped, because its input ends.
+struct Qemu(Child, Lines<BufReader<ChildStdout>>);
+
+impl Qemu {
+    fn at(hosts: &Hosts, node: usize) -> Self {
+        let socket = hosts.dir(node).join("nbd.sock");
+        let disk =
+            format!("driver=nbd,server.type=unix,server.path={},export=vm1,reconnect-delay=3600", socket.display());
+        let mut qemu = tool("qemu-io");
+        qemu.args(["--image-opts", &disk]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = qemu.spawn().expect("qemu-io");
+        let output = BufReader::new(process.stdout.take().expect("its output")).lines();
+        Self(process, output)
+    }
+
+    fn begin_write(&mut self, byte: u8) {
+        writeln!(self.0.stdin.as_ref().expect("its input"), "write -P {byte} 0 4k").expect("a command");
+    }
+
+    fn has_written(&mut self) -> bool {
+        let result = self.1.by_ref().map_while(Result::ok).find(|it| it.contains("wrote") || it.contains("failed"));
+        result.expect("qemu-io has exited").contains("wrote")
+    }
+
+    fn write(&mut self, byte: u8) -> bool {
+        self.begin_write(byte);
+        self.has_written()
+    }
+
+    fn quit(mut self) {
+        drop(self.0.stdin.take());
+        eventually(30, "QEMU quits", || self.0.try_wait().expect("its state").map(drop).ok_or("it runs".into()));
+    }
+}
+
+fn cluster() -> Hosts {
+    let hosts = Hosts::started(3);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
+    hosts
+}
+
+async fn first_byte(hosts: &Hosts, node: usize) -> u8 {
+    hosts.connect(node, "vm1#read-only").await.expect("a reader").read(0, 4096).await.expect("a read")[0]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_source_of_a_migration_quits_and_never_writes_again() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let hosts = cluster();
+    let mut source = Qemu::at(&hosts, 1);
+    assert!(source.write(1));
+    hosts.ok(2, &["volume", "attach", "vm1", "--standby"]);
+    hosts.ok(2, &["volume", "attach", "vm1", "--no-standby"]);
+    assert!(hosts.connect(2, "vm1").await.is_err(), "the permission has outlasted its migration");
+
+    hosts.ok(2, &["volume", "attach", "vm1", "--standby"]);
+    let mut destination = hosts.connect(2, "vm1").await.expect("it is on standby");
+    // The first write on a new connection must not fence the destination.
+    hosts.ok(1, &["volume", "resize", "vm1", "--size", "20MiB", "--reconnect"]);
+    assert!(source.write(2));
+    drop(destination);
+    destination = hosts.connect(2, "vm1").await.expect("it is still on standby");
+    destination.write(0, &[3; 4096], 0).await.expect("the volume moves");
+    assert!(!source.write(4), "the source writes while the destination runs");
+    destination.disconnect().await.expect("it leaves");
+    assert!(!source.write(5), "the source writes after the destination has left");
+    source.quit();
+    assert_eq!(first_byte(&hosts, 3).await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_waiting_write_of_a_guest_that_was_restarted_elsewhere_is_never_applied() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let hosts = cluster();
+    let mut old = Qemu::at(&hosts, 1);
+    assert!(old.write(1));
+    hosts.signal(1, "STOP");
+    old.begin_write(2);
+    eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
+    let mut new = Qemu::at(&hosts, 2);
+    assert!(new.write(3));
+    new.quit();
+    hosts.signal(1, "CONT");
+    assert!(!old.has_written());
+    eventually(60, "health explains it", || {
+        let health = hosts.run(2, &["health"]).stdout;
+        if health.contains("gets I/O errors") { Ok(()) } else { Err(health) }
+    });
+    assert_eq!(first_byte(&hosts, 1).await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deletion_fails_if_a_client_has_come_and_gone_since_its_caller_read_the_counter() {
+    let hosts = cluster();
+    let client = Client::new(OsRuntime::current(), hosts.dir(2).join("admin.sock"));
+    let delayed = client.unless_opened("vm1").await;
+    hosts.connect(1, "vm1").await.expect("a guest").disconnect().await.expect("it leaves");
+    let delete =
+        async |client: &Client| client.delete::<DeletedVolume>("/v1/volumes/vm1", &DeleteVolume::default()).await;
+    let outcome = delete(&delayed).await;
+    assert!(matches!(&outcome, Err(ClientError::Refused(it)) if it.kind == "unavailable"), "{outcome:?}");
+    delete(&client.unless_opened("vm1").await).await.expect("nobody has opened it since");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disconnected_client_with_a_certificate_stays_fenced_until_it_is_unfenced() {
+    let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
+    cluster.start();
+    cluster.create_volume("vm1", "16MiB");
+    let dir = cluster.home().join("app");
+    cluster.ok(&["client", "create", "app", "--dir", &dir.display().to_string()]);
+    cluster.ok(&["grant", "add", "vm1", "--client", "app"]);
+    let (env, name) = (OsRuntime::current(), "vm1".parse().expect("a name"));
+    let source = Source::Network { address: address.to_string(), tls_dir: Some(dir) };
+    let identity = server::identify(&env, &source, &name).await.expect("it exists");
+    let mapping = Mapping { source, identity, read_only: false, automatic: false };
+    let connect = async || server::connect(&env, &name, &mapping, &[]).await.map_err(|(obstacle, _)| obstacle);
+    let fence = ["volume", "fence", "vm1", "--yes"];
+
+    let _connection = connect().await.expect("it has a grant");
+    assert_eq!(cluster.ok(&fence)["released"], serde_json::json!([]), "it is connected");
+    cluster.kill();
+    cluster.start();
+    assert_eq!(cluster.ok(&fence)["released"].as_array().map(Vec::len), Some(1));
+    assert!(matches!(connect().await, Err(Obstacle::Fenced)));
+    assert_eq!(cluster.run(&["volume", "unfence", "vm1", "--client", "other", "--yes"]).code, 4);
+    cluster.ok(&["volume", "unfence", "vm1", "--client", "app", "--yes"]);
+    connect().await.expect("it may write again");
+}
