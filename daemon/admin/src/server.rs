@@ -156,6 +156,9 @@ async fn note_arrival(admin: Admin, mut request: Request, next: Next) -> Respons
 async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
     let (rule, caller) = (request.extensions().get::<Rule>(), request.extensions().get::<Caller>());
     let is_change = rule.is_some_and(Rule::is_change);
+    if is_change && let Some(Err(halted)) = admin.cluster.serving().map(|it| it.member().check_not_halted()) {
+        return response::error(halted.into());
+    }
     // An ID is resolved before the handler runs.
     let has_id = ["/id:", "/id%3"].iter().any(|start| request.uri().path().contains(start));
     let mut is_stale = false;

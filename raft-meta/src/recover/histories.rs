@@ -188,7 +188,8 @@ impl<'a> Histories<'a> {
             let is_changed = |volume: &Volume| others().any(|other| has_own_checkpoint(own, other[0].metadata, volume));
             History {
                 last_shared_millis: shared.last().copied(),
-                first_event_millis: events.first().copied(),
+                // An earlier one is from before the divergence, and the other history has replaced it.
+                first_event_millis: events.iter().copied().find(|at| Some(at) > shared.last()),
                 last_event_millis: events.last().copied(),
                 volumes_at_risk: names(&|volume| freed.contains(&volume.id) && is_exposed(volume)),
                 nodes: group.iter().filter(|it| !others().any(|other| it.is_in(other))).map(Source::name).collect(),

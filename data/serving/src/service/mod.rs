@@ -287,6 +287,9 @@ impl Serving {
         let attachments = Arc::clone(&self.attachments);
         Box::pin(async move {
             let member = &ownership.member;
+            member
+                .check_not_halted()
+                .map_err(|halted| OpenError::Unavailable(format!("{halted}; see `xsan health`")))?;
             if parts_of(&name).is_some() {
                 // A stale view lacks a snapshot that was just created.
                 let has_quorum = matches!(member.env.timeout(NEWEST_FOR, member.newest_view()).await, Some(Ok(_)));
