@@ -10,8 +10,8 @@ use xsan_env::{Buf, Env, Stream};
 /// A client that appends this to the name of an export gives up its permission to write.
 pub const READ_ONLY_SUFFIX: &str = "#read-only";
 
-/// A client that appends this to the name of an export, after [`READ_ONLY_SUFFIX`], is disconnected when the size changes, and
-/// instead of an error for data that is offline. NBD has no other way to tell it a new size, or to make it repeat a request.
+/// A client that appends this to the name of an export, after [`READ_ONLY_SUFFIX`], is disconnected when the size changes.
+/// NBD has no other way to tell it a new size.
 pub const RECONNECTS_SUFFIX: &str = "#reconnects";
 
 /// A mapped device appends this instead of [`RECONNECTS_SUFFIX`], which it implies.
