@@ -8,6 +8,8 @@ use xsan_gateway::client::Client;
 use xsan_mapper::mapping::{ExportName, Mapping, Source};
 use xsan_mapper::relay::{self, Obstacle};
 use xsan_mapper::server;
+use xsan_tests::cluster::outcome;
+use xsan_tests::tools::{installed, tool};
 use xsan_tests::{Cluster, Hosts, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -107,6 +109,24 @@ async fn a_fenced_device_fails_on_every_node_and_its_volume_stays_readable() {
     assert!(matches!(server::connect(&env, &name, &mapping, &[]).await, Err((Obstacle::Fenced, _))));
     let mut reader = hosts.connect(1, "data#read-only").await.expect("a reader");
     assert_eq!(reader.read(0, 4096).await.expect("data"), [2; 4096]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_write_of_a_migration_source_fails_and_is_never_applied() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let hosts = Hosts::started(3);
+    hosts.ok(1, &["volume", "create", "tpm", "--size", "4MiB"]);
+    let mut source = map(Source::Node { dir: hosts.dir(1) }, "tpm").await;
+    assert_eq!(source.write(0, 1).await, None);
+    hosts.ok(2, &["volume", "attach", "tpm", "--standby"]);
+    // Clients are told apart by their process.
+    let uri = format!("nbd+unix:///tpm?socket={}", hosts.dir(2).join("nbd.sock").display());
+    let destination = |command| outcome(tool("qemu-io").args(["-f", "raw", "-c", command, &uri]));
+    assert_eq!(destination("write -P 2 0 4k").code, 0);
+    assert_eq!(source.write(0, 3).await, Some(5), "also when nobody uses the volume any more");
+    assert_eq!(destination("read -P 2 0 4k").code, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -159,8 +159,14 @@ async fn the_hook_prepares_a_migration_and_never_affects_other_guests() {
     assert_eq!(hook(&programs, "migrate", &disks).code, 0);
     let mut destination = hosts.connect(2, "vm1").await.expect("on standby");
     assert_eq!(destination.read(0, 4096).await.expect("a read"), [1; 4096]);
+    destination.disconnect().await.expect("the migration is cancelled");
+    let released = hook(&programs, "release", &format!("{disks}{}", disks.replace("'vm1'", "'vm1@missing'")));
+    assert!(released.code == 0 && released.stderr.is_empty(), "{released:?}");
+    assert!(hosts.connect(2, "vm1").await.is_err(), "the permission ends with the migration");
+    source.write(0, &[2; 4096], 0).await.expect("the guest keeps its disk");
 
     hosts.kill(2);
+    assert_eq!(hook(&programs, "release", &disks).code, 0, "a guest stops without the daemon");
     let cancelled = hook(&programs, "migrate", &disks);
     assert!(cancelled.code != 0 && cancelled.stderr.contains("cannot prepare volume vm1"), "{cancelled:?}");
     assert_eq!((hook(&programs, "migrate", OTHER_DISKS).code, hook(&programs, "reconnect", &disks).code), (0, 0));

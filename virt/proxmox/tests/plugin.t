@@ -269,11 +269,31 @@ sub guests_migrate_live {
     $target->execute('cont');
     is $target->io('read -q -P 4 0 1M', 'write -q -P 5 0 1M'), q{}, 'the target continues';
     on('n1');
-    $source->end_by('KILL');
-    $plugin->deactivate_volume($id, $scfg, $disk);
+    stop($source, $disk);
     is $target->io('write -q -P 6 1M 1M', 'read -q -P 5 0 1M'), q{}, 'the source has cleaned up only its own host';
     is xsan(qw(volume stat store.vm-300-disk-0))->{node}, 'n2', 'the volume has moved';
+
+    my $back = start($disk, undef, '-incoming', 'defer');
+    is $back->io('read -q -P 6 1M 1M'), q{}, 'the former source can be the next target';
     return;
+}
+
+sub the_permission_ends_with_the_migration {
+    PVE::Cluster::assign(330, 'n1');
+    my $disk = allocate(330);
+    my $running = start($disk);
+    is $running->io('write -q -P 1 0 4k'), q{}, 'the guest writes';
+    on('n2');
+    my $blockdev = $plugin->qemu_blockdev_options($scfg, $id, $disk, '10.0', {});
+    start($disk, undef, '-incoming', 'defer')->end_by('TERM');
+    $plugin->deactivate_volume($id, $scfg, $disk);
+    like error_of(sub { Qemu->start("$scratch/late.qmp", $blockdev) }), qr/n1/x, 'a deactivation ends it';
+    start($disk, undef, '-incoming', 'defer')->end_by('TERM');
+    PVE::Cluster::assign(330, 'n2');
+    like error_of(sub { start($disk) }), qr/n1/x, 'so does a local start';
+    is $running->io('write -q -P 2 0 4k'), q{}, 'the guest has kept its disk';
+    on('n1');
+    return stop($running, $disk);
 }
 
 sub only_a_guest_of_another_host_may_migrate {
@@ -364,7 +384,8 @@ for my $name (qw(
     options_and_names_are_checked disks_have_snapshots_and_grow templates_are_cloned_and_copied guests_migrate_live
     storages_use_only_their_own_disks disks_without_an_owner_belong_to_the_guest_that_has_them
     only_a_guest_of_another_host_may_migrate a_socket_without_a_process_keeps_no_device
-    only_imports_activate_by_path guests_restart_after_a_failure the_status_needs_no_quorum
+    the_permission_ends_with_the_migration only_imports_activate_by_path
+    guests_restart_after_a_failure the_status_needs_no_quorum
 )) {
     on('n1');
     installation(q{.});

@@ -266,8 +266,10 @@ impl Attachments {
                 format!("{} at {host}", device.unwrap_or("NBD client")),
             ));
         }
-        if let Some((device, process)) = device.and_then(|device| Some((device, process_of(peer)?))) {
-            return Some((Identity::Process(process.to_string()), device.to_owned()));
+        // A simulated process has no command line.
+        let description = device.or(peer.starts_with("process:").then_some("process"));
+        if let Some((description, process)) = description.and_then(|it| Some((it, process_of(peer)?))) {
+            return Some((Identity::Process(process.to_string()), description.to_owned()));
         }
         // Jobs connect to their own daemon's socket.
         peer.strip_prefix("unix:").filter(|_| pid_of(peer) != i32::try_from(std::process::id()).ok())?;
