@@ -6,9 +6,10 @@
 //! connection's task owns its [`Guard`].
 
 mod access;
+mod changes;
 
 pub use self::access::UNAUTHORIZED_MAX;
-use crate::export::{Export, ExportError, Transport};
+use crate::export::Transport;
 use crate::observer::{Connection, Departure, Observer};
 use futures::task::AtomicWaker;
 use std::collections::BTreeMap;
@@ -21,7 +22,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::net::Watch;
-use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, descriptors};
 
 /// How often a client that waits for a writer to leave looks at it, within its patience.
@@ -651,67 +651,6 @@ impl Guard {
         };
         let has_left = |session: &Session, place: &Place| place.arrival < arrival && session.has_left();
         self.unless_ended(self.sessions.end(key, Order::Cut, has_left)).await
-    }
-
-    /// Waits for the right to change the export (P12). A client has it from its first change until its last connection
-    /// has ended.
-    ///
-    /// # Errors
-    /// `Taken`: another client has it, and goes on. `Moved`: nobody is there to be answered, or this connection may be
-    /// one that its client has given up.
-    pub(crate) async fn claim(&self, env: &Env, patience: Duration, export: &dyn Export) -> Result<(), ExportError> {
-        loop {
-            let mut left = pin!(self.sessions.left.notified());
-            left.as_mut().enable();
-            if self.session.has_left() || self.session.order_now() > Order::Run {
-                return Err(ExportError::Moved);
-            }
-            let (is_shared, now) = (export.is_shared(), env.now());
-            let standing = self.sessions.lock().claim(self.session.id, is_shared, now, patience);
-            match standing {
-                Standing::Writes => {
-                    self.observed.get().inspect(|connection| connection.writes());
-                    return Ok(());
-                }
-                Standing::Refused { .. } => return Err(ExportError::Taken),
-                Standing::Outdated => return Err(ExportError::Moved),
-                Standing::Reads | Standing::Waits { .. } => {}
-            }
-            // Whether somebody left or not: the others are looked at again.
-            let _ = env.timeout(patience / LOOKS, left).await;
-        }
-    }
-
-    /// A change starts at once if the connection has the right to make any, else when it has got it.
-    pub(crate) fn change<F>(
-        self: &Arc<Self>,
-        env: &Env,
-        patience: Duration,
-        export: &Arc<dyn Export>,
-        change: F,
-    ) -> BoxFuture<'static, Result<(), ExportError>>
-    where
-        F: FnOnce(&dyn Export) -> BoxFuture<'static, Result<(), ExportError>> + Send + 'static,
-    {
-        if self.session.goes_on(env) && self.is_prepared() {
-            return change(&**export);
-        }
-        let (guard, export, env) = (Arc::clone(self), Arc::clone(export), env.clone());
-        Box::pin(async move {
-            guard.claim(&env, patience, &*export).await?;
-            while let Some(connection) = guard.observed.get().filter(|_| !guard.is_prepared()) {
-                export.prepare_change().await?;
-                let is_prepared = Arc::clone(connection).prepare_write().await?;
-                guard.is_prepared.fetch_or(is_prepared, Ordering::Relaxed);
-                // Its client may have left meanwhile.
-                guard.claim(&env, patience, &*export).await?;
-            }
-            change(&*export).await
-        })
-    }
-
-    fn is_prepared(&self) -> bool {
-        self.is_prepared.load(Ordering::Relaxed) || self.observed.get().is_none()
     }
 
     /// Its client has said that it sends nothing more, after all that it sent.
