@@ -156,7 +156,8 @@ async fn note_arrival(admin: Admin, mut request: Request, next: Next) -> Respons
 async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
     let (rule, caller) = (request.extensions().get::<Rule>(), request.extensions().get::<Caller>());
     let is_change = rule.is_some_and(Rule::is_change);
-    if is_change && let Some(Err(halted)) = admin.cluster.serving().map(|it| it.member().check_not_halted()) {
+    let needs_metadata = is_change && request.uri().path() != crate::shutdown::ROUTE;
+    if needs_metadata && let Some(Err(halted)) = admin.cluster.serving().map(|it| it.member().check_not_halted()) {
         return response::error(halted.into());
     }
     // An ID is resolved before the handler runs.

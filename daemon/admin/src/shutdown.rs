@@ -26,8 +26,11 @@ const SILENT_FOR: Duration = Duration::from_secs(5);
 /// The daemons outlive the request by this long, so that its result reaches the audit log and the caller.
 const EXIT_AFTER: Duration = Duration::from_secs(1);
 
+/// It works without a quorum, and on a halted host.
+pub(super) const ROUTE: &str = "/v1/cluster/shutdown";
+
 pub(super) fn routes() -> Routes {
-    Routes::new().post("/v1/cluster/shutdown", Role::Admin, "Stop all daemons of the cluster in order", shut_down)
+    Routes::new().post(ROUTE, Role::Admin, "Stop all daemons of the cluster in order", shut_down)
 }
 
 async fn shut_down(admin: Admin, Json(request): Json<ShutDown>) -> Answer<ShutdownReport> {

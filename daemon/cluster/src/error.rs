@@ -612,9 +612,9 @@ impl ClusterError {
                 "return the disk to its original host; to move or reuse it, see docs/recover/disk.md".into()
             }
             Self::Member(dir) => format!(
-                "if a recovery left this host out, do not remove the node: stop its daemon, run `rm {}`, and join \
-                 with --replace. Otherwise see `xsan status`; to join another cluster, remove the node from this \
-                 one first: see docs/operate/hosts-and-disks.md, \"Removing a host\"",
+                "see `xsan status`; `xsan cluster token` prints a join token. To join another cluster, remove the \
+                 node from this one first: see docs/operate/hosts-and-disks.md, \"Removing a host\". Only if a \
+                 recovery left this host out, stop its daemon, run `rm {}`, and join with --replace",
                 shell(dir.join("identity.json"))
             ),
             Self::Busy(dir) => {

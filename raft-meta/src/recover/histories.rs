@@ -55,9 +55,7 @@ pub struct History {
     pub last_index: u64,
     /// The time of the last dated event that another history has too, in milliseconds since 1970.
     pub last_shared_millis: Option<u64>,
-    /// That of the first one that only it has.
-    pub first_event_millis: Option<u64>,
-    /// That of the last such event.
+    /// That of the last one that only it has, if that is later.
     pub last_event_millis: Option<u64>,
     /// The shared volumes of which it has a checkpoint that another history lacks.
     pub volumes: Vec<String>,
@@ -75,11 +73,7 @@ impl History {
     pub fn in_words(&self, time_of: fn(u64) -> String) -> String {
         let mut lines = vec![format!("the history of {}, up to log entry {}", self.nodes.join(", "), self.last_index)];
         lines.extend(self.last_shared_millis.map(|at| format!("last dated event that it shares: {}", time_of(at))));
-        lines.extend(
-            self.first_event_millis
-                .zip(self.last_event_millis)
-                .map(|(first, last)| format!("dated events of its own: {} to {}", time_of(first), time_of(last))),
-        );
+        lines.extend(self.last_event_millis.map(|at| format!("last dated event of its own: {}", time_of(at))));
         let lists = [
             ("only it has", &self.unique_volumes),
             ("it has changed", &self.volumes),
@@ -189,8 +183,7 @@ impl<'a> Histories<'a> {
             History {
                 last_shared_millis: shared.last().copied(),
                 // An earlier one is from before the divergence, and the other history has replaced it.
-                first_event_millis: events.iter().copied().find(|at| Some(at) > shared.last()),
-                last_event_millis: events.last().copied(),
+                last_event_millis: events.last().copied().filter(|at| Some(at) > shared.last()),
                 volumes_at_risk: names(&|volume| freed.contains(&volume.id) && is_exposed(volume)),
                 nodes: group.iter().filter(|it| !others().any(|other| it.is_in(other))).map(Source::name).collect(),
                 last_index: own.index,

@@ -15,6 +15,8 @@ use xsan_types::ErrorKind::{Closed, Invalid, NoSpace, NotFound, Unavailable};
 /// A volume is in use if it has clients in this many polls; at the first, they may be about to disconnect.
 const POLLS: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The daemon lets a client wait without a limit while its volume needs hosts that are offline.
+const OPEN_WITHIN: Duration = Duration::from_secs(60);
 
 /// The settings of a volume that is created for a copy.
 #[derive(Clone, Debug)]
@@ -77,7 +79,13 @@ pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> 
         volume.check_complete()?;
     }
     let export = if export.contains('@') { export } else { name };
-    connected.await.map_err(|cause| match &cause {
+    let Some(connected) = os::OsRuntime::current().timeout(OPEN_WITHIN, connected).await else {
+        let text = format!("{export} could not be opened within {} s", OPEN_WITHIN.as_secs());
+        let advice =
+            format!("check `xsan health`; if its takeover is only slow, run `xsan volume attach {name}` first");
+        return Err(error(Unavailable, text, &advice));
+    };
+    connected.map_err(|cause| match &cause {
         ClientError::Refused { message, .. } if message.contains("is served by") => error(
             Unavailable,
             format!("{export}: {message}"),

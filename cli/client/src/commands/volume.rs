@@ -286,7 +286,8 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
     /// Let the fenced clients of a volume write to it again.
     ///
     /// First make sure that their old guests and devices have stopped, because their waiting writes would be applied. A new
-    /// process on a host of the cluster never needs this. Asks for confirmation.
+    /// process on a host of the cluster never needs this. A client that has already got errors must be restarted, or
+    /// open the volume again. Asks for confirmation.
     Unfence {
         /// Volume name.
         #[arg(value_parser = name)]
@@ -612,7 +613,10 @@ async fn unfence(client: &Client, name: &str, which: Option<String>, yes: bool, 
             return Err(refused("not_found", text, "see `xsan client list` for the names of clients"));
         }
         (0, None) => format!("volume {name} has no fenced clients"),
-        (count, _) => format!("volume {name}: unfenced {}", xsan_api::text::counted(count, "client")),
+        (count, _) => format!(
+            "volume {name}: unfenced {}; restart any that has already got I/O errors",
+            xsan_api::text::counted(count, "client")
+        ),
     };
     output::done(output, &done, &text);
     Ok(())

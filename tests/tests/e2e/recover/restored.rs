@@ -152,7 +152,7 @@ async fn hosts_with_two_histories_halt_and_continue_with_the_chosen_one() {
     [1, 3].into_iter().for_each(|host| site.spawn_participant(host, 2));
     site.wait_for_stderr(2, "`--keep-history-of h1`");
     let histories = site.text("err2");
-    assert!(histories.contains("dated events of its own: 2") && !histories.contains("idle"), "{histories}");
+    assert!(histories.contains("last dated event of its own: 2") && !histories.contains("idle"), "{histories}");
     site.commands.drain(..).for_each(|mut command| assert!(!command.wait().expect("ended").success()));
     let plan = site.recover(&[2, 1, 3], &["--keep-history-of", "h1", "--accept-data-loss"]);
     assert_eq!((&plan["source"], &plan["discarded"][0]["volumes"][0]), (&"h1".into(), &"v".into()), "{plan}");
