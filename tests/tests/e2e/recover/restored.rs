@@ -139,7 +139,7 @@ async fn hosts_with_two_histories_halt_and_continue_with_the_chosen_one() {
     site.spawn(1);
     (1..=3).for_each(|host| site.wait_for_problem(host, "METADATA_DIVERGED"));
     let image = name(&site.path("v.raw"));
-    for command in [&["volume", "create", "late", "--size", "1MiB"][..], &["volume", "export", "v", &image]] {
+    for command in [&["volume", "create", "late", "--size", "1MiB"][..], &["volume", "export", "v", &image, "--live"]] {
         let refused = site.run(1, command);
         assert!(refused.code != 0 && refused.stderr.contains("METADATA_DIVERGED"), "{refused:?}");
     }
