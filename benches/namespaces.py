@@ -5,10 +5,12 @@ import os
 import re
 import signal
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
+from typing import Self
 
 from nbd import run
-from processes import wait_for
+from processes import Json, wait_for
 
 # Packets for this hardware address reach no host, and the sender gets no error.
 NOBODY = "02:00:00:00:00:fe"
@@ -21,17 +23,20 @@ UNHEALTHY = 3
 class Hosts:
     """Hosts are numbered from 1. The witness, if any, is the last. Leaving the context removes all that it has created."""
 
-    def __init__(self, program, directory, count, has_witness):
+    def __init__(self, program: Path, directory: Path, count: int, has_witness: bool) -> None:
         self.program, self.dir = program, directory
         self.all = list(range(1, count + has_witness + 1))
         self.serving = self.all[:count]
         self.witness = self.all[-1] if has_witness else None
-        self.spaces, self.processes, self.shared_memory, self.cuts = [], {}, set(), set()
+        self.spaces: list[str] = []
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.shared_memory: set[str] = set()
+        self.cuts: set[tuple[int, int]] = set()
 
-    def __enter__(self):
+    def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_):
+    def __exit__(self, *_: object) -> None:
         for host in list(self.processes):
             self.stop(host, signal.SIGKILL)
         # A daemon leaves these for its successor.
@@ -41,17 +46,17 @@ class Hosts:
         for space in self.spaces:
             run("ip", "netns", "del", space)
 
-    def space(self, host):
+    def space(self, host: int) -> str:
         """Host 0 is the switch."""
         return f"xsan-bench-{os.getpid()}-{host}"
 
-    def ip(self, host, words):
+    def ip(self, host: int, words: str) -> None:
         run("ip", "-n", self.space(host), *words.split())
 
-    def on(self, host, *words):
+    def on(self, host: int, *words: str | Path) -> list[str]:
         return ["ip", "netns", "exec", self.space(host), *map(str, words)]
 
-    def form(self, disk_bytes):
+    def form(self, disk_bytes: int) -> None:
         for host in [0, *self.all]:
             run("ip", "netns", "add", self.space(host))
             self.spaces.append(self.space(host))
@@ -62,7 +67,7 @@ class Hosts:
                 self.ip(host, words)
             self.join(host, disk_bytes)
 
-    def join(self, host, disk_bytes):
+    def join(self, host: int, disk_bytes: int) -> None:
         disk, endpoint = self.dir / f"disk{host}", f"{address(host)}:{PORT}"
         with disk.open("wb") as file:
             file.truncate(disk_bytes)
@@ -75,20 +80,20 @@ class Hosts:
         self.start(host)
         self.wait_for_status(f"h{host} is up", lambda status: sum(node["state"] == "up" for node in status["nodes"]) == host)
 
-    def xsan(self, host, *words):
-        command = [self.program, "--admin", self.dir / f"h{host}/admin.sock", "--output", "json", *map(str, words)]
+    def xsan(self, host: int, *words: str | int) -> Json:
+        command: list[str | Path] = [self.program, "--admin", self.dir / f"h{host}/admin.sock", "--output", "json", *map(str, words)]
         done = subprocess.run(command, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=READY_WITHIN, check=False)
         if done.returncode not in (0, UNHEALTHY if words == ("status",) else 0):
             raise RuntimeError(f"xsan {' '.join(map(str, words))} at h{host}: {' '.join((done.stderr + done.stdout).split()):.400}")
         return json.loads(done.stdout or "null")
 
-    def socket(self, host):
+    def socket(self, host: int) -> Path:
         return self.dir / f"h{host}/nbd.sock"
 
-    def wait_for_status(self, what, holds):
-        reasons = None
+    def wait_for_status(self, what: str, holds: Callable[[Json], bool]) -> None:
+        reasons: object = None
 
-        def is_so():
+        def is_so() -> bool:
             nonlocal reasons
             for host, process in self.processes.items():
                 if process.poll() is not None:
@@ -105,52 +110,53 @@ class Hosts:
         except RuntimeError as error:
             raise RuntimeError(f"{error}: {reasons}") from error
 
-    def wait_until_healthy(self):
+    def wait_until_healthy(self) -> None:
         voters = 5 if len(self.all) >= 5 else 3
         self.wait_for_status("the cluster is healthy", lambda status: status["health"] == "ok" and voters == sum(
             node["metadata"] in ("leader", "voter") for node in status["nodes"]))
 
-    def by_role(self):
+    def by_role(self) -> tuple[int, int, int]:
         """The leader, a host that votes, and the witness or else the last other host."""
         nodes = {int(node["name"][1:]): node["metadata"] for node in self.xsan(1, "status")["nodes"]}
         leader = next(host for host, role in nodes.items() if role == "leader")
         voter = min(host for host, role in nodes.items() if role == "voter")
         return leader, voter, max(host for host in self.all if host not in (leader, voter))
 
-    def start(self, host):
+    def start(self, host: int) -> None:
         command = self.on(host, self.program, "node", "run", "--until-stdin-ends", "--config", self.dir / f"h{host}/xsan.toml")
         with (self.dir / f"h{host}.log").open("ab") as log:
             self.processes[host] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True)
 
-    def stop(self, host, how):
+    def stop(self, host: int, how: signal.Signals) -> None:
         process = self.processes[host]
         if process.poll() is None:
             maps = Path(f"/proc/{process.pid}/maps").read_text(encoding="utf-8")
             self.shared_memory.update(re.findall(r"/dev/shm/xsan-\S+", maps))
             process.send_signal(how)
         process.wait(READY_WITHIN)
+        assert process.stdin is not None
         process.stdin.close()
         del self.processes[host]
 
-    def cut(self, source, target):
+    def cut(self, source: int, target: int) -> None:
         """The packets of one direction are lost."""
         self.ip(source, f"neigh replace {address(target)} lladdr {NOBODY} dev eth0 nud permanent")
         self.cuts.add((source, target))
 
-    def mend(self):
+    def mend(self) -> None:
         while self.cuts:
             source, target = self.cuts.pop()
             self.ip(source, f"neigh del {address(target)} dev eth0")
 
-    def set_switch(self, is_up):
+    def set_switch(self, is_up: bool) -> None:
         self.ip(0, f"link set switch {'up' if is_up else 'down'}")
 
-    def limit(self, host, bits_per_second):
+    def limit(self, host: int, bits_per_second: int | None) -> None:
         """Limits both directions of a host's link. `None` ends the limit."""
         for space, device in [(0, f"p{host}"), (host, "eth0")]:
             words = f"add dev {device} root tbf rate {bits_per_second}bit burst 32k latency 50ms"
             run(*self.on(space, "tc", "qdisc", *(words if bits_per_second else f"del dev {device} root").split()))
 
 
-def address(host):
+def address(host: int) -> str:
     return f"192.0.2.{host}"

@@ -8,6 +8,9 @@ import struct
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, TypeAlias
 
 from nbd import Launcher
 
@@ -15,12 +18,14 @@ GIB = 1 << 30
 BLOCK = 4096
 VOLUME = "bench"
 
+Json: TypeAlias = Any
 
-def say(text):
+
+def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def wait_for(condition, what, limit, every=0.05):
+def wait_for(condition: Callable[[], object], what: str, limit: float, every: float = 0.05) -> None:
     end = time.monotonic() + limit
     while not condition():
         if time.monotonic() > end:
@@ -35,7 +40,7 @@ class RequestError(OSError):
 class Connection:
     """One NBD connection: fixed newstyle, NBD_OPT_GO, simple replies (docs of the protocol: NetworkBlockDevice/nbd)."""
 
-    def __init__(self, path, timeout, volume=VOLUME):
+    def __init__(self, path: Path, timeout: float | None, volume: str = VOLUME) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.socket.settimeout(timeout)
         self.socket.connect(str(path))
@@ -54,7 +59,7 @@ class Connection:
                 raise OSError(f"refused: {text.decode(errors='replace')}")
         self.handle = 0
 
-    def take(self, length):
+    def take(self, length: int) -> bytes:
         parts = b""
         while len(parts) < length:
             part = self.socket.recv(length - len(parts))
@@ -63,17 +68,17 @@ class Connection:
             parts += part
         return parts
 
-    def write(self, offset, data):
+    def write(self, offset: int, data: bytes) -> None:
         self.request(1, offset, len(data), data)
 
-    def read(self, offset, length):
+    def read(self, offset: int, length: int) -> bytes:
         self.request(0, offset, length)
         return self.take(length)
 
-    def flush(self):
+    def flush(self) -> None:
         self.request(3, 0, 0)
 
-    def request(self, kind, offset, length, data=b""):
+    def request(self, kind: int, offset: int, length: int, data: bytes = b"") -> None:
         self.handle += 1
         self.socket.sendall(struct.pack(">IHHQQI", 0x25609513, 0, kind, self.handle, offset, length) + data)
         magic, error, handle = struct.unpack(">IIQ", self.take(16))
@@ -82,42 +87,43 @@ class Connection:
         if error:
             raise RequestError(error, "the request failed")
 
-    def announce_disconnect(self):
+    def announce_disconnect(self) -> None:
         self.socket.sendall(struct.pack(">IHHQQI", 0x25609513, 0, 2, 0, 0, 0))
 
-    def close(self):
+    def close(self) -> None:
         self.socket.close()
 
 
 class Cluster:
     """Processes on this machine, started again by us when we ended them."""
 
-    def __init__(self, program, scratch, device_gib, nodes=6):
+    def __init__(self, program: Path, scratch: Path, device_gib: int, nodes: int = 6) -> None:
         self.program, self.dir = program, scratch / "cluster"
         self.server = Launcher(program, self.dir, "--processes", "--nodes", str(nodes), "--device-size", f"{device_gib}GiB")
         self.nodes = [f"n{number}" for number in range(1, nodes + 1)]
         self.serving = "n1"
-        self.dead = set()
+        self.dead: set[str] = set()
 
-    def xsan(self, node, *words):
+    def xsan(self, node: str, *words: str) -> str:
         done = subprocess.run([str(self.program), "--admin", str(self.dir / node / "admin.sock"), *words], capture_output=True,
                               text=True, stdin=subprocess.DEVNULL, timeout=120, check=False)
         if done.returncode != 0:
             raise RuntimeError(f"xsan {' '.join(words)} at {node}: {done.stderr.strip()}")
         return done.stdout
 
-    def is_up(self):
+    def is_up(self) -> bool:
         try:
             status = self.status()
-            return len(status["nodes"]) == len(self.nodes) and all(node["answers"] for node in status["nodes"]) and status["pools"]
+            return (len(status["nodes"]) == len(self.nodes) and all(node["answers"] for node in status["nodes"])
+                    and bool(status["pools"]))
         except (RuntimeError, ValueError):
             return False
 
-    def status(self):
+    def status(self) -> Json:
         node = next(node for node in self.nodes if node not in self.dead)
         return json.loads(self.xsan(node, "status", "--output", "json"))
 
-    def is_whole(self):
+    def is_whole(self) -> bool:
         """Nothing is missing anywhere, so that the next fault is the only one."""
         try:
             status = self.status()
@@ -129,21 +135,21 @@ class Cluster:
                 and engine["members"] == engine["members_wanted"] and engine["segments_with_holes"] == 0
                 and not engine["unchecked"])
 
-    def pid(self, node):
+    def pid(self, node: str) -> int:
         return int((self.dir / node / "pid").read_text())
 
-    def kill(self, node):
+    def kill(self, node: str) -> None:
         self.dead.add(node)
         os.kill(self.pid(node), signal.SIGKILL)
 
-    def start(self, node):
+    def start(self, node: str) -> None:
         self.server.start_node(node)
         self.dead.discard(node)
 
-    def stop(self):
+    def stop(self) -> None:
         self.server.stop()
 
 
-def percentile(values, part):
+def percentile(values: Iterable[float], part: float) -> float | None:
     values = sorted(values)
     return values[min(len(values) - 1, int(part * len(values)))] if values else None
