@@ -74,8 +74,9 @@ async fn writes_from_before_a_maintenance_survive_the_loss_of_another_host() {
     write(&mut guest, 1, 0..12).await;
     hosts.ok(1, &["node", "maintenance", "n3", "--for", "1h"]);
     stop(&mut hosts, 3);
-    eventually(60, "the open rows are sealed without n3", || match hosts.status(1)["volumes"][0]["engine"].clone() {
-        engine if engine["open_segments"] == 0 && engine["segments_with_holes"] != 0 => Ok(()),
+    // Maintenance moves the journal, so the rows may be sealed before n3 stops, and then have no holes.
+    eventually(60, "the open rows are sealed", || match hosts.status(1)["volumes"][0]["engine"].clone() {
+        engine if engine["open_segments"] == 0 => Ok(()),
         engine => Err(engine.to_string()),
     });
     hosts.kill(2);
