@@ -8,6 +8,7 @@ use crate::join::Admitter;
 use crate::join::identity::Identity;
 use crate::leader::{Leader, LeaderState};
 use crate::membership::detection::{Beats, Heard};
+use crate::membership::garbage::WhileUnmet;
 use crate::membership::new_addresses::NewAddresses;
 use crate::membership::{Membership, Scrub, detection, gate};
 pub use crate::parts::HostOptions;
@@ -162,6 +163,9 @@ impl Host {
     ) -> Result<(Arc<Self>, NodeInputs), ClusterError> {
         let Parts { dir, settings, identity, buffers, storage, endpoint, links, group, listener, node, .. } = parts;
         endpoint.set_peers(peer_count(&group.view(), &identity));
+        if embedded.is_none() {
+            node.set_garbage_policy(Arc::new(WhileUnmet(group.clone())));
+        }
         let copies = Copies::new(env, &group, &node);
         let (budget, block_bytes) =
             (HostMemory::new(storage.budget(), page_cache_bytes), settings.block_cache_bytes()?);
@@ -488,7 +492,7 @@ impl Host {
     fn guard_pools(&self) {
         for pool in self.volumes().pools().all().values().filter(|_| self.embedded.is_none()) {
             let group = self.group().clone();
-            pool.keep_garbage_while(move || group.may_be_outdated());
+            pool.keep_objects_while(move || group.may_be_outdated());
         }
     }
 
@@ -528,6 +532,7 @@ impl Host {
             futures::future::join(crate::system_disk::examine(&self.member, &self.dir), start).await;
         let known = self.group().known_history();
         (report.lacks_committed, report.has_diverged) = (known.is_ahead_of_replica(), known.has_diverged());
+        report.unmet = known.unmet().borrow().iter().copied().collect();
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
         report.clock_skew_millis = self.member.time().skew_millis(self.member.env.wall_millis());

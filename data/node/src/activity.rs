@@ -52,6 +52,8 @@ struct Counts {
 pub(crate) struct Activity {
     counts: [Counts; 3],
     availability: AtomicU8,
+    /// See [`crate::Node::set_hung`].
+    is_hung: AtomicBool,
     /// Not a `watch`: that wakes its receivers in random order, and a simulation must repeat.
     stalled: Notify,
     /// A test read is pending.
@@ -83,6 +85,19 @@ impl Activity {
         self.availability() != Availability::Online
     }
 
+    pub(crate) fn refuses_calls(&self) -> bool {
+        self.is_stalled() || self.is_hung.load(Ordering::SeqCst)
+    }
+
+    /// Returns the previous value.
+    pub(crate) fn set_hung(&self, is_hung: bool) -> bool {
+        let was_hung = self.is_hung.swap(is_hung, Ordering::SeqCst);
+        if is_hung && !was_hung {
+            self.stalled.notify_waiters();
+        }
+        was_hung
+    }
+
     pub(crate) fn set_availability(&self, availability: Availability) {
         self.availability.store(availability as u8, Ordering::SeqCst);
         self.stalled.notify_waiters();
@@ -93,7 +108,7 @@ impl Activity {
         let stall = pin!(async {
             loop {
                 let changed = self.stalled.notified();
-                if self.is_stalled() {
+                if self.refuses_calls() {
                     return;
                 }
                 changed.await;

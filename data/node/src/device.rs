@@ -12,6 +12,7 @@ use crate::faults::Faults;
 use crate::finish::spawned;
 use crate::flush::{Flushes, Unflushed};
 use crate::format::{Extent, LogRecord, ReplicaId, Superblock, Unreadable};
+use crate::kept_garbage::{GarbagePolicy, Kept};
 use crate::log::{Log, Newest, read_superblock};
 use crate::node::DeviceHandle;
 use crate::places::Places;
@@ -32,7 +33,7 @@ use crate::watermarks::Watermarks;
 use futures::FutureExt;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 use xsan_env::blocking::Queue;
 use xsan_env::{Buf, BufPool, Disk, Env};
@@ -138,6 +139,8 @@ pub(crate) struct Device {
     /// Held while shards change hands: from the log record to the index and the free map, so that what is freed is what
     /// was taken out, once. Only tasks of the node hold it.
     pub(crate) tenancy: AsyncMutex<()>,
+    pub(crate) garbage_policy: OnceLock<Arc<dyn GarbagePolicy>>,
+    pub(crate) kept: Mutex<Option<Kept>>,
     pub(crate) disk: Arc<dyn Disk>,
     /// The disk is being told what is free.
     pub(crate) discards: AtomicBool,
@@ -306,6 +309,8 @@ impl Device {
             backlog: Backlog::new(!inner.shards.is_exact()),
             progress: Notify::new(),
             tenancy: AsyncMutex::new(()),
+            garbage_policy: OnceLock::new(),
+            kept: Mutex::default(),
             disk,
             discards: AtomicBool::new(false),
             scheduler: Scheduler::new(env),

@@ -423,7 +423,7 @@ impl Device {
         self.spawn_call(|device| async move {
             device.check_writable()?;
             if view.deleted {
-                return device.free_volume(view.volume).await;
+                return device.free_volume(view).await;
             }
             let volume = view.volume;
             let is_old_set = |set: &SetId| match view.set {
@@ -459,7 +459,7 @@ impl Device {
                 }
                 records
             };
-            if records.is_empty() {
+            if records.is_empty() || device.postpone_register(view) {
                 return Ok(());
             }
             let committed = device.commit(records).await?;

@@ -6,6 +6,7 @@ use crate::damaged::{Damaged, Symptom};
 use crate::device::Device;
 use crate::error::NodeOpenError;
 use crate::format::{DEVICE_BYTES_MIN, LOG_OFFSET, SUPERBLOCK_OFFSETS, Superblock, Unreadable};
+use crate::kept_garbage::GarbagePolicy;
 use crate::log::{read_superblock, write_superblocks};
 use crate::metadata_copy::CopyWriter;
 use crate::places::Assignment;
@@ -15,7 +16,7 @@ use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use tokio::sync::watch;
 use xsan_env::{Buf, BufPool, Disk, Env};
 use xsan_types::{
@@ -101,6 +102,7 @@ pub struct Node {
     map: RwLock<Option<Arc<dyn Assignment>>>,
     damaged: Arc<Damaged>,
     availability_changes: AtomicU64,
+    garbage_policy: OnceLock<Arc<dyn GarbagePolicy>>,
 }
 
 impl Node {
@@ -169,6 +171,7 @@ impl Node {
             map: RwLock::default(),
             damaged: Arc::default(),
             availability_changes: AtomicU64::new(0),
+            garbage_policy: OnceLock::new(),
         };
         for handle in devices {
             node.add_device(handle).await?;
@@ -211,6 +214,9 @@ impl Node {
         let mut devices = self.devices.write().unwrap_or_else(PoisonError::into_inner);
         if devices.contains_key(&id) {
             return Err(NodeOpenError::AlreadyOpen(id));
+        }
+        if let Some(policy) = self.garbage_policy.get() {
+            device.garbage_policy.get_or_init(|| Arc::clone(policy));
         }
         devices.insert(id, device);
         self.added.send_replace(());
@@ -322,10 +328,24 @@ impl Node {
         Ok(self.device(device)?.settle().await)
     }
 
+    /// Lets `policy` postpone all freeing of data, on present and future devices. Only the first call has an effect.
+    pub fn set_garbage_policy(&self, policy: Arc<dyn GarbagePolicy>) {
+        let policy = self.garbage_policy.get_or_init(|| policy);
+        for device in self.all() {
+            device.garbage_policy.get_or_init(|| Arc::clone(policy));
+        }
+    }
+
+    /// Whether that policy makes a device keep its garbage now.
+    #[must_use]
+    pub fn keeps_garbage(&self, device: DeviceId) -> bool {
+        self.device(device).is_ok_and(|device| device.keeps_garbage())
+    }
+
     /// Frees shards that are at their places elsewhere (RFC 0006, rule 4). `epoch`: of the map by which that was found.
     ///
     /// # Errors
-    /// `StaleEpoch`: a put under a newer map has come since; nothing was freed.
+    /// `StaleEpoch`: a put under a newer map has come since. `Unavailable`: the device keeps its garbage. Nothing was freed then.
     pub fn free_misplaced(&self, device: DeviceId, shards: Vec<ShardId>, epoch: Epoch) -> NodeResult<()> {
         self.on(device, |device| device.free_misplaced(shards, epoch))
     }
@@ -422,6 +442,14 @@ impl Node {
             }
         }
         before
+    }
+
+    /// Ends and refuses the calls to a disk that has completed nothing for seconds, also if no other disk works. Unlike a stalled one,
+    /// it stays in the reports, so that its host is marked down.
+    pub fn set_hung(&self, id: DeviceId, is_hung: bool) {
+        if self.device(id).is_ok_and(|device| device.activity.set_hung(is_hung) != is_hung) {
+            tracing::info!(device = %id, is_hung, "the disk has stopped or resumed completing requests");
+        }
     }
 
     /// How often the availability of a device has changed.
@@ -540,7 +568,7 @@ impl Node {
         call: impl FnOnce(&Arc<Device>) -> NodeResult<T>,
     ) -> NodeResult<T> {
         match self.device(id) {
-            Ok(device) if device.activity.is_stalled() => Box::pin(std::future::ready(Err(NodeError::Unavailable))),
+            Ok(device) if device.activity.refuses_calls() => Box::pin(std::future::ready(Err(NodeError::Unavailable))),
             Ok(device) => Arc::clone(&device.activity).guard(call(&device)),
             Err(error) => Box::pin(async move { Err(error) }),
         }

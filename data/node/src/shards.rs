@@ -11,7 +11,7 @@ use crate::state::{Growing, OpenShard, map_range, sets_of};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use xsan_env::Buf;
-use xsan_types::{Epoch, Incarnation, SEGMENT_BYTES_MAX, SegmentName, ShardId, VolumeId};
+use xsan_types::{Epoch, Incarnation, RegisterView, SEGMENT_BYTES_MAX, SegmentName, ShardId, VolumeId};
 use xsan_wire::node::{HoldShard, NodeError, NodeResult, Priority, PutShard, Room, ShardInfo};
 
 const HEADER: u64 = SHARD_HEADER_BYTES as u64;
@@ -293,7 +293,7 @@ impl Device {
                 }
             }
             let asked = segments.clone();
-            let found = device
+            let mut found = device
                 .index_call(move |index| {
                     let mut found = Found::new();
                     for segment in asked {
@@ -302,8 +302,15 @@ impl Device {
                     Ok(found)
                 })
                 .await?;
-            let open = device.lock().state.open_shards.keys().any(|shard| segments.contains(&shard.segment));
-            if found.is_empty() && !open && !device.has_unindexed_puts(|put| segments.contains(&put.segment)) {
+            let mut open = Vec::from_iter(device.lock().state.open_shards.keys().map(|shard| shard.segment));
+            open.retain(|name| segments.contains(name));
+            let postponed = device.postpone_deletion(&found, &open);
+            found.retain(|shard, _| !postponed.contains(&shard.segment));
+            for names in [&mut segments, &mut open] {
+                names.retain(|name| !postponed.contains(name));
+            }
+            let is_unindexed = device.has_unindexed_puts(|put| segments.contains(&put.segment));
+            if found.is_empty() && open.is_empty() && !is_unindexed {
                 return Ok(());
             }
             let committed = device.commit(vec![LogRecord::SegmentsFreed { segments: segments.clone() }]).await?;
@@ -372,6 +379,9 @@ impl Device {
             // Puts look again for what they found under the same lock.
             let _tenancy = device.tenancy.lock().await;
             device.lock().places.check_newest(epoch)?;
+            if device.keeps_garbage() {
+                return Err(NodeError::Unavailable);
+            }
             let asked = shards.clone();
             let found = device
                 .index_call(move |index| {
@@ -396,7 +406,8 @@ impl Device {
         })
     }
 
-    pub(crate) async fn free_volume(self: &Arc<Self>, volume: VolumeId) -> Calls<()> {
+    pub(crate) async fn free_volume(self: &Arc<Self>, view: RegisterView) -> Calls<()> {
+        let volume = view.volume;
         // One-way: nothing of the volume is taken any more.
         {
             let mut inner = self.lock();
@@ -421,7 +432,9 @@ impl Device {
             inner.state.members.range(sets_of(volume)).next().is_some()
                 || inner.state.open_shards.keys().any(|shard| shard.segment.volume == volume)
         };
-        if page.is_empty() && !holds && !self.has_unindexed_puts(|put| put.segment.volume == volume) {
+        if page.is_empty() && !holds && !self.has_unindexed_puts(|put| put.segment.volume == volume)
+            || self.postpone_register(view)
+        {
             return Ok(());
         }
         let committed = self.commit(vec![LogRecord::VolumeFreed { volume }]).await?;

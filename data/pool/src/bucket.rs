@@ -119,7 +119,7 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
     let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
     Box::pin(async move {
         // Another history may have an object of this name.
-        if garbage::is_protecting(&shared) {
+        if garbage::holds_uploads(&shared) {
             return Err(StoreError::Bucket {
                 reason: "a host that may have newer metadata has not responded".to_owned(),
             });

@@ -167,9 +167,9 @@ impl Pool {
         self.shared.config.news.coolings.send_modify(|count| *count += 1);
     }
 
-    /// While `may_be_needed` is true, the pool changes nothing in its bucket, and deletes only shards that it has written since. A
-    /// lack of space overrides that, except for deletions of objects. Only the first call has an effect.
-    pub fn keep_garbage_while(&self, may_be_needed: impl Fn() -> bool + Send + Sync + 'static) {
+    /// While `may_be_needed` is true, the pool deletes nothing in its bucket, and uploads only if space is short. Only the first
+    /// call has an effect.
+    pub fn keep_objects_while(&self, may_be_needed: impl Fn() -> bool + Send + Sync + 'static) {
         self.shared.garbage.may_be_needed.get_or_init(|| Box::new(may_be_needed));
     }
 
@@ -244,7 +244,6 @@ impl Pool {
         body: Vec<Buf>,
         claim: Claim,
     ) -> StoreResult<Holes> {
-        garbage::note_written(&self.shared, segment);
         let name = if matches!(claim, Claim::Copy(_)) { "copy" } else { "seal" };
         task::run_beside(&self.shared.env, name, seal::seal(Arc::clone(&self.shared), segment, body, claim, ledger))
     }
@@ -586,7 +585,7 @@ impl SegmentStore for Pool {
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
-        let deleted = garbage::delete_shards(&self.shared, &segments);
+        let deleted = members::delete(&self.shared, &segments);
         garbage::delete_objects(&self.shared, segments.into_iter().filter(|name| original(*name).is_none()).collect());
         deleted
     }
@@ -604,7 +603,7 @@ impl SegmentStore for Pool {
     }
 
     fn free_shards(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
-        garbage::delete_shards(&self.shared, &segments)
+        members::delete(&self.shared, &segments)
     }
 
     fn list_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
@@ -728,7 +727,6 @@ impl SegmentStore for Pool {
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {
-        garbage::note_written(&self.shared, segment);
         rows::open(&self.shared, segment)
     }
 

@@ -18,6 +18,9 @@ const PROBE_BYTES: usize = 4096;
 /// Within this time a running host notices that another one has labelled its disk.
 pub(crate) const NOTICED_WITHIN: Duration = PROBE_EVERY.saturating_mul(4);
 
+/// A disk that completes nothing for so many periods of the probe refuses calls, just before its host is marked down.
+const HUNG_AFTER_PERIODS: u32 = 5;
+
 /// How often a log without a mirror is checked for space.
 const MIRROR_EVERY: Duration = Duration::from_secs(60);
 
@@ -161,6 +164,17 @@ impl DiskProbe {
     }
 }
 
+/// Runs beside a probe, and never completes. It counts periods instead of time, so a pause of the process is only one of them.
+async fn watch_for_hang(env: &Env, node: &Node, device: DeviceId) {
+    let (mut completed, mut silent) = (node.completed_requests(device), 0);
+    loop {
+        env.sleep(PROBE_EVERY).await;
+        let before = std::mem::replace(&mut completed, node.completed_requests(device));
+        silent = if before == completed { silent + 1 } else { 0 };
+        node.set_hung(device, silent >= HUNG_AFTER_PERIODS);
+    }
+}
+
 /// Probes until it is aborted. A round begins only after the previous one has ended, so that no requests pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     let (mut has_failed_flush, mut mirrored) = (false, probe.env.now());
@@ -169,7 +183,11 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
         probe.note(Some(probe.env.now()));
         // Together, so that both reads share the wake-ups of the disk's worker and of this thread.
         let check_superblock = async { node.set_unreadable(device, !probe.finds_superblock().await) };
-        futures::future::join(check_superblock, node.check_stamp(device)).await;
+        tokio::select! {
+            biased;
+            _ = futures::future::join(check_superblock, node.check_stamp(device)) => node.set_hung(device, false),
+            () = watch_for_hang(&probe.env, &node, device) => {}
+        }
         match (was_unreadable, node.is_unreadable(device)) {
             // It may have lost its cache. A flush either saves that, or fails and makes the disk refuse all writes (P4).
             (false, true) => has_failed_flush = probe.disk.flush().await.is_err(),

@@ -88,6 +88,8 @@ struct Shared {
     known: Arc<KnownHistory>,
     /// See [`RaftGroup::allow_elections`].
     has_asked: AtomicBool,
+    /// See [`RaftGroup::allow_messages`].
+    takes_messages: AtomicBool,
 }
 
 /// What a replica does about faults that Raft does not expect.
@@ -201,7 +203,8 @@ impl RaftGroup {
     }
 
     /// As [`RaftGroup::open_or_replace`], for a host that may have been restored from an image (docs/design/history.md). The replica
-    /// neither leads nor votes before [`RaftGroup::allow_elections`]. It repeats every failed write.
+    /// handles no message before [`RaftGroup::allow_messages`], and neither leads nor votes before [`RaftGroup::allow_elections`].
+    /// It repeats every failed write.
     ///
     /// # Errors
     /// As [`RaftGroup::open_or_replace`].
@@ -286,10 +289,16 @@ impl RaftGroup {
         }
     }
 
+    /// Lets a guarded replica follow a leader, because its greeting names the hosts that it has not met.
+    pub fn allow_messages(&self) {
+        self.shared.takes_messages.store(true, Ordering::Release);
+        self.shared.known.changed.notify_one();
+    }
+
     /// Lets a guarded replica lead and vote, because the host has asked its disks and peers for their history.
     pub fn allow_elections(&self) {
         self.shared.has_asked.store(true, Ordering::Release);
-        self.shared.known.changed.notify_one();
+        self.allow_messages();
     }
 
     /// Whether another host may have a newer history, and need the data that this one calls garbage. Only for a guarded replica.

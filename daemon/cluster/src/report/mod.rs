@@ -202,6 +202,9 @@ pub struct NodeReport {
     /// It is halted, because the metadata has two histories.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_diverged: bool,
+    /// The nodes for which it keeps garbage, because they may have a newer history.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unmet: Vec<NodeId>,
     /// Whether it can restart, and its HTTPS certificate. Release c4a0cf54 and older report none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<StartReport>,

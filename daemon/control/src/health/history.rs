@@ -1,6 +1,7 @@
 //! Metadata that has gone back in time (docs/design/history.md).
 
 use super::Seen;
+use std::collections::BTreeSet;
 use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::maps::node_name;
 
@@ -51,4 +52,15 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     problems.push(
         Problem::new("METADATA_ROLLED_BACK", "error", "metadata", message, advice).about(ObjectKind::Node, &behind),
     );
+}
+
+/// Explains why space is not freed while a node is down.
+pub(super) fn add_kept_garbage(seen: &Seen<'_>, problems: &mut [Problem]) {
+    let unmet = seen.facts.nodes.iter().filter_map(|node| node.told()).flat_map(|report| &report.unmet);
+    let unmet: BTreeSet<String> = unmet.map(|node| node_name(&seen.facts.view, *node)).collect();
+    for down in problems.iter_mut().filter(|problem| problem.code == "NODE_DOWN" && unmet.contains(&problem.subject)) {
+        down.message.push_str(
+            "; a host has started without it, so it may have newer metadata, and deleted data is freed only where space is short",
+        );
+    }
 }

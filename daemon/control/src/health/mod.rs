@@ -847,6 +847,7 @@ pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     system_disk::add_problems(facts, &mut problems);
     problems.extend(unprotected::problems(facts));
     history::add_rollback(seen, &mut problems);
+    history::add_kept_garbage(seen, &mut problems);
     problems
 }
 

@@ -17,8 +17,10 @@ use xsan_types::{DeviceId, NodeId, VolumeId};
 const FLAPS_MIN: usize = 3;
 
 /// The detector's reason for marking a node down. Its timeout is omitted, because it would contradict the downtime.
-fn without_timeout(reason: &str) -> &str {
+fn without_timeout(reason: &str, is_in_maintenance: bool) -> &str {
     match reason.split_once(" for ") {
+        // In a shutdown of the cluster, there is no leader left to notice a clean stop.
+        Some(("nothing heard", _)) if is_in_maintenance => "it is offline in maintenance mode",
         Some(("nothing heard", _)) => "it stopped responding",
         Some(("its disk has not answered", _)) => "its disk stopped responding",
         _ => reason,
@@ -72,7 +74,7 @@ impl Seen<'_> {
         let since = self.now_millis.saturating_sub(detector.flaps_within.as_millis() as u64);
         let recent = self.events.iter().filter(|event| event.at_millis >= since && event.subject == node.name);
         let downs = recent.filter(|event| is_failure(event)).count();
-        let reason = without_timeout(&node.reason);
+        let reason = without_timeout(&node.reason, node.maintenance_seconds.is_some());
         if downs < FLAPS_MIN {
             return (reason.to_owned(), None);
         }

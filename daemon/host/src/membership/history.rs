@@ -1,8 +1,9 @@
 //! Asks the other hosts for their history of the metadata at a start, and halts this host if there are two (docs/design/history.md).
 
 use super::{Membership, rejoin};
-use futures::FutureExt;
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use xsan_wire::{CallError, ServiceId};
 const ASK_FOR: Duration = Duration::from_secs(2);
 /// The same for a host that accepts connections. It may be slow, or frozen for good.
 const ASK_SLOW_FOR: Duration = Duration::from_secs(10);
+/// Hosts that have not responded by then are named as unmet. Naming all at once would make every host ask every other.
+const NAME_AFTER: Duration = Duration::from_millis(250);
 const ASK_UNMET_EVERY: Duration = Duration::from_secs(1);
 
 /// Asks a host for the history that it knows of.
@@ -39,8 +42,7 @@ impl Membership {
     /// Runs until it is aborted.
     pub async fn guard_history(self: Arc<Self>, storage: Arc<Node>) {
         let (env, group) = (&self.member.env, &self.member.group);
-        let ask = |node| self.ask_at_start(node).map(move |has_responded| (!has_responded).then_some(node));
-        group.known_history().add_unmet(join_all(self.peers().into_iter().map(ask)).await.into_iter().flatten());
+        self.ask_all_at_start().await;
         group.allow_elections();
         let mut status = group.status();
         let halts = async { status.wait_for(|_| group.known_history().has_diverged()).await.is_ok() };
@@ -59,6 +61,24 @@ impl Membership {
 
     fn peers(&self) -> Vec<NodeId> {
         rejoin::peers(&self.member.view(), &self.identity)
+    }
+
+    /// The replica follows a leader before all hosts have responded, but only when its greeting names the others.
+    async fn ask_all_at_start(&self) {
+        let (group, mut unmet) = (&self.member.group, BTreeSet::from_iter(self.peers()));
+        let ask = |&node: &NodeId| async move { self.ask_at_start(node).await.then_some(node) };
+        let mut responses = FuturesUnordered::from_iter(unmet.iter().map(ask)).filter_map(std::future::ready);
+        let early = async {
+            while let Some(node) = responses.next().await {
+                unmet.remove(&node);
+            }
+        };
+        self.member.env.timeout(NAME_AFTER, early).await;
+        group.known_history().add_unmet(unmet);
+        group.allow_messages();
+        while let Some(node) = responses.next().await {
+            group.known_history().retain_unmet(|other| *other != node);
+        }
     }
 
     /// Returns whether the host has responded.
@@ -81,7 +101,7 @@ impl Membership {
         }
     }
 
-    /// Asks the hosts that a start has missed until they respond or are removed. Until then the pools keep their garbage.
+    /// Asks the hosts that a start has missed until they respond or are removed. Until then the devices and pools keep their garbage.
     async fn ask_unmet(&self) {
         let known = self.member.group.known_history();
         let (mut unmet, mut logged) = (known.unmet(), BTreeSet::new());

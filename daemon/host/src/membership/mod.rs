@@ -2,6 +2,7 @@
 
 mod contacts;
 pub mod detection;
+pub(crate) mod garbage;
 pub mod gate;
 mod history;
 mod introduction;

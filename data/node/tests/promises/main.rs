@@ -7,6 +7,7 @@ mod commits;
 mod copies;
 mod free_map;
 mod free_map_crashes;
+mod kept_garbage;
 mod locations;
 mod metadata_copy;
 mod races;

@@ -148,27 +148,19 @@ async fn a_server_that_stores_something_else_is_not_believed() {
 }
 
 #[tokio::test]
-async fn garbage_that_another_history_may_need_is_kept_until_space_is_short() {
+async fn objects_that_another_history_may_need_are_neither_replaced_nor_deleted() {
     let (cluster, server) = (Cluster::new(Scheme::replica(2).unwrap(), 0), Arc::new(Server::default()));
-    let ([old, new, other], body) = ([1, 2, 3].map(segment), vec![7; 8192]);
+    let ([old, new], body) = ([1, 2].map(segment), vec![Buf::copied(&[7; 8192])]);
     cluster.pool.set_cooling(Cooling::After(Duration::ZERO), Some(Arc::<Server>::clone(&server)));
-    for name in [old, other] {
-        cluster.seal(name, &body).await.unwrap();
-    }
-    cluster.pool.store_cold(old, vec![Buf::copied(&body)]).await.unwrap();
+    cluster.pool.store_cold(old, body.clone()).await.unwrap();
     let is_needed = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&is_needed);
-    cluster.pool.keep_garbage_while(move || flag.load(Ordering::Relaxed));
+    cluster.pool.keep_objects_while(move || flag.load(Ordering::Relaxed));
 
-    cluster.seal(new, &body).await.unwrap();
-    cluster.pool.store_cold(new, vec![Buf::copied(&body)]).await.expect_err("the name may be taken");
-    cluster.pool.delete(vec![old, new]).await.unwrap();
-    cluster.pool.free_shards(vec![other]).await.unwrap();
-    assert_eq!([old, new, other].map(|name| cluster.shard(name, 0).is_some()), [true, false, true]);
-
-    cluster.nodes[0].state().used = crate::fake::CAPACITY / 100 * 99;
-    cluster.until(|cluster| [old, other].iter().all(|name| cluster.shard(*name, 0).is_none())).await;
-    assert!(server.objects.lock().unwrap().contains_key(&old), "objects take no space on the devices");
+    cluster.pool.delete(vec![old]).await.unwrap();
+    cluster.pool.store_cold(new, body).await.expect_err("the name may be taken");
+    tokio::task::yield_now().await;
+    assert!(server.objects.lock().unwrap().contains_key(&old));
     is_needed.store(false, Ordering::Relaxed);
     cluster.until(|_| server.objects.lock().unwrap().is_empty()).await;
 }

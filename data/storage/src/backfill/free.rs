@@ -24,6 +24,8 @@ const BATCH_MAX: usize = 256;
 const BATCH_PAUSE: Duration = Duration::from_millis(500);
 /// The deletion of a segment is sent to all nodes at once, and usually reaches the last one within this time.
 const DELETION_SKEW: Duration = Duration::from_millis(250);
+/// How often a device that keeps its garbage is asked again.
+const KEPT_CHECK_EVERY: Duration = Duration::from_secs(5);
 /// How long the newest map is waited for.
 const NEWEST_FOR: Duration = Duration::from_secs(5);
 
@@ -40,6 +42,9 @@ pub(super) async fn run(backfill: Arc<Backfill>, work: Work, start_at: Moment) {
 }
 
 pub(super) async fn free_all(backfill: &Arc<Backfill>, work: Work) -> Result<(), String> {
+    while backfill.node.keeps_garbage(work.device) {
+        backfill.env.sleep(KEPT_CHECK_EVERY).await;
+    }
     backfill.wait_while_paused().await;
     let devices = backfill.node.devices().await.unwrap_or_default();
     if !devices.iter().any(|status| status.device == work.device && !status.failed) {

@@ -66,6 +66,7 @@ impl RaftGroup {
             condition: Mutex::default(),
             known,
             has_asked: AtomicBool::new(false),
+            takes_messages: AtomicBool::new(mode != Mode::Guarded),
             applied: watch::Sender::new(status.applied),
             status: watch::Sender::new(status),
         });
@@ -270,12 +271,13 @@ impl Shell {
 
     /// The clock goes first: messages without end must not stop it.
     async fn next(&mut self, timer: &mut Option<BoxFuture<'static, ()>>) -> Event {
+        let takes_messages = self.shared.takes_messages.load(Ordering::Acquire);
         tokio::select! {
             biased;
             () = ready_or_never(timer.as_mut()) => Event::Tick,
             stored = ready_or_never(self.storing.as_mut()) => Event::Stored(stored.ok()),
             () = self.shared.known.changed.notified() => Event::History,
-            Some(message) = self.messages.recv() => Event::Message(message),
+            Some(message) = self.messages.recv(), if takes_messages => Event::Message(message),
             request = self.requests.recv(), if !self.core.is_full() => Event::Request(request),
         }
     }

@@ -18,6 +18,7 @@ rules! {
         StayHalted = "stay-halted", "a halted host stays halted after a restart";
         KeepGarbage = "keep-garbage", "a host frees nothing until it has asked the hosts that its start has missed";
         PassUnmet = "pass-unmet", "a greeting names those hosts, and its receiver must ask them too";
+        NameFirst = "name-first", "a starting host acknowledges no entry before its greeting names them";
         RecoverIntact = "recover-intact", "intact voters may be recovered if none has the newest entry";
     }
 }
@@ -73,12 +74,18 @@ struct Host {
     is_halted: bool,
     /// The hosts that it must ask before it frees anything, as bits.
     unmet: u8,
+    /// Its greeting does not name them yet.
+    is_asking: bool,
     /// For the promises: the length of the longest log that it could reach at its start, and whether it has halted.
     reached: u8,
     has_halted: bool,
 }
 
 impl Host {
+    fn named(&self) -> u8 {
+        if self.is_asking { 0 } else { self.unmet }
+    }
+
     fn learn(&mut self, log: Log, is_halted: bool) {
         if is_halted || self.known.has_other_terms(&log) {
             (self.is_halted, self.has_halted, self.leads) = (true, true, false);
@@ -129,6 +136,7 @@ impl Ruled for History {
         (HistoryRule::StayHalted, "hosts=2 voters=1 w=3 restore=1 restart=1"),
         (HistoryRule::KeepGarbage, "hosts=3 voters=1 w=2 restore=1 free=1"),
         (HistoryRule::PassUnmet, "hosts=3 voters=1 w=2 restore=1 free=1"),
+        (HistoryRule::NameFirst, "hosts=3 voters=3 w=3 restore=1 free=1"),
         (HistoryRule::RecoverIntact, "hosts=2 voters=1 w=1 restore=1"),
     ];
 
@@ -166,7 +174,7 @@ impl History {
             receiver.learn(sender.known, sender.is_halted);
         }
         if self.rules.hold(HistoryRule::PassUnmet) {
-            receiver.unmet |= sender.unmet & !(1 << to);
+            receiver.unmet |= sender.named() & !(1 << to);
         }
         if !receiver.is_halted && (sender.log.differs(&receiver.log) || sender.log.differs(&receiver.copy)) {
             state.broken = Some("a host serves a request from another history");
@@ -176,14 +184,15 @@ impl History {
 
     fn replicate(&self, state: &mut State, leader: usize, to: usize) -> bool {
         let Host { term, log, .. } = state.hosts[leader];
-        let is_accepted = self.request(state, leader, to) && state.hosts[to].term <= term;
+        let listens = !state.hosts[to].is_asking || !self.rules.hold(HistoryRule::NameFirst);
+        let is_accepted = listens && self.request(state, leader, to) && state.hosts[to].term <= term;
         if is_accepted {
             let host = &mut state.hosts[to];
             (host.term, host.leads) = (term, to == leader);
             host.log.extend(log);
             host.copy.extend(log);
             // The acknowledgement is a message of its own, which follows a greeting.
-            let unmet = if self.rules.hold(HistoryRule::PassUnmet) { host.unmet } else { 0 };
+            let unmet = if self.rules.hold(HistoryRule::PassUnmet) { host.named() } else { 0 };
             state.hosts[leader].unmet |= unmet & !(1 << leader);
         }
         is_accepted
@@ -206,7 +215,7 @@ impl History {
     fn is_elected(&self, state: &State, candidate: usize, majority: u8) -> bool {
         let has_known = |voter: usize| state.hosts[voter].known.end() <= state.hosts[candidate].log.end();
         Self::raft_elects(state, candidate, majority)
-            && members(majority).all(|voter| !state.hosts[voter].is_halted)
+            && members(majority).all(|voter| !state.hosts[voter].is_halted && !state.hosts[voter].is_asking)
             && (members(majority).all(has_known) || !self.rules.hold(HistoryRule::KnownEntries))
     }
 
@@ -240,6 +249,7 @@ impl History {
             (host.known, host.leads, host.reached) = (host.log, false, host.copy.length);
             if self.frees && self.rules.hold(HistoryRule::KeepGarbage) {
                 host.unmet = ((1 << self.hosts) - 1) & !reached & !(1 << at);
+                host.is_asking = host.unmet != 0;
             }
             host.is_halted &= self.rules.hold(HistoryRule::StayHalted);
             if self.rules.hold(HistoryRule::ReadDisks) {
@@ -276,7 +286,8 @@ impl History {
             .hosts
             .iter()
             .for_each(|host| [host.log, host.copy].into_iter().for_each(|log| all.learn(log, host.is_halted)));
-        let met = State { hosts: state.hosts.map(|host| Host { known: all.known, ..host }), ..*state };
+        let met =
+            State { hosts: state.hosts.map(|host| Host { known: all.known, is_asking: false, ..host }), ..*state };
         let lack_newest = state.hosts[..self.voters].iter().all(|voter| voter.log.end() < all.known.end());
         all.is_halted
             || (0..self.voters).any(|candidate| self.is_elected(&met, candidate, (1 << self.voters) - 1))
@@ -313,6 +324,11 @@ impl Model for History {
                     steps.add(next, || format!("host {to} catches up with host {at}"));
                 }
             }
+            if state.hosts[at].is_asking {
+                let mut next = *state;
+                next.hosts[at].is_asking = false;
+                steps.add(next, || format!("host {at} names the hosts that it has missed"));
+            }
             if state.restarts < self.restarts {
                 self.starts(&State { restarts: state.restarts + 1, ..*state }, at, "restarts", steps);
             }
@@ -323,8 +339,9 @@ impl Model for History {
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {
+        let asked = &State { hosts: state.hosts.map(|host| Host { is_asking: false, ..host }), ..*state };
         let is_blocked =
-            |at| self.majorities(at).any(|set| Self::raft_elects(state, at, set) && !self.is_elected(state, at, set));
+            |at| self.majorities(at).any(|set| Self::raft_elects(asked, at, set) && !self.is_elected(asked, at, set));
         let frees_needed = |host: &Host| {
             host.unmet == 0 && !host.is_halted && state.hosts.iter().any(|other| host.log.replaces(&other.log))
         };

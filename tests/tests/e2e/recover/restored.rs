@@ -83,6 +83,11 @@ async fn with_newer_history_on_host_1(scheme: [&str; 2]) -> (Site, Vec<u8>) {
     });
     site.ok(1, &["volume", "create", "idle", "--size", "1MiB"]);
     site.fill(2, 1).await;
+    // This closes the volume. Its journal could otherwise be on hosts 1 and 2, and the older history could not open it.
+    succeed("kill", &["-TERM", &site.daemons[&2].id().to_string()]);
+    site.daemons.remove(&2).expect("it runs").wait().expect("it stops");
+    site.start(&[2]);
+    site.wait_until_healthy(1);
     site.kill(&[3]);
     site.take_image(2);
     let kept = site.fill(1, 2).await;
@@ -118,6 +123,11 @@ mod soak {
         for byte in 3..6 {
             site.fill(2, byte).await;
         }
+        site.ok(2, &["volume", "delete", "v", "--yes", "--now", "--with-snapshots"]);
+        eventually(SECONDS, "health explains the kept garbage", || match site.run(2, &["health"]).stdout {
+            health if health.contains("may have newer metadata") => Ok(()),
+            health => Err(health),
+        });
         site.spawn(1);
         (1..=3).for_each(|host| site.wait_for_problem(host, "METADATA_DIVERGED"));
         site.kill(&[1, 2, 3]);

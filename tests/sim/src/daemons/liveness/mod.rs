@@ -27,8 +27,8 @@ pub const LASTING: Duration = Duration::from_secs(12 * 60);
 
 /// A start takes from the creation of a volume, or from the failure of its host, until its guest has used it.
 const BOUNDS: Longest = Longest { pause: Duration::from_secs(2), start: Duration::from_secs(6) };
-/// If the only disk of a host hangs, a journal member on it is replaced when a call reaches its deadline of 10 s.
-const HUNG_DISK_BOUNDS: Longest = Longest { pause: Duration::from_secs(12), start: Duration::from_secs(14) };
+/// A host waits longer for its only disk than for one of several: all of them may have paused, as on a shared store.
+const HUNG_DISK_BOUNDS: Longest = Longest { pause: Duration::from_millis(3500), start: BOUNDS.start };
 
 /// New guests start at these times after the fault, and at the end.
 const STARTS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(8), Duration::from_secs(70)];

@@ -1,0 +1,25 @@
+//! When the devices of a host keep their garbage for another history of the metadata (docs/design/history.md).
+
+use raft_meta::{Consensus, RaftGroup};
+use xsan_cluster::reserve::fill_percent;
+use xsan_node::GarbagePolicy;
+use xsan_types::SegmentName;
+use xsan_wire::node::DeviceStatus;
+
+/// Keeps garbage while a host is unmet, on each device that has space to spare.
+pub(crate) struct WhileUnmet(pub RaftGroup);
+
+impl GarbagePolicy for WhileUnmet {
+    fn keeps(&self, device: &DeviceStatus) -> bool {
+        self.0.may_be_outdated() && {
+            let view = self.0.view();
+            let percent = view.pools.keys().map(|pool| fill_percent(&view, *pool)).min().unwrap_or(100);
+            // Any pressure would make the cleaners copy data in vain.
+            DeviceStatus { capacity: device.capacity / 100 * u64::from(percent), ..*device }.pressure() <= 0.0
+        }
+    }
+
+    fn is_reusable(&self, name: SegmentName) -> bool {
+        lsm_block::store::stand_ins::original(name).is_some()
+    }
+}
