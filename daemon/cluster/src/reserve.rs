@@ -198,8 +198,9 @@ impl Limit {
             (limit_bytes / USABLE_PERCENT * 100, Room::of(view, known, pool).with_headroom());
         // The share of the disks that remains after the loss. The cleaner keeps about as much of it free as a rebuild does.
         let share = capacity_bytes.saturating_mul(100 * 100 / FILL_PERCENT).saturating_add(usable / 2) / usable.max(1);
-        // Cleaning cannot restore a reserve that needed data has filled. The margin is for overwrites that are not counted yet.
-        let is_restorable = needed / 100 <= capacity_bytes / FILL_PERCENT;
+        // Cleaning cannot restore a reserve that needed data has filled. Only the lower bound proves that: without pressure, nothing
+        // would count the overwrites that the upper one includes.
+        let is_restorable = usage.needed_bounds(pool).0 / 100 <= capacity_bytes / FILL_PERCENT;
         let fill_percent = u8::try_from(share).ok().filter(|_| is_restorable).unwrap_or(100).min(100);
         Some(Self { limit_bytes, free_bytes, fill_percent })
     }

@@ -144,6 +144,17 @@ fn cleaning_protects_the_reserve_until_needed_data_has_clearly_filled_it() {
 }
 
 #[test]
+fn overwrites_that_nothing_has_counted_do_not_use_up_the_reserve() {
+    let mut state = reserving();
+    checked(&mut state, &[(100, 100)]);
+    let (reports, pool, mut usage) = ([], &state.pools[&POOL], Usage::default());
+    let account = Account { needed_bytes: 220 * GIB, uncounted_bytes: 40 * GIB, ..Account::default() };
+    usage.add(pool, &Space { live_bytes: 220 * GIB, stored_bytes: 220 * GIB, ..Space::default() }, &account, 0);
+    let limit = Limit::next(&state, &Known::new(&state, &reports), &usage, pool).expect("a limit");
+    assert!(limit.fill_percent < 100, "{limit:?}");
+}
+
+#[test]
 fn a_loss_does_not_lower_the_limit_until_a_second_reserve_fits() {
     let mut state = cluster(&[&[100], &[100], &[100], &[100], &[100]]);
     set_option(&mut state, Some(1));

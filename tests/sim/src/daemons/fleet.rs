@@ -204,10 +204,11 @@ impl Fleet {
 
     /// A cluster with a pool and no volumes, whose disks are as small as possible.
     pub(super) async fn with_small_disks(executor: &Executor, dice: &mut Dice) -> Arc<Self> {
-        let shape = Shape::draw(dice);
+        let mut shape = Shape::draw(dice);
+        // Tiny pages make an index take 8 % of its data, which alone exceeds the margin of a rebuild reserve.
+        shape.tuning.index.page_bytes_max = lsm_block::index::Policy::default().page_bytes_max;
         let mut fleet = Self::new(executor, dice, shape, Options::default());
         (fleet.shape.room, fleet.is_upgraded) = (Some(xsan_node::format::DEVICE_BYTES_MIN), false);
-
         fleet.cables.weather.delay_us.store(dice.between(100, 2_000), Ordering::Relaxed);
         fleet.form(HOSTS).await;
         Arc::new(fleet)
