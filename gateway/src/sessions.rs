@@ -450,6 +450,7 @@ impl Sessions {
             session,
             observed: OnceLock::new(),
             is_prepared: AtomicBool::new(false),
+            preparing: tokio::sync::Mutex::new(()),
         }))
     }
 
@@ -575,6 +576,8 @@ pub(crate) struct Guard {
     observed: OnceLock<Arc<dyn Connection>>,
     /// The export and the observer are ready for its changes.
     is_prepared: AtomicBool,
+    /// One change prepares for all that wait with it.
+    preparing: tokio::sync::Mutex<()>,
 }
 
 impl Guard {

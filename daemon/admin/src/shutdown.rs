@@ -49,14 +49,17 @@ async fn shut_down(admin: Admin, Json(request): Json<ShutDown>) -> Answer<Shutdo
 }
 
 fn refuse_clients(facts: &Facts) -> Result<(), ClusterError> {
-    let is_used = |id| facts.volume(id).is_some_and(|report| report.clients > 0);
+    // An idle guest reconnects only with its next request.
+    let has_idle_guest =
+        |id| facts.disconnected_clients(id).iter().any(|it| it.state == xsan_api::ClientState::Running);
+    let is_used = |id| facts.volume(id).is_some_and(|report| report.clients > 0) || has_idle_guest(id);
     let used: Vec<&str> = facts.view.volumes.values().filter(|it| is_used(it.id)).map(|it| it.name.as_str()).collect();
     if used.is_empty() {
         return Ok(());
     }
     Err(ClusterError::Refused {
         kind: ErrorKind::Invalid,
-        message: format!("nothing was stopped, because clients are connected to {}", names(&used)),
+        message: format!("nothing was stopped, because clients are using {}", names(&used)),
         next_step: "shut their guests down and unmap their devices, or pass --force to disconnect them".to_owned(),
     })
 }

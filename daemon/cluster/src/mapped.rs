@@ -23,17 +23,37 @@ pub fn description(view: &MetaState, volume: VolumeId, root: Option<u64>) -> Str
     format!("{DESCRIPTION_PREFIX}{:.NAME_BYTES_MAX$}", export_name(view, volume, root).unwrap_or_default())
 }
 
+/// Whether this is the attachment of a mapped device.
+#[must_use]
+pub fn is_device(attachment: &Attachment) -> bool {
+    attachment.description.starts_with(DESCRIPTION_PREFIX)
+}
+
+/// Whether the kernel of this machine has a device for a volume. It keeps the requests of one whose mapper has died.
+#[must_use]
+// tidy-allow(banned-call): sysfs is in memory, and has no device of a simulated volume
+#[allow(clippy::disallowed_methods, reason = "sysfs")]
+pub fn is_in_kernel(view: &MetaState, volume: VolumeId) -> bool {
+    let Some(prefix) = view.volume(volume).map(|volume| format!("xsan/{} ", volume.name)) else { return false };
+    let disks = std::fs::read_dir("/sys/block").into_iter().flatten().flatten();
+    let mut devices = disks.filter(|disk| disk.file_name().as_encoded_bytes().starts_with(b"nbd"));
+    devices.any(|it| std::fs::read_to_string(it.path().join("backend")).is_ok_and(|text| text.starts_with(&prefix)))
+}
+
+/// The address from which a client has connected over TCP.
+#[must_use]
+pub fn remote_host(client: &ClientId) -> Option<&str> {
+    let origin = client.key.trim_start_matches(READER_PREFIX).strip_prefix("tcp/")?;
+    origin.split([ClientId::SNAPSHOT_SEPARATOR, ClientId::NUMBER_SEPARATOR, ',']).next()
+}
+
 fn device(view: &MetaState, volume: VolumeId, client: &ClientId, attachment: &Attachment) -> Option<MappedDevice> {
-    attachment.description.strip_prefix(DESCRIPTION_PREFIX)?;
+    is_device(attachment).then_some(())?;
     let shown = disconnected_client(view, client, attachment, ClientState::Unknown);
-    let remote = client.key.trim_start_matches(READER_PREFIX).strip_prefix("tcp/");
     Some(MappedDevice {
         name: export_name(view, volume, client.snapshot())?,
         client: shown.id,
-        host: remote
-            .and_then(|key| key.split([ClientId::SNAPSHOT_SEPARATOR, ClientId::NUMBER_SEPARATOR, ',']).next())
-            .map(str::to_owned)
-            .or(shown.node),
+        host: remote_host(client).map(str::to_owned).or(shown.node),
         read_only: client.is_reader(),
     })
 }

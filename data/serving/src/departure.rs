@@ -12,8 +12,8 @@ use xsan_types::{DeviceId, Incarnation, NodeId};
 const NEWEST_WITHIN: Duration = Duration::from_secs(1);
 const RESPOND_WITHIN: Duration = Duration::from_millis(1500);
 const ASK_EVERY: Duration = Duration::from_millis(50);
-/// A stopping daemon waits no longer than this for the next journal to leave.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+/// A stopping daemon waits no longer than this for the next journal to leave. All of them are sealed at the same time.
+const STALLED_AFTER: Duration = Duration::from_secs(15);
 
 /// Asks a host how many of its journals are leaving a node.
 #[derive(Serialize, Deserialize)]

@@ -93,8 +93,10 @@ impl Standby {
 
     /// Whether a live migration of the volume to this node is expected.
     pub fn is_granted(&self, volume: VolumeId) -> bool {
-        let now = self.ownership.member.env.now();
-        lock(&self.grants).get(&volume).is_some_and(|grant| now.since(grant.since) < OPEN_WITHIN)
+        let (view, now) = (self.ownership.member.view(), self.ownership.member.env.now());
+        lock(&self.grants)
+            .get(&volume)
+            .is_some_and(|it| now.since(it.since) < OPEN_WITHIN && !it.is_fenced(&view, volume))
     }
 }
 

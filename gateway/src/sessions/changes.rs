@@ -57,9 +57,13 @@ impl Guard {
         Box::pin(async move {
             guard.claim(&env, patience, &*export).await?;
             while let Some(connection) = guard.observed.get().filter(|_| !guard.is_prepared()) {
-                export.prepare_change().await?;
-                let is_prepared = Arc::clone(connection).prepare_write().await?;
-                guard.is_prepared.fetch_or(is_prepared, Ordering::Relaxed);
+                let turn = guard.preparing.lock().await;
+                if !guard.is_prepared() {
+                    export.prepare_change().await?;
+                    let is_prepared = Arc::clone(connection).prepare_write().await?;
+                    guard.is_prepared.fetch_or(is_prepared, Ordering::Relaxed);
+                }
+                drop(turn);
                 // Its client may have left meanwhile.
                 guard.claim(&env, patience, &*export).await?;
             }

@@ -1,50 +1,14 @@
 //! A client that has lost its volume gets a final answer, and a late command harms no client (docs/design/ownership.md).
 
-use std::io::{BufRead, BufReader, Lines, Write};
-use std::process::{Child, ChildStdout, Stdio};
+use crate::qemu::Qemu;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{DeleteVolume, DeletedVolume};
 use xsan_env::OsRuntime;
 use xsan_mapper::mapping::{Mapping, Source};
 use xsan_mapper::relay::Obstacle;
 use xsan_mapper::server;
-use xsan_tests::tools::{installed, tool};
+use xsan_tests::tools::installed;
 use xsan_tests::{Cluster, Hosts, eventually};
-
-/// QEMU with a disk that reconnects for an hour. It exits when it is dropped, because its input ends.
-struct Qemu(Child, Lines<BufReader<ChildStdout>>);
-
-impl Qemu {
-    fn at(hosts: &Hosts, node: usize) -> Self {
-        let socket = hosts.dir(node).join("nbd.sock");
-        let disk =
-            format!("driver=nbd,server.type=unix,server.path={},export=vm1,reconnect-delay=3600", socket.display());
-        let mut qemu = tool("qemu-io");
-        qemu.args(["--image-opts", &disk]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut process = qemu.spawn().expect("qemu-io");
-        let output = BufReader::new(process.stdout.take().expect("its output")).lines();
-        Self(process, output)
-    }
-
-    fn begin_write(&mut self, byte: u8) {
-        writeln!(self.0.stdin.as_ref().expect("its input"), "write -P {byte} 0 4k").expect("a command");
-    }
-
-    fn has_written(&mut self) -> bool {
-        let result = self.1.by_ref().map_while(Result::ok).find(|it| it.contains("wrote") || it.contains("failed"));
-        result.expect("qemu-io has exited").contains("wrote")
-    }
-
-    fn write(&mut self, byte: u8) -> bool {
-        self.begin_write(byte);
-        self.has_written()
-    }
-
-    fn quit(mut self) {
-        drop(self.0.stdin.take());
-        eventually(30, "QEMU quits", || self.0.try_wait().expect("its state").map(drop).ok_or("it runs".into()));
-    }
-}
 
 fn cluster() -> Hosts {
     let hosts = Hosts::started(3);
@@ -62,7 +26,7 @@ async fn the_source_of_a_migration_quits_and_never_writes_again() {
         return;
     }
     let hosts = cluster();
-    let mut source = Qemu::at(&hosts, 1);
+    let mut source = Qemu::at(&hosts, 1, "vm1");
     assert!(source.write(1));
     hosts.ok(2, &["volume", "attach", "vm1", "--standby"]);
     hosts.ok(2, &["volume", "attach", "vm1", "--no-standby"]);
@@ -89,21 +53,46 @@ async fn the_waiting_write_of_a_guest_that_was_restarted_elsewhere_is_never_appl
         return;
     }
     let hosts = cluster();
-    let mut old = Qemu::at(&hosts, 1);
+    let mut old = Qemu::at(&hosts, 1, "vm1");
     assert!(old.write(1));
     hosts.signal(1, "STOP");
     old.begin_write(2);
     eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
-    let mut new = Qemu::at(&hosts, 2);
+    let mut new = Qemu::at(&hosts, 2, "vm1");
     assert!(new.write(3));
     new.quit();
     hosts.signal(1, "CONT");
-    assert!(!old.has_written());
+    assert!(!old.has_succeeded());
     eventually(60, "health explains it", || {
         let health = hosts.run(2, &["health"]).stdout;
         if health.contains("gets I/O errors") { Ok(()) } else { Err(health) }
     });
     assert_eq!(first_byte(&hosts, 1).await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_process_is_fenced_by_a_release_while_its_node_is_silent_but_not_after_it_has_closed_the_volume() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let hosts = cluster();
+    for byte in 1..=2 {
+        let mut own = hosts.connect(1, "vm1").await.expect("this process is not fenced");
+        own.write(0, &[byte; 4096], 0).await.expect("this process may write");
+        own.disconnect().await.expect("it leaves");
+        let mut next = Qemu::at(&hosts, 1, "vm1");
+        assert!(next.write(3));
+        next.quit();
+    }
+    let mut old = Qemu::at(&hosts, 1, "vm1");
+    assert!(old.write(4));
+    hosts.signal(1, "STOP");
+    old.begin_write(5);
+    eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
+    hosts.ok(2, &["volume", "release", "vm1"]);
+    assert_eq!(first_byte(&hosts, 2).await, 4);
+    hosts.signal(1, "CONT");
+    assert!(!old.has_succeeded(), "a released guest has written");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -62,6 +62,7 @@ mod outages;
 mod policies;
 mod power;
 mod proxmox;
+mod qemu;
 mod recover;
 mod reference;
 mod remote;

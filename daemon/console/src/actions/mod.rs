@@ -64,6 +64,7 @@ const ALL: &[Action] = &[
     volume_settings::LOCK,
     volume_settings::SCHEDULE,
     volume_settings::RELEASE,
+    volume_settings::FENCE,
     grants::ADD,
     grants::REMOVE,
     grants::ADD_DEFAULT,

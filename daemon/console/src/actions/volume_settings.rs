@@ -9,10 +9,10 @@ use crate::view::layout::Section;
 use crate::view::words;
 use maud::html;
 use std::collections::BTreeMap;
-use xsan_api::text::exact_duration;
+use xsan_api::text::{counted, exact_duration};
 use xsan_api::{
-    ChangeLabels, ChangeSchedule, ChangeVolume, Done, LockSnapshot, ReleaseClients, Role, SetAddress, SetPool,
-    VolumeSummary, route,
+    ChangeLabels, ChangeSchedule, ChangeVolume, Done, LockSnapshot, ReleaseClients, ReleasedClients, Role, SetAddress,
+    SetPool, VolumeSummary, route,
 };
 
 pub(crate) const RENAME: Action =
@@ -33,6 +33,8 @@ pub(crate) const SCHEDULE: Action =
     });
 pub(crate) const RELEASE: Action =
     Action::new("release-clients", "Release clients", Role::Operator, Section::Volumes, |cx| Box::pin(release(cx)));
+pub(crate) const FENCE: Action =
+    Action::new("fence-clients", "Fence clients", Role::Operator, Section::Volumes, |cx| Box::pin(fence(cx)));
 
 async fn rename(cx: &Context) -> Planned<'_> {
     let volume = cx.status.volume(cx.fields.text("volume"))?;
@@ -217,7 +219,7 @@ async fn release(cx: &Context) -> Planned<'_> {
     let volume = cx.status.volume(cx.fields.text("volume"))?;
     let name = &volume.name;
     let form = html! {
-        p { "These clients lost their connection, and still count as using the volume. Release them only if they are gone." }
+        p { "These clients lost their connection, and still count as using the volume. Release them only if they are gone. A process on a host that does not respond can never use the volume again." }
         ul { @for client in &volume.disconnected_clients { li { (client.description) } } }
     };
     Ok(Plan::new(
@@ -231,4 +233,25 @@ async fn release(cx: &Context) -> Planned<'_> {
             Ok(format!("the disconnected clients of {name} are released"))
         },
     ))
+}
+
+async fn fence(cx: &Context) -> Planned<'_> {
+    let name = &cx.status.volume(cx.fields.text("volume"))?.name;
+    let form = html! { p { "Fence the volume before you restart its guest on another host, so that the old instance cannot write again." } };
+    let run = async move {
+        let done: ReleasedClients = cx.client.post(&route!("/v1/volumes/{}/fence", name), &Done {}).await?;
+        Ok(format!(
+            "volume {name}: released {}; processes and certificates are fenced",
+            counted(done.released.len(), "client")
+        ))
+    };
+    let plan = Plan::new(
+        format!("Fence the clients of {name}"),
+        form,
+        Command::new("volume fence").argument(name),
+        page_of(name),
+        run,
+    );
+    let loss = "Guests and devices on hosts that do not respond, and disconnected clients with a certificate, get I/O errors from now on.";
+    Ok(plan.losing(name, loss.to_owned()))
 }

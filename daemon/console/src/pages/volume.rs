@@ -46,7 +46,10 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
         (settings::OF_VOLUME.in_row(cx, "Quota and settings", subject))
         @if cx.pool_names().len() > 1 { (volume_settings::MOVE.in_row(cx, "Move", subject)) }
         @if summary.is_clone && !volume.flattens { (volume_settings::FLATTEN.in_row(cx, "Flatten", subject)) }
-        @if !volume.disconnected_clients.is_empty() { (volume_settings::RELEASE.in_row(cx, "Release clients", subject)) }
+        @if !volume.disconnected_clients.is_empty() {
+            (volume_settings::RELEASE.in_row(cx, "Release clients", subject))
+            (volume_settings::FENCE.in_row(cx, "Fence clients", subject))
+        }
     };
     let protection = html! {
         (volume_settings::SCHEDULE.in_row(cx, "Schedule snapshots", subject))

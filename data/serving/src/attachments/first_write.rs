@@ -17,7 +17,12 @@ impl Attachments {
             return Err(ExportError::Moved);
         }
         let mut former = view.former_writers(volume, writer, is_migrating);
-        former.retain(|client| !lock(&self.state).table.is_connected(volume, &client.key));
+        former.retain(|client| {
+            let table = &lock(&self.state).table;
+            // The record of a client that has closed the volume here is removed with a delay.
+            let has_left = client.node == self.member.own() && !table.is_attached(&view, &(volume, (*client).clone()));
+            !has_left && !table.is_connected(volume, &client.key)
+        });
         if former.is_empty() || view.version() < AUTOMATION_SINCE {
             return Ok(true);
         }

@@ -12,6 +12,7 @@ use self::table::{Identity, Key, Table};
 use crate::guard::Confirmations;
 use crate::lock;
 use crate::older_hosts::OlderHosts;
+use raft_meta::format::OWNERSHIP_SINCE;
 use raft_meta::ownership::{Fenced, OwnershipCommand};
 use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,6 +67,15 @@ fn is_running(key: &str) -> Option<bool> {
     Process::parse(key.trim_start_matches(READER_PREFIX).split(ClientId::SNAPSHOT_SEPARATOR).next()?)?.is_running()
 }
 
+/// Whether a client is a mapper whose device may have writes that wait for a successor. The next writer must fence it.
+fn awaits_mapper(view: &MetaState, volume: VolumeId, client: &ClientId, attachment: &Attachment) -> bool {
+    mapped::is_device(attachment)
+        && client.is_process()
+        && !client.is_reader()
+        && !Fenced::includes(view, volume, &client.key)
+        && mapped::is_in_kernel(view, volume)
+}
+
 /// Returns its changes when they have been applied.
 type Proposal = BoxFuture<'static, Result<Vec<AttachmentChange>, MetaError>>;
 
@@ -96,7 +106,7 @@ impl Attachments {
         lock(&self.state).table.readers()
     }
 
-    /// This process's disconnected clients of a volume. Those whose process has exited are released.
+    /// This process's disconnected clients of a volume. Those whose process has exited are released, unless its device remains.
     pub fn disconnected(&self, volume: VolumeId) -> Vec<(ClientId, DisconnectedClient)> {
         let mut state = lock(&self.state);
         let (view, mut found) = (self.member.view(), Vec::new());
@@ -104,6 +114,7 @@ impl Attachments {
             let known = match is_running(&client.key) {
                 Some(true) => ClientState::Running,
                 None => ClientState::Unknown,
+                Some(false) if awaits_mapper(&view, volume, &client, &attachment) => ClientState::Unknown,
                 Some(false) => {
                     state.table.release((volume, client));
                     self.changed.notify_one();
@@ -125,8 +136,9 @@ impl Attachments {
 
     /// Whether a disconnected client of this process may write to a volume, and is known to be running.
     pub fn has_running_guest(&self, volume: VolumeId) -> bool {
-        let disconnected = self.disconnected(volume);
-        disconnected.iter().any(|(client, shown)| !client.is_reader() && shown.state == ClientState::Running)
+        let (view, disconnected) = (self.member.view(), self.disconnected(volume));
+        let may_write = |client: &ClientId| !client.is_reader() && !Fenced::includes(&view, volume, &client.key);
+        disconnected.iter().any(|(client, shown)| may_write(client) && shown.state == ClientState::Running)
     }
 
     /// As [`Table::is_provisional`], unless an earlier client has written since the guest was disconnected.
@@ -169,10 +181,10 @@ impl Attachments {
         let mut state = lock(&self.state);
         let (view, volume) = (self.member.view(), key.0);
         let from = self.member.env.now().after(if is_migrating { SOURCE_EXITS_WITHIN } else { Duration::ZERO });
+        let writer = state.table.attachment(key).map(|it| it.description.clone()).unwrap_or_default();
         for (client, attachment) in state.table.overwritten_by(&view, key) {
             let shown = disconnected_client(&view, &client, &attachment, ClientState::Unknown);
-            let conflict =
-                WriteConflict { volume, client: shown, node: client.node, writer: state.table.describe(key) };
+            let conflict = WriteConflict { volume, client: shown, node: client.node, writer: writer.clone() };
             state.conflicts.entry((volume, client)).or_insert((conflict, from));
         }
         state.table.writes(&view, key)
@@ -259,6 +271,8 @@ impl Attachments {
     async fn identify(&self, peer: &str, device: Option<&str>) -> Option<(Identity, String)> {
         if let Some(address) = peer.strip_prefix("tcp:") {
             let (address, certificate) = address.split_at(address.find(CERTIFICATE_SEPARATOR).unwrap_or(address.len()));
+            // An older host would neither fence the certificate, nor find the address in the key.
+            let certificate = if self.member.view().version() >= OWNERSHIP_SINCE { certificate } else { "" };
             let host = address.parse::<SocketAddr>().map(|address| address.ip().to_canonical().to_string());
             let host = host.unwrap_or_else(|_| "an unknown address".to_owned());
             return Some((
@@ -349,6 +363,12 @@ impl Attachments {
             let mut state = lock(&self.state);
             self.older_hosts.excluded_for(volume).is_none().then(|| {
                 state.refusals.admit(volume, identity.peer());
+                if matches!(usage, Usage::MappedVolume { may_write: true }) {
+                    // It takes the place of its predecessors, and checks their fences once it is recorded.
+                    let mut earlier = state.table.disconnected(&self.member.view(), volume);
+                    earlier.retain(|(client, it)| mapped::is_device(it) && is_running(&client.key) == Some(false));
+                    earlier.into_iter().for_each(|(client, _)| state.table.release((volume, client)));
+                }
                 let attachment = Attachment { description, since_millis: env.wall_millis() };
                 let connected = state.table.connect(&self.member.view(), volume, identity, attachment);
                 if is_migrating {
@@ -448,7 +468,11 @@ impl Connection for Tracked {
     }
 
     fn ended(&self, departure: Departure) {
-        lock(&self.attachments.state).table.ended(&self.attachments.member.view(), &self.key, departure);
+        let (view, (volume, client)) = (self.attachments.member.view(), &self.key);
+        let attachment = lock(&self.attachments.state).table.attachment(&self.key).cloned();
+        let remains = attachment.is_some_and(|attachment| awaits_mapper(&view, *volume, client, &attachment));
+        let departure = if remains { Departure::Interrupted } else { departure };
+        lock(&self.attachments.state).table.ended(&view, &self.key, departure);
     }
 }
 

@@ -129,10 +129,9 @@ impl Table {
         self.entries.get(key).is_some_and(|entry| entry.is_standby && entry.is_attached())
     }
 
-    /// The description of a connected client.
-    pub fn describe(&self, key: &Key) -> String {
-        let attachment = self.entries.get(key).and_then(|entry| entry.attachment.as_ref());
-        attachment.map(|attachment| attachment.description.clone()).unwrap_or_default()
+    /// The attachment of a connected client.
+    pub fn attachment(&self, key: &Key) -> Option<&Attachment> {
+        self.entries.get(key)?.attachment.as_ref()
     }
 
     /// The number of connections to a volume, without those to its snapshots.

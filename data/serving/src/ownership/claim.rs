@@ -177,8 +177,9 @@ impl Ownership {
             }
         })?;
         // It was open for repair, so nothing was taken.
-        let command = record(attached.volume.status().generation);
-        if let Some(command) = command.filter(|_| !self.is_recorded(&self.member.view(), id)) {
+        let generation = attached.volume.status().generation;
+        let own = self.member.own().map(|node| Served { node, generation });
+        if let Some(command) = record(generation).filter(|_| self.member.view().hosts.served.get(&id).copied() != own) {
             self.member.propose(command).await?;
         }
         self.changed.notify_one();

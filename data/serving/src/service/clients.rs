@@ -8,7 +8,7 @@ use crate::older_hosts::intent::{Intent, RevokedBy};
 use crate::ownership::{DOWN_RESPOND_WITHIN, Demand, POLL_EVERY};
 use crate::protocol::{Clients, ClientsAction, KnownClients, RESPOND_WITHIN, Responses};
 use crate::routine;
-use raft_meta::format::OWNERSHIP_SINCE;
+use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::ownership::Fenced;
 use raft_meta::{ClientId, MetaError, Node, NodeState};
 use std::collections::BTreeSet;
@@ -243,7 +243,8 @@ impl Serving {
         Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step })
     }
 
-    /// Releases the disconnected client with this ID, or all of them, and returns those that were released.
+    /// Releases the disconnected client with this ID, or all of them, and returns those that were released. It fences the processes
+    /// of nodes that do not respond.
     ///
     /// # Errors
     /// There is no quorum; the owner is down, and this node cannot serve the volume.
@@ -263,6 +264,12 @@ impl Serving {
             && self.ownership.other_owner(&self.member().view(), volume).is_none();
         if takes_over {
             self.volumes().check_may_serve(volume).await?;
+        }
+        // Without their records, no later write would fence them.
+        let view = self.member().view();
+        if view.version() >= AUTOMATION_SINCE && !view.is_shared(volume) {
+            let clients = Vec::from_iter(selected.iter().map(|it| &it.0).filter(|it| it.is_process()));
+            self.record_fences(volume, clients.into_iter()).await?;
         }
         let released = self.release_unreported(volume, selected).await?;
         if takes_over {
@@ -290,20 +297,7 @@ impl Serving {
             let id = disconnected_client(&view, client, attachment, ClientState::Unknown).id;
             lost.extend(known.disconnected.iter().find(|it| it.id == id).map(|shown| (client.clone(), shown.clone())));
         }
-        let identities = lost.iter().filter_map(|(client, _)| client.identity().map(str::to_owned));
-        let identities = Vec::from_iter(identities.collect::<BTreeSet<_>>());
-        if !identities.is_empty() {
-            // An older host would admit the certificate.
-            if lost.iter().any(|(client, _)| has_certificate(client)) {
-                member.check_all_know(OWNERSHIP_SINCE).await?;
-            }
-            let record = member.transact(|view, transaction| {
-                let fenced = Fenced::of(view, volume).unwrap_or_default().with(&identities);
-                transaction.put(view, Some(volume), "", &fenced);
-                Ok(())
-            });
-            record.await?;
-        }
+        self.record_fences(volume, lost.iter().map(|(client, _)| client)).await?;
         // An interrupted takeover by an older host leaves a record of a generation that was never taken.
         let view = member.view();
         let taken = view.volume(volume).map(|it| it.register().generation);
@@ -317,6 +311,24 @@ impl Serving {
         }
         // Last, so that a repeated request completes an interrupted one.
         self.release_unreported(volume, lost).await
+    }
+
+    async fn record_fences(
+        &self,
+        volume: VolumeId,
+        clients: impl Iterator<Item = &ClientId>,
+    ) -> Result<(), ClusterError> {
+        let identities: BTreeSet<String> = clients.filter_map(ClientId::identity).map(str::to_owned).collect();
+        let identities = Vec::from_iter(identities);
+        if identities.is_empty() {
+            return Ok(());
+        }
+        let record = self.member().transact(|view, transaction| {
+            let fenced = Fenced::of(view, volume).unwrap_or_default().with(&identities);
+            transaction.put(view, Some(volume), "", &fenced);
+            Ok(())
+        });
+        record.await
     }
 
     /// Lets the fenced certificate of this client write to a volume again, or all fenced clients. Returns those that were fenced.

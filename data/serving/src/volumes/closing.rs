@@ -2,6 +2,7 @@
 
 use super::{Attached, VolumeManager};
 use crate::lock;
+use futures::StreamExt;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 
@@ -9,6 +10,8 @@ use xsan_cluster::ClusterError;
 const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// At shutdown it is also given up after this long without a quorum. An election takes less.
 const NO_QUORUM_FOR: Duration = Duration::from_secs(3);
+/// Handovers at a time. Many more would share the links so thinly that each seemed stalled.
+const HANDOVERS_MAX: usize = 16;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
 impl VolumeManager {
@@ -87,6 +90,6 @@ impl VolumeManager {
                 }
             }
         });
-        futures::future::join_all(closes).await;
+        futures::stream::iter(Vec::from_iter(closes)).buffer_unordered(HANDOVERS_MAX).count().await;
     }
 }

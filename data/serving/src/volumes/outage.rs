@@ -30,8 +30,8 @@ pub(super) async fn assess(
 fn may_have_survived(view: &MetaState, volume: VolumeId, client: &ClientId, failed: &BTreeSet<NodeId>) -> bool {
     // A local client without a node shares its machine with all nodes.
     let near_its_node = client.node.is_some_and(|node| !failed.contains(&node));
-    let Some(origin) = client.key.strip_prefix("tcp/") else { return near_its_node };
-    let Some(source) = origin.split('#').next().and_then(|source| source.parse::<IpAddr>().ok()) else { return true };
+    let Some(source) = xsan_cluster::mapped::remote_host(client) else { return near_its_node };
+    let Ok(source) = source.parse::<IpAddr>() else { return true };
     // A host connects to its own service address from that address.
     if source.is_loopback() || view.addresses.get(&volume).is_some_and(|record| record.place.address == source) {
         return near_its_node;
@@ -52,7 +52,7 @@ mod tests {
     #[test]
     fn a_client_on_another_machine_does_not_die_with_the_node_that_served_it() {
         let view = MetaState::new(ClusterId(1), false);
-        let keys = ["unix/node2#0", "tcp/127.0.0.1#0", "tcp/192.0.2.7#1", "tcp/an unknown address#0"];
+        let keys = ["unix/node2#0", "tcp/127.0.0.1,client=app#0", "tcp/192.0.2.7#1", "tcp/an unknown address#0"];
         let survivors = |node: Option<u32>| {
             let client = |key: &str| ClientId { node: node.map(NodeId), key: key.to_owned() };
             keys.map(|key| may_have_survived(&view, VolumeId(1), &client(key), &[NodeId(2)].into()))

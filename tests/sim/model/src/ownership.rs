@@ -20,6 +20,8 @@ rules! {
         SpareStandby = "spare-standby", "it spares a client on standby that was admitted later";
         ConfirmOwner = "confirm-owner", "a fence names the generation of its owner";
         CheckFence = "check-fence", "a connection checks its own fence before its first write";
+        FenceReleased = "fence-released", "a process that is released is fenced";
+        KeepDevice = "keep-device", "a mapped device stays attached while it has no mapper";
         GuardCounter = "guard-counter", "the step of a command names the admission counter";
         GuardUnused = "guard-unused", "it fails if there is an attachment";
     }
@@ -123,12 +125,13 @@ pub struct Ownership {
     migrates: bool,
     repairs: bool,
     deletes: bool,
+    abandons: bool,
 }
 
 impl Ruled for Ownership {
     type Rule = OwnershipRule;
     const NAME: &'static str = "ownership";
-    const WORDS: &'static str = "clients (2; at most 3), generations (3), failures (0: restarts and silent owners), migrate, repair, delete (1: they happen)";
+    const WORDS: &'static str = "clients (2; at most 3), generations (3), failures (0: restarts and silent owners), migrate, repair, delete, abandon (1: they happen; the last adds releases and killed mappers to the failures)";
     const NEEDED: &'static [(OwnershipRule, &'static str)] = &[
         (OwnershipRule::AskOwner, ""),
         (OwnershipRule::ExpectOwner, "failures=1 repair"),
@@ -140,13 +143,15 @@ impl Ruled for Ownership {
         (OwnershipRule::SpareStandby, "migrate failures=1"),
         (OwnershipRule::ConfirmOwner, "failures=2"),
         (OwnershipRule::CheckFence, "migrate"),
+        (OwnershipRule::FenceReleased, "failures=2 abandon"),
+        (OwnershipRule::KeepDevice, "failures=1 abandon"),
         (OwnershipRule::GuardCounter, "delete"),
         (OwnershipRule::GuardUnused, "delete"),
     ];
 
     fn build(words: &[&str], rules: Rules<OwnershipRule>) -> Result<Self, String> {
-        let (migrates, repairs, deletes) = Default::default();
-        let mut model = Self { rules, clients: 2, generations: 3, failures: 0, migrates, repairs, deletes };
+        let (migrates, repairs, deletes, abandons) = Default::default();
+        let mut model = Self { rules, clients: 2, generations: 3, failures: 0, migrates, repairs, deletes, abandons };
         read_words(words, |name, number| {
             match (name, number) {
                 ("clients", 1..=3) => model.clients = number.into(),
@@ -154,6 +159,7 @@ impl Ruled for Ownership {
                 ("failures", _) => model.failures = number,
                 ("migrate", 0..=1) => model.migrates = number == 1,
                 ("repair", 0..=1) => model.repairs = number == 1,
+                ("abandon", 0..=1) => model.abandons = number == 1,
                 ("delete", 0..=1) => model.deletes = number == 1,
                 _ => return None,
             }
@@ -423,6 +429,21 @@ impl Model for Ownership {
                 (next.clients[client], next.has_opened[client]) = (Client::Standby, true);
             };
             add("client", client, when(is_admitted && host.phase == Phase::None, "is on standby", &stands_by));
+            let released = |next: &mut State| {
+                (next.metadata.numbers[client], next.failures) = (0, next.failures + 1);
+                next.metadata.fenced[client] |= self.hold(OwnershipRule::FenceReleased);
+            };
+            let is_disconnected = it == Client::Waiting && state.metadata.numbers[client] > 0;
+            add("client", client, when(self.abandons && may_fail && is_disconnected, "is released", &released));
+            let loses_mapper = |next: &mut State| {
+                (next.clients[client], next.failures) = (Client::Waiting, next.failures + 1);
+                if !self.hold(OwnershipRule::KeepDevice) {
+                    next.metadata.numbers[client] = 0;
+                    next.catch_up(home(client));
+                }
+            };
+            let is_served = matches!(it, Client::Served { .. }) && host.phase == Phase::None;
+            add("client", client, when(self.abandons && may_fail && is_served, "loses its mapper", &loses_mapper));
             let exits = |next: &mut State| {
                 (next.clients[client], next.metadata.numbers[client]) = (Client::Ended, 0);
                 (next.has_opened[client], next.is_stale[client], next.metadata.fenced[client]) = Default::default();

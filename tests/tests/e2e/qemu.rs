@@ -1,0 +1,58 @@
+//! A QEMU process whose requests a test sends one by one.
+
+use std::io::{BufRead, BufReader, Lines, Write};
+use std::process::{Child, ChildStdout, Stdio};
+use xsan_tests::tools::tool;
+use xsan_tests::{Hosts, eventually};
+
+/// Its disk reconnects for an hour. It exits when it is dropped, because its input ends.
+pub struct Qemu(Child, Lines<BufReader<ChildStdout>>);
+
+impl Qemu {
+    pub fn at(hosts: &Hosts, node: usize, volume: &str) -> Self {
+        let socket = hosts.dir(node).join("nbd.sock");
+        let disk = format!(
+            "driver=nbd,server.type=unix,server.path={},export={volume},reconnect-delay=3600",
+            socket.display()
+        );
+        let mut qemu = tool("qemu-io");
+        qemu.args(["--image-opts", &disk]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = qemu.spawn().expect("qemu-io");
+        let output = BufReader::new(process.stdout.take().expect("its output")).lines();
+        Self(process, output)
+    }
+
+    fn begin(&mut self, verb: &str, byte: u8) {
+        writeln!(self.0.stdin.as_ref().expect("its input"), "{verb} -P {byte} 0 4k").expect("a command");
+    }
+
+    pub fn begin_write(&mut self, byte: u8) {
+        self.begin("write", byte);
+    }
+
+    /// Waits for the request that has begun.
+    pub fn has_succeeded(&mut self) -> bool {
+        let is_result = |line: &String| line.contains("4096/4096") || line.contains("failed");
+        !self.1.by_ref().map_while(Result::ok).find(is_result).expect("qemu-io has exited").contains("failed")
+    }
+
+    pub fn write(&mut self, byte: u8) -> bool {
+        self.begin_write(byte);
+        self.has_succeeded()
+    }
+
+    pub fn reads(&mut self, byte: u8) -> bool {
+        self.begin("read", byte);
+        self.has_succeeded()
+    }
+
+    pub fn kill(mut self) {
+        self.0.kill().expect("it runs");
+        self.0.wait().expect("it ends");
+    }
+
+    pub fn quit(mut self) {
+        drop(self.0.stdin.take());
+        eventually(30, "QEMU quits", || self.0.try_wait().expect("its state").map(drop).ok_or("it runs".into()));
+    }
+}
