@@ -2,8 +2,10 @@
 
 use super::{assert_held, feature_version, finalize, roll, when_available};
 use crate::encryption::{add_setting, generate_key};
+use crate::qemu::Qemu;
 use std::collections::BTreeMap;
 use std::process::Command;
+use std::sync::mpsc::{TryRecvError, channel};
 use std::sync::{Arc, Mutex};
 use xsan_tests::cluster::{outcome, previous_program};
 use xsan_tests::load::{read_all_back, write_some};
@@ -243,5 +245,74 @@ async fn an_upgraded_host_gives_an_older_one_what_it_missed() {
     read_all_back(&mut guest, &ledger, "from an upgraded host and an older one").await;
     drop(guest);
     hosts.restart(3);
+    hosts.stop();
+}
+
+/// Migrates the guest of `moving`, which has written `byte`: the destination opens the disk while the source writes. The hosts up to
+/// `upgraded` run this release.
+fn migrate(
+    hosts: &Hosts,
+    upgraded: usize,
+    (mut source, from): (Qemu, usize),
+    to: usize,
+    byte: &mut u8,
+) -> (Qemu, usize) {
+    let permitted = run_previous(hosts, to, &["volume", "attach", "moving", "--standby"]);
+    assert_eq!(permitted.code, 0, "{permitted:?}");
+    let mut destination = Qemu::at(hosts, to, "moving");
+    assert!(destination.reads(*byte), "n{to} does not see the data");
+    assert!(source.write(*byte + 1), "the source has lost its disk to n{to} too early");
+    assert!(destination.reads(*byte + 1), "n{to} does not see the last write of the source");
+    *byte += 2;
+    assert!(destination.write(*byte), "the disk does not move to n{to}");
+    assert_eq!(hosts.ok(to, &["volume", "stat", "moving"])["node"], format!("n{to}"));
+    // With an older host at either end, the last flush of the source waits until libvirt kills it.
+    if from.max(to) <= upgraded {
+        source.quit()
+    } else {
+        source.kill()
+    }
+    assert!(destination.reads(*byte));
+    (destination, to)
+}
+
+#[test]
+#[ignore = "needs the previous release: run scripts/test-upgrade"]
+fn guests_keep_running_through_a_rolling_upgrade_and_migrate_between_old_and_new_hosts() {
+    let mut hosts = Hosts::before_upgrade(3);
+    for volume in ["vm1", "vm2", "vm3", "moving"] {
+        hosts.ok(1, &["volume", "create", volume, "--size", "16MiB"]);
+    }
+    // Each guest stays on its host, and runs until its sender is dropped.
+    let run_guest = |node| {
+        let (mut guest, (sender, receiver)) = (Qemu::at(&hosts, node, &format!("vm{node}")), channel::<()>());
+        assert!(guest.write(0));
+        let thread = std::thread::spawn(move || {
+            for byte in (0..=u8::MAX).cycle().take_while(|_| receiver.try_recv() == Err(TryRecvError::Empty)) {
+                assert!(guest.reads(byte) && guest.write(byte.wrapping_add(1)), "the guest of n{node} has an error");
+                std::thread::sleep(std::time::Duration::from_millis(20));
+            }
+            guest.quit();
+        });
+        (sender, thread)
+    };
+    let guests = [1, 2, 3].map(run_guest);
+    let (mut moving, mut byte) = ((Qemu::at(&hosts, 3, "moving"), 3), 1);
+    assert!(moving.0.write(byte));
+    for node in 1..=3 {
+        hosts.signal(node, "TERM");
+        hosts.reap(node);
+        hosts.restart(node);
+        hosts.wait_until_whole(node, 60);
+        for to in [1, 2, 3, 2, 1, 3] {
+            moving = migrate(&hosts, node, moving, to, &mut byte);
+        }
+    }
+    finalize(&hosts, 1);
+    migrate(&hosts, 3, moving, 1, &mut byte).0.quit();
+    for (sender, thread) in guests {
+        drop(sender);
+        thread.join().expect("no request has failed");
+    }
     hosts.stop();
 }
