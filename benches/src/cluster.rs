@@ -6,6 +6,7 @@ use crate::process::{Background, Result, Scratch, retry, run};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
+use std::time::Duration;
 use xsan_launcher::{Daemons, Invitation, client, last_lines};
 
 const START_SECONDS: u64 = 180;
@@ -160,6 +161,14 @@ impl Cluster {
         let mut nodes = 0..self.daemons.processes.len();
         nodes.clone().try_for_each(|node| self.stop(node, signal).map(drop))?;
         nodes.try_for_each(|node| self.spawn(node))?;
+        self.wait_until_up()
+    }
+
+    /// Waits for the end of these daemons, starts them with a pause after each, and waits until all are up.
+    pub fn start_after_shutdown(&mut self, nodes: &[usize], pause: Duration) -> Result<()> {
+        // Signal 0 only waits.
+        nodes.iter().try_for_each(|node| self.stop(*node, 0).map(drop))?;
+        nodes.iter().try_for_each(|node| self.spawn(*node).map(|()| std::thread::sleep(pause)))?;
         self.wait_until_up()
     }
 

@@ -89,6 +89,9 @@ impl Xsan<'_> {
                 && began.elapsed() < TIME_LIMIT
             {
                 world.xsan(self.actor, host, format!("volume release {volume}")).run()?;
+                // All guests are this one process.
+                let name = volume.split_whitespace().next().unwrap_or_default();
+                world.xsan(self.actor, host, format!("volume unfence {name} --yes")).run()?;
                 continue;
             }
             let is_leftover = was_repeated && self.undo.is_some() && kind == "exists";

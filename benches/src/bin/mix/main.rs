@@ -147,7 +147,8 @@ fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
         scope.spawn(|| world.act("alarms", || alarms::watch(world)));
         world.act("resources", || {
             while !actors.iter().all(|actor| actor.is_finished()) {
-                resources.sample(world)?;
+                // Not while daemons are started.
+                world.with_cluster(|_| resources.sample(world))?;
                 world.pause(Duration::from_secs(1))?;
             }
             Ok(())

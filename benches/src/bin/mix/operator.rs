@@ -49,6 +49,9 @@ pub fn run(world: &World, random: Random) -> Result<()> {
     let mut hold = Hold::new(Random::hashed(random.clone().word()));
     let mut operator = Operator { world, random, tiered: BTreeSet::new(), disk: None };
     POOLS.into_iter().try_for_each(|pool| set_tier(&mut operator, pool))?;
+    // Only at the beginning, because the memory of some hosts is followed from then on.
+    operator.wait(10, 30)?;
+    world.act(NAME, || shut_down(&mut operator).map(|()| world.count("cluster-shutdown")));
     // Errors are explained only during failures, so there are calm periods between them.
     for actions in [CHANGES, CHANGES, FAILURES].into_iter().cycle() {
         operator.wait(3, 10)?;
@@ -190,6 +193,23 @@ fn restart(operator: &mut Operator<'_>, signal: libc::c_int) -> Result<()> {
     let lasting = operator.world.lasting_hosts();
     let host = lasting + operator.random.index(operator.world.nodes() - lasting);
     fail(operator, host, signal, 10)
+}
+
+/// Stops all daemons under running clients, and starts them in a random order.
+fn shut_down(operator: &mut Operator<'_>) -> Result<()> {
+    let (world, random) = (operator.world, &mut operator.random);
+    let (coordinator, first) = (random.index(world.hosts), random.index(world.hosts));
+    world.note(NAME, format_args!("n{coordinator} shuts the cluster down"));
+    world.set_offline(Some(coordinator));
+    world.with_cluster(|cluster| {
+        cluster.xsan(coordinator, "cluster shutdown --force --yes")?;
+        let hosts = Vec::from_iter((first..first + world.hosts).map(|host| host % world.hosts));
+        cluster.start_after_shutdown(&hosts, Duration::from_millis(random.index(3000) as u64))
+    })?;
+    world.set_offline(None);
+    let recovered = wait_until_healthy(world);
+    world.set_recovered();
+    recovered
 }
 
 fn freeze(operator: &mut Operator<'_>) -> Result<()> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use xsan_benches::cluster::Cluster;
 use xsan_benches::process::{self, Result};
@@ -33,6 +33,8 @@ pub struct World {
     cores: Option<f64>,
     keeps_going: bool,
     cluster: Mutex<Cluster>,
+    /// No failure begins while it is read.
+    calm: RwLock<()>,
     state: Mutex<State>,
 }
 
@@ -90,6 +92,7 @@ impl World {
             cores: options.cores,
             keeps_going: options.keep_going,
             cluster: Mutex::new(cluster),
+            calm: RwLock::default(),
             state: Mutex::new(state),
         })
     }
@@ -110,7 +113,7 @@ impl World {
         self.host_dirs.len()
     }
 
-    /// The first hosts are never restarted, so that their memory can be followed.
+    /// The first hosts are restarted only at the beginning, so that their memory can be followed.
     pub fn lasting_hosts(&self) -> usize {
         self.hosts / 2
     }
@@ -186,7 +189,14 @@ impl World {
         Ok(())
     }
 
+    /// Postpones the next failure, for a step that cannot be repeated. `None` during one.
+    pub fn keep_calm(&self) -> Option<RwLockReadGuard<'_, ()>> {
+        let guard = self.calm.read().unwrap_or_else(PoisonError::into_inner);
+        self.state().calm_since.map(|_| guard)
+    }
+
     pub fn set_offline(&self, host: Option<usize>) {
+        let _exclusive = self.calm.write().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.state();
         (state.offline, state.calm_since) = (host, None);
         let recent =

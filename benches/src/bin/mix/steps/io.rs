@@ -1,6 +1,7 @@
 //! What a guest does, and where.
 
 use crate::client::{Client, Volume};
+use crate::guest::Guest;
 use std::time::{Duration, Instant};
 use xsan_benches::process::Result;
 
@@ -60,4 +61,22 @@ pub fn move_volume(client: &mut Client<'_>) -> Result<()> {
     guest.follow(host);
     *attached = Some(Instant::now());
     write_to(client, volume)
+}
+
+/// A live migration: the destination reads while the source writes, and moves the volume with its first write.
+pub fn migrate(client: &mut Client<'_>) -> Result<()> {
+    let (world, index) = (client.world, client.pick_volume());
+    let Some(_calm) = world.keep_calm() else { return Ok(()) };
+    write_to(client, index)?;
+    let Volume { name, guest: source, .. } = &client.volumes[index];
+    let host = (source.host + 1 + client.random.index(world.hosts - 1)) % world.hosts;
+    let (attach, mut destination) = (format!("volume attach {name}"), Guest::new(world, client.name, host, name)?);
+    world.xsan(client.name, host, format!("{attach} --standby")).run()?;
+    destination.size()?;
+    write_to(client, index)?;
+    let Volume { image, guest, .. } = &mut client.volumes[index];
+    let _source = std::mem::replace(guest, destination);
+    guest.verify(image)?;
+    write_to(client, index)?;
+    world.xsan(client.name, host, format!("{attach} --no-standby")).run().map(drop)
 }

@@ -31,6 +31,7 @@ pub const STEPS: &[Step] = &[
     step("verify", 4, io::verify),
     step("restart-guest", 4, io::restart_guest),
     step("move", 3, io::move_volume),
+    step("migrate", 3, io::migrate),
     step("create", 1, volumes::create),
     step("resize", 2, volumes::resize),
     step("change-pool", 3, volumes::change_pool),
