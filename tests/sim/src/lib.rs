@@ -12,6 +12,7 @@
 
 mod absence;
 pub mod arguments;
+pub mod bandwidth;
 pub mod bucket;
 pub mod budget;
 pub mod canary;

@@ -47,6 +47,8 @@ pub struct Weather {
     pub delay_us: AtomicU64,
     /// What every piece of a connection takes in addition, in microseconds.
     pub distance_us: AtomicU64,
+    /// The link that its connections share.
+    pub bandwidth: Arc<crate::bandwidth::Bandwidth>,
     /// Bytes that their sender has discarded never arrive. By default they do, because the data path must not rely on that.
     pub drops_discarded: std::sync::atomic::AtomicBool,
 }

@@ -76,7 +76,7 @@ impl Departure {
         let mut piece = vec![0; PIECE_BYTES];
         let mut last = Moment::default();
         let Road { world, weather, is_closed } = &self.road;
-        while let Ok(length @ 1..) = from.read(&mut piece).await {
+        while let Ok(length @ 1..) = from.read(&mut piece[..weather.bandwidth.packet_bytes(PIECE_BYTES)]).await {
             self.tap.iter_mut().for_each(|tap| tap(&piece[..length]));
             let mut resend_after = RESEND_MIN;
             while is_closed(length) {
@@ -88,6 +88,7 @@ impl Departure {
                     return;
                 }
             }
+            weather.bandwidth.send(world, length).await;
             let most = weather.delay_us.load(Ordering::Relaxed).max(1);
             let delay = Duration::from_micros(self.dice.skewed(most) + weather.distance_us.load(Ordering::Relaxed));
             last = last.max(world.now().after(delay));

@@ -118,6 +118,11 @@ fn idling_and_failures_cost_no_more_than_in_proportion_to_the_cluster() {
 }
 
 #[test]
+fn a_slow_link_to_the_witness_costs_one_copy_of_the_journal_and_none_in_a_planned_stop() {
+    xsan_sim::daemons::simulate_slow_witness(1).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn guests_pause_no_longer_with_a_witness_than_with_a_third_host() {
     let measure =
         |witness| xsan_sim::daemons::simulate_pauses(1, witness).unwrap_or_else(|failure| panic!("{failure}"));

@@ -50,7 +50,7 @@ pub use scale::{Cost, simulate_scale};
 pub use stalls::simulate_stalled_disk;
 pub use traffic::{Count, Purpose};
 pub use upgrade::simulate_hold;
-pub use witness::{Pauses, simulate_pauses};
+pub use witness::{Pauses, simulate_pauses, simulate_slow_witness};
 
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};

@@ -47,6 +47,8 @@ pub(super) struct Cables {
     listeners: Mutex<BTreeMap<String, mpsc::Sender<Stream>>>,
     cut_off: Mutex<BTreeSet<String>>,
     remote: Mutex<BTreeSet<String>>,
+    /// The link to the remote hosts.
+    pub remote_link: Arc<crate::bandwidth::Bandwidth>,
     broken: Mutex<Vec<(String, String, Breakage)>>,
     traffic: OnceLock<Arc<Traffic>>,
     /// If it is set, it carries all connections in place of the weather.
@@ -71,6 +73,7 @@ impl Cables {
             listeners: Mutex::default(),
             cut_off: Mutex::default(),
             remote: Mutex::default(),
+            remote_link: Arc::default(),
             broken: Mutex::default(),
             traffic: OnceLock::new(),
             switch: OnceLock::new(),
@@ -96,7 +99,11 @@ impl Cables {
 
     fn weather_between(&self, ends: [&str; 2]) -> Arc<Weather> {
         match ends.iter().any(|end| lock(&self.remote).contains(*end)) {
-            true => Arc::new(Weather { distance_us: REMOTE_US.into(), ..Weather::default() }),
+            true => Arc::new(Weather {
+                distance_us: REMOTE_US.into(),
+                bandwidth: Arc::clone(&self.remote_link),
+                ..Weather::default()
+            }),
             false => Arc::clone(&self.weather),
         }
     }

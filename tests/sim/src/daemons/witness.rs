@@ -269,3 +269,99 @@ async fn longest_of_all(story: &Story) -> Duration {
     let guests: Vec<_> = running.map(|host| async move { story.longest_write(&host, &host.name()).await }).collect();
     futures::future::join_all(guests).await.into_iter().max().unwrap_or_default()
 }
+
+/// A journal of this size takes longer to cross the slow link than the deadline of a call.
+const SLOW_JOURNAL_BYTES: u64 = 900 << 10;
+const SLOW_BYTES_PER_SECOND: u64 = 64 << 10;
+
+/// How the other host of a journal goes away.
+#[derive(Clone, Copy, Debug)]
+enum Stop {
+    Maintenance,
+    Sigterm,
+    PowerLoss,
+    /// Its daemon is back after a second.
+    Crash,
+}
+
+/// Checks the warning about a slow link to the witness, and the pause of a guest when the other host stops.
+///
+/// # Errors
+/// As [`super::simulate_daemons`].
+pub fn simulate_slow_witness(seed: u64) -> Result<(), Box<Failure>> {
+    let run = run_one(seed, false, LIMITS, move |executor| async move {
+        let mut story = with_two_replicas(&executor, Dice::new(seed), Options::default(), ROLES).await;
+        let fleet = Arc::clone(&story.fleet);
+        let id = fleet.make_volume("vm", 4 << 20).await;
+        let copy = Duration::from_secs_f64(SLOW_JOURNAL_BYTES as f64 / SLOW_BYTES_PER_SECOND as f64);
+        let second = Duration::from_secs(1);
+        let stops = [
+            (Stop::Maintenance, Duration::ZERO..second),
+            (Stop::Sigterm, Duration::ZERO..second),
+            (Stop::PowerLoss, copy..copy.mul_f64(1.3)),
+            (Stop::Crash, Duration::ZERO..copy / 2),
+        ];
+        for (stop, expected) in stops {
+            story.witness_is_idle().await;
+            fleet.cables.remote_link.limit(SLOW_BYTES_PER_SECOND);
+            let pause = pause_of(&mut story, id, stop).await;
+            assert!(expected.contains(&pause), "{stop:?}: the guest paused for {pause:?}, and one copy takes {copy:?}");
+            fleet.cables.remote_link.limit(0);
+        }
+        fleet.report()
+    });
+    run.map(drop)
+}
+
+/// Fills the journal of a guest, and returns its longest write while the other host goes away.
+async fn pause_of(story: &mut Story, volume: xsan_types::VolumeId, stop: Stop) -> Duration {
+    let fleet = Arc::clone(&story.fleet);
+    let (env, hosts) = (&fleet.env, fleet.hosts());
+    let (daemon, other) = (hosts[0].daemon().expect("it runs"), &hosts[1]);
+    let mut client = daemon.open("vm").await.expect("it opens");
+    if matches!(stop, Stop::Maintenance) {
+        let warns = || async { fleet.status().await.problems.iter().any(|it| it.code == "WITNESS_LINK_SLOW") };
+        story.wait_for(SETTLED_WITHIN, "health warns of the slow link", warns).await;
+    }
+    let engine = Arc::clone(&daemon.host.volumes().serving(volume).expect("it is served").volume);
+    engine.checkpoint().await.expect("a checkpoint");
+    for block in 0.. {
+        if engine.unsealed_bytes() >= SLOW_JOURNAL_BYTES {
+            break;
+        }
+        client.write(block % 1024 * 4096, &[1; 4096], 0).await.expect("a write");
+    }
+    let outage = async {
+        match stop {
+            Stop::Maintenance => {
+                fleet.request(&format!("POST /v1/nodes/{}/maintenance", other.name()), json!({"seconds": 600})).await;
+                let has_moved = || async { !engine.is_journal_moving() };
+                env.sleep(Duration::from_secs(1)).await;
+                story.wait_for(SETTLED_WITHIN, "the journal has moved", has_moved).await;
+                other.kill(&fleet.executor);
+            }
+            Stop::Sigterm => other.close(&fleet.executor).await,
+            Stop::PowerLoss => other.power_off(&fleet.executor, &mut story.dice),
+            Stop::Crash => {
+                other.kill(&fleet.executor);
+                env.sleep(Duration::from_secs(1)).await;
+                fleet.start(other).await;
+            }
+        }
+    };
+    let guest = async {
+        let (began, mut longest) = (env.now(), Duration::ZERO);
+        while env.now().since(began) < DETECTED_WITHIN {
+            let sent = env.now();
+            client.write(0, &[2; 4096], 0).await.expect("a write");
+            longest = longest.max(env.now().since(sent));
+            env.sleep(WRITE_EVERY).await;
+        }
+        longest
+    };
+    let ((), longest) = futures::join!(outage, guest);
+    if other.daemon().is_none() {
+        fleet.start(other).await;
+    }
+    longest
+}
