@@ -346,7 +346,7 @@ impl Device {
         self.sector.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn status(&self) -> DeviceStatus {
+    pub(crate) fn actual_status(&self) -> DeviceStatus {
         let inner = self.lock();
         DeviceStatus {
             device: self.id,

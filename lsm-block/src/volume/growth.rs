@@ -23,7 +23,8 @@ impl Volume {
     pub async fn growth(&self, offset: u64, data: &[u8], compares_sizes: bool) -> Result<u64, VolumeError> {
         let (shared, first) = (&self.shared, offset / BLOCK_BYTES);
         let range = BlockRange::between(first, offset.saturating_add(data.len() as u64).div_ceil(BLOCK_BYTES));
-        let compresses = shared.compresses() && !shared.cipher.is_enabled();
+        // Encryption follows compression, and adds less than a unit.
+        let compresses = shared.compresses();
         let _reading = shared.read_token();
         let (mut added, mut freed) = (0, 0);
         for (block, place) in (first..).zip(shared.index.replaced(range).await?) {

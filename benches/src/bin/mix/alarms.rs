@@ -15,8 +15,14 @@ const OF_SLOW_HOSTS: [&str; 4] = ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT",
 const OF_FAILURES: [&str; 5] =
     ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE", "COLD_SCRUB_INCOMPLETE"];
 /// Warnings and errors that are true while its disks reject writes.
-const OF_DISK_FAULTS: [&str; 5] =
-    ["DEVICE_FAILED", "DEVICE_INDEX_FAILED", "DEVICE_MISSING", "METADATA_COPY_STALE", "SYSTEM_DISK_FAILED"];
+const OF_DISK_FAULTS: [&str; 6] = [
+    "DEVICE_FAILED",
+    "DEVICE_FULL",
+    "DEVICE_INDEX_FAILED",
+    "DEVICE_MISSING",
+    "METADATA_COPY_STALE",
+    "SYSTEM_DISK_FAILED",
+];
 const FALSE_EVENTS: [&str; 5] = ["data_lost", "damage_found", "volume_write_conflict", "volume_full", "device_full"];
 const FALSE_LOG_LINES: [&str; 3] = ["panicked", "is corrupt", "TLS handshake failed"];
 
@@ -37,6 +43,10 @@ pub fn watch(world: &World) -> Result<()> {
     let mut seen_since: BTreeMap<String, Instant> = BTreeMap::new();
     let mut reported = BTreeSet::new();
     let mut logs = Logs::open(world)?;
+    // A shutdown of the cluster exceeds what any pool tolerates.
+    while !world.has_completed(crate::operator::SHUTDOWN) && !world.is_time_up() {
+        world.pause(Duration::from_secs(1))?;
+    }
     for host in (0..world.nodes()).cycle().take_while(|_| !world.is_time_up()) {
         let asked = Instant::now();
         let problems = problems(world, host)?;

@@ -12,6 +12,7 @@ use xsan_benches::process::Result;
 use xsan_types::Random;
 
 const NAME: &str = "operator";
+pub const SHUTDOWN: &str = "cluster-shutdown";
 
 type Action = (&'static str, fn(&mut Operator<'_>) -> Result<()>);
 
@@ -50,8 +51,8 @@ pub fn run(world: &World, random: Random) -> Result<()> {
     let mut operator = Operator { world, random, tiered: BTreeSet::new(), disk: None };
     POOLS.into_iter().try_for_each(|pool| set_tier(&mut operator, pool))?;
     // Only at the beginning, because the memory of some hosts is followed from then on.
-    operator.wait(10, 30)?;
-    world.act(NAME, || shut_down(&mut operator).map(|()| world.count("cluster-shutdown")));
+    operator.wait(10, 20)?;
+    world.act(NAME, || shut_down(&mut operator).map(|()| world.count(SHUTDOWN)));
     // Errors are explained only during failures, so there are calm periods between them.
     for actions in [CHANGES, CHANGES, FAILURES].into_iter().cycle() {
         operator.wait(3, 10)?;

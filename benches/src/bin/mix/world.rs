@@ -271,6 +271,10 @@ impl World {
         *self.state().counts.entry(step).or_default() += 1;
     }
 
+    pub fn has_completed(&self, step: &str) -> bool {
+        self.state().counts.contains_key(step)
+    }
+
     /// Runs an actor, and reports its error.
     pub fn act(&self, actor: &str, work: impl FnOnce() -> Result<()>) {
         if let Err(error) = work() {

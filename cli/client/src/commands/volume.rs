@@ -261,8 +261,8 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
     /// Release the disconnected clients of a volume.
     ///
     /// A client that lost its connection without closing the volume still counts as using it, and blocks a rollback,
-    /// deletion or export. Release it only if it is gone or no longer uses the volume. A process on a node that does
-    /// not respond is also fenced; other clients can still reconnect.
+    /// deletion or export. Release it only if it is gone or no longer uses the volume. A process on a node that is
+    /// down is also fenced; other clients can still reconnect.
     Release {
         /// Volume name.
         #[arg(value_parser = name)]

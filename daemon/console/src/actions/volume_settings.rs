@@ -219,7 +219,7 @@ async fn release(cx: &Context) -> Planned<'_> {
     let volume = cx.status.volume(cx.fields.text("volume"))?;
     let name = &volume.name;
     let form = html! {
-        p { "These clients lost their connection, and still count as using the volume. Release them only if they are gone. A process on a host that does not respond can never use the volume again." }
+        p { "These clients lost their connection, and still count as using the volume. Release them only if they are gone. A process on a host that is down can never use the volume again." }
         ul { @for client in &volume.disconnected_clients { li { (client.description) } } }
     };
     Ok(Plan::new(

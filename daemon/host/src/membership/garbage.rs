@@ -1,7 +1,7 @@
 //! When the devices of a host keep their garbage for another history of the metadata (docs/design/history.md).
 
 use raft_meta::{Consensus, RaftGroup};
-use xsan_cluster::reserve::fill_percent;
+use xsan_cluster::reserve::Limit;
 use xsan_node::GarbagePolicy;
 use xsan_types::SegmentName;
 use xsan_wire::node::DeviceStatus;
@@ -13,8 +13,10 @@ impl GarbagePolicy for WhileUnmet {
     fn keeps(&self, device: &DeviceStatus) -> bool {
         self.0.may_be_outdated() && {
             let view = self.0.view();
-            let percent = view.pools.keys().map(|pool| fill_percent(&view, *pool)).min().unwrap_or(100);
-            // Any pressure would make the cleaners copy data in vain.
+            let pools = view.pools.keys().filter(|pool| view.is_eligible(**pool, device.device));
+            let percent = pools.filter_map(|pool| Limit::of(&view, *pool)).map(|limit| limit.fill_percent).min();
+            let percent = percent.unwrap_or(100);
+            // Garbage stays out of a rebuild reserve.
             DeviceStatus { capacity: device.capacity / 100 * u64::from(percent), ..*device }.pressure() <= 0.0
         }
     }

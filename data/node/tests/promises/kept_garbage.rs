@@ -44,11 +44,12 @@ fn no_request_frees_older_data_while_garbage_is_kept_and_none_is_forgotten() {
             node.confirm(at).await.expect_err("the former owner is stopped all the same");
         }
         assert!(has(&node, 1).await && has(&node, 2).await && !has(&node, 3).await && !has(&node, STAND_IN).await);
-        assert_eq!(node.devices().await.unwrap()[0].members, 1);
+        let status = node.devices().await.unwrap()[0];
+        assert_eq!((status.members, status.used), (1, 0), "kept garbage counts as free");
 
         switch.0.store(false, Ordering::Relaxed);
         let freed = async {
-            while node.devices().await.unwrap()[0].used > 0 {
+            while has(&node, 1).await || has(&node, 2).await || node.devices().await.unwrap()[0].members > 0 {
                 env.sleep(Duration::from_millis(20)).await;
             }
         };

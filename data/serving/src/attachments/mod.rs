@@ -363,12 +363,6 @@ impl Attachments {
             let mut state = lock(&self.state);
             self.older_hosts.excluded_for(volume).is_none().then(|| {
                 state.refusals.admit(volume, identity.peer());
-                if matches!(usage, Usage::MappedVolume { may_write: true }) {
-                    // It takes the place of its predecessors, and checks their fences once it is recorded.
-                    let mut earlier = state.table.disconnected(&self.member.view(), volume);
-                    earlier.retain(|(client, it)| mapped::is_device(it) && is_running(&client.key) == Some(false));
-                    earlier.into_iter().for_each(|(client, _)| state.table.release((volume, client)));
-                }
                 let attachment = Attachment { description, since_millis: env.wall_millis() };
                 let connected = state.table.connect(&self.member.view(), volume, identity, attachment);
                 if is_migrating {
@@ -393,6 +387,13 @@ impl Attachments {
         if !is_recorded && env.timeout(RECORD_FOR, recorded).await.is_none() {
             tracing::debug!(%volume, peer, "a client is waiting for its record");
             return None;
+        }
+        if matches!(usage, Usage::MappedVolume { may_write: true }) {
+            // It takes the place of its predecessors, and checks their fences next.
+            let table = &mut lock(&self.state).table;
+            let mut earlier = table.disconnected(&self.member.view(), volume);
+            earlier.retain(|(client, it)| mapped::is_device(it) && is_running(&client.key) == Some(false));
+            earlier.into_iter().for_each(|(client, _)| table.release((volume, client)));
         }
         // A deletion that follows the record is refused, and one that precedes it is visible now.
         if matches!(usage, Usage::MappedSnapshot { root } if !self.member.view().snapshots_of(volume).any(|it| it.0 == root))

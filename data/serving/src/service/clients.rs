@@ -244,7 +244,7 @@ impl Serving {
     }
 
     /// Releases the disconnected client with this ID, or all of them, and returns those that were released. It fences the processes
-    /// of nodes that do not respond.
+    /// of nodes that are down.
     ///
     /// # Errors
     /// There is no quorum; the owner is down, and this node cannot serve the volume.
@@ -265,10 +265,12 @@ impl Serving {
         if takes_over {
             self.volumes().check_may_serve(volume).await?;
         }
-        // Without their records, no later write would fence them.
+        // Without their records, no later write would fence them. A node that is only slow records its clients again.
         let view = self.member().view();
         if view.version() >= AUTOMATION_SINCE && !view.is_shared(volume) {
-            let clients = Vec::from_iter(selected.iter().map(|it| &it.0).filter(|it| it.is_process()));
+            let is_down = |node| view.node(node).is_none_or(|node| !answers(node.state));
+            let is_lost = |client: &&ClientId| client.is_process() && client.node.is_some_and(is_down);
+            let clients = Vec::from_iter(selected.iter().map(|it| &it.0).filter(is_lost));
             self.record_fences(volume, clients.into_iter()).await?;
         }
         let released = self.release_unreported(volume, selected).await?;

@@ -261,7 +261,7 @@ impl Ownership {
                 if applies {
                     // A client may lose the volume only if the claimant knew of it, and of its generation.
                     let is_known = |client| view.numbers[client] > 0 && view.generation == now.generation;
-                    let is_taken = next.served(other).any(|client| !(may_displace && is_known(client)));
+                    let is_taken = next.served(other).any(|it| !(may_displace && is_known(it) || now.fenced[it]));
                     next.breaks(is_taken && next.is_current(other), Promise::Taken);
                     next.metadata.generation += u8::from(!is_for_repair);
                     next.metadata.owner = Some((host, next.metadata.generation));

@@ -128,8 +128,9 @@ impl Fleet {
         dice: &mut Dice,
         roles: &'static [Role],
         scheme: Scheme,
+        segment_bytes: u64,
     ) -> Arc<Self> {
-        let tuning = Tuning { segment_bytes: 1 << 20, clean_gain_bytes: 1 << 20, ..Tuning::default() };
+        let tuning = Tuning { segment_bytes, clean_gain_bytes: segment_bytes, ..Tuning::default() };
         let shape = Shape { tuning, ..Shape::draw(dice) };
         let fleet = Self::new(executor, dice, shape, Options::default());
         Self { roles, scheme, has_small_witness: false, is_upgraded: false, ..fleet }

@@ -271,8 +271,9 @@ async fn longest_of_all(story: &Story) -> Duration {
 }
 
 /// A journal of this size takes longer to cross the slow link than the deadline of a call.
-const SLOW_JOURNAL_BYTES: u64 = 900 << 10;
-const SLOW_BYTES_PER_SECOND: u64 = 64 << 10;
+const SLOW_JOURNAL_BYTES: u64 = 6 << 20;
+/// For both directions together. Probes take a sixth of that.
+const SLOW_BYTES_PER_SECOND: u64 = 512 << 10;
 
 /// How the other host of a journal goes away.
 #[derive(Clone, Copy, Debug)]
@@ -290,9 +291,10 @@ enum Stop {
 /// As [`super::simulate_daemons`].
 pub fn simulate_slow_witness(seed: u64) -> Result<(), Box<Failure>> {
     let run = run_one(seed, false, LIMITS, move |executor| async move {
-        let mut story = with_two_replicas(&executor, Dice::new(seed), Options::default(), ROLES).await;
-        let fleet = Arc::clone(&story.fleet);
-        let id = fleet.make_volume("vm", 4 << 20).await;
+        let (mut dice, scheme) = (Dice::new(seed), Scheme::replica(2).expect("a scheme"));
+        let fleet = Fleet::with_real_timers(&executor, &mut dice, ROLES, scheme, 8 << 20).await;
+        let mut story = Story::new(&fleet, dice);
+        let id = fleet.make_volume("vm", 16 << 20).await;
         let copy = Duration::from_secs_f64(SLOW_JOURNAL_BYTES as f64 / SLOW_BYTES_PER_SECOND as f64);
         let second = Duration::from_secs(1);
         let stops = [
@@ -329,7 +331,8 @@ async fn pause_of(story: &mut Story, volume: xsan_types::VolumeId, stop: Stop) -
         if engine.unsealed_bytes() >= SLOW_JOURNAL_BYTES {
             break;
         }
-        client.write(block % 1024 * 4096, &[1; 4096], 0).await.expect("a write");
+        // With gaps, because sequential writes bypass the journal.
+        client.write(block % 512 * (32 << 10), &[1; 16 << 10], 0).await.expect("a write");
     }
     let outage = async {
         match stop {

@@ -78,5 +78,7 @@ pub fn migrate(client: &mut Client<'_>) -> Result<()> {
     let _source = std::mem::replace(guest, destination);
     guest.verify(image)?;
     write_to(client, index)?;
-    world.xsan(client.name, host, format!("{attach} --no-standby")).run().map(drop)
+    world.xsan(client.name, host, format!("{attach} --no-standby")).run()?;
+    // A real source would exit, but both ends are this process.
+    world.xsan(client.name, host, format!("volume release {}", client.volumes[index].name)).answer().map(drop)
 }

@@ -74,7 +74,7 @@ pub fn simulate_liveness(case: Case, seed: u64, lasts: Duration, print: bool) ->
 async fn begin(executor: &Executor, mut dice: Dice, Case { cluster, .. }: Case) -> Story {
     let scheme = cluster.scheme(dice.word());
     executor.note(|| format!("the pool is {scheme}"));
-    let fleet = Fleet::with_real_timers(executor, &mut dice, cluster.roles, scheme).await;
+    let fleet = Fleet::with_real_timers(executor, &mut dice, cluster.roles, scheme, 1 << 20).await;
     let mut story = Story::new(&fleet, dice);
     let is_ready = || async { fleet.voters() == cluster.voters && is_healthy(&fleet.status().await) };
     story.wait_for(READY_WITHIN, "the cluster is healthy", is_ready).await;
