@@ -682,7 +682,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         severities: &["warning"],
         stalls: false,
         meaning: "The host that served a volume is not responding, and no other node has taken the volume over yet.",
-        action: "Let the guests reconnect. If a failed host had guests, restart them on another host.",
+        action: "Let the guests reconnect. If a failed host had guests, power it off, run `xsan volume fence NAME` for their volumes, and restart them on another host.",
         page: "use/failover.md",
     },
     HealthCode {

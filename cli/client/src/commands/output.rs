@@ -578,7 +578,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
     // A set that was made for another pool may have more.
     line!("journal     {} of {}", engine.members, counted(engine.members_wanted.max(engine.members), "member"));
     line!(
-        "segments    {} sealed ({} with missing shards), {} open",
+        "segments    {} sealed ({} awaiting repair), {} open",
         engine.segments,
         engine.segments_with_holes,
         engine.open_segments

@@ -250,8 +250,8 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Volume name.
         #[arg(value_parser = name)]
         name: String,
-        /// Prepare for live migration. For ten minutes, clients can open the volume here while another node serves it.
-        /// Their first write moves it here.
+        /// Prepare for live migration. For ten minutes, or until this daemon restarts, clients can open the volume here
+        /// while another node serves it. Their first write moves it here.
         #[arg(long)]
         standby: bool,
         /// End that preparation, for example after a migration has failed.

@@ -23,7 +23,7 @@ pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
             format!("{client} on node {node} is locked out of volume {name}, which is in use on node {holder}");
         let advice = format!(
             "stop the client that should not use the volume; to disconnect the clients on {holder} and move the volume, \
-             run `xsan volume attach {name}` on {node}"
+             run `xsan volume attach {name}` on {node}; for the destination of a live migration, add --standby"
         );
         Some(Problem::new("VOLUME_LOCKED_OUT", "warning", &name, message, advice))
     };

@@ -665,7 +665,8 @@ impl Found {
             let text = format!("no node is serving {}: {reason}", these(&group));
             let advice = match seen.metadata_answers {
                 true if has_guests => {
-                    "any host serves guests that reconnect; if their own host has failed, restart them on another host"
+                    "any host serves guests that reconnect; if their own host has failed, power it off, run \
+                     `xsan volume fence NAME` for each volume, and restart them on another host"
                 }
                 true => {
                     "no guest is known to be attached; failover is automatic when a client connects, or within two minutes"

@@ -75,11 +75,16 @@ impl Seen<'_> {
         let recent = self.events.iter().filter(|event| event.at_millis >= since && event.subject == node.name);
         let downs = recent.filter(|event| is_failure(event)).count();
         let reason = without_timeout(&node.reason, node.maintenance_seconds.is_some());
+        let responds = self.facts.nodes.iter().any(|facts| facts.id.0 == node.id && facts.while_down.is_some());
         if downs < FLAPS_MIN {
-            return (reason.to_owned(), None);
+            // Replacing it, or giving it up, would be wrong.
+            let is_returning = responds && !self.facts.view.is_left_out(NodeId(node.id)) && !is_given_up(node);
+            let wait =
+                "its daemon responds, so wait a minute for XSAN to mark it up; then check the node's log and network";
+            return (reason.to_owned(), is_returning.then(|| wait.to_owned()));
         }
         let flaps = format!("it is flapping: down {downs} times in {}", in_words(detector.flaps_within.as_secs()));
-        if !self.facts.nodes.iter().any(|facts| facts.id.0 == node.id && facts.while_down.is_some()) {
+        if !responds {
             return (format!("{reason}; {flaps}"), None);
         }
         let advice = format!(

@@ -290,6 +290,7 @@ fn guests_keep_running_through_a_rolling_upgrade_and_migrate_between_old_and_new
         let thread = std::thread::spawn(move || {
             for byte in (0..=u8::MAX).cycle().take_while(|_| receiver.try_recv() == Err(TryRecvError::Empty)) {
                 assert!(guest.reads(byte) && guest.write(byte.wrapping_add(1)), "the guest of n{node} has an error");
+                // tidy-allow(sleep): the pace of the guest
                 std::thread::sleep(std::time::Duration::from_millis(20));
             }
             guest.quit();
