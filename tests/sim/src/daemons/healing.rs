@@ -145,7 +145,11 @@ impl Healing {
         let is_known =
             |status: &ClusterStatus| status.volumes.iter().all(|one| ["whole", "lost"].contains(&&*one.redundancy));
         let status = self.until("volumes are neither whole nor lost", is_known).await;
-        let (host, asked) = (self.host(), self.host());
+        // A cache can still have lost blocks, or their tags.
+        let reader = self.running();
+        reader.kill(&self.fleet.executor);
+        self.fleet.start(&reader).await;
+        let (host, asked) = (reader.daemon().expect("it runs").host, self.host());
         // Those with open rows first: a canary is to fail by them.
         for idle in self.idle.iter().rev() {
             let is_whole = status.volumes.iter().any(|one| one.name == idle.name && one.redundancy == "whole");
