@@ -608,6 +608,10 @@ impl Guard {
     /// [`Turned::Ended`]: close.
     pub(crate) async fn announce(&self, key: &str) -> Result<bool, Turned> {
         let Some(observer) = self.sessions.observer.get().cloned() else { return Ok(true) };
+        // Opening can take seconds. A process that has exited meanwhile would be taken for a new client.
+        if self.session.has_hung_up() {
+            return Err(Turned::Ended);
+        }
         let peer = &self.observed_peer();
         let connection = match self.session.access.is_read_only() {
             is_read_only if self.session.is_device.load(Ordering::Relaxed) => {
