@@ -99,6 +99,13 @@ impl Fenced {
     }
 }
 
+impl Admission {
+    /// A migration's source still writes after its destination has opened the volume.
+    fn is_destination_of(&self, source: Option<&Self>) -> bool {
+        self.is_standby && source.is_none_or(|source| source.number <= self.number)
+    }
+}
+
 impl MetaState {
     fn admissions_of(&self, volume: VolumeId) -> Admissions {
         // Callers name a volume by its name, so the counter of an earlier volume must not match.
@@ -118,14 +125,25 @@ impl MetaState {
         recorded.map(|(client, _)| client).filter(|client| client.snapshot().is_none())
     }
 
+    /// The writers that have opened a volume as the destination of a migration.
+    pub fn standby_clients(&self, volume: VolumeId) -> impl Iterator<Item = ClientId> + use<> {
+        self.admissions_of(volume).clients.into_iter().filter(|(_, it)| it.is_standby).map(|(client, _)| client)
+    }
+
+    /// Whether `client` has opened a volume as the destination of a migration from `source`.
+    #[must_use]
+    pub fn is_destination(&self, volume: VolumeId, client: &ClientId, source: &ClientId) -> bool {
+        let admitted = self.admissions_of(volume).clients;
+        admitted.get(client).is_some_and(|it| it.is_destination_of(admitted.get(source)))
+    }
+
     /// The processes that lose a volume when `writer` writes to it, unless they are connected to its owner.
     #[must_use]
     pub fn former_writers(&self, volume: VolumeId, writer: &ClientId, is_migrating: bool) -> Vec<&ClientId> {
         let admitted = self.admissions_of(volume).clients;
         let since = |client: &ClientId| self.attachments.get(&volume)?.get(client).map(|it| it.since_millis);
         let is_former = |client: &&ClientId| match (admitted.get(*client), admitted.get(writer)) {
-            // A migration's source still writes after its destination has opened the volume.
-            (Some(other), own) => !other.is_standby || own.is_some_and(|own| own.number > other.number),
+            (Some(other), own) => !other.is_destination_of(own),
             (None, Some(_)) => true,
             // Both were admitted below feature version 25.
             (None, None) => is_migrating && since(client) < since(writer),

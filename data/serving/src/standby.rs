@@ -1,5 +1,5 @@
 //! Standby for live migration (docs/design/ownership.md#migration): QEMU opens a volume on the destination host while the source
-//! host still serves it. Reads are forwarded to the owner, and the first write moves the volume here.
+//! host still serves it. Reads are forwarded to the owner, until the first write or the end of the source moves the volume here.
 
 use crate::export::{Outcome, VolumeExport, export_key, volume_info};
 use crate::lock;
@@ -8,15 +8,16 @@ pub use crate::remote::read;
 use crate::remote::read_at_owner;
 use crate::volumes::{Attached, may_read_cold_data};
 use raft_meta::MetaState;
+use raft_meta::format::ATTACHMENTS_SINCE;
 use raft_meta::ownership::Fenced;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Buf, Moment};
+use xsan_env::{Buf, Env, Moment};
 use xsan_gateway::{Export, ExportError, ExportInfo, ReadPiece, StatusExtent, Transport};
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
@@ -30,7 +31,7 @@ const READ_FOR: Duration = Duration::from_secs(60);
 const ASK_AFTER: Duration = Duration::from_secs(10);
 /// How long a write may wait for the volume to move. After that, its client may have resent it elsewhere.
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
-/// The pause before a read is retried.
+/// The pause before a read is retried, or a session looks for its source again.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Permission to open a volume here while another node serves it, and to move it here once.
@@ -88,7 +89,10 @@ impl Standby {
         // Until the volume is here, a flush does not cover the writes of other connections.
         let info = ExportInfo { multi_conn: false, ..volume_info(&view, name, transport)? };
         let (standby, here, ended) = (Arc::clone(self), OnceCell::new(), AtomicBool::new(false));
-        Some(Arc::new(StandbyExport(Arc::new(Session { standby, volume, info, transport, grant, here, ended }))))
+        let session = Arc::new(Session { standby, volume, info, transport, grant, here, ended });
+        let env = &self.ownership.member.env;
+        drop(env.spawn("standby", await_source(env.clone(), Arc::downgrade(&session))));
+        Some(Arc::new(StandbyExport(session)))
     }
 
     /// Whether a live migration of the volume to this node is expected.
@@ -134,6 +138,12 @@ impl Session {
 
     fn has_ended(&self) -> bool {
         self.ended.load(Ordering::Relaxed)
+    }
+
+    /// A source that is only disconnected keeps its record.
+    fn has_source_left(&self) -> bool {
+        let (view, own) = (self.member().view(), self.member().own());
+        view.version() >= ATTACHMENTS_SINCE && view.clients_of(self.volume).all(|it| it.is_reader() || it.node == own)
     }
 
     /// Opens the volume as for a new client, which never takes it from other clients.
@@ -222,6 +232,17 @@ impl Session {
             }
         }
         Err(ExportError::Moved)
+    }
+}
+
+/// Gets the volume once the source has closed it. A disk that is never written would otherwise stay behind, open to any writer.
+async fn await_source(env: Env, session: Weak<Session>) {
+    loop {
+        env.sleep(RETRY_AFTER).await;
+        let Some(session) = session.upgrade().filter(|it| !it.has_ended() && !it.here.initialized()) else { return };
+        if session.has_source_left() {
+            let _ = session.opened().await;
+        }
     }
 }
 

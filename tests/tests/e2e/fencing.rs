@@ -40,6 +40,8 @@ async fn the_source_of_a_migration_quits_and_never_writes_again() {
     drop(destination);
     destination = hosts.connect(2, "vm1").await.expect("it is still on standby");
     destination.write(0, &[3; 4096], 0).await.expect("the volume moves");
+    let health = hosts.run(2, &["health"]).stdout;
+    assert!(!health.contains("TWO_WRITERS"), "the destination is taken for a displaced guest: {health}");
     assert!(!source.write(4), "the source writes while the destination runs");
     destination.disconnect().await.expect("it leaves");
     assert!(!source.write(5), "the source writes after the destination has left");
@@ -68,6 +70,29 @@ async fn the_waiting_write_of_a_guest_that_was_restarted_elsewhere_is_never_appl
         if health.contains("gets I/O errors") { Ok(()) } else { Err(health) }
     });
     assert_eq!(first_byte(&hosts, 1).await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guest_that_was_restarted_elsewhere_also_loses_the_disks_that_its_successor_has_not_written() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let hosts = cluster();
+    hosts.ok(1, &["volume", "create", "vm2", "--size", "16MiB"]);
+    let mut old = Qemu::mirroring(&hosts, 1, ["vm1", "vm2"]);
+    assert!(old.write(1));
+    hosts.signal(1, "STOP");
+    old.begin_write(2);
+    eventually(60, "n1 is down", || if hosts.state(2, 1) == "down" { Ok(()) } else { Err("not yet".into()) });
+    let unwritten = hosts.connect(2, "vm1").await.expect("a failover");
+    let mut written = hosts.connect(2, "vm2").await.expect("a failover");
+    written.write(0, &[3; 4096], 0).await.expect("a write");
+    for disk in [unwritten, written] {
+        disk.disconnect().await.expect("it leaves");
+    }
+    hosts.signal(1, "CONT");
+    assert!(!old.has_succeeded());
+    assert_eq!(first_byte(&hosts, 1).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -106,6 +131,26 @@ async fn a_deletion_fails_if_a_client_has_come_and_gone_since_its_caller_read_th
     let outcome = delete(&delayed).await;
     assert!(matches!(&outcome, Err(ClientError::Refused(it)) if it.kind == "unavailable"), "{outcome:?}");
     delete(&client.unless_opened("vm1").await).await.expect("nobody has opened it since");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_hangs_up_while_its_volume_is_opened_does_not_stop_a_deletion() {
+    let hosts = cluster();
+    hosts.connect(1, "vm1").await.expect("a guest").disconnect().await.expect("it leaves");
+    let client = Client::new(OsRuntime::current(), hosts.dir(3).join("admin.sock")).unless_opened("vm1").await;
+    hosts.signal(1, "STOP");
+    let opened = tokio::time::timeout(std::time::Duration::from_millis(300), hosts.connect(2, "vm1")).await;
+    assert!(opened.is_err(), "the owner has not responded");
+    hosts.signal(1, "CONT");
+    // It waits for the earlier open.
+    first_byte(&hosts, 2).await;
+    eventually(30, "the reader has left", || {
+        match hosts.run(3, &["volume", "stat", "vm1", "--output", "json"]).stdout {
+            stat if serde_json::from_str::<serde_json::Value>(&stat).is_ok_and(|it| it["clients"] == 0) => Ok(()),
+            stat => Err(stat),
+        }
+    });
+    client.delete::<DeletedVolume>("/v1/volumes/vm1", &DeleteVolume::default()).await.expect("nobody has used it");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

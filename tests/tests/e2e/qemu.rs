@@ -1,22 +1,39 @@
 //! A QEMU process whose requests a test sends one by one.
 
 use std::io::{BufRead, BufReader, Lines, Write};
-use std::process::{Child, ChildStdout, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 use xsan_tests::tools::tool;
 use xsan_tests::{Hosts, eventually};
 
 /// Its disk reconnects for an hour. It exits when it is dropped, because its input ends.
 pub struct Qemu(Child, Lines<BufReader<ChildStdout>>);
 
+fn disk(hosts: &Hosts, node: usize, volume: &str) -> [String; 5] {
+    let socket = format!("server.path={}", hosts.dir(node).join("nbd.sock").display());
+    ["driver=nbd", "server.type=unix", &socket, &format!("export={volume}"), "reconnect-delay=3600"].map(str::to_owned)
+}
+
 impl Qemu {
     pub fn at(hosts: &Hosts, node: usize, volume: &str) -> Self {
-        let socket = hosts.dir(node).join("nbd.sock");
-        let disk = format!(
-            "driver=nbd,server.type=unix,server.path={},export={volume},reconnect-delay=3600",
-            socket.display()
-        );
+        Self::open(&disk(hosts, node, volume).join(","))
+    }
+
+    /// A command that opens the volume for writing, and exits.
+    pub fn opens(hosts: &Hosts, node: usize, volume: &str) -> Command {
         let mut qemu = tool("qemu-io");
-        qemu.args(["--image-opts", &disk]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        qemu.args(["--image-opts", &disk(hosts, node, volume).join(","), "-c", "quit"]).stderr(Stdio::null());
+        qemu
+    }
+
+    /// It writes to both volumes.
+    pub fn mirroring(hosts: &Hosts, node: usize, volumes: [&str; 2]) -> Self {
+        let child = |at: usize| disk(hosts, node, volumes[at]).map(|it| format!("children.{at}.{it}")).join(",");
+        Self::open(&format!("driver=quorum,vote-threshold=1,{},{}", child(0), child(1)))
+    }
+
+    fn open(options: &str) -> Self {
+        let mut qemu = tool("qemu-io");
+        qemu.args(["--image-opts", options]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = qemu.spawn().expect("qemu-io");
         let output = BufReader::new(process.stdout.take().expect("its output")).lines();
         Self(process, output)

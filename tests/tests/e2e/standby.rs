@@ -62,6 +62,32 @@ async fn a_guest_that_migrates_reads_what_its_source_wrote_and_moves_its_disk_wi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_is_never_written_follows_its_guest_when_the_source_has_ended() {
+    if !xsan_tests::tools::installed(&["qemu-io"]) {
+        return;
+    }
+    let hosts = cluster();
+    // Another process than the destination.
+    let mut source = crate::qemu::Qemu::at(&hosts, 1, "vm1");
+    assert!(source.write(1));
+    hosts.ok(2, &["volume", "attach", "vm1", "--standby"]);
+    let mut target = open(&hosts, 2).await;
+    hosts.ok(2, &["volume", "attach", "vm1", "--no-standby"]);
+    source.quit();
+    for node in [1, 3] {
+        let mut rival = crate::qemu::Qemu::opens(&hosts, node, "vm1");
+        assert!(!rival.status().expect("qemu-io").success(), "a new writer gets the disk at n{node}");
+    }
+    eventually(30, "n2 serves the volume", || match hosts.server_of(3, "vm1") {
+        Some(node) if node == "n2" => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert!(refused(&hosts, 1).await.contains("served by n2"));
+    assert_eq!(target.read(0, 4096).await.expect("a read")[0], 1);
+    target.write(0, &[2; 4096], 0).await.expect("a write");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_guest_that_has_migrated_is_held_to_the_policy_of_its_volume() {
     let hosts = cluster();
     hosts.ok(1, &["policy", "create", "slow", "--max-iops", "10"]);

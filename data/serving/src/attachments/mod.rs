@@ -101,6 +101,13 @@ impl Attachments {
         lock(&self.state).table.connections(volume)
     }
 
+    /// Whether a client that may write is attached to a volume here, with or without a connection.
+    pub fn has_writer(&self, volume: VolumeId) -> bool {
+        let (view, table) = (self.member.view(), &lock(&self.state).table);
+        let mut writers = view.clients_of(volume).filter(|it| it.node == self.member.own() && !it.is_reader());
+        writers.any(|client| table.is_attached(&view, &(volume, client.clone())))
+    }
+
     /// The number of read-only connections to each volume that has some.
     pub fn readers(&self) -> BTreeMap<VolumeId, usize> {
         lock(&self.state).table.readers()
@@ -182,7 +189,9 @@ impl Attachments {
         let (view, volume) = (self.member.view(), key.0);
         let from = self.member.env.now().after(if is_migrating { SOURCE_EXITS_WITHIN } else { Duration::ZERO });
         let writer = state.table.attachment(key).map(|it| it.description.clone()).unwrap_or_default();
-        for (client, attachment) in state.table.overwritten_by(&view, key) {
+        let mut overwritten = state.table.overwritten_by(&view, key);
+        overwritten.retain(|(client, _)| !view.is_destination(volume, client, &key.1));
+        for (client, attachment) in overwritten {
             let shown = disconnected_client(&view, &client, &attachment, ClientState::Unknown);
             let conflict = WriteConflict { volume, client: shown, node: client.node, writer: writer.clone() };
             state.conflicts.entry((volume, client)).or_insert((conflict, from));

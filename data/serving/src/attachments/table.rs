@@ -121,6 +121,12 @@ impl Table {
         self.of(volume).any(|(client, entry)| client.key == key && entry.connections > 0)
     }
 
+    /// The volumes to which a client has a connection here.
+    pub fn volumes_of(&self, client: &ClientId) -> Vec<VolumeId> {
+        let connected = self.entries.iter().filter(|(key, entry)| key.1 == *client && entry.connections > 0);
+        connected.map(|(key, _)| key.0).collect()
+    }
+
     pub fn mark_standby(&mut self, key: &Key) {
         self.entries.get_mut(key).into_iter().for_each(|entry| entry.is_standby = true);
     }

@@ -1,4 +1,4 @@
-//! Decides about each client before it opens a volume: it may be fenced, or another node may have a disconnected guest.
+//! Decides about each client before it opens a volume: it may be fenced, or another node may have its guest.
 
 use crate::attachments::{Attachments, Usage, is_fenced, process_of};
 use crate::export::{snapshot_of_key, volume_info, volume_of_key};
@@ -65,6 +65,24 @@ impl Admission {
         )
     }
 
+    /// The owner, and the node to which a guest migrates, or has migrated before the volume could follow. Clients of this node are
+    /// not concerned while it has the source.
+    async fn migration(&self, name: &str) -> Option<(String, String)> {
+        let (ownership, standby) = (self.ownership.upgrade()?, self.standby.upgrade()?);
+        let (member, view) = (&ownership.member, ownership.member.view());
+        let volume = view.volume_named(name)?.id;
+        let owner = view.hosts.served.get(&volume)?.node;
+        let guests = view.standby_clients(volume).filter(|client| !Fenced::includes(&view, volume, &client.key));
+        let node = guests.filter_map(|client| client.node).find(|node| *node != owner && !member.is(*node))?;
+        let node = view.node(node).filter(|node| answers(node.state))?;
+        if self.attachments.has_writer(volume) || view.is_shared(volume) || standby.is_granted(volume) {
+            return None;
+        }
+        let known = member.call(node.id, &Clients { volume, action: ClientsAction::List }, CONFIRM_WITHIN).await?;
+        let owner = view.node(owner)?;
+        (known.connected > 0).then(|| (owner.name.to_string(), node.name.to_string()))
+    }
+
     fn is_fenced(&self, name: &str, peer: &str) -> Option<bool> {
         let view = self.ownership.upgrade()?.member.view();
         let volume = view.volume_named(crate::incomplete::without_token(name))?.id;
@@ -97,6 +115,9 @@ impl Observer for Admission {
             if self.is_fenced(&name, &peer) == Some(true) {
                 tracing::warn!(volume = name, peer, "a fenced client gets no access to the volume");
                 return Some(FencedClients::REFUSAL.to_owned());
+            }
+            if let Some((owner, destination)) = self.migration(&name).await {
+                return Some(format!("volume {name:?} is served by {owner}, and its guest migrates to {destination}"));
             }
             let running = self.running_elsewhere(&name, &peer).await.filter(|running| !running.is_empty())?;
             let (message, advice) = (DisconnectedClient::refusal(&name, &running), DisconnectedClient::advice(&name));

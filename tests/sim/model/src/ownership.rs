@@ -429,6 +429,9 @@ impl Model for Ownership {
                 (next.clients[client], next.has_opened[client]) = (Client::Standby, true);
             };
             add("client", client, when(is_admitted && host.phase == Phase::None, "is on standby", &stands_by));
+            let is_alone = (0..CLIENTS).all(|other| home(other) == home(client) || host.view.numbers[other] == 0);
+            let follows = |next: &mut State| next.clients[client] = Client::Waiting;
+            add("client", client, when(it == Client::Standby && is_alone, "finds its source gone", &follows));
             let released = |next: &mut State| {
                 (next.metadata.numbers[client], next.failures) = (0, next.failures + 1);
                 next.metadata.fenced[client] |= self.hold(OwnershipRule::FenceReleased);
