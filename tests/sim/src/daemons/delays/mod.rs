@@ -88,6 +88,10 @@ impl Story {
         let seconds =
             if matches!(fault, Fault::Partition | Fault::BrokenLeaderLink) { seconds.min(16) } else { seconds };
         self.delay(kind as usize, fault, Duration::from_secs(seconds)).await;
+        if self.fleet.is_upgraded {
+            // Below feature version 25, only the destination of a migration fences at its first write.
+            self.fleet.request("POST /v1/upgrade/finalize", json!({})).await;
+        }
         self.guest_is_displaced().await;
     }
 
