@@ -135,6 +135,7 @@ impl MemoryStore {
             leaving: BTreeSet::new(),
             departing: None,
             unresponsive: BTreeSet::new(),
+            dead_disks: BTreeSet::new(),
             write_through: BTreeSet::new(),
             group_loss: GroupLoss::Tolerated,
             home: Home { pool: PoolId(1), ..Home::default() },
@@ -230,6 +231,11 @@ impl MemoryStore {
     /// Makes a device fail probes. Other requests still succeed.
     pub fn fail_probes(&self, device: DeviceId) {
         self.state().unresponsive.insert(device);
+    }
+
+    /// The disk of a device dies, but its node runs: it creates no member and returns no replica, and still answers a close.
+    pub fn fail_disk(&self, device: DeviceId) {
+        self.state().dead_disks.insert(device);
     }
 
     /// Whether a device is being emptied: it carries no new members.
@@ -610,7 +616,10 @@ impl SegmentStore for MemoryStore {
         set: SetId,
         manifest: Vec<SealedSegment>,
     ) -> StoreResult<NewMember> {
-        self.call(Some(device), move |state| state.create_member(device, volume, set, manifest))
+        self.call(Some(device), move |state| {
+            state.check_disk(device)?;
+            state.create_member(device, volume, set, manifest)
+        })
     }
 
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf) -> StoreResult<u64> {
@@ -655,6 +664,7 @@ impl SegmentStore for MemoryStore {
         length: u32,
     ) -> StoreResult<Buf> {
         self.call(Some(device), move |state| {
+            state.check_disk(device)?;
             let member = state.device(device).members.get(&(volume, set)).ok_or(StoreError::NotFound)?;
             let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
             let end = offset + u64::from(length);

@@ -160,6 +160,7 @@ pub(super) struct State {
     pub(super) write_through: BTreeSet<DeviceId>,
     pub(super) group_loss: GroupLoss,
     pub(super) home: Home,
+    pub(super) dead_disks: BTreeSet<DeviceId>,
     /// Where replicas on a device cannot be read.
     pub(super) unreadable: BTreeMap<DeviceId, std::ops::Range<u64>>,
     /// By group and index: where shards of positions that move still are.
@@ -188,6 +189,10 @@ impl State {
             chosen.truncate(wanted);
         }
         if chosen.len() < needed { Err(StoreError::TooFew { found: chosen.len(), needed }) } else { Ok(chosen) }
+    }
+
+    pub(super) fn check_disk(&self, device: DeviceId) -> Result<(), StoreError> {
+        if self.dead_disks.contains(&device) { Err(StoreError::Unavailable { device }) } else { Ok(()) }
     }
 
     pub(super) fn lose_position(&mut self, index: ShardIndex) {

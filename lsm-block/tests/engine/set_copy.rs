@@ -46,6 +46,36 @@ fn an_interrupted_copy_continues_with_the_same_members() {
 }
 
 #[test]
+fn a_restarted_member_is_used_again_while_the_only_other_disk_is_dead() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = with_journal(&env, true).await;
+        let members = volume.status().members;
+        rig.store.fail_disk(members[0].device);
+        for member in members {
+            rig.store.start(member.device);
+            assert!(env.timeout(Duration::from_secs(1), write(&volume)).await.is_some(), "{:?}", volume.status());
+        }
+    });
+}
+
+#[test]
+fn a_takeover_does_not_wait_for_a_member_whose_disk_is_dead() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = with_journal(&env, true).await;
+        let dead = volume.status().members[0].device;
+        let others = Vec::from_iter(rig.store.devices().into_iter().filter(|device| *device != dead));
+        others.iter().for_each(|device| rig.store.stop(*device));
+        assert!(env.timeout(Duration::from_secs(1), write(&volume)).await.is_none(), "only one member has it");
+        volume.abandon();
+        rig.store.fail_disk(dead);
+        others.iter().for_each(|device| rig.store.start(*device));
+
+        let volume = env.timeout(Duration::from_secs(3), rig.open()).await.expect("the other member is whole");
+        assert_eq!(rig.read_all(&volume).await[..WRITE_BYTES as usize], [7; WRITE_BYTES as usize]);
+    });
+}
+
+#[test]
 fn a_busy_journal_leaves_a_departing_host_without_a_copy() {
     in_jumping_time(async |env| {
         let (rig, volume) = with_journal(&env, true).await;

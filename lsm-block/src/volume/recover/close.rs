@@ -37,6 +37,16 @@ impl Journal {
         !self.is_incomplete() && self.members.iter().all(|(_, closed)| closed.state >= MemberState::Whole)
     }
 
+    /// Counts `devices` as silent, if another member is whole. Returns whether one is.
+    pub(super) fn omit(&mut self, devices: &[DeviceId]) -> bool {
+        let (omitted, kept): (Vec<_>, Vec<_>) = self.members.iter().cloned().partition(|it| devices.contains(&it.0));
+        let is_possible = kept.iter().any(|(_, closed)| closed.state >= MemberState::Whole);
+        if is_possible {
+            (self.members, self.silent) = (kept, self.silent + omitted.len());
+        }
+        is_possible
+    }
+
     /// The replicas of an open segment.
     pub(super) fn sources(&self, name: SegmentName) -> Vec<Source> {
         self.members

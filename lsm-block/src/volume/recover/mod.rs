@@ -245,15 +245,20 @@ impl<'a> Recovery<'a> {
     /// Steps 2 to 5: what the members have, in the index, and whether there was anything.
     async fn collect(&mut self) -> Result<(Journal, bool), VolumeError> {
         let mut is_retry = false;
+        // The node of a dead disk still answers a close, from memory.
+        let mut unreadable = Vec::new();
         loop {
             self.open_index().await?;
             if self.config.cipher(false).is_enabled() {
                 self.index.set_encrypted();
             }
-            let journal = match self.register.set.clone() {
+            let mut journal = match self.register.set.clone() {
                 Some(set) => self.close_members(&set, is_retry).await?,
                 None => Journal::default(),
             };
+            if !journal.omit(&unreadable) {
+                unreadable.clear();
+            }
             (is_retry, self.suspicion, self.steps) = (true, None, 0);
             self.whole_journal = journal.is_whole().then(|| journal.clone());
             match self.apply(&journal).await {
@@ -261,10 +266,13 @@ impl<'a> Recovery<'a> {
                 Ok(_) => self.wait("a journal member changed while it was read".to_owned()).await?,
                 // Somebody who has not been asked may have what cannot be read.
                 Err(error @ VolumeError::ReplicaDamaged { .. }) if journal.silent > 0 => {
+                    unreadable.clear();
                     self.wait(error.to_string()).await?;
                 }
-                // What the members say now counts: without that one, if another is whole.
-                Err(error @ VolumeError::ReplicaGone { .. }) => self.wait(error.to_string()).await?,
+                Err(error @ VolumeError::ReplicaGone { device, .. }) => {
+                    unreadable.push(device);
+                    self.wait(error.to_string()).await?;
+                }
                 Err(error) => return Err(error),
             }
         }

@@ -258,6 +258,10 @@ impl Writer {
         if !self.sets.has_failed() || size(&cautious) == size(&avoided) {
             avoided = cautious;
         }
+        // In a small pool a failed member itself may be back, under its new incarnation, while a tried device is dead.
+        if size(&avoided) == 0 && size(&self.sets.tried) > 0 {
+            avoided.clone_from(&self.sets.tried);
+        }
         // A number is used once, whatever becomes of the attempt: members of a failed one keep what they were given.
         self.sets.number += 1;
         let id = SetId { generation: self.set.id.generation, number: self.sets.number };
@@ -311,7 +315,9 @@ impl Writer {
     fn set_failed(&mut self, failure: SetFailure) {
         match failure {
             SetFailure::Device(device, error) => {
-                tracing::warn!(volume = %self.shared.id, %device, %error, "new journal member failed");
+                if self.sets.trouble.is_none() {
+                    tracing::warn!(volume = %self.shared.id, %device, %error, "new journal member failed");
+                }
                 self.sets.is_full |= error == StoreError::NoSpace;
                 self.sets.tried.push(device);
                 self.doubt_siblings(&error);
@@ -553,7 +559,7 @@ async fn next_set(
     let planned = shared.store.plan_set(shared.id, &avoided);
     let is_last_resort = planned.is_err() && !avoided.is_empty();
     let devices = match planned {
-        // In a small pool the failed device itself may be back, under its new incarnation.
+        // A tried device may have failed only once.
         Err(error) if is_last_resort => shared.store.plan_set(shared.id, &[]).map_err(|_| SetFailure::Plan(error))?,
         planned => planned.map_err(SetFailure::Plan)?,
     };
