@@ -663,19 +663,7 @@ impl SegmentStore for MemoryStore {
         offset: u64,
         length: u32,
     ) -> StoreResult<Buf> {
-        self.call(Some(device), move |state| {
-            state.check_disk(device)?;
-            let member = state.device(device).members.get(&(volume, set)).ok_or(StoreError::NotFound)?;
-            let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
-            let end = offset + u64::from(length);
-            let unreadable = state.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
-            let sector = state.large_sectors.get(&device).copied().unwrap_or(state.sector);
-            // As nodes do: whole sectors, and none that the disk cannot give.
-            if unreadable || !offset.is_multiple_of(sector) || !end.is_multiple_of(sector) {
-                return Err(StoreError::Internal);
-            }
-            Ok(replica.read(offset, length))
-        })
+        self.call(Some(device), move |state| state.read_replica(device, (volume, set), segment, offset, length))
     }
 
     fn sealed(&self, member: MemberRef, segment: SealedSegment) -> StoreResult<()> {

@@ -195,6 +195,27 @@ impl State {
         if self.dead_disks.contains(&device) { Err(StoreError::Unavailable { device }) } else { Ok(()) }
     }
 
+    pub(super) fn read_replica(
+        &self,
+        device: DeviceId,
+        (volume, set): (VolumeId, SetId),
+        segment: SegmentName,
+        offset: u64,
+        length: u32,
+    ) -> Result<Buf, StoreError> {
+        self.check_disk(device)?;
+        let member = self.device(device).members.get(&(volume, set)).ok_or(StoreError::NotFound)?;
+        let replica = member.replicas.get(&segment).ok_or(StoreError::NotFound)?;
+        let end = offset + u64::from(length);
+        let unreadable = self.unreadable.get(&device).is_some_and(|bad| end > bad.start && offset < bad.end);
+        let sector = self.large_sectors.get(&device).copied().unwrap_or(self.sector);
+        // As nodes do: whole sectors, and none that the disk cannot give.
+        if unreadable || !offset.is_multiple_of(sector) || !end.is_multiple_of(sector) {
+            return Err(StoreError::Internal);
+        }
+        Ok(replica.read(offset, length))
+    }
+
     pub(super) fn lose_position(&mut self, index: ShardIndex) {
         for sealed in self.segments.values_mut() {
             sealed.shards.remove(&index);
