@@ -93,6 +93,7 @@ async fn a_guest_that_was_restarted_elsewhere_also_loses_the_disks_that_its_succ
     hosts.signal(1, "CONT");
     assert!(!old.has_succeeded());
     assert_eq!(first_byte(&hosts, 1).await, 1);
+    old.quit();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

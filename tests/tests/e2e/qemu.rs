@@ -5,7 +5,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use xsan_tests::tools::tool;
 use xsan_tests::{Hosts, eventually};
 
-/// Its disk reconnects for an hour. It exits when it is dropped, because its input ends.
+/// Its disk reconnects for an hour. It is killed when it is dropped, because its last flush may wait that long.
 pub struct Qemu(Child, Lines<BufReader<ChildStdout>>);
 
 fn disk(hosts: &Hosts, node: usize, volume: &str) -> [String; 5] {
@@ -71,5 +71,11 @@ impl Qemu {
     pub fn quit(mut self) {
         drop(self.0.stdin.take());
         eventually(30, "QEMU quits", || self.0.try_wait().expect("its state").map(drop).ok_or("it runs".into()));
+    }
+}
+
+impl Drop for Qemu {
+    fn drop(&mut self) {
+        drop(self.0.kill().and_then(|()| self.0.wait()));
     }
 }
