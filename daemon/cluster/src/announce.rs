@@ -69,8 +69,8 @@ impl Announcer {
         is_due
     }
 
-    /// Takes in how often a device has stalled or returned, before [`Announcer::observe`]. Each change is announced, even one that is
-    /// already over: a peer may have fetched the devices meanwhile.
+    /// Takes in how often a device was opened, has stalled or returned, before [`Announcer::observe`]. Each change is announced, even
+    /// one that is already over: a peer may have fetched the devices meanwhile.
     pub fn observe_stalls(&self, availability_changes: u64) {
         if self.availability_changes.swap(availability_changes, Ordering::Relaxed) != availability_changes {
             *self.announced.lock().unwrap_or_else(PoisonError::into_inner) = None;

@@ -219,6 +219,7 @@ impl Node {
             device.garbage_policy.get_or_init(|| Arc::clone(policy));
         }
         devices.insert(id, device);
+        self.availability_changes.fetch_add(1, Ordering::SeqCst);
         self.added.send_replace(());
         Ok(id)
     }
@@ -452,7 +453,7 @@ impl Node {
         }
     }
 
-    /// How often the availability of a device has changed.
+    /// How often a device was opened, or its availability has changed.
     #[must_use]
     pub fn availability_changes(&self) -> u64 {
         self.availability_changes.load(Ordering::SeqCst)

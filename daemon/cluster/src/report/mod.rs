@@ -163,7 +163,7 @@ pub struct NodeReport {
     /// Its devices that are offline because their disks have stalled (RFC 0073). They are not in `devices`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stalled_devices: Vec<DeviceId>,
-    /// How often one of its devices was bypassed, went offline or returned. Only its own process needs that.
+    /// How often one of its devices was opened, bypassed, went offline or returned. Only its own process needs that.
     #[serde(skip)]
     pub availability_changes: u64,
     /// Its disk I/O runs on threads, not on io_uring.

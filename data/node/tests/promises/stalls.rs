@@ -46,3 +46,16 @@ fn a_stalled_device_holds_up_nobody_and_its_late_write_damages_nothing() {
         node.close().await;
     });
 }
+
+#[test]
+fn a_reopening_counts_as_a_change_although_the_device_looks_the_same() {
+    run(|env| async move {
+        let bench = Bench::new(&env, 64 << 20).await;
+        let node = bench.open(&env).await;
+        let before = node.availability_changes();
+        node.release_device(DEVICE).await;
+        bench.disk.crash_process();
+        node.add_device(DeviceHandle { disk: bench.disk.open(), index: Box::new(bench.index.clone()) }).await.unwrap();
+        assert!(node.availability_changes() > before, "a peer may have missed it meanwhile");
+    });
+}
