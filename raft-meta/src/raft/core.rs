@@ -31,7 +31,7 @@ const PROPOSALS_MAX: usize = 1024;
 pub struct Ticks {
     /// Between heartbeats of the leader.
     pub heartbeat: u32,
-    /// Silence after which a follower looks for another leader; it adds up to as much again at random.
+    /// Silence after which a follower looks for another leader; it adds less than half as much at random.
     pub election: u32,
     /// After which a request without outcome is answered `NoAnswer`.
     pub answer: u32,
@@ -378,13 +378,14 @@ impl Core {
     }
 
     /// The library draws election timeouts from the thread's random numbers; this replaces each one from the seed. A timeout
-    /// is only drawn when the clock of the election is set to zero, so afterwards is early enough.
+    /// is only drawn when the clock of the election is set to zero, so afterwards is early enough. The range can be narrow, because
+    /// simultaneous candidates have different terms, and so split no vote.
     pub(super) fn draw_timeout(&mut self) {
         let raft = &mut self.node.raft;
         if raft.election_elapsed == 0 {
             self.dice = mix(self.dice);
             let least = raft.election_timeout();
-            let more = usize::try_from(self.dice % least as u64).expect("less than a timeout");
+            let more = usize::try_from(self.dice % least.div_ceil(2) as u64).expect("less than a timeout");
             raft.set_randomized_election_timeout(least + more);
         }
     }

@@ -51,7 +51,7 @@ impl GroupOptions {
 
 impl Default for GroupOptions {
     fn default() -> Self {
-        // Heartbeats every 100 ms; a silent leader is replaced after 0.8 to 1.6 s; callers wait 10 s for an outcome.
+        // Heartbeats every 100 ms; a silent leader is replaced after 0.8 to 1.1 s; callers wait 10 s for an outcome.
         let ticks = Ticks { heartbeat: 1, election: 8, answer: 100, resend: 3, transfer: 30 };
         Self { log_bytes_max: 4 << 20, tick: Duration::from_millis(100), ticks, automatic_voters: true }
     }
