@@ -103,6 +103,8 @@ pub const SPACE_SINCE: u16 = 25;
 pub const HISTORY_SINCE: u16 = 25;
 /// The feature version of conditional claims and of the admission counter.
 pub const OWNERSHIP_SINCE: u16 = 25;
+/// Every node accepts compressed appends.
+pub const COMPRESSED_APPENDS_SINCE: u16 = 25;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

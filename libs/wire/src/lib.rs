@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+mod compression;
 pub mod config;
 pub mod error;
 pub mod frame;

@@ -97,6 +97,15 @@ impl Peer {
         self.route.may_be_congested.store(true, Ordering::Relaxed);
     }
 
+    /// Compresses the journal records that are sent from now on. The peer must support that; release 0.2.0 does not.
+    pub fn compress_appends(&self) {
+        self.route.compresses.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn compresses_appends(&self) -> bool {
+        self.route.compresses.load(Ordering::Relaxed)
+    }
+
     /// See [`Peer::set_isolated`].
     #[must_use]
     pub fn is_isolated(&self) -> bool {

@@ -1,10 +1,11 @@
 //! A storage node at the other end of a connection, called like one in this process.
 
 use crate::codec::{WireVersion, Writer};
+use crate::compression::Envelope;
 use crate::error::CallError;
 use crate::handshake::Class;
 use crate::link::{Call, SMALL_BYTES_MAX, Waiting};
-use crate::message::{NodeAnswer, NodeRequest};
+use crate::message::{NodeAnswer, NodeRequest, operation};
 use crate::node::{
     AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
     PutShard, Room, ShardInfo, unflushed,
@@ -72,18 +73,25 @@ impl RemoteNode {
         let older = older.map(|older| Box::new((self.clone(), older)));
         let (sender, receiver) = oneshot::channel();
         let operation = request.operation();
+        let mut payload = request.take_payload();
+        let envelope = self.peer.compresses_appends().then(|| Envelope::compress(operation, &mut payload)).flatten();
         let call = Call {
             service: ServiceId::NODE,
-            operation,
-            payload: request.take_payload(),
+            operation: envelope.map_or(operation, |_| operation::COMPRESSED),
+            payload,
             in_pieces: request.takes_pieces(),
-            answer_bytes: request.answer_bytes(),
+            // The window limits the server's memory, so it includes the decompressed payload.
+            answer_bytes: envelope.map_or(request.answer_bytes(), |envelope| envelope.plain_bytes),
             device: request.device(),
             patience: self.peer.endpoint.limits.call_for(class),
             waiting: Some(Waiting::Node { operation, sender }),
         };
         // All versions lay out requests alike. The connection's version is not known yet: a call may precede it.
-        let put = |out: &mut Vec<u8>| request.put(&mut Writer::new(out, WireVersion::V1));
+        let put = |out: &mut Vec<u8>| {
+            let out = &mut Writer::new(out, WireVersion::V1);
+            envelope.inspect(|envelope| envelope.put(out));
+            request.put(out);
+        };
         match link.call(call, put) {
             Ok(()) => Box::pin(async move {
                 let answer = match (receiver.await.unwrap_or(Err(NodeError::Unavailable)), older) {

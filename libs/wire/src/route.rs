@@ -27,6 +27,8 @@ pub(crate) struct Route {
     pub(crate) trouble: Notify,
     /// See [`Peer::tolerate_congestion`](crate::Peer::tolerate_congestion).
     pub(crate) may_be_congested: AtomicBool,
+    /// See [`Peer::compress_appends`](crate::Peer::compress_appends).
+    pub(crate) compresses: AtomicBool,
 }
 
 fn key_of(relay: Option<NodeId>) -> u64 {

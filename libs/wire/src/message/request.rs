@@ -42,6 +42,8 @@ pub mod operation {
     pub const READ_SHARD_WITH: u16 = 25;
     pub const APPEND_WITH: u16 = 26;
     pub const APPEND_SHARD_WITH: u16 = 27;
+    /// Another call, with a compressed payload.
+    pub const COMPRESSED: u16 = 28;
 
     /// The first call of the release that introduced a later call. A node that lacks `operation` lacks all from that one on.
     pub(crate) fn first_of_its_release(operation: u16) -> u16 {

@@ -1,6 +1,7 @@
 //! From a request's frame to the running call, and from its outcome to the answer.
 
 use crate::codec::{Reader, WireVersion, Writer};
+use crate::compression::decompress;
 use crate::frame::{Frame, Header, Kind, Output};
 use crate::handshake::Class;
 use crate::message::{NodeAnswer, NodeRequest, put_error};
@@ -60,27 +61,35 @@ impl Future for Running {
     }
 }
 
-/// Begins what a request asks for.
+/// Begins what a request asks for. Also returns the bytes of the payload that it holds.
 ///
 /// # Errors
 /// [`Status`]: nothing was begun; the connection is fine.
-pub(super) fn begin(services: &Services, peer: &PeerInfo, frame: Frame<'_>, pool: &BufPool) -> Result<Running, Status> {
+pub(super) fn begin(
+    services: &Services,
+    peer: &PeerInfo,
+    frame: Frame<'_>,
+    pool: &BufPool,
+) -> Result<(Running, u64), Status> {
     let Header { service, code: operation, deadline_ms, .. } = frame.header;
     if service == ServiceId::NODE.0 {
         let node = services.node.as_ref().ok_or(Status::NotOffered)?;
-        let input = Reader::new(frame.meta, peer.version);
-        let request = NodeRequest::get(operation, input, frame.payload, pool).map_err(|error| {
+        let mut input = Reader::new(frame.meta, peer.version);
+        let malformed = |error| {
             tracing::warn!(node = %peer.node, operation, %error, "malformed request");
             Status::Malformed
-        })?;
-        return Ok(call(&**node, peer.class, request.ok_or(Status::NotOffered)?));
+        };
+        let (operation, payload) = decompress(operation, &mut input, frame.payload, pool).map_err(malformed)?;
+        let bytes = payload.bytes() as u64;
+        let request = NodeRequest::get(operation, input, payload, pool).map_err(malformed)?;
+        return Ok((call(&**node, peer.class, request.ok_or(Status::NotOffered)?), bytes));
     }
     let service = services.others.get(&service).ok_or(Status::NotOffered)?;
     if frame.payload.bytes() > 0 {
         return Err(Status::Malformed);
     }
     let deadline = Duration::from_millis(deadline_ms.into());
-    Ok(Running::Service(service.request(peer, operation, frame.meta, deadline)))
+    Ok((Running::Service(service.request(peer, operation, frame.meta, deadline)), 0))
 }
 
 /// Hands on a one-way message. One to a service that is not here is lost, as any may be.

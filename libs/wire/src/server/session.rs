@@ -222,14 +222,13 @@ impl Session<'_> {
             let Header { kind, service, id, .. } = frame.header;
             match kind {
                 Kind::Request => {
-                    let bytes = frame.payload.bytes() as u64;
                     let begun = if self.said_goodbye {
                         Err(Status::Unavailable)
                     } else {
                         dispatch::begin(&self.shared.services, &self.peer, frame, &self.shared.endpoint.pool)
                     };
                     match begun {
-                        Ok(running) => {
+                        Ok((running, bytes)) => {
                             self.job_bytes += bytes;
                             self.arrived.push((Job { id, service, bytes }, running));
                         }

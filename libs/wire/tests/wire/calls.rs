@@ -210,3 +210,13 @@ fn a_bulk_node_sends_every_call_over_the_bulk_connection() {
         assert_eq!(far.direct.made.load(Ordering::Relaxed), 1);
     });
 }
+
+#[test]
+fn compressed_appends_reach_the_node_as_plain_ones() {
+    run(|env| async move {
+        let (plain, compressing) = (pair(&env), pair(&env));
+        compressing.peer.compress_appends();
+        assert_eq!(every_call(&compressing.remote).await, every_call(&plain.remote).await);
+        assert_eq!(*lock(&compressing.node.log), *lock(&plain.node.log));
+    });
+}
