@@ -164,7 +164,7 @@ impl Visit {
     fn conclude(&self, outcome: Outcome, command: &str, back: &str) -> Response {
         match outcome {
             Outcome::Done { message, next } => self.redirect(&next, Slot::Notice, &format!("{message}\n{command}")),
-            Outcome::Secret { title, body } => {
+            Outcome::Page { title, body } => {
                 respond(StatusCode::OK, layout::plain(&title, html! { (body) a.button.primary href=(back) { "Done" } }))
             }
             Outcome::File { name, bytes } => {

@@ -37,6 +37,37 @@ pub struct ShutdownReport {
     pub open_volumes: Vec<String>,
 }
 
+impl ShutdownReport {
+    /// The result, with a line for each node.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let mut lines = vec![match self.is_complete {
+            true => "the cluster is shut down; start its hosts in any order".to_owned(),
+            false => "the shutdown is incomplete".to_owned(),
+        }];
+        for node in &self.nodes {
+            let result = match node.result {
+                StopResult::Stopped => "stopped",
+                StopResult::DiskFailed => "stopped, but a failed or stalled disk may not be flushed",
+                StopResult::Stopping => "is still stopping; wait until its daemon has ended",
+                StopResult::Witness => "is the witness, and was not stopped",
+                StopResult::Offline => "is marked down, and did not respond",
+                StopResult::NoResponse => "did not respond, or runs an older release; run `systemctl stop xsan` on it",
+            };
+            lines.push(format!("  {} {result}", node.name));
+        }
+        if !self.open_volumes.is_empty() {
+            let volumes = crate::text::names(&self.open_volumes.iter().map(String::as_str).collect::<Vec<_>>());
+            lines.push(format!("not handed over, and recovered from the journal when next opened: {volumes}"));
+        }
+        if !self.is_in_maintenance {
+            lines
+                .push("maintenance mode was not set, so the data of a host that starts late may be rebuilt".to_owned());
+        }
+        lines.join("\n")
+    }
+}
+
 /// A node in a [`ShutdownReport`].
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct StoppedNode {

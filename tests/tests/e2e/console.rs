@@ -257,5 +257,9 @@ fn an_admin_secures_backs_up_and_restores_a_volume_and_replaces_another_hosts_di
         devices => Err(devices.to_string()),
     });
     assert!(std::fs::read_to_string(hosts.dir(2).join("xsan.toml")).expect("read").contains("# a comment"));
+
+    browser.open("/hosts");
+    submit(browser, "shut-down", &[("confirm", "shutdown")], "xsan cluster shutdown");
+    browser.wait_for("#report", "the cluster is shut down");
     assert_eq!(browser.errors, [""; 0]);
 }

@@ -6,8 +6,7 @@ use super::{Failure, Output, output};
 use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::text::names;
-use xsan_api::{ApiError, ShutDown, ShutdownReport, StopResult};
+use xsan_api::{ApiError, ShutDown, ShutdownReport};
 use xsan_env::os;
 use xsan_types::ErrorKind;
 
@@ -39,32 +38,6 @@ pub async fn run(client: &Client, args: ShutdownArgs, output: Output) -> Result<
         let message = format!("the daemon has not responded within {} s; the shutdown may have begun", limit.as_secs());
         ApiError::new(ErrorKind::Unavailable, message, "run `systemctl stop xsan` on each host")
     })??;
-    output::done(output, &report, &describe(&report));
+    output::done(output, &report, &report.describe());
     if report.is_complete { Ok(()) } else { Err(Failure::Unhealthy) }
-}
-
-fn describe(report: &ShutdownReport) -> String {
-    let mut lines = vec![match report.is_complete {
-        true => "the cluster is shut down; start its hosts in any order".to_owned(),
-        false => "the shutdown is incomplete".to_owned(),
-    }];
-    for node in &report.nodes {
-        let result = match node.result {
-            StopResult::Stopped => "stopped",
-            StopResult::DiskFailed => "stopped, but a failed or stalled disk may not be flushed",
-            StopResult::Stopping => "is still stopping; wait until its daemon has ended",
-            StopResult::Witness => "is the witness, and was not stopped",
-            StopResult::Offline => "is marked down, and did not respond",
-            StopResult::NoResponse => "did not respond, or runs an older release; run `systemctl stop xsan` on it",
-        };
-        lines.push(format!("  {} {result}", node.name));
-    }
-    if !report.open_volumes.is_empty() {
-        let volumes = names(&report.open_volumes.iter().map(String::as_str).collect::<Vec<_>>());
-        lines.push(format!("not handed over, and recovered from the journal when next opened: {volumes}"));
-    }
-    if !report.is_in_maintenance {
-        lines.push("maintenance mode was not set, so the data of a host that starts late may be rebuilt".to_owned());
-    }
-    lines.join("\n")
 }

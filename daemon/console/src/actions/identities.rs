@@ -74,7 +74,7 @@ async fn issue(cx: &Context, is_new: bool) -> Planned<'_> {
                 p { "Save these three files in one directory on the client, readable only by the user of QEMU. The key cannot be downloaded again." }
                 @for (file, text) in files { a.button download=(file) href={ "data:application/x-pem-file," (escape(&text)) } { "Download " (file) } }
             };
-            Ok(Outcome::Secret { title: format!("Certificate of client {name}"), body })
+            Ok(Outcome::Page { title: format!("Certificate of client {name}"), body })
         }),
     })
 }
@@ -130,7 +130,7 @@ async fn create_token(cx: &Context) -> Planned<'_> {
             let request = CreateApiToken { name, role, seconds: seconds.into(), tenant: input.optional("tenant") };
             let created: CreatedApiToken = cx.client.post("/v1/api-tokens", &request).await?;
             let body = html! { p { "Copy it now. It cannot be shown again." } (command(&created.token)) };
-            Ok(Outcome::Secret { title: format!("API token {}", request.name), body })
+            Ok(Outcome::Page { title: format!("API token {}", request.name), body })
         }),
     })
 }

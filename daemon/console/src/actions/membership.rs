@@ -1,4 +1,4 @@
-//! Adding and removing hosts, and the classes of their disks.
+//! Adding, removing and stopping hosts, and the classes of their disks.
 
 use super::plan::{Action, Command, Outcome, Plan, Planned};
 use crate::context::Context;
@@ -8,13 +8,18 @@ use crate::view::layout::Section;
 use crate::view::widgets::command;
 use crate::view::words;
 use maud::html;
-use xsan_api::{ApiError, AtRisk, ClassPlan, CreateToken, Done, JoinToken, RemovedNode, Role, SetDeviceClass, route};
+use xsan_api::{
+    ApiError, AtRisk, ClassPlan, CreateToken, Done, JoinToken, RemovedNode, Role, SetDeviceClass, ShutDown,
+    ShutdownReport, route,
+};
 
 pub(crate) const ADD: Action = Action::new("add-host", "Add host", Role::Admin, Section::Hosts, |cx| Box::pin(add(cx)));
 pub(crate) const REMOVE: Action =
     Action::new("remove-host", "Remove host", Role::Admin, Section::Hosts, |cx| Box::pin(remove(cx)));
 pub(crate) const SET_CLASS: Action =
     Action::new("set-disk-class", "Set class", Role::Admin, Section::Hosts, |cx| Box::pin(set_class(cx)));
+pub(crate) const SHUT_DOWN: Action =
+    Action::new("shut-down", "Shut down cluster", Role::Admin, Section::Hosts, |cx| Box::pin(shut_down(cx)));
 
 async fn add(cx: &Context) -> Planned<'_> {
     let Some(own) = &cx.node else {
@@ -47,7 +52,7 @@ async fn add(cx: &Context) -> Planned<'_> {
                     p { "It also needs the mounts, key files and S3 credentials of backups and cold tiers." }
                 }
             };
-            Ok(Outcome::Secret { title: "Join the new host".to_owned(), body })
+            Ok(Outcome::Page { title: "Join the new host".to_owned(), body })
         }),
     })
 }
@@ -108,4 +113,24 @@ async fn set_class(cx: &Context) -> Planned<'_> {
             Ok(format!("the disk has the class {class}; about {bytes} will move"))
         },
     ))
+}
+
+async fn shut_down(cx: &Context) -> Planned<'_> {
+    let request = ShutDown { force: cx.fields.is_set("force"), timeout_seconds: 60, maintenance_seconds: 3600 };
+    let loss = "No volume is available until the daemons are started again on the hosts. This console stops too.";
+    let plan = Plan {
+        title: "Shut the cluster down".to_owned(),
+        form: html! {
+            p { "Shut the guests down first. The daemons of all hosts then stop in order, and can later start in any order." }
+            (checkbox(&cx.fields, "force", "Disconnect the clients that are left. They lose no acknowledged write"))
+        },
+        loss: None,
+        command: Command::new("cluster shutdown").flag("force", request.force),
+        back: "/hosts".to_owned(),
+        run: Box::pin(async move {
+            let report: ShutdownReport = cx.client.post("/v1/cluster/shutdown", &request).await?;
+            Ok(Outcome::Page { title: "Shutdown".to_owned(), body: html! { pre #report { (report.describe()) } } })
+        }),
+    };
+    Ok(plan.losing("shutdown", loss.to_owned()))
 }

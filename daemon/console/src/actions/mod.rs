@@ -102,6 +102,7 @@ const ALL: &[Action] = &[
     membership::ADD,
     membership::REMOVE,
     membership::SET_CLASS,
+    membership::SHUT_DOWN,
 ];
 
 /// The fields that name the object of an action. A form passes them on.

@@ -122,8 +122,8 @@ impl Loss {
 pub(crate) enum Outcome {
     /// What was done, and the page that shows it.
     Done { message: String, next: String },
-    /// A secret. It is in this response only, and in no cookie or address.
-    Secret { title: String, body: Markup },
+    /// It is in this response only, and in no cookie or address: a secret, or the result of a daemon that is about to end.
+    Page { title: String, body: Markup },
     /// A download.
     File { name: &'static str, bytes: axum::body::Bytes },
 }

@@ -52,7 +52,9 @@ pub(super) async fn map(cx: &Context) -> Page {
             }
         }
     };
-    Page { section: Section::Hosts, title: "Hosts and disks".to_owned(), tools: membership::ADD.primary(cx, &[]), body }
+    let tools =
+        html! { @if cx.node.is_some() { (membership::SHUT_DOWN.button(cx, &[])) } (membership::ADD.primary(cx, &[])) };
+    Page { section: Section::Hosts, title: "Hosts and disks".to_owned(), tools, body }
 }
 
 fn rack_of(cx: &Context, node: &NodeStatus) -> String {
