@@ -27,7 +27,7 @@ pub struct Room {
     /// What finds room in it, garbage that is cleaned for it included. A device that does not answer counts as empty. Mostly
     /// others are full before it.
     pub free_bytes: u64,
-    /// Garbage may make no room now: devices are offline, and copies wait for space for their stand-ins.
+    /// Garbage may make no room now: devices are offline and copies wait for space for their stand-ins, or devices free nothing.
     pub keeps_garbage: bool,
     /// All its devices answer.
     pub all_answer: bool,
@@ -62,7 +62,8 @@ impl Room {
         let (total, left, usage) = (fits(true), fits(false), Usage::of(view, known));
         let limit_bytes = total - total / HEADROOM_DIVISOR;
         let usable_bytes = without_overhead(limit_bytes);
-        let keeps_garbage = !all_answer && view.unprotected_writes(pool.id) == UnprotectedWrites::Wait;
+        let keeps_garbage =
+            !all_answer && view.unprotected_writes(pool.id) == UnprotectedWrites::Wait || known.frees_nothing();
         let ((least, most), unfilled) = (usage.needed_bounds(pool), usage.unfilled_bytes(pool));
         let garbage = usage.stored_bytes(pool).saturating_add(unfilled).saturating_sub(most);
         // Devices can be filled into their reserve, which cleaning must restore before new data fits.

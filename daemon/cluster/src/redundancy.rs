@@ -66,6 +66,8 @@ pub struct Known<'a> {
     damaged: BTreeMap<VolumeId, BTreeSet<DeviceId>>,
     /// See [`Known::recheck_before`].
     due_before_millis: u64,
+    /// Some host keeps garbage for one that may have a newer history.
+    has_unmet: bool,
 }
 
 impl<'a> Known<'a> {
@@ -85,12 +87,20 @@ impl<'a> Known<'a> {
             valid: valid.collect(),
             damaged: BTreeMap::new(),
             due_before_millis: 0,
+            has_unmet: false,
         };
         reports.into_iter().for_each(|report| known.learn(report));
         known
     }
 
+    /// Whether the devices free no old data, however full they are (docs/design/history.md).
+    #[must_use]
+    pub fn frees_nothing(&self) -> bool {
+        self.has_unmet && self.view.waiting_pools().next().is_some()
+    }
+
     fn learn(&mut self, report: &'a NodeReport) {
+        self.has_unmet |= !report.unmet.is_empty();
         for finding in &report.findings {
             self.findings.entry(finding.volume).or_default().push(finding);
         }

@@ -79,7 +79,8 @@ impl Count {
         let mut count =
             Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
         count.with_stand_ins = with_stand_ins(view, known, usage, pool, &room);
-        count.has_trash = view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
+        count.has_trash = !known.frees_nothing()
+            && view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
         let (mut open, mut own) = (0, 0);
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {

@@ -55,9 +55,13 @@ pub fn next<'a>(view: &'a MetaState, taken: &BTreeMap<PoolId, u64>, now_millis: 
 }
 
 /// The counted data of a pool, in percent of its usable space or of the limit that any rebuild reserve sets. Garbage never counts,
-/// unless it cannot be reclaimed: a pool whose devices are full, and whose writes are refused, is full.
+/// unless it cannot be reclaimed: a pool whose devices are full, and whose writes are refused, is full. It is 0 while a purge
+/// would free nothing.
 #[must_use]
 pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, pool: &Pool) -> u64 {
+    if known.frees_nothing() {
+        return 0;
+    }
     let no_room = StoreError::NoSpace.to_string();
     let is_own = |id| view.volume(id).is_some_and(|volume| volume.pool == pool.id);
     let mut served = reports.all().flat_map(|report| &report.volumes);

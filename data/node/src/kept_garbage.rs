@@ -65,8 +65,8 @@ impl Device {
         self.garbage_policy.get().is_some_and(|policy| policy.keeps(&self.actual_status()))
     }
 
-    /// Kept garbage counts as free, so that it refuses no rebuild and purges no trash. It is about to be freed if the device is under
-    /// pressure; until then, writers must see that.
+    /// Kept garbage counts as free, so that it refuses no rebuild and purges no trash. Under pressure it counts as used, because
+    /// writers must wait until it is freed.
     pub(crate) fn status(&self) -> DeviceStatus {
         let (actual, kept) = (self.actual_status(), self.kept().as_ref().map(|kept| kept.bytes));
         let yielding = kept.filter(|_| actual.pressure() <= 0.0).unwrap_or(0);

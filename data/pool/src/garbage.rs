@@ -10,16 +10,31 @@ use xsan_types::SegmentName;
 /// How often kept objects are checked for their release.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
+/// What another history of the metadata keeps a pool from doing in its bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BucketGuard {
+    /// Nothing.
+    Off,
+    /// It deletes nothing, and uploads only if space is short.
+    Yielding,
+    /// It neither deletes nor uploads.
+    Strict,
+}
+
 #[derive(Default)]
 pub(crate) struct Garbage {
-    pub(crate) may_be_needed: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    pub(crate) guard: OnceLock<Box<dyn Fn() -> BucketGuard + Send + Sync>>,
     /// The names of stored objects, which bounds the set. A task runs while it is not empty.
     objects: Mutex<BTreeSet<SegmentName>>,
 }
 
 impl Garbage {
+    fn guard(&self) -> BucketGuard {
+        self.guard.get().map_or(BucketGuard::Off, |guard| guard())
+    }
+
     pub(crate) fn is_kept(&self) -> bool {
-        self.may_be_needed.get().is_some_and(|may_be_needed| may_be_needed())
+        self.guard() != BucketGuard::Off
     }
 
     fn objects(&self) -> MutexGuard<'_, BTreeSet<SegmentName>> {
@@ -27,9 +42,13 @@ impl Garbage {
     }
 }
 
-/// Whether uploads wait, because another history may have an object of the same name. Guests come first.
+/// Whether uploads wait, because another history may have an object of the same name.
 pub(crate) fn holds_uploads(shared: &Shared) -> bool {
-    shared.garbage.is_kept() && !shared.full.is_under_pressure() && shared.full.devices().is_empty()
+    match shared.garbage.guard() {
+        BucketGuard::Off => false,
+        BucketGuard::Yielding => !shared.full.is_under_pressure() && shared.full.devices().is_empty(),
+        BucketGuard::Strict => true,
+    }
 }
 
 /// Deletes objects now or later. All histories share the bucket, so even a new name may be another one's.

@@ -230,6 +230,16 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/backups.md",
     },
     HealthCode {
+        code: "HISTORY_UNCONFIRMED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A host has started while another one was down, which may have newer metadata. Deleted data is kept: \
+             until space is short, or with `--unprotected-writes wait` even if writes stop.",
+        action: "Bring that host back, or remove it. Until then, choose `wait` if a host was restored from an image, and \
+             `allow` otherwise.",
+        page: "recover/restored-host.md",
+    },
+    HealthCode {
         code: "IO_URING_UNAVAILABLE",
         severities: &["info"],
         stalls: false,

@@ -19,7 +19,7 @@ pub struct ReportVersion {
 pub struct VersionCounter {
     version: ReportVersion,
     devices: Vec<(DeviceId, bool, bool)>,
-    storage: (Vec<u64>, Vec<CarryReport>, Vec<Damage>),
+    storage: (Vec<u64>, Vec<CarryReport>, Vec<Damage>, Vec<xsan_types::NodeId>),
     was_active: bool,
 }
 
@@ -28,7 +28,8 @@ impl VersionCounter {
     pub fn update(&mut self, storage: NodeReport, is_active: bool) -> ReportVersion {
         let devices: Vec<_> = storage.devices.iter().map(|it| (it.id, it.failed, it.is_full())).collect();
         let used = storage.devices.iter().map(|device| device.used).collect();
-        let storage = (used, storage.carries, storage.scrub.map(|scrub| scrub.damage).unwrap_or_default());
+        let damage = storage.scrub.map(|scrub| scrub.damage).unwrap_or_default();
+        let storage = (used, storage.carries, damage, storage.unmet);
         let devices_differ = devices != self.devices;
         self.version.devices += u64::from(devices_differ);
         self.version.all += u64::from(devices_differ || storage != self.storage || is_active || self.was_active);

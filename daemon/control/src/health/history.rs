@@ -1,7 +1,9 @@
 //! Metadata that has gone back in time (docs/design/history.md).
 
 use super::Seen;
+use raft_meta::NodeState;
 use std::collections::BTreeSet;
+use xsan_api::text::names;
 use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::maps::node_name;
 
@@ -54,13 +56,43 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     );
 }
 
-/// Explains why space is not freed while a node is down.
-pub(super) fn add_kept_garbage(seen: &Seen<'_>, problems: &mut [Problem]) {
-    let unmet = seen.facts.nodes.iter().filter_map(|node| node.told()).flat_map(|report| &report.unmet);
-    let unmet: BTreeSet<String> = unmet.map(|node| node_name(&seen.facts.view, *node)).collect();
-    for down in problems.iter_mut().filter(|problem| problem.code == "NODE_DOWN" && unmet.contains(&problem.subject)) {
-        down.message.push_str(
-            "; a host has started without it, so it may have newer metadata, and deleted data is freed only where space is short",
-        );
+/// Warns before guests wait for kept garbage, or a device frees it. Corrects the advice for full pools, where deleting would not help.
+pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
+    let view = &seen.facts.view;
+    let is_short = seen.filling.iter().any(|pool| pool.is_full || pool.is_nearly_full());
+    let unmet = seen.facts.reports().flat_map(|report| &report.unmet).filter_map(|node| view.node(*node));
+    // A host that is up usually responds within a second.
+    let unmet = unmet.filter(|node| is_short || node.state == NodeState::Down);
+    let unmet = Vec::from_iter(BTreeSet::from_iter(unmet.map(|node| node.name.as_str())));
+    let Some(first) = unmet.first() else { return };
+    let (nodes, waiting) = (names(&unmet), Vec::from_iter(view.waiting_pools().map(|pool| pool.name.as_str())));
+    let set = |pools: &[&str], setting| {
+        let commands = pools.iter().map(|pool| format!("`xsan pool set {pool} --unprotected-writes {setting}`"));
+        Vec::from_iter(commands).join(" and ")
+    };
+    let (end, choice) = match seen.pools.first().filter(|_| waiting.is_empty()) {
+        Some(pool) => ("until space is short", format!("; if a host was restored, run {}", set(&[&pool.name], "wait"))),
+        None if waiting.is_empty() => return,
+        None => ("even if writes stop", format!("; if no host was restored, run {}", set(&waiting, "allow"))),
+    };
+    let message = format!(
+        "a host has started without {nodes}. If it was restored from an image, {nodes} may have newer metadata, so deleted and \
+         overwritten data is kept, {end}"
+    );
+    let advice = format!("bring {nodes} back, or remove what is lost for good (`xsan node remove {first}`){choice}");
+    let is_in_full_pool = |volume: &str| {
+        let pool = seen.volumes.iter().find(|it| it.name == volume).map(|it| it.pool.as_str());
+        seen.filling.iter().any(|filling| filling.is_full && Some(filling.pool) == pool)
+    };
+    let lacks_space = |problem: &&mut Problem| match problem.code.as_str() {
+        "NEARFULL" | "POOL_FULL" | "DEVICE_FULL" | "WRITES_WAIT_FOR_REDUNDANCY" => true,
+        "VOLUME_WAITS" => is_in_full_pool(&problem.subject),
+        _ => false,
+    };
+    for problem in problems.iter_mut().filter(lacks_space).filter(|_| !waiting.is_empty()) {
+        problem.advice =
+            format!("deleting frees no space now (HISTORY_UNCONFIRMED): add disks (`xsan device add PATH`), {advice}");
     }
+    let problem = Problem::new("HISTORY_UNCONFIRMED", "warning", "metadata", message, advice);
+    problems.push(problem.about(ObjectKind::Node, unmet));
 }

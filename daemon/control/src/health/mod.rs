@@ -383,7 +383,7 @@ impl Found {
             "down" => {
                 let (reason, advice) =
                     crate::upgrade::why_down(seen.facts, node.id).unwrap_or_else(|| seen.why_down(node));
-                let text = format!("node {name} has been down for {since} ({reason}); {}", fate(node, seen));
+                let text = format!("node {name} has been marked down for {since} ({reason}); {}", fate(node, seen));
                 self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)))
             }
             state if !seen.metadata_answers => {
@@ -541,7 +541,7 @@ impl Found {
             });
             let (garbage, advice) = match filling.keeps_garbage {
                 true => (
-                    "; while disks are offline, garbage is reclaimed only if extra shards fit (unprotected-writes=wait)",
+                    "; while disks are offline, garbage may not be reclaimed (unprotected-writes=wait)",
                     MORE_SPACE_OR_HOSTS,
                 ),
                 false => ("", MORE_SPACE),
@@ -848,7 +848,7 @@ pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     system_disk::add_problems(facts, &mut problems);
     problems.extend(unprotected::problems(facts));
     history::add_rollback(seen, &mut problems);
-    history::add_kept_garbage(seen, &mut problems);
+    history::add_unconfirmed(seen, &mut problems);
     problems
 }
 

@@ -3,10 +3,11 @@
 use raft_meta::{Consensus, RaftGroup};
 use xsan_cluster::reserve::Limit;
 use xsan_node::GarbagePolicy;
+use xsan_pool::BucketGuard;
 use xsan_types::SegmentName;
 use xsan_wire::node::DeviceStatus;
 
-/// Keeps garbage while a host is unmet, on each device that has space to spare.
+/// Keeps garbage while a host is unmet, on each device that has space to spare, or on all if a pool prefers to stop its writes.
 pub(crate) struct WhileUnmet(pub RaftGroup);
 
 impl GarbagePolicy for WhileUnmet {
@@ -18,10 +19,20 @@ impl GarbagePolicy for WhileUnmet {
             let percent = percent.unwrap_or(100);
             // Garbage stays out of a rebuild reserve.
             DeviceStatus { capacity: device.capacity / 100 * u64::from(percent), ..*device }.pressure() <= 0.0
+                || view.waiting_pools().next().is_some()
         }
     }
 
     fn is_reusable(&self, name: SegmentName) -> bool {
         lsm_block::store::stand_ins::original(name).is_some()
+    }
+}
+
+/// The same for the cold tier.
+pub(crate) fn bucket_guard(group: &RaftGroup) -> BucketGuard {
+    match group.may_be_outdated() {
+        false => BucketGuard::Off,
+        true if group.view().waiting_pools().next().is_some() => BucketGuard::Strict,
+        true => BucketGuard::Yielding,
     }
 }

@@ -523,9 +523,10 @@ impl Devices {
         let forget = || async { self.forget(device) };
         self.retry(device, "cannot delete a removed device from the settings of this node", forget).await;
         drop(locked);
-        // One that is lost, or has moved to another host, may hold data that is needed.
+        // One that is lost, or has moved to another host, may hold data that is needed. So may one that a newer history still has.
         let view = self.member.view();
         if let Some(disk) = disk.filter(|_| view.removed_devices.contains(&device) && !view.is_in_use(device))
+            && !self.member.group.may_be_outdated()
             && let Err(error) = xsan_node::signature::erase(&disk, device).await
         {
             tracing::warn!(%device, %error, "cannot erase the signature of a removed disk; `wipefs -a` does that");

@@ -74,24 +74,31 @@ async fn a_restored_system_disk_is_recovered_from_the_data_disk_without_loss() {
     assert!(site.read(1, "v@s").await == snapshot);
 }
 
-/// Host 3 is stopped, and host 2 has an image. Both lack the volume `new` and the snapshot `v@s2`, whose data is returned.
+impl Site {
+    /// Stops host 3, and takes an image of host 2. Both lack the volume `new` and the snapshot `v@s2`, whose data is returned.
+    async fn fork_history(&mut self) -> Vec<u8> {
+        eventually(SECONDS, "all hosts vote", || match self.run(3, &["node", "list"]).stdout {
+            nodes if nodes.contains("learner") => Err(nodes),
+            _ => Ok(()),
+        });
+        self.ok(1, &["volume", "create", "idle", "--size", "1MiB"]);
+        self.fill(2, 1).await;
+        // This closes the volume. Its journal could otherwise be on hosts 1 and 2, and the older history could not open it.
+        succeed("kill", &["-TERM", &self.daemons[&2].id().to_string()]);
+        self.daemons.remove(&2).expect("it runs").wait().expect("it stops");
+        self.start(&[2]);
+        self.wait_until_healthy(1);
+        self.kill(&[3]);
+        self.take_image(2);
+        let kept = self.fill(1, 2).await;
+        self.ok(1, &["volume", "create", "new", "--size", "1MiB"]);
+        kept
+    }
+}
+
 async fn with_newer_history_on_host_1(scheme: [&str; 2]) -> (Site, Vec<u8>) {
     let mut site = Site::new(3, scheme);
-    eventually(SECONDS, "all hosts vote", || match site.run(3, &["node", "list"]).stdout {
-        nodes if nodes.contains("learner") => Err(nodes),
-        _ => Ok(()),
-    });
-    site.ok(1, &["volume", "create", "idle", "--size", "1MiB"]);
-    site.fill(2, 1).await;
-    // This closes the volume. Its journal could otherwise be on hosts 1 and 2, and the older history could not open it.
-    succeed("kill", &["-TERM", &site.daemons[&2].id().to_string()]);
-    site.daemons.remove(&2).expect("it runs").wait().expect("it stops");
-    site.start(&[2]);
-    site.wait_until_healthy(1);
-    site.kill(&[3]);
-    site.take_image(2);
-    let kept = site.fill(1, 2).await;
-    site.ok(1, &["volume", "create", "new", "--size", "1MiB"]);
+    let kept = site.fork_history().await;
     (site, kept)
 }
 
@@ -125,7 +132,7 @@ mod soak {
         }
         site.ok(2, &["volume", "delete", "v", "--yes", "--now", "--with-snapshots"]);
         eventually(SECONDS, "health explains the kept garbage", || match site.run(2, &["health"]).stdout {
-            health if health.contains("may have newer metadata") => Ok(()),
+            health if health.contains("HISTORY_UNCONFIRMED") => Ok(()),
             health => Err(health),
         });
         site.spawn(1);
@@ -135,6 +142,70 @@ mod soak {
         site.start(&[2, 1, 3]);
         [2, 3].into_iter().for_each(|host| site.accept_disk(host));
         assert!(site.read(3, "v@s1").await == vec![1; VOLUME_BYTES as usize]);
+    }
+
+    /// Host 1 has a newer history, and is stopped. The older one has deleted the volume `big`, and has filled its disks with `more`.
+    async fn with_full_older_history() -> Site {
+        let mut site = Site::new(3, ["--ec", "2+1"]);
+        site.ok(1, &["pool", "set", "p", "--unprotected-writes", "wait"]);
+        for (volume, size) in [("big", "256MiB"), ("more", "256MiB"), ("trashed", "1MiB")] {
+            site.ok(1, &["volume", "create", volume, "--size", size]);
+        }
+        site.ok(1, &["volume", "delete", "trashed", "--yes"]);
+        assert_eq!(site.write_chunks(2, "big", 0..BIG_CHUNKS).await, BIG_CHUNKS);
+        site.fork_history().await;
+        site.kill(&[1]);
+        site.restore(2);
+        site.start(&[2, 3]);
+        site.wait_for_problem(2, "xsan pool set p --unprotected-writes allow");
+        site.ok(2, &["volume", "delete", "big", "--yes", "--now"]);
+        assert!(site.write_chunks(2, "more", 0..BIG_CHUNKS).await < BIG_CHUNKS, "both cannot fit");
+        site
+    }
+
+    const BIG_CHUNKS: u8 = 48;
+    const CHUNK_BYTES: u64 = 4 << 20;
+
+    impl Site {
+        /// Fills each chunk with its number. Returns the first one that is refused.
+        async fn write_chunks(&self, host: usize, volume: &str, chunks: std::ops::Range<u8>) -> u8 {
+            let mut guest = within(SECONDS, "it opens", connect(&self.dir(host), volume)).await.expect("opened");
+            for chunk in chunks.clone() {
+                let data = vec![chunk; CHUNK_BYTES as usize];
+                if within(3 * SECONDS, "a write", guest.write(u64::from(chunk) * CHUNK_BYTES, &data, 0)).await.is_err()
+                {
+                    return chunk;
+                }
+            }
+            guest.disconnect().await.expect("disconnected");
+            chunks.end
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_full_pool_whose_writes_wait_frees_nothing_that_the_newer_history_needs() {
+        let mut site = with_full_older_history().await;
+        site.spawn(1);
+        (1..=3).for_each(|host| site.wait_for_problem(host, "METADATA_DIVERGED"));
+        site.kill(&[1, 2, 3]);
+        site.recover(&[2, 1, 3], &["--keep-history-of", "h1", "--accept-data-loss"]);
+        site.start(&[2, 1, 3]);
+        [2, 3].into_iter().for_each(|host| site.accept_disk(host));
+        let mut guest = within(SECONDS, "it opens", connect(&site.dir(1), "big")).await.expect("opened");
+        for chunk in 0..BIG_CHUNKS {
+            let read = within(SECONDS, "a read", guest.read(u64::from(chunk) * CHUNK_BYTES, CHUNK_BYTES)).await;
+            assert!(read.expect("read") == vec![chunk; CHUNK_BYTES as usize], "chunk {chunk}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn writes_that_kept_garbage_has_stopped_continue_as_health_advises() {
+        let site = with_full_older_history().await;
+        assert!(site.run(2, &["volume", "trash"]).stdout.contains("trashed"), "a purge frees nothing");
+        site.wait_for_problem(2, "deleting frees no space now");
+        site.ok(2, &["pool", "set", "p", "--unprotected-writes", "allow"]);
+        site.wait_for_problem(2, "xsan pool set p --unprotected-writes wait");
+        assert_eq!(site.write_chunks(2, "more", 0..BIG_CHUNKS).await, BIG_CHUNKS);
     }
 }
 
