@@ -270,7 +270,7 @@ async fn longest_of_all(story: &Story) -> Duration {
     futures::future::join_all(guests).await.into_iter().max().unwrap_or_default()
 }
 
-/// A journal of this size takes longer to cross the slow link than the deadline of a call.
+/// A journal with so much guest data takes longer to cross the slow link than the deadline of a call.
 const SLOW_JOURNAL_BYTES: u64 = 6 << 20;
 /// For both directions together. Probes take a sixth of that.
 const SLOW_BYTES_PER_SECOND: u64 = 512 << 10;
@@ -327,13 +327,12 @@ async fn pause_of(story: &mut Story, volume: xsan_types::VolumeId, stop: Stop) -
     }
     let engine = Arc::clone(&daemon.host.volumes().serving(volume).expect("it is served").volume);
     engine.checkpoint().await.expect("a checkpoint");
-    for block in 0.. {
-        if engine.unsealed_bytes() >= SLOW_JOURNAL_BYTES {
-            break;
-        }
-        // With gaps, because sequential writes bypass the journal.
-        client.write(block % 512 * (32 << 10), &[1; 16 << 10], 0).await.expect("a write");
+    for block in 0..SLOW_JOURNAL_BYTES / (16 << 10) {
+        // Random, because the link is compressed. With gaps, because sequential writes bypass the journal.
+        let data: Vec<u8> = (0..2 << 10).flat_map(|_| story.dice.word().to_le_bytes()).collect();
+        client.write(block * (32 << 10), &data, 0).await.expect("a write");
     }
+    assert!(engine.unsealed_bytes() >= SLOW_JOURNAL_BYTES, "the writes are in the journal");
     let outage = async {
         match stop {
             Stop::Maintenance => {
