@@ -259,7 +259,7 @@ pub enum ClusterError {
     },
     /// A disk lacks writes that its device had acknowledged.
     #[error(
-        "{path} is an older copy of device {device}: it was restored from an image, another disk has replaced it, or it is damaged{}",
+        "{path} is an older copy of device {device}: it was restored from an image, a recovery has discarded its history, another disk has replaced it, or it is damaged{}",
         if volumes.is_empty() { String::new() } else { format!("; accepting it may lose writes of {}", volumes.join(", ")) }
     )]
     OlderCopy {

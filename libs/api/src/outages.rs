@@ -51,7 +51,7 @@ impl ShutdownReport {
                 StopResult::DiskFailed => "stopped, but a failed or stalled disk may not be flushed",
                 StopResult::Stopping => "is still stopping; wait until its daemon has ended",
                 StopResult::Witness => "is the witness, and was not stopped",
-                StopResult::Offline => "is marked down, and did not respond",
+                StopResult::Offline => "was already down",
                 StopResult::NoResponse => "did not respond, or runs an older release; run `systemctl stop xsan` on it",
             };
             lines.push(format!("  {} {result}", node.name));

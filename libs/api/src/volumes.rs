@@ -118,6 +118,9 @@ pub struct VolumeInfo {
     /// The clients that use it without a known connection, for example since a restart of their daemon.
     #[serde(default)]
     pub disconnected_clients: Vec<DisconnectedClient>,
+    /// The clients with a certificate that get errors until they are unfenced.
+    #[serde(default)]
+    pub fenced_certificates: Vec<String>,
     /// The further pools that may hold its index.
     #[serde(default)]
     pub index_pools: Vec<String>,

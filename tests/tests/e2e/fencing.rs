@@ -176,6 +176,7 @@ async fn a_disconnected_client_with_a_certificate_stays_fenced_until_it_is_unfen
     cluster.start();
     assert_eq!(cluster.ok(&fence)["released"].as_array().map(Vec::len), Some(1));
     assert!(matches!(connect().await, Err(Obstacle::Fenced)));
+    assert_eq!(cluster.ok(&["volume", "stat", "vm1"])["fenced_certificates"], serde_json::json!(["app"]));
     assert_eq!(cluster.run(&["volume", "unfence", "vm1", "--client", "other", "--yes"]).code, 4);
     cluster.ok(&["volume", "unfence", "vm1", "--client", "app", "--yes"]);
     connect().await.expect("it may write again");

@@ -122,7 +122,7 @@ async fn shut_down(cx: &Context) -> Planned<'_> {
         title: "Shut the cluster down".to_owned(),
         form: html! {
             p { "Shut the guests down first. The daemons of all hosts then stop in order, and can later start in any order." }
-            (checkbox(&cx.fields, "force", "Disconnect the clients that are left. They lose no acknowledged write"))
+            (checkbox(&cx.fields, "force", "Disconnect the clients that are left (--force). They lose no acknowledged write"))
         },
         loss: None,
         command: Command::new("cluster shutdown").flag("force", request.force),

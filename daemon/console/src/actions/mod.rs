@@ -65,6 +65,7 @@ const ALL: &[Action] = &[
     volume_settings::SCHEDULE,
     volume_settings::RELEASE,
     volume_settings::FENCE,
+    volume_settings::UNFENCE,
     grants::ADD,
     grants::REMOVE,
     grants::ADD_DEFAULT,

@@ -35,6 +35,8 @@ pub(crate) const RELEASE: Action =
     Action::new("release-clients", "Release clients", Role::Operator, Section::Volumes, |cx| Box::pin(release(cx)));
 pub(crate) const FENCE: Action =
     Action::new("fence-clients", "Fence clients", Role::Operator, Section::Volumes, |cx| Box::pin(fence(cx)));
+pub(crate) const UNFENCE: Action =
+    Action::new("unfence-clients", "Unfence clients", Role::Operator, Section::Volumes, |cx| Box::pin(unfence(cx)));
 
 async fn rename(cx: &Context) -> Planned<'_> {
     let volume = cx.status.volume(cx.fields.text("volume"))?;
@@ -254,4 +256,17 @@ async fn fence(cx: &Context) -> Planned<'_> {
     );
     let loss = "Guests and devices on hosts that do not respond, and disconnected clients with a certificate, get I/O errors from now on.";
     Ok(plan.losing(name, loss.to_owned()))
+}
+
+async fn unfence(cx: &Context) -> Planned<'_> {
+    let name = &cx.status.volume(cx.fields.text("volume"))?.name;
+    let form = html! { p { "First make sure that the old guests and devices of the fenced clients have stopped." } };
+    let run = async move {
+        let (route, all) = (route!("/v1/volumes/{}/fence", name), xsan_api::UnfenceClients::default());
+        let done: xsan_api::FencedClients = cx.client.delete(&route, &all).await?;
+        Ok(format!("volume {name}: unfenced {}", counted(done.processes.len(), "client")))
+    };
+    let command = Command::new("volume unfence").argument(name);
+    let plan = Plan::new(format!("Unfence the clients of {name}"), form, command, page_of(name), run);
+    Ok(plan.losing(name, "Fenced clients that are still running can overwrite the volume.".to_owned()))
 }

@@ -16,6 +16,12 @@ fn device_command(device: &str) -> String {
     format!("`xsan device remove {device} --accept-data-loss`")
 }
 
+/// The step that accepts an older copy of a device, if its node has found one.
+fn accept_older_copy(node: &NodeStatus, device: &DeviceInfo) -> Option<String> {
+    let copy = node.unopened.iter().find(|disk| disk.older_copy_of.as_ref() == Some(&device.id))?;
+    Some(format!("on {}, run `xsan device add {} --accept-data-loss`", node.name, xsan_env::quote::shell(&copy.path)))
+}
+
 /// Whether a pool has lost positions that the remaining devices cannot take.
 pub(super) fn is_undersized(view: &MetaState, pool: &Pool) -> bool {
     !view.lost_targets(pool).is_empty() && misfit(view, pool).is_some()
@@ -52,19 +58,26 @@ impl Seen<'_> {
 
     /// What to add to the advice of bringing hosts and disks back: the commands for those that are destroyed.
     pub(super) fn or_give_up(&self, is_meant: impl Fn(&DeviceInfo) -> bool) -> String {
-        let mut commands = Vec::new();
+        let (mut commands, mut copies) = (Vec::new(), String::new());
         for node in self.nodes.iter().filter(|_| self.metadata_answers) {
             let needed = |device: &&DeviceInfo| !device.given_up && device.state != "empty" && is_meant(device);
             let mut devices = node.devices.iter().filter(needed);
             if node.state == "down" {
                 commands.extend(devices.next().map(|_| node_command(&node.name)));
             } else {
-                commands.extend(devices.filter(|it| it.missing || it.failed).map(|it| device_command(&it.id)));
+                for device in devices.filter(|it| it.missing || it.failed) {
+                    match accept_older_copy(node, device) {
+                        Some(command) => copies.push_str(&format!(". To use an older copy of a disk: {command}")),
+                        None => commands.push(device_command(&device.id)),
+                    }
+                }
             }
         }
         match commands.is_empty() {
-            true => String::new(),
-            false => format!(". Give up only what is destroyed, because that can lose data: {}", commands.join(", ")),
+            true => copies,
+            false => {
+                format!("{copies}. Give up only what is destroyed, because that can lose data: {}", commands.join(", "))
+            }
         }
     }
 
@@ -78,12 +91,10 @@ impl Seen<'_> {
         }
         let replace = format!("`xsan device replace {id} PATH` with a blank disk");
         let give_up = device_command(id);
-        if let Some(copy) = node.unopened.iter().find(|disk| disk.older_copy_of.as_ref() == Some(id)) {
+        if let Some(accept) = accept_older_copy(node, device) {
             let or_replace = if self.loss_without(id).is_none() { format!(", or {replace}") } else { String::new() };
             return format!(
-                "on {name}, run `xsan device add {} --accept-data-loss` to use this copy and rebuild what it lacks{or_replace}; but if the \
-                 current disk still exists, add that instead",
-                xsan_env::quote::shell(&copy.path)
+                "{accept} to use this copy and rebuild what it lacks{or_replace}; but if the current disk still exists, add that instead"
             );
         }
         let back = match device.missing {

@@ -64,7 +64,9 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     // A host that is up usually responds within a second.
     let unmet = unmet.filter(|node| is_short || node.state == NodeState::Down);
     let unmet = Vec::from_iter(BTreeSet::from_iter(unmet.map(|node| node.name.as_str())));
-    let Some(first) = unmet.first() else { return };
+    if unmet.is_empty() {
+        return;
+    }
     let (nodes, waiting) = (names(&unmet), Vec::from_iter(view.waiting_pools().map(|pool| pool.name.as_str())));
     let set = |pools: &[&str], setting| {
         let commands = pools.iter().map(|pool| format!("`xsan pool set {pool} --unprotected-writes {setting}`"));
@@ -79,7 +81,7 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
         "a host has started without {nodes}. If it was restored from an image, {nodes} may have newer metadata, so deleted and \
          overwritten data is kept, {end}"
     );
-    let advice = format!("bring {nodes} back, or remove what is lost for good (`xsan node remove {first}`){choice}");
+    let advice = format!("bring {nodes} back, or give up what is lost for good, as NODE_DOWN advises{choice}");
     let is_in_full_pool = |volume: &str| {
         let pool = seen.volumes.iter().find(|it| it.name == volume).map(|it| it.pool.as_str());
         seen.filling.iter().any(|filling| filling.is_full && Some(filling.pool) == pool)
@@ -90,8 +92,9 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
         _ => false,
     };
     for problem in problems.iter_mut().filter(lacks_space).filter(|_| !waiting.is_empty()) {
-        problem.advice =
-            format!("deleting frees no space now (HISTORY_UNCONFIRMED): add disks (`xsan device add PATH`), {advice}");
+        problem.advice = format!(
+            "deleting frees no space now (HISTORY_UNCONFIRMED): add a disk to every host that is full (`xsan device add PATH`), {advice}"
+        );
     }
     let problem = Problem::new("HISTORY_UNCONFIRMED", "warning", "metadata", message, advice);
     problems.push(problem.about(ObjectKind::Node, unmet));

@@ -412,6 +412,7 @@ impl Found {
                 ),
             };
             let advice = match serves(node) {
+                true if !has_quorum => "leave it running, and start the other hosts".to_owned(),
                 true => format!(
                     "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it can be stopped; \
                      to end maintenance mode, run `xsan node maintenance {name} --end`"

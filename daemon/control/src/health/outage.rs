@@ -192,8 +192,11 @@ pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
     if !broken_links(seen.facts).is_empty() {
         return format!("repair the broken links, and start the hosts that are down; {effect}");
     }
+    let view = &seen.facts.view;
+    let is_shut_down = view.data_nodes().all(|node| view.maintenance(node.id).is_some());
+    let cause = if is_shut_down { " (all are in maintenance mode, as after `xsan cluster shutdown`)" } else { "" };
     format!(
-        "start the hosts that are down; {effect}. If they are permanently lost, or all have new addresses, stop the \
+        "start the hosts that are down{cause}; {effect}. If they are permanently lost, or all have new addresses, stop the \
          daemon on every surviving host, then run `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
     )
 }

@@ -22,10 +22,10 @@ fn newest(facts: &Facts) -> BTreeMap<VolumeId, ((Generation, bool), Protection)>
 }
 
 fn remedy(view: &MetaState, pool: &Pool) -> String {
-    let place = view.witness().filter(|_| pool.scheme.k() == 1).map(|node| format!(" on the witness {}", node.name));
+    let place = view.witness().filter(|_| pool.scheme.k() == 1).map(|node| format!("the witness {}", node.name));
     format!(
-        "bring offline hosts and disks back, delete data, or add space{} (`xsan device add PATH`)",
-        place.unwrap_or_default()
+        "bring offline hosts and disks back, delete data, or add space on {} (`xsan device add PATH`)",
+        place.as_deref().unwrap_or("every host that is full")
     )
 }
 

@@ -8,7 +8,8 @@ use crate::survival::offline::{
     Away, damaged_devices, name_of_removed, names_of_away, names_of_nodes, offline_devices,
 };
 use crate::survival::{Scenario, Survival, assess_with};
-use raft_meta::Schedule;
+use raft_meta::ownership::Fenced;
+use raft_meta::{ClientId, Schedule};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::{AddressInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo};
 use xsan_cluster::redundancy::{Condition, Known};
@@ -258,6 +259,7 @@ pub(super) fn volume_infos(
                 .collect(),
             mapped_devices: xsan_cluster::mapped::devices(&facts.view, volume.id),
             disconnected_clients: facts.disconnected_clients(volume.id),
+            fenced_certificates: fenced_certificates(view, volume.id),
             shared: view.is_shared(volume.id),
             generation: volume.register().generation.0,
             uri: uri::unix(&name, served_at.unwrap_or(socket)),
@@ -305,6 +307,12 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
         fault,
         clients: record.clients.iter().map(ToString::to_string).collect(),
     })
+}
+
+/// Fenced processes are omitted, because nothing has to be done about them.
+fn fenced_certificates(view: &raft_meta::MetaState, volume: xsan_types::VolumeId) -> Vec<String> {
+    let Fenced(clients) = Fenced::of(view, volume).unwrap_or_default();
+    clients.iter().filter_map(|client| client.strip_prefix(ClientId::CERTIFICATE_PREFIX)).map(str::to_owned).collect()
 }
 
 #[cfg(test)]

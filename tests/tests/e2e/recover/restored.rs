@@ -190,6 +190,7 @@ mod soak {
         site.kill(&[1, 2, 3]);
         site.recover(&[2, 1, 3], &["--keep-history-of", "h1", "--accept-data-loss"]);
         site.start(&[2, 1, 3]);
+        site.wait_for_problem(1, "To use an older copy of a disk");
         [2, 3].into_iter().for_each(|host| site.accept_disk(host));
         let mut guest = within(SECONDS, "it opens", connect(&site.dir(1), "big")).await.expect("opened");
         for chunk in 0..BIG_CHUNKS {
