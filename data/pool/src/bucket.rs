@@ -2,7 +2,7 @@
 
 use crate::pool::Shared;
 use crate::{garbage, read};
-use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult};
+use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
@@ -172,7 +172,11 @@ async fn from_bucket(
     let range = read.offset..read.offset + u64::from(read.length);
     for tried in 0..TRIES {
         let answer = match bucket.get(read.segment, range.clone(), tried > 0).await {
-            Ok(None) if read.is_cold => bucket.confirm_missing(read.segment).map(|()| None),
+            Ok(None) if read.is_cold => match bucket.confirm_missing(read.segment) {
+                // No guest waits, and a scrub may be reading a segment that its owner has freed.
+                Err(reason) if read.wanted_by == WantedBy::Background => return Err(StoreError::Bucket { reason }),
+                confirmed => confirmed.map(|()| None),
+            },
             answer => answer,
         };
         match shared.cold.note(Kind::Read, shared.env.now(), answer)? {

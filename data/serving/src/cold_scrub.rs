@@ -14,7 +14,7 @@ use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdPass, ColdScrub};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Moment;
 use xsan_objects::Place;
-use xsan_types::VolumeId;
+use xsan_types::{SealedSegment, VolumeId};
 
 /// The time from the start of one pass to that of the next.
 const EVERY: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -203,7 +203,7 @@ impl Scrubber {
             if is_due_to_save || !self.member.leads() || now.is_paused(Job::Scrub) || ColdScrub::of(&now) != state {
                 return Ok(false);
             }
-            let lost = match self.with_retries(|| cold.check(sealed)).await {
+            let lost = match self.with_retries(|| self.check(id, &cold, sealed)).await {
                 Ok(lost) => lost,
                 Err(error) => {
                     // The other objects are still checked if the bucket responds.
@@ -225,6 +225,18 @@ impl Scrubber {
             }
         }
         failure.map_or(Ok(true), |error| Err(error.into()))
+    }
+
+    /// The lost blocks of a segment. It has none if its owner has freed it since `cold` was opened, and deleted its object.
+    async fn check(
+        &self,
+        id: VolumeId,
+        cold: &ColdSegments,
+        sealed: &SealedSegment,
+    ) -> Result<Option<Range<u32>>, VolumeError> {
+        let checked = cold.check(sealed).await;
+        let is_freed = |newest: Option<ColdSegments>| newest.is_none_or(|newest| !newest.contains(sealed.name.number));
+        if checked.is_err() && self.open(id).await.is_ok_and(is_freed) { Ok(None) } else { checked }
     }
 
     /// Repeats a request that the bucket has failed. The tries are limited, so that one object cannot stop the pass.

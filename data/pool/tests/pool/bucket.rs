@@ -19,6 +19,8 @@ struct Server {
     lies: AtomicU64,
     /// So many of the next requests fail.
     failures: AtomicU64,
+    /// It does not confirm that an object is missing.
+    is_unsure: bool,
 }
 
 impl Server {
@@ -52,6 +54,10 @@ impl Bucket for Server {
             Buf::copied(&found)
         });
         self.answer(found)
+    }
+
+    fn confirm_missing(&self, _: SegmentName) -> Result<(), String> {
+        if self.is_unsure { Err("not found".to_owned()) } else { Ok(()) }
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> Answer<()> {
@@ -165,4 +171,27 @@ async fn objects_that_another_history_may_need_are_neither_replaced_nor_deleted(
     assert!(server.objects.lock().unwrap().contains_key(&old));
     is_needed.store(false, Ordering::Relaxed);
     cluster.until(|_| server.objects.lock().unwrap().is_empty()).await;
+}
+
+#[tokio::test]
+async fn a_missing_object_is_reported_as_a_blocked_read_only_if_a_guest_wants_it() {
+    let cluster = Cluster::new(Scheme::replica(2).unwrap(), 0);
+    cluster
+        .pool
+        .set_cooling(Cooling::After(Duration::ZERO), Some(Arc::new(Server { is_unsure: true, ..Server::default() })));
+    for (wanted_by, is_reported) in [(WantedBy::Background, false), (WantedBy::Guest, true)] {
+        let read = SegmentRead {
+            segment: segment(1),
+            segment_bytes: BYTES as u64,
+            offset: 0,
+            length: 4096,
+            check: Check::Whole(crc32c(&[0; 4096])),
+            wanted_by,
+            may_be_cold: true,
+            is_cold: true,
+        };
+        let found = cluster.pool.read(read).await;
+        assert!(matches!(found, Err(StoreError::Bucket { .. })), "it is asked for again: {found:?}");
+        assert_eq!(cluster.pool.bucket_troubles().reads.is_some(), is_reported);
+    }
 }
