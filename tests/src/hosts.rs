@@ -280,6 +280,14 @@ impl Hosts {
         let pid = self.pid(node).unwrap_or_else(|| panic!("n{node} runs"));
         let sent = Command::new("kill").args([&format!("-{signal}"), &pid.to_string()]).status();
         assert!(sent.is_ok_and(|status| status.success()), "SIG{signal} to n{node}");
+        // One thread receives the signal and stops the others, which serve requests until it is scheduled.
+        if signal == "STOP" {
+            eventually(60, "all threads have stopped", || {
+                let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+                let mut states = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+                states.find(|stat| !stat.contains(") T ") && !stat.contains(") D ")).map_or(Ok(()), Err)
+            });
+        }
     }
 
     /// SIGKILL; returns when the process is gone.

@@ -26,11 +26,12 @@ fn submit(browser: &mut Browser, action: &str, fields: &[(&str, &str)], command:
     browser.press(&format!("a[href^='/actions/{action}']"));
     fields.iter().for_each(|(name, text)| browser.fill(name, text));
     browser.wait_for("#command", command);
-    // Without a daemon the command cannot succeed, but it connects only if its arguments are valid.
+    // Without a daemon the command cannot succeed, but it asks or connects only if its arguments are valid.
     let shown = browser.text("#command pre");
     let script = format!(r#"xsan() {{ "$0" --admin /dev/null/admin.sock "$@"; }}; {shown}"#);
     let parsed = outcome(Command::new("sh").args(["-c", &script]).arg(program()));
-    assert!(parsed.stderr.contains("cannot reach") || shown.contains("injected"), "{shown}: {parsed:?}");
+    let is_valid = ["cannot reach", "confirmation is required"].iter().any(|text| parsed.stderr.contains(text));
+    assert!(is_valid || shown.contains("injected"), "{shown}: {parsed:?}");
     browser.press("#submit");
 }
 
