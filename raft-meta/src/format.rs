@@ -105,6 +105,8 @@ pub const HISTORY_SINCE: u16 = 25;
 pub const OWNERSHIP_SINCE: u16 = 25;
 /// Every node accepts compressed appends.
 pub const COMPRESSED_APPENDS_SINCE: u16 = 25;
+/// Every leader answers the fetches of an observer.
+pub const FETCH_SINCE: u16 = 25;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

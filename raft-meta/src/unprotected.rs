@@ -32,10 +32,4 @@ impl MetaState {
             false => UnprotectedWrites::Allow,
         }
     }
-
-    /// The pools with [`UnprotectedWrites::Wait`]. While there is one, no device frees garbage that another history may need.
-    pub fn waiting_pools(&self) -> impl Iterator<Item = &crate::Pool> {
-        let waits = |pool: PoolId| self.unprotected_writes(pool) == UnprotectedWrites::Wait;
-        self.pools.values().filter(move |pool| waits(pool.id) && self.data_pool(pool.id).is_none())
-    }
 }

@@ -32,7 +32,7 @@ use xsan_gateway::tls::Tls;
 use xsan_host::join::{JoinOptions, Place, preflight, unfinished};
 use xsan_host::settings::Settings;
 use xsan_host::{Host, HostOptions, join, settings};
-use xsan_terminal::commands::{shutdown, upgrade};
+use xsan_terminal::commands::{history, shutdown, upgrade};
 use xsan_terminal::signals::Signals;
 use xsan_types::format_bytes;
 
@@ -61,6 +61,11 @@ pub(super) enum ClusterCommand {
     #[command(after_help = "Example, in the script of a UPS, after the guests were shut down:
   xsan cluster shutdown --yes --force --timeout 60s")]
     Shutdown(shutdown::ShutdownArgs),
+    /// Confirm that no host was restored from an image, so that deleted data is freed although a host is missing.
+    ///
+    /// It ends the warning HISTORY_UNCONFIRMED, and does nothing without it.
+    #[allow(clippy::doc_markdown, reason = "the text of --help")]
+    ConfirmHistory(history::ConfirmHistoryArgs),
     /// Create a join token for more hosts, or list and revoke tokens.
     #[command(args_conflicts_with_subcommands = true)]
     Token {
@@ -153,6 +158,7 @@ pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, out
         ClusterCommand::Init(node) => init(*node, output).await,
         ClusterCommand::Recover(args) => recover::run(*args, client, output).await,
         ClusterCommand::Shutdown(args) => shutdown::run(&client.ok_or_else(no_admin)?, args, output).await,
+        ClusterCommand::ConfirmHistory(args) => history::run(&client.ok_or_else(no_admin)?, args, output).await,
         ClusterCommand::Upgrade { command } => upgrade::run(&client.ok_or_else(no_admin)?, command, output).await,
         ClusterCommand::Token { command: Some(command), .. } => {
             token(&client.ok_or_else(no_admin)?, command, output).await

@@ -17,6 +17,7 @@ pub mod disks;
 mod give_up;
 mod guards;
 mod handler;
+mod history;
 mod idempotency;
 mod incomplete;
 mod job_routes;

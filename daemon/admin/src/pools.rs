@@ -211,16 +211,6 @@ pub async fn delete_pool(cluster: &dyn Cluster, name: &str) -> Result<(), Cluste
     if let Some(volume) = view.volumes_in(pool).next() {
         return Err(ClusterError::PoolHasTrash { pool: name.to_owned(), volume: volume.name.to_string() });
     }
-    if view.waiting_pools().map(|it| it.id).eq([pool]) && cluster.facts().await.reports().any(|it| !it.unmet.is_empty())
-    {
-        return Err(ClusterError::Refused {
-            kind: xsan_types::ErrorKind::Invalid,
-            message: format!(
-                "pool {name} makes the disks keep data that a missing host may need (HISTORY_UNCONFIRMED)"
-            ),
-            next_step: format!("bring that host back, or first run `xsan pool set {name} --unprotected-writes allow`"),
-        });
-    }
     commit(cluster, Command::DeletePool { pool }, &Done {}).await?;
     cluster.follow_pools().await
 }

@@ -108,6 +108,7 @@ fn routes() -> Routes {
         .merge(status::routes())
         .merge(nodes::routes())
         .merge(crate::shutdown::routes())
+        .merge(crate::history::routes())
         .merge(devices::routes())
         .merge(pools::routes())
         .merge(crate::classes::routes())

@@ -96,7 +96,7 @@ impl<'a> Known<'a> {
     /// Whether the devices free no old data, however full they are (docs/design/history.md).
     #[must_use]
     pub fn frees_nothing(&self) -> bool {
-        self.has_unmet && self.view.waiting_pools().next().is_some()
+        self.has_unmet
     }
 
     fn learn(&mut self, report: &'a NodeReport) {

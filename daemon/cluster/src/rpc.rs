@@ -56,6 +56,7 @@ pub enum Operation {
     Reclaim = 65,
     RestoreStandIns = 66,
     History = 67,
+    Vouch = 68,
     Departure = 80,
     Shutdown = 81,
 }

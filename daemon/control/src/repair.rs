@@ -25,6 +25,9 @@ const IDLE_FOR: Duration = Duration::from_secs(5);
 /// them indefinitely, because only the request for its report has failed.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 
+/// The same for a volume that a write awaits, because only its owner can free its garbage.
+const SILENT_IF_AWAITED_FOR: Duration = Duration::from_secs(1);
+
 /// The delay before a volume that is still degraded is opened again. It doubles each time.
 const BACKOFF: Duration = Duration::from_secs(30);
 
@@ -216,6 +219,8 @@ impl RepairProgress {
 #[derive(Default)]
 pub struct SilentNodes {
     since: BTreeMap<NodeId, Moment>,
+    /// A write waits for space in some pool.
+    pub is_awaited: bool,
 }
 
 impl SilentNodes {
@@ -231,7 +236,7 @@ impl SilentNodes {
     #[must_use]
     pub fn gives_up_a_server(&self, now: Moment, view: &MetaState) -> bool {
         let silent = view.hosts.served.values().filter(|served| self.since.contains_key(&served.node));
-        silent.filter_map(|served| view.node(served.node)).any(|node| !self.may_serve(now, node))
+        silent.filter_map(|served| view.node(served.node)).any(|node| !self.keeps_volume(now, node, true))
     }
 
     /// Restarts the time of the nodes that other hosts still reach. The reports must be new.
@@ -243,8 +248,13 @@ impl SilentNodes {
     /// Whether a silent node may still serve its volumes.
     #[must_use]
     pub fn may_serve(&self, now: Moment, node: &Node) -> bool {
+        self.keeps_volume(now, node, false)
+    }
+
+    fn keeps_volume(&self, now: Moment, node: &Node, is_awaited: bool) -> bool {
         let is_up = matches!(node.state, NodeState::Up | NodeState::Suspect);
-        self.since.get(&node.id).is_some_and(|since| is_up || now.since(*since) < SILENT_FOR)
+        let limit = if is_awaited && self.is_awaited { SILENT_IF_AWAITED_FOR } else { SILENT_FOR };
+        self.since.get(&node.id).is_some_and(|since| is_up || now.since(*since) < limit)
     }
 }
 
@@ -288,14 +298,16 @@ pub fn candidates_in(
 ) -> BTreeMap<VolumeId, Candidate> {
     let shortage_of = |volume: &Volume| {
         spaces.shortage(view, volume, now).filter(|shortage| {
-            let is_uncounted = *shortage >= Shortage::Waiting && spaces.lacks_figures(volume.pool);
+            // A host that has died has taken its figures along.
+            let is_uncounted =
+                *shortage == Shortage::Stalled || *shortage == Shortage::Waiting && spaces.lacks_figures(volume.pool);
             !known.is_lost(volume) && known.account(volume).map_or(is_uncounted, |account| account.has_work(*shortage))
         })
     };
     let volumes = || view.live_volumes();
     let may_have_one = |volume: &Volume| {
         let server = view.hosts.served.get(&volume.id).and_then(|served| view.node(served.node));
-        server.is_some_and(|node| silence.may_serve(now, node))
+        server.is_some_and(|node| silence.keeps_volume(now, node, shortage_of(volume) >= Some(Shortage::Waiting)))
             || reports.all().any(|report| report.taking.contains(&volume.id))
     };
 
@@ -468,18 +480,19 @@ mod tests {
         let [name, host] = ["n1", "h1"].map(|text| text.parse().expect("a name"));
         state.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
         let mut node = state.nodes.values().next().expect("a node").clone();
-        let (mut silence, silent) = (SilentNodes::default(), BTreeSet::from([node.id]));
+        let (mut silence, silent) = (SilentNodes { is_awaited: true, ..Default::default() }, BTreeSet::from([node.id]));
         for second in 0..100 {
             silence.learn(at(second), &silent);
             node.state = NodeState::Up;
             assert!(silence.may_serve(at(second), &node), "its beats come");
             node.state = NodeState::Down;
             assert_eq!(silence.may_serve(at(second), &node), second < 60, "after {second} s");
+            assert_eq!(silence.keeps_volume(at(second), &node, true), second < 1, "a write waits for {second} s");
         }
         let mut reports = Reports::default();
         reports.nodes.entry(NodeId(9)).or_default().links.running.insert(node.id);
         silence.hear(at(100), &reports);
-        assert!(silence.may_serve(at(159), &node), "another host reaches it");
+        assert!(silence.may_serve(at(159), &node) && silence.keeps_volume(at(100), &node, true), "a host reaches it");
         silence.learn(at(100), &BTreeSet::new());
         assert!(!silence.may_serve(at(100), &node), "it answers, and says what it serves");
     }

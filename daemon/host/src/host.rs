@@ -8,7 +8,7 @@ use crate::join::Admitter;
 use crate::join::identity::Identity;
 use crate::leader::{Leader, LeaderState};
 use crate::membership::detection::{Beats, Heard};
-use crate::membership::garbage::{WhileUnmet, bucket_guard};
+use crate::membership::garbage::WhileUnmet;
 use crate::membership::new_addresses::NewAddresses;
 use crate::membership::{Membership, Scrub, detection, gate};
 pub use crate::parts::HostOptions;
@@ -468,7 +468,7 @@ impl Host {
     /// What a heartbeat carries: [`Host::disk_silent_for`], and the version of the report.
     pub(crate) async fn heartbeat_state(self: Arc<Self>) -> (Duration, xsan_cluster::report::ReportVersion) {
         let (carries, scrub) = (self.follower.carries(), Some(self.scrubber.report()));
-        let unmet = self.group().known_history().unmet().borrow().iter().copied().collect();
+        let unmet = self.group().known_history().unmet().borrow().hosts.iter().copied().collect();
         let storage = NodeReport { carries, scrub, unmet, ..NodeReport::of_storage(&self.node).await };
         (self.disk_silent_for(), self.serving.observe(storage))
     }
@@ -493,7 +493,7 @@ impl Host {
     fn guard_pools(&self) {
         for pool in self.volumes().pools().all().values().filter(|_| self.embedded.is_none()) {
             let group = self.group().clone();
-            pool.guard_bucket(move || bucket_guard(&group));
+            pool.keep_objects_while(move || group.may_be_outdated());
         }
     }
 
@@ -533,7 +533,8 @@ impl Host {
             futures::future::join(crate::system_disk::examine(&self.member, &self.dir), start).await;
         let known = self.group().known_history();
         (report.lacks_committed, report.has_diverged) = (known.is_ahead_of_replica(), known.has_diverged());
-        report.unmet = known.unmet().borrow().iter().copied().collect();
+        let unmet = known.unmet().borrow().clone();
+        (report.unmet, report.missed_at) = (unmet.hosts.into_iter().collect(), unmet.missed_at);
         report.stale_copies = self.copies.stale();
         report.links = self.links().monitor().report(self.member.env.now());
         report.clock_skew_millis = self.member.time().skew_millis(self.member.env.wall_millis());

@@ -21,8 +21,8 @@ const PAGE_MAX: usize = 1024;
 
 /// Decides when a device keeps its garbage.
 pub trait GarbagePolicy: Send + Sync + 'static {
-    /// Whether the device keeps it now.
-    fn keeps(&self, device: &DeviceStatus) -> bool;
+    /// Whether it is kept now.
+    fn keeps(&self) -> bool;
 
     /// Whether a name may be written again after its deletion. It is then never kept.
     fn is_reusable(&self, name: SegmentName) -> bool;
@@ -48,7 +48,7 @@ impl Kept {
 impl Device {
     /// Runs `change` if the device keeps garbage, and sees to the release.
     fn if_kept<T>(self: &Arc<Self>, change: impl FnOnce(&mut Kept, &dyn GarbagePolicy) -> T) -> Option<T> {
-        let policy = self.garbage_policy.get().filter(|policy| policy.keeps(&self.actual_status()))?;
+        let policy = self.garbage_policy.get().filter(|policy| policy.keeps())?;
         let (last_allocation, mut kept) = (self.lock().allocation, self.kept());
         let kept = kept.get_or_insert_with(|| {
             drop(self.env.spawn("kept garbage", release(self.env.clone(), Arc::downgrade(self))));
@@ -62,15 +62,15 @@ impl Device {
     }
 
     pub(crate) fn keeps_garbage(&self) -> bool {
-        self.garbage_policy.get().is_some_and(|policy| policy.keeps(&self.actual_status()))
+        self.garbage_policy.get().is_some_and(|policy| policy.keeps())
     }
 
-    /// Kept garbage counts as free, so that it refuses no rebuild and purges no trash. Under pressure it counts as used, because
-    /// writers must wait until it is freed.
+    /// Kept garbage counts as free, because cleaning would only add to it. Under pressure it counts as used, because writers must
+    /// wait until it is freed.
     pub(crate) fn status(&self) -> DeviceStatus {
         let (actual, kept) = (self.actual_status(), self.kept().as_ref().map(|kept| kept.bytes));
-        let yielding = kept.filter(|_| actual.pressure() <= 0.0).unwrap_or(0);
-        DeviceStatus { used: actual.used.saturating_sub(yielding), ..actual }
+        let hidden = kept.filter(|_| actual.pressure() <= 0.0).unwrap_or(0);
+        DeviceStatus { used: actual.used.saturating_sub(hidden), ..actual }
     }
 
     /// Postpones the deletion of the segments that have `open` shards, or older `sealed` ones. Returns them.

@@ -1,7 +1,7 @@
 //! The pool's bucket (RFC 0018): where segments lie as a whole that devices need not have.
 
 use crate::pool::Shared;
-use crate::{garbage, read};
+use crate::read;
 use lsm_block::store::{Cooling, SegmentRead, StoreError, StoreResult, WantedBy};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -119,7 +119,7 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
     let (shared, Some(bucket)) = (Arc::clone(shared), shared.cold.bucket()) else { return none() };
     Box::pin(async move {
         // Another history may have an object of this name.
-        if garbage::holds_uploads(&shared) {
+        if shared.garbage.is_kept() {
             return Err(StoreError::Bucket {
                 reason: "a host that may have newer metadata has not responded".to_owned(),
             });

@@ -10,44 +10,20 @@ use xsan_types::SegmentName;
 /// How often kept objects are checked for their release.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// What another history of the metadata keeps a pool from doing in its bucket.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BucketGuard {
-    /// Nothing.
-    Off,
-    /// It deletes nothing, and uploads only if space is short.
-    Yielding,
-    /// It neither deletes nor uploads.
-    Strict,
-}
-
 #[derive(Default)]
 pub(crate) struct Garbage {
-    pub(crate) guard: OnceLock<Box<dyn Fn() -> BucketGuard + Send + Sync>>,
+    pub(crate) may_be_needed: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     /// The names of stored objects, which bounds the set. A task runs while it is not empty.
     objects: Mutex<BTreeSet<SegmentName>>,
 }
 
 impl Garbage {
-    fn guard(&self) -> BucketGuard {
-        self.guard.get().map_or(BucketGuard::Off, |guard| guard())
-    }
-
     pub(crate) fn is_kept(&self) -> bool {
-        self.guard() != BucketGuard::Off
+        self.may_be_needed.get().is_some_and(|may_be_needed| may_be_needed())
     }
 
     fn objects(&self) -> MutexGuard<'_, BTreeSet<SegmentName>> {
         self.objects.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Whether uploads wait, because another history may have an object of the same name.
-pub(crate) fn holds_uploads(shared: &Shared) -> bool {
-    match shared.garbage.guard() {
-        BucketGuard::Off => false,
-        BucketGuard::Yielding => !shared.full.is_under_pressure() && shared.full.devices().is_empty(),
-        BucketGuard::Strict => true,
     }
 }
 

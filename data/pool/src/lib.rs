@@ -52,7 +52,6 @@ mod view;
 pub use bucket::{Answer, Bucket, Troubles};
 pub use config::{News, PoolConfig, WorkLimits};
 pub use error::PoolError;
-pub use garbage::BucketGuard;
 pub use helper::{Filled, Helper, Order};
 pub use home::{HomeStore, Pools};
 pub use load::Loads;

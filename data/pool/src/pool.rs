@@ -6,7 +6,7 @@ use crate::bucket::{self, Bucket, Cold, Troubles};
 use crate::config::PoolConfig;
 use crate::copies::Copies;
 use crate::error::PoolError;
-use crate::garbage::{self, BucketGuard, Garbage};
+use crate::garbage::{self, Garbage};
 use crate::helper::{self, Filled, Order};
 use crate::load::{self, HedgeBudget};
 use crate::put::Claim;
@@ -167,9 +167,9 @@ impl Pool {
         self.shared.config.news.coolings.send_modify(|count| *count += 1);
     }
 
-    /// The pool asks `guard` before it changes its bucket. Only the first call has an effect.
-    pub fn guard_bucket(&self, guard: impl Fn() -> BucketGuard + Send + Sync + 'static) {
-        self.shared.garbage.guard.get_or_init(|| Box::new(guard));
+    /// While `may_be_needed` is true, the pool neither deletes nor uploads objects. Only the first call has an effect.
+    pub fn keep_objects_while(&self, may_be_needed: impl Fn() -> bool + Send + Sync + 'static) {
+        self.shared.garbage.may_be_needed.get_or_init(|| Box::new(may_be_needed));
     }
 
     /// Makes the cleaner treat devices as if they had only this share of their capacity (RFC 0079).

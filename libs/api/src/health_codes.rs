@@ -233,10 +233,10 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "HISTORY_UNCONFIRMED",
         severities: &["warning"],
         stalls: false,
-        meaning: "A host has started while another one was down, which may have newer metadata. Deleted data is kept: \
-             until space is short, or with `--unprotected-writes wait` even if writes stop.",
-        action: "Bring that host back, or remove it. Until then, choose `wait` if a host was restored from an image, and \
-             `allow` otherwise.",
+        meaning: "The metadata quorum has restarted while a host was down, which may have newer metadata. Deleted and \
+             overwritten data is kept, even if that fills the disks.",
+        action: "Bring that host back. If no host was restored from an image, you can run `xsan cluster confirm-history` \
+             instead.",
         page: "recover/restored-host.md",
     },
     HealthCode {
@@ -587,7 +587,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "SYSTEM_DISK_FAILED",
         severities: &["error"],
         stalls: false,
-        meaning: "A node cannot write its metadata replica, so it cannot open or change volumes.",
+        meaning: "A node cannot write its metadata replica, so it does not vote, and its daemon cannot restart.",
         action: "Repair the system disk or its file system. The node resumes automatically.",
         page: "recover/metadata-replica.md",
     },

@@ -94,3 +94,25 @@ pub enum StopResult {
     /// It did not respond, or runs an older release. It may still be running.
     NoResponse,
 }
+
+/// The response to a confirmation that no host was restored from an image.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ConfirmedHistory {
+    /// The missing nodes for which garbage was kept.
+    pub nodes: Vec<String>,
+}
+
+impl ConfirmedHistory {
+    /// What an operator must know first.
+    pub const RISK: &str = "If a host was restored from an image, a snapshot or a backup, the newer volumes that a missing host \
+         knows can lose their data.";
+
+    /// For people.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        match self.nodes.is_empty() {
+            true => "no data is kept for a missing host; nothing was changed".to_owned(),
+            false => format!("the data that was kept for {} is being freed", self.nodes.join(", ")),
+        }
+    }
+}

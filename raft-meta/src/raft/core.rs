@@ -13,6 +13,7 @@ use crate::raft::format::{HardState, encode_raft_snapshot};
 use crate::raft::library::{MemoryLog, from_message, logger, to_conf_change, to_entry, to_message};
 use crate::raft::machine::{Configuration, Machine, Member};
 use crate::raft::message::{Agreement, Body, ENTRIES_BYTES_MAX, Kind, Message, MessageError, encode};
+use crate::raft::observer::Observer;
 use crate::raft::requests::{Lead, Proposals, Reads, Ticket};
 use crate::raft::transfer::{Incoming, Outgoing};
 use crate::raft::voters;
@@ -190,6 +191,10 @@ pub struct Core {
     pub(super) installing: Option<(Machine, Arc<[u8]>, ReplicaId)>,
     pub(super) automatic_voters: bool,
     pub(super) guard: Option<Guard>,
+    /// `None` in the replica itself.
+    pub(super) observer: Option<Observer>,
+    /// The observers that wait for this leader, and the last entry of each.
+    pub(super) fetches: BTreeMap<ReplicaId, u64>,
 }
 
 /// What a replica finds on its disk.
@@ -222,6 +227,20 @@ impl Core {
         automatic_voters: bool,
         guard: Option<Guard>,
     ) -> Self {
+        let snapshot = encode_raft_snapshot(&stored.machine).into();
+        let mut core = Self { automatic_voters, ..Self::unstarted(stored, snapshot, ticks, seed, guard) };
+        core.draw_timeout();
+        core.elect_itself();
+        core
+    }
+
+    pub(super) fn unstarted(
+        stored: Stored,
+        snapshot: Arc<[u8]>,
+        ticks: Ticks,
+        seed: u64,
+        guard: Option<Guard>,
+    ) -> Self {
         let Stored { replica, start, machine, base, mut state, entries } = stored;
         // The snapshot is of agreed entries only.
         state.commit = state.commit.max(machine.index).min(base.0 + entries.len() as u64);
@@ -248,14 +267,14 @@ impl Core {
             ..Config::default()
         };
         let node = RawNode::new(&config, log, &logger(replica)).expect("settings and state are sound");
-        let mut core = Self {
+        Self {
             cluster: machine.state.cluster,
             replica,
             start,
             ticks,
             dice: mix(seed),
             node,
-            snapshot: encode_raft_snapshot(&machine).into(),
+            snapshot,
             machine,
             proposals: Proposals::default(),
             reads: Reads::default(),
@@ -270,12 +289,11 @@ impl Core {
             outgoing: BTreeMap::new(),
             incoming: None,
             installing: None,
-            automatic_voters,
+            automatic_voters: false,
             guard,
-        };
-        core.draw_timeout();
-        core.elect_itself();
-        core
+            observer: None,
+            fetches: BTreeMap::new(),
+        }
     }
 
     /// The state after the last entry applied.
@@ -359,7 +377,9 @@ impl Core {
         if self.fault.is_some() {
             return;
         }
-        if self.guard.is_some() && self.can_elect_itself() {
+        if self.observer.is_some() {
+            self.tick_observer();
+        } else if self.guard.is_some() && self.can_elect_itself() {
             self.elect_itself();
         } else {
             self.node.tick();
@@ -524,6 +544,7 @@ impl Core {
         }
         match message.body {
             Body::Agreement(agreement) => self.deliver_agreement(from, agreement),
+            Body::Fetch { after } => self.deliver_fetch(from, after),
             Body::Chunk { term, index, total, offset, bytes } => {
                 self.deliver_chunk(from, term, (index, total), offset, &bytes);
             }
@@ -534,6 +555,8 @@ impl Core {
     }
 
     fn deliver_agreement(&mut self, from: ReplicaId, agreement: Agreement) {
+        let agreement = if self.observer.is_some() { Observer::receives(agreement) } else { Some(agreement) };
+        let Some(agreement) = agreement else { return };
         match agreement.kind {
             Kind::Propose => return self.deliver_proposals(from, agreement.entries),
             // Never handed on: two followers that each think the other leads would play ball.
@@ -610,7 +633,7 @@ impl Core {
     }
 
     pub(super) fn send(&mut self, to: ReplicaId, body: Body) {
-        if to.0 == 0 || to == self.replica {
+        if to.0 == 0 || to == self.replica || self.observer.is_some() && !Observer::sends(&body) {
             return;
         }
         self.outbox.push((to, encode(&Message { cluster: self.cluster, from: self.replica, to, body })));

@@ -56,7 +56,7 @@ impl Core {
             if self.fault.is_some() {
                 return None;
             }
-            let write = self.write_of(&ready);
+            let write = if self.observer.is_some() { None } else { self.write_of(&ready) };
             self.writing = Some((ready, later));
             match write {
                 Some(write) => return Some(write),
@@ -207,6 +207,7 @@ impl Core {
             self.lead = lead;
             self.reads.ask_again(0);
             self.proposed.clear();
+            self.fetches.clear();
             if !self.is_leader() {
                 self.outgoing.clear();
             }
@@ -214,6 +215,8 @@ impl Core {
         self.pass_forgotten_starts();
         self.send_proposals();
         self.send_reads();
+        self.send_fetch();
+        self.answer_fetches();
         if self.is_leader() && self.machine.configuration.is_joint() && !self.node.raft.has_pending_conf() {
             // Refused (too much waits): the next call tries again.
             self.node.propose_conf_change(Vec::new(), ConfChangeV2::default()).ok();

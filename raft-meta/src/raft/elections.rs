@@ -27,7 +27,7 @@ impl Core {
     }
 
     fn may_lead(&self, log_end: (u64, u64)) -> bool {
-        self.guard.as_ref().is_none_or(|guard| guard.has_asked && log_end >= guard.committed)
+        self.observer.is_none() && self.guard.as_ref().is_none_or(|guard| guard.has_asked && log_end >= guard.committed)
     }
 
     /// Takes note of the last entry that is known to be committed.

@@ -1,5 +1,6 @@
 //! The handle of a replica: opening it, its view, and requests to its task.
 
+mod dispatcher;
 mod shell;
 
 use crate::command::{Command, Outcome};
@@ -65,7 +66,7 @@ pub struct Condition {
     pub damage: Option<String>,
     /// It waits for free space on its file system.
     pub is_out_of_space: bool,
-    /// It repeats a write that has failed with this other error.
+    /// It repeats a write that has failed with this other error, or waits for one that hangs.
     pub write_error: Option<String>,
 }
 
@@ -305,7 +306,7 @@ impl RaftGroup {
     #[must_use]
     pub fn may_be_outdated(&self) -> bool {
         let Shared { has_asked, known, .. } = &*self.shared;
-        !has_asked.load(Ordering::Acquire) || !known.unmet().borrow().is_empty() || known.has_diverged()
+        !has_asked.load(Ordering::Acquire) || !known.unmet().borrow().hosts.is_empty() || known.has_diverged()
     }
 
     /// The position of the view.

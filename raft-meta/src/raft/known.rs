@@ -3,6 +3,7 @@
 use crate::copy::Position;
 use crate::lineage::{Lineage, TERMS_MAX};
 use crate::raft::machine::Machine;
+use crate::raft::unmet::Unmet;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
@@ -54,7 +55,7 @@ struct State {
 pub struct KnownHistory {
     state: Mutex<State>,
     revision: AtomicU64,
-    unmet: watch::Sender<BTreeSet<NodeId>>,
+    unmet: watch::Sender<Unmet>,
     /// Wakes the replica.
     pub(super) changed: Notify,
 }
@@ -88,32 +89,40 @@ impl KnownHistory {
     /// The recent part of the history, for [`KnownHistory::compare`] on a peer.
     pub fn greeting(&self) -> Vec<u8> {
         let (mut greeting, unmet) = (self.encode(GREETING_TERMS), self.unmet.borrow());
-        if !unmet.is_empty() {
+        if *unmet != Unmet::default() {
             greeting.extend(postcard::to_allocvec(&*unmet).expect("only numbers"));
         }
         greeting
     }
 
     /// The hosts that may have a newer history: a host has started without asking them, and this one has not asked them since.
-    pub fn unmet(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+    pub fn unmet(&self) -> watch::Receiver<Unmet> {
         self.unmet.subscribe()
     }
 
-    /// Adds hosts to [`KnownHistory::unmet`].
-    pub fn add_unmet(&self, hosts: impl IntoIterator<Item = NodeId>) {
+    /// Adds the hosts that a start has missed at a time of the wall clock.
+    pub fn add_unmet(&self, hosts: BTreeSet<NodeId>, now_millis: u64) {
+        let start = self.unmet.borrow().of_start(hosts, now_millis);
+        self.merge_unmet(start);
+    }
+
+    /// Gives up on the hosts that were missed until this [time](Unmet::missed_at), here and on all hosts that get a greeting.
+    pub fn confirm(&self, until: u64) {
+        self.merge_unmet(Unmet::of_confirmation(until));
+    }
+
+    fn merge_unmet(&self, other: Unmet) {
         self.unmet.send_if_modified(|unmet| {
-            let before = unmet.len();
-            unmet.extend(hosts);
-            let has_grown = unmet.len() > before;
-            self.revision.fetch_add(has_grown.into(), Ordering::Release);
-            has_grown
+            let is_news = unmet.merge(other);
+            self.revision.fetch_add(is_news.into(), Ordering::Release);
+            is_news
         });
     }
 
     /// Removes the hosts that have responded, or are no members. That wakes nobody.
     pub fn retain_unmet(&self, keep: impl FnMut(&NodeId) -> bool) {
         self.unmet.send_if_modified(|unmet| {
-            unmet.retain(keep);
+            unmet.hosts.retain(keep);
             false
         });
     }
@@ -139,7 +148,7 @@ impl KnownHistory {
     pub fn compare(&self, peer: impl Display, bytes: &[u8]) {
         if let Ok((statement, rest)) = postcard::take_from_bytes(bytes) {
             self.learn(peer, &statement);
-            self.add_unmet(postcard::from_bytes::<Vec<NodeId>>(rest).unwrap_or_default());
+            self.merge_unmet(postcard::from_bytes(rest).unwrap_or_default());
         }
     }
 

@@ -69,6 +69,7 @@ const KINDS: [Kind; 12] = [
 /// Numbers of the snapshot's messages follow those of [`KINDS`] with a gap.
 const CHUNK: u8 = 32;
 const CHUNK_ACK: u8 = 33;
+const FETCH: u8 = 34;
 
 /// A message of the agreement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,6 +120,11 @@ pub enum Body {
         index: u64,
         /// Bytes from the start.
         received: u64,
+    },
+    /// A replica that cannot write asks for committed entries. The leader responds as soon as it has any.
+    Fetch {
+        /// The last entry that the sender has applied.
+        after: u64,
     },
 }
 
@@ -185,6 +191,10 @@ pub fn encode(message: &Message) -> Vec<u8> {
             bytes.put_u64(*index);
             bytes.put_u64(*received);
         }
+        Body::Fetch { after } => {
+            bytes.put_u8(FETCH);
+            bytes.put_u64(*after);
+        }
     }
     bytes
 }
@@ -236,6 +246,7 @@ fn read_message(mut reader: Reader<'_>) -> Option<Message> {
             Body::Chunk { term, index, total, offset, bytes: bytes.to_vec() }
         }
         CHUNK_ACK => Body::ChunkAck { index: read_number(&mut reader)?, received: read_number(&mut reader)? },
+        FETCH => Body::Fetch { after: read_number(&mut reader)? },
         number => Body::Agreement(read_agreement(*KINDS.get(usize::from(number))?, &mut reader)?),
     };
     if from.0 == 0 || to.0 == 0 || from == to {

@@ -2,7 +2,7 @@
 //!
 //! [`Core`] is pure: ticks, messages and requests in; messages, writes and answers out. [`RaftGroup`] is the shell around it:
 //! one task that owns the core and its files, and makes of it a [`crate::Consensus`]. The library is known to
-//! `library`, `core`, `drive`, `elections` and `fan_out` alone. Reading order: [`entry`], [`machine`], [`message`], [`mod@format`], [`core`],
+//! `library`, `core`, `drive`, `elections`, `observer` and `fan_out` alone. Reading order: [`entry`], [`machine`], [`message`], [`mod@format`], [`core`],
 //! `drive`, `files`, [`group`], [`voters`], [`inspect`].
 
 mod bytes;
@@ -19,8 +19,10 @@ mod known;
 mod library;
 pub mod machine;
 pub mod message;
+mod observer;
 mod requests;
 mod transfer;
+mod unmet;
 pub mod voters;
 
 pub use self::core::{Answer, Core, Fault, MembershipError, Status, Stored, Ticks, Write};
@@ -31,3 +33,4 @@ pub use known::{HISTORY_FILE, KnownHistory};
 pub use machine::{Configuration, Machine, Member};
 pub use message::{Message, MessageError};
 pub use requests::Ticket;
+pub use unmet::Unmet;

@@ -18,14 +18,20 @@ pub struct SlowDirectory {
     pub dice: Arc<Mutex<Random>>,
     /// Frames without entries are not flushed (canary).
     pub skip_state_flush: bool,
+    pub stalls: bool,
 }
 
 impl SlowDirectory {
-    /// Mostly fast, sometimes as slow as a busy disk.
+    /// Mostly fast, sometimes as slow as a busy disk, and seldom so slow that the replica gets an observer.
     fn pause(&self) -> BoxFuture<'static, ()> {
         let micros = {
             let mut dice = self.dice.lock().unwrap();
-            if dice.per_mille(20) { dice.below(60_000) } else { dice.below(800) }
+            let limit = match dice.below(1000) {
+                0..2 if self.stalls => 3_000_000,
+                0..20 => 60_000,
+                _ => 800,
+            };
+            dice.below(limit)
         };
         self.env.sleep(Duration::from_micros(micros))
     }

@@ -585,3 +585,11 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_fetch_keeps_its_bytes() {
+    let message = Message { cluster: CLUSTER, from: ONE, to: TWO, body: Body::Fetch { after: 0x0102 } };
+    let bytes = encode(&message);
+    assert_eq!(bytes[34..], [34, 2, 1, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(raft_meta::raft::message::decode(&bytes), Ok(message));
+}

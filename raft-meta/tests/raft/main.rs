@@ -6,6 +6,7 @@ mod executor;
 mod formats;
 mod life;
 mod lives;
+mod observer;
 mod order;
 mod repair;
 mod restored;

@@ -207,7 +207,8 @@ impl World {
         let env = self.executor.env(owner);
         let dice = Arc::new(Mutex::new(Random::hashed(env.random())));
         let skip_state_flush = self.setup.sabotage == Sabotage::StateNotFlushed;
-        let directory = Arc::new(SlowDirectory { inner: disk, env: env.clone(), dice, skip_state_flush });
+        let stalls = self.setup.sabotage == Sabotage::Nothing;
+        let directory = Arc::new(SlowDirectory { inner: disk, env: env.clone(), dice, skip_state_flush, stalls });
         let transport = Arc::new(Wire { world: self.clone(), at });
         let world = self.clone();
         // In a task of the process, which may be killed in the middle of it.

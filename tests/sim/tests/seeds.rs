@@ -377,6 +377,11 @@ mod liveness {
         holds("witness/frozen:1", 10);
         holds("three/hung:2", 10);
     }
+
+    #[test]
+    fn guests_run_and_start_on_a_leader_whose_system_disk_is_full() {
+        holds("witness/system-full:1", 10);
+    }
 }
 
 mod options {

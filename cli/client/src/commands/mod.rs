@@ -12,6 +12,7 @@ pub mod compliance;
 pub mod device;
 pub mod explain;
 pub mod grant;
+pub mod history;
 mod image;
 pub mod jobs;
 pub mod key;

@@ -205,6 +205,9 @@ pub struct NodeReport {
     /// The nodes for which it keeps garbage, because they may have a newer history.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unmet: Vec<NodeId>,
+    /// See [`raft_meta::raft::Unmet::missed_at`].
+    #[serde(default)]
+    pub missed_at: u64,
     /// Whether it can restart, and its HTTPS certificate. Release c4a0cf54 and older report none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<StartReport>,

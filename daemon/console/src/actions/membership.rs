@@ -9,8 +9,8 @@ use crate::view::widgets::command;
 use crate::view::words;
 use maud::html;
 use xsan_api::{
-    ApiError, AtRisk, ClassPlan, CreateToken, Done, JoinToken, RemovedNode, Role, SetDeviceClass, ShutDown,
-    ShutdownReport, route,
+    ApiError, AtRisk, ClassPlan, ConfirmedHistory, CreateToken, Done, JoinToken, RemovedNode, Role, SetDeviceClass,
+    ShutDown, ShutdownReport, route,
 };
 
 pub(crate) const ADD: Action = Action::new("add-host", "Add host", Role::Admin, Section::Hosts, |cx| Box::pin(add(cx)));
@@ -20,6 +20,8 @@ pub(crate) const SET_CLASS: Action =
     Action::new("set-disk-class", "Set class", Role::Admin, Section::Hosts, |cx| Box::pin(set_class(cx)));
 pub(crate) const SHUT_DOWN: Action =
     Action::new("shut-down", "Shut down cluster", Role::Admin, Section::Hosts, |cx| Box::pin(shut_down(cx)));
+pub(crate) const CONFIRM_HISTORY: Action =
+    Action::new("confirm-history", "Confirm history", Role::Admin, Section::Hosts, |cx| Box::pin(confirm_history(cx)));
 
 async fn add(cx: &Context) -> Planned<'_> {
     let Some(own) = &cx.node else {
@@ -133,4 +135,19 @@ async fn shut_down(cx: &Context) -> Planned<'_> {
         }),
     };
     Ok(plan.losing("shutdown", loss.to_owned()))
+}
+
+async fn confirm_history(cx: &Context) -> Planned<'_> {
+    let plan = Plan {
+        title: "Confirm that no host was restored".to_owned(),
+        form: html! { p { "XSAN then frees the deleted and overwritten data that it keeps for missing hosts." } },
+        loss: None,
+        command: Command::new("cluster confirm-history"),
+        back: "/".to_owned(),
+        run: Box::pin(async move {
+            let confirmed: ConfirmedHistory = cx.client.post("/v1/cluster/confirm-history", &Done {}).await?;
+            Ok(Outcome::Page { title: "History".to_owned(), body: html! { p #report { (confirmed.describe()) } } })
+        }),
+    };
+    Ok(plan.losing("confirm", ConfirmedHistory::RISK.to_owned()))
 }

@@ -104,6 +104,7 @@ const ALL: &[Action] = &[
     membership::REMOVE,
     membership::SET_CLASS,
     membership::SHUT_DOWN,
+    membership::CONFIRM_HISTORY,
 ];
 
 /// The fields that name the object of an action. A form passes them on.

@@ -87,7 +87,7 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         | "WRITES_WAIT_FOR_REDUNDANCY" => {
             html! { a.button.small href="/hosts" { "Add disks" } a.button.small href="/volumes?sort=live" { "Largest volumes" } }
         }
-        "HISTORY_UNCONFIRMED" => html! { a.button.small href="/pools" { "Pools" } },
+        "HISTORY_UNCONFIRMED" => membership::CONFIRM_HISTORY.button(cx, &[]),
         "WITNESS_INSUFFICIENT" => hosts::ADD_DISK.in_row(cx, "Add disk", &first("node", ObjectKind::Node)?),
         "NODE_MAINTENANCE" => hosts::END_MAINTENANCE.in_row(cx, "End maintenance", &first("node", ObjectKind::Node)?),
         "NODE_DRAINED" => membership::REMOVE.in_row(cx, "Remove host", &first("node", ObjectKind::Node)?),

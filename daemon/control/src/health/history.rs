@@ -56,7 +56,7 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     );
 }
 
-/// Warns before guests wait for kept garbage, or a device frees it. Corrects the advice for full pools, where deleting would not help.
+/// Warns before guests wait for kept garbage. Corrects the advice for full pools, where deleting would not help.
 pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     let view = &seen.facts.view;
     let is_short = seen.filling.iter().any(|pool| pool.is_full || pool.is_nearly_full());
@@ -67,21 +67,15 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     if unmet.is_empty() {
         return;
     }
-    let (nodes, waiting) = (names(&unmet), Vec::from_iter(view.waiting_pools().map(|pool| pool.name.as_str())));
-    let set = |pools: &[&str], setting| {
-        let commands = pools.iter().map(|pool| format!("`xsan pool set {pool} --unprotected-writes {setting}`"));
-        Vec::from_iter(commands).join(" and ")
-    };
-    let (end, choice) = match seen.pools.first().filter(|_| waiting.is_empty()) {
-        Some(pool) => ("until space is short", format!("; if a host was restored, run {}", set(&[&pool.name], "wait"))),
-        None if waiting.is_empty() => return,
-        None => ("even if writes stop", format!("; if no host was restored, run {}", set(&waiting, "allow"))),
-    };
+    let nodes = names(&unmet);
     let message = format!(
-        "a host has started without {nodes}. If it was restored from an image, {nodes} may have newer metadata, so deleted and \
-         overwritten data is kept, {end}"
+        "the metadata quorum has restarted without {nodes}. If a host was restored from an image, {nodes} may have newer metadata, \
+         so deleted and overwritten data is kept. Writes stop when it has filled the disks"
     );
-    let advice = format!("bring {nodes} back, or give up what is lost for good, as NODE_DOWN advises{choice}");
+    let advice = format!(
+        "bring {nodes} back. If no host was restored from an image, a snapshot or a backup, you can run `xsan cluster \
+         confirm-history` instead"
+    );
     let is_in_full_pool = |volume: &str| {
         let pool = seen.volumes.iter().find(|it| it.name == volume).map(|it| it.pool.as_str());
         seen.filling.iter().any(|filling| filling.is_full && Some(filling.pool) == pool)
@@ -91,10 +85,8 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
         "VOLUME_WAITS" => is_in_full_pool(&problem.subject),
         _ => false,
     };
-    for problem in problems.iter_mut().filter(lacks_space).filter(|_| !waiting.is_empty()) {
-        problem.advice = format!(
-            "deleting frees no space now (HISTORY_UNCONFIRMED): add a disk to every host that is full (`xsan device add PATH`), {advice}"
-        );
+    for problem in problems.iter_mut().filter(lacks_space) {
+        problem.advice = format!("deleting frees no space now (HISTORY_UNCONFIRMED): {advice}");
     }
     let problem = Problem::new("HISTORY_UNCONFIRMED", "warning", "metadata", message, advice);
     problems.push(problem.about(ObjectKind::Node, unmet));

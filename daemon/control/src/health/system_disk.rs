@@ -4,24 +4,21 @@ use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{Facts, SystemDiskReport};
 use xsan_types::format_bytes;
 
+const CONSEQUENCE: &str = "its metadata replica has stopped and does not vote, and its daemon cannot restart. Its guests \
+     continue while the other hosts have a quorum";
+
 fn disk_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
     let dir = report.dir.display();
     let disk = format!("the system disk of node {name} (the file system of {dir})");
     if let Some(error) = &report.replica.write_error {
-        let message = format!(
-            "{disk} cannot be written ({error}): its metadata replica has stopped, so {name} cannot open or change volumes"
-        );
+        let message = format!("{disk} cannot be written ({error}): {CONSEQUENCE}");
         let advice = format!(
             "on {name}, see `dmesg`, and repair the disk or its file system; the node then resumes automatically"
         );
         return Some(Problem::new("SYSTEM_DISK_FAILED", "error", name, message, advice));
     }
     let (code, severity, message) = match report.low_space {
-        _ if report.replica.is_out_of_space => (
-            "SYSTEM_DISK_FULL",
-            "error",
-            format!("{disk} is full: its metadata replica has stopped, so {name} cannot open or change volumes"),
-        ),
+        _ if report.replica.is_out_of_space => ("SYSTEM_DISK_FULL", "error", format!("{disk} is full: {CONSEQUENCE}")),
         Some((0, _)) => {
             ("SYSTEM_DISK_FULL", "warning", format!("{disk} is full: its metadata replica is about to stop"))
         }

@@ -150,6 +150,8 @@ async fn check(
     let now = process.env().now();
     let silent = silent(&view, &reports);
     silence.learn(now, &silent);
+    silence.is_awaited =
+        view.pools.keys().any(|pool| process.memory().space.spaces().round_began(*pool, now).is_some());
     if silence.gives_up_a_server(now, &view) {
         // The version of a cached report does not cover its links.
         silence.hear(now, &process.reports(Arc::clone(&view)).await);

@@ -4,6 +4,7 @@ use super::{Membership, rejoin};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use raft_meta::Consensus;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use xsan_wire::{CallError, ServiceId};
 const ASK_FOR: Duration = Duration::from_secs(2);
 /// The same for a host that accepts connections. It may be slow, or frozen for good.
 const ASK_SLOW_FOR: Duration = Duration::from_secs(10);
-/// Hosts that have not responded by then are named as unmet. Naming all at once would make every host ask every other.
+/// Hosts that respond this much later than the first are named as unmet. Naming all at once would make every host ask every other.
 const NAME_AFTER: Duration = Duration::from_millis(250);
 const ASK_UNMET_EVERY: Duration = Duration::from_secs(1);
 
@@ -38,18 +39,26 @@ impl Request for History {
     }
 }
 
+/// Asks a host to confirm that a quorum runs without the caller. The response is its greeting at that time.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Vouch;
+xsan_cluster::request!(Vouch -> Vec<u8>);
+
 impl Membership {
     /// Runs until it is aborted.
     pub async fn guard_history(self: Arc<Self>, storage: Arc<Node>) {
         let (env, group) = (&self.member.env, &self.member.group);
-        self.ask_all_at_start().await;
-        group.allow_elections();
         let mut status = group.status();
         let halts = async { status.wait_for(|_| group.known_history().has_diverged()).await.is_ok() };
+        let ask = async {
+            self.ask_all_at_start().await;
+            group.allow_elections();
+            self.ask_unmet().await;
+        };
         tokio::select! {
             biased;
             is_halted = halts => if !is_halted { return },
-            () = self.ask_unmet() => return,
+            () = ask => return,
         }
         loop {
             // Open volumes need no quorum, so only this stops them.
@@ -63,22 +72,58 @@ impl Membership {
         rejoin::peers(&self.member.view(), &self.identity)
     }
 
-    /// The replica follows a leader before all hosts have responded, but only when its greeting names the others.
+    /// The replica is silent until all hosts have responded, a quorum has vouched for its history, or its greeting names the others.
     async fn ask_all_at_start(&self) {
-        let (group, mut unmet) = (&self.member.group, BTreeSet::from_iter(self.peers()));
-        let ask = |&node: &NodeId| async move { self.ask_at_start(node).await.then_some(node) };
-        let mut responses = FuturesUnordered::from_iter(unmet.iter().map(ask)).filter_map(std::future::ready);
-        let early = async {
-            while let Some(node) = responses.next().await {
-                unmet.remove(&node);
+        let (env, group, peers) = (&self.member.env, &self.member.group, self.peers());
+        let (voters, majority) = (self.other_voters(), group.status().borrow().configuration.voters.len() / 2 + 1);
+        let ask = |node: NodeId| async move { self.ask_at_start(node).await.then_some(node) };
+        // Its network may not be up yet, and it could not use its replica anyway.
+        let (first, mut responses) = loop {
+            let mut responses =
+                FuturesUnordered::from_iter(peers.iter().copied().map(ask)).filter_map(std::future::ready);
+            let first = responses.next().await;
+            if first.is_some() || voters.is_empty() || peers.is_empty() {
+                break (first, responses);
             }
         };
-        self.member.env.timeout(NAME_AFTER, early).await;
-        group.known_history().add_unmet(unmet);
+        let (mut missed, began, mut vouchers) = (BTreeSet::from_iter(peers), env.now(), FuturesUnordered::new());
+        let mut response = first;
+        while let Some(node) = response.take().filter(|node| missed.remove(node) && !missed.is_empty()) {
+            if vouchers.is_empty() || voters.contains_key(&node) {
+                vouchers.push(self.wait_for_voucher(node));
+            }
+            // Waiting costs the other hosts nothing if they do not need this one.
+            let is_dispensable = voters.keys().filter(|voter| !missed.contains(voter)).count() >= majority;
+            let deadline = began.after(if is_dispensable { ASK_FOR } else { NAME_AFTER });
+            tokio::select! {
+                biased;
+                _ = vouchers.next() => missed.clear(),
+                Some(node) = responses.next() => response = Some(node),
+                () = env.sleep(deadline.since(env.now())) => {}
+            }
+        }
+        drop(vouchers);
+        group.known_history().add_unmet(missed, env.wall_millis());
         group.allow_messages();
         while let Some(node) = responses.next().await {
             group.known_history().retain_unmet(|other| *other != node);
         }
+    }
+
+    /// Returns only if the host vouches.
+    async fn wait_for_voucher(&self, node: NodeId) {
+        match xsan_cluster::rpc::call(&self.links.peer(node), &Vouch, ASK_FOR).await {
+            Some(greeting) => self.member.group.known_history().compare(node, &greeting),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// The caller is silent in Raft, so a read is confirmed by a quorum without it. This host then has all committed entries, and
+    /// knows the unmet hosts of that quorum.
+    pub(super) async fn vouch(&self) -> Option<Vec<u8>> {
+        let group = &self.member.group;
+        self.member.env.timeout(ASK_FOR, group.read_barrier()).await?.ok()?;
+        Some(group.known_history().greeting())
     }
 
     /// Returns whether the host has responded.
@@ -101,7 +146,7 @@ impl Membership {
         }
     }
 
-    /// Asks the hosts that a start has missed until they respond or are removed. Until then the devices and pools keep their garbage.
+    /// Asks the hosts that a start has missed until they respond or are given up. Until then the devices and pools keep their garbage.
     async fn ask_unmet(&self) {
         let known = self.member.group.known_history();
         let (mut unmet, mut logged) = (known.unmet(), BTreeSet::new());
@@ -114,13 +159,13 @@ impl Membership {
                     known.retain_unmet(|other| *other != node);
                 }
             };
-            let nodes = unmet.borrow().clone();
+            let nodes = unmet.borrow().hosts.clone();
             join_all(nodes.into_iter().map(ask)).await;
-            let nodes = unmet.borrow().clone();
+            let nodes = unmet.borrow().hosts.clone();
             if nodes != logged {
                 match nodes.is_empty() {
-                    true => tracing::info!("all hosts have the same history of the metadata; garbage is deleted again"),
-                    false => tracing::info!(?nodes, "keeping garbage until these hosts respond or are removed"),
+                    true => tracing::info!("no missing host may have a newer history; garbage is deleted again"),
+                    false => tracing::info!(?nodes, "keeping garbage until these hosts respond or are given up"),
                 }
                 logged = nodes;
             }

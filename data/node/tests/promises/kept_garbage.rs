@@ -3,14 +3,13 @@
 use super::*;
 use std::sync::atomic::{AtomicBool, Ordering};
 use xsan_node::GarbagePolicy;
-use xsan_wire::node::DeviceStatus;
 
 const STAND_IN: u64 = 9;
 
 struct Switch(AtomicBool);
 
 impl GarbagePolicy for Switch {
-    fn keeps(&self, _: &DeviceStatus) -> bool {
+    fn keeps(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 

@@ -161,9 +161,7 @@ async fn objects_that_another_history_may_need_are_neither_replaced_nor_deleted(
     cluster.pool.store_cold(old, body.clone()).await.unwrap();
     let is_needed = Arc::new(AtomicBool::new(true));
     let flag = Arc::clone(&is_needed);
-    cluster.pool.guard_bucket(move || {
-        if flag.load(Ordering::Relaxed) { xsan_pool::BucketGuard::Yielding } else { xsan_pool::BucketGuard::Off }
-    });
+    cluster.pool.keep_objects_while(move || flag.load(Ordering::Relaxed));
 
     cluster.pool.delete(vec![old]).await.unwrap();
     cluster.pool.store_cold(new, body).await.expect_err("the name may be taken");

@@ -144,6 +144,7 @@ fn forged(mut message: Message, choices: &mut Choices<'_>) -> Message {
             *[term, index, total, offset][choices.below(4)] = choices.number(9);
         }
         Body::ChunkAck { index, received } => (*index, *received) = (choices.number(*index), choices.number(*received)),
+        Body::Fetch { after } => *after = choices.number(*after),
     }
     message
 }

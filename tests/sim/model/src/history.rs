@@ -19,6 +19,7 @@ rules! {
         KeepGarbage = "keep-garbage", "a host frees nothing until it has asked the hosts that its start has missed";
         PassUnmet = "pass-unmet", "a greeting names those hosts, and its receiver must ask them too";
         NameFirst = "name-first", "a starting host acknowledges no entry before its greeting names them";
+        QuorumVouches = "quorum-vouches", "a starting host names no host only if a quorum without it confirms its leader";
         RecoverIntact = "recover-intact", "intact voters may be recovered if none has the newest entry";
     }
 }
@@ -137,6 +138,7 @@ impl Ruled for History {
         (HistoryRule::KeepGarbage, "hosts=3 voters=1 w=2 restore=1 free=1"),
         (HistoryRule::PassUnmet, "hosts=3 voters=1 w=2 restore=1 free=1"),
         (HistoryRule::NameFirst, "hosts=3 voters=3 w=3 restore=1 free=1"),
+        (HistoryRule::QuorumVouches, "hosts=3 voters=3 w=3 restore=1 free=1"),
         (HistoryRule::RecoverIntact, "hosts=2 voters=1 w=1 restore=1"),
     ];
 
@@ -265,6 +267,20 @@ impl History {
         }
     }
 
+    /// A linearizable read, which a host that is still asking cannot confirm. The response is the leader's greeting.
+    fn vouch(&self, mut state: State, at: usize, leader: usize, majority: u8) -> Option<State> {
+        let mut confirms = |voter: usize| {
+            let is_silent = state.hosts[voter].is_asking || state.hosts[voter].term > state.hosts[leader].term;
+            !is_silent && self.request(&mut state, leader, voter) && self.request(&mut state, voter, leader)
+        };
+        if self.rules.hold(HistoryRule::QuorumVouches) && !members(majority).all(&mut confirms) {
+            return None;
+        }
+        (state.hosts[at].unmet, state.hosts[at].is_asking) = (0, false);
+        self.request(&mut state, leader, at);
+        Some(state)
+    }
+
     /// An image may be of any earlier entry.
     fn restores(&self, state: &State, at: usize, steps: &mut Steps<State>) {
         let mut log = state.hosts[at].log;
@@ -328,6 +344,12 @@ impl Model for History {
                 let mut next = *state;
                 next.hosts[at].is_asking = false;
                 steps.add(next, || format!("host {at} names the hosts that it has missed"));
+                for leader in (0..self.voters).filter(|leader| state.hosts[*leader].leads) {
+                    for next in self.majorities(leader).filter_map(|majority| self.vouch(*state, at, leader, majority))
+                    {
+                        steps.add(next, || format!("host {leader} vouches for host {at}"));
+                    }
+                }
             }
             if state.restarts < self.restarts {
                 self.starts(&State { restarts: state.restarts + 1, ..*state }, at, "restarts", steps);

@@ -10,6 +10,7 @@ mod fingerprint;
 pub mod history;
 pub mod holders;
 pub mod moves;
+pub mod observer;
 pub mod ownership;
 pub mod packs;
 pub mod pins;

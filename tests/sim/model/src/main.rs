@@ -11,6 +11,7 @@ use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
+use xsan_model::observer::Observer;
 use xsan_model::ownership::Ownership;
 use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
@@ -69,6 +70,7 @@ fn main() -> ExitCode {
         Ownership::NAME => run::<Ownership>(&request),
         Delays::NAME => run::<Delays>(&request),
         History::NAME => run::<History>(&request),
+        Observer::NAME => run::<Observer>(&request),
         Recovery::NAME => run::<Recovery>(&request),
         Space::NAME => run::<Space>(&request),
         Balance::NAME => run::<Balance>(&request),
@@ -128,6 +130,7 @@ fn help() {
     help_for::<StandIns>();
     help_for::<Witness>();
     help_for::<History>();
+    help_for::<Observer>();
     help_for::<Recovery>();
     help_for::<Attachments>();
     help_for::<Ownership>();

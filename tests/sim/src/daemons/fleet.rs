@@ -129,11 +129,12 @@ impl Fleet {
         roles: &'static [Role],
         scheme: Scheme,
         segment_bytes: u64,
+        has_chassis: bool,
     ) -> Arc<Self> {
         let tuning = Tuning { segment_bytes, clean_gain_bytes: segment_bytes, ..Tuning::default() };
         let shape = Shape { tuning, ..Shape::draw(dice) };
         let fleet = Self::new(executor, dice, shape, Options::default());
-        Self { roles, scheme, has_small_witness: false, is_upgraded: false, ..fleet }
+        Self { roles, scheme, has_chassis, has_small_witness: false, is_upgraded: false, ..fleet }
             .formed(dice, roles.len() as u64)
             .await
     }

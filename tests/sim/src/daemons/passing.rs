@@ -28,6 +28,7 @@ const FAULT_MIN: Duration = Duration::from_secs(1);
 const REOPENINGS_MAX: u32 = 3;
 /// A device without a back-off would have been reopened by then.
 const REOPENED_WITHIN: Duration = Duration::from_secs(20);
+const SYSTEM_ERRORS: [SystemFault; 3] = [SystemFault::Full, SystemFault::WritesFail, SystemFault::AllFails];
 const FAULTS_PER_ROUND: u64 = 2;
 const SEATS_MAX: usize = 5;
 const IDLE_BYTES: u64 = 2 << 20;
@@ -140,7 +141,8 @@ impl Passing {
         match self.story.dice.below(24) {
             0 if !self.faults.contains_key(&(bay.device(), Part::Disk)) => self.disk_keeps_failing(&machine, bay).await,
             0..3 => self.idle_disk_loses_its_cache(&machine, bay).await,
-            3..10 => self.system_disk_fails(&machine).await,
+            3..10 => self.system_disk_fails(&machine, &SYSTEM_ERRORS).await,
+            10..12 => self.system_disk_fails(&machine, &[SystemFault::Hangs]).await,
             _ => self.data_disk_fails(&machine, bay).await,
         }
         self.recovers().await;
@@ -173,9 +175,8 @@ impl Passing {
         }
     }
 
-    async fn system_disk_fails(&mut self, machine: &Machine) {
-        let faults = [SystemFault::Full, SystemFault::WritesFail, SystemFault::AllFails];
-        let (fault, chassis) = (faults[self.story.dice.below(3) as usize], machine.chassis());
+    async fn system_disk_fails(&mut self, machine: &Machine, faults: &[SystemFault]) {
+        let (fault, chassis) = (faults[self.story.dice.below(faults.len() as u64) as usize], machine.chassis());
         self.story.note(|| format!("the system disk of {}: {fault:?}", machine.name()));
         chassis.system_disk.set_fault(Some(fault));
         self.meanwhile(machine, false, || chassis.system_disk.set_fault(None)).await;

@@ -292,7 +292,7 @@ enum Stop {
 pub fn simulate_slow_witness(seed: u64) -> Result<(), Box<Failure>> {
     let run = run_one(seed, false, LIMITS, move |executor| async move {
         let (mut dice, scheme) = (Dice::new(seed), Scheme::replica(2).expect("a scheme"));
-        let fleet = Fleet::with_real_timers(&executor, &mut dice, ROLES, scheme, 8 << 20).await;
+        let fleet = Fleet::with_real_timers(&executor, &mut dice, ROLES, scheme, 8 << 20, false).await;
         let mut story = Story::new(&fleet, dice);
         let id = fleet.make_volume("vm", 16 << 20).await;
         let copy = Duration::from_secs_f64(SLOW_JOURNAL_BYTES as f64 / SLOW_BYTES_PER_SECOND as f64);

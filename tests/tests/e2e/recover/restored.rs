@@ -144,10 +144,33 @@ mod soak {
         assert!(site.read(3, "v@s1").await == vec![1; VOLUME_BYTES as usize]);
     }
 
+    #[test]
+    fn garbage_is_kept_for_a_dead_host_only_after_a_start_that_no_quorum_has_seen() {
+        let mut hosts = xsan_tests::Hosts::started(4);
+        let is_kept = |hosts: &xsan_tests::Hosts| hosts.run(1, &["health"]).stdout.contains("HISTORY_UNCONFIRMED");
+        hosts.kill(4);
+        eventually(SECONDS, "n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("up".into()) });
+        let restart = |hosts: &mut xsan_tests::Hosts, nodes: &[usize]| {
+            nodes.iter().for_each(|node| hosts.kill(*node));
+            nodes.iter().for_each(|node| hosts.restart(*node));
+            // A start has then either named the dead host, or never will.
+            eventually(SECONDS, "they follow a leader", || {
+                let commits = |node| hosts.run(node, &["pool", "set", "default", "--on-full", "error"]).code == 0;
+                if (1..=3).all(commits) { Ok(()) } else { Err("not yet".into()) }
+            });
+        };
+        (1..=3).for_each(|node| restart(&mut hosts, &[node]));
+        assert!(!is_kept(&hosts));
+        restart(&mut hosts, &[1, 2, 3]);
+        assert!(is_kept(&hosts));
+        hosts.ok(2, &["cluster", "confirm-history", "--yes"]);
+        restart(&mut hosts, &[3]);
+        assert!(!is_kept(&hosts));
+    }
+
     /// Host 1 has a newer history, and is stopped. The older one has deleted the volume `big`, and has filled its disks with `more`.
     async fn with_full_older_history() -> Site {
         let mut site = Site::new(3, ["--ec", "2+1"]);
-        site.ok(1, &["pool", "set", "p", "--unprotected-writes", "wait"]);
         for (volume, size) in [("big", "256MiB"), ("more", "256MiB"), ("trashed", "1MiB")] {
             site.ok(1, &["volume", "create", volume, "--size", size]);
         }
@@ -157,7 +180,7 @@ mod soak {
         site.kill(&[1]);
         site.restore(2);
         site.start(&[2, 3]);
-        site.wait_for_problem(2, "xsan pool set p --unprotected-writes allow");
+        site.wait_for_problem(2, "xsan cluster confirm-history");
         site.ok(2, &["volume", "delete", "big", "--yes", "--now"]);
         assert!(site.write_chunks(2, "more", 0..BIG_CHUNKS).await < BIG_CHUNKS, "both cannot fit");
         site
@@ -183,7 +206,7 @@ mod soak {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_full_pool_whose_writes_wait_frees_nothing_that_the_newer_history_needs() {
+    async fn a_full_pool_frees_nothing_that_the_newer_history_needs() {
         let mut site = with_full_older_history().await;
         site.spawn(1);
         (1..=3).for_each(|host| site.wait_for_problem(host, "METADATA_DIVERGED"));
@@ -204,8 +227,8 @@ mod soak {
         let site = with_full_older_history().await;
         assert!(site.run(2, &["volume", "trash"]).stdout.contains("trashed"), "a purge frees nothing");
         site.wait_for_problem(2, "deleting frees no space now");
-        site.ok(2, &["pool", "set", "p", "--unprotected-writes", "allow"]);
-        site.wait_for_problem(2, "xsan pool set p --unprotected-writes wait");
+        assert_eq!(site.ok(2, &["cluster", "confirm-history", "--yes"])["nodes"][0], "h1");
+        assert!(!site.run(3, &["health"]).stdout.contains("HISTORY_UNCONFIRMED"));
         assert_eq!(site.write_chunks(2, "more", 0..BIG_CHUNKS).await, BIG_CHUNKS);
     }
 }

@@ -8,6 +8,7 @@ use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
 use xsan_model::moves::Moves;
+use xsan_model::observer::Observer;
 use xsan_model::ownership::Ownership;
 use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
@@ -102,6 +103,11 @@ fn every_rule_of_cluster_recovery_is_needed() {
 #[test]
 fn every_rule_of_restored_hosts_is_needed() {
     every_rule_is_needed::<History>();
+}
+
+#[test]
+fn every_rule_of_an_observer_is_needed() {
+    every_rule_is_needed::<Observer>();
 }
 
 #[test]

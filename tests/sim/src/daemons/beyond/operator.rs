@@ -252,6 +252,9 @@ impl Operator {
         let stopped = machine.clone().filter(|machine| machine.daemon().is_none());
         match (problem.code.as_str(), stopped) {
             ("LINK_BROKEN", _) => self.fleet.cables.mend(),
+            ("HISTORY_UNCONFIRMED", _) if self.stopped().is_empty() => {
+                daemon.call::<Value>("POST /v1/cluster/confirm-history", &json!({})).await?;
+            }
             ("NODE_DOWN" | "NODE_SILENT", Some(machine)) if is_retiring => {
                 return self.retire(daemon, machine, problem).await;
             }

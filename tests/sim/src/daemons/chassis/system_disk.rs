@@ -1,10 +1,10 @@
 //! A system disk that fails for a while, under the directories and shard indexes that it holds.
 
-use super::lock;
 use crate::disk::EIO;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use tokio::sync::watch;
 use xsan_env::file::MemoryDirectory;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::scratch::Scratch;
@@ -25,24 +25,41 @@ pub(in crate::daemons) enum SystemFault {
     /// Reads still succeed, as from the page cache.
     WritesFail,
     AllFails,
+    /// Writes of files wait until the fault ends. The calls of a shard index cannot wait here, so they succeed.
+    Hangs,
 }
 
 /// Clones share it.
 #[derive(Clone, Default)]
-pub(in crate::daemons) struct SystemDisk(Arc<Mutex<Option<SystemFault>>>);
+pub(in crate::daemons) struct SystemDisk(watch::Sender<Option<SystemFault>>);
 
 impl SystemDisk {
     pub fn set_fault(&self, fault: Option<SystemFault>) {
-        *lock(&self.0) = fault;
+        self.0.send_replace(fault);
+    }
+
+    fn fault(&self) -> Option<SystemFault> {
+        *self.0.borrow()
+    }
+
+    /// The end of a write, which has its effect first.
+    fn complete<'a>(&self, write: Pending<'a, ()>) -> Pending<'a, ()> {
+        let mut fault = self.0.subscribe();
+        Box::pin(async move {
+            let written = write.await;
+            fault.wait_for(|fault| *fault != Some(SystemFault::Hangs)).await.ok();
+            written
+        })
     }
 
     pub(super) fn check_write(&self) -> io::Result<()> {
-        let errno = lock(&self.0).map(|fault| if fault == SystemFault::Full { ENOSPC } else { EIO });
+        let errors = self.fault().filter(|fault| *fault != SystemFault::Hangs);
+        let errno = errors.map(|fault| if fault == SystemFault::Full { ENOSPC } else { EIO });
         errno.map_or(Ok(()), |errno| Err(io::Error::from_raw_os_error(errno)))
     }
 
     pub(super) fn check_read(&self) -> io::Result<()> {
-        if *lock(&self.0) == Some(SystemFault::AllFails) { Err(io::Error::from_raw_os_error(EIO)) } else { Ok(()) }
+        if self.fault() == Some(SystemFault::AllFails) { Err(io::Error::from_raw_os_error(EIO)) } else { Ok(()) }
     }
 
     fn holding<T>(&self, inner: T) -> Stored<T> {
@@ -85,7 +102,7 @@ impl Directory for Stored<MemoryDirectory> {
         after(self.disk.check_read(), || self.inner.read(name))
     }
     fn replace_atomic(&self, name: &str, bytes: Vec<u8>) -> Pending<'static, ()> {
-        after(self.disk.check_write(), || self.inner.replace_atomic(name, bytes))
+        self.disk.complete(after(self.disk.check_write(), || self.inner.replace_atomic(name, bytes)))
     }
     fn append(&self, name: &str) -> Pending<'static, Box<dyn AppendFile>> {
         let (file, disk) = (after(self.disk.check_read(), || self.inner.append(name)), self.disk.clone());
@@ -102,13 +119,13 @@ impl Directory for Stored<MemoryDirectory> {
 impl AppendFile for Stored<Box<dyn AppendFile>> {
     fn append(&mut self, bytes: Vec<u8>) -> Pending<'_, ()> {
         // The page cache takes it, and the sync fails.
-        let is_cached = *lock(&self.disk.0) == Some(SystemFault::WritesFail);
+        let is_cached = self.disk.fault() == Some(SystemFault::WritesFail);
         after(if is_cached { Ok(()) } else { self.disk.check_write() }, || self.inner.append(bytes))
     }
     fn sync(&mut self) -> Pending<'_, ()> {
         // What was appended has its space.
-        let is_full = *lock(&self.disk.0) == Some(SystemFault::Full);
-        after(if is_full { Ok(()) } else { self.check_or_poison() }, || self.inner.sync())
+        let is_full = self.disk.fault() == Some(SystemFault::Full);
+        self.disk.complete(after(if is_full { Ok(()) } else { self.check_or_poison() }, || self.inner.sync()))
     }
     fn truncate(&mut self, bytes: u64) -> Pending<'_, ()> {
         after(self.disk.check_read(), || self.inner.truncate(bytes))

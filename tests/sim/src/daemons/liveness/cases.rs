@@ -1,5 +1,6 @@
 //! Every single fault of three clusters.
 
+use crate::daemons::chassis::SystemFault;
 use crate::daemons::machine::Role;
 use std::fmt;
 use xsan_types::Scheme;
@@ -41,6 +42,7 @@ impl Cluster {
 pub(super) enum Fault {
     Host(HostFault, usize),
     Disk(DiskFault, usize),
+    System(SystemFault, usize),
     Link(LinkFault, usize, usize),
 }
 
@@ -90,6 +92,7 @@ fn faults(machines: usize) -> Vec<Fault> {
     for one in 0..machines {
         faults.extend([HostFault::Killed, HostFault::Frozen, HostFault::Isolated].map(|it| Fault::Host(it, one)));
         faults.extend([DiskFault::Dead, DiskFault::Hung].map(|it| Fault::Disk(it, one)));
+        faults.extend([SystemFault::Full, SystemFault::AllFails, SystemFault::Hangs].map(|it| Fault::System(it, one)));
         for other in (0..machines).filter(|other| *other != one) {
             let link = |fault| Fault::Link(fault, one, other);
             faults.extend([LinkFault::OneWay, LinkFault::Firewall].map(link));
@@ -106,6 +109,7 @@ impl fmt::Display for Case {
         let fault = match self.fault {
             Fault::Host(fault, at) => format!("{fault:?}:{}", at + 1),
             Fault::Disk(fault, at) => format!("{fault:?}:{}", at + 1),
+            Fault::System(fault, at) => format!("system-{fault:?}:{}", at + 1),
             Fault::Link(fault, one, other) => format!("{fault:?}:{}-{}", one + 1, other + 1),
         };
         write!(f, "{}/{}", self.cluster.name, fault.to_lowercase())

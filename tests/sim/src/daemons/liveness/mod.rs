@@ -71,10 +71,11 @@ pub fn simulate_liveness(case: Case, seed: u64, lasts: Duration, print: bool) ->
 }
 
 /// A healthy cluster with a guest on each host.
-async fn begin(executor: &Executor, mut dice: Dice, Case { cluster, .. }: Case) -> Story {
+async fn begin(executor: &Executor, mut dice: Dice, Case { cluster, fault }: Case) -> Story {
     let scheme = cluster.scheme(dice.word());
     executor.note(|| format!("the pool is {scheme}"));
-    let fleet = Fleet::with_real_timers(executor, &mut dice, cluster.roles, scheme, 1 << 20).await;
+    let has_chassis = matches!(fault, Fault::System(..));
+    let fleet = Fleet::with_real_timers(executor, &mut dice, cluster.roles, scheme, 1 << 20, has_chassis).await;
     let mut story = Story::new(&fleet, dice);
     let is_ready = || async { fleet.voters() == cluster.voters && is_healthy(&fleet.status().await) };
     story.wait_for(READY_WITHIN, "the cluster is healthy", is_ready).await;
@@ -148,6 +149,7 @@ fn inject(story: &mut Story, fault: Fault) -> Option<Arc<Machine>> {
         }
         Fault::Disk(DiskFault::Dead, at) => machines[at].storage.set_dead(true),
         Fault::Disk(DiskFault::Hung, at) => machines[at].storage.hang(Operation::Any),
+        Fault::System(fault, at) => machines[at].chassis().system_disk.set_fault(Some(fault)),
         Fault::Link(fault, one, other) => {
             let ends = [one, other].map(|at| machines[at].address());
             let breakage = match fault {
