@@ -2,6 +2,9 @@
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 /// Name of that file.
 pub(super) const FILE: &str = "xsan.log";
@@ -12,9 +15,75 @@ const APPENDS: i32 = 0o2000;
 /// Bytes between two looks at its length.
 const LOOK_EVERY: usize = 1 << 20;
 
+/// How long the caller waits for its line, and how many lines may wait after that.
+const WRITTEN_WITHIN: Duration = Duration::from_millis(100);
+const WAITING_LINES_MAX: usize = 4096;
+
+static DETACHED: OnceLock<Mutex<Detached>> = OnceLock::new();
+
+/// Where the lines of this process go.
+#[derive(Default)]
+pub(super) struct Output(Log);
+
+impl Output {
+    /// From now on, a thread writes them. That must wait until the process has forked.
+    pub(super) fn detach() {
+        if let Ok(detached) = Detached::new(Log::default()) {
+            DETACHED.get_or_init(|| Mutex::new(detached));
+        }
+    }
+}
+
+impl Write for Output {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        match DETACHED.get() {
+            Some(detached) => detached.lock().unwrap_or_else(PoisonError::into_inner).write(line),
+            None => self.0.write(line),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes on a thread of its own, so that a system disk or a journal that hangs stops no guest. Unless it does, a line is written
+/// when the call returns, and survives a crash.
+struct Detached {
+    lines: Sender<Vec<u8>>,
+    written: Receiver<()>,
+    waiting: usize,
+}
+
+impl Detached {
+    fn new(mut output: impl Write + Send + 'static) -> io::Result<Self> {
+        let ((lines, queue), (done, written)) = (channel::<Vec<u8>>(), channel());
+        std::thread::Builder::new().name("log".to_owned()).spawn(move || {
+            for line in queue {
+                let _ = (output.write_all(&line), done.send(()));
+            }
+        })?;
+        Ok(Self { lines, written, waiting: 0 })
+    }
+}
+
+impl Write for Detached {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.waiting -= self.written.try_iter().count();
+        if self.waiting < WAITING_LINES_MAX && self.lines.send(line.to_vec()).is_ok() {
+            self.waiting += usize::from(self.waiting > 0 || self.written.recv_timeout(WRITTEN_WITHIN).is_err());
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Stderr, kept short.
 #[derive(Default)]
-pub(super) struct Log {
+struct Log {
     since_look: usize,
 }
 
@@ -60,6 +129,16 @@ fn keep_short(log: &Path, bytes_max: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_log_that_hangs_delays_no_caller_and_keeps_its_first_lines() {
+        let (mut reader, pipe) = io::pipe().expect("a pipe");
+        let mut log = Detached::new(pipe).expect("a thread");
+        (0..2 * WAITING_LINES_MAX).for_each(|_| log.write_all(&[7; 1024]).expect("taken"));
+        drop(log);
+        let lines = io::copy(&mut reader, &mut io::sink()).expect("read") as usize / 1024;
+        assert!((WAITING_LINES_MAX..2 * WAITING_LINES_MAX).contains(&lines), "{lines}");
+    }
 
     #[test]
     fn a_log_begins_anew_when_it_is_long_and_what_was_in_it_is_kept_once() {

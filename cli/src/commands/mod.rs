@@ -253,6 +253,9 @@ pub fn run() -> ExitCode {
     if matches!(cli.command, Command::Node(NodeCommand::Run(_))) {
         service::start_exit_monitor();
     }
+    if is_server {
+        log::Output::detach();
+    }
     let runtime = match os::build_runtime(1) {
         Ok(runtime) => runtime,
         Err(error) => return Failure::io("cannot start the I/O runtime")(error).report(output),
@@ -290,7 +293,7 @@ fn init_logs(filter: Option<&str>, server: bool) {
         Some(filter) => EnvFilter::new(filter),
         None => EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default)),
     };
-    let stderr = std::sync::Mutex::new(log::Log::default());
+    let stderr = std::sync::Mutex::new(log::Output::default());
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr).with_target(false);
     let is_colourful = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|set| set.is_empty());
     let _ = logs.with_ansi(is_colourful).try_init();

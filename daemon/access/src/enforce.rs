@@ -26,14 +26,28 @@ pub fn enforce(
     let context = Arc::new(context);
     gateway.set_gate(Arc::new(SharedGate(Arc::clone(&context))));
     let sockets = Sockets::new(context, gateway.clone(), dir.to_owned());
-    member.env.spawn("access", follow(member.clone(), gateway.clone(), sockets))
+    // Side by side, because sockets may wait for the system disk.
+    let (reviews, sockets) = (review_access(member.clone(), gateway.clone()), keep_sockets(member.clone(), sockets));
+    member.env.spawn("access", async { tokio::join!(biased; reviews, sockets).0 })
 }
 
-async fn follow(member: Member, gateway: Server, mut sockets: Sockets) {
+async fn review_access(member: Member, gateway: Server) {
     let mut applied = member.group.subscribe();
-    applied.borrow_and_update();
     let mut before = member.view();
     gateway.review_access();
+    while applied.changed().await.is_ok() {
+        let view = member.view();
+        let is_rule = |table| matches!(table, Table::AccessSettings | Table::Clients | Table::Grants);
+        if view.changed_records(&before).any(|key| is_rule(key.table)) {
+            gateway.review_access();
+        }
+        before = view;
+    }
+}
+
+async fn keep_sockets(member: Member, mut sockets: Sockets) {
+    let mut applied = member.group.subscribe();
+    let mut before = member.view();
     sockets.update(&before, before.live_volumes().map(|volume| volume.id).collect()).await;
     loop {
         let changed = match sockets.has_failures() {
@@ -44,10 +58,6 @@ async fn follow(member: Member, gateway: Server, mut sockets: Sockets) {
             return;
         }
         let view = member.view();
-        let is_rule = |table| matches!(table, Table::AccessSettings | Table::Clients | Table::Grants);
-        if view.changed_records(&before).any(|key| is_rule(key.table)) {
-            gateway.review_access();
-        }
         sockets.update(&view, view.changed_volumes(&before)).await;
         before = view;
     }

@@ -58,8 +58,11 @@ impl Sockets {
         // All removals come first, because another volume may need the name.
         for &id in &volumes {
             if self.listening.get(&id).is_some_and(|(current, _)| wanted(view, id).as_ref() != Some(current))
-                && let Some((_, task)) = self.listening.remove(&id)
+                && let Some((socket, task)) = self.listening.remove(&id)
             {
+                // The listener would remove it on a thread that guests need, and the system disk may hang.
+                let path = volume_socket(&self.dir, socket.volume.as_str());
+                drop(self.context.member.env.blocking(move || fs::remove_file(path)).await);
                 task.abort();
                 task.join().await;
             }
@@ -81,8 +84,10 @@ impl Sockets {
     async fn listen(&mut self, volume: VolumeId, socket: &Wanted) -> io::Result<TaskHandle> {
         let uid = xsan_api::user_id(socket.user.as_str())?;
         let folder = self.dir.join(VOLUME_SOCKETS_FOLDER);
-        fs::create_dir_all(&folder)?;
-        fs::set_permissions(&folder, Permissions::from_mode(0o755))?;
+        let prepare = move || {
+            fs::create_dir_all(&folder).and_then(|()| fs::set_permissions(&folder, Permissions::from_mode(0o755)))
+        };
+        self.context.member.env.blocking(prepare).await?;
         let path = volume_socket(&self.dir, socket.volume.as_str());
         let listener = Listener::unix(&path, &UnixOptions { mode: 0o600, group: None }).await?;
         if !listener.may_be_kept(Purpose::NewClient) {

@@ -133,6 +133,7 @@ pub(crate) struct Device {
     pub(crate) index: Arc<dyn ShardIndex>,
     /// When a host fails, its peers ask for thousands of shards at once.
     index_calls: Queue,
+    pub(crate) running_index_calls: Arc<Unanswered>,
     pub(crate) backlog: Backlog,
     /// Something completed: appends in flight, lengths.
     pub(crate) progress: Notify,
@@ -306,6 +307,7 @@ impl Device {
             counters: Counters::default(),
             index,
             index_calls: Queue::default(),
+            running_index_calls: Arc::default(),
             backlog: Backlog::new(!inner.shards.is_exact()),
             progress: Notify::new(),
             tenancy: AsyncMutex::new(()),
@@ -740,8 +742,12 @@ impl Device {
         &self,
         call: impl FnOnce(&dyn ShardIndex) -> IndexResult<T> + Send + 'static,
     ) -> Result<T, NodeError> {
-        let index = Arc::clone(&self.index);
-        self.env.blocking_in(&self.index_calls, move || call(&*index)).await.map_err(|error| {
+        let (index, running, now) = (Arc::clone(&self.index), Arc::clone(&self.running_index_calls), self.env.now());
+        let watched = move || {
+            let _watch = running.watch(now);
+            call(&*index)
+        };
+        self.env.blocking_in(&self.index_calls, watched).await.map_err(|error| {
             tracing::error!(device = %self.id, %error, "shard index");
             self.faults.index.fetch_or(matches!(error, IndexError::Stopped), Ordering::Relaxed);
             NodeError::DeviceFailed

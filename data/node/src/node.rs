@@ -394,7 +394,20 @@ impl Node {
         self.responsive().filter_map(|device| device.unanswered.oldest()).min()
     }
 
-    /// The same of one of its devices.
+    /// When the oldest call of a device's shard index was made that is still running.
+    #[must_use]
+    pub fn oldest_index_call(&self, device: DeviceId) -> Option<xsan_env::Moment> {
+        self.device(device).ok()?.running_index_calls.oldest()
+    }
+
+    /// Fails a device because its shard index hangs, as if that could not be written.
+    pub fn fail_index(&self, id: DeviceId) {
+        if self.device(id).is_ok_and(|device| !device.faults.index.swap(true, Ordering::Relaxed)) {
+            tracing::error!(device = %id, "the shard index does not respond; the system disk may hang");
+        }
+    }
+
+    /// As [`Node::oldest_unanswered`], for one device.
     #[must_use]
     pub fn oldest_unanswered_of(&self, device: DeviceId) -> Option<xsan_env::Moment> {
         self.device(device).ok()?.unanswered.oldest()

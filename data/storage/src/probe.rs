@@ -21,6 +21,9 @@ pub(crate) const NOTICED_WITHIN: Duration = PROBE_EVERY.saturating_mul(4);
 /// A disk that completes nothing for so many periods of the probe refuses calls, just before its host is marked down.
 const HUNG_AFTER_PERIODS: u32 = 5;
 
+/// The same for one whose shard index does not end a call. The first period only notices the call.
+const INDEX_HUNG_AFTER_PERIODS: u32 = HUNG_AFTER_PERIODS - 1;
+
 /// How often a log without a mirror is checked for space.
 const MIRROR_EVERY: Duration = Duration::from_secs(60);
 
@@ -178,14 +181,21 @@ async fn watch_for_hang(env: &Env, node: &Node, device: DeviceId) {
 /// Probes until it is aborted. A round begins only after the previous one has ended, so that no requests pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     let (mut has_failed_flush, mut mirrored) = (false, probe.env.now());
+    let (mut index_call, mut index_periods) = (None, 0);
     loop {
+        // The index is on the system disk, and no shard can be stored without it.
+        let earlier = std::mem::replace(&mut index_call, node.oldest_index_call(device));
+        index_periods = if earlier.is_some() && earlier == index_call { index_periods + 1 } else { 0 };
+        if PROBE_EVERY * index_periods >= WRITE_HANGS_AFTER {
+            node.fail_index(device);
+        }
         let was_unreadable = node.is_unreadable(device);
         probe.note(Some(probe.env.now()));
         // Together, so that both reads share the wake-ups of the disk's worker and of this thread.
         let check_superblock = async { node.set_unreadable(device, !probe.finds_superblock().await) };
         tokio::select! {
             biased;
-            _ = futures::future::join(check_superblock, node.check_stamp(device)) => node.set_hung(device, false),
+            _ = futures::future::join(check_superblock, node.check_stamp(device)) => node.set_hung(device, index_periods >= INDEX_HUNG_AFTER_PERIODS),
             () = watch_for_hang(&probe.env, &node, device) => {}
         }
         match (was_unreadable, node.is_unreadable(device)) {

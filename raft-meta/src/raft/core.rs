@@ -503,14 +503,18 @@ impl Core {
 
     /// The next step towards the right voters, if one is due: see [`voters::next_step`].
     fn improve_voters(&mut self) {
-        if self.node.raft.has_pending_conf() || self.machine.configuration.is_joint() {
+        // The library forgets who is active at each election timeout, and the next heartbeats tell it again.
+        let has_heard = self.node.raft.election_elapsed > self.ticks.heartbeat as usize;
+        if !has_heard || self.node.raft.has_pending_conf() || self.machine.configuration.is_joint() {
             return;
         }
         // A learner is promoted when it has all but the newest entries: else the new majority would wait for it.
         let last = self.node.raft.raft_log.committed;
         let progress = self.node.raft.prs();
         let is_current = |replica: ReplicaId| {
-            progress.get(replica.0).is_some_and(|peer| peer.matched + 64 >= last && peer.matched > 0)
+            // The node of a replica that waits for its disk is up.
+            let peer = progress.get(replica.0).filter(|peer| peer.recent_active || replica == self.replica);
+            peer.is_some_and(|peer| peer.matched + 64 >= last && peer.matched > 0)
         };
         let input = voters::Input::new(&self.machine, self.replica, &is_current);
         match voters::next_step(&input) {

@@ -88,11 +88,7 @@ impl KnownHistory {
 
     /// The recent part of the history, for [`KnownHistory::compare`] on a peer.
     pub fn greeting(&self) -> Vec<u8> {
-        let (mut greeting, unmet) = (self.encode(GREETING_TERMS), self.unmet.borrow());
-        if *unmet != Unmet::default() {
-            greeting.extend(postcard::to_allocvec(&*unmet).expect("only numbers"));
-        }
-        greeting
+        followed_by(self.encode(GREETING_TERMS), &self.unmet.borrow())
     }
 
     /// The hosts that may have a newer history: a host has started without asking them, and this one has not asked them since.
@@ -127,14 +123,14 @@ impl KnownHistory {
         });
     }
 
-    /// The history with all known terms, and without the unmet hosts.
+    /// The history with all known terms, and without the unmet hosts. A starting host must know the last confirmation.
     pub fn statement(&self) -> Vec<u8> {
-        self.encode(TERMS_MAX)
+        followed_by(self.encode(TERMS_MAX), &self.unmet.borrow().confirmation())
     }
 
     /// The content of [`HISTORY_FILE`].
     pub(super) fn file(&self) -> Vec<u8> {
-        let statement = self.statement();
+        let statement = self.encode(TERMS_MAX);
         [MAGIC, &crc32c(&statement).0.to_le_bytes(), &statement].concat()
     }
 
@@ -213,4 +209,11 @@ impl KnownHistory {
             self.changed.notify_one();
         }
     }
+}
+
+fn followed_by(mut statement: Vec<u8>, unmet: &Unmet) -> Vec<u8> {
+    if *unmet != Unmet::default() {
+        statement.extend(postcard::to_allocvec(unmet).expect("only numbers"));
+    }
+    statement
 }

@@ -25,6 +25,11 @@ impl Unmet {
         Self { confirmed_until: until, ..Self::default() }
     }
 
+    /// Without the hosts.
+    pub(super) fn confirmation(&self) -> Self {
+        Self::of_confirmation(self.confirmed_until)
+    }
+
     /// Returns whether there was anything to learn.
     pub(super) fn merge(&mut self, other: Self) -> bool {
         let before = self.clone();

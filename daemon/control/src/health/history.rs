@@ -69,7 +69,7 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     }
     let nodes = names(&unmet);
     let message = format!(
-        "the metadata quorum has restarted without {nodes}. If a host was restored from an image, {nodes} may have newer metadata, \
+        "a host has started without {nodes}, and without reaching a running quorum. If it was restored from an image, {nodes} may have newer metadata, \
          so deleted and overwritten data is kept. Writes stop when it has filled the disks"
     );
     let advice = format!(

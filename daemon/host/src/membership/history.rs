@@ -18,8 +18,8 @@ use xsan_wire::{CallError, ServiceId};
 const ASK_FOR: Duration = Duration::from_secs(2);
 /// The same for a host that accepts connections. It may be slow, or frozen for good.
 const ASK_SLOW_FOR: Duration = Duration::from_secs(10);
-/// Hosts that respond this much later than the first are named as unmet. Naming all at once would make every host ask every other.
-const NAME_AFTER: Duration = Duration::from_millis(250);
+/// So many hosts are asked to vouch. Any one that follows a leader can.
+const VOUCHERS_MAX: usize = 4;
 const ASK_UNMET_EVERY: Duration = Duration::from_secs(1);
 
 /// Asks a host for the history that it knows of.
@@ -42,7 +42,15 @@ impl Request for History {
 /// Asks a host to confirm that a quorum runs without the caller. The response is its greeting at that time.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Vouch;
-xsan_cluster::request!(Vouch -> Vec<u8>);
+
+impl Request for Vouch {
+    const OPERATION: Operation = Operation::Vouch;
+    type Response = Vec<u8>;
+
+    fn encode(greeting: Vec<u8>) -> Option<Vec<u8>> {
+        Some(greeting)
+    }
+}
 
 impl Membership {
     /// Runs until it is aborted.
@@ -75,31 +83,28 @@ impl Membership {
     /// The replica is silent until all hosts have responded, a quorum has vouched for its history, or its greeting names the others.
     async fn ask_all_at_start(&self) {
         let (env, group, peers) = (&self.member.env, &self.member.group, self.peers());
-        let (voters, majority) = (self.other_voters(), group.status().borrow().configuration.voters.len() / 2 + 1);
+        let (voters, is_empty) = (self.other_voters(), group.status().borrow().applied == 0);
         let ask = |node: NodeId| async move { self.ask_at_start(node).await.then_some(node) };
         // Its network may not be up yet, and it could not use its replica anyway.
-        let (first, mut responses) = loop {
+        let (mut response, mut responses) = loop {
             let mut responses =
                 FuturesUnordered::from_iter(peers.iter().copied().map(ask)).filter_map(std::future::ready);
             let first = responses.next().await;
-            if first.is_some() || voters.is_empty() || peers.is_empty() {
+            if first.is_some() || voters.is_empty() && !is_empty || peers.is_empty() {
                 break (first, responses);
             }
         };
-        let (mut missed, began, mut vouchers) = (BTreeSet::from_iter(peers), env.now(), FuturesUnordered::new());
-        let mut response = first;
+        let (mut missed, mut vouchers) = (BTreeSet::from_iter(peers), FuturesUnordered::new());
+        let mut deadline = env.sleep(ASK_FOR);
         while let Some(node) = response.take().filter(|node| missed.remove(node) && !missed.is_empty()) {
-            if vouchers.is_empty() || voters.contains_key(&node) {
+            if vouchers.len() < VOUCHERS_MAX {
                 vouchers.push(self.wait_for_voucher(node));
             }
-            // Waiting costs the other hosts nothing if they do not need this one.
-            let is_dispensable = voters.keys().filter(|voter| !missed.contains(voter)).count() >= majority;
-            let deadline = began.after(if is_dispensable { ASK_FOR } else { NAME_AFTER });
             tokio::select! {
                 biased;
                 _ = vouchers.next() => missed.clear(),
                 Some(node) = responses.next() => response = Some(node),
-                () = env.sleep(deadline.since(env.now())) => {}
+                () = &mut deadline => {}
             }
         }
         drop(vouchers);
@@ -112,9 +117,11 @@ impl Membership {
 
     /// Returns only if the host vouches.
     async fn wait_for_voucher(&self, node: NodeId) {
-        match xsan_cluster::rpc::call(&self.links.peer(node), &Vouch, ASK_FOR).await {
-            Some(greeting) => self.member.group.known_history().compare(node, &greeting),
-            None => std::future::pending().await,
+        match self.request(node, Vouch::OPERATION).await {
+            Ok(greeting) => self.member.group.known_history().compare(node, &greeting),
+            // An older release keeps no garbage anyway.
+            Err(CallError::NotOffered) => {}
+            Err(_) => std::future::pending().await,
         }
     }
 
@@ -152,8 +159,9 @@ impl Membership {
         let (mut unmet, mut logged) = (known.unmet(), BTreeSet::new());
         loop {
             unmet.mark_unchanged();
-            let peers = self.peers();
-            known.retain_unmet(|node| peers.contains(node));
+            let (view, peers) = (self.member.view(), self.peers());
+            // The view may be from before a host has joined.
+            known.retain_unmet(|node| peers.contains(node) || !view.nodes.contains_key(node));
             let ask = |node| async move {
                 if self.ask(node).await {
                     known.retain_unmet(|other| *other != node);
@@ -190,13 +198,16 @@ impl Membership {
 
     /// Returns whether the host has responded. It learns this host's history from the greeting that precedes the request.
     async fn ask(&self, node: NodeId) -> bool {
-        let (peer, operation) = (self.links.peer(node), History::OPERATION as u16);
-        match peer.request(History::CLASS, ServiceId::MEMBERSHIP, operation, b"null", ASK_FOR).await {
+        match self.request(node, History::OPERATION).await {
             Ok(statement) => self.member.group.known_history().compare(node, &statement),
             Err(CallError::Unavailable | CallError::Full) => return false,
             // An older release.
             Err(_) => {}
         }
         true
+    }
+
+    async fn request(&self, node: NodeId, operation: Operation) -> Result<Vec<u8>, CallError> {
+        self.links.peer(node).request(History::CLASS, ServiceId::MEMBERSHIP, operation as u16, b"null", ASK_FOR).await
     }
 }

@@ -385,10 +385,13 @@ impl Scenario {
         if self.disks[LARGE].snapshot.is_some() {
             self.toggle_snapshot().await;
         }
-        let home = Arc::clone(&self.disks[LARGE].home);
-        let machine = self.story.other_than(&home);
+        let (home, trimmed) = (Arc::clone(&self.disks[LARGE].home), Arc::clone(&self.disks[FILLER].home));
+        // Only a new owner can free what that host has just trimmed.
+        let machine = if trimmed.number == home.number { self.story.other_than(&home) } else { trimmed };
         self.stop(&machine).await;
         self.disks[LARGE].overwrite(&self.fleet, 50).await;
+        let longest = self.disks[LARGE].longest_request;
+        self.story.note(|| format!("the longest request took {longest:.1?}"));
         while self.percent() > RESTORED_PERCENT && self.disks[LARGE].stamps.len() > 1 {
             self.disks[LARGE].trim_any(&self.fleet).await;
         }
