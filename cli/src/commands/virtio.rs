@@ -3,12 +3,13 @@
 use super::service::give_to_qemu;
 use raft_meta::{MetaState, Name};
 use rustix::io::Errno;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Handle;
 use xsan_env::descriptors::{self, Purpose};
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
@@ -20,7 +21,7 @@ use xsan_virt::disk::{NAMES_FOLDER, VIRTIO_FOLDER, virtio_socket as socket};
 
 /// They take this part of the files that the process may open. Guests, nodes and disks need the rest.
 const FILES_DIVISOR: usize = 4;
-/// Interval between attempts to create a socket while clients use the descriptors.
+/// Interval between attempts to create a socket while clients use the descriptors, or the system disk fails.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Keeps one socket for each volume, and a link to it under the volume's name.
@@ -36,56 +37,17 @@ pub(super) async fn keep(
         tracing::warn!(folder = %folder.display(), %error, "cannot create the directory for vhost-user sockets");
         return;
     }
-    let mut has_warned = false;
-    let mut links = BTreeMap::new();
-    let mut changes = cluster.changes();
-    let mut sockets: BTreeMap<VolumeId, Option<TaskHandle>> = BTreeMap::new();
+    let (env, mut changes) = (cluster.env().clone(), cluster.changes());
+    let (runtime, state) = (Handle::current(), State::default());
+    let mut sockets = Sockets { cluster, gateway, dir, options, for_qemu, runtime, state };
     loop {
         changes.borrow_and_update();
-        let view = cluster.view();
-        let gone = |id: &VolumeId| view.volume(*id).is_none();
-        sockets.retain(|id, task| {
-            let is_there = !gone(id);
-            task.iter().filter(|_| !is_there).for_each(TaskHandle::abort);
-            is_there
-        });
-        let (sockets_max, mut is_short) = (descriptors::limit() / FILES_DIVISOR, false);
-        for &id in view.volumes.keys().filter(|id| !gone(id)) {
-            if sockets.contains_key(&id) {
-                continue;
-            }
-            let path = socket(&dir, id);
-            let is_full = sockets.len() >= sockets_max;
-            let listening = match if is_full { Ok(None) } else { listen(&path, &options).await } {
-                Ok(None) => {
-                    if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(
-                            sockets = sockets.len(),
-                            files_max = descriptors::limit(),
-                            "some volumes have no vhost-user socket; raise LimitNOFILE and restart the daemon"
-                        );
-                    }
-                    is_short = !is_full;
-                    break;
-                }
-                Ok(Some(listener)) => {
-                    if for_qemu {
-                        give_to_qemu(&path);
-                    }
-                    let exports = Arc::new(One { id, cluster: Arc::clone(&cluster), all: gateway.exports() });
-                    Some(gateway.with_exports(exports).listen_for_virtio(listener))
-                }
-                Err(error) => {
-                    tracing::warn!(socket = %path.display(), %error, "cannot create the vhost-user socket");
-                    None
-                }
-            };
-            sockets.insert(id, listening);
-        }
-        update_links(&folder.join(NAMES_FOLDER), &mut links, &view);
-        let changed = match is_short {
-            true => cluster.env().timeout(RETRY_INTERVAL, changes.changed()).await,
-            false => Some(changes.changed().await),
+        let is_complete;
+        // The system disk may hang, and guests need this thread.
+        (is_complete, sockets) = env.blocking(move || (sockets.update(), sockets)).await;
+        let changed = match is_complete {
+            true => Some(changes.changed().await),
+            false => env.timeout(RETRY_INTERVAL, changes.changed()).await,
         };
         if matches!(changed, Some(Err(_))) {
             return;
@@ -93,21 +55,102 @@ pub(super) async fn keep(
     }
 }
 
-/// `links` are the links that exist in `folder`.
-fn update_links(folder: &Path, links: &mut BTreeMap<Name, VolumeId>, view: &MetaState) {
-    links.retain(|name, id| {
-        let is_current = view.volume_names.get(name) == Some(id);
-        if !is_current {
-            // If this fails, so does the next link of that name, which is logged.
-            let _ = std::fs::remove_file(folder.join(name.as_str()));
+struct Sockets {
+    cluster: Arc<dyn Cluster>,
+    gateway: Server,
+    dir: PathBuf,
+    options: UnixOptions,
+    for_qemu: bool,
+    runtime: Handle,
+    state: State,
+}
+
+#[derive(Default)]
+struct State {
+    listening: BTreeMap<VolumeId, TaskHandle>,
+    links: BTreeMap<Name, VolumeId>,
+    /// The files that could not be created. Each is logged once.
+    failed: BTreeSet<PathBuf>,
+    has_warned: bool,
+}
+
+impl Sockets {
+    /// Returns whether nothing is left to try again.
+    fn update(&mut self) -> bool {
+        let view = self.cluster.view();
+        let mut failed = BTreeMap::new();
+        let has_descriptors = self.update_sockets(&view, &mut failed);
+        self.update_links(&view, &mut failed);
+        for (path, error) in failed.iter().filter(|(path, _)| !self.state.failed.contains(*path)) {
+            tracing::warn!(path = %path.display(), %error, "cannot create a vhost-user socket or its link; will retry");
         }
-        is_current
-    });
-    for (name, id) in &view.volume_names {
-        if !links.contains_key(name) {
-            links.insert(name.clone(), *id);
-            if let Err(error) = std::os::unix::fs::symlink(format!("../{id}"), folder.join(name.as_str())) {
-                tracing::warn!(volume = %name, %error, "cannot create the link to the vhost-user socket");
+        self.state.failed = failed.into_keys().collect();
+        has_descriptors && self.state.failed.is_empty()
+    }
+
+    /// Returns `false` if clients use the descriptors that a socket needs.
+    fn update_sockets(&mut self, view: &MetaState, failed: &mut BTreeMap<PathBuf, io::Error>) -> bool {
+        let State { listening, has_warned, .. } = &mut self.state;
+        listening.retain(|id, task| {
+            let is_gone = view.volume(*id).is_none();
+            if is_gone {
+                // The listener would remove it on the thread of its task.
+                let _ = std::fs::remove_file(socket(&self.dir, *id));
+                task.abort();
+            }
+            !is_gone
+        });
+        let sockets_max = descriptors::limit() / FILES_DIVISOR;
+        for &id in view.volumes.keys().filter(|id| view.volume(**id).is_some()) {
+            if listening.contains_key(&id) {
+                continue;
+            }
+            let (path, is_full) = (socket(&self.dir, id), listening.len() >= sockets_max);
+            match if is_full { Ok(None) } else { self.runtime.block_on(listen(&path, &self.options)) } {
+                Ok(None) => {
+                    if !std::mem::replace(has_warned, true) {
+                        tracing::warn!(
+                            sockets = listening.len(),
+                            files_max = descriptors::limit(),
+                            "some volumes have no vhost-user socket; raise LimitNOFILE and restart the daemon"
+                        );
+                    }
+                    return is_full;
+                }
+                Ok(Some(listener)) => {
+                    if self.for_qemu {
+                        give_to_qemu(&path);
+                    }
+                    let exports = Arc::new(One { id, cluster: Arc::clone(&self.cluster), all: self.gateway.exports() });
+                    listening.insert(id, self.gateway.with_exports(exports).listen_for_virtio(listener));
+                }
+                Err(error) => drop(failed.insert(path, error)),
+            }
+        }
+        true
+    }
+
+    fn update_links(&mut self, view: &MetaState, failed: &mut BTreeMap<PathBuf, io::Error>) {
+        let (folder, links) = (self.dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER), &mut self.state.links);
+        links.retain(|name, id| {
+            let is_current = view.volume_names.get(name) == Some(id);
+            if !is_current {
+                let path = folder.join(name.as_str());
+                if let Some(error) = std::fs::remove_file(&path).err().filter(|it| it.kind() != io::ErrorKind::NotFound)
+                {
+                    failed.insert(path, error);
+                    return true;
+                }
+            }
+            is_current
+        });
+        for (name, id) in &view.volume_names {
+            if !links.contains_key(name) {
+                let path = folder.join(name.as_str());
+                match std::os::unix::fs::symlink(format!("../{id}"), &path) {
+                    Ok(()) => drop(links.insert(name.clone(), *id)),
+                    Err(error) => drop(failed.insert(path, error)),
+                }
             }
         }
     }
