@@ -79,8 +79,9 @@ impl Sockets {
     fn update(&mut self) -> bool {
         let view = self.cluster.view();
         let mut failed = BTreeMap::new();
+        self.remove_links(&view, &mut failed);
         let has_descriptors = self.update_sockets(&view, &mut failed);
-        self.update_links(&view, &mut failed);
+        self.add_links(&view, &mut failed);
         for (path, error) in failed.iter().filter(|(path, _)| !self.state.failed.contains(*path)) {
             tracing::warn!(path = %path.display(), %error, "cannot create a vhost-user socket or its link; will retry");
         }
@@ -90,9 +91,13 @@ impl Sockets {
 
     /// Returns `false` if clients use the descriptors that a socket needs.
     fn update_sockets(&mut self, view: &MetaState, failed: &mut BTreeMap<PathBuf, io::Error>) -> bool {
-        let State { listening, has_warned, .. } = &mut self.state;
+        let State { listening, has_warned, links, .. } = &mut self.state;
+        // A link that could not be removed must not lead a new guest to the former volume of that name.
+        let misnamed = links.iter().filter(|(name, id)| view.volume_names.get(*name).is_some_and(|now| now != *id));
+        let misnamed = BTreeSet::from_iter(misnamed.map(|(_, id)| *id));
+        let is_wanted = |id: &VolumeId| view.volume(*id).is_some() && !misnamed.contains(id);
         listening.retain(|id, task| {
-            let is_gone = view.volume(*id).is_none();
+            let is_gone = !is_wanted(id);
             if is_gone {
                 // The listener would remove it on the thread of its task.
                 let _ = std::fs::remove_file(socket(&self.dir, *id));
@@ -101,7 +106,7 @@ impl Sockets {
             !is_gone
         });
         let sockets_max = descriptors::limit() / FILES_DIVISOR;
-        for &id in view.volumes.keys().filter(|id| view.volume(**id).is_some()) {
+        for &id in view.volumes.keys().filter(|id| is_wanted(id)) {
             if listening.contains_key(&id) {
                 continue;
             }
@@ -130,7 +135,7 @@ impl Sockets {
         true
     }
 
-    fn update_links(&mut self, view: &MetaState, failed: &mut BTreeMap<PathBuf, io::Error>) {
+    fn remove_links(&mut self, view: &MetaState, failed: &mut BTreeMap<PathBuf, io::Error>) {
         let (folder, links) = (self.dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER), &mut self.state.links);
         links.retain(|name, id| {
             let is_current = view.volume_names.get(name) == Some(id);
@@ -144,6 +149,10 @@ impl Sockets {
             }
             is_current
         });
+    }
+
+    fn add_links(&mut self, view: &MetaState, failed: &mut BTreeMap<PathBuf, io::Error>) {
+        let (folder, links) = (self.dir.join(VIRTIO_FOLDER).join(NAMES_FOLDER), &mut self.state.links);
         for (name, id) in &view.volume_names {
             if !links.contains_key(name) {
                 let path = folder.join(name.as_str());

@@ -233,8 +233,8 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "HISTORY_UNCONFIRMED",
         severities: &["warning"],
         stalls: false,
-        meaning: "The metadata quorum has restarted while a host was down, which may have newer metadata. Deleted and \
-             overwritten data is kept, even if that fills the disks.",
+        meaning: "A host has started without a quorum while another one was down, which may have newer metadata. No data from \
+             before that start is freed, even if the disks fill up.",
         action: "Bring that host back. If no host was restored from an image, you can run `xsan cluster confirm-history` \
              instead.",
         page: "recover/restored-host.md",

@@ -25,7 +25,7 @@ pub enum Standing {
     Good,
     /// May go on voting, and is not chosen anew: its node is away, or it has not caught up.
     Away,
-    /// Votes until another can: its node is down, and its devices were set aside. It may still come back.
+    /// Votes until another can: its node is down or its replica silent, and its devices were set aside. It may still come back.
     Lost,
     /// Must not vote: its node is being emptied, or is the witness of a single host.
     Leaving,
@@ -92,7 +92,12 @@ impl Input {
                 _ if youngest(member.node) != Some(member.since) => Standing::Gone,
                 Some(NodeState::Draining) => Standing::Leaving,
                 _ if idle_witness.is_some_and(|witness| witness.id == member.node) => Standing::Leaving,
-                Some(NodeState::Down) if is_set_aside(&machine.state, member.node) => Standing::Lost,
+                Some(state)
+                    if (state == NodeState::Down || !is_current(replica))
+                        && is_set_aside(&machine.state, member.node) =>
+                {
+                    Standing::Lost
+                }
                 Some(NodeState::Down | NodeState::Suspect) => Standing::Away,
                 Some(NodeState::Joining | NodeState::Up) => Standing::Good,
             };

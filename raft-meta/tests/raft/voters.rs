@@ -275,6 +275,21 @@ fn the_metadata_says_who_stays_who_goes_and_who_is_awaited() {
     assert_eq!(standings(&machine, 7), (vec![gone, away, gone, good, away], vec![]));
 }
 
+#[test]
+fn a_silent_replica_on_a_running_node_is_lost_once_its_devices_are_set_aside() {
+    let (mut state, node, device) = (MetaState::new(ClusterId(0xc1), false), NodeId(1), xsan_types::DeviceId(1));
+    let [name, host] = ["n1", "h1"].map(|text| text.parse().unwrap());
+    state.apply(&Command::AddNode { name, host, rack: None, zone: None }).unwrap();
+    state.apply(&Command::SetNodeState { node, state: NodeState::Up }).unwrap();
+    state.apply(&Command::AddDevice { device, node, capacity: 1 << 40 }).unwrap();
+    state.apply(&Command::SetDeviceState { device, state: xsan_placement::DeviceState::Out }).unwrap();
+    state.set_aside.insert(device);
+    let mut machine = Machine::new(state);
+    machine.members.insert(ReplicaId(1), Member { node, since: 1 });
+    let standing = |is_current| Input::new(&machine, ReplicaId(2), &|_| is_current).members[0].standing;
+    assert_eq!([standing(true), standing(false)], [Standing::Good, Standing::Lost]);
+}
+
 /// How many vote in the end is at least what was, if the hosts that stay are enough for it.
 fn check_kept(before: &Input, after: &BTreeSet<u64>) {
     let staying = before.members.iter().filter(|member| member.standing < Standing::Leaving);

@@ -251,6 +251,11 @@ fn each_mode_detects_a_broken_rule() {
 mod soak {
     use super::{Canary, Options, SMALL, are_seen, daemons, simulate};
 
+    #[test]
+    fn a_waiting_write_gets_the_garbage_of_a_host_that_has_just_died() {
+        daemons(0x1_1ab3_2af8_052e, 4, "space");
+    }
+
     /// The care of idle volumes overtakes a gateway's take-over, and frees what that one is about to read.
     #[test]
     fn a_taker_that_is_overtaken_calls_nothing_lost() {

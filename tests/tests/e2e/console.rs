@@ -264,3 +264,52 @@ fn an_admin_secures_backs_up_and_restores_a_volume_and_replaces_another_hosts_di
     browser.wait_for("#report", "the cluster is shut down");
     assert_eq!(browser.errors, [""; 0]);
 }
+
+mod soak {
+    use super::*;
+    use xsan_mapper::mapping::{Mapping, Source};
+    use xsan_mapper::server;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_operator_unfences_a_certificate() {
+        let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+        let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
+        cluster.start();
+        cluster.create_volume("vm1", "16MiB");
+        let dir = cluster.home().join("app");
+        cluster.ok(&["client", "create", "app", "--dir", &dir.display().to_string()]);
+        cluster.ok(&["grant", "add", "vm1", "--client", "app"]);
+        let (env, name) = (xsan_env::OsRuntime::current(), "vm1".parse().expect("a name"));
+        let source = Source::Network { address: address.to_string(), tls_dir: Some(dir) };
+        let identity = server::identify(&env, &source, &name).await.expect("it exists");
+        let mapping = Mapping { source, identity, read_only: false, automatic: false };
+        let connect = async || server::connect(&env, &name, &mapping, &[]).await.ok();
+        let _connection = connect().await.expect("it has a grant");
+        cluster.kill();
+        cluster.start();
+        cluster.ok(&["volume", "fence", "vm1", "--yes"]);
+
+        let Some(mut browser) = Browser::start(&cluster.home()) else { return };
+        // The log also has the link of the first start.
+        log_in(&mut browser, || cluster.log().lines().rev().collect::<Vec<_>>().join("\n"));
+        browser.open("/volumes/vm1");
+        act(&mut browser, "unfence-clients", &[("confirm", "vm1")], "xsan volume unfence vm1");
+        assert!(connect().await.is_some(), "it is still fenced");
+    }
+
+    #[test]
+    fn an_admin_confirms_the_history_after_a_restart_without_a_host() {
+        let mut hosts = Hosts::started(3);
+        let Some(mut browser) = Browser::start(hosts.dir(1).parent().expect("the cluster's directory")) else { return };
+        log_in(&mut browser, || hosts.log());
+        [3, 2].into_iter().for_each(|node| hosts.kill(node));
+        hosts.restart(2);
+        let is_kept = || hosts.run(1, &["health"]).stdout.contains("HISTORY_UNCONFIRMED");
+        eventually(60, "garbage is kept", || if is_kept() { Ok(()) } else { Err("not yet".into()) });
+        browser.open("/");
+        browser.wait_for("main", "Confirm history");
+        submit(&mut browser, "confirm-history", &[("confirm", "confirm")], "xsan cluster confirm-history");
+        browser.wait_for("#report", "kept for n3");
+        assert!(!is_kept());
+    }
+}

@@ -128,11 +128,11 @@ struct SmallDisk(PathBuf);
 
 impl SmallDisk {
     /// Moves the directory of a stopped node to it, except for the device and the log of the test.
-    fn mount(dir: &Path) -> Result<Self, String> {
+    fn mount(dir: &Path, source: &[&str]) -> Result<Self, String> {
         let outside = dir.with_extension("outside");
         std::fs::rename(dir, &outside).expect("renamed");
         std::fs::create_dir(dir).expect("created");
-        let mounted = outcome(tool("mount").args(["-t", "tmpfs", "-o", "size=32M", "tmpfs"]).arg(dir));
+        let mounted = outcome(tool("mount").args(source).arg(dir));
         if mounted.code != 0 {
             return Err(mounted.stderr);
         }
@@ -165,7 +165,7 @@ impl Drop for SmallDisk {
 async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     let mut hosts = written().await;
     hosts.kill(3);
-    let disk = match SmallDisk::mount(&hosts.dir(3)) {
+    let disk = match SmallDisk::mount(&hosts.dir(3), &["-t", "tmpfs", "-o", "size=32M", "tmpfs"]) {
         Ok(disk) => disk,
         Err(reason) => return skipped(&format!("no file system can be mounted: {reason}")),
     };
@@ -180,6 +180,10 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     disk.fill(2 << 20);
     assert_named("SYSTEM_DISK_LOW", "warning");
     disk.fill(0);
+    eventually(SECONDS, "its vote is not counted on", || match hosts.run(1, &["what-if", "--lose", "n2"]).stdout {
+        outcome if outcome.contains("quorum") => Ok(()),
+        outcome => Err(outcome),
+    });
     // The log stops when its last page is full.
     for number in 0..32 {
         hosts.ok(1, &["volume", "create", &format!("v{number:0>60}"), "--size", "4MiB"]);
@@ -187,6 +191,7 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     assert_named("SYSTEM_DISK_FULL", "error");
     let own = hosts.status(3)["problems"].to_string();
     assert!(!own.contains("too few"), "{own}");
+    assert_data(&hosts, 3).await;
     std::fs::remove_file(hosts.dir(3).join("fill")).expect("removed");
     hosts.wait_until_whole(3, SECONDS);
     assert_data(&hosts, 3).await;
@@ -236,4 +241,46 @@ fn the_data_disks_hold_an_acknowledged_change_and_no_key() {
         holders += usize::from(contains(&image, "the-last-change"));
     }
     assert!(holders >= 2, "{holders} disks hold the change");
+}
+
+mod soak {
+    use super::*;
+
+    /// Every write to a file system waits while this lives.
+    struct Frozen(String);
+
+    impl Drop for Frozen {
+        fn drop(&mut self) {
+            drop(outcome(tool("fsfreeze").args(["--unfreeze", &self.0])));
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn guests_start_and_write_on_a_host_whose_system_disk_hangs() {
+        let mut hosts = written().await;
+        let (dir, image) = (hosts.dir(3), name(&hosts.dir(3).with_extension("img")));
+        hosts.kill(3);
+        succeed("mkfs.ext4", &["-q", &image, "128M"]);
+        let _disk = match SmallDisk::mount(&dir, &["-o", "loop", &image]) {
+            Ok(disk) => disk,
+            Err(reason) => return skipped(&format!("no file system can be mounted: {reason}")),
+        };
+        hosts.restart(3);
+        hosts.wait_until_whole(3, SECONDS);
+        succeed("fsfreeze", &["--freeze", &name(&dir)]);
+        let frozen = Frozen(name(&dir));
+        hosts.ok(3, &["volume", "create", "new", "--size", "16MiB"]);
+        let mut guest = hosts.connect(3, "new").await.expect("served");
+        guest.write(0, &data(), 0).await.expect("written");
+        // It seals a segment, whose shard needs the index.
+        hosts.ok(3, &["snapshot", "create", "new@s"]);
+        wait_for_problem(&hosts, 1, "SYSTEM_DISK_FAILED", "error");
+        wait_for_problem(&hosts, 1, "DEVICE_INDEX_FAILED", "warning");
+        assert_data(&hosts, 3).await;
+        drop(frozen);
+        hosts.wait_until_whole(3, SECONDS);
+        eventually(SECONDS, "its socket", || {
+            dir.join("virtio/by-name/new").metadata().map(drop).map_err(|it| it.to_string())
+        });
+    }
 }

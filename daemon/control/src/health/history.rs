@@ -70,7 +70,7 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     let nodes = names(&unmet);
     let message = format!(
         "a host has started without {nodes}, and without reaching a running quorum. If it was restored from an image, {nodes} may have newer metadata, \
-         so deleted and overwritten data is kept. Writes stop when it has filled the disks"
+         so no data from before that start is freed. All writes stop if the disks fill up"
     );
     let advice = format!(
         "bring {nodes} back. If no host was restored from an image, a snapshot or a backup, you can run `xsan cluster \
@@ -81,7 +81,7 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
         seen.filling.iter().any(|filling| filling.is_full && Some(filling.pool) == pool)
     };
     let lacks_space = |problem: &&mut Problem| match problem.code.as_str() {
-        "NEARFULL" | "POOL_FULL" | "DEVICE_FULL" | "WRITES_WAIT_FOR_REDUNDANCY" => true,
+        "NEARFULL" | "POOL_FULL" | "DEVICE_FULL" | "WRITES_UNPROTECTED" | "WRITES_WAIT_FOR_REDUNDANCY" => true,
         "VOLUME_WAITS" => is_in_full_pool(&problem.subject),
         _ => false,
     };

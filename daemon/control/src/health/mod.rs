@@ -101,7 +101,7 @@ pub struct Filling<'a> {
     pub excludes_reserve: bool,
     /// Deleted volumes of it can still be had back.
     pub has_trash: bool,
-    /// Devices are offline, and garbage is reclaimed only if the copies fit with their stand-ins.
+    /// Devices are offline, and garbage is kept for them, or reclaimed only if the copies fit with their stand-ins.
     pub keeps_garbage: bool,
 }
 
@@ -468,8 +468,10 @@ impl Found {
                 "device {id} of node {name} stores no new shards, because its index on the system disk cannot be used; the \
                  data disk is not at fault"
             );
-            let advice =
-                format!("free space on the system disk of {name}, or repair it; the device then returns by itself");
+            let advice = format!(
+                "free space on the system disk of {name}, or repair it; the device then returns by itself, after repeated \
+                 faults within 15 minutes"
+            );
             name_offline(self.warn("DEVICE_INDEX_FAILED", name, text, advice), seen, node, Some(id.as_str()));
         }
         let has_failed = |device: &&DeviceInfo| device.failed && !seen.has_failed_index(device);
@@ -541,10 +543,7 @@ impl Found {
                 format!("; at the growth rate of the last {} it will be full in {left}", in_words(growth.seconds))
             });
             let (garbage, advice) = match filling.keeps_garbage {
-                true => (
-                    "; while disks are offline, garbage may not be reclaimed (unprotected-writes=wait)",
-                    MORE_SPACE_OR_HOSTS,
-                ),
+                true => ("; while disks are offline, garbage may not be reclaimed", MORE_SPACE_OR_HOSTS),
                 false => ("", MORE_SPACE),
             };
             let advice = format!("{advice}{}", if filling.has_trash { TRASH } else { "" });

@@ -172,8 +172,16 @@ fn assess_among(
     let view = &*facts.view;
     let running = facts.nodes.iter().filter(|node| runs(node) && !scenario.stopped.contains(&node.id));
     let running: BTreeSet<NodeId> = running.map(|node| node.id).collect();
+    let mut voting = running.clone();
+    // A failure adds entries to the log, and a replica whose disk is full stops at one of them.
+    for node in facts.nodes.iter().filter(|_| !scenario.stopped.is_empty()) {
+        let disk = node.told().and_then(|report| report.system_disk.as_ref());
+        if matches!(disk.and_then(|disk| disk.low_space), Some((0, _))) {
+            voting.remove(&node.id);
+        }
+    }
     // The quorum is judged without relays, because its margin must hold when a relay fails.
-    let quorum = Quorum::of(facts, &running, links);
+    let quorum = Quorum::of(facts, &voting, links);
     let links = &links.without_bypassed(&running);
     let mut assessor = Assessor::new(facts, known, scenario, &running, links, &quorum);
     let all = || view.live_volumes();

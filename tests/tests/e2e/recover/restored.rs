@@ -171,7 +171,7 @@ mod soak {
     /// Host 1 has a newer history, and is stopped. The older one has deleted the volume `big`, and has filled its disks with `more`.
     async fn with_full_older_history() -> Site {
         let mut site = Site::new(3, ["--ec", "2+1"]);
-        for (volume, size) in [("big", "256MiB"), ("more", "256MiB"), ("trashed", "1MiB")] {
+        for (volume, size) in [("big", "256MiB"), ("more", "512MiB"), ("trashed", "1MiB")] {
             site.ok(1, &["volume", "create", volume, "--size", size]);
         }
         site.ok(1, &["volume", "delete", "trashed", "--yes"]);
@@ -182,11 +182,12 @@ mod soak {
         site.start(&[2, 3]);
         site.wait_for_problem(2, "xsan cluster confirm-history");
         site.ok(2, &["volume", "delete", "big", "--yes", "--now"]);
-        assert!(site.write_chunks(2, "more", 0..BIG_CHUNKS).await < BIG_CHUNKS, "both cannot fit");
+        assert!(site.write_chunks(2, "more", 0..MORE_CHUNKS).await < MORE_CHUNKS, "both cannot fit");
         site
     }
 
     const BIG_CHUNKS: u8 = 48;
+    const MORE_CHUNKS: u8 = 80;
     const CHUNK_BYTES: u64 = 4 << 20;
 
     impl Site {
@@ -229,7 +230,7 @@ mod soak {
         site.wait_for_problem(2, "deleting frees no space now");
         assert_eq!(site.ok(2, &["cluster", "confirm-history", "--yes"])["nodes"][0], "h1");
         assert!(!site.run(3, &["health"]).stdout.contains("HISTORY_UNCONFIRMED"));
-        assert_eq!(site.write_chunks(2, "more", 0..BIG_CHUNKS).await, BIG_CHUNKS);
+        assert_eq!(site.write_chunks(2, "more", 0..MORE_CHUNKS).await, MORE_CHUNKS);
     }
 }
 
