@@ -14,14 +14,15 @@ const OF_SLOW_HOSTS: [&str; 4] = ["NODE_SILENT", "DEVICE_SLOW", "JOURNAL_SHORT",
 /// Further warnings that are true while a host has failed.
 const OF_FAILURES: [&str; 5] =
     ["NODE_DOWN", "VOLUME_UNSERVED", "MOVE_WAITS", "VOLUME_INCOMPLETE", "COLD_SCRUB_INCOMPLETE"];
-/// Warnings and errors that are true while its disks reject writes.
-const OF_DISK_FAULTS: [&str; 6] = [
+/// Warnings and errors that are true while its disks reject writes. The directory of the cold tier then rejects its uploads too.
+const OF_DISK_FAULTS: [&str; 7] = [
     "DEVICE_FAILED",
     "DEVICE_FULL",
     "DEVICE_INDEX_FAILED",
     "DEVICE_MISSING",
     "METADATA_COPY_STALE",
     "SYSTEM_DISK_FAILED",
+    "TIER_SILENT",
 ];
 const FALSE_EVENTS: [&str; 5] = ["data_lost", "damage_found", "volume_write_conflict", "volume_full", "device_full"];
 const FALSE_LOG_LINES: [&str; 3] = ["panicked", "is corrupt", "TLS handshake failed"];
