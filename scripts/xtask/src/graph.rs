@@ -5,6 +5,25 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
+/// The root folders, lowest first. A folder's code uses only that folder and those before it.
+const FOLDERS: &[&str] = &[
+    "libs",
+    "erasure",
+    "placement",
+    "lsm-block",
+    "raft-meta",
+    "gateway",
+    "data",
+    "api",
+    "virt",
+    "backup",
+    "daemon",
+    "cli",
+    "tests",
+    "benches",
+    "scripts",
+];
+
 /// Each crate with the workspace crates its code may use. Tests (dev-dependencies) are free, except that nothing ever
 /// depends on the six at the end.
 const ALLOWED: &[(&str, &[&str])] = &[
@@ -131,12 +150,16 @@ const fn with<const N: usize>(base: &[&'static str], more: &[&'static str]) -> [
 /// What `cargo metadata` says, cut down to what matters here.
 #[derive(Deserialize)]
 pub struct Metadata {
+    #[serde(default)]
+    workspace_root: String,
     packages: Vec<Package>,
 }
 
 #[derive(Deserialize)]
 struct Package {
     name: String,
+    #[serde(default)]
+    manifest_path: String,
     publish: Option<Vec<String>>,
     dependencies: Vec<Dependency>,
 }
@@ -204,6 +227,26 @@ pub fn check(metadata: &Metadata) -> Vec<String> {
     findings
 }
 
+/// Every import against the order of [`FOLDERS`], and every crate outside of them.
+pub fn check_folders(metadata: &Metadata) -> Vec<String> {
+    let rank = |path: &str| {
+        let path = Path::new(path).strip_prefix(&metadata.workspace_root).ok()?;
+        FOLDERS.iter().position(|folder| path.starts_with(folder))
+    };
+    let mut findings = Vec::new();
+    for Package { name, manifest_path, dependencies, .. } in &metadata.packages {
+        let Some(own) = rank(manifest_path) else {
+            findings.push(format!("{name}: its root folder is not in the order of scripts/xtask/src/graph.rs"));
+            continue;
+        };
+        let in_code = dependencies.iter().filter(|dependency| dependency.kind.as_deref() != Some("dev"));
+        for used in in_code.filter_map(|dependency| rank(dependency.path.as_deref()?)).filter(|used| *used > own) {
+            findings.push(format!("{name}: {} may not use {}, which is above it", FOLDERS[own], FOLDERS[used]));
+        }
+    }
+    findings
+}
+
 /// Every dependency from outside that has no line of reason in `architecture` (the text of docs/ARCHITECTURE.md).
 pub fn check_reasons(metadata: &Metadata, architecture: &str) -> Vec<String> {
     let table = architecture.split_once("\n## Dependencies\n").map_or("", |(_, table)| table);
@@ -226,7 +269,7 @@ pub fn check_reasons(metadata: &Metadata, architecture: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ALLOWED, Metadata, TOP, check, check_reasons};
+    use super::{ALLOWED, Metadata, TOP, check, check_folders, check_reasons};
 
     fn workspace(extra: &str) -> Metadata {
         let mut packages: Vec<String> = ALLOWED
@@ -249,6 +292,21 @@ mod tests {
         assert_eq!(edge("lsm-block", "xsan-pool", "null"), ["lsm-block: may not depend on xsan-pool"]);
         assert_eq!(edge("xsan-types", "xsan-env", "\"build\""), ["xsan-types: may not depend on xsan-env"]);
         assert!(edge("xsan-pool", "lsm-block", "null").is_empty());
+    }
+
+    #[test]
+    fn imports_between_root_folders_run_one_way() {
+        let import = |from: &str, to: &str| {
+            let package = format!(
+                r#"{{"name":"a","manifest_path":"/x/{from}/Cargo.toml","dependencies":[{{"name":"b","path":"/x/{to}"}}]}}"#
+            );
+            check_folders(
+                &serde_json::from_str(&format!(r#"{{"workspace_root":"/x","packages":[{package}]}}"#)).unwrap(),
+            )
+        };
+        assert_eq!(import("data/a", "daemon/b"), ["a: data may not use daemon, which is above it"]);
+        assert!(import("daemon/a", "data/b").is_empty() && import("data/a", "data/b").is_empty());
+        assert_eq!(import("new", "libs/b").len(), 1);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use crate::tree::File;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The folders of the crates that the rule applies to. `/*` stands for every crate in a folder.
-const FOLDERS: &[&str] = &["libs/api", "data/serving", "data/storage", "virt", "backup/*", "daemon/*", "cli", "cli/*"];
+const FOLDERS: &[&str] = &["api", "virt", "backup/*", "daemon/*", "cli", "cli/*"];
 /// Bounds the resolution of re-exports that refer to each other.
 const REEXPORTS_MAX: usize = 8;
 
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn a_new_crate_is_covered_by_its_folder() {
-        assert!(finds_cycle_in("daemon/new/src") && finds_cycle_in("cli/new/src") && finds_cycle_in("libs/api/src"));
+        assert!(finds_cycle_in("daemon/new/src") && finds_cycle_in("cli/new/src") && finds_cycle_in("api/src"));
         assert!(!finds_cycle_in("libs/env/src"));
     }
 }

@@ -17,6 +17,7 @@ pub fn tidy() -> Result<(), String> {
     let metadata = graph::metadata(&root)?;
     let architecture = files.iter().find(|file| file.path == "docs/ARCHITECTURE.md").map_or("", |file| &file.text);
     let mut findings = graph::check(&metadata);
+    findings.extend(graph::check_folders(&metadata));
     findings.extend(graph::check_reasons(&metadata, architecture));
     findings.extend(modules::check(&files));
     findings.extend(formats::check(&files));

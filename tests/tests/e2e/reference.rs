@@ -10,7 +10,7 @@ use xsan_tests::{Cluster, eventually};
 const HEALTH_INTRODUCTION: &str = "\
 # Health codes
 
-<!-- Generated from libs/api/src/health_codes.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
+<!-- Generated from api/src/health_codes.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
 
 `xsan health` reports each problem with a code, a severity, a message and advice for the specific case. Scripts and alerts should
 match the code, because messages can change.
@@ -115,11 +115,11 @@ fn daemon_lines() -> Vec<String> {
     let crates = [
         "daemon/access",
         "daemon/admin",
-        "libs/api",
+        "api",
         "daemon/cluster",
         "daemon/control",
-        "data/serving",
-        "data/storage",
+        "daemon/serving",
+        "daemon/storage",
         "daemon/host",
         "daemon/keys",
     ];
@@ -143,7 +143,7 @@ fn every_health_code_has_an_entry() {
     let different: Vec<_> = reported.symmetric_difference(&listed).collect();
     assert!(
         different.is_empty(),
-        "libs/api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}"
+        "api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}"
     );
     assert!(HEALTH_CODES.is_sorted_by(|one, next| one.code < next.code), "the codes are not in alphabetical order");
 }
