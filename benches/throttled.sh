@@ -1,11 +1,11 @@
 #!/bin/bash
 # Drains a host of seven real processes whose disks are rate-limited, for comparison with the simulator's hardware model.
-# Needs nbdkit, nbdfuse, fio, jq and /dev/fuse. See README.md here.
+# Needs nbdkit, nbdfuse, fio, jq and /dev/fuse. DATA=SIZE changes the amount of data. See README.md here.
 set -euo pipefail
 
 dir=${1:?usage: benches/throttled.sh NEW-DIRECTORY [XSAN]}
 program=${2:-$(dirname "$0")/../target/release/xsan}
-readonly HOSTS=7 DISKS=4 DATA=864M BYTES_PER_SECOND=2000000
+readonly HOSTS=7 DISKS=4 DATA=${DATA:-864M} BYTES_PER_SECOND=2000000
 
 mkdir "$dir"
 dir=$(realpath "$dir")
@@ -52,7 +52,7 @@ done
 for device in $files; do xsan 1 device remove "$device" &>/dev/null; done
 
 xsan 1 volume attach vm >/dev/null
-fio --name=fill --ioengine=nbd --uri="nbd+unix:///vm?socket=$dir/cluster/n1/nbd.sock" --rw=write --bs=1M --size=$DATA --end_fsync=1 >/dev/null
+fio --name=fill --ioengine=nbd --uri="nbd+unix:///vm?socket=$dir/cluster/n1/nbd.sock" --rw=write --bs=1M --size="$DATA" --end_fsync=1 >/dev/null
 
 # nbdkit reads the file at most every 10 s, on a request.
 echo $((8 * BYTES_PER_SECOND)) >"$dir/rate"
