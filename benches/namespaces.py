@@ -9,8 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
-from nbd import run
-from processes import Json, wait_for
+from processes import Json, run, wait_for
 
 # Packets for this hardware address reach no host, and the sender gets no error.
 NOBODY = "02:00:00:00:00:fe"

@@ -12,17 +12,24 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from nbd import Launcher
-
 GIB = 1 << 30
 BLOCK = 4096
-VOLUME = "bench"
 
 Json: TypeAlias = Any
 
 
 def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
+
+
+def run(*command: str | Path) -> str:
+    """Runs a command that must succeed, and returns its output."""
+    words = [str(word) for word in command]
+    done = subprocess.run(words, capture_output=True, text=True, stdin=subprocess.DEVNULL, timeout=300, check=False)
+    if done.returncode != 0:
+        tail = "\n".join((done.stderr + done.stdout).strip().splitlines()[-8:])
+        raise RuntimeError(f"{' '.join(words)}: exit {done.returncode}\n{tail}")
+    return done.stdout
 
 
 def wait_for(condition: Callable[[], object], what: str, limit: float, every: float = 0.05) -> None:
@@ -40,7 +47,7 @@ class RequestError(OSError):
 class Connection:
     """One NBD connection: fixed newstyle, NBD_OPT_GO, simple replies (docs of the protocol: NetworkBlockDevice/nbd)."""
 
-    def __init__(self, path: Path, timeout: float | None, volume: str = VOLUME) -> None:
+    def __init__(self, path: Path, timeout: float | None, volume: str) -> None:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.socket.settimeout(timeout)
         self.socket.connect(str(path))
@@ -92,6 +99,34 @@ class Connection:
 
     def close(self) -> None:
         self.socket.close()
+
+
+class Launcher:
+    """`xsan dev`, started by tests/launcher, which cargo builds unless XSAN_LAUNCHER names it. Its log is DIRECTORY.log."""
+
+    def __init__(self, program: Path, directory: Path, *options: str) -> None:
+        manifest = Path(__file__).resolve().parent.parent / "tests/launcher/Cargo.toml"
+        given = os.environ.get("XSAN_LAUNCHER")
+        command = [given] if given else ["cargo", "run", "--quiet", "--manifest-path", str(manifest), "--"]
+        self.launcher = subprocess.Popen([*command, str(program), str(directory), *options], stdin=subprocess.PIPE,
+                                         stdout=subprocess.PIPE, text=True)
+        self.pid = self.started_pid()
+
+    def started_pid(self) -> int:
+        assert self.launcher.stdout is not None
+        line = self.launcher.stdout.readline()
+        if not line:
+            raise RuntimeError(f"the launcher ended with {self.launcher.wait()}")
+        return int(line)
+
+    def start_node(self, node: str) -> None:
+        print(node, file=self.launcher.stdin, flush=True)
+        self.started_pid()
+
+    def stop(self) -> None:
+        assert self.launcher.stdin is not None
+        self.launcher.stdin.close()
+        self.launcher.wait()
 
 
 class Cluster:

@@ -12,12 +12,26 @@ import shutil
 import statistics
 from pathlib import Path
 
-from nbd import Cluster, run
+from processes import Launcher, run
 
 VOLUME, SIZE = "versus", "512M"
 # What fio does, in which pieces, how many at a time, and how much of it in a turn. Reads come before there is garbage to clean.
 JOBS = [("randread", "4k", 1, "8M"), ("randread", "4k", 32, "48M"), ("read", "1m", 8, "128M"), ("randwrite", "4k", 1, "16M"),
         ("randwrite", "4k", 32, "64M"), ("randwrite", "64k", 16, "64M"), ("write", "1m", 8, "128M")]
+
+
+class Cluster:
+    """Six nodes in one process."""
+
+    def __init__(self, program, scratch):
+        self.program, self.dir = program, scratch / "cluster"
+        self.server = Launcher(program, self.dir)
+
+    def xsan(self, *words):
+        return run(self.program, "--admin", self.dir / "admin.sock", *words)
+
+    def socket(self):
+        return self.dir / "nbd.sock"
 
 
 def cpu_micros(cluster):
@@ -64,7 +78,7 @@ def main():
             scratch.mkdir(parents=True)
             undo.callback(shutil.rmtree, scratch)
             cluster = Cluster(program.resolve(), scratch)
-            undo.callback(cluster.stop)
+            undo.callback(cluster.server.stop)
             cluster.xsan("volume", "create", VOLUME, "--size", "4GiB")
             turn(cluster, "write", "1m", 8, SIZE)
             clusters.append(cluster)

@@ -57,11 +57,12 @@ pub struct Bench<'a> {
 
 impl<'a> Bench<'a> {
     pub fn new(options: &'a Options) -> Result<Self> {
-        let dir = Scratch::create(&options.dir, "xsan-targets")?;
+        let dir = Scratch::create(&options.testbed.dir, "xsan-targets")?;
         let bytes = (1 << 30) + options.seconds.min(16) * (128 << 20);
-        let devices = (0..DAEMONS).map(|node| Device::create(options.devices, &dir, &format!("{node}.img"), bytes));
+        let devices =
+            (0..DAEMONS).map(|node| Device::create(options.testbed.devices, &dir, &format!("{node}.img"), bytes));
         let devices = devices.collect::<Result<_>>()?;
-        let raw_kind = if options.devices == Kind::Sparse { Kind::Prewritten } else { options.devices };
+        let raw_kind = if options.testbed.devices == Kind::Sparse { Kind::Prewritten } else { options.testbed.devices };
         let raw = Device::create(raw_kind, &dir, "raw.img", VOLUME_BYTES)?;
         Ok(Self { options, devices, raw, dir })
     }
@@ -82,11 +83,11 @@ impl<'a> Bench<'a> {
 
     /// A new cluster with these volumes, and their URIs.
     fn cluster(&self, volumes: usize) -> Result<(Cluster, Vec<String>)> {
-        self.cluster_of(&self.options.program, volumes, false)
+        self.cluster_of(&self.options.testbed.program, volumes, false)
     }
 
     fn encrypted_cluster(&self) -> Result<(Cluster, Vec<String>)> {
-        self.cluster_of(&self.options.program.with_key(self.dir.path())?, 1, true)
+        self.cluster_of(&self.options.testbed.program.with_key(self.dir.path())?, 1, true)
     }
 
     fn cluster_of(&self, program: &Program, volumes: usize, encrypts: bool) -> Result<(Cluster, Vec<String>)> {
@@ -171,7 +172,7 @@ impl<'a> Bench<'a> {
     }
 
     fn with_workers(&self, workers: usize) -> Program {
-        let mut program = self.options.program.clone();
+        let mut program = self.options.testbed.program.clone();
         program.settings.retain(|setting| !setting.starts_with("workers"));
         program.settings.push(format!("workers={workers}"));
         program
@@ -207,7 +208,7 @@ impl<'a> Bench<'a> {
     fn large(&self) -> Result<Sample> {
         let (gib, dir) = (self.options.large_gib, Scratch::create(Path::new("/dev/shm"), "xsan-targets-large")?);
         let device = dir.sparse_file("device.img", (2 << 30) + (gib << 26))?;
-        let cluster = Cluster::start(&self.options.program, self.dir.path(), &[device], "--replicas 1")?;
+        let cluster = Cluster::start(&self.options.testbed.program, self.dir.path(), &[device], "--replicas 1")?;
         cluster.xsan(0, "policy create compressed --compress")?;
         cluster.xsan(0, &format!("volume create v0 --size {gib}GiB --policy compressed"))?;
         let uris = [cluster.uri(0, "v0")];

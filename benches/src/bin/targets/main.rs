@@ -16,8 +16,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 use table::{ROWS, Row, Samples};
-use xsan_benches::cluster::Program;
-use xsan_benches::devices;
+use xsan_benches::cluster::Testbed;
 use xsan_benches::process::{self, Result, check_interrupted, run};
 
 /// Measure six daemons (4+2, TLS) against qemu-nbd, and print the results beside the targets.
@@ -26,10 +25,7 @@ use xsan_benches::process::{self, Result, check_interrupted, run};
 #[derive(Parser)]
 struct Options {
     #[command(flatten)]
-    program: Program,
-    /// Directory for the devices and daemons. What is created there is removed afterwards.
-    #[arg(long, default_value = "/var/tmp")]
-    dir: PathBuf,
+    testbed: Testbed,
     /// Also write OUT.md, and OUT.json with every sample.
     #[arg(long)]
     out: Option<PathBuf>,
@@ -42,9 +38,6 @@ struct Options {
     /// Rows to measure, separated by commas. Default: all.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(ROWS.map(|row| row.name)))]
     rows: Vec<String>,
-    /// Kind of devices.
-    #[arg(long, value_enum, default_value_t = devices::Kind::Prewritten)]
-    devices: devices::Kind,
     /// Size of the volume of the row `large`.
     #[arg(long, default_value_t = 48, value_parser = value_parser!(u64).range(1..=1024))]
     large_gib: u64,
@@ -55,7 +48,7 @@ struct Options {
 
 impl Options {
     fn workers_program(&self) -> PathBuf {
-        self.workers_program.clone().unwrap_or_else(|| self.program.path.with_file_name("workers"))
+        self.workers_program.clone().unwrap_or_else(|| self.testbed.program.path.with_file_name("workers"))
     }
 }
 
@@ -123,13 +116,13 @@ fn describe_setup(options: &Options) -> Result<String> {
     let version = |mut command: Command| -> Result<String> {
         Ok(run(command.arg("--version"))?.lines().next().unwrap_or_default().to_owned())
     };
-    let xsan = version(Command::new(&options.program.path))?;
+    let xsan = version(Command::new(&options.testbed.program.path))?;
     let (fio, qemu) = (version(Command::new("fio"))?, version(Command::new("qemu-nbd"))?);
     let (cpus, kernel) =
         (std::fs::read_to_string("/proc/cpuinfo")?, std::fs::read_to_string("/proc/sys/kernel/osrelease")?);
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let (cores, model) = (std::thread::available_parallelism()?, model.map_or("unknown CPU", |(_, name)| name));
-    let Options { rounds, seconds, devices, large_gib, program, .. } = options;
+    let Options { rounds, seconds, large_gib, testbed: Testbed { program, devices, .. }, .. } = options;
     let settings: String = program.settings.iter().map(|setting| format!(", {setting}")).collect();
     Ok(format!(
         "{xsan}{settings}; {cores} cores of {model}, Linux {}, {fio}, {qemu}.\nDevices: {}. Rounds: {rounds} of {seconds} s. Large volume: \
