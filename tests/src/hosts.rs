@@ -260,6 +260,12 @@ impl Hosts {
         self.cluster.log()
     }
 
+    /// What a node's daemon has logged.
+    #[must_use]
+    pub fn daemon_log(&self, node: usize) -> String {
+        self.daemons.log(node)
+    }
+
     /// A node's directory.
     #[must_use]
     pub fn dir(&self, node: usize) -> PathBuf {

@@ -90,7 +90,7 @@ struct Shared {
     /// See [`RaftGroup::allow_elections`].
     has_asked: AtomicBool,
     /// See [`RaftGroup::allow_messages`].
-    takes_messages: AtomicBool,
+    takes_messages: watch::Sender<bool>,
 }
 
 /// What a replica does about faults that Raft does not expect.
@@ -188,8 +188,9 @@ impl RaftGroup {
     }
 
     /// As [`RaftGroup::open`], but a replica that is damaged or missing, or that turns out later to have lost entries, is replaced
-    /// by an empty one of `cluster` (RFC 0038). The replacement has a new id, because the old one may have forgotten a vote. Its
-    /// [`Status::applied`] is 0 until the leader has made it a learner; files that could not be opened are unchanged until then.
+    /// by an empty one of `cluster` (docs/design/metadata.md#damaged-replicas). The replacement has a new id, because the old one may have
+    /// forgotten a vote. Its [`Status::applied`] is 0 until the leader has made it a learner; files that could not be opened are unchanged
+    /// until then.
     ///
     /// # Errors
     /// The files are of a newer release, or the file system refused.
@@ -292,14 +293,20 @@ impl RaftGroup {
 
     /// Lets a guarded replica follow a leader, because its greeting names the hosts that it has not met.
     pub fn allow_messages(&self) {
-        self.shared.takes_messages.store(true, Ordering::Release);
+        self.shared.takes_messages.send_replace(true);
         self.shared.known.changed.notify_one();
+    }
+
+    /// Returns when a guarded replica waits for [`RaftGroup::allow_messages`]: at its start, and when it has lapsed, that is, has been
+    /// one of several voters without a leader for 10 s.
+    pub async fn wait_until_silent(&self) {
+        self.shared.takes_messages.subscribe().wait_for(|takes| !takes).await.ok();
     }
 
     /// Lets a guarded replica lead and vote, because the host has asked its disks and peers for their history.
     pub fn allow_elections(&self) {
         self.shared.has_asked.store(true, Ordering::Release);
-        self.allow_messages();
+        self.shared.known.changed.notify_one();
     }
 
     /// Whether another host may have a newer history, and need the data that this one calls garbage. Only for a guarded replica.

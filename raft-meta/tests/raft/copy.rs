@@ -1,4 +1,4 @@
-//! The content of the metadata copy (RFC 0039).
+//! The content of the metadata copy (docs/design/metadata.md#the-copy-on-the-data-disks).
 
 use crate::shell::{CLUSTER, NODE, Nowhere, add_node, create, in_a_world};
 use raft_meta::copy::{Position, decode, encode_base};

@@ -1,4 +1,4 @@
-//! A host keeps its metadata while its replica cannot write (docs/design/evidence.md, "The system disk").
+//! A host keeps its metadata while its replica cannot write (docs/design/metadata.md#the-system-disk).
 
 use crate::shell::add_node;
 use crate::world::{Sabotage, Setup, Start, World};

@@ -1,4 +1,4 @@
-//! A damaged replica is replaced by an empty one under a new id (RFC 0038).
+//! A damaged replica is replaced by an empty one under a new id (docs/design/metadata.md#damaged-replicas).
 
 use crate::shell::{CLUSTER, Nowhere, add_node, create, in_a_world};
 use raft_meta::raft::format::{RAFT_LOG_FILE, RAFT_LOG_HEADER_BYTES, RAFT_SNAPSHOT_FILE};

@@ -17,6 +17,7 @@ async fn start(env: &Env, disk: &MemoryDirectory, statement: &[u8]) -> RaftGroup
     let group = opened.await.unwrap();
     env.sleep(Duration::from_secs(5)).await;
     group.known_history().compare("a peer", statement);
+    group.allow_messages();
     group.allow_elections();
     group
 }

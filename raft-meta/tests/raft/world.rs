@@ -216,7 +216,16 @@ impl World {
             let opened = match how {
                 Start::Open if world.setup.sabotage == Sabotage::Nothing => {
                     let opened = RaftGroup::open_guarded(&env, directory, transport, options(), CLUSTER).await;
-                    opened.inspect(RaftGroup::allow_elections)
+                    opened.inspect(|group| {
+                        group.allow_elections();
+                        let group = group.clone();
+                        env.spawn("a host that has asked all others", async move {
+                            loop {
+                                group.wait_until_silent().await;
+                                group.allow_messages();
+                            }
+                        });
+                    })
                 }
                 Start::Open => RaftGroup::open(&env, directory, transport, options()).await,
                 Start::Create => {

@@ -1,8 +1,8 @@
-//! Asks the other hosts for their history of the metadata at a start, and halts this host if there are two (docs/design/history.md).
+//! Asks the other hosts for their history of the metadata at a start and after a lapse, and halts this host if there are two (docs/design/history.md).
 
 use super::{Membership, rejoin};
 use futures::StreamExt;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use futures::stream::FuturesUnordered;
 use raft_meta::Consensus;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use xsan_wire::{CallError, ServiceId};
 const ASK_FOR: Duration = Duration::from_secs(2);
 /// The same for a host that accepts connections. It may be slow, or frozen for good.
 const ASK_SLOW_FOR: Duration = Duration::from_secs(10);
-/// So many hosts are asked to vouch. Any one that follows a leader can.
+/// So many hosts are asked to vouch, besides the voters. Any one that follows a leader can.
 const VOUCHERS_MAX: usize = 4;
 const ASK_UNMET_EVERY: Duration = Duration::from_secs(1);
 
@@ -59,14 +59,24 @@ impl Membership {
         let mut status = group.status();
         let halts = async { status.wait_for(|_| group.known_history().has_diverged()).await.is_ok() };
         let ask = async {
-            self.ask_all_at_start().await;
-            group.allow_elections();
-            self.ask_unmet().await;
+            let missed = self.ask_all().await;
+            let elect = async {
+                join_all(missed.into_iter().map(|node| self.wait_while_slow(node))).await;
+                group.allow_elections();
+            };
+            let lapses = async {
+                loop {
+                    group.wait_until_silent().await;
+                    self.ask_all().await;
+                }
+            };
+            futures::future::join(elect, lapses).await;
         };
         tokio::select! {
             biased;
             is_halted = halts => if !is_halted { return },
             () = ask => return,
+            () = self.ask_unmet() => return,
         }
         loop {
             // Open volumes need no quorum, so only this stops them.
@@ -81,47 +91,58 @@ impl Membership {
     }
 
     /// The replica is silent until all hosts have responded, a quorum has vouched for its history, or its greeting names the others.
-    async fn ask_all_at_start(&self) {
+    /// Returns those.
+    async fn ask_all(&self) -> BTreeSet<NodeId> {
         let (env, group, peers) = (&self.member.env, &self.member.group, self.peers());
-        let (voters, is_empty) = (self.other_voters(), group.status().borrow().applied == 0);
-        let ask = |node: NodeId| async move { self.ask_at_start(node).await.then_some(node) };
-        // Its network may not be up yet, and it could not use its replica anyway.
-        let (mut response, mut responses) = loop {
-            let mut responses =
-                FuturesUnordered::from_iter(peers.iter().copied().map(ask)).filter_map(std::future::ready);
-            let first = responses.next().await;
-            if first.is_some() || voters.is_empty() && !is_empty || peers.is_empty() {
-                break (first, responses);
-            }
+        let (voters, mut missed) = (self.other_voters(), BTreeSet::from_iter(peers.clone()));
+        let ask = |node: NodeId| async move {
+            self.ask_repeatedly(node, ASK_FOR / 8).await;
+            node
         };
-        let (mut missed, mut vouchers) = (BTreeSet::from_iter(peers), FuturesUnordered::new());
-        let mut deadline = env.sleep(ASK_FOR);
-        while let Some(node) = response.take().filter(|node| missed.remove(node) && !missed.is_empty()) {
-            if vouchers.len() < VOUCHERS_MAX {
-                vouchers.push(self.wait_for_voucher(node));
+        let (mut responses, mut vouchers) =
+            (FuturesUnordered::from_iter(peers.iter().copied().map(ask)), FuturesUnordered::new());
+        let mut deadline = None;
+        while !missed.is_empty() {
+            if deadline.is_none() && self.could_form_quorum(&missed, missed.len() < peers.len()) {
+                deadline = Some(env.sleep(ASK_FOR));
             }
             tokio::select! {
                 biased;
-                _ = vouchers.next() => missed.clear(),
-                Some(node) = responses.next() => response = Some(node),
-                () = &mut deadline => {}
+                Some(()) = vouchers.next() => missed.clear(),
+                Some(node) = responses.next() => {
+                    missed.remove(&node);
+                    if voters.contains_key(&node) || vouchers.len() < VOUCHERS_MAX {
+                        vouchers.push(self.wait_for_voucher(node));
+                    }
+                }
+                Some(()) = OptionFuture::from(deadline.as_mut()) => break,
             }
         }
-        drop(vouchers);
-        group.known_history().add_unmet(missed, env.wall_millis());
+        group.known_history().add_unmet(missed.clone(), env.wall_millis());
         group.allow_messages();
-        while let Some(node) = responses.next().await {
-            group.known_history().retain_unmet(|other| *other != node);
-        }
+        missed
+    }
+
+    /// A minority stays silent, because the hosts that it would name might spread to a quorum that has lost nothing.
+    fn could_form_quorum(&self, missed: &BTreeSet<NodeId>, has_response: bool) -> bool {
+        let (group, others) = (&self.member.group, self.other_voters());
+        let status = group.status().borrow().clone();
+        let reached = others.keys().filter(|node| !missed.contains(node)).count();
+        let own = usize::from(status.configuration.voters.contains(&status.replica));
+        // A replica that is empty or behind may not know today's voters.
+        let is_outdated = status.applied == 0 || group.known_history().is_ahead_of_replica();
+        if is_outdated { has_response } else { (reached + own) * 2 > others.len() + own }
     }
 
     /// Returns only if the host vouches.
     async fn wait_for_voucher(&self, node: NodeId) {
-        match self.request(node, Vouch::OPERATION).await {
-            Ok(greeting) => self.member.group.known_history().compare(node, &greeting),
-            // An older release keeps no garbage anyway.
-            Err(CallError::NotOffered) => {}
-            Err(_) => std::future::pending().await,
+        loop {
+            match self.request(node, Vouch::OPERATION).await {
+                Ok(greeting) => return self.member.group.known_history().compare(node, &greeting),
+                // An older release keeps no garbage anyway.
+                Err(CallError::NotOffered) => return,
+                Err(_) => self.member.env.sleep(ASK_FOR / 4).await,
+            }
         }
     }
 
@@ -133,27 +154,22 @@ impl Membership {
         Some(group.known_history().greeting())
     }
 
-    /// Returns whether the host has responded.
-    async fn ask_at_start(&self, node: NodeId) -> bool {
+    /// Waits for the response of a missed host for as long as it accepts connections.
+    async fn wait_while_slow(&self, node: NodeId) {
         let env = &self.member.env;
         let is_absent = async {
-            env.sleep(ASK_FOR / 2).await;
-            loop {
-                let connect = self.links.connector(node).connect();
-                let accepts = async { matches!(env.timeout(ASK_FOR / 2, connect).await, Some(Ok(_))) };
-                if !futures::future::join(accepts, env.sleep(ASK_FOR / 2)).await.0 {
-                    return;
-                }
+            while matches!(env.timeout(ASK_FOR / 2, self.links.connector(node).connect()).await, Some(Ok(_))) {
+                env.sleep(ASK_FOR / 2).await;
             }
         };
         tokio::select! {
             biased;
-            asked = env.timeout(ASK_SLOW_FOR, self.ask_repeatedly(node, ASK_FOR / 8)) => asked.is_some(),
-            () = is_absent => false,
+            _ = env.timeout(ASK_SLOW_FOR - ASK_FOR, self.ask_repeatedly(node, ASK_FOR / 8)) => {}
+            () = is_absent => {}
         }
     }
 
-    /// Asks the hosts that a start has missed until they respond or are given up. Until then the devices and pools keep their garbage.
+    /// Asks the hosts that were missed until they respond or are given up. Until then the devices and pools keep their garbage.
     async fn ask_unmet(&self) {
         let known = self.member.group.known_history();
         let (mut unmet, mut logged) = (known.unmet(), BTreeSet::new());

@@ -32,6 +32,8 @@ const UNAWAITED_FOR: Duration = Duration::from_secs(2);
 const OBSERVED_AFTER: Duration = Duration::from_millis(500);
 /// One that takes this much longer is reported.
 const HUNG_AFTER: Duration = Duration::from_secs(10);
+/// A voter lapses after this time without a leader. It is longer than an election, and shorter than the restore of a host.
+const LAPSES_AFTER: Duration = Duration::from_secs(10);
 
 /// A snapshot that was written beside the log, or not.
 pub(super) type Stored = (Machine, Arc<[u8]>, io::Result<()>);
@@ -78,6 +80,8 @@ pub(super) struct Dispatcher {
     next_ticket: Ticket,
     pub snapshot_answers: Vec<IndexAnswer>,
     pub closing: Option<oneshot::Sender<()>>,
+    /// When it last had a leader, or was silent.
+    led_at: Moment,
     /// When the next tick is due.
     due: Option<Moment>,
     /// With the moment at which it fires.
@@ -109,6 +113,7 @@ impl Dispatcher {
             next_ticket: 0,
             snapshot_answers: Vec::new(),
             closing: None,
+            led_at: env.now(),
             due: None,
             timer: None,
         }
@@ -130,6 +135,7 @@ impl Dispatcher {
         let event = self.next(storing).await;
         self.withdraw_abandoned();
         self.update_guard();
+        self.check_lapse();
         for _ in 0..quiet {
             let Some(passed) = self.due.filter(|due| *due <= self.env.now()) else { break };
             self.core.tick();
@@ -142,17 +148,36 @@ impl Dispatcher {
             }
             Event::History => {}
             Event::Stored(stored) => return Some(stored),
-            Event::Message(message) => self.take_messages(message),
+            Event::Message(message) if self.takes_messages() => self.take_messages(message),
+            Event::Message(_) => {}
             Event::Request(None) => self.closing = Some(oneshot::channel().0),
             Event::Request(request) => self.take_requests(request),
         }
         None
     }
 
+    fn takes_messages(&self) -> bool {
+        *self.shared.takes_messages.borrow()
+    }
+
+    /// Silences a voter that may have missed entries: a host that is restored with its memory must not find a quorum in it
+    /// (docs/design/history.md#keeping-garbage). A process that was frozen lapses before it handles its first message.
+    fn check_lapse(&mut self) {
+        let (now, voters) = (self.env.now(), &self.core.machine().configuration.voters);
+        let may_lapse = self.mode == Mode::Guarded && voters.len() > 1 && voters.contains(&self.core.replica);
+        if may_lapse && self.takes_messages() && now.since(self.led_at) >= LAPSES_AFTER {
+            tracing::info!("the metadata has had no leader for a long time; asking all hosts for their history");
+            self.shared.takes_messages.send_replace(false);
+        }
+        if !may_lapse || !self.takes_messages() || self.core.glance().1.is_some() {
+            self.led_at = now;
+        }
+    }
+
     /// The clock goes first: messages without end must not stop it.
     async fn next(&mut self, storing: Option<&mut oneshot::Receiver<Stored>>) -> Event {
-        let takes_messages = self.shared.takes_messages.load(Ordering::Acquire);
-        let has_backlog = self.parked.is_none() && !self.backlog.is_empty();
+        let takes_messages = self.takes_messages();
+        let has_backlog = takes_messages && self.parked.is_none() && !self.backlog.is_empty();
         tokio::select! {
             biased;
             () = ready_or_never(self.timer.as_mut().map(|timer| &mut timer.1)) => Event::Tick,
@@ -288,7 +313,7 @@ impl Dispatcher {
         !has_diverged
     }
 
-    /// Keeps the last step of a stopped operation from taking effect when the quorum returns (RFC 0085).
+    /// Keeps the last step of a stopped operation from taking effect when the quorum returns (docs/design/management.md#delayed-requests).
     fn withdraw_abandoned(&mut self) {
         let old = self.waiting.iter().take_while(|(_, (since, _))| self.env.now().since(*since) >= UNAWAITED_FOR);
         let abandoned = old.filter(|(_, (_, waiter))| matches!(waiter, Waiter::Proposal(answer) if answer.is_closed()));

@@ -48,7 +48,7 @@ impl RaftGroup {
             condition: Mutex::default(),
             known,
             has_asked: AtomicBool::new(false),
-            takes_messages: AtomicBool::new(mode != Mode::Guarded),
+            takes_messages: watch::Sender::new(mode != Mode::Guarded),
             applied: watch::Sender::new(status.applied),
             status: watch::Sender::new(status),
         });

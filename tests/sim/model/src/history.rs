@@ -20,6 +20,7 @@ rules! {
         PassUnmet = "pass-unmet", "a greeting names those hosts, and its receiver must ask them too";
         NameFirst = "name-first", "a starting host acknowledges no entry before its greeting names them";
         QuorumVouches = "quorum-vouches", "a starting host names no host only if a quorum without it confirms its leader";
+        Lapse = "lapse", "a voter that has had no leader for some time asks the hosts like a starting one";
         RecoverIntact = "recover-intact", "intact voters may be recovered if none has the newest entry";
     }
 }
@@ -77,6 +78,8 @@ struct Host {
     unmet: u8,
     /// Its greeting does not name them yet.
     is_asking: bool,
+    /// It compares entries by their digests too. Only a leader that is restored with its memory makes that necessary.
+    has_digests: bool,
     /// For the promises: the length of the longest log that it could reach at its start, and whether it has halted.
     reached: u8,
     has_halted: bool,
@@ -88,7 +91,7 @@ impl Host {
     }
 
     fn learn(&mut self, log: Log, is_halted: bool) {
-        if is_halted || self.known.has_other_terms(&log) {
+        if is_halted || self.known.has_other_terms(&log) || (self.has_digests && self.known.differs(&log)) {
             (self.is_halted, self.has_halted, self.leads) = (true, true, false);
         } else {
             self.known.extend(log);
@@ -121,13 +124,15 @@ pub struct History {
     restarts: u8,
     /// Whether hosts free garbage, which multiplies the states.
     frees: bool,
+    /// Whether images include the memory.
+    has_memory: bool,
 }
 
 impl Ruled for History {
     type Rule = HistoryRule;
     const NAME: &'static str = "history";
-    const WORDS: &'static str =
-        "hosts (at most 4), voters, w (entries committed, at most 4), restore, restart, free (1: hosts free garbage)";
+    const WORDS: &'static str = "hosts (at most 4), voters, w (entries committed, at most 4), restore, restart, free (1: hosts free garbage), \
+         memory (1: a restored host continues without a start)";
     const NEEDED: &'static [(HistoryRule, &'static str)] = &[
         (HistoryRule::UniqueTerms, "hosts=2 voters=1 w=3 restore=1"),
         (HistoryRule::ReadDisks, "hosts=1 voters=1 w=3 restore=1"),
@@ -139,11 +144,13 @@ impl Ruled for History {
         (HistoryRule::PassUnmet, "hosts=3 voters=1 w=2 restore=1 free=1"),
         (HistoryRule::NameFirst, "hosts=3 voters=3 w=3 restore=1 free=1"),
         (HistoryRule::QuorumVouches, "hosts=3 voters=3 w=3 restore=1 free=1"),
+        (HistoryRule::Lapse, "hosts=3 voters=3 w=3 restore=1 free=1 memory=1"),
         (HistoryRule::RecoverIntact, "hosts=2 voters=1 w=1 restore=1"),
     ];
 
     fn build(words: &[&str], rules: Rules<HistoryRule>) -> Result<Self, String> {
-        let mut model = Self { rules, hosts: 3, voters: 3, commits: 2, restores: 0, restarts: 0, frees: false };
+        let mut model =
+            Self { rules, hosts: 3, voters: 3, commits: 2, restores: 0, restarts: 0, frees: false, has_memory: false };
         read_words(words, |name, number| {
             match (name, number) {
                 ("hosts", 1..=4) => model.hosts = number.into(),
@@ -152,6 +159,7 @@ impl Ruled for History {
                 ("restore", _) => model.restores = number,
                 ("restart", _) => model.restarts = number,
                 ("free", 0..=1) => model.frees = number == 1,
+                ("memory", 0..=1) => model.has_memory = number == 1,
                 _ => return None,
             }
             Some(())
@@ -287,6 +295,10 @@ impl History {
         while log.length > 0 {
             log.length -= 1;
             log.entries[usize::from(log.length)] = (0, 0);
+            if self.has_memory {
+                self.resumes(state, at, log, steps);
+                continue;
+            }
             for (copy, how) in [(log, "is restored"), (state.hosts[at].copy, "has its system disk restored")] {
                 let mut next = State { restores: state.restores + 1, ..*state };
                 next.hosts[at] = Host { term: log.end().0, log, copy, ..Host::default() };
@@ -295,9 +307,37 @@ impl History {
         }
     }
 
+    /// The host continues from `log` without a start, also as the leader that it was. A restore takes so long that each other voter
+    /// has either caught up with a leader, or has lapsed.
+    fn resumes(&self, state: &State, at: usize, log: Log, steps: &mut Steps<State>) {
+        let Host { term, leads, .. } = state.hosts[at];
+        let mut states = vec![State { restores: state.restores + 1, ..*state }];
+        let lapses = |voter: &usize| *voter != at && state.hosts[*voter].log.length < state.commits;
+        for voter in (0..self.voters).filter(lapses).filter(|_| self.rules.hold(HistoryRule::Lapse)) {
+            states = states.iter().flat_map(|state| self.lapses(state, voter)).collect();
+        }
+        for mut next in states {
+            let (leads, term) = (leads && term == log.end().0, log.end().0);
+            next.hosts[at] = Host { term, log, copy: log, known: log, leads, has_digests: true, ..Host::default() };
+            steps.add_failure(next, || format!("host {at} is restored with its memory to {} entries", log.length));
+        }
+    }
+
+    /// One state for each set of hosts that the voter may reach.
+    fn lapses(&self, state: &State, at: usize) -> impl Iterator<Item = State> {
+        (0..1_u8 << self.hosts).filter(move |set| set >> at & 1 == 0).map(move |reached| {
+            let mut next = *state;
+            let host = &mut next.hosts[at];
+            let missed = ((1 << self.hosts) - 1) & !reached & !(1 << at);
+            (host.unmet, host.is_asking, host.leads) = (host.unmet | missed, host.is_asking || missed != 0, false);
+            members(reached).for_each(|peer| host.learn(state.hosts[peer].known, state.hosts[peer].is_halted));
+            next
+        })
+    }
+
     /// Whether all hosts, once they have restarted and met, elect a leader or may be recovered.
     fn has_way_forward(&self, state: &State) -> bool {
-        let mut all = Host::default();
+        let mut all = Host { has_digests: self.has_memory, ..Host::default() };
         state
             .hosts
             .iter()
@@ -315,7 +355,7 @@ impl Model for History {
     type State = State;
 
     fn initial(&self) -> State {
-        State::default()
+        State { hosts: [Host { has_digests: self.has_memory, ..Host::default() }; HOSTS_MAX], ..State::default() }
     }
 
     fn successors(&self, state: &State, steps: &mut Steps<State>) {
@@ -353,6 +393,9 @@ impl Model for History {
             }
             if state.restarts < self.restarts {
                 self.starts(&State { restarts: state.restarts + 1, ..*state }, at, "restarts", steps);
+                for next in self.lapses(state, at).filter(|_| self.has_memory && self.voters > 1 && at < self.voters) {
+                    steps.add_failure(State { restarts: state.restarts + 1, ..next }, || format!("host {at} lapses"));
+                }
             }
             if state.restores < self.restores {
                 self.restores(state, at, steps);

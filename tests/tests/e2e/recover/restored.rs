@@ -168,6 +168,28 @@ mod soak {
         assert!(!is_kept(&hosts));
     }
 
+    /// The third voter may have been restored with its memory meanwhile.
+    #[test]
+    fn garbage_is_kept_for_a_dead_host_after_a_voter_has_had_no_leader_for_long() {
+        let mut hosts = xsan_tests::Hosts::started(3);
+        hosts.signal(2, "STOP");
+        hosts.kill(1);
+        eventually(SECONDS, "n3 lapses", || match hosts.daemon_log(3).contains("no leader for a long time") {
+            true => Ok(()),
+            false => Err("not yet".into()),
+        });
+        hosts.signal(2, "CONT");
+        eventually(SECONDS, "health explains the kept garbage", || match hosts.run(2, &["health"]).stdout {
+            health if health.contains("HISTORY_UNCONFIRMED") => Ok(()),
+            health => Err(health),
+        });
+        hosts.restart(1);
+        eventually(SECONDS, "garbage is freed again", || match hosts.run(2, &["health"]).stdout {
+            health if health.contains("HISTORY_UNCONFIRMED") => Err(health),
+            _ => Ok(()),
+        });
+    }
+
     /// Host 1 has a newer history, and is stopped. The older one has deleted the volume `big`, and has filled its disks with `more`.
     async fn with_full_older_history() -> Site {
         let mut site = Site::new(3, ["--ec", "2+1"]);
