@@ -116,6 +116,12 @@ ensure_python_tools() {
   echo "$*" >>"$dir/installed"
 }
 
+# skip_or_die REASON ADVICE: a missing tool is an error, unless skipping was requested.
+skip_or_die() {
+  [[ ${XSAN_SKIP_MISSING:-} == 1 ]] || die "$1" "$2 To skip what needs it, set XSAN_SKIP_MISSING=1."
+  note "skipped: $1"
+}
+
 # ensure_garage: an S3 server for the tests, named by XSAN_GARAGE: the one on PATH, else that of conda-forge, below the target folder.
 ensure_garage() {
   local dir=$BUILT/garage how
@@ -131,8 +137,7 @@ ensure_garage() {
   fi
   unset XSAN_GARAGE
   how="Install Garage (garagehq.deuxfleurs.fr) so that garage is on PATH, or install micromamba: it is fetched by that."
-  [[ -z ${CI:-} ]] || die "CI must try backups with an S3 server, and there is no garage" "$how"
-  note "no garage on this machine: tests with an S3 server are not run. $how"
+  skip_or_die "there is no S3 server to test with" "$how"
 }
 
 # with_seaweedfs COMMAND...: runs it with XSAN_SEAWEEDFS naming the second S3 server: the one on PATH, else that of conda-forge.
@@ -164,8 +169,7 @@ ensure_web_tools() {
     say "installing ${WEB_TOOLS[*]} (npm, into $dir)"
     mkdir -p "$dir"
     if ! has_recent_node || ! npm install --prefix "$dir" --silent --ignore-scripts --no-audit --no-fund --save-exact "${WEB_TOOLS[@]}" </dev/null; then
-      [[ -z ${CI:-} ]] || die "CI must check the web console, and its tools could not be installed" "They need Node.js 18 or later, and npm."
-      note "the tools for the web console need Node.js 18 or later, and npm: the console is not checked"
+      skip_or_die "the tools that check the web console could not be installed" "They need Node.js 18 or later, and npm."
       return 0
     fi
     printf '%s' "${WEB_TOOLS[*]}" >"$dir/installed"
@@ -205,8 +209,7 @@ ensure_browser() {
   fi
   find_browser && return 0
   unset XSAN_BROWSER
-  [[ -z ${CI:-} ]] || die "CI must test the web console, and there is no browser" "Install Chromium, or set XSAN_BROWSER to its path."
-  note "no Chromium on this machine: the web console is not tested. Install it, or set XSAN_BROWSER to its path."
+  skip_or_die "there is no browser to test the web console with" "Install Chromium, or set XSAN_BROWSER to its path."
 }
 
 # ensure_qemu: QEMU's system emulator. If qemu-utils is from Debian's backports, only the emulator from there can be installed.

@@ -1,4 +1,4 @@
-//! NBD clients, and grants of access to volumes (RFC 0057).
+//! NBD clients, and grants of access to volumes (docs/design/security.md#grants).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Backup schedules (RFC 0048).
+//! Backup schedules (docs/design/object-storage.md#schedules).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Callers of the admin API, their roles, and API tokens (RFC 0058).
+//! Callers of the admin API, their roles, and API tokens (docs/design/security.md#remote-administration).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Device classes (RFC 0083).
+//! Device classes (docs/design/placement.md#device-classes).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

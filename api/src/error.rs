@@ -135,7 +135,7 @@ impl ApiError {
     #[must_use]
     pub fn not_found(noun: &str, name: &str) -> Self {
         let trash = if noun == "volume" { ", or `xsan volume trash` for deleted volumes" } else { "" };
-        let next_step = format!("see `xsan {noun} list`{trash}");
+        let next_step = format!("see `{}`{trash}", crate::CommandLine::new(noun).argument("list"));
         Self::new(ErrorKind::NotFound, format!("{noun} {name:?} does not exist"), &next_step)
     }
 }

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// An entry of the event log.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
     /// A sequence number, starting at 1 on each node.
     pub number: u64,
@@ -14,13 +14,44 @@ pub struct Event {
     /// `volume_removed`, `volume_renamed`, `volume_resized`, `volume_served`, `volume_address`, `volume_trashed`,
     /// `volume_restored`, `volume_moved`, `volume_flattened`, `volume_suspect`, `redundancy_lost`, `redundancy_back`,
     /// `device_full`, `device_has_room`, `volume_full`, `damage_found`, `data_lost`, `pool_set`, `volume_set`,
-    /// `rebuild_began`, `rebuild_ended`, `device_added`, `device_removed`, `device_taken_in`, `key_rotated`, `maintenance`, `job`, and
-    /// others (docs/protocol/admin.md).
+    /// `rebuild_began`, `rebuild_ended`, `device_added`, `device_removed`, `device_taken_in`, `key_rotated`, `maintenance`, `job`,
+    /// `job_failed`, `problem_began`, `problem_ended`, and others (docs/protocol/admin.md).
     pub kind: String,
     /// The node, pool or volume.
     pub subject: String,
     /// A description for users.
     pub message: String,
+    /// For the kind `node_state`: what has happened to the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub change: Option<NodeChange>,
+    /// For the kinds `problem_began` and `problem_ended`: the health problem.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<EventProblem>,
+}
+
+/// A change of the state of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeChange {
+    /// It is down, and has not shut down cleanly.
+    Failed,
+    /// It has shut down cleanly.
+    Stopped,
+    /// It is not down.
+    #[serde(other)]
+    Other,
+}
+
+/// With the subject of its event, this identifies a health problem.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct EventProblem {
+    /// Its health code.
+    pub code: String,
+    /// Its severity, as in `xsan health`.
+    pub severity: String,
+    /// The ID of the device, if it concerns exactly one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub device: Option<String>,
 }
 
 /// How much attention an event deserves.
@@ -38,14 +69,33 @@ pub enum EventSeverity {
 }
 
 impl Event {
+    /// What has happened to a node, if this is a change of its state.
+    #[must_use]
+    pub fn node_change(&self) -> Option<NodeChange> {
+        // Releases up to 0.2.0 have stored only these texts.
+        let of_older_text = || match self.message.contains(" and is down") {
+            true if self.message.ends_with("it shut down cleanly") => NodeChange::Stopped,
+            true => NodeChange::Failed,
+            false => NodeChange::Other,
+        };
+        (self.kind == "node_state").then(|| self.change.unwrap_or_else(of_older_text))
+    }
+
     /// It is derived, so that stored events have one too.
     #[must_use]
     pub fn severity(&self) -> EventSeverity {
         match self.kind.as_str() {
             "volume_served" => EventSeverity::Routine,
             "data_lost" | "volume_suspect" | "volume_full" => EventSeverity::Error,
-            "redundancy_lost" | "device_full" | "damage_found" | "rebuild_began" => EventSeverity::Warning,
-            "node_state" if self.message.contains(" is down") => EventSeverity::Warning,
+            "redundancy_lost" | "device_full" | "damage_found" | "rebuild_began" | "job_failed" => {
+                EventSeverity::Warning
+            }
+            "node_state" if self.node_change() != Some(NodeChange::Other) => EventSeverity::Warning,
+            "problem_began" => match self.problem.as_ref().map(|problem| problem.severity.as_str()) {
+                Some("info" | "notice") => EventSeverity::Info,
+                Some("warning") => EventSeverity::Warning,
+                _ => EventSeverity::Error,
+            },
             _ => EventSeverity::Info,
         }
     }

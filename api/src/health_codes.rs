@@ -233,8 +233,8 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "HISTORY_UNCONFIRMED",
         severities: &["warning"],
         stalls: false,
-        meaning: "A host has started without a quorum while another one was down, which may have newer metadata. No data from \
-             before that start is freed, even if the disks fill up.",
+        meaning: "The quorum was lost, and has formed again without a host that may have newer metadata. No data from \
+             before that time is freed, even if the disks fill up.",
         action: "Bring that host back. If no host was restored from an image, you can run `xsan cluster confirm-history` \
              instead.",
         page: "recover/restored-host.md",
@@ -246,6 +246,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         meaning: "A host runs its disk I/O on threads, which need more CPU time than io_uring.",
         action: "Allow io_uring on the host or in the container, and restart the daemon.",
         page: "plan/hardware.md",
+    },
+    HealthCode {
+        code: "JOB_FAILED",
+        severities: &["info", "warning"],
+        stalls: false,
+        meaning: "A backup, restore, scrub or other job has failed, and was not repeated. It is info for a tenant's job, or if nothing is at stake.",
+        action: "Correct the cause that the message names, and repeat the job, or run `xsan job dismiss ID`.",
+        page: "monitoring.md",
     },
     HealthCode {
         code: "JOB_PAUSED",

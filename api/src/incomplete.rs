@@ -1,5 +1,6 @@
-//! Volumes that an import, a restore or a salvage has not finished writing (RFC 0049).
+//! Volumes that an import, a restore or a salvage has not finished writing (docs/design/ownership.md#incomplete-volumes).
 
+use crate::command;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -52,14 +53,17 @@ impl IncompleteInfo {
     #[must_use]
     pub fn advice(&self, name: &str) -> String {
         let operation = &self.operation;
-        let delete = format!("delete the volume with `xsan volume delete {name} --yes --now`");
-        let accept = format!("to use the partial data, run `xsan volume accept {name}`");
+        let delete = format!("delete the volume with `{}`", command!("volume delete {} --yes --now", name));
+        let accept = format!("to use the partial data, run `{}`", command!("volume accept {}", name));
         match operation.as_str() {
             _ if self.running == Some(true) => format!("wait for the {operation} to finish"),
             _ if self.running.is_none() => {
-                format!("wait two minutes for it to reconnect; if it has ended, run `xsan volume release {name}`")
+                format!(
+                    "wait two minutes for it to reconnect; if it has ended, run `{}`",
+                    command!("volume release {}", name)
+                )
             }
-            PREPARATION => format!("the import has written nothing; run `xsan volume accept {name}`"),
+            PREPARATION => format!("the import has written nothing; run `{}`", command!("volume accept {}", name)),
             BENCHMARK => "delete it with `xsan bench --clean`".to_owned(),
             BENCHMARK_SETUP => format!("if this persists, {delete}"),
             "import" => format!("repeat the import with --existing, or {delete}; {accept}"),

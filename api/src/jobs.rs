@@ -1,4 +1,4 @@
-//! Long operations that a caller has requested (RFC 0085).
+//! Long operations that a caller has requested (docs/design/management.md#jobs).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

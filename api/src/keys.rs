@@ -1,4 +1,4 @@
-//! Encryption at rest: the state of volumes, and the cluster key (RFC 0062). Keys appear only as their IDs.
+//! Encryption at rest: the state of volumes, and the cluster key (docs/design/security.md#keys). Keys appear only as their IDs.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! Lost data of a volume, and its salvage (RFC 0036).
+//! Lost data of a volume, and its salvage (docs/design/index.md#salvage).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

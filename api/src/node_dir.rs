@@ -1,8 +1,8 @@
 //! The files of a node's directory from which a client learns why the daemon cannot be reached.
 #![allow(clippy::disallowed_methods, reason = "it looks for files outside the data path")]
 
+use crate::command;
 use std::path::Path;
-use xsan_env::quote::shell;
 
 /// The default directory.
 pub const DIR: &str = "/var/lib/xsan";
@@ -37,6 +37,6 @@ pub fn how_to_reach(socket: &Path, error: &std::io::Error) -> String {
     } else if dir == Path::new(DIR) {
         "start this host's daemon: `systemctl start xsan`, or `xsan node run` without systemd".into()
     } else {
-        format!("start this node's daemon: `xsan node run --config {}`", shell(dir.join(SETTINGS_FILE)))
+        format!("start this node's daemon: `{}`", command!("node run --config {}", dir.join(SETTINGS_FILE).display()))
     }
 }

@@ -130,7 +130,7 @@ impl NodeStatus {
     }
 }
 
-/// The state of the rebuild of an offline node or disk (RFC 0014).
+/// The state of the rebuild of an offline node or disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Rebuild {

@@ -1,4 +1,4 @@
-//! Options of volumes, pools and policies (RFC 0044).
+//! Options of volumes, pools and policies (docs/design/metadata.md#options).
 
 pub use raft_meta::options::parse_percent;
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! Storage policies (RFC 0019) and IOPS reservations (RFC 0022).
+//! Storage policies and IOPS reservations (docs/design/scheduling.md).
 
 use raft_meta::MetaState;
 use schemars::JsonSchema;
@@ -64,7 +64,7 @@ pub struct PolicyInfo {
 /// The queue depth at which the reservable IOPS are measured.
 pub const MEASURED_DEPTH: u32 = 32;
 
-/// The IOPS totals of the cluster (RFC 0022).
+/// The IOPS totals of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Reservable {
     /// The IOPS that policies can reserve.

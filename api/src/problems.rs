@@ -1,4 +1,5 @@
-//! The problems that `xsan health` reports, the objects that they concern, and the conditions that follow from them (RFC 0066).
+//! The problems that `xsan health` reports, the objects that they concern, and the conditions that follow from them
+//! (docs/design/management.md#problems-and-conditions).
 
 use crate::health_codes::{HEALTH_CODES, LABELS};
 use schemars::JsonSchema;

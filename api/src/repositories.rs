@@ -1,4 +1,4 @@
-//! Named backup repositories, and the jobs that use them (RFC 0085).
+//! Named backup repositories, and the jobs that use them (docs/design/management.md#jobs).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

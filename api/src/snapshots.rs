@@ -1,4 +1,4 @@
-//! Snapshots, their schedules, and clones (RFC 0016).
+//! Snapshots, their schedules, and clones (docs/design/index.md#snapshots).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! The status of the cluster, its pools and its jobs.
 
-use crate::{ApiError, DeviceInfo, NodeStatus, Problem, ProcessCounters, VolumeInfo};
+use crate::{ApiError, DeviceInfo, NodeStatus, Problem, ProcessCounters, VolumeInfo, command};
 use raft_meta::{OnFull, UnprotectedWrites};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -142,8 +142,8 @@ impl MoveStatus {
     pub fn priority_note(&self) -> Option<String> {
         match (self.priority.as_deref().filter(|_| self.waits_for.is_none()), self.gives_way) {
             (Some(_), true) => Some(format!(
-                "throttled to protect guest I/O; to put redundancy first, run `xsan option set pool {} rebuild-priority=redundancy`",
-                self.pool
+                "throttled to protect guest I/O; to put redundancy first, run `{}`",
+                command!("option set pool {} rebuild-priority=redundancy", self.pool)
             )),
             (Some(priority), false) => Some(format!("priority: {priority} first")),
             (None, gives_way) => gives_way.then(|| "throttled to protect guest I/O".to_owned()),
@@ -155,7 +155,8 @@ impl MoveStatus {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct JobStatus {
-    /// `move`, `rebuild` (of offline devices), `check` (for missing shards), `repair`, `scrub` or `backup`.
+    /// `move`, `rebuild` (of offline devices), `change-pool`, `flatten`, `recall` (from the cold tier), `encrypt`,
+    /// `check` (for missing shards), `repair`, `scrub`, `clean`, `backup` or `restore`.
     pub job: String,
     /// What it works on.
     pub subject: String,
@@ -311,8 +312,7 @@ pub fn missing_rebuild_default(pool: &PoolStatus) -> Option<String> {
         let name = &pool.name;
         format!(
             "pool {name} will not rebuild automatically, because a host did not respond or runs an older release; when all \
-             hosts are online and upgraded, run `xsan pool set {name} --rebuild-after 10m`"
-        )
+             hosts are online and upgraded, run `{}`", command!("pool set {} --rebuild-after 10m", name))
     })
 }
 

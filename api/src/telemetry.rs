@@ -1,4 +1,5 @@
-//! What consoles and dashboards poll: the shared overview, the performance history and the health of disks (RFC 0063).
+//! What consoles and dashboards poll: the shared overview, the performance history and the health of disks
+//! (docs/design/management.md#telemetry).
 
 mod compliance;
 mod explain;

@@ -1,4 +1,4 @@
-//! Tenants (RFC 0085).
+//! Tenants (docs/design/security.md#tenants).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The cold tiers of pools (RFC 0018).
+//! The cold tiers of pools (docs/design/object-storage.md#cold-tier).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

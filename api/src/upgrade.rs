@@ -1,4 +1,4 @@
-//! The progress of an upgrade, and the hold on the feature version (RFC 0071).
+//! The progress of an upgrade, and the hold on the feature version (docs/design/metadata.md#holding-the-feature-version).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

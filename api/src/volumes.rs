@@ -1,7 +1,7 @@
 //! The status of volumes.
 
 use crate::text::counted;
-use crate::{ApiError, EngineStatus, GuestLatency, SetSchedule};
+use crate::{ApiError, EngineStatus, GuestLatency, SetSchedule, command};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -207,7 +207,7 @@ impl fmt::Display for MappedDevice {
     }
 }
 
-/// A client that has not closed its volume, and has no known connection (docs/design/ownership.md#clients).
+/// A client that has not closed its volume, and has no known connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DisconnectedClient {
     /// Selects it for a release.
@@ -253,8 +253,8 @@ impl DisconnectedClient {
     #[must_use]
     pub fn advice(volume: &str) -> String {
         format!(
-            "shut down the guest or detach the disk; if the client is gone or no longer uses the volume, run `xsan volume \
-             release {volume}`"
+            "shut down the guest or detach the disk; if the client is gone or no longer uses the volume, run `{}`",
+            command!("volume release {}", volume)
         )
     }
 }

@@ -1,4 +1,5 @@
-//! Backups of volumes: a repository of objects in an S3 bucket or a directory (docs/rfcs/0017-backups.md, docs/format/backup.md).
+//! Backups of volumes: a repository of objects in an S3 bucket or a directory
+//! (docs/design/object-storage.md#repositories, docs/format/backup.md).
 //!
 //! [`Place`] says where, [`Repository`] does everything: [`Repository::back_up`] from a [`Source`],
 //! [`Repository::restore`] to a [`Target`], [`Repository::verify`], [`Repository::prune`]. Reading order: `volume`,

@@ -1,4 +1,4 @@
-//! Finds all objects of one kind, in a store that may omit or deny some (docs/design/evidence.md, "Backups").
+//! Finds all objects of one kind, in a store that may omit or deny some (docs/design/object-storage.md#incomplete-listings).
 
 use crate::error::Error;
 use crate::format::Fault;

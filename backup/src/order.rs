@@ -1,4 +1,5 @@
-//! Which backup is newer. Dates come from hosts' clocks, which may be wrong, so they never decide alone (RFC 0069).
+//! Which backup is newer. Dates come from hosts' clocks, which may be wrong, so they never decide alone
+//! (docs/design/object-storage.md#retention).
 
 use crate::format::record::Backup;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Finds the backups that have objects, but no record of their existence or deletion (docs/design/evidence.md, "Backups").
+//! Finds the backups that have objects, but no record of their existence or deletion (docs/design/object-storage.md#incomplete-listings).
 
 use crate::error::Error;
 use crate::format::name::{self, BackupId};

@@ -1,5 +1,5 @@
-//! Pruning: backups go, and then what nobody needs any more (docs/rfcs/0017-backups.md: why a running backup loses nothing;
-//! docs/design/evidence.md: how it guards against a store that omits objects).
+//! Pruning: backups go, and then what nobody needs any more (docs/design/object-storage.md#pruning). That section explains
+//! why a running backup loses nothing, and how a prune guards against a store that omits objects.
 
 use crate::error::Error;
 use crate::format::Fault;

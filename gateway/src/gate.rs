@@ -1,4 +1,4 @@
-//! Access control: what a connection may see and open (RFC 0057). The composition root provides the rules.
+//! Access control: what a connection may see and open (docs/design/security.md#grants). The composition root provides the rules.
 
 use crate::export::{ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent};
 use rustls::ServerConfig;

@@ -222,7 +222,7 @@ impl MemoryStore {
         self.change(|state| state.unreadable.insert(device, bytes));
     }
 
-    /// Whether a device flushes with every append (RFC 0080).
+    /// Whether a device flushes with every append (docs/design/writes.md#commits).
     pub fn set_write_through(&self, device: DeviceId, is_so: bool) {
         let devices = &mut self.state().write_through;
         _ = if is_so { devices.insert(device) } else { devices.remove(&device) };
@@ -338,7 +338,7 @@ impl MemoryStore {
         self.0.faults.lock().expect("faults lock").rounds
     }
 
-    /// Whether no space is spare, although there is enough for new data (RFC 0078).
+    /// Whether no space is spare, although there is enough for new data (docs/design/space.md#pressure).
     pub fn set_pressure(&self, has_pressure: bool) {
         self.0.faults.lock().expect("faults lock").has_pressure = has_pressure;
         self.0.shortages.send_modify(|count| *count += 1);

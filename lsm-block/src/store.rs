@@ -66,7 +66,7 @@ pub enum StoreError {
         /// What the server said, or that it said nothing.
         reason: String,
     },
-    /// The segment may have moved to a pack, and its owner's register or live list cannot be read for now (RFC 0046).
+    /// The segment may have moved to a pack, and its owner's register or live list cannot be read for now (docs/design/space.md#packs).
     #[error("the current location of shared data is unknown: the metadata service or some hosts do not respond")]
     Unlocated,
     /// A bug or a broken rule.
@@ -204,7 +204,7 @@ pub struct HeldShard {
 pub struct Need {
     /// 0 as long as there is plenty, 1 where the reserve begins.
     pub part: f64,
-    /// 0 as long as garbage can wait, 1 where cleaning must keep up with guests (RFC 0078). Never less than `part`.
+    /// 0 as long as garbage can wait, 1 where cleaning must keep up with guests (docs/design/space.md#pressure). Never less than `part`.
     pub pressure: f64,
     /// Bytes of segments that can be written before that.
     pub spare_bytes: u64,
@@ -245,7 +245,7 @@ pub enum Work {
     Cooling,
 }
 
-/// What becomes of segments that nobody touches (RFC 0018).
+/// What becomes of segments that nobody touches (docs/design/object-storage.md#cold-tier).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cooling {
     /// They stay where they are.
@@ -271,11 +271,11 @@ pub struct Home {
     pub pool: PoolId,
     /// Since when, in an order: the version of the map.
     pub change: u64,
-    /// A second pool that belongs to it, for the index (RFC 0083).
+    /// A second pool that belongs to it, for the index (docs/design/placement.md#device-classes).
     pub index_pool: Option<PoolId>,
 }
 
-/// When devices and placement groups last changed, so that a volume checks only those (RFC 0055).
+/// When devices and placement groups last changed, so that a volume checks only those (docs/design/placement.md#partial-checks).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revisions {
     /// Increases whenever the map or a device changes. It is meaningful only in this process.
@@ -445,7 +445,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// `TooFew` with fewer than k positions, or if the segment would survive no further failure. `NoSpace` if the pool
-    /// requires stand-ins for its holes and has no space for them (RFC 0035). The caller waits and repeats.
+    /// requires stand-ins for its holes and has no space for them (docs/design/space.md#outages). The caller waits and repeats.
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes>;
 
     /// The same for what can be given up: it neither waits for room nor takes another one's.
@@ -523,12 +523,13 @@ pub trait SegmentStore: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// The sector size that a device last reported, if any. It can grow while the device is a journal member (RFC 0050).
+    /// The sector size that a device last reported, if any. It can grow while the device is a journal member
+    /// (docs/design/writes.md#physical-sectors).
     fn sector(&self, _device: DeviceId) -> Option<u32> {
         None
     }
 
-    /// Whether new data has no place. What is written all the same uses up the reserve (RFC 0010).
+    /// Whether new data has no place. What is written all the same uses up the reserve (docs/design/space.md#the-device-reserve).
     fn is_full(&self) -> bool;
 
     /// Whether room is being made, by any volume.
@@ -540,7 +541,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Waits for a turn to do work that no guest waits for.
     fn turn(&self, work: Work) -> BoxFuture<'static, Permit>;
 
-    /// How much the pool needs room, by what its devices say now (RFC 0013).
+    /// How much the pool needs room, by what its devices say now (docs/design/space.md#pressure).
     fn need(&self) -> BoxFuture<'static, Need>;
 
     /// Counts up whenever the pressure becomes high, or new data finds no place any more: whoever has something to clean may help.
@@ -567,7 +568,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// Rebuilds missing positions of a segment that has holes; answers those that are still missing.
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes>;
 
-    /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (RFC 0035).
+    /// Reports which positions a listed segment misses, and the stand-ins that devices hold for them (docs/design/writes.md#stand-ins).
     fn note_holes(&self, _segment: SegmentName, _holes: Holes, _stand_ins: Vec<StandIn>) {}
 
     /// As [`Self::note_holes`], for a store that also counts the size of such segments.
@@ -580,7 +581,7 @@ pub trait SegmentStore: Send + Sync + 'static {
         false
     }
 
-    /// Whether only one failure domain and the witness are online (RFC 0084).
+    /// Whether only one failure domain and the witness are online (docs/design/hosts.md#the-witness).
     fn relies_on_witness(&self) -> bool {
         false
     }
@@ -635,7 +636,7 @@ pub trait RowWriter: Send + Sync + 'static {
     fn finish(&self, footer: Buf) -> StoreResult<()>;
 }
 
-/// The extent of a power loss that has hit journal members (RFC 0064).
+/// The extent of a power loss that has hit journal members (docs/design/writes.md#power-cuts).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outage {
     /// More failure domains have provably lost power than the scheme tolerates, and missing hosts have had time to start.

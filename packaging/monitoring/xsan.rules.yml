@@ -95,6 +95,13 @@ groups:
         annotations:
           summary: "A scheduled backup has failed, is late, cannot run, or skips a volume. `xsan health` names the schedule and the cause."
 
+      - alert: XsanJobFailed
+        expr: sum by (code) (xsan_health_problems{code="JOB_FAILED",severity="warning"}) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A backup, restore or other job has failed. `xsan health` names the job and the cause."
+
       - alert: XsanGuestFrozen
         expr: sum by (code) (xsan_health_problems{code="GUEST_FROZEN"}) > 0
         for: 1m

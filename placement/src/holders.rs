@@ -1,4 +1,4 @@
-//! The rule for data movement (RFC 0045): which devices may hold a position, and which targets that leaves it.
+//! The rule for data movement (docs/design/placement.md#moves): which devices may hold a position, and which targets that leaves it.
 
 use crate::table::{PgTable, Position};
 use crate::topology::{Device, DomainKey, Topology, domain_of};

@@ -1,4 +1,4 @@
-//! The planner (RFC 0045): chooses the target of every position, within the rule of [`crate::holders`].
+//! The planner (docs/design/placement.md#the-planner): chooses the target of every position, within the rule of [`crate::holders`].
 //!
 //! Every replica of the metadata runs it, so a change of its results, or those of [`mod@crate::assign`], needs a new feature version.
 
@@ -32,7 +32,7 @@ pub fn plan(
     plan_split(holders, holders.targets.shape().pg_count, returned, full, available)
 }
 
-/// As [`plan`], for a pool that had `first_groups` groups before it was split (RFC 0054).
+/// As [`plan`], for a pool that had `first_groups` groups before it was split (docs/design/placement.md#placement-groups).
 ///
 /// # Errors
 /// As [`plan`].

@@ -1,4 +1,4 @@
-//! The planners of metadata versions 8 to 18 (RFCs 0009 and 0028), which [`mod@crate::plan`] replaces.
+//! The planners of metadata versions 8 to 18 (docs/design/placement.md#older-feature-versions), which [`mod@crate::plan`] replaces.
 //!
 //! Frozen: replicas of older releases run the same code, and all must compute the same tables.
 

@@ -64,7 +64,8 @@ impl PgTable {
 
     /// The devices of a group, one entry per position; `None` for a group of another pool or the name of a stand-in.
     ///
-    /// A group beyond the end comes from a split that this table does not know yet. It has the devices of its parent (RFC 0054).
+    /// A group beyond the end comes from a split that this table does not know yet. It has the devices of its parent
+    /// (docs/design/placement.md#placement-groups).
     #[must_use]
     pub fn group(&self, pg: PgId) -> Option<&[Option<DeviceId>]> {
         if pg.pool != self.pool || pg.index >= PG_COUNT_MAX {

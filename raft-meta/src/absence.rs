@@ -1,4 +1,4 @@
-//! What becomes of the data of devices that are away (RFC 0014), and what of it people have paused.
+//! What becomes of the data of devices that are away (docs/design/disks.md#marking-out), and what of it people have paused.
 
 use crate::command::Outcome;
 use crate::error::MetaError;

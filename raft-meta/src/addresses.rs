@@ -1,5 +1,5 @@
-//! Service addresses: where a volume is reached on the network, whichever host serves it (RFC 0007). Changes go through
-//! [`crate::MetaState::apply`].
+//! Service addresses: where a volume is reached on the network, whichever host serves it (docs/design/hosts.md#service-addresses).
+//! Changes go through [`crate::MetaState::apply`].
 
 use crate::error::MetaError;
 use crate::state::MetaState;

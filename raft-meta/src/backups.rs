@@ -1,4 +1,4 @@
-//! Backup schedules (RFC 0048): their settings, and the state of their runs. Secrets are never stored here.
+//! Backup schedules (docs/design/management.md#scheduled-backups): their settings, and the state of their runs. Secrets are never stored here.
 //!
 //! Every attempt to run a schedule has a number. Only the newest attempt can record a result.
 

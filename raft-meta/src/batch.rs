@@ -1,4 +1,4 @@
-//! Several commands that are applied together or not at all (RFC 0085).
+//! Several commands that are applied together or not at all (docs/design/management.md#repeated-requests).
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;

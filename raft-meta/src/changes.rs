@@ -1,4 +1,4 @@
-//! What differs between two versions of the state, so that a follower does not scan all volumes (RFC 0054).
+//! What differs between two versions of the state, so that a follower does not scan all volumes (docs/design/metadata.md#large-clusters).
 
 use crate::options::Target;
 use crate::state::MetaState;

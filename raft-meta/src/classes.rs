@@ -1,4 +1,5 @@
-//! Device classes, and the pools that are restricted to them (RFC 0083). The records are specified in docs/format/records.md.
+//! Device classes, and the pools that are restricted to them (docs/design/placement.md#device-classes).
+//! The records are specified in docs/format/records.md.
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;

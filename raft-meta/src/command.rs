@@ -222,7 +222,7 @@ pub enum Command {
         node: Option<NodeId>,
     },
     /// All that a device held of positions that leave it is at their new places. When that is so for all of them the planned
-    /// table is the table (RFC 0006).
+    /// table is the table (docs/design/placement.md#moves).
     PlaceEmptied {
         /// The pool that moves.
         pool: PoolId,
@@ -236,7 +236,7 @@ pub enum Command {
         /// Which.
         device: DeviceId,
     },
-    /// Service addresses (RFC 0007).
+    /// Service addresses (docs/design/hosts.md#service-addresses).
     ServiceAddress(AddressCommand),
     /// A device is lost with all it held: it is out for good, and nobody waits for it any more.
     LoseDevice {
@@ -292,37 +292,40 @@ pub enum Command {
         /// Whether it rests.
         paused: bool,
     },
-    /// While the pool moves: what is on its way to devices that are out goes to others (RFC 0009). No change: nothing happens.
+    /// While the pool moves: what is on its way to devices that are out goes to others (docs/design/placement.md#older-feature-versions).
+    /// No change: nothing happens.
     RedirectMove {
         /// Which.
         pool: PoolId,
     },
-    /// Snapshots and clones (RFC 0016).
+    /// Snapshots and clones (docs/design/index.md#snapshots).
     Snapshot(SnapshotCommand),
     /// Deleted volumes that can be had back.
     Trash(TrashCommand),
-    /// Gives a pool a bucket, or takes it away (RFC 0018).
+    /// Gives a pool a bucket, or takes it away (docs/design/object-storage.md#cold-tier).
     SetTier {
         /// Which.
         pool: PoolId,
         /// `None`: it has none any more, and nothing is there that anybody needs.
         tier: Option<Tier>,
     },
-    /// What volumes are held to (RFC 0019).
+    /// What volumes are held to (docs/design/scheduling.md#policies-and-rate-limits).
     Policy(PolicyCommand),
-    /// Volumes that change their pool (RFC 0020).
+    /// Volumes that change their pool (docs/design/index.md#changing-pools).
     Home(HomeCommand),
-    /// Volumes may write bands (RFC 0025). It changes nothing but the version of the state.
+    /// Volumes may write bands (docs/design/writes.md#rows-and-bands). It changes nothing but the version of the state.
     AllowBands,
-    /// From now on the positions of devices that are set aside are remembered (RFC 0026). It changes nothing but the version.
+    /// From now on the positions of devices that are set aside are remembered (docs/design/disks.md#returning-disks).
+    /// It changes nothing but the version.
     RememberPositions,
-    /// Positions that are on their way from devices which have returned go back to these (RFC 0028). If there are none it changes
-    /// nothing but the version.
+    /// Positions that are on their way from devices which have returned go back to these (docs/design/placement.md#older-feature-versions).
+    /// If there are none it changes nothing but the version.
     TurnBack {
         /// Whose data moves.
         pool: PoolId,
     },
-    /// Positions that are on their way to full devices go to devices without positions instead (RFC 0028).
+    /// Positions that are on their way to full devices go to devices without positions instead
+    /// (docs/design/placement.md#older-feature-versions).
     Divert {
         /// Whose data moves.
         pool: PoolId,
@@ -333,34 +336,35 @@ pub enum Command {
     },
     /// Suspect volumes, and the other safeguards of version 18.
     Safeguard(SafeguardCommand),
-    /// Raises the cluster's feature version (RFC 0044). See [`crate::MetaState::raise_command`].
+    /// Raises the cluster's feature version (docs/design/metadata.md#feature-versions). See [`crate::MetaState::raise_command`].
     RaiseVersion {
         /// A version that all hosts support.
         version: u16,
     },
-    /// Sets or resets options of one object, all or none (RFC 0044). See [`crate::MetaState::option_commands`].
+    /// Sets or resets options of one object, all or none (docs/design/metadata.md#options). See [`crate::MetaState::option_commands`].
     SetOptions {
         /// The volume, pool or policy.
         target: Target,
         /// The new values.
         changes: Changes,
     },
-    /// Starts a move, or changes the targets of the running one (RFC 0045). It replaces `PlanMove`, `RedirectMove`, `TurnBack` and `Divert`.
+    /// Starts a move, or changes the targets of the running one (docs/design/placement.md#the-planner).
+    /// It replaces `PlanMove`, `RedirectMove`, `TurnBack` and `Divert`.
     Rebalance(crate::moves::Rebalance),
-    /// Backup schedules (RFC 0048).
+    /// Backup schedules (docs/design/management.md#scheduled-backups).
     Backup(BackupCommand),
     /// Clients attach to volumes or detach from them, in this order (docs/design/ownership.md#clients). It is never refused.
     Attachments(Vec<AttachmentChange>),
-    /// Volumes that an import or restore is writing (RFC 0049).
+    /// Volumes that an import or restore is writing (docs/design/ownership.md#incomplete-volumes).
     Incomplete(IncompleteCommand),
-    /// Changes records (RFC 0056).
+    /// Changes records (docs/design/metadata.md#records).
     Records(crate::records::Transaction),
-    /// Removes a device that is marked lost, also while tables or journal sets name it (RFC 0065). It can be repeated.
+    /// Removes a device that is marked lost, also while tables or journal sets name it (docs/design/disks.md#giving-up). It can be repeated.
     RemoveLostDevice {
         /// The device.
         device: DeviceId,
     },
-    /// Creates a volume, pool or policy together with its settings (RFC 0044).
+    /// Creates a volume, pool or policy together with its settings (docs/design/metadata.md#options).
     Create(Box<crate::Creation>),
     /// Sets a schedule and changes its records, both or neither. See [`crate::NewSchedule::with`].
     SetSchedule {
@@ -369,18 +373,18 @@ pub enum Command {
         /// Its time zone and its guest.
         records: crate::records::Transaction,
     },
-    /// Device classes (RFC 0083).
+    /// Device classes (docs/design/placement.md#device-classes).
     Class(Box<crate::ClassCommand>),
-    /// As [`Command::AdmitNode`], for the witness (RFC 0084).
+    /// As [`Command::AdmitNode`], for the witness (docs/design/hosts.md#the-witness).
     AdmitWitness(Candidacy),
-    /// Applies several commands together or not at all (RFC 0085).
+    /// Applies several commands together or not at all (docs/design/management.md#repeated-requests).
     Batch(Box<crate::Batch>),
     /// Claims a volume, fences its former writers, or guards a batch against new clients.
     Ownership(crate::ownership::OwnershipCommand),
 }
 
 impl Command {
-    /// The feature version that introduced this command. A replica of an older release stops at it (RFC 0011).
+    /// The feature version that introduced this command. A replica of an older release stops at it (docs/design/metadata.md#feature-versions).
     #[must_use]
     pub fn version(&self) -> u16 {
         match self {

@@ -42,8 +42,9 @@ pub trait Consensus: Send + Sync + 'static {
     /// `NoAnswer`: the old log goes on.
     fn snapshot(&self) -> BoxFuture<'static, Result<u64, MetaError>>;
 
-    /// Completes when this host's data disks hold the current view, as far as they take writes (RFC 0039). Called before data is
-    /// freed because of that view. Completes at once where the disks keep no copy.
+    /// Completes when this host's data disks hold the current view, as far as they take writes
+    /// (docs/design/metadata.md#the-copy-on-the-data-disks). Called before data is freed because of that view.
+    /// Completes at once where the disks keep no copy.
     fn copy_barrier(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }

@@ -1,5 +1,5 @@
-//! The content of the metadata copy on the data disks (RFC 0039): a base state and the commands applied since, without secrets.
-//! Bytes: docs/format/metadata-copy.md.
+//! The content of the metadata copy on the data disks (docs/design/metadata.md#the-copy-on-the-data-disks): a base state and the commands
+//! applied since, without secrets. Bytes: docs/format/metadata-copy.md.
 
 use crate::command::Command;
 use crate::error::FormatError;

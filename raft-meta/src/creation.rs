@@ -1,4 +1,4 @@
-//! Creates a volume, pool or policy together with its settings (RFC 0044), so that it never exists without them.
+//! Creates a volume, pool or policy together with its settings (docs/design/metadata.md#options), so that it never exists without them.
 
 use crate::addresses::{AddressCommand, ServiceAddress};
 use crate::classes::{ClassCommand, Classes};

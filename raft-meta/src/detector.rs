@@ -128,6 +128,21 @@ impl fmt::Display for Reason {
     }
 }
 
+impl Reason {
+    /// The reason for which a node is down. The metadata stores it as text, so these texts are a format.
+    #[must_use]
+    pub fn of_down(stored: &str) -> Option<Self> {
+        let numbers: Vec<u64> = stored.split(' ').filter_map(|word| word.parse().ok()).collect();
+        let candidates = match numbers[..] {
+            [] => vec![Self::Left],
+            [seconds] => vec![Self::Silent(Duration::from_secs(seconds)), Self::Disk(Duration::from_secs(seconds))],
+            [by, of] => vec![Self::Unreachable { by: by.try_into().ok()?, of: of.try_into().ok()? }],
+            _ => Vec::new(),
+        };
+        candidates.into_iter().find(|reason| reason.to_string() == stored)
+    }
+}
+
 /// What was made of a beat as it came.
 #[derive(Clone, Copy, Debug)]
 enum Judged {

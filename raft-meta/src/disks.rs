@@ -1,4 +1,4 @@
-//! Disks that change hosts, are replaced, or are restored from an image (RFC 0037).
+//! Disks that change hosts, are replaced, or are restored from an image (docs/design/disks.md#moved-and-replaced-disks).
 //!
 //! Every disk carries a *stamp*, a number that its node increases while it writes to the disk. The metadata records it. A disk
 //! with a lower stamp is an older copy of its device.
@@ -102,7 +102,7 @@ impl MetaState {
             placed().count() - placed().collect::<BTreeSet<_>>().len()
         };
         // Only the origins and the targets are placements. The rule lets another holder share a domain once it is emptied,
-        // so it counts only if its disk was ever moved or replaced (RFC 0045).
+        // so it counts only if its disk was ever moved or replaced (docs/design/placement.md#moves).
         let holders = |at| self.tables_of(pool).filter_map(move |table| table.get(at));
         let is_shared = |at: Position| {
             let others = || {

@@ -1,4 +1,4 @@
-//! Which volumes are encrypted (RFC 0062).
+//! Which volumes are encrypted (docs/design/security.md#conversion).
 //!
 //! The state machine sets a volume's `encrypt` option in the same step as the command that requires it, and never resets it. So no
 //! version of the metadata has a volume that should be encrypted and is not marked.

@@ -19,7 +19,7 @@ pub const LOG_VERSION: u16 = 1;
 /// Newest format of a snapshot. A state with a lower feature version is written in the format of that number.
 /// To compare releases, use [`FEATURE_VERSION`].
 pub const SNAPSHOT_VERSION: u16 = 19;
-/// Newest feature version that this release supports (RFC 0044): that of its newest command or option.
+/// Newest feature version that this release supports (docs/design/metadata.md#feature-versions): that of its newest command or option.
 pub const FEATURE_VERSION: u16 = {
     // Start with the version of the newest command.
     let (mut newest, mut row) = (CLOCKS_SINCE, 0);
@@ -31,7 +31,7 @@ pub const FEATURE_VERSION: u16 = {
     }
     newest
 };
-/// The version of hosts that report none (RFC 0011). Nothing is written in an older version.
+/// The version of hosts that report none (docs/design/metadata.md#feature-versions). Nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
 pub const SHARED_SINCE: u16 = 5;
@@ -73,25 +73,26 @@ pub const INCOMPLETE_SINCE: u16 = 20;
 pub const COMPACTION_SINCE: u16 = 20;
 /// The version that brought devices that are written in whole physical sectors.
 pub const PHYSICAL_SECTORS_SINCE: u16 = 20;
-/// The version that brought the formats and commands for large clusters (RFCs 0051 to 0054).
+/// The version that brought the formats and commands for large clusters (docs/design/metadata.md#large-clusters).
 pub const SCALE_SINCE: u16 = 21;
-/// The feature version of records, and with them of access control and encryption (RFC 0056).
+/// The feature version of records, and with them of access control and encryption (docs/design/metadata.md#records).
 pub const RECORDS_SINCE: u16 = 22;
-/// The feature version from which a lost device can be removed while tables and journal sets name it (RFC 0065).
+/// The feature version from which a lost device can be removed while tables and journal sets name it (docs/design/disks.md#giving-up).
 pub const GIVE_UP_SINCE: u16 = 23;
-/// The feature version from which all hosts report their clocks (RFC 0068), and of the tables from `BackupGuests` on.
+/// The feature version from which all hosts report their clocks (docs/design/metadata.md#the-clusters-time), and of the tables from
+/// `BackupGuests` on.
 pub const CLOCKS_SINCE: u16 = 24;
 /// The feature version of [`Command::Create`].
 pub const CREATION_SINCE: u16 = 24;
-/// The feature version of the option `rebuild-priority` (RFC 0024).
+/// The feature version of the option `rebuild-priority` (docs/design/scheduling.md#the-device-scheduler).
 pub const PRIORITY_SINCE: u16 = 24;
-/// The version that introduced the option `rebuild-reserve` (RFC 0079).
+/// The version that introduced the option `rebuild-reserve` (docs/design/space.md#the-rebuild-reserve).
 pub const REBUILD_RESERVE_SINCE: u16 = 24;
-/// Device classes (RFC 0083).
+/// Device classes (docs/design/placement.md#device-classes).
 pub const CLASSES_SINCE: u16 = 24;
-/// The command that spares a mapped snapshot (RFC 0082).
+/// The command that spares a mapped snapshot (docs/design/ownership.md#mapped-devices).
 pub const MAPPINGS_SINCE: u16 = 24;
-/// Batches, labels, tenants and jobs (RFC 0085).
+/// Batches, labels, tenants and jobs (docs/design/management.md).
 pub const AUTOMATION_SINCE: u16 = 24;
 /// The witness.
 pub const WITNESS_SINCE: u16 = 24;

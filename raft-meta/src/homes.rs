@@ -1,4 +1,4 @@
-//! Volumes that change their pool (RFC 0020).
+//! Volumes that change their pool (docs/design/index.md#changing-pools).
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;

@@ -1,4 +1,4 @@
-//! What the metadata knows of hosts as members of the cluster (RFC 0005): where they listen, what lets new ones in, and who
+//! What the metadata knows of hosts as members of the cluster (docs/design/hosts.md): where they listen, what lets new ones in, and who
 //! serves which volume. Changes go through [`crate::MetaState::apply`].
 
 use crate::error::MetaError;

@@ -1,4 +1,4 @@
-//! Volumes that an import or restore has not finished writing (RFC 0049).
+//! Volumes that an import or restore has not finished writing (docs/design/ownership.md#incomplete-volumes).
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;

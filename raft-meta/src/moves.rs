@@ -1,4 +1,4 @@
-//! Data movement (RFC 0045): the targets and holders of a pool's positions, and the commands that change them.
+//! Data movement (docs/design/placement.md#moves): the targets and holders of a pool's positions, and the commands that change them.
 //!
 //! The targets are `Pool::next`, and the origins `Pool::table`. The other holders are packed into the tables of `redirected`,
 //! whose unused cells repeat the origin. Such a table is not a placement: its cells were targets at different times.

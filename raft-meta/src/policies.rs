@@ -1,4 +1,4 @@
-//! Policies: what volumes are held to (RFC 0019).
+//! Policies: what volumes are held to (docs/design/scheduling.md#policies-and-rate-limits).
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;

@@ -1,4 +1,4 @@
-//! The quota of the volumes whose names have a common prefix (RFC 0085).
+//! The quota of the volumes whose names have a common prefix (docs/design/security.md#tenants).
 
 use crate::error::MetaError;
 use crate::name::Name;

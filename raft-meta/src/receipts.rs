@@ -1,4 +1,4 @@
-//! Receipts of requests that must have only one effect (RFC 0085).
+//! Receipts of requests that must have only one effect (docs/design/management.md#repeated-requests).
 
 use crate::command::Outcome;
 use crate::error::MetaError;

@@ -1,4 +1,4 @@
-//! Records: small values that higher layers keep in the metadata, such as grants and wrapped keys (RFC 0056).
+//! Records: small values that higher layers keep in the metadata, such as grants and wrapped keys (docs/design/metadata.md#records).
 //!
 //! A replica never decodes a value. It only applies a [`Transaction`] if every record still has the expected value, so the rules
 //! of a table are checked by the proposing host.
@@ -274,7 +274,7 @@ impl MetaState {
         self.records.remove(&key::<R>(volume, name));
     }
 
-    /// Gives a new clone an empty list of grants if its parent has a list, so that it is never open (RFC 0057).
+    /// Gives a new clone an empty list of grants if its parent has a list, so that it is never open (docs/design/security.md#grants).
     pub(crate) fn restrict_clone(&mut self, parent: VolumeId, clone: VolumeId) {
         let grants = |volume| RecordKey { volume: Some(volume), table: Table::Grants, name: String::new() };
         if self.records.contains_key(&grants(parent)) {

@@ -1,4 +1,4 @@
-//! No more reads and writes a second are reserved than the cluster can keep (RFC 0022).
+//! No more reads and writes a second are reserved than the cluster can keep (docs/design/scheduling.md#iops-reservations).
 
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;

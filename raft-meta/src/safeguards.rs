@@ -22,7 +22,7 @@ pub struct Safeguards {
     pub(crate) recoveries: Recoveries,
     /// Derived from the option `unprotected-writes`.
     pub(crate) protected_pools: BTreeSet<PoolId>,
-    /// By device, the stamp that its disk has reached (RFC 0037).
+    /// By device, the stamp that its disk has reached (docs/design/disks.md#stamps).
     pub(crate) stamps: Shared<BTreeMap<DeviceId, u64>>,
 }
 
@@ -43,7 +43,7 @@ pub enum SafeguardCommand {
         /// The volume.
         volume: VolumeId,
     },
-    /// Registers the empty replica that replaces a node's damaged one (RFC 0038).
+    /// Registers the empty replica that replaces a node's damaged one (docs/design/metadata.md#damaged-replicas).
     ReplaceReplica {
         /// The node.
         node: NodeId,

@@ -1,4 +1,4 @@
-//! Containers that versions of the metadata share, so that a change copies only what it touches (RFC 0054).
+//! Containers that versions of the metadata share, so that a change copies only what it touches (docs/design/metadata.md#large-clusters).
 //!
 //! Both are encoded exactly like the standard containers that they replace.
 

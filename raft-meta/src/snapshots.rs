@@ -1,4 +1,4 @@
-//! Snapshots and clones (RFC 0016): what people call pinned checkpoints, and which of them clones need.
+//! Snapshots and clones (docs/design/index.md#snapshots): what people call pinned checkpoints, and which of them clones need.
 //!
 //! A pin comes first, made by the owner of the volume, and then its name. One that has no name and that no clone needs
 //! is let go again by whoever owns the volume then.
@@ -77,7 +77,7 @@ pub enum SnapshotCommand {
         volume: VolumeId,
         /// Which.
         name: Name,
-        /// The cluster's time (RFC 0068): a locked one is not deleted.
+        /// The cluster's time (docs/design/metadata.md#the-clusters-time): a locked one is not deleted.
         now_millis: u64,
     },
     /// Nobody can delete a snapshot before a date. An earlier date than the one that it has is refused.
@@ -115,7 +115,7 @@ pub enum SnapshotCommand {
         /// When.
         schedule: Option<Schedule>,
     },
-    /// As `Delete`, but refused while a device of the snapshot is recorded (RFC 0082).
+    /// As `Delete`, but refused while a device of the snapshot is recorded (docs/design/ownership.md#mapped-devices).
     DeleteUnmapped {
         /// The volume.
         volume: VolumeId,
@@ -129,7 +129,7 @@ pub enum SnapshotCommand {
         /// The clone.
         volume: VolumeId,
     },
-    /// Changes nothing, but refuses its batch unless the name still means this snapshot (RFC 0085).
+    /// Changes nothing, but refuses its batch unless the name still means this snapshot (docs/design/management.md#repeated-requests).
     Expect {
         /// The snapshot's ID.
         pin: PinId,

@@ -1,4 +1,4 @@
-//! Placement groups that grow with the cluster (RFC 0054).
+//! Placement groups that grow with the cluster (docs/design/placement.md#placement-groups).
 
 use crate::format::SCALE_SINCE;
 use crate::state::{MetaState, NodeState, Pool};

@@ -205,14 +205,14 @@ pub struct MetaState {
     pub(crate) next_volume: VolumeId,
     /// Hosts as members of the cluster.
     pub hosts: Hosts,
-    /// Of pools that move: devices that hold nothing any more which is not at its new place (RFC 0006).
+    /// Of pools that move: devices that hold nothing any more which is not at its new place (docs/design/placement.md#moves).
     pub emptied: Shared<BTreeMap<PoolId, BTreeSet<DeviceId>>>,
     /// Devices that were removed: a node that was away then must not bring them back.
     pub removed_devices: Shared<BTreeSet<DeviceId>>,
-    /// Of volumes that have one (RFC 0007).
+    /// Of volumes that have one (docs/design/hosts.md#service-addresses).
     pub addresses: SharedMap<VolumeId, AddressRecord>,
-    /// Devices that somebody has said are lost with all they held, and that are still named by tables or journal sets (RFC 0006, rule 7).
-    /// They are out for good.
+    /// Devices that somebody has said are lost with all they held, and that are still named by tables or journal sets
+    /// (docs/design/disks.md#giving-up). They are out for good.
     pub lost_devices: BTreeSet<DeviceId>,
     /// Derived from the option `shared`; use [`Self::is_shared`].
     pub shared: Shared<BTreeSet<VolumeId>>,
@@ -228,7 +228,7 @@ pub struct MetaState {
     pub(crate) maintenance: BTreeMap<NodeId, u32>,
     /// Work that rests until somebody lets it go on.
     pub(crate) paused: BTreeSet<Job>,
-    /// Of pools that move: what `next` was before it was changed, the oldest first (RFC 0009).
+    /// Of pools that move: what `next` was before it was changed, the oldest first (docs/design/placement.md#older-feature-versions).
     pub(crate) redirected: BTreeMap<PoolId, Vec<SharedTable>>,
     /// What is kept of pinned checkpoints, by volume and by the number of the root's segment.
     pub(crate) pins: SharedMap<VolumeId, BTreeMap<u64, PinRecord>>,

@@ -1,4 +1,4 @@
-//! Buckets of pools, for segments that nobody touches (RFC 0018).
+//! Buckets of pools, for segments that nobody touches (docs/design/object-storage.md#cold-tier).
 
 use crate::command::Outcome;
 use crate::error::MetaError;

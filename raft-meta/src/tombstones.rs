@@ -1,4 +1,4 @@
-//! Deleted volumes (P2, RFC 0054). The newest keep their records; older ones are compacted into ranges of ids.
+//! Deleted volumes (P2, docs/design/metadata.md#large-clusters). The newest keep their records; older ones are compacted into ranges of ids.
 //!
 //! A range is as explicit as a record: an id that is in neither is unknown, and nothing of it is freed.
 

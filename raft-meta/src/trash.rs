@@ -54,7 +54,7 @@ pub enum TrashCommand {
     GiveUp {
         /// Which.
         volume: VolumeId,
-        /// The cluster's time (RFC 0068), for the locks.
+        /// The cluster's time (docs/design/metadata.md#the-clusters-time), for the locks.
         now_millis: u64,
     },
 }

@@ -1,4 +1,4 @@
-//! What a pool does when writes during an outage find no space for their redundancy (RFC 0035).
+//! What a pool does when writes during an outage find no space for their redundancy (docs/design/space.md#outages).
 
 use crate::options::{Target, UNPROTECTED_WRITES};
 use crate::state::MetaState;

@@ -1,4 +1,5 @@
-//! The witness: a node that votes, has no positions and serves no volumes (RFC 0084). Its record is specified in docs/format/records.md.
+//! The witness: a node that votes, has no positions and serves no volumes (docs/design/hosts.md#the-witness).
+//! Its record is specified in docs/format/records.md.
 
 use crate::error::MetaError;
 use crate::hosts::Candidacy;

@@ -9,10 +9,10 @@ fn search_path() -> String {
     format!("/usr/bin:{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
 }
 
-/// Whether these programs, and files with a `/` in their names, are there; if not, a test has nothing to do and says so.
+/// Whether these programs, and files with a `/` in their names, are there; if not, the test is [`skipped`].
 ///
 /// # Panics
-/// One is missing where nobody would read that: `CI=true`.
+/// One is missing, and skipping was not requested.
 #[must_use]
 pub fn installed(names: &[&str]) -> bool {
     let path = search_path();
@@ -25,9 +25,12 @@ pub fn installed(names: &[&str]) -> bool {
 /// Says why a test has nothing to do here.
 ///
 /// # Panics
-/// Nobody would read that: `CI=true`.
+/// Skipping was not requested with `XSAN_SKIP_MISSING=1`. The test runner would hide the message.
 pub fn skipped(reason: &str) {
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "{reason}");
+    assert!(
+        std::env::var("XSAN_SKIP_MISSING").as_deref() == Ok("1"),
+        "{reason}; run scripts/test, or set XSAN_SKIP_MISSING=1"
+    );
     println!("skipped: {reason}");
 }
 

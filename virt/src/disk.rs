@@ -6,7 +6,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ClusterStatus, Grantee, VolumeAccess, VolumeInfo, route, socket_alias, volume_socket};
+use xsan_api::{ClusterStatus, Grantee, VolumeAccess, VolumeInfo, command, route, socket_alias, volume_socket};
 use xsan_env::{os, quote};
 use xsan_gateway::vhost::QUEUES_MAX;
 use xsan_types::ErrorKind::{Internal, Invalid, Unavailable};
@@ -101,7 +101,8 @@ fn choose(access: &VolumeAccess, possible: impl Fn(Way) -> bool) -> Result<(Way,
     });
     granted.filter(|(way, _)| possible(*way)).max_by_key(|&(way, read_only)| (!read_only, way)).ok_or_else(|| {
         let name = &access.volume;
-        let next = format!("run `xsan grant add {name} --local`, or see docs/use/access.md for stricter grants");
+        let next =
+            format!("run `{}`, or see docs/use/access.md for stricter grants", command!("grant add {} --local", name));
         error(Invalid, format!("volume {name} is restricted, and has no grant that such a disk can use"), &next)
     })
 }

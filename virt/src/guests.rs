@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ChangeVolume, ClusterStatus, Done, ReleaseClients, ReleasedClients, VolumeInfo, route};
+use xsan_api::{ChangeVolume, ClusterStatus, Done, ReleaseClients, ReleasedClients, VolumeInfo, command, route};
 use xsan_env::process::Process;
 use xsan_env::{os, quote};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound, Unavailable};
@@ -267,9 +267,10 @@ pub async fn attach_with(
     if let Some(other) = all.iter().find(|other| other.volume == name && (!volume.shared || other.domain == domain)) {
         let kind = if other.virtio { "virtio disk" } else { "disk" };
         let text = format!("volume {name} is already attached as {kind} {} of guest {}", other.target, other.domain);
-        let guest = quote::shell(&other.domain);
         let next = format!(
-            "detach it with `xsan virt detach {guest} {name}`, or allow sharing with `xsan volume set-shared {name}`"
+            "detach it with `{}`, or allow sharing with `{}`",
+            command!("virt detach {} {}", other.domain, name),
+            command!("volume set-shared {}", name)
         );
         return Err(error(Exists, text, &next));
     }

@@ -1,6 +1,6 @@
 //! Whether each volume meets the requirements of its pool and its policy.
 
-use crate::{ClusterStatus, PolicyInfo, PolicyTerms, PoolStatus, VolumeInfo};
+use crate::{ClusterStatus, PolicyInfo, PolicyTerms, PoolStatus, VolumeInfo, command};
 use ComplianceState as State;
 use serde::{Deserialize, Serialize};
 
@@ -93,7 +93,7 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
             let verb = if volume.loss_unconfirmed { "may be" } else { "is" };
             return because(
                 State::NotCompliant,
-                format!("some data {verb} lost; see `xsan volume lost {}`", volume.name),
+                format!("some data {verb} lost; see `{}`", command!("volume lost {}", volume.name)),
             );
         }
         "waiting" => return because(State::NotCompliant, "I/O may be blocked; see `xsan health`".to_owned()),
@@ -111,7 +111,10 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
         return because(State::NotCompliant, format!("pool {name} is degraded (missing {away}); see `xsan health`"));
     }
     if volume.reservation_missed {
-        return because(State::NotCompliant, format!("IOPS reservation not met; see `xsan explain {}`", volume.name));
+        return because(
+            State::NotCompliant,
+            format!("IOPS reservation not met; see `{}`", command!("explain {}", volume.name)),
+        );
     }
     if volume.encryption.state == crate::EncryptionState::Encrypting {
         return match &volume.encryption.waits_for {
@@ -128,7 +131,8 @@ fn judge(volume: &VolumeInfo, pool: Option<&PoolStatus>, terms: Option<&PolicyTe
     }
     if volume.borrowed_bytes.is_some_and(|bytes| bytes > 0) && !volume.borrowed_from.is_empty() {
         let (name, from) = (&volume.name, volume.borrowed_from.join(", "));
-        let why = format!("the clone shares data in pool {from}; copy it with `xsan volume flatten {name}`");
+        let why =
+            format!("the clone shares data in pool {from}; copy it with `{}`", command!("volume flatten {}", name));
         return because(State::NotCompliant, why);
     }
     let is_wanted = |wanted: Option<&String>, is: &str| wanted.is_none_or(|wanted| wanted == is);

@@ -1,6 +1,6 @@
 //! Where the latency of a volume goes, computed from two statuses.
 
-use crate::{ApiError, ClusterStatus, DeviceIo, EngineStatus, Problem, VolumeInfo};
+use crate::{ApiError, ClusterStatus, DeviceIo, EngineStatus, Problem, VolumeInfo, command};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -189,7 +189,8 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
     if found.held_us > found.write_us.max(found.read_us) {
         let policy = volume.policy.as_deref().unwrap_or("its policy");
         lines.push(format!(
-            "requests spend most of their time throttled by policy {policy}; see `xsan policy show {policy}`"
+            "requests spend most of their time throttled by policy {policy}; see `{}`",
+            command!("policy show {}", policy)
         ));
     }
     lines.extend(match (volume.reserved_iops, volume.reservation_missed, found.gave_way_us > 0) {

@@ -1,13 +1,13 @@
 //! The commands that messages suggest. They work as printed, also on an encrypted repository.
 
 use std::path::Path;
-use xsan_env::quote;
+use xsan_api::{CommandLine, command};
 
 /// Builds the commands for one repository.
 #[derive(Clone, Debug)]
 pub struct Commands {
-    /// The location and the key file, as arguments.
-    repository: String,
+    place: String,
+    key_file: Option<String>,
 }
 
 impl Commands {
@@ -15,50 +15,53 @@ impl Commands {
     #[must_use]
     pub fn new(place: &impl ToString, key_file: Option<&Path>) -> Self {
         let key_file = key_file.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
-        let key = key_file.map(|path| format!(" --key-file {}", quote::shell(path))).unwrap_or_default();
-        Self { repository: format!("{}{key}", quote::shell(place.to_string())) }
+        Self { place: place.to_string(), key_file: key_file.map(|path| path.display().to_string()) }
+    }
+
+    fn with_key(&self, command: CommandLine) -> CommandLine {
+        command.options("key-file", &self.key_file)
     }
 
     /// Lists the backups.
     #[must_use]
     pub fn list(&self) -> String {
-        format!("xsan backup list {}", self.repository)
+        self.with_key(command!("backup list {}", self.place)).to_string()
     }
 
     /// Reads every byte of the backups. An ID may be appended.
     #[must_use]
     pub fn verify(&self) -> String {
-        format!("xsan backup verify {} --full", self.repository)
+        self.with_key(command!("backup verify {}", self.place)).flag("full", true).to_string()
     }
 
     /// Deletes the data that no backup needs. The ID of a backup to delete may be appended.
     #[must_use]
     pub fn prune(&self) -> String {
-        format!("xsan backup prune {}", self.repository)
+        self.with_key(command!("backup prune {}", self.place)).to_string()
     }
 
     /// Backs up a volume.
     #[must_use]
     pub fn create(&self, volume: &str) -> String {
-        format!("xsan backup create {} --to {}", quote::shell(volume), self.repository)
+        self.with_key(command!("backup create {} --to {}", volume, self.place)).to_string()
     }
 
     /// Restores the backup of a volume.
     #[must_use]
     pub fn restore(&self, id: &str) -> String {
-        format!("xsan backup restore {id} NEW-VOLUME --from {}", self.repository)
+        self.with_key(command!("backup restore {} NEW-VOLUME --from {}", id, self.place)).to_string()
     }
 
     /// Restores the backup of a guest.
     #[must_use]
     pub fn restore_guest(&self, id: &str) -> String {
-        format!("xsan virt restore {id} --from {} --xml guest.xml", self.repository)
+        self.with_key(command!("virt restore {} --from {}", id, self.place)).option("xml", "guest.xml").to_string()
     }
 
     /// Prints the definition in the backup of a guest.
     #[must_use]
     pub fn definition(&self, id: &str) -> String {
-        format!("xsan backup definition {id} --from {}", self.repository)
+        self.with_key(command!("backup definition {} --from {}", id, self.place)).to_string()
     }
 }
 

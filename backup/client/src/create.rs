@@ -4,7 +4,7 @@ use crate::os::BackupLock;
 use crate::transfer::{Transfer, cluster_id};
 use crate::{Error, Location, Observer, Store, error, short_id, snapshots};
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, PINS_MAX, SnapshotInfo, is_backup_snapshot};
+use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, PINS_MAX, SnapshotInfo, command, is_backup_snapshot};
 use xsan_backup::Backup;
 use xsan_types::ErrorKind::{Invalid, NotFound};
 
@@ -51,7 +51,7 @@ pub(crate) async fn check_can_snapshot(
         status.volume(volume)?.check_complete()?;
         if all.iter().filter(|snapshot| snapshot.volume == *volume).count() >= PINS_MAX {
             let text = format!("volume {volume} has reached the limit of {PINS_MAX} snapshots");
-            return Err(error(Invalid, text, &format!("delete some; see `xsan snapshot list {volume}`")));
+            return Err(error(Invalid, text, &format!("delete some; see `{}`", command!("snapshot list {}", volume))));
         }
     }
     Ok(())
@@ -152,7 +152,8 @@ async fn open(location: &Location, earlier: Option<&SnapshotInfo>, observer: &Ob
                 "the repository at {place} had backups but is now missing; check the location and that it is mounted"
             );
             let next = format!(
-                "if the repository is permanently lost, run `xsan snapshot delete {volume}@{name}` and delete its other snapshots too"
+                "if the repository is permanently lost, run `{}` and delete its other snapshots too",
+                command!("snapshot delete {}@{}", volume, name)
             );
             Err(error(NotFound, text, &next))
         }

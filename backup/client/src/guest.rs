@@ -5,7 +5,7 @@ use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
 use crate::{Error, Location, Observer, Store, definition, error};
 use serde::{Deserialize, Serialize};
 use xsan_api::client::Client;
-use xsan_api::{ApiError, ClusterStatus};
+use xsan_api::{ApiError, ClusterStatus, command};
 use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk};
 use xsan_env::{Env, quote};
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
@@ -154,7 +154,7 @@ fn explain(guest: &str, MisnamedDisk { target, name, is_missing, original }: &Mi
     match original {
         Some((_, renamed)) if *is_missing => (
             format!("{disk} is not in the guest's backup: its volume {name} was renamed to {renamed}"),
-            format!("run `xsan volume rename {renamed} {}`, or correct the disk with {edit}", quote::shell(name)),
+            format!("run `{}`, or correct the disk with {edit}", command!("volume rename {} {}", renamed, name)),
         ),
         Some((_, renamed)) => (
             format!(

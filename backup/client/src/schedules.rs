@@ -1,4 +1,4 @@
-//! Replaces damaged backups of schedules (RFC 0048).
+//! Replaces damaged backups of schedules (docs/design/object-storage.md#schedules).
 
 use crate::series;
 use xsan_api::client::Client;

@@ -115,7 +115,7 @@ impl Catalog {
         }
     }
 
-    /// As [`Self::volume`], but refuses a name whose meaning a rename may have changed (RFC 0069).
+    /// As [`Self::volume`], but refuses a name whose meaning a rename may have changed.
     pub fn volume_to_restore(&self, named: &str) -> Result<&Backup, Error> {
         let selected = self.volume(named)?;
         if selected.name != named {

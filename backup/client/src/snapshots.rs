@@ -3,7 +3,7 @@
 use crate::{Error, Observer, error};
 use xsan_api::client::Client;
 use xsan_api::text::name_of_time;
-use xsan_api::{Done, SnapshotInfo, route};
+use xsan_api::{Done, SnapshotInfo, command, route};
 use xsan_backup::{Place, snapshot_number};
 use xsan_types::ErrorKind::{NotFound, Unavailable};
 
@@ -25,7 +25,7 @@ pub async fn list(client: &Client) -> Result<Vec<SnapshotInfo>, Error> {
 
 pub fn find<'a>(snapshots: &'a [SnapshotInfo], volume: &str, name: &str) -> Result<&'a SnapshotInfo, Error> {
     snapshots.iter().find(|snapshot| snapshot.volume == volume && snapshot.name == name).ok_or_else(|| {
-        let next = format!("list the snapshots with `xsan snapshot list {volume}`");
+        let next = format!("list the snapshots with `{}`", command!("snapshot list {}", volume));
         error(NotFound, format!("snapshot {volume}@{name} does not exist"), &next)
     })
 }

@@ -1,4 +1,4 @@
-//! Says what a backup needs of others, then looks whether that is still there (docs/rfcs/0017-backups.md: why this order).
+//! Says what a backup needs of others, then looks whether that is still there (docs/design/object-storage.md#creating-a-backup).
 
 use super::NewBackup;
 use crate::error::Error;

@@ -30,7 +30,7 @@ pub fn taken_up(new: Size, older: &[Size]) -> usize {
 mod tests {
     use super::*;
 
-    /// 1 TiB, 1 % of it changed at random each time. The figures stand in RFC 0017.
+    /// 1 TiB, 1 % of it changed at random each time. The figures are in docs/design/object-storage.md#repositories.
     #[test]
     fn a_thousand_backups_have_few_runs_and_write_little_index() {
         const VOLUME: f64 = 268_435_456.0;

@@ -1,8 +1,8 @@
 //! Creates and deletes the temporary volumes.
 //!
-//! They have the mark of incomplete volumes (RFC 0049). It keeps guests, snapshots and backups away, distinguishes them from users'
-//! volumes, and shows whether their run is still connected. A volume gets the operation [`BENCHMARK`] only once it is connected:
-//! before that, a concurrent run could not tell it from a leftover.
+//! They have the mark of incomplete volumes (docs/design/ownership.md#incomplete-volumes).
+//! It keeps guests, snapshots and backups away, distinguishes them from users' volumes, and shows whether their run is still connected.
+//! A volume gets the operation [`BENCHMARK`] only once it is connected: before that, a concurrent run could not tell it from a leftover.
 
 use crate::load::Disk;
 use crate::{Error, error, progress};
@@ -13,7 +13,7 @@ use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
     BENCHMARK, BENCHMARK_SETUP, ClusterStatus, CreateVolume, DeleteVolume, Done, MarkIncomplete, TOKEN_SEPARATOR,
-    VolumeInfo, route,
+    VolumeInfo, command, route,
 };
 use xsan_env::Env;
 use xsan_types::ErrorKind::Unavailable;
@@ -174,8 +174,8 @@ pub async fn remove_leftovers(client: &Client, status: &ClusterStatus) -> Result
             }
             (BENCHMARK | BENCHMARK_SETUP, Some(true)) => running += 1,
             (BENCHMARK | BENCHMARK_SETUP, _) => progress::note(&format!(
-                "volume {name} belongs to a benchmark that may still be running; if it has ended, run `xsan volume delete \
-                 {name} --yes --force --now`"
+                "volume {name} belongs to a benchmark that may still be running; if it has ended, run `{}`",
+                command!("volume delete {} --yes --force --now", name)
             )),
             _ => continue,
         }

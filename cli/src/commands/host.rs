@@ -21,11 +21,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{CreateToken, Done, JoinToken, TokenInfo, route};
+use xsan_api::{CreateToken, Done, JoinToken, TokenInfo, command, route};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::shutdown::Step;
 use xsan_env::net::UnixOptions;
-use xsan_env::quote::shell;
 use xsan_env::{Env, descriptors, os};
 use xsan_gateway::server::{Limits, Server};
 use xsan_gateway::tls::Tls;
@@ -208,9 +207,9 @@ async fn init(node: NewNode, output: Output) -> Result<(), Failure> {
     let text = format!(
         "created the cluster, with {name} as its first node{}\n\
          to add a host within the next hour, run this on it, with a blank disk in place of /dev/DISK:\n  \
-         xsan node join {token} --peer {} --device /dev/DISK",
+         {}",
         own_file(&place),
-        shell(address)
+        command!("node join {} --peer {} --device /dev/DISK", token, address)
     );
     let joined = Joined { node: name, token: Some(token) };
     output::done(output, &joined, &text);
@@ -273,7 +272,8 @@ async fn warn_of_inheritance(client: &Client, name: &str) {
     let nodes = client.status().await.map(|status| status.nodes).unwrap_or_default();
     if nodes.iter().any(|node| node.name == name && node.state == "draining") {
         output::remark(&format!(
-            "warning: {name} is drained, like the host that it replaces\n  to store data on it again: `xsan node drain {name} --cancel`"
+            "warning: {name} is drained, like the host that it replaces\n  to store data on it again: `{}`",
+            command!("node drain {} --cancel", name)
         ));
     }
 }

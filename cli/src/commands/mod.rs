@@ -8,6 +8,8 @@ pub mod key;
 mod log;
 mod serve;
 mod service;
+#[cfg(test)]
+mod suggested;
 mod support;
 mod virtio;
 

@@ -111,7 +111,7 @@ impl Sockets {
             urls.push(url);
         }
         let runner = Arc::new(SystemRunner::new(env, cluster.view().cluster, admin_socket.clone()));
-        let mut backups = cluster.scheduler().map_or_else(Vec::new, |scheduler| scheduler.start(runner).into());
+        let mut backups = Vec::from_iter(cluster.scheduler().map(|scheduler| scheduler.start_schedules(runner)));
         backups.push(env.spawn("jobs", xsan_host::admin::worker::run(admin.clone())));
         http.push(env.spawn("admin", serve(admin, listener)));
         Ok(Serving { http, _listening: listening, backups, admin_socket, urls, nbd })

@@ -4,7 +4,7 @@ use crate::authority::{Authority, parse_public_key};
 use crate::records::{Certificate, Client, current_authority, fingerprint};
 use crate::refused;
 use raft_meta::{MetaState, Name, Transaction};
-use xsan_api::{ClientCertificate, ClientInfo, CreateClient, IssuedCertificate};
+use xsan_api::{ClientCertificate, ClientInfo, CreateClient, IssuedCertificate, command};
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
 
@@ -61,7 +61,7 @@ pub fn create(
 ) -> Result<IssuedCertificate, ClusterError> {
     let name: Name = request.name.parse()?;
     if view.record::<Client>(None, name.as_str())?.is_some() {
-        let next = format!("for a new certificate, run `xsan client rotate {name}`");
+        let next = format!("for a new certificate, run `{}`", command!("client rotate {}", name));
         return Err(refused(Exists, format!("client {:?} already exists", name.as_str()), &next));
     }
     if view.records::<Client>(None).count() >= CLIENTS_MAX {
@@ -86,7 +86,7 @@ pub fn rotate(
     let certificates: Vec<_> = client.valid(view).cloned().collect();
     if certificates.len() >= CERTIFICATES_MAX {
         let message = format!("client {name} already has {CERTIFICATES_MAX} valid certificates");
-        return Err(refused(Invalid, message, &format!("run `xsan client retire {name}` first")));
+        return Err(refused(Invalid, message, &format!("run `{}` first", command!("client retire {}", name))));
     }
     issue(view, changes, name, Client { id: client.id, certificates }, public_key, now_millis)
 }

@@ -1,5 +1,5 @@
-//! The default grants of pools and policies (RFC 0085). They are copied when a volume is created, so that moving a volume
-//! never gives anybody its data.
+//! The default grants of pools and policies (docs/design/security.md#grants). They are copied when a volume is created, so that moving a
+//! volume never gives anybody its data.
 
 use crate::grants::{GRANTS_MAX, Names, resolve};
 use crate::records::{DefaultGrants, Grant, Grantee, Grants, SINGLE};

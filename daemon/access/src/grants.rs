@@ -4,7 +4,7 @@ use crate::records::{Client, Grant, Grantee, Grants, SINGLE, Settings};
 use crate::{clients, refused};
 use raft_meta::{MetaState, Transaction};
 use std::collections::BTreeMap;
-use xsan_api::{self as api, ClusterAccess, DefaultAccess, VolumeAccess};
+use xsan_api::{self as api, ClusterAccess, DefaultAccess, VolumeAccess, command};
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Invalid, NotFound};
 use xsan_types::VolumeId;
@@ -126,7 +126,7 @@ pub fn add(
         grants.retain(|other| other.grantee != grantee);
         for other in grants.iter() {
             if let (Grantee::Socket(user), Grantee::Socket(_)) = (&other.grantee, &grantee) {
-                let next = format!("run `xsan grant remove {volume} --socket {user}` first");
+                let next = format!("run `{}` first", command!("grant remove {} --socket {}", volume, user));
                 return Err(refused(Invalid, format!("the socket of volume {volume} belongs to user {user}"), &next));
             }
         }
@@ -152,7 +152,7 @@ pub fn remove(
     edit(view, changes, volume, |grants| {
         let stored = resolve(view, grantee)?;
         let position = grants.iter().position(|grant| grant.grantee == stored).ok_or_else(|| {
-            let next = format!("see `xsan grant list {volume}`");
+            let next = format!("see `{}`", command!("grant list {}", volume));
             refused(NotFound, format!("volume {volume} has no grant for {grantee}"), &next)
         })?;
         grants.remove(position);

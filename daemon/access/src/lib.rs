@@ -1,4 +1,4 @@
-//! Who may connect to a volume: clients, their certificates, and grants (RFC 0057).
+//! Who may connect to a volume: clients, their certificates, and grants (docs/design/security.md#grants).
 //!
 //! | Module | Purpose |
 //! |---|---|

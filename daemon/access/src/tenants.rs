@@ -1,11 +1,11 @@
-//! Tenants (RFC 0085). A tenant owns the volumes and the clients whose names start with its name and an underscore.
+//! Tenants (docs/design/security.md#tenants). A tenant owns the volumes and the clients whose names start with its name and an underscore.
 
 use crate::records::{Client, SINGLE, Settings};
 use crate::refused;
 use raft_meta::{MetaState, Name, Quota, Record, Table, Transaction, Usage};
 use serde::{Deserialize, Serialize};
 use xsan_api::text::counted;
-use xsan_api::{ErrorCode, TenantInfo};
+use xsan_api::{ErrorCode, TenantInfo, command};
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
 use xsan_types::{PoolId, VolumeId};
@@ -137,7 +137,7 @@ pub fn create(
         return Err(ClusterError::Invalid(message));
     }
     if view.record::<Tenant>(None, name)?.is_some() {
-        let next = format!("to change it, run `xsan tenant set {name}`");
+        let next = format!("to change it, run `{}`", command!("tenant set {}", name));
         return Err(refused(Exists, format!("tenant {name} already exists"), &next));
     }
     if view.records::<Tenant>(None).count() >= TENANTS_MAX {

@@ -1,4 +1,4 @@
-//! NBD clients and grants (RFC 0057).
+//! NBD clients and grants (docs/design/security.md#grants).
 
 use crate::cluster::Cluster;
 use crate::commit::transact;

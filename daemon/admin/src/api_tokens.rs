@@ -1,4 +1,4 @@
-//! API tokens (RFC 0058).
+//! API tokens (docs/design/security.md#remote-administration).
 
 use crate::commit::{transact, transact_secret};
 use crate::handler::{Admin, Answer, Routes, done, found, invalid};

@@ -1,4 +1,4 @@
-//! Records requests in the audit log, and serves that log and the history of events (RFC 0059).
+//! Records requests in the audit log, and serves that log and the history of events (docs/design/security.md#audit-log).
 
 use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;

@@ -1,4 +1,4 @@
-//! Requests about backup schedules (RFC 0048).
+//! Requests about backup schedules (docs/design/object-storage.md#schedules).
 
 use super::handler::{Admin, Answer, Refusal, Routes, detached, done, found, require};
 use crate::guards::{Guard, GuardedRoutes};

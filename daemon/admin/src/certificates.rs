@@ -1,4 +1,4 @@
-//! Requests and lists rotations of node certificates (RFC 0060). Each node carries out its own.
+//! Requests and lists rotations of node certificates (docs/design/security.md#node-certificates). Each node carries out its own.
 
 use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;

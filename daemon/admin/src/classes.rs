@@ -1,4 +1,4 @@
-//! Changes the classes of devices and pools (RFC 0083).
+//! Changes the classes of devices and pools (docs/design/placement.md#device-classes).
 
 use super::handler::{Admin, Answer, Routes, find_device, find_pool, invalid};
 use crate::cluster::Cluster;

@@ -1,4 +1,5 @@
-//! Proposes the commands of a request together with its conditions: its tenant's quota, and its receipt (RFC 0085).
+//! Proposes the commands of a request together with its conditions: its tenant's quota, and its receipt
+//! (docs/design/management.md#repeated-requests).
 //!
 //! The conditions belong to the task, so operations that background work also uses need not pass them on.
 

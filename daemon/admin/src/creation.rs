@@ -71,6 +71,9 @@ pub(super) fn unfinished(creation: &Creation, error: &ClusterError) -> ClusterEr
     ClusterError::Refused {
         kind: error.kind(),
         message: format!("{kind} {name} was created, but may lack some of the requested settings: {error}"),
-        next_step: format!("delete it with `xsan {kind} delete {name}`, and create it again"),
+        next_step: format!(
+            "delete it with `{}`, and create it again",
+            xsan_api::CommandLine::new(kind).argument("delete").argument(name)
+        ),
     }
 }

@@ -11,7 +11,7 @@ use axum::extract::Query;
 use raft_meta::{ClassCommand, Command, MetaError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, Role, StartedRemoval};
+use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, Role, StartedRemoval, command};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
 use xsan_control::headroom;
@@ -57,7 +57,7 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
                 return Err(ClusterError::Refused {
                     kind: xsan_types::ErrorKind::Invalid,
                     message: format!("the disk is in use as device {device}, but its class was not set"),
-                    next_step: format!("run `xsan device set-class {class} {device}`"),
+                    next_step: format!("run `{}`", command!("device set-class {} {}", class, device)),
                 }
                 .into());
             }
@@ -106,7 +106,8 @@ fn check_witness_removal(facts: &Facts, device: DeviceId, accept_data_loss: bool
     let mut others = view.devices.values().filter(|it| it.id != device && view.is_witness(it.node));
     if !is_unusable(facts, device) && !others.any(|it| it.state == DeviceState::In && !is_unusable(facts, it.id)) {
         return Err(ClusterError::Invalid(format!(
-            "device {device} is the last disk of the witness; to replace it, run `xsan device replace {device} PATH` there"
+            "device {device} is the last disk of the witness; to replace it, run `{}` there",
+            command!("device replace {} PATH", device)
         )));
     }
     // No table names its stand-ins.

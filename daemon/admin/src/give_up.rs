@@ -1,4 +1,4 @@
-//! Giving up devices (RFC 0065): the one rule by which disks and hosts are discarded with their contents.
+//! Giving up devices (docs/design/disks.md#giving-up): the one rule by which disks and hosts are discarded with their contents.
 
 use super::handler::Admin;
 use crate::commit;

@@ -1,4 +1,4 @@
-//! The guards that routes declare against requests that are delayed (docs/design/ownership.md#commands).
+//! The guards that routes declare against requests that are delayed (docs/design/management.md#delayed-requests).
 
 use crate::handler::{Admin, Refusal, Routes, detached, invalid};
 use crate::lease::leased;

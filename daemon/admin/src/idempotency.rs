@@ -1,4 +1,4 @@
-//! Gives a request with an idempotency key one effect, on whichever hosts it is repeated (RFC 0085).
+//! Gives a request with an idempotency key one effect, on whichever hosts it is repeated (docs/design/management.md#repeated-requests).
 
 use crate::cluster::Cluster;
 use crate::commit::{Conditions, RUNNING_MILLIS};

@@ -1,11 +1,11 @@
-//! The mark of incomplete volumes (RFC 0049).
+//! The mark of incomplete volumes (docs/design/ownership.md#incomplete-volumes).
 
 use super::handler::{Admin, Answer, Routes, find_volume, invalid};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::format::INCOMPLETE_SINCE;
 use raft_meta::{Incomplete, IncompleteCommand, MetaState};
-use xsan_api::{Done, MarkComplete, MarkIncomplete, Role};
+use xsan_api::{Done, MarkComplete, MarkIncomplete, Role, command};
 use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
 
@@ -65,7 +65,9 @@ async fn clear(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkC
 /// Refuses an operation on an incomplete volume.
 pub(super) fn refuse(view: &MetaState, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
     let Some(Incomplete { operation, .. }) = view.incomplete(volume) else { return Ok(()) };
-    let message =
-        format!("volume {name} is incomplete: its {operation} has not finished; see `xsan volume stat {name}`");
+    let message = format!(
+        "volume {name} is incomplete: its {operation} has not finished; see `{}`",
+        command!("volume stat {}", name)
+    );
     Err(ClusterError::Invalid(message).with_code(xsan_api::ErrorCode::Incomplete))
 }

@@ -1,4 +1,4 @@
-//! Lists, shows and cancels jobs.
+//! Lists, shows, cancels and dismisses jobs.
 
 use crate::commit::{preview, transact};
 use crate::handler::{Admin, Answer, Routes, invalid};
@@ -17,11 +17,13 @@ use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/jobs", Role::Viewer, "List the jobs that callers have started", list)
+        .get("/v1/jobs", Role::Viewer, "List the jobs that callers and schedules have started", list)
         .for_tenants()
         .get("/v1/jobs/{job}", Role::Viewer, "Show a job, or wait for its end", show)
         .for_tenants()
         .post("/v1/jobs/{job}/cancel", Role::Operator, "Cancel a job", cancel)
+        .for_tenants()
+        .post("/v1/jobs/{job}/dismiss", Role::Operator, "Stop reporting a failed job as a health problem", dismiss)
         .for_tenants()
 }
 
@@ -57,6 +59,10 @@ fn parts(view: &MetaState, status: &ClusterStatus, work: &Work) -> Vec<JobStatus
     match work {
         Work::Backup { .. } | Work::Restore { .. } => Vec::new(),
         Work::Scrub { .. } => listed("scrub", None),
+        Work::Scheduled { schedule, .. } => {
+            let name = view.backup_schedules.iter().find(|(_, it)| it.id == *schedule).map(|(name, _)| name);
+            listed("backup", name.map(|name| format!("schedule {name}")))
+        }
         Work::Flatten { volume } => listed("flatten", view.volume(*volume).map(|it| format!("volume {}", it.name))),
         Work::Drain { node } => moves(&|it| it.node == node_name(view, *node)),
         Work::RemoveDevice { device } => moves(&|it| it.device == device.to_string()),
@@ -80,6 +86,7 @@ fn obstacle(status: &ClusterStatus, job: &Job) -> Option<String> {
     let stops = |problem: &&Problem| match job.work {
         Work::Drain { .. } | Work::RemoveDevice { .. } => is_pause(problem, "moves"),
         Work::Scrub { .. } => is_pause(problem, "scrub"),
+        Work::Scheduled { .. } => false,
         _ => status.volume(&job.subject).is_ok_and(|volume| problem.stops(volume)),
     };
     status.problems.iter().find(stops).map(|problem| format!("{}; see `xsan health`", problem.message))
@@ -115,6 +122,7 @@ async fn list(admin: Admin, caller: Caller, Query(query): Query<JobQuery>) -> An
     let view = admin.current_view().await;
     let is_visible = visible(&view, &caller)?;
     let all = jobs::running(&view).chain(jobs::ended(&view)).map(|(id, job)| (job.info(&view, id), job));
+    let all = all.chain(jobs::scheduled(&view).map(|(id, job)| (job.info(&view, &id), job)));
     let selected = all.filter(|(info, job)| {
         is_visible(job)
             && query.state.is_none_or(|state| state == info.state)
@@ -180,4 +188,18 @@ async fn cancel(admin: Admin, caller: Caller, Path(id): Path<String>) -> Answer<
         Ok(job.info(view, &id))
     });
     Ok(Json(canceled.await?))
+}
+
+async fn dismiss(admin: Admin, caller: Caller, Path(id): Path<String>) -> Answer<JobInfo> {
+    let dismissed = transact(&*admin.cluster, |view, records| {
+        let job = find(view, &caller, &id)?;
+        match job.work {
+            _ if !job.has_failed() => return invalid(format!("job {id} has not failed")),
+            Work::Scheduled { .. } => return invalid("health reports a schedule until one of its backups succeeds"),
+            _ => jobs::dismiss(view, records, &id),
+        }
+        let info = job.info(view, &id);
+        Ok(JobInfo { error: info.error.map(|error| visibility::repository_error(&caller, error)), ..info })
+    });
+    Ok(Json(dismissed.await?))
 }

@@ -1,8 +1,8 @@
-//! What running jobs add to the status of the cluster.
+//! What jobs add to the status of the cluster, and to its events.
 
 use crate::jobs::{self, Job, Work};
 use raft_meta::MetaState;
-use xsan_api::{ClusterStatus, JobInfo, JobStatus, ObjectKind, Problem};
+use xsan_api::{ClusterStatus, JobInfo, JobStatus, ObjectKind, Problem, command};
 use xsan_cluster::Facts;
 use xsan_control::survival::data_loss;
 
@@ -36,6 +36,40 @@ pub(crate) fn add_to(status: &mut ClusterStatus, facts: &Facts) {
     }
 }
 
+fn describe_failure(view: &MetaState, id: &str, job: &Job) -> String {
+    let JobInfo { kind, subject, error, .. } = job.info(view, id);
+    let subject = if subject.is_empty() { subject } else { format!(" of {subject}") };
+    format!("job {id} ({}{subject}) failed: {}", kind.in_text(), error.map(|error| error.message).unwrap_or_default())
+}
+
+/// The event for a job that has failed. A schedule has events of its own.
+pub(crate) fn failure_event(view: &MetaState, id: &str) -> Option<(&'static str, String, String)> {
+    let job = jobs::find(view, id).filter(|job| job.has_failed() && !matches!(job.work, Work::Scheduled { .. }))?;
+    Some(("job_failed", id.to_owned(), describe_failure(view, id, &job)))
+}
+
+/// A problem for each failed job that nobody has repeated or dismissed. A schedule has problems of its own.
+pub(crate) fn failures(view: &MetaState) -> Vec<Problem> {
+    let problem = |(id, job): (&str, Job)| {
+        let error = job.info(view, id).error;
+        let is_harmless = match job.work {
+            // The scheduled scrubs continue, and a failed host is a problem of its own.
+            Work::Scrub { .. } => error.as_ref().is_some_and(|error| error.retry),
+            Work::Backup { volume, .. } => view.volume(volume).is_none() || view.is_trashed(volume),
+            _ => false,
+        };
+        // A tenant's request must not make the cluster unhealthy.
+        let severity = if is_harmless || job.tenant.is_some() { "info" } else { "warning" };
+        let advice = format!(
+            "{}; then repeat the job, or run `{}` if it is no longer needed",
+            error.and_then(|error| error.next_step).as_deref().unwrap_or("correct the cause"),
+            command!("job dismiss {}", id)
+        );
+        Problem::new("JOB_FAILED", severity, id, describe_failure(view, id, &job), advice)
+    };
+    jobs::unresolved(view).into_iter().map(problem).collect()
+}
+
 fn resolves(view: &MetaState, id: &str, work: &Work, problem: &Problem) -> bool {
     let is_about = |kind, name: &str| problem.objects.of(kind) == [name];
     match (work, problem.code.as_str()) {
@@ -53,14 +87,16 @@ fn resolves(view: &MetaState, id: &str, work: &Work, problem: &Problem) -> bool 
 
 /// The advice to keep a disk whose data may be needed is never replaced.
 fn advice(facts: &Facts, id: &str, job: &Job) -> Option<String> {
-    let follow = |task| format!("job {id} is {task} it; `xsan job wait {id}` shows its progress, or what it waits for");
+    let follow = |task| {
+        format!("job {id} is {task} it; `{}` shows its progress, or what it waits for", command!("job wait {}", id))
+    };
     match (&job.work, &job.waits_for) {
         (&Work::RemoveDevice { device }, _) => {
             let is_unneeded = facts.view.is_given_up(device) || data_loss(facts, &[device].into()).is_empty();
             (is_unneeded && job.verdict.is_none()).then(|| follow("removing"))
         }
         _ if job.verdict.is_some() => Some(follow("deleting")),
-        (_, Some(reason)) => Some(format!("{reason}; correct the cause, or run `xsan job cancel {id}`")),
+        (_, Some(reason)) => Some(format!("{reason}; correct the cause, or run `{}`", command!("job cancel {}", id))),
         (_, None) => Some(follow("restoring")),
     }
 }

@@ -1,12 +1,14 @@
-//! The records of jobs (RFC 0085, docs/format/automation.md). `worker` runs them, and `job_routes` shows them.
+//! The records of jobs (docs/design/management.md#jobs, docs/format/automation.md). `worker` runs them, and `job_routes` shows them.
 
 use crate::cluster::Cluster;
 use crate::commit::transact_batch;
 use raft_meta::format::AUTOMATION_SINCE;
-use raft_meta::{Batch, Command, HomeCommand, MetaState, Record, SnapshotCommand, Table, Transaction, Volume};
+use raft_meta::{
+    BackupAttempt, Batch, Command, HomeCommand, MetaState, Record, SnapshotCommand, Table, Transaction, Volume,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, Started};
+use xsan_api::{ApiError, Caller, ErrorCode, JobInfo, JobKind, JobState, Started, command};
 use xsan_cluster::ClusterError;
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, ErrorKind, NodeId, PoolId, VolumeId};
@@ -14,6 +16,7 @@ use xsan_types::{DeviceId, ErrorKind, NodeId, PoolId, VolumeId};
 /// The starts of the records' names. Hosts find the running jobs without reading the others.
 const RUNNING: &str = "running/";
 const ENDED: &str = "ended/";
+const DISMISSED: &str = "dismissed/";
 /// The ended jobs that are kept of each tenant, and of all other callers together.
 const KEPT_MAX: usize = 500;
 /// The backups and restores that may be running or queued, counted in the same way.
@@ -55,12 +58,18 @@ pub(crate) enum Work {
     Scrub {
         previous_ends: BTreeMap<NodeId, Option<u64>>,
     },
+    /// An attempt of a backup schedule. Its record is the schedule itself, which hosts of all releases can read.
+    #[serde(skip)]
+    Scheduled {
+        schedule: u32,
+        attempt: u64,
+    },
 }
 
 impl Work {
     fn kind(&self) -> JobKind {
         match self {
-            Self::Backup { .. } => JobKind::Backup,
+            Self::Backup { .. } | Self::Scheduled { .. } => JobKind::Backup,
             Self::Restore { .. } => JobKind::Restore,
             Self::Flatten { .. } => JobKind::Flatten,
             Self::Move { .. } => JobKind::Move,
@@ -70,7 +79,7 @@ impl Work {
         }
     }
 
-    /// The repository of a backup or a restore. The other kinds only follow work that the cluster does by itself.
+    /// The named repository of a backup or a restore that a caller has requested.
     pub fn repository(&self) -> Option<&str> {
         match self {
             Self::Backup { repository, .. } | Self::Restore { repository, .. } => Some(repository),
@@ -89,7 +98,7 @@ impl Work {
             Self::Move { volume, from, .. } => return HomeCommand::Change { volume, pool: from }.into(),
             Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
             Self::RemoveDevice { device } => vec![device],
-            Self::Backup { .. } | Self::Restore { .. } | Self::Scrub { .. } => Vec::new(),
+            Self::Backup { .. } | Self::Restore { .. } | Self::Scrub { .. } | Self::Scheduled { .. } => Vec::new(),
         };
         let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
         usable.map(|device| Command::SetDeviceState { device, state: DeviceState::In }).collect::<Batch>().into()
@@ -99,6 +108,7 @@ impl Work {
     pub fn irreversible(&self, view: &MetaState) -> Option<&'static str> {
         match self {
             Self::Scrub { .. } => Some("a scrub cannot be canceled; `xsan job pause scrub` pauses it"),
+            Self::Scheduled { .. } => Some("a scheduled backup ends early only if its schedule is changed or removed"),
             Self::RemoveDevice { device } if view.is_given_up(*device) => Some("the device is marked as lost"),
             _ => None,
         }
@@ -160,7 +170,19 @@ impl Record for LastTransfer {
     const TABLE: Table = Table::Jobs;
 }
 
+/// Marks a failed job that health no longer reports.
+#[derive(Serialize, Deserialize)]
+struct Dismissed;
+
+impl Record for Dismissed {
+    const TABLE: Table = Table::Jobs;
+}
+
 impl Job {
+    pub fn has_failed(&self) -> bool {
+        self.ended_millis.is_some() && matches!(self.verdict, Some(Verdict::Failed(_)))
+    }
+
     pub fn info(&self, view: &MetaState, id: &str) -> JobInfo {
         let (state, result, error) = match &self.verdict {
             None => (JobState::Running, None, None),
@@ -195,10 +217,11 @@ impl Job {
         records.delete::<Self>(view, None, &format!("{RUNNING}{id}"));
         records.put(view, None, &format!("{ENDED}{id}"), self);
         let others: Vec<_> = ended(view).filter(|(_, job)| job.tenant == self.tenant).collect();
-        if let Some((oldest, _)) =
-            others.iter().min_by_key(|(_, job)| job.ended_millis).filter(|_| others.len() >= KEPT_MAX)
-        {
-            records.delete::<Self>(view, None, &format!("{ENDED}{oldest}"));
+        if others.len() >= KEPT_MAX {
+            // A failure stays until it is noticed, but never displaces the newest results.
+            let failures: Vec<&str> = unresolved(view).into_keys().rev().take(KEPT_MAX / 2).collect();
+            let oldest = others.iter().min_by_key(|(id, job)| (failures.contains(id), job.ended_millis));
+            oldest.inspect(|(oldest, _)| forget(view, records, oldest));
         }
     }
 }
@@ -218,8 +241,79 @@ pub(crate) fn ended(view: &MetaState) -> impl Iterator<Item = (&str, Job)> {
     named(view, ENDED)
 }
 
+/// The jobs of backup schedules: of each, the running attempt, the last success and the last failure.
+pub(crate) fn scheduled(view: &MetaState) -> impl Iterator<Item = (String, Job)> {
+    view.backup_schedules.iter().flat_map(|(name, schedule)| {
+        let job = |attempt: BackupAttempt, end: Option<(u32, Verdict)>| {
+            let BackupAttempt { number, node, started_millis } = attempt;
+            let id = format!("{started_millis:011x}{:05x}{:04x}", schedule.id & 0xf_ffff, number & 0xffff);
+            let job = Job {
+                work: Work::Scheduled { schedule: schedule.id, attempt: number },
+                subject: name.to_string(),
+                tenant: None,
+                tenant_id: 0,
+                created_by: format!("schedule {name}"),
+                created_millis: started_millis,
+                node: Some(node),
+                attempts: 1,
+                progress: None,
+                waits_for: None,
+                ended_millis: end
+                    .as_ref()
+                    .map(|(seconds, _)| started_millis.saturating_add(u64::from(*seconds) * 1000)),
+                verdict: end.map(|(_, verdict)| verdict),
+            };
+            (id, job)
+        };
+        let failure = schedule.failure.as_ref().map(|it| {
+            let error = ApiError::new(ErrorKind::Unavailable, it.message.clone(), "see `xsan health`");
+            job(it.attempt, Some((it.seconds, Verdict::failed(error))))
+        });
+        // An attempt can store its backup, and then fail to delete older ones.
+        let success =
+            schedule.success.filter(|it| schedule.failure.as_ref().is_none_or(|other| other.attempt != it.attempt));
+        let success = success.map(|it| job(it.attempt, Some((it.seconds, Verdict::Succeeded(None)))));
+        [schedule.running.map(|attempt| job(attempt, None)), failure, success].into_iter().flatten()
+    })
+}
+
+/// All jobs that have not ended, whoever has created them.
+pub(crate) fn active(view: &MetaState) -> impl Iterator<Item = (String, Job)> {
+    let scheduled = scheduled(view).filter(|(_, job)| job.ended_millis.is_none());
+    running(view).map(|(id, job)| (id.to_owned(), job)).chain(scheduled)
+}
+
 pub(crate) fn find(view: &MetaState, id: &str) -> Option<Job> {
-    [RUNNING, ENDED].into_iter().find_map(|start| view.record(None, &format!("{start}{id}")).ok()?)
+    let stored = [RUNNING, ENDED].into_iter().find_map(|start| view.record(None, &format!("{start}{id}")).ok()?);
+    stored.or_else(|| scheduled(view).find(|(other, _)| other == id).map(|(_, job)| job))
+}
+
+/// The requested jobs that have failed, and that nobody has repeated or dismissed.
+pub(crate) fn unresolved(view: &MetaState) -> BTreeMap<&str, Job> {
+    // IDs sort by time, so the newest job with the same purpose remains.
+    let all: BTreeMap<&str, Job> = ended(view).chain(running(view)).collect();
+    let purpose = |job: &Job| {
+        (job.tenant_id, job.work.kind().in_text(), job.subject.clone(), job.work.repository().map(str::to_owned))
+    };
+    let counted = all.into_iter().filter(|(_, job)| job.verdict != Some(Verdict::Canceled));
+    let newest: BTreeMap<_, _> = counted.map(|(id, job)| (purpose(&job), (id, job))).collect();
+    newest.into_values().filter(|(id, job)| job.has_failed() && !is_dismissed(view, id)).collect()
+}
+
+fn is_dismissed(view: &MetaState, id: &str) -> bool {
+    matches!(view.record(None, &format!("{DISMISSED}{id}")), Ok(Some(Dismissed)))
+}
+
+pub(crate) fn dismiss(view: &MetaState, records: &mut Transaction, id: &str) {
+    records.put(view, None, &format!("{DISMISSED}{id}"), &Dismissed);
+}
+
+/// Deletes the records of an ended job.
+fn forget(view: &MetaState, records: &mut Transaction, id: &str) {
+    records.delete::<Job>(view, None, &format!("{ENDED}{id}"));
+    if is_dismissed(view, id) {
+        records.delete::<Dismissed>(view, None, &format!("{DISMISSED}{id}"));
+    }
 }
 
 /// The volume that a restore is writing. The token alone does not identify it, because an admin can give it to another volume.
@@ -243,7 +337,7 @@ pub(crate) fn refuse_transfer(view: &MetaState, volume: &Volume) -> Result<(), C
     let Some(job) = find(view, &id).filter(|job| job.verdict.is_none()) else { return Ok(()) };
     let message = format!("volume {} is in use by {} job {id}", volume.name, job.work.kind().in_text());
     let effect = if job.work.backs_up(volume.id) { "" } else { ", which deletes the volume" };
-    let next_step = format!("wait for the job, or run `xsan job cancel {id}`{effect}");
+    let next_step = format!("wait for the job, or run `{}`{effect}", command!("job cancel {}", id));
     Err(ApiError::new(ErrorKind::Invalid, message, &next_step).with_code(ErrorCode::InUse).into())
 }
 
@@ -256,7 +350,7 @@ pub(crate) fn has_token(view: &MetaState, wanted: u64) -> bool {
 pub(crate) fn expire(view: &MetaState, records: &mut Transaction, now_millis: u64) {
     let is_old = |job: &Job| job.ended_millis.is_some_and(|end| now_millis.saturating_sub(end) > KEPT_MILLIS);
     for (id, _) in ended(view).filter(|(_, job)| is_old(job)).take(32) {
-        records.delete::<Job>(view, None, &format!("{ENDED}{id}"));
+        forget(view, records, id);
     }
 }
 

@@ -1,4 +1,4 @@
-//! The cluster key (RFC 0062). No route reads or sets a key, or names its source.
+//! The cluster key (docs/design/security.md#keys). No route reads or sets a key, or names its source.
 
 use crate::cluster::Cluster;
 use crate::guards::{Guard, GuardedRoutes};

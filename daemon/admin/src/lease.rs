@@ -1,4 +1,4 @@
-//! Keeps a delayed request from disturbing a volume that its caller has continued to use (RFC 0085).
+//! Keeps a delayed request from disturbing a volume that its caller has continued to use (docs/design/management.md#delayed-requests).
 
 use crate::cluster::Cluster;
 use crate::commit::{Conditions, RUNNING_MILLIS, renew};

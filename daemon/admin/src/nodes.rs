@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{
     ApiError, Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, MovingJournals, RemovedNode, RenameNode,
-    Role, Started, StopNode, TokenInfo,
+    Role, Started, StopNode, TokenInfo, command,
 };
 use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
@@ -118,8 +118,9 @@ async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query
                 true => Ok(Json(RemovedNode::LEAVING)),
                 false => invalid(format!(
                     "the devices of node {name} are given up, but feature version {} keeps the node until their data is \
-                     rebuilt; to wait for that, run `xsan node remove {name} --accept-data-loss`",
-                    view.version()
+                     rebuilt; to wait for that, run `{}`",
+                    view.version(),
+                    command!("node remove {} --accept-data-loss", name)
                 )),
             };
         }
@@ -156,7 +157,8 @@ async fn drain_node(
 pub(super) fn check_drain(facts: &Facts, node: NodeId, name: &str) -> Result<(), ClusterError> {
     if facts.view.is_witness(node) {
         return invalid(format!(
-            "node {name} is a witness, which needs no drain: stop it while both hosts are healthy, and run `xsan node remove {name}`"
+            "node {name} is a witness, which needs no drain: stop it while both hosts are healthy, and run `{}`",
+            command!("node remove {}", name)
         ));
     }
     let devices = facts.view.devices_of(node).map(|device| device.id).collect();

@@ -1,4 +1,4 @@
-//! Options of volumes, pools and policies (RFC 0044). Every route that changes an option goes through [`set`].
+//! Options of volumes, pools and policies (docs/design/metadata.md#options). Every route that changes an option goes through [`set`].
 
 use super::handler::{Admin, Answer, Routes, find_policy, find_pool, find_volume, invalid, require};
 use crate::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Storage policies (RFC 0019) and IOPS reservations (RFC 0022).
+//! Storage policies and IOPS reservations (docs/design/scheduling.md).
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, found, invalid};
 use super::{creation, options};

@@ -11,7 +11,7 @@ use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, REBUILD_
 use raft_meta::{AckPolicy, Classes, Command, Creation, MetaError, MetaState, Name, NewObject, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{ChangePool, CreatePool, Done, ErrorCode, PoolSummary, Role};
+use xsan_api::{ChangePool, CreatePool, Done, ErrorCode, PoolSummary, Role, command};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::member::supported_version;
 use xsan_placement::{FailureDomain, PlacementError};
@@ -76,7 +76,7 @@ async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
 }
 
 /// Creates a pool. The default failure domain is the host, or the node if all nodes are on one host. `rebuild_after`: the
-/// seconds that devices may be offline (RFC 0014).
+/// seconds that devices may be offline.
 ///
 /// # Errors
 /// The name is taken, or there are too few failure domains for the scheme.
@@ -118,7 +118,7 @@ async fn create_with_options(
     let pool = Creation { name: name.clone(), object, options: changes };
     reserve::check_new_pool(cluster, &pool).await?;
     create_when_joined(cluster, &pool).await?;
-    // Repair needs features when a host is gone and cannot be asked, so they are enabled now (RFC 0011).
+    // Repair needs features when a host is gone and cannot be asked, so they are enabled now (docs/design/metadata.md#feature-versions).
     let supported = supported_version(|version| cluster.check_all_know(version)).await;
     if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))
         && let Err(error) = cluster.propose(command).await
@@ -130,8 +130,8 @@ async fn create_with_options(
     if lacks_default && let Err(error) = enable_rebuilds(cluster, name.as_str()).await {
         tracing::warn!(
             %error,
-            "pool {name} will not rebuild automatically; once all hosts are upgraded and online, run \
-             `xsan option reset pool {name} rebuild-after`"
+            "pool {name} will not rebuild automatically; once all hosts are upgraded and online, run `{}`",
+            command!("option reset pool {} rebuild-after", name)
         );
     }
     cluster.follow_pools().await
@@ -235,8 +235,8 @@ pub(super) fn first_pool_command(view: &MetaState) -> String {
     let places: BTreeSet<Name> = view.data_nodes().filter(is_usable).map(place).collect();
     let scheme = default_scheme(places.len());
     match scheme.is_replica() {
-        true => format!("xsan pool create --replicas {}", scheme.width()),
-        false => format!("xsan pool create --ec {}+{}", scheme.k(), scheme.tolerates()),
+        true => command!("pool create --replicas {}", scheme.width()).to_string(),
+        false => command!("pool create --ec {}+{}", scheme.k(), scheme.tolerates()).to_string(),
     }
 }
 

@@ -11,7 +11,7 @@ use raft_meta::{
     Volume,
 };
 use xsan_access::defaults::{self, Content};
-use xsan_api::{ApiError, Caller, ErrorCode, Labels, Role, VolumeSummary};
+use xsan_api::{ApiError, Caller, ErrorCode, Labels, Role, VolumeSummary, command};
 use xsan_cluster::ClusterError;
 use xsan_https::guard;
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId, format_bytes};
@@ -39,7 +39,7 @@ pub(crate) fn pool(
         (None, Some(tenant)) => {
             let mut pools = inherited.iter().chain(&tenant.pools).copied();
             let usable = pools.find(|pool| tenant.pools.contains(pool) && view.pools.contains_key(pool));
-            let next_step = format!("an admin can run `xsan tenant set {} --pool POOL`", tenant.name());
+            let next_step = format!("an admin can run `{}`", command!("tenant set {} --pool POOL", tenant.name()));
             Ok(usable.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "the tenant has no pool", &next_step))?)
         }
     }

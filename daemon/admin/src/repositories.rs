@@ -1,4 +1,4 @@
-//! Named backup repositories, and the requests that start backups and restores (RFC 0085).
+//! Named backup repositories, and the requests that start backups and restores (docs/design/management.md#jobs).
 
 use crate::backup_schedules::scheduler;
 use crate::commit::{transact, transact_batch};
@@ -17,6 +17,7 @@ use xsan_access::defaults::Content;
 use xsan_api::text::name_of_time;
 use xsan_api::{
     ApiError, BackupInfo, Caller, CreateBackup, CreateRepository, Done, JobInfo, RepositoryInfo, RestoreBackup, Role,
+    command,
 };
 use xsan_cluster::ClusterError;
 use xsan_scheduler::NamedRepository;
@@ -166,8 +167,10 @@ async fn list_backups(
 
 async fn show_backup(admin: Admin, caller: Caller, Path((name, id)): Path<(String, String)>) -> Answer<BackupInfo> {
     let found = backups(&admin, &caller, &name).await?.into_iter().find(|backup| backup.id == id);
-    let (message, next_step) =
-        (format!("repository {name} has no backup {id:?}"), format!("see `xsan backup repository show {name}`"));
+    let (message, next_step) = (
+        format!("repository {name} has no backup {id:?}"),
+        format!("see `{}`", command!("backup repository show {}", name)),
+    );
     Ok(Json(found.ok_or_else(|| ApiError::new(ErrorKind::NotFound, message, &next_step))?))
 }
 

@@ -1,4 +1,4 @@
-//! Refuses a rebuild reserve that a pool's data already fills (RFC 0079).
+//! Refuses a rebuild reserve that a pool's data already fills (docs/design/space.md#the-rebuild-reserve).
 
 use super::handler::invalid;
 use crate::cluster::Cluster;

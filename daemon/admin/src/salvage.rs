@@ -1,4 +1,4 @@
-//! Damaged volumes: lost ranges, the suspect mark, and salvage (RFC 0036).
+//! Damaged volumes: lost ranges, the suspect mark, and salvage (docs/design/index.md#salvage).
 
 use super::handler::{Admin, Answer, Routes, find_volume, invalid, unavailable};
 use crate::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Leads all hosts through a shutdown of the cluster (docs/design/outages.md).
+//! Leads all hosts through a shutdown of the cluster (docs/design/hosts.md#shutting-down-a-cluster).
 
 use crate::cluster::Cluster;
 use crate::handler::{Admin, Answer, Routes, detached, invalid};

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, Role, ScrubStarted, WhatIf};
+use xsan_cluster::Facts;
 use xsan_cluster::maps::node_name;
 use xsan_control::status::{self, Observation};
 use xsan_control::what_if::outlook;
@@ -33,21 +34,43 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     of_facts(cluster, &cluster.facts().await, nbd).await
 }
 
-pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &xsan_cluster::Facts, nbd: &[String]) -> ClusterStatus {
-    let events = &mut cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
-    let time = cluster.time();
-    let (now_millis, own_millis) = (time.millis, cluster.env().wall_millis());
+pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &Facts, nbd: &[String]) -> ClusterStatus {
+    let (events, now_millis) = dated_events(cluster).await;
+    add_local(cluster, compute(facts, &events, now_millis, nbd), facts, nbd)
+}
+
+/// The problems of [`cluster_status`]. They are computed on another thread, so that a large cluster delays no heartbeats.
+pub async fn problems(cluster: &dyn Cluster) -> Vec<xsan_api::Problem> {
+    let (facts, (events, now_millis)) = (cluster.facts().await, dated_events(cluster).await);
+    let computed = move || (compute(&facts, &events, now_millis, &[]), facts);
+    let (status, facts) = cluster.env().blocking_in(&Queue::named("planning"), computed).await;
+    add_local(cluster, status, &facts, &[]).problems
+}
+
+/// The recent events, and the present, both in the cluster's time.
+async fn dated_events(cluster: &dyn Cluster) -> (Vec<Event>, u64) {
+    let mut events = cluster.events().after(cluster.env(), 0, Duration::ZERO).await;
+    let (now_millis, own_millis) = (cluster.time().millis, cluster.env().wall_millis());
     // Events are dated by this host's clock.
-    for event in events.iter_mut() {
+    for event in &mut events {
         event.at_millis = now_millis.saturating_sub(own_millis.saturating_sub(event.at_millis));
     }
-    let observation = Observation { facts, events, now_millis, nbd, nbd_socket: &nbd_socket(&facts.dir) };
-    let mut status = status::cluster_status(&observation);
+    (events, now_millis)
+}
+
+fn compute(facts: &Facts, events: &[Event], now_millis: u64, nbd: &[String]) -> ClusterStatus {
+    let nbd_socket = &nbd_socket(&facts.dir);
+    let mut status = status::cluster_status(&Observation { facts, events, now_millis, nbd, nbd_socket });
     crate::job_status::add_to(&mut status, facts);
+    add_problems(&mut status, crate::job_status::failures(&facts.view));
+    status
+}
+
+fn add_local(cluster: &dyn Cluster, mut status: ClusterStatus, facts: &Facts, nbd: &[String]) -> ClusterStatus {
     status.problems.splice(..0, crate::keys::waiting_conversions(&status.volumes));
     status.problems.splice(..0, crate::access::notices(facts, nbd));
     status.problems.splice(..0, crate::snapshots::locks::prolonged(cluster));
-    status.problems.splice(..0, xsan_control::health::clocks::retention(&facts.view, &time));
+    status.problems.splice(..0, xsan_control::health::clocks::retention(&facts.view, &cluster.time()));
     status
 }
 
@@ -61,7 +84,11 @@ async fn status(admin: Admin, caller: xsan_api::Caller) -> Answer<ClusterStatus>
 /// Warns of hosts that would restart without the cluster key. Scrapes of the metrics omit this: they would keep running key commands.
 pub(super) async fn check_key_sources(cluster: &dyn Cluster, status: &mut ClusterStatus) {
     let Some(serving) = cluster.serving() else { return };
-    let warnings = serving.keys().source_problems().await;
+    add_problems(status, serving.keys().source_problems().await);
+}
+
+/// Adds problems that are no errors.
+fn add_problems(status: &mut ClusterStatus, warnings: Vec<xsan_api::Problem>) {
     if warnings.is_empty() {
         return;
     }

@@ -1,4 +1,4 @@
-//! The routes that consoles poll. Their requests share what is fetched from other hosts (RFC 0063).
+//! The routes that consoles poll. Their requests share what is fetched from other hosts (docs/design/management.md#telemetry).
 
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, find_device, find_pool, find_volume, invalid};
 use crate::nodes::find_node;

@@ -1,4 +1,4 @@
-//! Tenants, and the checks that keep them apart (RFC 0085). `paths` checks the names in paths, and `commit` the quota.
+//! Tenants, and the checks that keep them apart (docs/design/security.md#tenants). `paths` checks the names in paths, and `commit` the quota.
 
 use crate::commit::transact;
 use crate::handler::{Admin, Answer, Routes, default_pool, find_policy, find_pool, invalid};
@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::{MetaState, Transaction};
 use xsan_access::tenants::{self, Tenant};
-use xsan_api::{ApiError, Caller, CreateTenant, Done, ErrorCode, FORBIDDEN, Role, TenantInfo, TenantSettings};
+use xsan_api::{ApiError, Caller, CreateTenant, Done, ErrorCode, FORBIDDEN, Role, TenantInfo, TenantSettings, command};
 use xsan_cluster::ClusterError;
 use xsan_https::{guard, tokens};
 use xsan_scheduler::NamedRepository;
@@ -145,6 +145,6 @@ pub(crate) fn refuse_used(view: &MetaState, what: &str, uses: impl Fn(&Tenant) -
         return Ok(());
     };
     let (message, next_step) =
-        (format!("tenant {name} uses {what}"), format!("change that with `xsan tenant set {name}`"));
+        (format!("tenant {name} uses {what}"), format!("change that with `{}`", command!("tenant set {}", name)));
     Err(ApiError::new(ErrorKind::Invalid, message, &next_step).with_code(ErrorCode::InUse))
 }

@@ -1,4 +1,4 @@
-//! Cold tiers of pools (RFC 0018).
+//! Cold tiers of pools (docs/design/object-storage.md#cold-tier).
 
 use super::handler::{Admin, Answer, Routes, done, find_pool, invalid};
 use crate::cluster::Cluster;

@@ -14,7 +14,7 @@ use axum::extract::Query;
 use raft_meta::format::TRASH_SINCE;
 use raft_meta::options::{SPACE_RESERVATION, Target};
 use raft_meta::{Batch, MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
-use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role};
+use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role, command};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -360,7 +360,8 @@ async fn restore_with(
     match commit(cluster, Batch::from_iter(steps), &response).await {
         Ok(_) => {}
         Err(ClusterError::Refused { kind: kind @ xsan_types::ErrorKind::NoSpace, message, .. }) => {
-            let next_step = format!("restore it without one: `xsan volume restore {name} --no-space-reservation`");
+            let next_step =
+                format!("restore it without one: `{}`", command!("volume restore {} --no-space-reservation", name));
             return Err(ClusterError::Refused { kind, message, next_step });
         }
         Err(ClusterError::Meta(MetaError::NameTaken)) => return Err(taken()),

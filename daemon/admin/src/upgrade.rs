@@ -1,4 +1,4 @@
-//! Shows the progress of an upgrade, holds the feature version, and finalizes (RFC 0071).
+//! Shows the progress of an upgrade, holds the feature version, and finalizes (docs/design/metadata.md#holding-the-feature-version).
 
 use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Routes, invalid};

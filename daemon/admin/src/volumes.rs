@@ -18,7 +18,7 @@ use xsan_access::defaults::Content;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{
     Caller, ChangeVolume, CreateVolume, Done, ErrorCode, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume,
-    Started, VolumeDetails, VolumeSummary,
+    Started, VolumeDetails, VolumeSummary, command,
 };
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -208,8 +208,8 @@ async fn set_ack(admin: Admin, Path(name): Path<String>, Json(request): Json<Set
     let volume = find_volume(&view, &name)?.id;
     if let Some((policy, _)) = view.policy_of(volume).filter(|(_, terms)| terms.contains_key(&Term::Ack)) {
         let text = format!(
-            "policy {policy} sets the ack mode of this volume; change it with `xsan policy set {policy} --ack {}`",
-            request.ack
+            "policy {policy} sets the ack mode of this volume; change it with `{}`",
+            command!("policy set {} --ack {}", policy, request.ack)
         );
         return invalid(text);
     }
@@ -229,9 +229,10 @@ async fn set_pool(
         let (policy, _) = view.policy_of(volume.id).ok_or(MetaError::NoPolicy)?;
         let wanted = view.pools.get(&wanted).map_or("", |pool| pool.name.as_str());
         return invalid(format!(
-            "policy {policy} places this volume in pool {wanted}; run `xsan policy set {policy} --pool POOL`, or \
-             `xsan volume set {} --no-policy`",
-            volume.name
+            "policy {policy} places this volume in pool {wanted}; run `{}`, or \
+             `{}`",
+            command!("policy set {} --pool POOL", policy),
+            command!("volume set {} --no-policy", volume.name)
         ));
     }
     if volume.pool == pool {

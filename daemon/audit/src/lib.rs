@@ -1,4 +1,5 @@
-//! The audit log of the cluster and the event history of a host, in the node's directory (RFC 0059, docs/format/logs.md).
+//! The audit log of the cluster and the event history of a host, in the node's directory
+//! (docs/design/security.md#audit-log, docs/format/logs.md).
 #![forbid(unsafe_code)]
 
 pub mod entries;

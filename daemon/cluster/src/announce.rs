@@ -1,4 +1,4 @@
-//! Notifies the other hosts when the devices of this one have changed, so that they need not poll it (RFC 0055).
+//! Notifies the other hosts when the devices of this one have changed, so that they need not poll it (docs/design/hosts.md#reports).
 
 use crate::member::Member;
 use crate::report::DeviceReport;

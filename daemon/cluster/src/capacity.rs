@@ -20,7 +20,8 @@ const HEADROOM_DIVISOR: u64 = 24;
 pub struct Room {
     /// Of all its devices.
     pub raw_bytes: u64,
-    /// Of them what guests' data never fills: their reserve (RFC 0010), the pool's headroom, and the overhead of its data.
+    /// Of them what guests' data never fills: their reserve (docs/design/space.md#the-device-reserve), the pool's headroom, and the
+    /// overhead of its data.
     pub reserved_bytes: u64,
     /// What finds room in it while it is empty.
     pub usable_bytes: u64,

@@ -1,4 +1,5 @@
-//! The records of cold tiers: the progress of their scrub, and what they have lost (RFC 0069). The format is in docs/format/cold.md.
+//! The records of cold tiers: the progress of their scrub, and what they have lost (docs/design/object-storage.md#lost-cold-objects).
+//! The format is in docs/format/cold.md.
 
 use raft_meta::{MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};

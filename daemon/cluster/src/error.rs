@@ -7,7 +7,7 @@ use raft_meta::{FormatError, MetaError, NameError};
 use std::io;
 use std::path::PathBuf;
 use xsan_api::text::counted;
-use xsan_api::{ADD_FILE_SPACE, ADD_SPACE, AVOID_DATA_LOSS, ApiError, DeleteVolume, DisconnectedClient};
+use xsan_api::{ADD_FILE_SPACE, ADD_SPACE, AVOID_DATA_LOSS, ApiError, DeleteVolume, DisconnectedClient, command};
 use xsan_env::quote::shell;
 use xsan_pool::PoolError;
 use xsan_types::{DeviceId, ErrorKind, RegisterError, format_bytes};
@@ -301,7 +301,7 @@ pub enum ClusterError {
     /// Some hosts may run an older release.
     #[error("this operation requires the new release on all hosts, but these are not responding: {0}")]
     SilentHosts(String),
-    /// An operator holds the feature version (RFC 0071).
+    /// An operator holds the feature version.
     #[error("this operation requires feature version {needed}, but version {version} is held to allow a downgrade")]
     Held {
         /// The cluster's feature version.
@@ -485,7 +485,7 @@ impl ClusterError {
             }
             Self::HasClones { name, clones } => {
                 let clone = clones.first().map_or("NAME", String::as_str);
-                let flatten = format!("flatten the clones first (`xsan volume flatten {clone}`)");
+                let flatten = format!("flatten the clones first (`{}`)", command!("volume flatten {}", clone));
                 if is_in_trash {
                     return Some(flatten);
                 }
@@ -500,9 +500,8 @@ impl ClusterError {
             }
             _ => return None,
         };
-        let flags = [(force, " --force"), (with_snapshots, " --with-snapshots"), (now, " --now")];
-        let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
-        Some(format!("{advice} `xsan volume delete {name}{flags}`"))
+        let delete = command!("volume delete {}", name).flag("force", force).flag("with-snapshots", with_snapshots);
+        Some(format!("{advice} `{}`", delete.flag("now", now)))
     }
 
     /// What to do about it, for people.
@@ -512,22 +511,21 @@ impl ClusterError {
             Self::NoVolume(_) => "see `xsan volume list`, or `xsan volume trash` for deleted volumes".into(),
             Self::NotInTrash(_) => "see `xsan volume trash`".into(),
             Self::RestoreExists { name, .. } => {
-                format!("restore it under another name: `xsan volume restore {name} --as NEW`")
+                format!("restore it under another name: `{}`", command!("volume restore {} --as NEW", name))
             }
             Self::NoTrashYet { .. } | Self::HasSnapshots { .. } | Self::HasClones { .. } | Self::InUse { .. } => {
                 return self.deletion_advice(DeleteVolume::default(), false);
             }
             Self::HasTrashedClones { clones, .. } => {
-                format!("delete the clones permanently first: `xsan volume delete {} --now`", clones.first().map_or("NAME", String::as_str))
+                format!("delete the clones permanently first: `{}`", command!("volume delete {} --now", clones.first().map_or("NAME", String::as_str)))
             }
             Self::PoolHasTrash { volume, .. } => {
-                format!("check `xsan volume trash`, and permanently delete the volumes if you do not need them: `xsan \
-                     volume delete {volume} --now`")
+                format!("check `xsan volume trash`, and permanently delete the volumes if you do not need them: `{}`", command!("volume delete {} --now", volume))
             }
             Self::NoPool(_) => "see `xsan pool list`".into(),
             Self::NoPoolYet(command) => format!("create a pool first: `{command}`"),
             Self::VolumeExists(_) | Self::SnapshotExists { .. } => "choose another name".into(),
-            Self::NoSnapshot { volume, .. } => format!("see `xsan snapshot list {volume}`"),
+            Self::NoSnapshot { volume, .. } => format!("see `{}`", command!("snapshot list {}", volume)),
             Self::SnapshotLocked { .. } => "wait until the lock expires; it cannot be removed earlier".into(),
             Self::RollbackInUse { .. } => "shut down the guest first, or run `xsan volume unmap` on the host of a mapped device; nothing was changed".into(),
             Self::OlderHosts(_) => "upgrade those hosts one at a time, then try again".into(),
@@ -549,23 +547,21 @@ impl ClusterError {
             }
             Self::TierInUse { pool } => {
                 format!(
-                    "remove the current bucket first: run `xsan pool set {pool} --no-tier`, and run it again \
-                     when `xsan tier status` shows that the bucket holds no needed data"
-                )
+                    "remove the current bucket first: run `{}`, and run it again \
+                     when `xsan tier status` shows that the bucket holds no needed data", command!("pool set {} --no-tier", pool))
             }
             Self::PoolExists(_) => "use the existing pool, or choose another name: `xsan pool create NAME`".into(),
             Self::PoolInUse { volume, .. } => {
-                format!("move the volumes to another pool (`xsan volume set {volume} --pool POOL`), or delete them")
+                format!("move the volumes to another pool (`{}`), or delete them", command!("volume set {} --pool POOL", volume))
             }
             Self::PoolIsLeft { .. } => "see `xsan job list` for the progress of the migration".into(),
             Self::Shrinks { .. } => "if you do not need that data, repeat the command with `--shrink`".into(),
             Self::Disconnected { name, .. } => DisconnectedClient::advice(name),
-            Self::ServedElsewhere { name, .. } => format!("connect to that node, or move the volume here with `xsan volume attach {name}`"),
+            Self::ServedElsewhere { name, .. } => format!("connect to that node, or move the volume here with `{}`", command!("volume attach {}", name)),
             Self::Lost { name, .. } => format!(
                 "if a host or disk that held the data still exists and is not marked lost, bring it back; \
-                 otherwise copy the readable data with `xsan volume salvage {name} {name}-salvaged`, or restore \
-                 the volume from a backup"
-            ),
+                 otherwise copy the readable data with `{}`, or restore \
+                 the volume from a backup", command!("volume salvage {} {}-salvaged", name, name)),
             Self::Unread { .. } => "`xsan health` lists the offline hosts and disks; bring them back, or replace or remove them. If it \
                  reports POOL_UNDERSIZED, add disks. Then try again".into(),
             Self::WouldLoseData(_) => AVOID_DATA_LOSS.into(),
@@ -578,10 +574,7 @@ impl ClusterError {
                      as missing")
             }
             Self::OlderCopy { path, .. } => format!(
-                "if the current disk still exists, add that instead (docs/recover/disk.md); otherwise run `xsan device add {} \
-                 --accept-data-loss`, which rebuilds what this copy lacks",
-                shell(path)
-            ),
+                "if the current disk still exists, add that instead (docs/recover/disk.md); otherwise run `{}`, which rebuilds what this copy lacks", command!("device add {} --accept-data-loss", path.display())),
             Self::HoldsCluster { .. } => {
                 "if that cluster is running, join it with `xsan node join TOKEN --peer HOST --replace --name \
                  NAME --device PATH`; if its hosts have lost their directories, run `xsan cluster recover`; to \
@@ -620,9 +613,9 @@ impl ClusterError {
             Self::Busy(dir) => {
                 format!(
                     "a daemon that is stopping can need some seconds, so try again; otherwise stop the other process, \
-                     or connect to it: `xsan --admin {} status`. If it was killed and `ps` shows it as <defunct>, it is waiting \
+                     or connect to it: `{}`. If it was killed and `ps` shows it as <defunct>, it is waiting \
                      for a disk that hangs: remove that disk, or reboot the host",
-                    shell(dir.join("admin.sock"))
+                    command!("--admin {} status", dir.join("admin.sock").display())
                 )
             }
             Self::Disk(_) => "specify a blank, unused disk; `lsblk -f` lists the disks and their contents".into(),

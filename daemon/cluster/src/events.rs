@@ -52,16 +52,21 @@ impl Events {
 
     /// Takes down what happened: kind, subject, message.
     pub fn add(&self, at_millis: u64, happened: Vec<(impl Into<String>, String, String)>) {
+        let event = |(kind, subject, message)| Event { kind: Into::into(kind), subject, message, ..Event::default() };
+        self.record(at_millis, happened.into_iter().map(event).collect());
+    }
+
+    /// Adds events, and gives them their numbers and this time.
+    pub fn record(&self, at_millis: u64, happened: Vec<Event>) {
         if happened.is_empty() {
             return;
         }
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let mut number = *self.newest.borrow();
-        for (kind, subject, message) in happened {
+        for event in happened {
             number = number.saturating_add(1);
-            let kind = kind.into();
-            tracing::info!(kind, subject, "{message}");
-            known.push_back(Event { number, at_millis, kind, subject, message });
+            tracing::info!(kind = event.kind, subject = event.subject, "{}", event.message);
+            known.push_back(Event { number, at_millis, ..event });
         }
         let surplus = known.len().saturating_sub(HISTORY_MAX);
         known.drain(..surplus);

@@ -1,4 +1,5 @@
-//! The mapped devices among the attachments of a volume (RFC 0082). Their keys and descriptions are specified in docs/format/mappings.md.
+//! The mapped devices among the attachments of a volume (docs/design/ownership.md#mapped-devices).
+//! Their keys and descriptions are specified in docs/format/mappings.md.
 
 use crate::report::disconnected_client;
 use raft_meta::{Attachment, ClientId, MetaState};

@@ -53,7 +53,7 @@ impl Maps {
         Some(self.statuses.lock().unwrap_or_else(PoisonError::into_inner).get(&device)?.incarnation)
     }
 
-    /// Whether all nodes announce the changes of their devices (RFC 0055). Otherwise they must be polled.
+    /// Whether all nodes announce the changes of their devices (docs/design/hosts.md#reports). Otherwise they must be polled.
     #[must_use]
     pub fn nodes_announce(&self, view: &MetaState) -> bool {
         self.peers.own().is_some() && view.version() >= SCALE_SINCE

@@ -24,7 +24,7 @@ pub(crate) const TRANSACTION_ATTEMPTS: usize = 16;
 pub struct Report;
 crate::request!(Report -> NodeReport);
 
-/// Requests a report that covers only these volumes (RFC 0054).
+/// Requests a report that covers only these volumes (docs/design/metadata.md#large-clusters).
 #[derive(Serialize, Deserialize)]
 pub struct PartialReport(pub Vec<xsan_types::VolumeId>);
 crate::request!(PartialReport -> NodeReport);
@@ -44,7 +44,8 @@ pub struct Member {
     pub env: Env,
     /// This process's replica of the metadata. Proposals made here do not wait for the copies on the data disks.
     pub group: RaftGroup,
-    /// The same replica. On a host, a proposal made here completes when the data disks hold it (RFC 0039).
+    /// The same replica. On a host, a proposal made here completes when the data disks hold it
+    /// (docs/design/metadata.md#the-copy-on-the-data-disks).
     pub consensus: Arc<dyn Consensus>,
     /// The other nodes.
     pub peers: Arc<dyn Peers>,

@@ -1,4 +1,5 @@
-//! Orders to rebuild the missing shards of a segment, which the owner of a volume sends to a helper on another host (RFC 0033).
+//! Orders to rebuild the missing shards of a segment, which the owner of a volume sends to a helper on another host
+//! (docs/design/placement.md#helpers).
 
 use crate::rpc::{self, Operation, Request};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The space that a rebuild needs, and the limit that keeps guests out of it (RFC 0079). No I/O.
+//! The space that a rebuild needs, and the limit that keeps guests out of it (docs/design/space.md#the-rebuild-reserve). No I/O.
 //!
 //! All figures are a pool's guest bytes, without redundancy, unless they are called raw.
 

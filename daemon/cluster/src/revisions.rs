@@ -1,4 +1,4 @@
-//! Tracks when each device and each placement group last changed, as one process sees them (RFC 0055). Pure.
+//! Tracks when each device and each placement group last changed, as one process sees them (docs/design/placement.md#partial-checks). Pure.
 //!
 //! Volumes check only what has changed. If this process may have missed a change, everything counts as changed.
 

@@ -1,4 +1,4 @@
-//! Typed requests and messages between hosts, over [`ServiceId::MEMBERSHIP`] (RFC 0005).
+//! Typed requests and messages between hosts, over [`ServiceId::MEMBERSHIP`] (docs/design/hosts.md).
 //!
 //! A request is a type that implements [`Request`]. The sender passes it to [`call`], and the receiver registers a function for
 //! it in [`Handlers`]. Bodies are JSON: fields are added, never changed. An older release refuses an operation that it does not know.
@@ -57,6 +57,7 @@ pub enum Operation {
     RestoreStandIns = 66,
     History = 67,
     Vouch = 68,
+    Problems = 69,
     Departure = 80,
     Shutdown = 81,
 }

@@ -1,6 +1,7 @@
 //! When a scheduled snapshot is due, and which ones the retention keeps. No I/O: the caller passes the current time.
 //!
-//! Snapshots are passed in the order of their creation. Their dates never decide which one is newer (RFC 0068).
+//! Snapshots are passed in the order of their creation. Their dates never decide which one is newer
+//! (docs/design/metadata.md#the-clusters-time).
 
 use crate::clock::{ClusterTime, FUTURE_MILLIS_MAX, SKEW_MILLIS_MAX};
 use crate::zone::Zone;

@@ -1,4 +1,4 @@
-//! One host's part in a shutdown of the cluster (docs/design/outages.md).
+//! One host's part in a shutdown of the cluster (docs/design/hosts.md#shutting-down-a-cluster).
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! How much unsealed data each volume of a pool may have (docs/design/space.md, "Unsealed data"). No I/O.
+//! How much unsealed data each volume of a pool may have (docs/design/space.md#unsealed-data). No I/O.
 
 use crate::budget::Unsealed;
 use crate::capacity::fitting_bytes;

@@ -1,4 +1,4 @@
-//! Who may raise the feature version, and the hold with which an operator prevents it (RFC 0071).
+//! Who may raise the feature version, and the hold with which an operator prevents it (docs/design/metadata.md#holding-the-feature-version).
 //!
 //! The state machine cannot enforce a hold: a refused command stays in the log, where an older release would stop at it. So a
 //! host first stores its intent in the record that a hold would occupy, and only one of the two can succeed.
@@ -9,6 +9,7 @@ use crate::member::{Member, TRANSACTION_ATTEMPTS};
 use raft_meta::format::{CLOCKS_SINCE, FEATURE_VERSION, RECORDS_SINCE, SNAPSHOT_VERSION_UNTOLD, TURN_BACK_SINCE};
 use raft_meta::{MetaError, MetaState, NodeState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
+use xsan_api::command;
 use xsan_types::ErrorKind;
 
 /// The earlier releases, oldest first, each with the highest feature version that it supports.
@@ -118,7 +119,8 @@ fn check_supported(supported: &[(String, Option<u16>)], version: u16) -> Result<
 }
 
 impl Member {
-    /// Checks that a feature version may be used (RFC 0011): a replica stops at a command that it does not know.
+    /// Checks that a feature version may be used (docs/design/metadata.md#feature-versions):
+    /// a replica stops at a command that it does not know.
     ///
     /// # Errors
     /// A lower version is held; hosts are older or do not respond; there is no quorum.
@@ -180,9 +182,8 @@ impl Member {
                 kind: ErrorKind::Unavailable,
                 message: error.to_string(),
                 next_step: format!(
-                    "bring the hosts back and try again; if they will not return, run `xsan cluster upgrade finalize \
-                     --without {}`",
-                    names.replace(' ', "")
+                    "bring the hosts back and try again; if they will not return, run `{}`",
+                    command!("cluster upgrade finalize --without {}", names.replace(' ', ""))
                 ),
             },
             _ => error,

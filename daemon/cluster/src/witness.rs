@@ -1,4 +1,4 @@
-//! What the witness refuses, and what it changes for pools (RFC 0084).
+//! What the witness refuses, and what it changes for pools (docs/design/hosts.md#the-witness).
 
 use crate::ClusterError;
 use crate::maps::domain;

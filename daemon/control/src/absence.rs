@@ -1,10 +1,10 @@
-//! Offline devices: how long they have been offline, and when they are marked out and in again (RFC 0014).
+//! Offline devices: how long they have been offline, and when they are marked out and in again (docs/design/disks.md#marking-out).
 
 use crate::headroom::{check_room_for_rebuild, misfit};
 use raft_meta::{Command, Job, MetaState, NodeState, Pool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_api::Rebuild;
+use xsan_api::{Rebuild, command};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::{NodeReport, Reports};
 use xsan_env::Moment;
@@ -171,9 +171,9 @@ pub fn rebuild(
         (None, _) => {
             let pool = pools_on(view, *missing).find(|pool| view.rebuild_after(pool.id).is_none())?;
             let reason = format!(
-                "automatic rebuild is disabled for pool {0} (to enable it, run `xsan pool set {0} \
-                 --rebuild-after 10m` when all hosts are up)",
-                view.managing_pool(pool).name
+                "automatic rebuild is disabled for pool {} (to enable it, run `{}` when all hosts are up)",
+                view.managing_pool(pool).name,
+                command!("pool set {} --rebuild-after 10m", view.managing_pool(pool).name)
             );
             Rebuild::ByHand { reason }
         }

@@ -1,4 +1,4 @@
-//! The status of device classes, and the plan for a change of them (RFC 0083).
+//! The status of device classes, and the plan for a change of them (docs/design/placement.md#device-classes).
 
 use raft_meta::{MetaState, Pool};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,13 +2,14 @@
 
 use crate::health::suspects;
 use crate::survival::offline::needs_redundancy;
+use raft_meta::detector::Reason;
 use raft_meta::{Job, MetaState, NodeState};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use xsan_api::Event;
 use xsan_api::text::{counted, exact_duration};
+use xsan_api::{Event, NodeChange};
 use xsan_cluster::events::News;
 use xsan_cluster::redundancy::{Condition, Known};
-use xsan_cluster::report::{Fault, Reports, is_full};
+use xsan_cluster::report::{Fault, Reports, WaitCause, is_full};
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, PoolId, VolumeId};
 
@@ -112,9 +113,8 @@ impl Watch {
     }
 
     fn look_for_refusals(&mut self, view: &MetaState, reports: &Reports, news: &mut News) {
-        let no_room = lsm_block::StoreError::NoSpace.to_string();
         let served = reports.all().flat_map(|report| &report.volumes);
-        let lacks = served.filter(|(_, told)| told.reason.as_ref() == Some(&no_room)).map(|(id, _)| *id);
+        let lacks = served.filter(|(_, told)| told.waits_for(WaitCause::NoSpace)).map(|(id, _)| *id);
         let lacks: BTreeSet<VolumeId> = lacks.collect();
         let name = |id: &VolumeId| view.volume(*id).map(|volume| volume.name.to_string());
         for name in lacks.difference(&self.refused).filter_map(name) {
@@ -157,6 +157,21 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
         crate::backups::status::events(before, now, &mut told);
     }
     told
+}
+
+/// The event for one of the [`differences`] that have led to `now`.
+#[must_use]
+pub fn event(now: &MetaState, (kind, subject, message): Happened) -> Event {
+    let node = now.nodes.values().find(|node| node.name.as_str() == subject && node.state != NodeState::Removed);
+    let change = node.filter(|_| kind == "node_state").map(|node| {
+        let reason = now.hosts.nodes.get(&node.id).and_then(|record| Reason::of_down(&record.reason));
+        match (node.state, reason) {
+            (NodeState::Down, Some(Reason::Left)) => NodeChange::Stopped,
+            (NodeState::Down, _) => NodeChange::Failed,
+            _ => NodeChange::Other,
+        }
+    });
+    Event { kind: kind.to_owned(), subject, message, change, ..Event::default() }
 }
 
 fn nodes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {

@@ -1,5 +1,5 @@
-//! Which voter should lead a cluster with a witness (RFC 0084). Only the leader's neighbors can use the metadata, so it is the voter
-//! with the most working links, and a host before the witness.
+//! Which voter should lead a cluster with a witness (docs/design/hosts.md#the-witness).
+//! Only the leader's neighbors can use the metadata, so it is the voter with the most working links, and a host before the witness.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

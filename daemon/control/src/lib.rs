@@ -9,6 +9,7 @@ pub mod events;
 pub mod headroom;
 pub mod health;
 pub mod leadership;
+pub mod problem_events;
 pub mod rebalance;
 pub mod repair;
 pub mod schemes;

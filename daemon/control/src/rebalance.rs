@@ -1,4 +1,5 @@
-//! The leader's decisions about data movement (RFC 0045): when a pool needs a plan, and when the rebuild of a lost device has finished.
+//! The leader's decisions about data movement (docs/design/placement.md#the-planner): when a pool needs a plan, and when the rebuild of a
+//! lost device has finished.
 
 use crate::absence::Absences;
 use raft_meta::{Command, Job, MetaState, NodeState, Pool, Rebalance};
@@ -98,7 +99,7 @@ impl Rebuilds {
             let volumes: Vec<_> = view.volumes_in(*id).map(|volume| (volume, known.condition(volume))).collect();
             let is_rebuilt = |device: &DeviceId| {
                 let targets: BTreeSet<DeviceId> = view.new_places_of(pool, *device);
-                // A lost volume may need an offline device, but gets nothing from one that is marked lost (RFC 0031).
+                // A lost volume may need an offline device, but gets nothing from one that is marked lost (docs/design/placement.md#rebuild).
                 let waits_in_vain = |volume| view.is_given_up(*device) && known.is_beyond_repair(volume);
                 // A target that was given up is not reported as lacking anything, but it has nothing.
                 let has_targets = view.is_given_up(*device) || !targets.iter().any(|target| view.is_given_up(*target));

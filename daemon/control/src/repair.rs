@@ -1,4 +1,4 @@
-//! Decides which idle volumes the leader opens for repair, and in which order (RFC 0012).
+//! Decides which idle volumes the leader opens for repair, and in which order (docs/design/placement.md#idle-volumes).
 
 use crate::space::Spaces;
 use raft_meta::{MetaState, Node, NodeState, Served, Volume};

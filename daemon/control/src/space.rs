@@ -1,4 +1,4 @@
-//! Decides about writes that wait for space (docs/design/space.md, "Waiting for space"). The caller passes the current time.
+//! Decides about writes that wait for space (docs/design/space.md#waiting-for-space). The caller passes the current time.
 
 use crate::trash::may_go_early;
 use crate::what_if::space::{WithStandIns, with_stand_ins};
@@ -37,7 +37,7 @@ const RESTORED_EVERY: Duration = Duration::from_secs(60);
 const PURGED_WITHIN: Duration = Duration::from_secs(15);
 /// Bounds that differ by less than this fraction of the limit hide no garbage that is worth a long wait.
 const UNCOUNTED_DIVISOR: u64 = 32;
-/// Closed volumes are opened for cleaning when a device is this full, in percent. Pressure begins there (RFC 0078).
+/// Closed volumes are opened for cleaning when a device is this full, in percent. Pressure begins there (docs/design/space.md#pressure).
 const PRESSURE_PERCENT: u64 = 90;
 
 /// What one count has found about a pool.

@@ -4,13 +4,12 @@
 //! Retention counts time on the leader's monotonic clock. A jump of the wall clock cannot empty the trash, and time that is
 //! lost when the leader changes only extends the retention.
 
-use lsm_block::StoreError;
 use raft_meta::{MetaState, Pool, Trashed, Volume};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
-use xsan_cluster::report::Reports;
+use xsan_cluster::report::{Reports, WaitCause};
 use xsan_cluster::reserve::{Usage, limits_in_use};
 use xsan_env::Moment;
 use xsan_types::PoolId;
@@ -62,11 +61,10 @@ pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, poo
     if known.frees_nothing() {
         return 0;
     }
-    let no_room = StoreError::NoSpace.to_string();
     let is_own = |id| view.volume(id).is_some_and(|volume| volume.pool == pool.id);
     let mut served = reports.all().flat_map(|report| &report.volumes);
     let room = Room::of(view, known, pool);
-    if room.are_devices_full && served.any(|(id, told)| told.reason.as_ref() == Some(&no_room) && is_own(*id)) {
+    if room.are_devices_full && served.any(|(id, told)| told.waits_for(WaitCause::NoSpace) && is_own(*id)) {
         return 100;
     }
     let limits = limits_in_use(view).filter(|(other, _)| view.share_devices(pool.id, other.id));

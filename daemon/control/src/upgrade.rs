@@ -1,4 +1,4 @@
-//! The progress of an upgrade (RFC 0071).
+//! The progress of an upgrade (docs/design/metadata.md#holding-the-feature-version).
 
 use raft_meta::MetaState;
 use raft_meta::format::{FEATURE_VERSION, SNAPSHOT_VERSION_UNTOLD};

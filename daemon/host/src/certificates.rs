@@ -1,4 +1,5 @@
-//! Rotates this node's certificate on request, and refuses the replaced certificates of other nodes (RFC 0060).
+//! Rotates this node's certificate on request, and refuses the replaced certificates of other nodes
+//! (docs/design/security.md#node-certificates).
 
 use crate::join::identity::Identity;
 use raft_meta::{Consensus, MetaState};

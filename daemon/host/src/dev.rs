@@ -1,5 +1,5 @@
 //! `xsan dev`: starts a daemon that has no disks and runs all storage nodes in its process, and stops and starts those nodes.
-//! RFC 0072 describes the directory.
+//! The directory is described in docs/design/management.md#the-development-cluster.
 
 mod files;
 

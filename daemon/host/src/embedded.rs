@@ -1,4 +1,5 @@
-//! Storage nodes without a daemon of their own: another daemon runs them in its process, and calls them directly (RFC 0072).
+//! Storage nodes without a daemon of their own: another daemon runs them in its process, and calls them directly
+//! (docs/design/management.md#the-development-cluster).
 
 use raft_meta::MetaState;
 use std::path::{Path, PathBuf};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_audit::Stored;
 use xsan_cluster::ClusterError;
-use xsan_control::events::{differences, unreported_suspects};
+use xsan_control::events::{differences, event, unreported_suspects};
 use xsan_env::Env;
 #[doc(hidden)]
 pub use {
@@ -40,7 +40,7 @@ pub async fn follow(env: Env, consensus: Arc<dyn Consensus>, events: Arc<Events>
         if !happened.is_empty() && std::mem::take(&mut is_first) {
             happened.retain(|(_, subject, message)| !is_latest(&events, subject, message));
         }
-        events.add(env.wall_millis(), happened);
+        events.record(env.wall_millis(), happened.into_iter().map(|happened| event(&now, happened)).collect());
         before = now;
     }
 }

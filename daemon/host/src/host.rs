@@ -1,6 +1,7 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
-//! them, and starts and stops their tasks (RFC 0005). [`crate::join`] describes the directory.
+//! them, and starts and stops their tasks (docs/design/hosts.md). [`crate::join`] describes the directory.
 
+mod problems;
 mod stop;
 
 use crate::embedded::{EmbeddedNode, EmbeddedNodes};
@@ -93,6 +94,7 @@ pub struct Host {
     tasks: Mutex<Vec<TaskHandle>>,
     /// They end after the others.
     log_tasks: Mutex<Vec<TaskHandle>>,
+    problems_recorded_at: Mutex<xsan_env::Moment>,
     shutdown: Gate,
     lock: Option<std::fs::File>,
 }
@@ -258,6 +260,7 @@ impl Host {
             node,
             tasks: Mutex::default(),
             log_tasks: Mutex::default(),
+            problems_recorded_at: Mutex::new(env.now()),
             shutdown: Gate::default(),
             lock: parts.lock,
         });
@@ -279,6 +282,7 @@ impl Host {
         self.add_tasks([
             env.spawn("metadata", follow(Arc::clone(self))),
             env.spawn("events", events),
+            env.spawn("problems", Arc::clone(self).follow_problems()),
             env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
         ]);
         self.log_tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(self.logs.start());
@@ -818,6 +822,10 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on_message(Operation::Reclaim, move |_, reclaim| volumes.reclaim(reclaim));
     let volumes = serving.volumes().clone();
     handlers.on_message(Operation::RestoreStandIns, move |_, restore| volumes.restore_stand_ins(restore));
+    let recorder = Weak::clone(&host);
+    handlers.on_message(Operation::Problems, move |_, problems| {
+        recorder.upgrade().inspect(|host| host.record_problems(&problems));
+    });
     handlers.on_message(Operation::News, move |_, news: News| {
         if let Some(host) = host.upgrade() {
             host.events.add(host.env().wall_millis(), news);

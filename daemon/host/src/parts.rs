@@ -23,7 +23,7 @@ use xsan_storage::{Storage, metadata_copy};
 use xsan_types::{DeviceId, NodeId};
 use xsan_wire::config::{Endpoint, Limits};
 
-/// Connections from other nodes. Hosts aim at far fewer, but keep their lanes while the cluster grows (RFC 0052).
+/// Connections from other nodes. Hosts aim at far fewer, but keep their lanes while the cluster grows (docs/design/scheduling.md#lanes).
 const CONNECTIONS_MAX: usize = 8192;
 
 /// The id of a daemon that is no node. The metadata counts nodes from 1.
@@ -40,7 +40,7 @@ pub struct HostOptions {
     pub page_cache_bytes: usize,
     /// The tuning of the volume engine.
     pub tuning: Tuning,
-    /// Small appends of several volumes may share a device write (RFC 0051).
+    /// Small appends of several volumes may share a device write (docs/design/writes.md#shared-device-writes).
     pub shares_writes: bool,
 }
 
@@ -175,7 +175,8 @@ impl Parts {
         })
     }
 
-    /// The resources of a daemon that is no node: it has no disks, no certificate and no connections (RFC 0072).
+    /// The resources of a daemon that is no node: it has no disks, no certificate and no connections
+    /// (docs/design/management.md#the-development-cluster).
     pub(crate) async fn without_node(
         env: &Env,
         dir: &Path,

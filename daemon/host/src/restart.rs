@@ -1,4 +1,5 @@
-//! Predicts whether this host's daemon would start again (RFC 0070). The cluster key has its own check, in `xsan_keys`.
+//! Predicts whether this host's daemon would start again (docs/design/hosts.md#restarts-and-new-addresses).
+//! The cluster key has its own check, in `xsan_keys`.
 
 mod obstacles;
 

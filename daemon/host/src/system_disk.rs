@@ -1,4 +1,4 @@
-//! Checks the file system of a host's directory, and the metadata replica on it (RFC 0038).
+//! Checks the file system of a host's directory, and the metadata replica on it (docs/design/metadata.md#the-system-disk).
 
 use raft_meta::raft::Condition;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The HTTP side of the admin API: routes and their roles, tokens, TLS and limits (RFC 0058).
+//! The HTTP side of the admin API: routes and their roles, tokens, TLS and limits (docs/design/security.md#remote-administration).
 #![forbid(unsafe_code)]
 
 pub mod guard;

@@ -1,4 +1,4 @@
-//! Accepts HTTP connections for the admin API and for metrics, within fixed limits (docs/plan/limits.md).
+//! Accepts HTTP connections for the admin API and for metrics, within fixed limits (docs/reference/limits.md).
 //!
 //! Fewer requests than connections are allowed at one time, so a full table always has an idle connection. A new connection
 //! replaces the one that has been idle longest. Idle clients therefore cannot lock out a command or a scrape. Each listener has

@@ -7,7 +7,7 @@ use raft_meta::{MetaState, Name, Record, Table, Transaction};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
-use xsan_api::{API_TOKEN_PREFIX as PREFIX, api_token_name};
+use xsan_api::{API_TOKEN_PREFIX as PREFIX, api_token_name, command};
 use xsan_api::{ApiTokenInfo, ApiTokenState, Caller, CreateApiToken, CreatedApiToken, Role};
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind;
@@ -138,7 +138,7 @@ pub fn create(
     let tokens = list(view, now_millis)?;
     match tokens.iter().find(|token| token.name == name) {
         Some(token) if token.state == ApiTokenState::Valid => {
-            let next_step = format!("choose another name, or run `xsan api-token revoke {name}`");
+            let next_step = format!("choose another name, or run `{}`", command!("api-token revoke {}", name));
             return Err(refused(ErrorKind::Exists, format!("API token {name} already exists"), &next_step));
         }
         None if tokens.len() >= TOKENS_MAX => {

@@ -150,7 +150,8 @@ impl Keyring {
         needed_by(&self.member.view(), volume).is_ok_and(|needed| needed.iter().all(|id| self.keys().contains_key(id)))
     }
 
-    /// Creates the key of a volume unless it has one, and waits until the data disks hold it (RFC 0039).
+    /// Creates the key of a volume unless it has one, and waits until the data disks hold it
+    /// (docs/design/metadata.md#the-copy-on-the-data-disks).
     ///
     /// # Errors
     /// Those of [`Keyring::check`]; there is no quorum.

@@ -1,4 +1,4 @@
-//! The cluster key and the volume keys that it wraps (RFC 0062).
+//! The cluster key and the volume keys that it wraps (docs/design/security.md#keys).
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! One attempt to run a schedule. An older attempt may still be running on a partitioned host (RFC 0048).
+//! One attempt to run a schedule. An older attempt may still be running on a partitioned host (docs/design/object-storage.md#schedules).
 
 use crate::guests;
 use crate::pins::{Group, of_cluster};
@@ -7,7 +7,7 @@ use raft_meta::{BackupSchedule, Command, MetaState, Name, Volume};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{ApiError, FreezeMode, kind_name};
+use xsan_api::{ApiError, FreezeMode, command, kind_name};
 use xsan_backup::Consistency;
 use xsan_cluster::Member;
 use xsan_cluster::backup_guests::ScheduledGuest;
@@ -15,7 +15,7 @@ use xsan_cluster::report::BackupProgress;
 use xsan_cluster::zone::Zone;
 use xsan_control::backups::retention::{Retention, label, series};
 use xsan_control::backups::{snapshots, volumes};
-use xsan_env::{Env, Moment, quote};
+use xsan_env::{Env, Moment};
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
@@ -200,7 +200,7 @@ impl Attempt {
         // The schedule does not follow the guest's disks by itself: they are found by names, which an operator can change.
         let omitted = found.guest.volumes.iter().find(|volume| !group.volumes.contains(&volume.id)).map(|volume| {
             let text = format!("volume {} of guest {} is not in the schedule", volume.name, scheduled.domain);
-            let command = format!("xsan backup schedule set {} --guest {}", self.name, quote::shell(&scheduled.domain));
+            let command = command!("backup schedule set {} --guest {}", self.name, scheduled.domain);
             ApiError::new(ErrorKind::Invalid, text, &format!("add it with `{command}`"))
         });
         Ok((sent_bytes, not_frozen.or_else(|| found.guest.naming_fault(&group.volumes)).or(omitted)))
@@ -216,8 +216,8 @@ impl Attempt {
         let Some(volume) = snapshots::volumes_with(view, &self.schedule, self.number).pop() else { return Ok(group) };
         let text = format!("snapshot {}@{} existed before this attempt", volume.name, group.name);
         let advice = format!(
-            "if this recurs, delete the snapshots with higher numbers; see `xsan snapshot list {}`",
-            volume.name
+            "if this recurs, delete the snapshots with higher numbers; see `{}`",
+            command!("snapshot list {}", volume.name)
         );
         Err(ApiError::new(ErrorKind::Exists, text, &advice))
     }
@@ -243,9 +243,10 @@ impl Attempt {
         let repository = opened.ok_or_else(|| self.timed_out(OPEN_TIMEOUT))??;
         if repository.id() != settings.repository {
             let text = format!("{} contains a different repository than when the schedule was set", settings.place);
-            let place = xsan_env::quote::shell(&settings.place);
-            let advice =
-                format!("check the mount, or accept it with `xsan backup schedule set {} --to {place}`", self.name);
+            let advice = format!(
+                "check the mount, or accept it with `{}`",
+                command!("backup schedule set {} --to {}", self.name, settings.place)
+            );
             return Err(ApiError::new(ErrorKind::Invalid, text, &advice));
         }
         Ok(repository)

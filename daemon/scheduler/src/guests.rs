@@ -1,4 +1,4 @@
-//! Finds the guest of a schedule, and has its host freeze it for the snapshots (RFC 0069).
+//! Finds the guest of a schedule, and has its host freeze it for the snapshots (docs/design/object-storage.md#guests).
 
 use crate::pins::{Group, of_cluster};
 use crate::runner::Runner;

@@ -1,11 +1,11 @@
-//! Runs backup schedules (RFC 0048). [`xsan_control::backups`] decides; this crate carries out the result.
+//! Runs backup schedules (docs/design/management.md#scheduled-backups). [`xsan_control::backups`] decides; this crate carries out the result.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `operations`, `check` | setting, running and removing a schedule, and the check of its repository on every host |
 //! | `named` | the repositories that jobs use |
-//! | `leader` | assigns attempts to nodes, and deletes the snapshots of removed schedules |
-//! | `worker`, `attempt` | runs the attempts of this process |
+//! | `leader` | creates a job for each attempt that is due, and deletes the snapshots of removed schedules |
+//! | `worker`, `attempt` | the work of such a job |
 //! | `pins`, `guests` | creates the snapshots of an attempt, with the guest frozen |
 //! | `thaws` | thaws the guests of interrupted backups |
 //! | `runner`, `system` | the interface to repositories, and its implementation outside the simulator |

@@ -1,4 +1,4 @@
-//! Repositories that an admin has named, so that jobs can use them without a path (RFC 0085).
+//! Repositories that an admin has named, so that jobs can use them without a path (docs/design/management.md#jobs).
 
 use crate::operations::{LIST_TIMEOUT, Scheduler};
 use crate::runner::{Destination, Repository};

@@ -10,6 +10,7 @@ use raft_meta::{
     BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, NewSchedule, Node, ScheduleId, Transaction,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup};
@@ -33,6 +34,8 @@ pub struct Scheduler {
     serving: Arc<Serving>,
     worker: Arc<Worker>,
     runner: OnceLock<Arc<dyn Runner>>,
+    /// See [`Self::start`].
+    runs_attempts: AtomicBool,
 }
 
 fn find<'a>(view: &'a MetaState, name: &str) -> Result<(&'a Name, &'a BackupSchedule), ClusterError> {
@@ -52,17 +55,41 @@ impl Scheduler {
     #[must_use]
     pub fn new(serving: &Arc<Serving>) -> Self {
         let (member, worker) = (serving.member().clone(), Worker::new(serving));
-        Self { member, serving: Arc::clone(serving), worker, runner: OnceLock::new() }
+        Self {
+            member,
+            serving: Arc::clone(serving),
+            worker,
+            runner: OnceLock::new(),
+            runs_attempts: AtomicBool::new(false),
+        }
     }
 
-    /// Starts its tasks. Aborting them cancels the attempts of this process.
+    /// Starts to create the jobs that are due, and to thaw guests. The job runner runs them with [`Self::run_attempt`].
+    pub fn start_schedules(&self, runner: Arc<dyn Runner>) -> TaskHandle {
+        let (member, runner) = (self.member.clone(), Arc::clone(self.runner.get_or_init(|| runner)));
+        self.member.env.spawn("backup schedules", async move {
+            futures::future::join(leader::run(member), runner.thaw_guests()).await;
+        })
+    }
+
+    /// As [`Self::start_schedules`], for a program that does not start the job runner. Aborting the tasks cancels its attempts.
     pub fn start(&self, runner: Arc<dyn Runner>) -> [TaskHandle; 2] {
-        let (env, runner) = (&self.member.env, Arc::clone(self.runner.get_or_init(|| runner)));
-        let attempts = Arc::clone(&self.worker).run(Arc::clone(&runner));
-        let backups = async move {
-            futures::future::join(attempts, runner.thaw_guests()).await;
-        };
-        [env.spawn("backup schedules", leader::run(self.member.clone())), env.spawn("backups", backups)]
+        self.runs_attempts.store(true, Ordering::Relaxed);
+        let runner = Arc::clone(self.runner.get_or_init(|| runner));
+        let attempts = Arc::clone(&self.worker).run_assigned(Arc::clone(&runner));
+        [self.start_schedules(runner), self.member.env.spawn("backups", attempts)]
+    }
+
+    /// Runs one attempt of a schedule, and records its outcome. Dropping the future cancels it.
+    ///
+    /// # Errors
+    /// The scheduler has not started.
+    pub async fn run_attempt(&self, schedule: u32, attempt: u64) -> Result<(), ClusterError> {
+        let runner = Arc::clone(self.runner()?);
+        if !self.runs_attempts.load(Ordering::Relaxed) {
+            Arc::clone(&self.worker).run(runner, (schedule, attempt)).await;
+        }
+        Ok(())
     }
 
     /// Serves another host's request; `None` if the scheduler has not started.

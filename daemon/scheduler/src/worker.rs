@@ -1,16 +1,15 @@
-//! Runs the attempts that the metadata assigns to this process, and cancels those that it no longer does.
+//! The work of a scheduled job: one attempt, its progress, and the record of its outcome. The job runner decides when it runs.
 
 use crate::attempt::{Attempt, Meter, Outcome};
 use crate::runner::Runner;
 use futures::FutureExt;
-use raft_meta::{BackupCommand, BackupSchedule, Consensus, MetaState, Name};
+use raft_meta::{BackupCommand, Consensus, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use xsan_cluster::Member;
 use xsan_cluster::report::BackupProgress;
-use xsan_env::runtime::TaskHandle;
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
@@ -23,65 +22,50 @@ pub(crate) struct Worker {
     serving: Arc<Serving>,
     /// Attempts that an earlier process of this node was running.
     inherited: BTreeSet<Key>,
-    meters: Mutex<BTreeMap<Key, Arc<Meter>>>,
+    /// An attempt owns its meter.
+    meters: Mutex<BTreeMap<Key, Weak<Meter>>>,
 }
 
-/// Aborts a task when it is dropped.
-struct Task(TaskHandle);
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-fn assigned<'a>(member: &Member, view: &'a MetaState) -> BTreeMap<Key, (&'a Name, &'a BackupSchedule)> {
-    let own = view.backup_schedules.iter().filter_map(|(name, schedule)| {
-        let attempt = schedule.running.filter(|attempt| member.is(attempt.node))?;
-        Some(((schedule.id, attempt.number), (name, schedule)))
-    });
-    own.collect()
+fn assigned<'a>(member: &'a Member, view: &'a MetaState) -> impl Iterator<Item = Key> + 'a {
+    let running = view.backup_schedules.values().filter_map(|schedule| Some((schedule.id, schedule.running?)));
+    running.filter(|(_, attempt)| member.is(attempt.node)).map(|(schedule, attempt)| (schedule, attempt.number))
 }
 
 impl Worker {
     pub(crate) fn new(serving: &Arc<Serving>) -> Arc<Self> {
-        let inherited = assigned(serving.member(), &serving.member().view()).into_keys().collect();
+        let inherited = assigned(serving.member(), &serving.member().view()).collect();
         Arc::new(Self { serving: Arc::clone(serving), inherited, meters: Mutex::default() })
     }
 
-    fn meters(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Meter>>> {
-        self.meters.lock().unwrap_or_else(PoisonError::into_inner)
+    fn meters(&self) -> MutexGuard<'_, BTreeMap<Key, Weak<Meter>>> {
+        let mut meters = self.meters.lock().unwrap_or_else(PoisonError::into_inner);
+        meters.retain(|_, meter| meter.strong_count() > 0);
+        meters
     }
 
     pub(crate) fn progress(&self) -> Vec<BackupProgress> {
-        self.meters().iter().map(|(&(schedule, attempt), meter)| meter.report(schedule, attempt)).collect()
+        self.meters().iter().filter_map(|(key, meter)| Some(meter.upgrade()?.report(key.0, key.1))).collect()
     }
 
-    /// Runs until it is aborted or the metadata shuts down.
-    pub(crate) async fn run(self: Arc<Self>, runner: Arc<dyn Runner>) {
+    /// Does nothing if the attempt has ended or was replaced.
+    pub(crate) async fn run(self: Arc<Self>, runner: Arc<dyn Runner>, key @ (id, number): Key) {
+        let view = self.serving.member().view();
+        let mut schedules = view.backup_schedules.iter();
+        let found = schedules.find(|(_, it)| it.id == id && it.running.is_some_and(|attempt| attempt.number == number));
+        let Some((name, schedule)) = found.map(|(name, schedule)| (name.clone(), schedule.clone())) else { return };
+        drop(view);
+        let meter = Arc::new(Meter::new(&self.serving.member().env));
+        self.meters().insert(key, Arc::downgrade(&meter));
+        let attempt = Attempt { serving: Arc::clone(&self.serving), runner, name, schedule, number, meter };
+        run_and_record(attempt, self.inherited.contains(&key)).await;
+    }
+
+    /// For a process without the job runner.
+    pub(crate) async fn run_assigned(self: Arc<Self>, runner: Arc<dyn Runner>) {
         let member = self.serving.member();
-        let (mut applied, mut tasks) = (member.group.subscribe(), BTreeMap::new());
-        loop {
-            applied.borrow_and_update();
-            let view = member.view();
-            let assigned = assigned(member, &view);
-            tasks.retain(|key, _| assigned.contains_key(key));
-            self.meters().retain(|key, _| assigned.contains_key(key));
-            for (key, (name, schedule)) in assigned {
-                tasks.entry(key).or_insert_with(|| {
-                    let meter = Arc::new(Meter::new(&member.env));
-                    self.meters().insert(key, Arc::clone(&meter));
-                    let (serving, runner) = (Arc::clone(&self.serving), Arc::clone(&runner));
-                    let (name, schedule) = (name.clone(), schedule.clone());
-                    let attempt = Attempt { serving, runner, name, schedule, number: key.1, meter };
-                    Task(member.env.spawn("backup", run_and_record(attempt, self.inherited.contains(&key))))
-                });
-            }
-            drop(view);
-            if applied.changed().await.is_err() {
-                return;
-            }
-        }
+        let run = |key| (key, Arc::clone(&self).run(Arc::clone(&runner), key).boxed());
+        let duties = || assigned(member, &member.view()).map(run).collect();
+        xsan_cluster::duties::follow(&member.env, member.group.subscribe(), duties).await;
     }
 }
 

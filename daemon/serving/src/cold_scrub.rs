@@ -1,4 +1,5 @@
-//! The leader scrubs the cold tiers, and records what they have lost (RFC 0069). It reads checkpoints, and opens no volume.
+//! The leader scrubs the cold tiers, and records what they have lost (docs/design/object-storage.md#lost-cold-objects).
+//! It reads checkpoints, and opens no volume.
 
 use crate::volumes::VolumeManager;
 use lsm_block::volume::ColdSegments;

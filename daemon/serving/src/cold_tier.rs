@@ -1,4 +1,4 @@
-//! The cold tier (RFC 0018): gives each pool the bucket that the metadata names.
+//! The cold tier (docs/design/object-storage.md#cold-tier): gives each pool the bucket that the metadata names.
 
 use crate::lock;
 use lsm_block::Cooling;

@@ -1,4 +1,4 @@
-//! Asks the owners of volumes about the journals that leave a host before it stops (docs/design/outages.md).
+//! Asks the owners of volumes about the journals that leave a host before it stops (docs/design/hosts.md#journals-leave-before-their-host).
 
 use crate::Serving;
 use futures::future::join_all;

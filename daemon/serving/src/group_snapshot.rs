@@ -1,5 +1,5 @@
-//! Crash-consistent snapshots of several volumes, wherever they are served (RFC 0016): all volumes pause their writes, all logs
-//! are cut, and all volumes resume.
+//! Crash-consistent snapshots of several volumes, wherever they are served (docs/design/index.md#snapshots): all volumes pause their
+//! writes, all logs are cut, and all volumes resume.
 
 use crate::lock;
 use crate::ownership::{Demand, Ownership, find};

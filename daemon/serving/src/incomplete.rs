@@ -1,11 +1,11 @@
-//! The writers of incomplete volumes: only they may open them (RFC 0049).
+//! The writers of incomplete volumes: only they may open them (docs/design/ownership.md#incomplete-volumes).
 
 use crate::lock;
 use raft_meta::MetaState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
-use xsan_api::TOKEN_SEPARATOR;
+use xsan_api::{TOKEN_SEPARATOR, command};
 use xsan_cluster::Member;
 use xsan_env::Moment;
 use xsan_env::process::Process;
@@ -57,8 +57,9 @@ pub(crate) fn check(view: &MetaState, export: &str) -> Result<(), OpenError> {
         None => Err(OpenError::NotFound),
         Some(mark) if export == format!("{name}{TOKEN_SEPARATOR}{}", mark.token) => Ok(()),
         Some(mark) => Err(OpenError::Unavailable(format!(
-            "volume {name} is incomplete: its {} has not finished; see `xsan volume stat {name}`",
-            mark.operation
+            "volume {name} is incomplete: its {} has not finished; see `{}`",
+            mark.operation,
+            command!("volume stat {}", name)
         ))),
     }
 }

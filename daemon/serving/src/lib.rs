@@ -59,8 +59,4 @@ pub use older_hosts::intent;
 pub use service::Serving;
 pub use volumes::VolumeManager;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use xsan_env::lock;

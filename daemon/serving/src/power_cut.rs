@@ -1,4 +1,4 @@
-//! Proves which hosts have lost power together (RFC 0064), without comparing their clocks.
+//! Proves which hosts have lost power together (docs/design/writes.md#power-cuts), without comparing their clocks.
 //!
 //! A host's outage overlaps that of a journal member if the host has lost power, and since then has never seen the member's device
 //! under an earlier incarnation than its present one.

@@ -1,4 +1,4 @@
-//! The requests that hosts send to the owner of a volume (RFC 0005). Fields are added, never changed.
+//! The requests that hosts send to the owner of a volume (docs/design/ownership.md#owners). Fields are added, never changed.
 
 use crate::data_loss::KnownLoss;
 use raft_meta::{ClientId, MetaState, Volume};
@@ -25,7 +25,7 @@ pub(crate) fn failure(message: String, kind: Option<&str>) -> ClusterError {
     use ErrorKind::{Closed, Corrupt, Exists, Fenced, Internal, Invalid, NoSpace, NotFound, Unavailable};
     let kinds = [NotFound, Exists, NoSpace, Unavailable, Fenced, Corrupt, Closed, Internal];
     let known = kinds.into_iter().find(|known| kind == Some(kind_name(*known)));
-    match known.unwrap_or(if message == MOVED { Fenced } else { Invalid }) {
+    match known.unwrap_or(if xsan_cluster::older_texts::is_from_former_owner(&message) { Fenced } else { Invalid }) {
         Invalid => ClusterError::Invalid(message),
         // That host is shutting down, not this one.
         Closed => moved(),

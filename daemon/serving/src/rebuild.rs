@@ -1,4 +1,4 @@
-//! Rebuilds the missing shards of a segment for the owner of a volume on another host (RFC 0033).
+//! Rebuilds the missing shards of a segment for the owner of a volume on another host (docs/design/placement.md#helpers).
 
 use crate::volumes::VolumeManager;
 use xsan_pool::{Filled, Order};

@@ -1,4 +1,5 @@
-//! The owner's background work for snapshots (RFC 0016): schedules, releasing the pins of deleted snapshots, and flattening clones.
+//! The owner's background work for snapshots (docs/design/index.md#snapshots): schedules, releasing the pins of deleted snapshots, and
+//! flattening clones.
 
 use crate::volumes::{Attached, VolumeCursor, VolumeManager};
 use raft_meta::{Command, Consensus, MetaError, MetaState, Name, PinId, Schedule, Snapshot, SnapshotCommand};

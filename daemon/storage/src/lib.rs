@@ -41,8 +41,4 @@ mod testing;
 pub use devices::Devices;
 pub use disks::Storage;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use xsan_env::lock;

@@ -49,7 +49,7 @@ impl Assignment for HostMap {
 }
 
 /// Waits until the metadata here holds every change made before this call. After a restart, the local replica may be older
-/// than a map that this node has already acted on (RFC 0009, rule 3).
+/// than a map that this node has already acted on (docs/design/placement.md#moves, rule 3).
 pub async fn wait_for_newest(env: &Env, meta: &dyn Consensus) {
     while meta.read_barrier().await.is_err() {
         env.sleep(RETRY_AFTER).await;

@@ -27,7 +27,7 @@ const INDEX_HUNG_AFTER_PERIODS: u32 = HUNG_AFTER_PERIODS - 1;
 /// How often a log without a mirror is checked for space.
 const MIRROR_EVERY: Duration = Duration::from_secs(60);
 
-/// A busy disk may take seconds for a flush. Guests' requests fail after a minute.
+/// A busy disk may take seconds for a flush. Guests wait without a limit for one that hangs.
 pub(crate) const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
 
 /// Throughput is judged over intervals of this length.

@@ -1,4 +1,4 @@
-//! Takes a stalled disk offline alone, and brings it back (RFC 0073).
+//! Takes a stalled disk offline alone, and brings it back (docs/design/disks.md#stalled-disks).
 //!
 //! A disk is judged only against the other disks of its host, and time is counted in samples. A pause of the process, the machine or a
 //! whole controller therefore takes no disk offline. If no disk answers, the heartbeat reports that, and the host is marked down.

@@ -1,4 +1,4 @@
-//! What a host measures for consoles: the performance history and the health of its disks (RFC 0063).
+//! What a host measures for consoles: the performance history and the health of its disks (docs/design/management.md#telemetry).
 //!
 //! | Module | Purpose |
 //! |---|---|
@@ -18,7 +18,4 @@ pub mod snapshot;
 
 pub use history::{Step, Subject};
 pub use recorder::{Device, IoHistory, Listing, ObjectHistory, Source, Telemetry};
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
+use xsan_env::lock;

@@ -1,4 +1,5 @@
-//! Counts the requests of a disk, so that its host can tell whether it makes progress, and ends the calls to a stalled one (RFC 0073).
+//! Counts the requests of a disk, so that its host can tell whether it makes progress, and ends the calls to a stalled one
+//! (docs/design/disks.md#stalled-disks).
 
 use futures::future::{Either, select};
 use std::pin::pin;

@@ -24,7 +24,7 @@ pub enum Tenant {
 pub struct Allocator {
     capacity: u64,
     free: FreeRuns,
-    /// Not yet known to be free or used, because the shard index is still being read (RFC 0074).
+    /// Not yet known to be free or used, because the shard index is still being read (docs/design/disks.md#opening-large-disks).
     unknown: Runs,
     /// An estimate of how much of that is free.
     unknown_free_bytes: u64,

@@ -1,4 +1,4 @@
-//! Reads a range of a disk around its bad sectors, so that each costs only its own bytes (docs/design/disks.md).
+//! Reads a range of a disk around its bad sectors, so that each costs only its own bytes (docs/design/disks.md#bad-sectors).
 
 use crate::format::SUPERBLOCK_OFFSETS;
 use std::io;

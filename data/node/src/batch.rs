@@ -1,4 +1,4 @@
-//! The header of a batch: appends of several replicas that were written together into a chunk (RFC 0051).
+//! The header of a batch: appends of several replicas that were written together into a chunk (docs/design/writes.md#shared-device-writes).
 //! Bytes: docs/format/device.md.
 
 use crate::format::{Extent, LogRecord, Piece, ReplicaId};

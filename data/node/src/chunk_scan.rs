@@ -1,4 +1,4 @@
-//! Finds the batches of the chunk that was open when a device stopped (RFC 0051).
+//! Finds the batches of the chunk that was open when a device stopped (docs/design/writes.md#shared-device-writes).
 
 use crate::bad_sectors::read_around;
 use crate::batch::{self, CHUNK_BYTES_MAX};

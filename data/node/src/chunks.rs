@@ -1,4 +1,4 @@
-//! Which ranges of open replicas are in shared chunks instead of their own extents (RFC 0051). Pure.
+//! Which ranges of open replicas are in shared chunks instead of their own extents (docs/design/writes.md#shared-device-writes). Pure.
 
 use crate::batch::CHUNK_BYTES_MAX;
 use crate::format::{Extent, LogRecord, Piece, ReplicaId};

@@ -1,4 +1,4 @@
-//! The stop record, with which journal members stay *whole* across a reboot (docs/design/outages.md). Bytes: docs/format/device.md.
+//! The stop record, with which journal members stay *whole* across a reboot (docs/design/hosts.md#a-clean-stop). Bytes: docs/format/device.md.
 
 use crate::state::State;
 use crate::watermarks::Watermarks;

@@ -213,7 +213,7 @@ impl Device {
         let (device, position) = (superblock.device, replay.log.position());
         // What was written in an earlier era of the stamp counts as after a power loss.
         let boot = boot(env.boot_id(), disk.attachment()) ^ u128::from(stamp >> 32);
-        // Removing the index accepts an older copy (RFC 0027).
+        // Removing the index accepts an older copy (docs/design/disks.md#stamps).
         if position < indexed? || (Watermarks::is_ahead(&words, device, boot, position) && !index.is_new()) {
             return Err(NodeOpenError::Outdated(device));
         }

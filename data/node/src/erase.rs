@@ -1,4 +1,4 @@
-//! Removes what a discarded history has written from a disk that is not open (docs/design/history.md, "Recovery").
+//! Removes what a discarded history has written from a disk that is not open (docs/design/history.md#recovery).
 
 use crate::error::NodeOpenError;
 use crate::format::{LogRecord, SHARD_HEADER_BYTES};

@@ -1,4 +1,4 @@
-//! Why a device has failed, and whether opening it again can help (docs/design/evidence.md, "Reopening").
+//! Why a device has failed, and whether opening it again can help (docs/design/disks.md#reopening).
 
 use crate::Node;
 use crate::device::Device;

@@ -176,7 +176,7 @@ pub enum LogRecord {
     OpenShardFreed { shard: ShardId },
     /// Sealed shards are free: their positions belong to other devices (P11).
     ShardsFreed { shards: Vec<ShardId> },
-    /// Batches are written to a new chunk (RFC 0051).
+    /// Batches are written to a new chunk (docs/design/writes.md#shared-device-writes).
     ChunkOpened { key: u128, extents: Vec<Extent> },
     /// A chunk takes no more batches, and holds exactly these pieces.
     ChunkClosed { key: u128, replicas: Vec<(ReplicaId, Vec<Piece>)> },

@@ -215,7 +215,7 @@ impl Device {
         })
     }
 
-    /// Follows an append with the flush that its owner would send next, if that `is_wanted` or costs nothing (RFC 0080).
+    /// Follows an append with the flush that its owner would send next, if that `is_wanted` or costs nothing (docs/design/writes.md#commits).
     pub(crate) fn flush_after(
         self: &Arc<Self>,
         append: NodeResult<u64>,

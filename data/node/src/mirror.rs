@@ -1,4 +1,4 @@
-//! The second copy of the frames of a device log (docs/design/disks.md). Bytes: docs/format/device.md. No I/O.
+//! The second copy of the frames of a device log (docs/design/disks.md#bad-sectors). Bytes: docs/format/device.md. No I/O.
 
 use crate::format::{Frame, Superblock, Unreadable};
 use std::ops::Range;

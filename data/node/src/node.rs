@@ -75,13 +75,14 @@ impl NodeConfig {
     }
 
     /// The node will be told a map. Until then it takes no shards, and says of none that it is not here
-    /// (RFC 0009, rule 3).
+    /// (docs/design/placement.md#moves, rule 3).
     #[must_use]
     pub fn awaiting_map(self) -> Self {
         Self { awaits_map: true, ..self }
     }
 
-    /// Whether small appends of several volumes may share a device write (RFC 0051). Benchmarks turn that off.
+    /// Whether small appends of several volumes may share a device write (docs/design/writes.md#shared-device-writes).
+    /// Benchmarks turn that off.
     #[must_use]
     pub fn with_shared_writes(self, shares_writes: bool) -> Self {
         Self { shares_writes, ..self }
@@ -262,7 +263,8 @@ impl Node {
         self.devices.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
-    /// The open devices, if all of them show that this is the first process since the host lost power (RFC 0064). Otherwise none.
+    /// The open devices, if all of them show that this is the first process since the host lost power (docs/design/writes.md#power-cuts).
+    /// Otherwise none.
     #[must_use]
     pub fn devices_after_power_loss(&self) -> Vec<(DeviceId, Incarnation)> {
         let devices = self.devices.read().unwrap_or_else(PoisonError::into_inner);
@@ -343,7 +345,8 @@ impl Node {
         self.device(device).is_ok_and(|device| device.keeps_garbage())
     }
 
-    /// Frees shards that are at their places elsewhere (RFC 0006, rule 4). `epoch`: of the map by which that was found.
+    /// Frees shards that are at their places elsewhere (docs/design/placement.md#freeing-moved-shards).
+    /// `epoch`: of the map by which that was found.
     ///
     /// # Errors
     /// `StaleEpoch`: a put under a newer map has come since. `Unavailable`: the device keeps its garbage. Nothing was freed then.
@@ -413,7 +416,7 @@ impl Node {
         self.device(device).ok()?.unanswered.oldest()
     }
 
-    /// The requests of each disk, for the detection of stalls (RFC 0073).
+    /// The requests of each disk, for the detection of stalls (docs/design/disks.md#stalled-disks).
     #[must_use]
     pub fn disk_requests(&self) -> BTreeMap<DeviceId, DiskRequests> {
         self.all().iter().map(|device| (device.id, device.activity.requests())).collect()
@@ -527,7 +530,7 @@ impl Node {
         self.all().iter().flat_map(|device| device.scheduler.throttled_pools()).collect()
     }
 
-    /// While a device gives neither of its superblocks, it is told of as failed (RFC 0030). Nothing is refused for that.
+    /// While a device gives neither of its superblocks, it is told of as failed (docs/design/disks.md#detection). Nothing is refused for that.
     pub fn set_unreadable(&self, id: DeviceId, is_unreadable: bool) {
         let Ok(device) = self.device(id) else { return };
         match (device.unreadable.swap(is_unreadable, Ordering::Relaxed), is_unreadable) {

@@ -1,4 +1,4 @@
-//! Which positions are this device's, by the cluster's map (P11, RFC 0006).
+//! Which positions are this device's, by the cluster's map (P11, docs/design/placement.md#moves).
 
 use crate::device::Device;
 use crate::scheduler::Work;
@@ -23,17 +23,18 @@ pub trait Assignment: Send + Sync + 'static {
     /// Whether somebody has said that the device is to be done without: what it held and cannot give is lost.
     fn is_given_up(&self, device: DeviceId) -> bool;
 
-    /// Whether all hosts accept a journal member that has larger sectors than the one that it replaces (RFC 0050).
+    /// Whether all hosts accept a journal member that has larger sectors than the one that it replaces
+    /// (docs/design/writes.md#physical-sectors).
     fn allows_physical_sectors(&self) -> bool {
         false
     }
 
-    /// Whether all hosts can open a device on which volumes share writes (RFC 0051).
+    /// Whether all hosts can open a device on which volumes share writes (docs/design/writes.md#shared-device-writes).
     fn allows_shared_writes(&self) -> bool {
         false
     }
 
-    /// The pools whose rebuilds and moves are not throttled (RFC 0024).
+    /// The pools whose rebuilds and moves are not throttled (docs/design/scheduling.md#the-device-scheduler).
     fn unthrottled_pools(&self) -> BTreeSet<PoolId> {
         BTreeSet::new()
     }

@@ -1,4 +1,4 @@
-//! Frees shared chunks, and evacuates those that a few replicas keep from being freed (RFC 0051).
+//! Frees shared chunks, and evacuates those that a few replicas keep from being freed (docs/design/writes.md#shared-device-writes).
 
 use crate::counters::count;
 use crate::device::{Device, Inner, Running};

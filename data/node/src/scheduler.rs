@@ -1,5 +1,5 @@
-//! The I/O scheduler of a device (RFC 0024). Guests' requests go to the disk at once. Background calls are served one after
-//! the other, in slices. [`queue`] decides; this module runs the calls.
+//! The I/O scheduler of a device (docs/design/scheduling.md#the-device-scheduler). Guests' requests go to the disk at once.
+//! Background calls are served one after the other, in slices. [`queue`] decides; this module runs the calls.
 //!
 //! Bound: connections bound the calls of other hosts, and the limits of background work those of this one.
 

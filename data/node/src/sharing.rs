@@ -1,4 +1,4 @@
-//! Small appends of several volumes share one device write (RFC 0051).
+//! Small appends of several volumes share one device write (docs/design/writes.md#shared-device-writes).
 
 use crate::allocator::{Tenant, sum};
 use crate::batch::{Batch, CHUNK_BYTES_MAX};

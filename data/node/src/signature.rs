@@ -1,4 +1,4 @@
-//! The signature by which other programs see that a disk is in use (docs/design/disks.md). Bytes: docs/format/device.md.
+//! The signature by which other programs see that a disk is in use (docs/design/disks.md#signature). Bytes: docs/format/device.md.
 
 use std::io;
 use std::sync::Arc;

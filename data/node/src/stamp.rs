@@ -1,4 +1,4 @@
-//! The stamp of a disk: which node serves it, and a number that distinguishes it from its older copies (RFC 0037).
+//! The stamp of a disk: which node serves it, and a number that distinguishes it from its older copies (docs/design/disks.md#stamps).
 //! Bytes: docs/format/stamp.md.
 //!
 //! The log position cannot serve for this. Opening a device advances it, also when the disk is an older copy.

@@ -1,4 +1,4 @@
-//! Reads what a device holds without opening it: nothing is written, and nothing is freed (RFC 0040).
+//! Reads what a device holds without opening it: nothing is written, and nothing is freed (docs/design/metadata.md#recovering-a-lost-quorum).
 
 use crate::bad_sectors::read_around;
 use crate::error::NodeOpenError;

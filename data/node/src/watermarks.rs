@@ -1,4 +1,4 @@
-//! How far a device was written, kept in host memory that survives a crash of the daemon (RFC 0043). Layout:
+//! How far a device was written, kept in host memory that survives a crash of the daemon (docs/design/writes.md#watermarks). Layout:
 //! docs/format/watermarks.md.
 //!
 //! A disk cannot show by itself that its newest writes are missing. With these marks a restarted journal member knows its length, as

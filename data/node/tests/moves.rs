@@ -1,4 +1,4 @@
-//! What a node promises about positions that move to another device and back (P11, RFC 0006).
+//! What a node promises about positions that move to another device and back (P11, docs/design/placement.md#moves).
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test makes its own runtime")]
 
 use std::collections::BTreeSet;

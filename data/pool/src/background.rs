@@ -1,4 +1,5 @@
-//! Admission of work that no guest waits for (RFC 0075). It only bounds that work: the devices' schedulers throttle it.
+//! Admission of work that no guest waits for (docs/design/placement.md#rebuild).
+//! It only bounds that work: the devices' schedulers throttle it.
 
 use crate::pool::Shared;
 use crate::read::Reading;

@@ -1,5 +1,6 @@
-//! The bytes of seals that each device has yet to write (RFC 0078). A seal for a device that is far behind waits here, before it
-//! takes memory, so a slow disk cannot use up the memory that the seals for other disks need.
+//! The bytes of seals that each device has yet to write (docs/design/scheduling.md#memory).
+//! A seal for a device that is far behind waits here, before it takes memory, so a slow disk cannot use up the memory that the seals for
+//! other disks need.
 
 use crate::pool::Shared;
 use std::collections::BTreeMap;

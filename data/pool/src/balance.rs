@@ -1,4 +1,4 @@
-//! Which segments should move to emptier devices (docs/design/space.md, "Uneven devices"). Pure.
+//! Which segments should move to emptier devices (docs/design/space.md#uneven-devices). Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::DeviceId;

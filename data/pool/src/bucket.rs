@@ -1,4 +1,4 @@
-//! The pool's bucket (RFC 0018): where segments lie as a whole that devices need not have.
+//! The pool's bucket (docs/design/object-storage.md#cold-tier): where segments lie as a whole that devices need not have.
 
 use crate::pool::Shared;
 use crate::read;

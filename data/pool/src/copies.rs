@@ -1,4 +1,4 @@
-//! Limits how many of the cleaner's copies run at once, over all volumes of a pool on one host (RFC 0078).
+//! Limits how many of the cleaner's copies run at once, over all volumes of a pool on one host (docs/design/space.md#pressure).
 
 use crate::config::WorkLimits;
 use lsm_block::segment::SEGMENT_BYTES;

@@ -1,4 +1,4 @@
-//! Other nodes compute missing shards for the owner of a volume (RFCs 0033 and 0075). So a rebuild has the links and processors
+//! Other nodes compute missing shards for the owner of a volume (docs/design/placement.md#helpers). So a rebuild has the links and processors
 //! of all nodes.
 
 use crate::background;

@@ -1,5 +1,5 @@
-//! The pools as one volume sees them (RFC 0020): new data goes to its home, and what it has in others is found there by its name.
-//! Every pool knows all devices, so what concerns devices alone is asked of the home.
+//! The pools as one volume sees them (docs/design/index.md#changing-pools): new data goes to its home, and what it has in others is found
+//! there by its name. Every pool knows all devices, so what concerns devices alone is asked of the home.
 
 use crate::pool::Pool;
 use crate::put::Claim;

@@ -1,4 +1,4 @@
-//! Whether a placement group has lost more disks than its scheme tolerates (RFC 0032).
+//! Whether a placement group has lost more disks than its scheme tolerates (docs/design/writes.md#lost-rows).
 
 use crate::view::View;
 use futures::future::join_all;

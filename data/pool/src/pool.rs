@@ -172,7 +172,7 @@ impl Pool {
         self.shared.garbage.may_be_needed.get_or_init(|| Box::new(may_be_needed));
     }
 
-    /// Makes the cleaner treat devices as if they had only this share of their capacity (RFC 0079).
+    /// Makes the cleaner treat devices as if they had only this share of their capacity (docs/design/space.md#the-rebuild-reserve).
     pub fn set_fill_percent(&self, percent: u8) {
         self.shared.full.reserved_percent.store(100_u8.saturating_sub(percent), Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! Reads what is left of a shard that has bad sectors (docs/design/disks.md).
+//! Reads what is left of a shard that has bad sectors (docs/design/disks.md#bad-sectors).
 
 use crate::read::BLOCK;
 use std::ops::Range;

@@ -1,5 +1,5 @@
-//! Full devices (RFC 0010). One that refuses new data is left alone as far as others have room. What an owner has taken on already goes
-//! into its reserve.
+//! Full devices (docs/design/space.md#the-device-reserve). One that refuses new data is left alone as far as others have room.
+//! What an owner has taken on already goes into its reserve.
 
 use crate::balance::{Balance, Level, Levels};
 use crate::pool::Shared;
@@ -59,7 +59,7 @@ pub(crate) struct Full {
     was_pressure_high: AtomicBool,
     /// There was any pressure when the devices were last asked.
     has_pressure: AtomicBool,
-    /// The share of each device, in percent, that cleaning keeps free for a rebuild (RFC 0079).
+    /// The share of each device, in percent, that cleaning keeps free for a rebuild (docs/design/space.md#the-rebuild-reserve).
     pub(crate) reserved_percent: AtomicU8,
     /// One looks for all who wait.
     looking: AsyncMutex<()>,

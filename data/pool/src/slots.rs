@@ -1,4 +1,4 @@
-//! Admits jobs that need several disks and some memory at once (RFC 0075).
+//! Admits jobs that need several disks and some memory at once (docs/design/placement.md#rebuild).
 //!
 //! A job gets all that it needs or nothing, so one that waits for a busy disk holds nothing, and jobs on other disks pass it.
 //! Bound: the callers limit the number of waiting jobs.

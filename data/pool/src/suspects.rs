@@ -1,5 +1,5 @@
 //! Reports checksum errors that a read could not repair. Only readers have the checksums of blocks, so the nodes are asked to verify
-//! their shards. A node records the damage, reports it in `xsan health`, and retries the repair (RFC 0042).
+//! their shards. A node records the damage, reports it in `xsan health`, and retries the repair (docs/design/management.md#survival).
 
 use crate::read::Reading;
 use std::collections::BTreeSet;

@@ -4,8 +4,9 @@ use futures::FutureExt;
 use lsm_block::store::{StoreError, StoreResult};
 use std::future::Future;
 use tokio::sync::oneshot;
+use xsan_env::runtime::AbortOnDrop;
 use xsan_env::workers::LARGE_REQUEST_BYTES;
-use xsan_env::{Env, TaskHandle, yield_now};
+use xsan_env::{Env, yield_now};
 
 /// Bytes copied, encoded or hashed between two yields: well below 100 us on any machine worth the name.
 const TURN_BYTES: usize = 256 << 10;
@@ -22,15 +23,6 @@ impl Pacer {
             self.0 = 0;
             yield_now().await;
         }
-    }
-}
-
-/// Ends a task when its caller has lost interest.
-struct AbortOnDrop(TaskHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 

@@ -53,7 +53,7 @@ pub struct PoolView {
     pub before: Vec<Vec<Vec<Option<DeviceId>>>>,
     /// Group and index of the positions that have a place, present or past, which was given up.
     pub given_up: BTreeSet<(u32, usize)>,
-    /// Devices that were given up. They are not in `devices`, and count as having nothing (RFC 0065).
+    /// Devices that were given up. They are not in `devices`, and count as having nothing (docs/design/disks.md#giving-up).
     pub lost: BTreeSet<DeviceId>,
     /// All devices of the pool, also those that hold no position.
     pub devices: BTreeMap<DeviceId, DeviceView>,
@@ -61,13 +61,13 @@ pub struct PoolView {
     pub stand_ins: StandIns,
     /// When devices and groups last changed. Without it, every change makes every volume check all devices.
     pub revisions: Option<Arc<Revisions>>,
-    /// The devices that are not of the pool's class (RFC 0083).
+    /// The devices that are not of the pool's class (docs/design/placement.md#device-classes).
     pub other_class: BTreeSet<DeviceId>,
     /// The devices of its journal class, if it has one.
     pub journal_class: Option<BTreeSet<DeviceId>>,
     /// The pool for the index of its volumes.
     pub index_pool: Option<PoolId>,
-    /// The devices of the witness (RFC 0084). They are also in `other_class`.
+    /// The devices of the witness (docs/design/hosts.md#the-witness). They are also in `other_class`.
     pub witness: BTreeSet<DeviceId>,
 }
 
@@ -306,7 +306,7 @@ impl View {
     }
 
     /// The row of a group in the tables. A group beyond their end comes from a split that this map does not know yet, and has the
-    /// row of its parent (RFC 0054). The name of a stand-in has no row.
+    /// row of its parent (docs/design/placement.md#placement-groups). The name of a stand-in has no row.
     pub(crate) fn row(&self, pg: PgId) -> u32 {
         if pg.index < GROUPS_MAX { pg.index % self.groups.len() as u32 } else { pg.index }
     }

@@ -1,4 +1,4 @@
-//! Cold segments as objects (RFC 0018): one object a segment, byte for byte as it was sealed, under its name.
+//! Cold segments as objects (docs/design/object-storage.md#cold-tier): one object a segment, byte for byte as it was sealed, under its name.
 //!
 //! [`Tier`] is the bucket of a pool. [`names`] says what objects are called, [`pieces`] keeps what was read for a moment.
 //! What the server says is checked by the pool.

@@ -1,4 +1,4 @@
-//! Decides when an object that the bucket does not find counts as lost (docs/design/evidence.md, "Cold tier"). No I/O.
+//! Decides when an object that the bucket does not find counts as lost (docs/design/object-storage.md#lost-cold-objects). No I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

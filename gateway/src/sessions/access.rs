@@ -1,4 +1,5 @@
-//! Applies the rules of a [`Gate`](crate::gate::Gate) to connections, and bounds those that are not authorized yet (RFC 0057).
+//! Applies the rules of a [`Gate`](crate::gate::Gate) to connections, and bounds those that are not authorized yet
+//! (docs/design/security.md#client-certificates).
 
 use super::{Guard, Order, Peer, Session, Sessions, Table};
 use crate::export::{Export, ExportInfo, Exports, OpenError};

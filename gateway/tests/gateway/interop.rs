@@ -1,6 +1,6 @@
 //! The gateway beside the tools people use: libnbd (nbdinfo, nbdcopy, nbdsh), QEMU (qemu-io, qemu-img) and fio.
 //!
-//! Each test starts a server of its own on a unix socket and skips, with a word, what is not installed (with `CI=true` it fails).
+//! Each test starts a server of its own on a unix socket. A missing tool fails it, unless `XSAN_SKIP_MISSING=1` is set.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -27,7 +27,10 @@ impl Bench {
     fn with_tools(tools: &[&str]) -> Option<Self> {
         for tool in tools {
             if which(tool).is_none() {
-                assert!(std::env::var("CI").as_deref() != Ok("true"), "{tool} is not installed");
+                assert!(
+                    std::env::var("XSAN_SKIP_MISSING").as_deref() == Ok("1"),
+                    "{tool} is not installed; run scripts/test, or set XSAN_SKIP_MISSING=1"
+                );
                 eprintln!("skipped: {tool} is not installed");
                 return None;
             }

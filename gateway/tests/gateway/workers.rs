@@ -1,4 +1,4 @@
-//! Connections follow their export to another worker (RFC 0081).
+//! Connections follow their export to another worker (docs/design/scheduling.md#balancing).
 
 use crate::support::{Held, NAME, SIZE, World, pattern, pool};
 use std::sync::mpsc::Sender;

@@ -1,4 +1,5 @@
-//! Addresses of this host's interfaces: looked at, put on for a time, taken off, and announced to the neighbours (RFC 0007).
+//! Addresses of this host's interfaces: looked at, put on for a time, taken off, and announced to the neighbours
+//! (docs/design/hosts.md#service-addresses).
 //!
 //! The kernel's own interface, without a program or a library between: three netlink messages (rtnetlink(7)) and three frames (ARP,
 //! RFC 826 and 5227; neighbour advertisement, RFC 4861; TCP). Changing anything needs CAP_NET_ADMIN, frames CAP_NET_RAW. All calls

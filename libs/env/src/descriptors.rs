@@ -1,4 +1,4 @@
-//! The limit on open files, and the reserve that keeps clients from exhausting it (docs/plan/limits.md).
+//! The limit on open files, and the reserve that keeps clients from exhausting it (docs/reference/limits.md#open-files).
 //!
 //! The kernel always assigns the lowest free descriptor number. A purpose that may only keep descriptors below some number
 //! therefore leaves all higher ones to the others, without any accounting.

@@ -1,4 +1,4 @@
-//! Closes the files of a daemon that cannot finish exiting, because a disk does not respond (RFC 0073).
+//! Closes the files of a daemon that cannot finish exiting, because a disk does not respond (docs/design/disks.md#the-exit-monitor).
 //!
 //! The kernel closes a process's files when its last thread ends, and a thread that waits for a disk cannot be killed. Clients
 //! would stay connected to a dead daemon, and no new one could take its locks and ports. The monitor is a second process that shares

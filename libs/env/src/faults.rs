@@ -30,11 +30,12 @@ mod watch;
 pub(crate) use disk::HeldDisk;
 pub(crate) use files::{HeldFile, forget, take_back};
 
+use crate::lock;
 use crate::memory::{Keep, mix};
 use clock::{Clock, Setting};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 /// What the files say.
@@ -164,8 +165,4 @@ impl Faults {
             keep => keep,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -54,3 +54,8 @@ pub use runtime::{Env, Moment, Runtime, TaskHandle};
 pub use seeded::with_tokio_seed;
 /// Lets other tasks run, those too that wait for a socket; for loops that burn CPU between awaits. Works on every executor.
 pub use tokio::task::yield_now;
+
+/// Locks a mutex whose data stays valid if a holder panics.
+pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -232,3 +232,12 @@ impl TaskHandle {
         self.ended.await;
     }
 }
+
+/// Ends a task when it is dropped.
+pub struct AbortOnDrop(pub TaskHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

@@ -1,4 +1,4 @@
-//! The CPUs and NUMA nodes of the machine, and the node on which each worker runs (RFC 0052).
+//! The CPUs and NUMA nodes of the machine, and the node on which each worker runs (docs/design/scheduling.md#workers).
 #![allow(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};

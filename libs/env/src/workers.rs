@@ -1,15 +1,16 @@
-//! One single-threaded runtime per core, and the assignment of work to them (RFC 0052).
+//! One single-threaded runtime per core, and the assignment of work to them (docs/design/scheduling.md#workers).
 //!
 //! The [`Env`] that [`start`] returns starts each task on the caller's worker, or on the control runtime if the caller is not a worker.
 //! [`Env::assign`], [`Env::on_worker`] and [`Env::on_control`] return one that is bound to a thread. Without workers, as in the
-//! simulator, they return a clone. Volumes and guest connections later change their worker with the load (RFC 0081).
+//! simulator, they return a clone. Volumes and guest connections later change their worker with the load
+//! (docs/design/scheduling.md#balancing).
 
 mod assignment;
 mod balance;
 
 use crate::blocking::Queue;
 use crate::os::{self, OsRuntime};
-use crate::runtime::{BoxFuture, Env, Moment, Runtime, TaskHandle};
+use crate::runtime::{AbortOnDrop, BoxFuture, Env, Moment, Runtime, TaskHandle};
 use crate::topology::{self, NumaNode};
 use assignment::{Assignment, Balancer, CpuClock};
 use futures::FutureExt;
@@ -317,14 +318,6 @@ fn keep_driver_armed(deadline: Instant) {
             let _ = tokio::task::coop::unconstrained(armed).poll_unpin(&mut Context::from_waker(Waker::noop()));
         }
     });
-}
-
-struct AbortOnDrop(TaskHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 impl Env {

@@ -85,7 +85,8 @@ impl Unfinished {
 ///
 /// What was written is there as a whole or not at all, and outlasts a crash once it was answered. Whoever lists or reads
 /// after that finds it: S3 promises this since December 2020. An error says nothing about whether a write was done.
-/// A store in trouble may still deny an object, or omit it from a list, so neither justifies a deletion (docs/design/evidence.md).
+/// A store in trouble may still deny an object, or omit it from a list, so neither justifies a deletion
+/// (docs/design/object-storage.md#weak-evidence).
 pub trait Objects: Send + Sync + 'static {
     /// Writes an object, in place of one that has the name.
     fn put(&self, name: String, bytes: Vec<u8>) -> BoxFuture<'_, Result<(), StoreError>>;

@@ -10,7 +10,7 @@
 //! removes it ([`crate::service::Services::with_admission`]).
 //!
 //! A rotated certificate has a second name, `g3.n7.CLUSTER.xsan.internal`, with its generation. Peers refuse generations below
-//! a minimum (RFC 0060).
+//! a minimum (docs/design/security.md#node-certificates).
 
 use crate::join::JOIN_ALPN;
 use rcgen::{

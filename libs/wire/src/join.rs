@@ -1,4 +1,5 @@
-//! Letting hosts in that have no certificate yet: a token that names the cluster, and one request over the nodes' port (RFC 0005).
+//! Letting hosts in that have no certificate yet: a token that names the cluster, and one request over the nodes' port
+//! (docs/design/hosts.md#joining).
 //!
 //! The joiner believes a server whose certificate chain leads to the CA that its token names; the server's service believes
 //! the secret in the request. Bytes: docs/protocol/wire.md.

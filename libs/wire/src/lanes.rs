@@ -1,5 +1,5 @@
-//! The links of one class to one peer (RFC 0052). A thread uses the same one for as long as the peer's process runs, so its calls
-//! keep their order.
+//! The links of one class to one peer (docs/design/scheduling.md#lanes). A thread uses the same one for as long as the peer's process runs,
+//! so its calls keep their order.
 
 use crate::codec::WireVersion;
 use crate::config::Endpoint;

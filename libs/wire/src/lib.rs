@@ -3,7 +3,7 @@
 //! Inside one process the calls of [`node::NodeApi`] are direct. Between processes a [`RemoteNode`] turns them into frames over TCP and
 //! TLS, and a [`Server`] turns them back. Consensus and membership use the same connections: they register a
 //! [`Service`] with the server and ask through [`Peer`]. Layout: docs/protocol/wire.md; why it is so:
-//! docs/rfcs/0003-wire.md.
+//! docs/design/hosts.md#connections.
 //!
 //! Reading order: [`node`], [`codec`], [`message`], [`frame`], [`handshake`], [`identity`], [`service`], [`peer`],
 //! [`server`].

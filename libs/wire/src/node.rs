@@ -72,7 +72,7 @@ impl NodeError {
     }
 }
 
-/// Which room of a device a write may take: docs/rfcs/0010-full-pools.md.
+/// Which room of a device a write may take (docs/design/space.md#the-device-reserve).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Room {
     /// What is free beyond the reserve: for all that can wait.
@@ -95,7 +95,7 @@ pub(crate) fn unflushed(length: NodeResult<u64>) -> NodeResult<Appended> {
     Box::pin(async move { length.await.map(Appended::unflushed) })
 }
 
-/// How a device schedules a background call beside guests' requests (RFC 0024).
+/// How a device schedules a background call beside guests' requests (docs/design/scheduling.md#the-device-scheduler).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
     /// Guests' writes wait for it: seals, and cleaning when space is short. Not throttled.
@@ -228,7 +228,7 @@ impl DeviceStatus {
         has_room(self.capacity, self.used)
     }
 
-    /// How much room is needed: 0 as long as there is plenty, 1 where the reserve begins (RFC 0013).
+    /// How much room is needed: 0 as long as there is plenty, 1 where the reserve begins (docs/design/space.md#pressure).
     #[must_use]
     pub fn need(&self) -> f64 {
         let plenty = (self.capacity / 64).max(64 << 20).min(self.capacity / 8).max(1);
@@ -236,7 +236,7 @@ impl DeviceStatus {
         1.0 - (left as f64 / plenty as f64).min(1.0)
     }
 
-    /// Free bytes above what cleaning keeps free: 1/18 of the device, and enough that it is not full (RFC 0078).
+    /// Free bytes above what cleaning keeps free: 1/18 of the device, and enough that it is not full (docs/design/space.md#pressure).
     #[must_use]
     pub fn spare_bytes(&self) -> u64 {
         self.free().saturating_sub(self.capacity / 18).min(room_bytes(self.capacity, self.used))
@@ -282,7 +282,7 @@ pub trait NodeApi: Send + Sync + 'static {
     /// be sent again, for other room, and whatever was sent behind them is refused or waits for them.
     fn append(&self, member: MemberRef, segment: SegmentName, offset: u64, data: Buf, room: Room) -> NodeResult<u64>;
 
-    /// The same, possibly followed by a flush (RFC 0080). Only the answer tells whether there was one.
+    /// The same, possibly followed by a flush (docs/design/writes.md#commits). Only the answer tells whether there was one.
     fn append_with(
         &self,
         member: MemberRef,

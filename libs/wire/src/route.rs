@@ -1,4 +1,4 @@
-//! The route of all connections to one peer: direct, or through a tunnel at another node (docs/design/links.md).
+//! The route of all connections to one peer: direct, or through a tunnel at another node (docs/design/hosts.md#relays).
 
 use crate::transport::Connect;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Encryption at rest (RFC 0061): what the engine needs from its caller, and what it reports.
+//! Encryption at rest (docs/design/security.md#encryption): what the engine needs from its caller, and what it reports.
 //!
 //! A block is encrypted when it is written, and decrypted when a guest reads it. Everything in between handles the ciphertext,
 //! its checksum and its [tag](crate::segment::tags), and needs no key.

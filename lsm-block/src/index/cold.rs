@@ -1,4 +1,4 @@
-//! Which segments are cold, and which become so (RFC 0018).
+//! Which segments are cold, and which become so (docs/design/object-storage.md#cold-tier).
 
 use super::Index;
 use super::entry::SegmentRecord;

@@ -1,4 +1,5 @@
-//! Index segments that are lost (RFC 0036): which ones are known, finding more, and look-ups around pages that are gone.
+//! Index segments that are lost (docs/design/index.md#lost-pages): which ones are known, finding more,
+//! and look-ups around pages that are gone.
 
 use super::entry::{Found, IndexError};
 use super::format::{PageKind, PageRef};

@@ -1,4 +1,4 @@
-//! Which segments are worth cleaning (RFC 0013). A pure function of the live list.
+//! Which segments are worth cleaning (docs/design/space.md#cleaning). A pure function of the live list.
 
 use super::usage::Stored;
 use xsan_types::{BLOCK_BYTES, PgId};

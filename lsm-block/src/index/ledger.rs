@@ -1,4 +1,4 @@
-//! The space figures of the live list, kept for parts of it (docs/design/live-list.md, "Parts").
+//! The space figures of the live list, kept for parts of it (docs/design/index.md#parts).
 //!
 //! No call holds the state lock for more than a slice of lines. The figures of the other changed parts follow in the background.
 

@@ -1,4 +1,4 @@
-//! Reads and writes the pages of a live list, with their corrections (docs/design/live-list.md).
+//! Reads and writes the pages of a live list, with their corrections (docs/design/index.md#corrections).
 
 use super::entry::{IndexError, PageError};
 use super::format::{

@@ -1,4 +1,4 @@
-//! Which pages of the live list a checkpoint rewrites, and which corrections it appends (docs/design/live-list.md). Pure.
+//! Which pages of the live list a checkpoint rewrites, and which corrections it appends (docs/design/index.md#corrections). Pure.
 
 use super::format::{
     CorrectionPage, CorrectionRow, LIVE_COLUMNS, LIVE_NUMBER, LivePage, LiveRow, PAGE_ALIGN, PageRef, Root, Size,

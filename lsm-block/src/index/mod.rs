@@ -1,4 +1,4 @@
-//! The index of a volume: which block lies where (RFC 0002, docs/format/index.md).
+//! The index of a volume: which block lies where (docs/design/index.md, docs/format/index.md).
 //!
 //! Two tiers. The *delta* holds everything acknowledged since the registered checkpoint, in memory, bounded by
 //! checkpoints. The *checkpoint* lies in sealed index segments: copy-on-write trees of pages under one root, read on

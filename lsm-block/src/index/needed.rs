@@ -1,4 +1,4 @@
-//! Which blocks of old segments the volume or a pin still needs (RFC 0046). The cleaner drops the others for ever.
+//! Which blocks of old segments the volume or a pin still needs (docs/design/space.md#packs). The cleaner drops the others for ever.
 
 use super::Index;
 use super::checkpoint::lookup_trees;

@@ -1,4 +1,4 @@
-//! Whose segments an index refers to. A clone begins with those of other volumes (RFC 0016).
+//! Whose segments an index refers to. A clone begins with those of other volumes (docs/design/index.md#clones).
 
 use std::sync::Arc;
 use xsan_types::VolumeId;

@@ -1,4 +1,4 @@
-//! Packs (RFC 0046): where a logical segment is stored, and how the cleaner forwards segments to a pack.
+//! Packs (docs/design/space.md#packs): where a logical segment is stored, and how the cleaner forwards segments to a pack.
 
 use super::segments::{Line, first_of};
 use super::{Index, Sample};

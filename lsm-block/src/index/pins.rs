@@ -1,4 +1,4 @@
-//! Which segments pinned checkpoints need (RFC 0016).
+//! Which segments pinned checkpoints need (docs/design/index.md#snapshots).
 //!
 //! A segment is listed from one checkpoint to another, without a gap. So the pins that need it are neighbours: the
 //! first follows from its number, and the list keeps the last.

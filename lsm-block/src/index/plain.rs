@@ -1,4 +1,5 @@
-//! What an encrypted volume still has in plain (RFC 0061): data segments, and index segments with the checksums of their blocks.
+//! What an encrypted volume still has in plain (docs/design/security.md#conversion): data segments, and index segments with the checksums
+//! of their blocks.
 
 use super::Index;
 use super::format::IndexSegment;

@@ -1,4 +1,4 @@
-//! What a checkpoint merges and compacts (docs/design/space.md, "Merging"). Pure.
+//! What a checkpoint merges and compacts (docs/design/index.md#merging). Pure.
 //!
 //! A small index is merged in one checkpoint. A large one takes the delta as a run, and does one bounded [`Step`] beside it.
 
@@ -121,7 +121,7 @@ fn bytes_of(trees: &[Tree]) -> u64 {
 }
 
 impl Policy {
-    /// What one checkpoint may rewrite of the live list (docs/design/live-list.md).
+    /// What one checkpoint may rewrite of the live list (docs/design/index.md#corrections).
     pub(super) fn list_bytes(&self) -> u64 {
         (self.step_bytes / 4).max(PAGE_ALIGN)
     }

@@ -1,6 +1,6 @@
 //! Rewrites parts of a tree without merging: moves its pages out of chosen segments, or drops its lowest addresses.
 //!
-//! If the segments are lost (RFC 0036), a page that cannot be read keeps its pointer.
+//! If the segments are lost (docs/design/index.md#lost-pages), a page that cannot be read keeps its pointer.
 
 use super::damage::Damage;
 use super::entry::IndexError;

@@ -1,4 +1,4 @@
-//! Going back (RFC 0016): a checkpoint with the trees of a pinned one. Nothing is copied, and what was there before
+//! Going back (docs/design/index.md#rollback): a checkpoint with the trees of a pinned one. Nothing is copied, and what was there before
 //! stays listed as far as pins need it.
 
 use super::checkpoint::Next;

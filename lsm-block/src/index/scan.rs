@@ -1,4 +1,4 @@
-//! Scans (docs/design/space.md): count the entries that no newer tree hides, without writing and past the cache.
+//! Scans (docs/design/space.md#scans): count the entries that no newer tree hides, without writing and past the cache.
 //!
 //! References to a segment below the border only become fewer. A scan may therefore read each slice of addresses in another
 //! checkpoint, and its result is an upper bound for all later ones.

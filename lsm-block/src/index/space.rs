@@ -1,4 +1,4 @@
-//! The figures by which writes are admitted (docs/design/space.md, "Accounting").
+//! The figures by which writes are admitted (docs/design/space.md#accounting).
 
 use super::entry::{Found, IndexError, Place};
 use super::format::IndexSegment;

@@ -1,5 +1,6 @@
 //! Segments from which all that is alive is to be copied: those of other volumes while a clone is flattened, and the volume's own
-//! in pools that are not its home any more (RFC 0020), or with plain blocks once it is encrypted (RFC 0061).
+//! in pools that are not its home any more (docs/design/index.md#changing-pools), or with plain blocks once it is encrypted
+//! (docs/design/security.md#conversion).
 
 use super::Index;
 use super::format::IndexSegment;

@@ -1,4 +1,5 @@
-//! How many blocks of each segment the pins need (RFC 0046). These estimates choose victims and feed reports; they free nothing.
+//! How many blocks of each segment the pins need (docs/design/space.md#packs).
+//! These estimates choose victims and feed reports; they free nothing.
 //!
 //! References to a segment only become fewer, so the first pin after it needs all that the later ones need. Its live list has the count.
 

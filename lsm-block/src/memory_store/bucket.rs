@@ -1,4 +1,4 @@
-//! The bucket of a [`super::MemoryStore`]: whole segments, and a server that may be away (RFC 0018).
+//! The bucket of a [`super::MemoryStore`]: whole segments, and a server that may be away (docs/design/object-storage.md#cold-tier).
 
 use super::MemoryStore;
 use super::devices::State;

@@ -1,5 +1,5 @@
-//! Bands (RFC 0025): the same blocks of every shard of a row segment. Parity is computed across shards, so a band is
-//! written and decoded without its neighbours. A row is a band of a unit's height.
+//! Bands (docs/design/writes.md#rows-and-bands): the same blocks of every shard of a row segment.
+//! Parity is computed across shards, so a band is written and decoded without its neighbours. A row is a band of a unit's height.
 
 use std::ops::Range;
 use xsan_types::{BLOCK_BYTES, UNIT_BYTES};

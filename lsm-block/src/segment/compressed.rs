@@ -1,4 +1,4 @@
-//! Compressed segments (docs/format/segment.md, RFC 0023). Pure.
+//! Compressed segments (docs/format/segment.md, docs/design/index.md#compression). Pure.
 //!
 //! Every block of a sealed segment is compressed by itself, those of the footer too. The results lie one behind the other in pages,
 //! and tables tell where. Positions stay what they are, so the index knows nothing of it.

@@ -1,4 +1,4 @@
-//! The maps of a pack (docs/format/segment.md, RFC 0046): where the remaining blocks of its members lie. Pure.
+//! The maps of a pack (docs/format/segment.md, docs/design/space.md#packs): where the remaining blocks of its members lie. Pure.
 
 use crate::index::POSITIONS_MAX;
 use xsan_types::bytes::Reader;

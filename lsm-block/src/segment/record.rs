@@ -94,7 +94,8 @@ pub struct FlushMark {
     pub shard_blocks: u32,
 }
 
-/// What the owner knew to be stored when it wrote a record (RFC 0034). Older releases write zeroes here and ignore these fields.
+/// What the owner knew to be stored when it wrote a record (docs/design/writes.md#takeover).
+/// Older releases write zeroes here and ignore these fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Durability {
     /// All k+m positions had stored the record's rows.

@@ -1,4 +1,4 @@
-//! The tags of encrypted blocks (docs/format/segment.md, RFC 0061), and the pages of a footer that hold them. Pure.
+//! The tags of encrypted blocks (docs/format/segment.md, docs/design/security.md#encryption), and the pages of a footer that hold them. Pure.
 //!
 //! A tag has all that decryption needs besides the key and the block's address. It moves with its block, like the checksum.
 

@@ -1,4 +1,5 @@
-//! Names of stand-ins: copies of a shard that its position could not store, kept on other devices until it has (RFC 0035).
+//! Names of stand-ins: copies of a shard that its position could not store, kept on other devices until it has
+//! (docs/design/writes.md#stand-ins).
 //!
 //! Each position has a segment name of its own for them, so they can be deleted without the segment.
 

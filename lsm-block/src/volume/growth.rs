@@ -1,4 +1,4 @@
-//! What a write adds to the needed data (docs/design/space.md, "Admission").
+//! What a write adds to the needed data (docs/design/space.md#admission).
 
 use super::Volume;
 use super::segments::reader::Blocks;

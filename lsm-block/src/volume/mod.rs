@@ -54,7 +54,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, CheckpointRef, DeviceId, Epoch, Volume
 
 pub use recover::WaitReason;
 pub use segments::memory::SegmentMemory;
-pub use shared::{FREEING_SPACE, Health, Piece, STRANDED, VolumeCounters, VolumeStatus};
+pub use shared::{FREEING_SPACE, Health, Piece, STRANDED, VolumeCounters, VolumeStatus, Waits};
 pub use snapshot::Snapshot;
 pub use snapshot::barrier::Hold;
 pub use tier::scrub::ColdSegments;
@@ -74,7 +74,7 @@ pub enum AckPolicy {
 pub struct WritePaths {
     /// Large writes go directly to their shards (P9).
     pub rows: bool,
-    /// So do concurrent small writes (RFC 0025). This needs `rows`.
+    /// So do concurrent small writes (docs/design/writes.md#rows-and-bands). This needs `rows`.
     pub bands: bool,
     /// They take the journal instead while that is measured to be faster.
     pub choice: bool,
@@ -93,7 +93,7 @@ pub struct Tuning {
     pub segment_bytes: u64,
     /// Appends in flight before the next batch waits (and grows).
     pub batches_in_flight: usize,
-    /// For so long bands or the journal are tried, to see which is faster (RFC 0025).
+    /// For so long bands or the journal are tried, to see which is faster (docs/design/writes.md#rows-and-bands).
     pub way_turn: Duration,
     /// The write paths in use.
     pub write_paths: WritePaths,
@@ -110,7 +110,7 @@ pub struct Tuning {
     pub reconcile_after: Duration,
     /// How often they are asked though nothing has happened. A shard that has vanished is noticed in no other way.
     pub reconcile_every: Duration,
-    /// No cleaning for so long after the start, and at most so long after a pass that met trouble (RFC 0013).
+    /// No cleaning for so long after the start, and at most so long after a pass that met trouble (docs/design/space.md#cleaning).
     pub clean_after: Duration,
     /// A pass of the cleaner gives back so much at least.
     pub clean_gain_bytes: u64,
@@ -170,7 +170,8 @@ pub struct VolumeConfig {
 }
 
 impl VolumeConfig {
-    /// With the keys of encrypted volumes (RFC 0061). They are attached to `registers`, which must not be replaced afterwards.
+    /// With the keys of encrypted volumes (docs/design/security.md#encryption). They are attached to `registers`, which must not be
+    /// replaced afterwards.
     #[must_use]
     pub fn with_keys(self, keys: Arc<dyn Keys>) -> Self {
         Self { registers: Arc::new(WithKeys { registers: self.registers, keys }), ..self }
@@ -495,12 +496,13 @@ impl Volume {
         self.shared.encryption()
     }
 
-    /// Small writes may go as bands from now on (RFC 0025). Every host that may take the volume over must know them.
+    /// Small writes may go as bands from now on (docs/design/writes.md#rows-and-bands).
+    /// Every host that may take the volume over must know them.
     pub fn allow_bands(&self) {
         self.shared.bands.store(true, Ordering::Relaxed);
     }
 
-    /// Garbage in pinned segments may be reclaimed from now on (RFC 0046). Every host must be able to read packs.
+    /// Garbage in pinned segments may be reclaimed from now on (docs/design/space.md#packs). Every host must be able to read packs.
     pub fn allow_packing(&self) {
         let index = &self.shared.index;
         if index.allow_packing() && (index.newest_pin() > 0 || index.has_lagging_figures()) {

@@ -407,7 +407,7 @@ impl Owner {
         }
     }
 
-    /// While writes wait for space, a checkpoint and the cleaner try to free some (RFC 0010).
+    /// While writes wait for space, a checkpoint and the cleaner try to free some (docs/design/space.md#waiting-for-space).
     fn free_space(&mut self) {
         if self.writer.needs_space() {
             // Without changes since the last checkpoint, another one frees nothing.

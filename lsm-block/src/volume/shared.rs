@@ -33,7 +33,7 @@ use xsan_types::{
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why writes wait that were not refused yet.
 pub const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
-/// Why a volume with stranded rows waits (RFC 0032). Status recognizes this text, also from older hosts.
+/// Why a volume with stranded rows waits (docs/design/writes.md#limits). Older hosts recognize this text.
 pub const STRANDED: &str = "its newest writes cannot be read back";
 /// How long a write that found no space is reported as waiting. A guest that still needs it retries.
 const SHORTAGE_REPORTED_FOR: Duration = Duration::from_secs(10);
@@ -54,6 +54,17 @@ pub enum Health {
     Fenced(Generation),
     /// Closed. Final.
     Closed,
+}
+
+/// What requests wait for. Several causes can hold at once, although [`Health`] describes only one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Waits {
+    /// No device has space for a new journal member.
+    pub lacks_journal_space: bool,
+    /// Rows that are not sealed yet cannot be read back.
+    pub is_stranded: bool,
+    /// Too few shards are reachable.
+    pub lacks_shards: bool,
 }
 
 impl Health {
@@ -215,10 +226,12 @@ pub struct VolumeStatus {
     pub is_stuck: bool,
     /// Writes wait for free space, or have just been refused.
     pub lacks_space: bool,
+    /// What else requests wait for.
+    pub waits: Waits,
     /// The space figures are counted, and the cleaner has nothing to do unless guests write. A volume that was opened to be
     /// cleaned stays open until then.
     pub is_settled: bool,
-    /// Writes were delayed in the last seconds, so that cleaning could keep up (RFC 0078).
+    /// Writes were delayed in the last seconds, so that cleaning could keep up (docs/design/space.md#pressure).
     pub is_paced: bool,
     /// What the pool's bucket has of it, and devices have not: no part of the two before.
     pub cold: Cold,
@@ -271,16 +284,23 @@ pub(super) struct SpaceShortage {
 #[derive(Default)]
 struct WaitingReads {
     count: usize,
+    /// Those of them that lack shards.
+    lacking_shards: usize,
     since: Moment,
     reason: String,
 }
 
 /// Held by a read while it waits.
-pub(super) struct ReadWaits(Arc<Shared>);
+pub(super) struct ReadWaits {
+    shared: Arc<Shared>,
+    lacks_shards: bool,
+}
 
 impl Drop for ReadWaits {
     fn drop(&mut self) {
-        self.0.waiting_reads.lock().expect("waiting reads lock").count -= 1;
+        let mut waiting = self.shared.waiting_reads.lock().expect("waiting reads lock");
+        waiting.count -= 1;
+        waiting.lacking_shards -= usize::from(self.lacks_shards);
     }
 }
 
@@ -351,6 +371,8 @@ pub(super) struct Shared {
     /// Set by a reader that found a member silent or closed; the owner task checks it.
     suspects: Mutex<Vec<MemberRef>>,
     waiting_reads: Mutex<WaitingReads>,
+    /// Why no journal set can be planned, while writes wait for one.
+    set_error: Mutex<Option<StoreError>>,
     /// See [`super::Volume::keep_warm`].
     pub keeps_warm: AtomicBool,
     /// See [`VolumeStatus::cooling_bytes`].
@@ -421,6 +443,7 @@ impl Shared {
             waker: AtomicWaker::new(),
             suspects: Mutex::new(Vec::new()),
             waiting_reads: Mutex::default(),
+            set_error: Mutex::default(),
             wakes_cleaner: AtomicBool::new(false),
             keeps_warm: AtomicBool::new(false),
             tiering_bytes: AtomicU64::new(0),
@@ -601,13 +624,14 @@ impl Shared {
     }
 
     /// A read cannot be answered for now: the status says so until the result is dropped.
-    pub(super) fn read_waits(self: &Arc<Self>, why: impl std::fmt::Display) -> ReadWaits {
+    pub(super) fn read_waits(self: &Arc<Self>, why: impl std::fmt::Display, lacks_shards: bool) -> ReadWaits {
         let mut waiting = self.waiting_reads.lock().expect("waiting reads lock");
         if waiting.count == 0 {
             (waiting.since, waiting.reason) = (self.env.now(), why.to_string());
         }
         waiting.count += 1;
-        ReadWaits(Arc::clone(self))
+        waiting.lacking_shards += usize::from(lacks_shards);
+        ReadWaits { shared: Arc::clone(self), lacks_shards }
     }
 
     /// Whether it is time to log that seals wait: the first time, then once a minute.
@@ -631,6 +655,23 @@ impl Shared {
         })
     }
 
+    /// Writes wait, because no journal set can be planned.
+    pub(super) fn wait_for_set(&self, since: Moment, error: StoreError) {
+        let reason = error.to_string();
+        *self.set_error.lock().expect("set error lock") = Some(error);
+        self.set_health(Health::Waiting { since, reason });
+    }
+
+    fn waits(&self) -> Waits {
+        let set_error = self.set_error.lock().expect("set error lock").clone();
+        Waits {
+            lacks_journal_space: set_error == Some(StoreError::NoSpace),
+            is_stranded: !self.open.stranded().is_empty(),
+            lacks_shards: matches!(set_error, Some(StoreError::TooFew { .. }))
+                || self.waiting_reads.lock().expect("waiting reads lock").lacking_shards > 0,
+        }
+    }
+
     fn health_now(&self) -> Health {
         let health = self.health.borrow().clone();
         if let Some(SpaceShortage { at, is_refused }) = self.shortage() {
@@ -650,6 +691,9 @@ impl Shared {
 
     /// Enters a final state, or a state that may pass.
     pub(super) fn set_health(&self, health: Health) {
+        if !matches!(health, Health::Waiting { .. }) {
+            *self.set_error.lock().expect("set error lock") = None;
+        }
         self.health.send_if_modified(|now| {
             let changed = !now.is_final() && *now != health;
             if changed {
@@ -751,6 +795,7 @@ impl Shared {
             is_settled: self.is_settled(),
             space: self.space_use(),
             lacks_space: self.shortage().is_some(),
+            waits: self.waits(),
             is_stuck: self.is_stuck.load(Ordering::Relaxed),
             is_paced: self.is_paced.load(Ordering::Relaxed),
             cold: self.index.cold(),

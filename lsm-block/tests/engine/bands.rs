@@ -1,4 +1,4 @@
-//! Small writes that wait together go straight to their shards (RFC 0025).
+//! Small writes that wait together go straight to their shards (docs/design/writes.md#rows-and-bands).
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME};

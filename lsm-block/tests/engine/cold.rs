@@ -1,4 +1,4 @@
-//! What nobody touches goes to the pool's bucket, and is a volume's data there as well (RFC 0018).
+//! What nobody touches goes to the pool's bucket, and is a volume's data there as well (docs/design/object-storage.md#cold-tier).
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE};

@@ -1,4 +1,4 @@
-//! Commits take as few calls as RFC 0080 says, and survive a power loss.
+//! Commits take as few calls as the design says, and survive a power loss (docs/design/writes.md#commits).
 
 use crate::clock::in_jumping_time;
 use crate::rig::Rig;

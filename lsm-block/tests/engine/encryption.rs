@@ -1,4 +1,5 @@
-//! Encryption at rest (RFC 0061): the store sees no plaintext, only guest I/O needs the key, and plain data is converted.
+//! Encryption at rest (docs/design/security.md#encryption): the store sees no plaintext, only guest I/O needs the key,
+//! and plain data is converted.
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME, seeds};

@@ -1,4 +1,4 @@
-//! Index segments are lost (RFC 0036): what is reported as readable stays readable, and the rest of the volume goes on.
+//! Index segments are lost (docs/design/index.md#lost-pages): what is reported as readable stays readable, and the rest of the volume goes on.
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME};

@@ -1,4 +1,4 @@
-//! A volume that changes its pool (RFC 0020).
+//! A volume that changes its pool (docs/design/index.md#changing-pools).
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME};

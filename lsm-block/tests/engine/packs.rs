@@ -1,4 +1,5 @@
-//! Snapshots cost the blocks that they need: garbage in pinned segments is reclaimed, and shared blocks stay shared (RFC 0046).
+//! Snapshots cost the blocks that they need: garbage in pinned segments is reclaimed, and shared blocks stay shared
+//! (docs/design/space.md#packs).
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, SIZE, VOLUME, seeds};

@@ -1,4 +1,4 @@
-//! Cleaning under pressure (RFC 0078): several copies are in flight, and guests are paced.
+//! Cleaning under pressure (docs/design/space.md#pressure): several copies are in flight, and guests are paced.
 
 use crate::clean::{BLOCKS, fill, reads, rig, thin_out, tuning, write};
 use crate::clock::in_jumping_time;

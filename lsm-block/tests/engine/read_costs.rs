@@ -1,4 +1,4 @@
-//! How many reads cleaning and takeovers need (docs/design/space.md, "Bounded steps").
+//! How many reads cleaning and takeovers need (docs/design/space.md#bounded-steps).
 
 use crate::clean::{BLOCKS, reads, rig, write};
 use crate::clock::in_jumping_time;

@@ -1,4 +1,4 @@
-//! What guests wait for when the journal set changes (docs/design/outages.md).
+//! What guests wait for when the journal set changes (docs/design/hosts.md#journals-leave-before-their-host).
 
 use crate::clock::in_jumping_time;
 use crate::rig::Rig;

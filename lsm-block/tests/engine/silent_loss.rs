@@ -1,4 +1,4 @@
-//! Recovery from journals that are written by hand: damaged ones, and those of an older release (RFC 0034).
+//! Recovery from journals that are written by hand: damaged ones, and those of an older release (docs/design/writes.md#takeover).
 
 use crate::clock::in_jumping_time;
 use crate::rig::{Rig, VOLUME};

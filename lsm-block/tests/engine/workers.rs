@@ -1,4 +1,5 @@
-//! A volume on several workers: it changes its own only between appends (RFC 0081), and others encrypt its large requests.
+//! A volume on several workers: it changes its own only between appends (docs/design/scheduling.md#balancing),
+//! and others encrypt its large requests.
 
 use crate::rig::{Rig, SIZE};
 use crate::snapshots::bytes_of;

@@ -1,5 +1,5 @@
 //! Compatibility with older releases: their snapshots, their log entries, and the commands that they understand while they
-//! are members of the cluster (RFC 0011, RFC 0044). Golden files of every version are in `tests/golden`.
+//! are members of the cluster (docs/design/metadata.md#feature-versions). Golden files of every version are in `tests/golden`.
 
 mod moves;
 mod options;

@@ -1,4 +1,5 @@
-//! The four commands that plan moves before feature version 19 (RFCs 0006, 0009 and 0028). Each adds one complete table.
+//! The four commands that plan moves before feature version 19 (docs/design/placement.md#older-feature-versions).
+//! Each adds one complete table.
 //!
 //! Frozen: they are in stored logs, and hosts of older releases must compute the same state from them.
 
@@ -55,7 +56,7 @@ impl MetaState {
 
     pub(crate) fn redirect_move(&mut self, id: PoolId) -> Result<Outcome, MetaError> {
         let pool = self.pools.get(&id).ok_or(MetaError::NoPool(id))?;
-        // Used all the same: from now on all hosts know it (RFC 0011).
+        // Used all the same: from now on all hosts know it (docs/design/metadata.md#feature-versions).
         let Some(next) = pool.next.clone() else { return Ok(Outcome::Done) };
         let before = self.tables_before(pool);
         if before.len() > REDIRECTS_MAX {

@@ -1,4 +1,4 @@
-//! Options: the tagged settings of volumes, pools and policies (RFC 0044). `table.rs` declares them.
+//! Options: the tagged settings of volumes, pools and policies (docs/design/metadata.md#options). `table.rs` declares them.
 
 mod table;
 mod value;

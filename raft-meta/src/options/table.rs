@@ -1,7 +1,7 @@
 //! The table of all options. Commands, the admin API, `xsan option` and docs/reference/options.md follow from it.
 //!
 //! To add an option, append a row with an unused tag and the next feature version. The tag, scope, type and default of a
-//! released option never change, and it never gets new values: older hosts would misread them (RFC 0044).
+//! released option never change, and it never gets new values: older hosts would misread them (docs/design/metadata.md#options).
 
 use super::Kind::{Bytes, Choice, Count, Flag, Percent, Pool, Rate, Seconds};
 use super::{Definition, Scope, Tag};

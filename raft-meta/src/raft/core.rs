@@ -1,5 +1,5 @@
 //! The pure core of a replica: ticks, messages and requests go in; messages, things to write and answers come out. No I/O, no
-//! clock, no task: the same calls in the same order do the same. RFC 0004 tells the order of everything here.
+//! clock, no task: the same calls in the same order do the same. The order of everything here is given in docs/design/metadata.md#raft.
 //!
 //! The owner calls [`Core::poll`] until it answers `None`; each [`Write`] it answers is made durable before
 //! [`Core::written`] is called, and nothing else is called in between. Messages wait in the outbox until they may be sent.

@@ -1,5 +1,5 @@
 //! The order of things in a replica: what is sent before and what after a write, when entries are applied, and snapshots from
-//! and for others. Every line's place matters; RFC 0004 argues it.
+//! and for others. Every line's place matters (docs/design/metadata.md#raft).
 
 use crate::consensus::envelope_of;
 use crate::copy::Position;

@@ -1,4 +1,4 @@
-//! Reduces what a leader sends. Every host has a replica, so this traffic grows with the cluster (RFC 0055).
+//! Reduces what a leader sends. Every host has a replica, so this traffic grows with the cluster (docs/design/metadata.md#voters).
 
 use crate::raft::entry::{ENTRY_HEADER_BYTES, ReplicaId};
 use crate::raft::message::ENTRIES_BYTES_MAX;

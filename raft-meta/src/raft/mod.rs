@@ -1,4 +1,4 @@
-//! The replicated log of the metadata: Raft, by the `raft` library in our own driver (RFC 0004).
+//! The replicated log of the metadata: Raft, by the `raft` library in our own driver (docs/design/metadata.md#raft).
 //!
 //! [`Core`] is pure: ticks, messages and requests in; messages, writes and answers out. [`RaftGroup`] is the shell around it:
 //! one task that owns the core and its files, and makes of it a [`crate::Consensus`]. The library is known to

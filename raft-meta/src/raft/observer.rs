@@ -1,4 +1,4 @@
-//! Keeps a host's metadata current while its replica cannot write (docs/design/evidence.md, "The system disk").
+//! Keeps a host's metadata current while its replica cannot write (docs/design/metadata.md#the-system-disk).
 //!
 //! An *observer* is a second core with the replica's id. It stores nothing, so it never acknowledges, votes or leads. It fetches
 //! committed entries from the leader, and has the replica's requests until the write is done.

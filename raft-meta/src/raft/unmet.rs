@@ -1,4 +1,4 @@
-//! The hosts that may have a newer history of the metadata (docs/design/history.md, "Keeping garbage").
+//! The hosts that may have a newer history of the metadata (docs/design/history.md#keeping-garbage).
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

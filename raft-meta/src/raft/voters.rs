@@ -113,7 +113,7 @@ impl Input {
     }
 }
 
-/// Whether nobody waits for a node's devices any more (RFC 0014).
+/// Whether nobody waits for a node's devices any more (docs/design/disks.md#marking-out).
 fn is_set_aside(state: &MetaState, node: NodeId) -> bool {
     let devices = || state.devices.iter().filter(|(_, device)| device.node == node);
     devices().any(|(id, _)| state.set_aside.contains(id))

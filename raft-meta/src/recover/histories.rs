@@ -1,4 +1,4 @@
-//! Chooses one of several histories of the metadata, and discards the others (docs/design/history.md, "Recovery").
+//! Chooses one of several histories of the metadata, and discards the others (docs/design/history.md#recovery).
 
 use super::node_name;
 use super::survey::{Metadata, Survey};

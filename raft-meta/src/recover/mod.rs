@@ -1,4 +1,5 @@
-//! Recovery from a lost quorum (RFC 0040). Pure: [`Survey`]s of the surviving hosts go in, a [`Plan`] with new metadata comes out.
+//! Recovery from a lost quorum (docs/design/metadata.md#recovering-a-lost-quorum). Pure: [`Survey`]s of the surviving hosts go in, a
+//! [`Plan`] with new metadata comes out.
 //!
 //! `survey` has what a host reports, `verdict` the rule that judges each volume, `histories` the choice after a divergence, and `plan` the rest.
 

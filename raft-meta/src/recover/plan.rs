@@ -210,7 +210,8 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
     })
 }
 
-/// Marks the missing devices of the left-out nodes as lost (RFC 0065). An older cluster could not accept them again afterwards.
+/// Marks the missing devices of the left-out nodes as lost (docs/design/disks.md#giving-up).
+/// An older cluster could not accept them again afterwards.
 fn give_up(
     state: &mut MetaState,
     left_out: &[NodeId],

@@ -30,7 +30,7 @@ pub struct Survey {
     pub metadata: Option<Metadata>,
     /// Its data disks that could be read.
     pub disks: BTreeMap<DeviceId, DiskSurvey>,
-    /// Their stamps (RFC 0037).
+    /// Their stamps (docs/design/disks.md#stamps).
     pub stamps: BTreeMap<DeviceId, u64>,
 }
 

@@ -137,8 +137,9 @@ impl<'a> Evidence<'a> {
         intact.any(|intact| Some(intact) == replica)
     }
 
-    /// An owner also waits until disk copies have a change (RFC 0039), so all copies together are as good as its log. That wait
-    /// has a timeout. Therefore this holds only if no disk shows that a change was acted on: a freed member, or a trimmed manifest.
+    /// An owner also waits until disk copies have a change (docs/design/metadata.md#the-copy-on-the-data-disks), so all copies together are
+    /// as good as its log. That wait has a timeout. Therefore this holds only if no disk shows that a change was acted on: a freed member,
+    /// or a trimmed manifest.
     fn has_all_copies(&self, volume: &Volume) -> bool {
         let register = volume.register();
         let border = register.checkpoint.map_or(0, |checkpoint| checkpoint.border);

@@ -1,4 +1,4 @@
-//! Device classes (RFC 0083).
+//! Device classes (docs/design/placement.md#device-classes).
 
 use crate::golden::golden;
 use crate::support::{GIB, ask, create_pool, device, name, nodes, state_after};

@@ -1,4 +1,4 @@
-//! Disks that move, are replaced or are restored (RFC 0037).
+//! Disks that move, are replaced or are restored (docs/design/disks.md#moved-and-replaced-disks).
 
 use crate::support::{VOLUME, change, device, name, set, state_after, whole_cluster};
 use raft_meta::disks::{STAMP_ERA, superseding_stamp};

@@ -1,4 +1,4 @@
-//! Which volumes are encrypted (RFC 0062).
+//! Which volumes are encrypted (docs/design/security.md#conversion).
 
 use crate::support::{VOLUME, ask, change, checkpoint, create_pool, create_volume, name, state_after, whole_cluster};
 use raft_meta::options::{ENCRYPT, POLICY_ENCRYPT, POOL, POOL_ENCRYPT, Tag, Target};

@@ -1,4 +1,4 @@
-//! Devices that are given up (RFC 0065).
+//! Devices that are given up (docs/design/disks.md#giving-up).
 
 use raft_meta::format::{GIVE_UP_SINCE, decode_snapshot, encode_command, encode_snapshot};
 use raft_meta::{AckPolicy, Command, MetaError, MetaState, NodeState, Rebalance};

@@ -1,4 +1,4 @@
-//! Joining, replacing, reports, who serves (RFC 0005).
+//! Joining, replacing, reports, who serves (docs/design/hosts.md).
 
 use crate::support::{VOLUME, create_volume, name, state_after, whole_cluster};
 use raft_meta::{

@@ -1,4 +1,4 @@
-//! The rule for data movement and its planner (RFC 0045). `state.rs` tests the commands of older releases.
+//! The rule for data movement and its planner (docs/design/placement.md#moves). `state.rs` tests the commands of older releases.
 
 use crate::golden::golden;
 use crate::support::{GIB, create_pool, device, nodes, state_after};

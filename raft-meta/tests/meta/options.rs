@@ -1,4 +1,4 @@
-//! Options and the feature version (RFC 0044).
+//! Options (docs/design/metadata.md#options) and the feature version (docs/design/metadata.md#feature-versions).
 
 use crate::golden::golden;
 use crate::support::{GIB, VOLUME, ask, change, name, state_after, whole_cluster};

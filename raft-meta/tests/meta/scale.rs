@@ -1,4 +1,4 @@
-//! Large clusters (RFC 0054): the cost of a change, tombstones, and placement groups that grow.
+//! Large clusters (docs/design/metadata.md#large-clusters): the cost of a change, tombstones, and placement groups that grow.
 
 use crate::golden::golden;
 use crate::support::{GIB, ask, checkpoint, create_pool, create_volume, device, name, nodes, set, state_after};

@@ -1,4 +1,4 @@
-//! The crate graph: who may depend on whom. Source: docs/ARCHITECTURE.md, "Crate graph".
+//! The crate graph: who may depend on whom. docs/ARCHITECTURE.md draws the order of the root folders.
 
 use serde::Deserialize;
 use std::collections::BTreeSet;

@@ -1,7 +1,8 @@
 //! Merges the rustdoc JSON of several crates into that of one crate, which has a module for each of them.
 //!
 //! cargo-semver-checks does not follow a re-export into another crate. It would report an item that has moved as missing, and
-//! would not compare its methods. It also ignores hidden items, but aliases for earlier releases are hidden, and must stay.
+//! would not compare its methods. It also ignores hidden items. That is right for the internal items of a release, but aliases for
+//! earlier releases are hidden too, and must stay.
 
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
@@ -10,14 +11,15 @@ use std::fs;
 /// The ID of the merged crate's root module.
 const ROOT: u64 = 0;
 
-/// Prints the merged form of these files.
-pub fn print_merged(files: &[&str]) -> Result<(), String> {
-    let read = |file: &&str| {
-        let bytes = fs::read(file).map_err(|error| format!("read {file}: {error}"))?;
-        serde_json::from_slice(&bytes).map_err(|error| format!("parse {file}: {error}"))
-    };
-    let crates = files.iter().map(read).collect::<Result<Vec<Value>, String>>()?;
-    println!("{}", merge(&crates).ok_or("these are not the JSON files of rustdoc")?);
+pub fn read(file: &str) -> Result<Value, String> {
+    let bytes = fs::read(file).map_err(|error| format!("read {file}: {error}"))?;
+    serde_json::from_slice(&bytes).map_err(|error| format!("parse {file}: {error}"))
+}
+
+/// Prints the merged form of these files. With `reveals`, a hidden item has the field `hidden` in place of its attribute.
+pub fn print_merged(files: &[&str], reveals: bool) -> Result<(), String> {
+    let crates = files.iter().map(|file| read(file)).collect::<Result<Vec<Value>, String>>()?;
+    println!("{}", merge(&crates, reveals).ok_or("these are not the JSON files of rustdoc")?);
     Ok(())
 }
 
@@ -46,7 +48,7 @@ fn name_of(krate: &Value) -> Option<&Value> {
     krate["index"][krate["root"].to_string()].get("name")
 }
 
-fn merge(crates: &[Value]) -> Option<Value> {
+fn merge(crates: &[Value], reveals: bool) -> Option<Value> {
     let own_names = crates.iter().map(name_of).collect::<Option<Vec<_>>>()?;
     let (mut ids, mut crate_ids) = (Numbers::default(), Numbers::default());
     let (mut index, mut paths, mut external_crates) = (Map::new(), Map::new(), Map::new());
@@ -81,7 +83,9 @@ fn merge(crates: &[Value]) -> Option<Value> {
             for field in ["id", "inner", "links", "visibility"] {
                 renumber(item.get_mut(field)?, &mut new_id);
             }
-            item["attrs"].as_array_mut()?.retain(|attribute| attribute["other"] != "#[doc(hidden)]");
+            let is_hiding = |attribute: &Value| attribute["other"] == "#[doc(hidden)]";
+            item["hidden"] = item["attrs"].as_array()?.iter().any(is_hiding).into();
+            item["attrs"].as_array_mut()?.retain(|attribute| !(reveals && is_hiding(attribute)));
             if let Some(is_crate) = item.pointer_mut("/inner/module/is_crate") {
                 *is_crate = false.into();
             }
@@ -122,7 +126,7 @@ mod tests {
         let f = |crate_id: u64| json!({ "crate_id": crate_id, "kind": "function", "path": ["low", "f"] });
         let high = krate("high", &json!({ "use": { "id": 3 } }), &json!({ "3": f(7) }));
         let low = krate("low", &json!({ "function": {} }), &json!({ "2": f(0) }));
-        let merged = merge(&[high, low]).expect("merged");
+        let merged = merge(&[high, low], true).expect("merged");
         let item = |id: &Value| &merged["index"][id.to_string()];
         let first_in = |module: &Value| item(&module["inner"]["module"]["items"][0]);
         let alias = first_in(first_in(item(&merged["root"])));

@@ -57,43 +57,43 @@ pub enum Canary {
     ConfirmLies,
     /// P10: all members show zeroes in the place of some records (H9).
     ReplicaLies,
-    /// RFC 0006, rule 5: what a lost device held counts as rebuilt, and is not.
+    /// What a lost device held counts as rebuilt, and is not (docs/design/placement.md#rebuild).
     RebuiltLies,
-    /// RFC 0033: a helper says that it has filled positions, and has not.
+    /// A helper says that it has filled positions, and has not (docs/design/placement.md#helpers).
     HelperLies,
     /// P7: an owner hears nothing of pins, and keeps nothing for them.
     PinsForgotten,
-    /// RFC 0046: pinned segments are deleted, and no node has their pack.
+    /// Pinned segments are deleted, and no node has their pack (docs/design/space.md#packs).
     PackForgotten,
-    /// RFC 0046: the feature version stays too low for packs, so snapshots retain garbage.
+    /// The feature version stays too low for packs, so snapshots retain garbage (docs/design/space.md#packs).
     NeverPacks,
     /// P13: a segment is called cold, and the bucket does not have it any more.
     BucketForgets,
     /// P9: positions answer bands that begin within a row, and store zeroes.
     BandLies,
-    /// RFC 0026: the positions of a device that was given up are not remembered.
+    /// The positions of a device that was given up are not remembered (docs/design/disks.md#returning-disks).
     PositionsForgotten,
-    /// RFC 0045: a rebuild goes on though its device has returned.
+    /// A rebuild goes on though its device has returned (docs/design/placement.md#the-planner).
     NeverTurnsBack,
-    /// RFC 0045: data stays on its way to a full device though a new one has room.
+    /// Data stays on its way to a full device though a new one has room (docs/design/placement.md#the-planner).
     NeverDiverts,
     /// P11: a shard with a wrong block is taken for one that is not there, so nothing is salvaged.
     DamagedIsAbsent,
-    /// RFC 0029: no write ever seems old, so a disk whose writes hang is taken for well.
+    /// No write ever seems old, so a disk whose writes hang is taken for well (docs/design/disks.md#stalled-disks).
     WritesNeverAge,
-    /// RFC 0030: nobody probes a disk.
+    /// Nobody probes a disk (docs/design/disks.md#detection).
     NeverProbes,
-    /// RFC 0031: devices that were given up are taken for away.
+    /// Devices that were given up are taken for away (docs/design/disks.md#giving-up).
     GivenUpIsAway,
-    /// RFC 0071: a hold on the feature version has no effect.
+    /// A hold on the feature version has no effect (docs/design/metadata.md#holding-the-feature-version).
     HoldIsIgnored,
     /// R7: a read that fails returns zeroes.
     ErrorsAreZeroes,
     /// R4: a salvage does not list its doubtful ranges.
     SalvageHidesDoubts,
-    /// RFC 0042: shards that status relies on do not survive a restart.
+    /// Shards that status relies on do not survive a restart (docs/design/management.md#survival).
     ShardsAreVolatile,
-    /// RFC 0042: commands discard disks without asking for consent.
+    /// Commands discard disks without asking for consent (docs/design/management.md#survival).
     ConsentIsAssumed,
 }
 

@@ -1,4 +1,4 @@
-//! Compression is switched on and off while everything else happens (RFC 0023).
+//! Compression is switched on and off while everything else happens (docs/design/index.md#compression).
 
 use crate::executor::Dice;
 use crate::world::World;

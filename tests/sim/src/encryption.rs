@@ -1,4 +1,4 @@
-//! All volumes are encrypted, from the start or from some moment among the faults (RFC 0061).
+//! All volumes are encrypted, from the start or from some moment among the faults (docs/design/security.md#encryption).
 
 use crate::executor::Dice;
 use crate::world::World;

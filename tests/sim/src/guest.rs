@@ -160,7 +160,7 @@ impl Guest {
         self.send(client, asked).await
     }
 
-    /// Many small writes of whole blocks at once, as of a page cache: they are gathered (RFC 0025).
+    /// Many small writes of whole blocks at once, as of a page cache: they are gathered (docs/design/writes.md#rows-and-bands).
     async fn write_back(&mut self, client: &mut Client<Stream>) -> Result<(), ClientError> {
         for _ in 0..self.dice.between(4, 16) {
             let asked = self.draw(Change::Write, BLOCK_BYTES, 4);

@@ -1,4 +1,5 @@
-//! Volumes change their pool while everything else happens (RFC 0020), also before they have settled in the one before.
+//! Volumes change their pool while everything else happens (docs/design/index.md#changing-pools),
+//! also before they have settled in the one before.
 
 use crate::executor::Dice;
 use crate::world::World;

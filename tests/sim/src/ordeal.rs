@@ -88,8 +88,8 @@ impl Planner {
         self.world.stop_gateway(&gateway);
     }
 
-    /// Replaces the gateways by one that commits each write, as a database does (RFC 0080). Other guests soon cause flushes that would
-    /// make up for a missing one.
+    /// Replaces the gateways by one that commits each write, as a database does (docs/design/writes.md#commits).
+    /// Other guests soon cause flushes that would make up for a missing one.
     pub(crate) async fn commit_some(&mut self) {
         self.stop_gateways();
         let (volume, gateway) = (self.draw_volume(), self.world.start_gateway());

@@ -819,7 +819,7 @@ async fn make_pools(meta: &dyn Consensus, shape: &Shape, is_older: bool) -> Vec<
     for (number, &scheme) in shape.pools.iter().enumerate() {
         let name = format!("pool{number}").parse().expect("a valid name");
         let ack = raft_meta::AckPolicy::Replicated;
-        // The leader splits 32 groups once the feature version is raised, and never 16 (RFC 0054).
+        // The leader splits 32 groups once the feature version is raised, and never 16 (docs/design/placement.md#placement-groups).
         let pg_count = Some(if is_older { 32 } else { 16 });
         let command = Command::CreatePool { name, scheme, failure_domain: None, pg_count, ack };
         let Ok(Outcome::Pool(pool)) = meta.propose(command).await else { panic!("a pool is made") };

@@ -1,4 +1,5 @@
-//! Hosts that are away for long: their data is rebuilt on the others without a command, and they are taken in again (RFC 0014).
+//! Hosts that are away for long: their data is rebuilt on the others without a command, and they are taken in again
+//! (docs/design/disks.md#marking-out).
 
 use serde_json::{Value, json};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Only authorized clients reach a volume, with stock QEMU and libnbd (RFC 0057).
+//! Only authorized clients reach a volume, with stock QEMU and libnbd (docs/design/security.md#grants).
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;

@@ -1,4 +1,5 @@
-//! Service addresses: a guest on the network keeps its address, and its disk, whatever host serves it (RFC 0007).
+//! Service addresses: a guest on the network keeps its address, and its disk, whatever host serves it
+//! (docs/design/hosts.md#service-addresses).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Jobs and repeated requests on real hosts that fail (RFC 0085).
+//! Jobs and repeated requests on real hosts that fail (docs/design/management.md).
 
 use serde_json::{Value, json};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The cluster runs backup schedules (RFC 0048).
+//! The cluster runs backup schedules (docs/design/management.md#scheduled-backups).
 
 use crate::backups::noise;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Pools on one class of disks, with their journals on another (RFC 0083).
+//! Pools on one class of disks, with their journals on another (docs/design/placement.md#device-classes).
 
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};

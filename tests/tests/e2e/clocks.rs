@@ -1,4 +1,4 @@
-//! Wrong clocks delete and unlock nothing (RFC 0068).
+//! Wrong clocks delete and unlock nothing (docs/design/metadata.md#the-clusters-time).
 
 use serde_json::Value;
 use xsan_tests::machine::Machine;

@@ -1,4 +1,4 @@
-//! Disks that are lost while their node goes on: told, done without, returned or replaced (RFC 0006).
+//! Disks that are lost while their node goes on: told, done without, returned or replaced (docs/design/disks.md).
 
 use serde_json::Value;
 use std::path::Path;

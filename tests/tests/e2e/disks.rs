@@ -1,4 +1,5 @@
-//! Data disks keep their data when their host is reinstalled or they are moved, and older copies are recognized (RFC 0037).
+//! Data disks keep their data when their host is reinstalled or they are moved, and older copies are recognized
+//! (docs/design/disks.md#moved-and-replaced-disks).
 
 use serde_json::Value;
 use std::path::{Path, PathBuf};

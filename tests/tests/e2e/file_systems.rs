@@ -28,8 +28,9 @@ async fn synced_files_of_ext4_xfs_and_btrfs_survive_when_all_hosts_are_killed_or
     let mut guests = match make(&hosts, &mut random) {
         Ok(guests) => guests,
         Err(reason) => {
-            println!("NOT TRIED: file systems of guests cannot be mounted here (root, FUSE, loop devices): {reason}");
-            assert!(std::env::var_os("CI").is_none(), "CI must be able to mount file systems: {reason}");
+            xsan_tests::tools::skipped(&format!(
+                "file systems of guests cannot be mounted here (root, FUSE, loop devices): {reason}"
+            ));
             return hosts.stop();
         }
     };

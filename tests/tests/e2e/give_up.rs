@@ -1,4 +1,5 @@
-//! Hosts that never return: volumes open after a power cut (RFC 0064), and a host is given up without a spare (RFC 0065).
+//! Hosts that never return: volumes open after a power cut (docs/design/writes.md#power-cuts), and a host is given up without a spare
+//! (docs/design/disks.md#giving-up).
 
 use serde_json::Value;
 use xsan_tests::{Guest, Hosts, Random, eventually, within};

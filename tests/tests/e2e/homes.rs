@@ -1,4 +1,4 @@
-//! A volume changes its pool while its guests go on (RFC 0020).
+//! A volume changes its pool while its guests go on (docs/design/index.md#changing-pools).
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! A host starts without a disk that takes long to open, and serves it when it is ready (RFC 0074).
+//! A host starts without a disk that takes long to open, and serves it when it is ready (docs/design/disks.md#opening-large-disks).
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The limits of listeners and files, and paths with special characters (docs/plan/limits.md).
+//! The limits of listeners and files, and paths with special characters (docs/reference/limits.md).
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

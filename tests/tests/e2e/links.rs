@@ -1,4 +1,4 @@
-//! Hosts that run but work only in part: broken links and slow disks (RFC 0041).
+//! Hosts that run but work only in part: broken links and slow disks (docs/design/hosts.md#link-probes).
 
 use serde_json::{Value, json};
 use xsan_tests::tools::skipped;

@@ -90,7 +90,7 @@ fn give_up_disk(hosts: &Hosts, node: usize) {
     hosts.ok(node, &["device", "replace", &old, &new.to_string_lossy(), "--accept-data-loss", "--no-wait"]);
 }
 
-/// Two disks of three go while rows are open (RFC 0032).
+/// Two disks of three go while rows are open (docs/design/writes.md#lost-rows).
 async fn the_newest_writes_are_lost_and_never_read_as_zeroes(killed: &[usize]) {
     let mut hosts = Hosts::with_devices_of(3, "256MiB");
     hosts.ok(1, &["volume", "create", "vm1", "--size", "4MiB"]);

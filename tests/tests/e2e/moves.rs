@@ -1,4 +1,4 @@
-//! Data moves off nodes and devices while guests write, and nothing is less safe for it (P11, RFC 0006).
+//! Data moves off nodes and devices while guests write, and nothing is less safe for it (P11, docs/design/placement.md#moves).
 
 use std::sync::{Arc, Mutex};
 use xsan_tests::load::{Shared, read_all_back, write_some};

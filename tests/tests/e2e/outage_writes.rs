@@ -1,4 +1,4 @@
-//! Writes keep their redundancy while a host is offline (RFC 0035).
+//! Writes keep their redundancy while a host is offline (docs/design/writes.md#stand-ins).
 
 use xsan_tests::{Guest, Hosts, eventually};
 

@@ -141,10 +141,7 @@ fn every_health_code_has_an_entry() {
     let reported: BTreeSet<&str> = quoted_words(&lines).filter(is_code).collect();
     let listed: BTreeSet<&str> = HEALTH_CODES.iter().map(|entry| entry.code).collect();
     let different: Vec<_> = reported.symmetric_difference(&listed).collect();
-    assert!(
-        different.is_empty(),
-        "api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}"
-    );
+    assert!(different.is_empty(), "api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}");
     assert!(HEALTH_CODES.is_sorted_by(|one, next| one.code < next.code), "the codes are not in alphabetical order");
 }
 

@@ -1,5 +1,5 @@
-//! Faults of a host's system disk: a damaged metadata replica (RFC 0038), a full file system, and the copy on the data disks
-//! (RFC 0039).
+//! Faults of a host's system disk: a damaged metadata replica (docs/design/metadata.md#damaged-replicas), a full file system, and the copy
+//! on the data disks (docs/design/metadata.md#the-copy-on-the-data-disks).
 
 use serde_json::Value;
 use std::io::Write;

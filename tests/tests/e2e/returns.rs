@@ -1,4 +1,4 @@
-//! Hosts that come back after their data was rebuilt on the others (RFC 0026), or meanwhile (RFC 0028).
+//! Hosts that come back after their data was rebuilt on the others, or meanwhile (docs/design/disks.md#returning-disks).
 
 use serde_json::{Value, json};
 use xsan_gateway::nbd::proto::command;
@@ -429,7 +429,9 @@ async fn a_disk_that_rejected_writes_for_a_while_returns_without_a_restart() {
     let mut hosts = Hosts::with_devices_of(3, "512MiB");
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     let disk = hosts.dir(3).join("device.img");
-    let Some(fault) = Immutable::new(disk.clone()) else { return eprintln!("skipped: chattr +i has no effect here") };
+    let Some(fault) = Immutable::new(disk.clone()) else {
+        return xsan_tests::tools::skipped("chattr +i has no effect here");
+    };
     fill(&hosts, 16 * MIB, 7).await;
     eventually(60, "the disk has failed", || match hosts.run(1, &["health"]).stdout {
         health if health.contains("DEVICE_FAILED") => Ok(()),

@@ -1,4 +1,4 @@
-//! The index of a volume is damaged beyond what its pool survives, and its data is not (RFC 0036).
+//! The index of a volume is damaged beyond what its pool survives, and its data is not (docs/design/index.md#salvage).
 
 use serde_json::{Value, json};
 use std::cmp::Reverse;

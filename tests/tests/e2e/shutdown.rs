@@ -1,4 +1,4 @@
-//! A cluster that was stopped in order starts in any order, with nothing suspect (docs/design/outages.md).
+//! A cluster that was stopped in order starts in any order, with nothing suspect (docs/design/hosts.md#shutting-down-a-cluster).
 
 use serde_json::json;
 use xsan_tests::{Guest, Hosts, Random, within};

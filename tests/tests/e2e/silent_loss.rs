@@ -1,4 +1,4 @@
-//! A flushed block reads correctly or returns an error, however many hosts were replaced (RFC 0034).
+//! A flushed block reads correctly or returns an error, however many hosts were replaced (docs/design/writes.md#lost-rows).
 
 use futures::future::join_all;
 use serde_json::json;

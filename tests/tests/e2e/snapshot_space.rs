@@ -1,4 +1,4 @@
-//! Snapshots cost the blocks that they need, and the space figures say what then happens (RFC 0046).
+//! Snapshots cost the blocks that they need, and the space figures say what then happens (docs/design/space.md#packs).
 
 use serde_json::Value;
 use xsan_tests::cluster::Guest;

@@ -206,8 +206,9 @@ fn a_snapshot_of_a_file_system_in_use_mounts_and_is_clean() {
     let guest = match FileSystem::make(Kind::Ext4, "busy", &socket, &dir, Random::of_test()) {
         Ok(guest) => guest,
         Err(reason) => {
-            println!("NOT TRIED: file systems of guests cannot be mounted here (root, FUSE, loop devices): {reason}");
-            assert!(std::env::var_os("CI").is_none(), "CI must be able to mount file systems: {reason}");
+            xsan_tests::tools::skipped(&format!(
+                "file systems of guests cannot be mounted here (root, FUSE, loop devices): {reason}"
+            ));
             return;
         }
     };

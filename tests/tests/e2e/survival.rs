@@ -1,4 +1,4 @@
-//! Every command gives the same answer about what survives, and its advice works (RFC 0042).
+//! Every command gives the same answer about what survives, and its advice works (docs/design/management.md#survival).
 
 use serde_json::{Value, json};
 use std::io::{Read, Write};

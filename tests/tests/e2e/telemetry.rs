@@ -1,4 +1,4 @@
-//! The history, the health of disks and the shared status (RFC 0063).
+//! The history, the health of disks and the shared status (docs/design/management.md#telemetry).
 
 use raft_meta::MetaState;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! Volumes as virtio disks: what QEMU does, without a guest. Real ones: `benches/guests.py --virtio`.
+//! Volumes as virtio disks: what QEMU does, without a guest.
 
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;

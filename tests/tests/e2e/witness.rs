@@ -1,4 +1,4 @@
-//! Two hosts and a witness (RFC 0084), in network namespaces.
+//! Two hosts and a witness (docs/design/hosts.md#the-witness), in network namespaces.
 
 use serde_json::Value;
 use std::sync::{Arc, Mutex};

@@ -8,7 +8,7 @@ use serde::Serialize;
 use std::fs::File;
 use std::path::PathBuf;
 use std::time::Duration;
-use xsan_api::ApiError;
+use xsan_api::{ApiError, command};
 use xsan_env::Env;
 use xsan_types::ErrorKind;
 
@@ -71,7 +71,9 @@ pub fn info(name: &ExportName) -> Result<Option<Info>, ApiError> {
     let device = device_of(name, status.as_ref());
     let (state, reason) = match status {
         Some(status) if status.is_running() || status.state == State::Stopped => (status.state, status.reason),
-        _ => (State::Stopped, Some(format!("its process does not run; `xsan volume map {name}` starts it"))),
+        _ => {
+            (State::Stopped, Some(format!("its process does not run; `{}` starts it", command!("volume map {}", name))))
+        }
     };
     Ok(Some(Info {
         name: name.clone(),
@@ -131,7 +133,11 @@ pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info,
         Some(old) if old.identity != mapping.identity => remove(env, name, Some(CLOSE_TIMEOUT)).await?,
         Some(old) if (&old.source, old.read_only) != (&mapping.source, mapping.read_only) => {
             let message = format!("{name} is already mapped with other options");
-            return Err(ApiError::new(ErrorKind::Exists, message, &format!("run `xsan volume unmap {name}` first")));
+            return Err(ApiError::new(
+                ErrorKind::Exists,
+                message,
+                &format!("run `{}` first", command!("volume unmap {}", name)),
+            ));
         }
         Some(old) => mapping.automatic &= old.automatic,
         None => {}
@@ -216,8 +222,9 @@ async fn remove(env: &Env, name: &ExportName, patience: Option<Duration>) -> Res
         if !env.blocking(disconnect).await.map_err(io_error(format!("cannot unmap {name}")))? {
             let link = name.link().display().to_string();
             let advice = format!(
-                "unmount it and stop its users (see `lsblk {link}` and `fuser -vm {link}`); `xsan volume unmap {name} --force` \
-                 makes their I/O fail instead"
+                "unmount it and stop its users (see `lsblk {link}` and `fuser -vm {link}`); `{}` \
+                 makes their I/O fail instead",
+                command!("volume unmap {} --force", name)
             );
             return Err(ApiError::new(ErrorKind::Invalid, format!("{link} is in use"), &advice));
         }

@@ -1,4 +1,5 @@
-//! Volumes as block devices of this host, through the kernel's NBD driver (RFC 0082, docs/use/block-devices.md).
+//! Volumes as block devices of this host, through the kernel's NBD driver
+//! (docs/design/ownership.md#mapped-devices, docs/use/block-devices.md).
 //!
 //! Each device has a process, its *mapper*, which relays the kernel's requests to a daemon and reconnects when necessary.
 //! This crate is a client of the daemon, and prints nothing.

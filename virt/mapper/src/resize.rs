@@ -1,4 +1,4 @@
-//! Resizes a device that is in use (RFC 0082).
+//! Resizes a device that is in use (docs/design/ownership.md#mapped-devices).
 //!
 //! Newer kernels wait for all requests in flight, under a lock that also excludes a new socket. That wait must not depend on the
 //! cluster, so the queue is drained first, without that lock. Whatever waits in the kernel is a child process: a mapper that is

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use xsan_api::client::Client;
-use xsan_api::{ApiError, FencedClients, route};
+use xsan_api::{ApiError, FencedClients, command, route};
 use xsan_env::{Env, Stream, input};
 use xsan_gateway::client::{ClientError, Description, Negotiation};
 use xsan_gateway::gate::{DEVICE_SUFFIX, READ_ONLY_SUFFIX};
@@ -45,7 +45,7 @@ fn refused(kind: ErrorKind, message: String, advice: &str) -> Failure {
 }
 
 fn fenced(name: &ExportName) -> Failure {
-    let advice = format!("unmount the device, and run `xsan volume unmap {name}`");
+    let advice = format!("unmount the device, and run `{}`", command!("volume unmap {}", name));
     (Obstacle::Fenced, ApiError::new(ErrorKind::Fenced, FencedClients::REFUSAL, &advice))
 }
 
@@ -140,7 +140,8 @@ pub async fn connect(
     let check = |export: &Description| {
         let message = format!("the name {name} now belongs to another volume or snapshot");
         let advice = format!(
-            "if the mapped one is in the trash, restore it under that name; otherwise run `xsan volume unmap {name} --force`"
+            "if the mapped one is in the trash, restore it under that name; otherwise run `{}`",
+            command!("volume unmap {} --force", name)
         );
         (identity_of(export)? == mapping.identity)
             .then_some(())

@@ -1,5 +1,5 @@
-//! What the storage plugin for Proxmox VE does (RFC 0082, docs/install/proxmox.md). The plugin itself, in `plugin`, only translates
-//! Proxmox's calls into `xsan proxmox` commands.
+//! What the storage plugin for Proxmox VE does (docs/design/ownership.md#proxmox-ve, docs/install/proxmox.md).
+//! The plugin itself, in `plugin`, only translates Proxmox's calls into `xsan proxmox` commands.
 //!
 //! This crate is a client of the daemon, and prints nothing.
 #![forbid(unsafe_code)]

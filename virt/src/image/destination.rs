@@ -1,4 +1,4 @@
-//! A volume that is being filled. It is marked as incomplete until all its data is flushed (RFC 0049).
+//! A volume that is being filled. It is marked as incomplete until all its data is flushed (docs/design/ownership.md#incomplete-volumes).
 
 use super::copy::{Disk, Piece, REQUESTS};
 use super::source::{WHOLE_DISK, mapped};
@@ -10,7 +10,7 @@ use tokio::sync::mpsc::Receiver;
 use xsan_api::client::Client;
 use xsan_api::{
     ChangeVolume, CreateVolume, DeleteVolume, Done, MarkComplete, MarkIncomplete, PREPARATION, TOKEN_SEPARATOR,
-    VolumeInfo, route,
+    VolumeInfo, command, route,
 };
 use xsan_env::os::OsRuntime;
 use xsan_gateway::client::ClientError;
@@ -110,7 +110,7 @@ impl Destination {
         if size > volume.size {
             let (image, space) = (format_bytes(size), format_bytes(volume.size));
             let text = format!("the image ({image}) is larger than volume {name} ({space})");
-            return Err(error(Invalid, text, &format!("xsan volume resize {name} --size {size}")));
+            return Err(error(Invalid, text, &command!("volume resize {} --size {}", name, size).to_string()));
         }
         check_key(client, &volume).await?;
         let abandoned = volume.incomplete.as_ref();
@@ -261,12 +261,16 @@ impl Destination {
         let name = &self.volume.name;
         if self.is_written {
             return format!(
-                "volume {name} has all its data; if it is still marked as incomplete, run `xsan volume accept {name}`"
+                "volume {name} has all its data; if it is still marked as incomplete, run `{}`",
+                command!("volume accept {}", name)
             );
         }
         match OsRuntime::current().timeout(UNDO_TIMEOUT, self.clean_up()).await {
             Some(Ok(outcome)) => format!("volume {name} {outcome}"),
-            _ => format!("volume {name} is incomplete; delete it with `xsan volume delete {name} --yes --force --now`"),
+            _ => format!(
+                "volume {name} is incomplete; delete it with `{}`",
+                command!("volume delete {} --yes --force --now", name)
+            ),
         }
     }
 
@@ -301,7 +305,7 @@ impl Destination {
         let token = volume.incomplete.as_ref().map(|mark| mark.token);
         if volume.id != self.volume.id || token != self.token || volume.size < self.volume.size {
             let text = format!("volume {name} was replaced, shrunk, accepted or taken over by another command");
-            return Err(error(NotFound, text, &format!("see `xsan volume stat {name}`")));
+            return Err(error(NotFound, text, &format!("see `{}`", command!("volume stat {}", name))));
         }
         Ok(volume)
     }
@@ -347,7 +351,7 @@ pub(super) fn name_taken(volume: &VolumeInfo, advice: &str) -> Error {
 }
 
 fn in_use(name: &str) -> Error {
-    let next = format!("detach it from its guest first: `xsan virt detach GUEST {name}`");
+    let next = format!("detach it from its guest first: `{}`", command!("virt detach GUEST {}", name));
     error(Invalid, format!("volume {name} is in use"), &next)
 }
 

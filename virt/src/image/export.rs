@@ -17,8 +17,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use tempfile::TempPath;
-use xsan_api::VolumeInfo;
 use xsan_api::client::Client;
+use xsan_api::{VolumeInfo, command};
 use xsan_types::ErrorKind::{Exists, Invalid, Unavailable};
 
 /// What to export, and where to.
@@ -137,9 +137,11 @@ fn format(options: &ExportOptions) -> Result<Format, Error> {
 }
 
 fn torn(text: String, options: &ExportOptions) -> Error {
-    let (name, file) = (&options.volume, xsan_env::quote::shell(&options.file));
+    let (name, file) = (&options.volume, options.file.display());
     let next = format!(
-        "shut down the guest, or export a snapshot: `xsan snapshot create {name} --name now && xsan volume export {name}@now {file}`"
+        "shut down the guest, or export a snapshot: `{} && {}`",
+        command!("snapshot create {} --name now", name),
+        command!("volume export {}@now {}", name, file)
     );
     error(Unavailable, text, &next)
 }
@@ -196,7 +198,8 @@ impl PartialFile {
                 return Err(error(Exists, format!("{shown} already exists"), "pass --force to overwrite it"));
             }
             Ok(found) if !found.is_file() => {
-                let next = format!("xsan volume export {} - > {}", options.volume, xsan_env::quote::shell(file));
+                let next =
+                    format!("{} > {}", command!("volume export {} -", options.volume), xsan_env::quote::shell(file));
                 return Err(error(Invalid, format!("{shown} is not a regular file"), &next));
             }
             _ => {}

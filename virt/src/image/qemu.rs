@@ -226,8 +226,12 @@ fn failed(what: &str, cause: &std::io::Error) -> Error {
 
 fn refusal(said: &str) -> Error {
     let lines = said.lines().map(|line| line.trim_start_matches("qemu-nbd: ").trim_start_matches("qemu-img: ").trim());
-    let said = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(" ");
-    let (kind, next) = match &said {
+    let lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
+    let said = lines.join(" ");
+    // QEMU reports errors only as text. The names of files come before the cause, in quotes, or in brackets in a hint.
+    let causes = lines.iter().map(|line| line.rsplit_once("': ").map_or(*line, |(_, cause)| cause));
+    let causes: Vec<&str> = causes.map(|cause| cause.split(['\'', '[']).next().unwrap_or(cause)).collect();
+    let (kind, next) = match causes.join(" ") {
         said if said.contains("been truncated")
             || said.contains("File truncated")
             || said.contains("Invalid footer") =>
@@ -240,4 +244,21 @@ fn refusal(said: &str) -> Error {
         _ => (Invalid, "run `qemu-img check` on the image for details"),
     };
     error(kind, format!("QEMU: {said}"), next)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_an_image_does_not_decide_the_kind_of_an_error() {
+        let kind = |name: &str, cause: &str| match refusal(&format!("qemu-img: Could not open '{name}': {cause}")) {
+            Error::Refused(refusal) => refusal.kind,
+            other => panic!("{other}"),
+        };
+        for name in ["a.qcow2", "No space left.qcow2", "x': File truncated"] {
+            assert_eq!(kind(name, "Unsupported qcow2 feature(s): Unknown incompatible feature: 40"), "invalid");
+            assert_eq!(kind(name, "No such file or directory"), "not_found");
+        }
+    }
 }

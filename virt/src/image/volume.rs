@@ -5,11 +5,12 @@ use super::reason;
 use crate::error::{Error, error};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{Done, VolumeInfo, route};
+use xsan_api::{Done, VolumeInfo, command, route};
 use xsan_env::net::Stream;
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Connect};
 use xsan_gateway::gate::READ_ONLY_SUFFIX;
+use xsan_gateway::nbd::proto::option_reply;
 use xsan_types::ErrorKind::{Closed, Invalid, NoSpace, NotFound, Unavailable};
 
 /// A volume is in use if it has clients in this many polls; at the first, they may be about to disconnect.
@@ -81,25 +82,24 @@ pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> 
     let export = if export.contains('@') { export } else { name };
     let Some(connected) = os::OsRuntime::current().timeout(OPEN_WITHIN, connected).await else {
         let text = format!("{export} could not be opened within {} s", OPEN_WITHIN.as_secs());
-        let advice =
-            format!("check `xsan health`; if its takeover is only slow, run `xsan volume attach {name}` first");
+        let advice = format!(
+            "check `xsan health`; if its takeover is only slow, run `{}` first",
+            command!("volume attach {}", name)
+        );
         return Err(error(Unavailable, text, &advice));
     };
     connected.map_err(|cause| match &cause {
-        ClientError::Refused { message, .. } if message.contains("is served by") => error(
+        ClientError::Refused { kind: option_reply::ERR_POLICY, message, .. } => error(
             Unavailable,
             format!("{export}: {message}"),
             &format!(
-                "run the command on the host that serves the volume, or move it here with `xsan volume attach {name}`"
-            ),
+                "check `xsan health`; if another host serves the volume, run the command on that host, or move it here with \
+                 `{}`", command!("volume attach {}", name)),
         ),
-        ClientError::Refused { message, .. } if message.contains("cannot be served") => {
-            error(Unavailable, format!("{export}: {message}"), "check `xsan health`")
-        }
         ClientError::Refused { .. } if export != name && cause.kind() == NotFound => error(
             NotFound,
             format!("snapshot {export} does not exist"),
-            &format!("list the snapshots with `xsan snapshot list {name}`"),
+            &format!("list the snapshots with `{}`", command!("snapshot list {}", name)),
         ),
         _ => of_volume(export, &cause),
     })

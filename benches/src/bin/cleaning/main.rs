@@ -1,4 +1,4 @@
-//! What cleaning copies (RFC 0013): the real engine over a store in memory, overwritten at random. Beside it stands an
+//! What cleaning copies (docs/design/space.md#cleaning): the real engine over a store in memory, overwritten at random. Beside it stands an
 //! oracle that knows when each block is written next.
 //!
 //! Run: `cargo run --release -p xsan-benches --bin cleaning`. Needs 1 GiB of memory and some minutes.

@@ -35,6 +35,8 @@ pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
         .filter(|problem| problem["severity"] == "warning" || problem["severity"] == "error")
         // True while a host is drained, which leaves no spare one.
         .filter(|problem| problem["code"] != "REBUILD_SPACE_LOW")
+        // True after a host has failed during a scrub. The steps check the results of their own jobs.
+        .filter(|problem| problem["code"] != "JOB_FAILED")
         .cloned()
         .collect())
 }

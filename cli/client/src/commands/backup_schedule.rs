@@ -9,7 +9,8 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{
-    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, SetBackupSchedule, route,
+    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, SetBackupSchedule, command,
+    route,
 };
 use xsan_backup_client::Commands;
 use xsan_env::os;
@@ -196,7 +197,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     let old = list(client).await?.into_iter().find(|info| info.name == args.name);
     let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
     if let Some(old) = old {
-        let command = format!("xsan backup schedule set {}", args.name);
+        let command = command!("backup schedule set {}", args.name).to_string();
         super::retention::warn_if_shorter("backups", &command, rule(&old), rule(&set.schedule));
         let (before, after) = (old.time_zone.as_deref(), set.schedule.time_zone.as_deref());
         super::retention::warn_if_zone_changed("backups", &command, rule(&old), before, after);
@@ -207,7 +208,8 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     if !set.unchecked_nodes.is_empty() {
         let (nodes, name) = (set.unchecked_nodes.join(", "), args.name);
         output::remark(&format!(
-            "warning: offline nodes were not checked ({nodes}); when they are back, run `xsan backup schedule set {name}`"
+            "warning: offline nodes were not checked ({nodes}); when they are back, run `{}`",
+            command!("backup schedule set {}", name)
         ));
     }
     Ok(())
@@ -232,7 +234,7 @@ async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun
     let mut announced = None;
     loop {
         let info = find(client, name).await?;
-        let advice = format!("the cluster will try again; see `xsan backup schedule show {name}`");
+        let advice = format!("the cluster will try again; see `{}`", command!("backup schedule show {}", name));
         if let Some(BackupRun { node, error: Some(error), .. }) = info.last_failure.filter(|it| it.attempt >= attempt) {
             return Err(refused("unavailable", format!("schedule {name} failed on node {node}: {error}"), &advice));
         }

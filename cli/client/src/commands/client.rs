@@ -11,7 +11,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{ClientInfo, CreateClient, Done, IssuedCertificate, RotateClient, route};
+use xsan_api::{ClientInfo, CreateClient, Done, IssuedCertificate, RotateClient, command, route};
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
@@ -117,11 +117,13 @@ async fn issue(
         true => client.post("/v1/clients", &CreateClient { name: name.clone(), public_key }).await?,
         false => client.post(&route!("/v1/clients/{}/rotate", name), &RotateClient { public_key }).await?,
     };
-    files.install(&issued).map_err(|failure| failure.and(&format!("then run `xsan client rotate {name}`")))?;
+    files
+        .install(&issued)
+        .map_err(|failure| failure.and(&format!("then run `{}`", command!("client rotate {}", name))))?;
     let next = match (is_new, issued.client.certificates.len()) {
-        (true, _) => format!("\nadmit it with `xsan grant add VOLUME --client {name}`"),
+        (true, _) => format!("\nadmit it with `{}`", command!("grant add VOLUME --client {}", name)),
         (false, 1) => String::new(),
-        (false, _) => format!("\nrestart or migrate its guests, then run `xsan client retire {name}`"),
+        (false, _) => format!("\nrestart or migrate its guests, then run `{}`", command!("client retire {}", name)),
     };
     let text = format!("the key and certificates of client {name} are in {}{next}", dir.display());
     output::done(output, &json!({ "client": issued.client, "dir": dir.display().to_string() }), &text);

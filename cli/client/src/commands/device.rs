@@ -6,8 +6,8 @@ use super::{Failure, Output, classes, consent, moves, output, warnings};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{AVOID_DATA_LOSS, DiskHealth, NodeStatus, Overview, latency_in_words};
 use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, RemovedDevice, SetDeviceClass, route};
+use xsan_api::{DiskHealth, NodeStatus, Overview, command, latency_in_words};
 use xsan_env::os;
 
 /// After so many attempts to remove a device, the command says that it is waiting: there is no move whose progress it could show.
@@ -184,7 +184,10 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
                     )
                 }
                 RemovedDevice::Leaving => {
-                    format!("device {old} is being evacuated; run `xsan device remove {old}` later to finish")
+                    format!(
+                        "device {old} is being evacuated; run `{}` later to finish",
+                        command!("device remove {}", old)
+                    )
                 }
             };
             output::done(output, &added, &text);
@@ -223,7 +226,7 @@ async fn removal_request(
         let path = route!("/v1/devices/{}/data-loss", id) + query;
         let accepted = consent::to_loss(client, &path, accept_data_loss).await;
         let may_copy = device.failed && !consent.copy_first && !force;
-        let lacks_consent = |error: ApiError| error.next_step.as_deref() == Some(AVOID_DATA_LOSS);
+        let lacks_consent = |error: ApiError| error.code == xsan_api::ErrorCode::WouldLoseData.name();
         accept_data_loss =
             accepted.map_err(|failure| match may_copy && failure.error().is_some_and(lacks_consent) {
                 true => failure.and("if the disk can still be read, use --accept-data-loss with --copy-first"),

@@ -7,7 +7,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{Done, Job, JobStatus, NodeStatus, PauseJob, ScrubStarted, route};
+use xsan_api::{Done, Job, JobStatus, NodeStatus, PauseJob, ScrubStarted, command, route};
 use xsan_env::os;
 use xsan_types::format_bytes;
 
@@ -75,7 +75,7 @@ pub async fn job(client: &Client, command: JobCommand, output: Output) -> Result
 async fn pause(client: &Client, job: Job, paused: bool, output: Output) -> Result<(), Failure> {
     let done: Done = client.patch(&route!("/v1/jobs/{}", job), &PauseJob { paused }).await?;
     let text = match paused {
-        true => format!("{job} paused; resume with `xsan job resume {job}`"),
+        true => format!("{job} paused; resume with `{}`", command!("job resume {}", job)),
         false => format!("{job} resumed"),
     };
     output::done(output, &done, &text);

@@ -4,7 +4,7 @@ use super::output::{self, line};
 use super::{Failure, Output};
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{HostKeys, KeyRotation, KeyStatus, RotateKey};
+use xsan_api::{HostKeys, KeyRotation, KeyStatus, RotateKey, command};
 
 pub async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let status: KeyStatus = client.get("/v1/keys").await?;
@@ -47,5 +47,5 @@ fn print_rotation(rotation: &KeyRotation) {
         );
     }
     line!("keep key {}: a recovery from the metadata on {} could need it", retiring.join(", "), waits_for.join(", "));
-    line!("bring these back or replace them, and run `xsan key rotate --to {current}`");
+    line!("bring these back or replace them, and run `{}`", command!("key rotate --to {}", current));
 }

@@ -6,7 +6,7 @@ use super::{Failure, Output};
 use serde::Serialize;
 use std::time::Duration;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{LostData, LostRange, Unreadable, route};
+use xsan_api::{LostData, LostRange, Unreadable, command, route};
 use xsan_env::os::OsRuntime;
 use xsan_types::format_bytes;
 
@@ -91,7 +91,7 @@ fn print_known(name: &str, known: &LostData) {
     } else {
         line!("volume {name} has no known data loss");
     }
-    line!("to list exactly the unreadable ranges, run `xsan volume lost {name} --read`");
+    line!("to list exactly the unreadable ranges, run `{}`", command!("volume lost {} --read", name));
 }
 
 const PAUSED_GUEST: &str = "a libvirt guest that reads them pauses again after each resume; to give it an I/O error instead, \
@@ -102,7 +102,10 @@ fn print_salvage_advice(name: &str, known: &LostData) {
         true => format!("some data of volume {name} may still be on the disks"),
         false => format!("the index of volume {name} is damaged, but the data may be intact"),
     };
-    line!("{state}: `xsan volume salvage {name} {name}-salvaged` copies what can be read into a new volume");
+    line!(
+        "{state}: `{}` copies what can be read into a new volume",
+        command!("volume salvage {} {}-salvaged", name, name)
+    );
 }
 
 fn print_read(name: &str, read: &Read) {
@@ -131,7 +134,8 @@ fn print_read(name: &str, read: &Read) {
     };
     if !read.known.ranges.iter().all(is_unreadable) {
         line!(
-            "some readable ranges have no redundancy until they are overwritten; `xsan volume lost {name}` lists them"
+            "some readable ranges have no redundancy until they are overwritten; `{}` lists them",
+            command!("volume lost {}", name)
         );
     }
 }

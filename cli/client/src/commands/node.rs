@@ -10,7 +10,7 @@ use xsan_api::client::{Client, ClientError};
 use xsan_api::text::counted;
 use xsan_api::{
     ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, MovingJournals, Outlook, RemovedNode,
-    RenameNode, StopNode, VolumeInfo, route,
+    RenameNode, StopNode, VolumeInfo, command, route,
 };
 use xsan_env::os;
 
@@ -166,7 +166,11 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
         }
         NodeCommand::Stop { name, crash } => {
             let done: Done = client.post(&route!("/v1/nodes/{}/stop", name), &StopNode { crash }).await?;
-            output::done(output, &done, &format!("node {name} stopped; start it again with `xsan node start {name}`"));
+            output::done(
+                output,
+                &done,
+                &format!("node {name} stopped; start it again with `{}`", command!("node start {}", name)),
+            );
         }
         NodeCommand::Start { name } => {
             let done: Done = client.post(&route!("/v1/nodes/{}/start", name), &Done {}).await?;
@@ -313,6 +317,7 @@ fn guests_left(status: &ClusterStatus, name: &str) -> Option<String> {
     let used: Vec<&str> = status.volumes.iter().filter(is_used).map(|volume| volume.name.as_str()).collect();
     let (first, all) = (used.first()?, used.join(", "));
     Some(format!(
-        "still serves {all} to guests; migrate them to another host first (on that host: `xsan volume attach {first}`)"
+        "still serves {all} to guests; migrate them to another host first (on that host: `{}`)",
+        command!("volume attach {}", first)
     ))
 }

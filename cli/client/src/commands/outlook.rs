@@ -5,7 +5,8 @@ use serde::Serialize;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ClusterStatus, CreatePool, CreatedPool, FailureDomain, PoolStatus, SchemeOutlook, Schemes, VolumeInfo, route,
+    ClusterStatus, CreatePool, CreatedPool, FailureDomain, PoolStatus, SchemeOutlook, Schemes, VolumeInfo, command,
+    route,
 };
 use xsan_api::{missing_rebuild_default, unusable_capacity};
 use xsan_types::format_bytes;
@@ -92,12 +93,13 @@ pub(super) async fn warn_of_default_pool(client: &Client, volume: &VolumeInfo) -
     if let Some(other) = pools.iter().find(|pool| pool.encrypt && !volume.encryption.is_on()) {
         let (name, pool, other) = (&volume.name, &volume.pool, &other.name);
         output::remark(&format!(
-            "warning: volume {name} is not encrypted, because the default pool is {pool}; to change that, run `xsan volume set {name} --pool {other}`"
+            "warning: volume {name} is not encrypted, because the default pool is {pool}; to change that, run `{}`",
+            command!("volume set {} --pool {}", name, other)
         ));
     }
     if details.pool_tolerates == 0 && details.nodes > 1 {
         let advice = match details.redundant_pool {
-            Some(pool) => format!("move the volume with `xsan volume set {} --pool {pool}`", volume.name),
+            Some(pool) => format!("move the volume with `{}`", command!("volume set {} --pool {}", volume.name, pool)),
             None => "create a redundant pool with `xsan pool create --replicas 2`".to_owned(),
         };
         output::remark(&format!(

@@ -3,11 +3,11 @@
 pub use crate::line;
 pub use crate::output::*;
 use xsan_api::text::{counted, time_of};
-use xsan_api::unusable_capacity;
 use xsan_api::{
     ClusterStatus, DeviceInfo, Event, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus, Problem,
     RepairWait, SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
 };
+use xsan_api::{command, unusable_capacity};
 use xsan_types::format_bytes;
 
 /// `stalled` stands for lost data as well, though nothing waits then.
@@ -403,8 +403,8 @@ pub(super) fn pool(pool: &PoolStatus) {
     match pool.rebuild_after_seconds {
         Some(seconds) => line!("rebuild    after a host or disk has been offline for {}", duration(seconds)),
         None => line!(
-            "rebuild    manual only; automate it with `xsan pool set {} --rebuild-after 10m`",
-            pool.index_of.as_ref().unwrap_or(&pool.name)
+            "rebuild    manual only; automate it with `{}`",
+            command!("pool set {} --rebuild-after 10m", pool.index_of.as_ref().unwrap_or(&pool.name))
         ),
     }
     if let Some(priority) = &pool.rebuild_priority {

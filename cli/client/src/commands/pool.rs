@@ -5,7 +5,7 @@ use super::{Failure, Output, arguments, classes, outlook, output, policy, tier};
 use clap::{ArgGroup, Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::{
-    ChangePool, CreatePool, CreatedPool, Done, FailureDomain, OnFull, SetPoolClasses, UnprotectedWrites, route,
+    ChangePool, CreatePool, CreatedPool, Done, FailureDomain, OnFull, SetPoolClasses, UnprotectedWrites, command, route,
 };
 use xsan_types::Scheme;
 
@@ -166,7 +166,7 @@ async fn check_reserve_is_on(client: &Client, pool: &str) -> Result<(), Failure>
     if client.status().await?.pool(pool)?.rebuild_reserve {
         return Ok(());
     }
-    let advice = format!("upgrade all hosts, then run `xsan pool set {pool} --rebuild-reserve`");
+    let advice = format!("upgrade all hosts, then run `{}`", command!("pool set {} --rebuild-reserve", pool));
     Err(Failure::Usage(
         format!("pool {pool} has no rebuild reserve, because the daemon does not support it; {advice}"),
         None,
@@ -277,7 +277,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 ),
             });
             let reserve = rebuild_reserve.map(|is_on| match is_on {
-                true => format!("the rebuild reserve is on; `xsan pool stat {name}` shows what it covers"),
+                true => format!("the rebuild reserve is on; `{}` shows what it covers", command!("pool stat {}", name)),
                 false => "the rebuild reserve is off".to_owned(),
             });
             let unprotected = unprotected_writes.map(|to| format!("unprotected writes: {to}"));

@@ -5,7 +5,7 @@ use crate::{Failure, Output, output};
 use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{BackupInfo, CreateRepository, Done, RepositoryInfo, route};
+use xsan_api::{BackupInfo, CreateRepository, Done, RepositoryInfo, command, route};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -43,7 +43,8 @@ pub(super) async fn run(client: &Client, command: RepositoryCommand, output: Out
     let yes_or_no = |is: bool| if is { "yes" } else { "no" }.to_owned();
     match command {
         RepositoryCommand::Add { name, place, key_file } => {
-            let text = format!("repository {name} added; use it with `xsan job backup VOLUME --to {name}`");
+            let text =
+                format!("repository {name} added; use it with `{}`", command!("job backup VOLUME --to {}", name));
             let added: RepositoryInfo =
                 client.post("/v1/repositories", &CreateRepository { name, place, key_file }).await?;
             output::done(output, &added, &text);

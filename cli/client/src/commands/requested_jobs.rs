@@ -5,7 +5,7 @@ use crate::{Failure, Output, output, refused};
 use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{CreateBackup, Done, JobInfo, JobKind, JobState, RestoreBackup, route};
+use xsan_api::{CreateBackup, Done, JobInfo, JobKind, JobState, RestoreBackup, command, route};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -47,7 +47,7 @@ pub enum RequestedCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// List the jobs that users have started, running or of the last week, with their IDs and results.
+    /// List the running jobs, those of the last week, and the last ones of each backup schedule, with their IDs and results.
     History,
     /// Wait for the end of a job. Fails unless the job succeeds.
     Wait {
@@ -57,6 +57,12 @@ pub enum RequestedCommand {
     },
     /// Cancel a job.
     Cancel {
+        /// ID of the job.
+        #[arg(value_parser = name)]
+        id: String,
+    },
+    /// Stop reporting a failed job as a health problem.
+    Dismiss {
         /// ID of the job.
         #[arg(value_parser = name)]
         id: String,
@@ -81,6 +87,11 @@ pub(super) async fn run(client: &Client, command: RequestedCommand, output: Outp
         }
         RequestedCommand::Wait { id } => (client.get(&route!("/v1/jobs/{}", id)).await?, false),
         RequestedCommand::Cancel { id } => (client.post(&route!("/v1/jobs/{}/cancel", id), &Done {}).await?, true),
+        RequestedCommand::Dismiss { id } => {
+            let job: JobInfo = client.post(&route!("/v1/jobs/{}/dismiss", id), &Done {}).await?;
+            output::done(output, &job, &format!("job {id} is no longer reported as a problem"));
+            return Ok(());
+        }
         RequestedCommand::History => {
             let jobs: Vec<JobInfo> = client.get("/v1/jobs").await?;
             output::list(output, &jobs, "no jobs", &["id", "job", "subject", "started", "by", "state"], &[], |it| {
@@ -95,7 +106,7 @@ pub(super) async fn run(client: &Client, command: RequestedCommand, output: Outp
         if output == Output::Text && std::mem::replace(&mut shown, state(&job)) != shown {
             output::remark(&format!("job {}: {shown}", job.id));
         }
-        let rest = format!("the job continues; follow it on any host with `xsan job wait {}`", job.id);
+        let rest = format!("the job continues; follow it on any host with `{}`", command!("job wait {}", job.id));
         job =
             client.get(&route!("/v1/jobs/{}?wait=3", job.id)).await.map_err(|error| Failure::from(error).and(&rest))?;
     }

@@ -1,6 +1,7 @@
-//! `xsan policy reservable`: the IOPS that policies can reserve (RFC 0022).
+//! `xsan policy reservable`: the IOPS that policies can reserve (docs/design/scheduling.md#iops-reservations).
 //!
-//! The measured volume has the mark of a benchmark's volume (RFC 0049), so [`remove_leftovers`] deletes it after a kill.
+//! The measured volume has the mark of a benchmark's volume (docs/design/ownership.md#incomplete-volumes), so [`remove_leftovers`] deletes
+//! it after a kill.
 
 use super::arguments::{count, name};
 use super::image::{Disk, of_volume, open, too_little_room, unless_interrupted};

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{
-    ChangeVolume, ClusterStatus, Done, Doubtful, NodeStatus, SalvageStatus, SalvageVolume, Salvaged, route,
+    ChangeVolume, ClusterStatus, Done, Doubtful, NodeStatus, SalvageStatus, SalvageVolume, Salvaged, command, route,
 };
 use xsan_env::os::OsRuntime;
 use xsan_types::format_bytes;
@@ -61,7 +61,8 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
     warn_of_offline_disks(&status);
     let incomplete: String = new.chars().take(STEM_CHARS_MAX).chain(INCOMPLETE.chars()).collect();
     let if_taken = format!(
-        "if no salvage is running, an interrupted one left it behind; remove it with `xsan volume delete {incomplete} --now`"
+        "if no salvage is running, an interrupted one left it behind; remove it with `{}`",
+        command!("volume delete {} --now", incomplete)
     );
     let size = size.unwrap_or(source_size);
     let mut target = Destination::create(client, &incomplete, size, settings.into(), "salvage", &if_taken).await?;

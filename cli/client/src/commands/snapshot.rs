@@ -7,7 +7,7 @@ use clap::{ArgGroup, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::{
     ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule,
-    SnapshotInfo, route,
+    SnapshotInfo, command, route,
 };
 use xsan_types::format_bytes;
 
@@ -183,7 +183,8 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
                 }
                 Some(kept) => format!(
                     "volume {volume} rolled back to {snapshot}. Its index was lost, so a clone has replaced it. The damaged volume and \
-                     all its snapshots are now {kept}; `xsan volume salvage {kept} {volume}-salvaged` copies its newer data"
+                     all its snapshots are now {kept}; `{}` copies its newer data",
+                    command!("volume salvage {} {}-salvaged", kept, volume)
                 ),
             };
             let resized =
@@ -224,7 +225,7 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
         None => before.schedule_time_zone.clone(),
     };
     if let Some(old) = before.schedule {
-        let command = format!("xsan snapshot schedule {volume}");
+        let command = command!("snapshot schedule {}", volume).to_string();
         retention::warn_if_shorter("snapshots", &command, old, new);
         retention::warn_if_zone_changed(
             "snapshots",
@@ -244,7 +245,8 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
     output::done(output, &done, &text);
     if before.state == "idle" {
         output::remark(&format!(
-            "no node serves volume {volume}, so the schedule starts when a client connects or you run `xsan volume attach {volume}`"
+            "no node serves volume {volume}, so the schedule starts when a client connects or you run `{}`",
+            command!("volume attach {}", volume)
         ));
     }
     Ok(())

@@ -6,7 +6,7 @@ use crate::{Failure, Output, output};
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{CreateTenant, Done, TenantInfo, TenantSettings, route};
+use xsan_api::{CreateTenant, Done, TenantInfo, TenantSettings, command, route};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -92,7 +92,8 @@ pub async fn run(client: &Client, command: TenantCommand, output: Output) -> Res
     match command {
         TenantCommand::Create { name, adopt, limits } => {
             let text = format!(
-                "tenant {name} created; give it a token with `xsan api-token create NAME --role operator --tenant {name}`"
+                "tenant {name} created; give it a token with `{}`",
+                command!("api-token create NAME --role operator --tenant {}", name)
             );
             let tenant: TenantInfo =
                 client.post("/v1/tenants", &CreateTenant { name, adopt, settings: limits.into() }).await?;

@@ -4,7 +4,7 @@ use super::{Failure, Output, output};
 use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, in_words, time_of};
-use xsan_api::{Done, SetTier, TierInfo, TierScrub, route};
+use xsan_api::{Done, SetTier, TierInfo, TierScrub, command, route};
 use xsan_types::format_bytes;
 
 /// After so long data is cold, if nobody says otherwise.
@@ -50,7 +50,10 @@ fn in_text(tier: &TierInfo) -> String {
         let (live, reads) = (format_bytes(tier.live_bytes), tier.recall_reads);
         lines.push(format!("  recall:    {live} in {reads} read requests; needs as much free space in the pool"));
     } else if tier.cold_after_seconds == 0 && tier.unknown.is_empty() {
-        lines.push(format!("  the tier is no longer needed; remove it with `xsan pool set {pool} --no-tier`"));
+        lines.push(format!(
+            "  the tier is no longer needed; remove it with `{}`",
+            command!("pool set {} --no-tier", pool)
+        ));
     }
     lines.push(format!(
         "  requests:  {} ({}), {} ({}), {}, {} since the tier was set or the daemons started",

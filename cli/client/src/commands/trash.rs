@@ -3,7 +3,7 @@
 use super::{Failure, Output, consent, output, warnings};
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{ApiError, DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume, route};
+use xsan_api::{ApiError, DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume, command, route};
 use xsan_types::format_bytes;
 
 /// `xsan volume delete`.
@@ -38,7 +38,7 @@ pub(super) async fn delete(
 /// Adds `--yes`, which the daemon does not see, to a deletion of the same volume that it suggests.
 fn with_yes(mut failure: Failure, name: &str) -> Failure {
     if let Failure::Error(ApiError { next_step: Some(advice), .. }) = &mut failure {
-        let command = format!("`xsan volume delete {name} ");
+        let command = format!("`{} ", command!("volume delete {}", name));
         *advice = advice.replace(&command, &format!("{command}--yes "));
     }
     failure
@@ -49,12 +49,15 @@ fn describe(name: &str, deleted: &DeletedVolume) -> String {
     match (deleted.kept_seconds.map(in_words), &deleted.older_hosts) {
         (Some(_), _) if deleted.is_short_of_room => format!(
             "volume {name} moved to the trash; its pool is low on free space, so it may be purged within seconds\n  \
-             to restore it before then:  xsan volume restore {name}"
+             to restore it before then:  {}",
+            command!("volume restore {}", name)
         ),
         (Some(time), _) => format!(
             "volume {name} moved to the trash; it is kept for {time}, unless its pool runs low on free space\n  \
-             to restore it:          xsan volume restore {name}\n  \
-             to free its space now:  xsan volume delete {name} --now"
+             to restore it:          {}\n  \
+             to free its space now:  {}",
+            command!("volume restore {}", name),
+            command!("volume delete {} --now", name)
         ),
         (None, Some(hosts)) => format!(
             "volume {name} deleted permanently: the trash is unavailable while hosts run an older release ({hosts})"
@@ -79,8 +82,10 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
         (Ok(_), Some(_)) => {
             let text = format!("the name {name} is ambiguous: both an active volume and a volume in the trash have it");
             let next = format!(
-                "to purge the one in the trash, run `xsan volume restore {name} --as NEW`, then `xsan volume delete NEW --now`; \
-                 to purge the active one, run `xsan volume delete {name}`, then repeat it with --now"
+                "to purge the one in the trash, run `{}`, then `xsan volume delete NEW --now`; \
+                 to purge the active one, run `{}`, then repeat it with --now",
+                command!("volume restore {} --as NEW", name),
+                command!("volume delete {}", name)
             );
             Err(Failure::Usage(text, Some(next)))
         }

@@ -6,10 +6,9 @@ use super::{Failure, Output, refused};
 use crate::signals::Signals;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use xsan_api::Done;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_env::quote;
+use xsan_api::{Done, command};
 use xsan_types::format_bytes;
 use xsan_virt::check::{self, Finding};
 use xsan_virt::disk::{self, SectorSize, target};
@@ -249,11 +248,12 @@ fn list(found: &[Attachment]) {
     for Attachment { domain, volume, target, .. } in found.iter().filter(|one| one.by_id && !one.missing) {
         output::remark(&format!(
             "disk {target} of guest {domain} selects volume {volume} by its ID, and keeps it after a rename; to select it by \
-             name, replace the disk with the output of `xsan virt xml {volume} --virtio --target {target}`"
+             name, replace the disk with the output of `{}`",
+            command!("virt xml {} --virtio --target {}", volume, target)
         ));
     }
     for Attachment { domain, volume, .. } in found.iter().filter(|one| one.missing) {
-        let detach = format!("xsan virt detach {} {}", quote::shell(domain), quote::shell(volume));
+        let detach = command!("virt detach {} {}", domain, volume).to_string();
         let next = format!("check `xsan volume trash` and `xsan volume list`, or run `{detach}`");
         output::remark(&format!("guest {domain} needs volume {volume}, which was deleted or renamed: {next}"));
     }

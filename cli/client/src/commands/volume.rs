@@ -6,7 +6,7 @@ use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::{
     ChangeVolume, CreateVolume, DeleteVolume, Done, OptionInfo, ReleaseClients, ReleasedClients, RestoreVolume, SetAck,
-    SetAddress, SetOptions, SetPool, SetQuota, ShareVolume, parse_percent, route,
+    SetAddress, SetOptions, SetPool, SetQuota, ShareVolume, command, parse_percent, route,
 };
 use xsan_types::format_bytes;
 
@@ -491,8 +491,9 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 "mapped devices follow, and other NBD clients see the new size when they reconnect"
             };
             let told = format!(
-                "volume {name} resized to {}; {seen}\nto update a running libvirt guest: xsan virt resize GUEST {name} --size {size}",
-                format_bytes(size)
+                "volume {name} resized to {}; {seen}\nto update a running libvirt guest: {}",
+                format_bytes(size),
+                command!("virt resize GUEST {} --size {}", name, size)
             );
             output::done(output, &done, &told);
         }
@@ -581,7 +582,7 @@ async fn release(client: &Client, name: &str, id: Option<String>, output: Output
         (true, None) => format!("volume {name} has no disconnected clients"),
         (true, Some(id)) => {
             let text = format!("volume {name} has no disconnected client with the ID {id:?}");
-            return Err(refused("not_found", text, &format!("see `xsan volume stat {name}`")));
+            return Err(refused("not_found", text, &format!("see `{}`", command!("volume stat {}", name))));
         }
     };
     output::done(output, &done, &text);

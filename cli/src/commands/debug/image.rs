@@ -6,6 +6,7 @@ use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use xsan_api::command;
 use xsan_node::format::{Extent, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSETS, Superblock};
 
 /// A device opened for reading.
@@ -64,7 +65,7 @@ impl Image {
 
     pub(super) fn superblock_or_refuse(&self) -> Result<Superblock, Failure> {
         self.superblock().ok_or_else(|| {
-            let next = format!("for details, run `xsan debug device {}`", xsan_env::quote::shell(&self.path));
+            let next = format!("for details, run `{}`", command!("debug device {}", self.path.display()));
             Failure::Usage(format!("{} has no readable superblock", self.path.display()), Some(next))
         })
     }

@@ -12,10 +12,9 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdin};
 use xsan_api::socket_alias::nbd_socket;
-use xsan_api::{ClusterStatus, CreatePool, CreateToken, Done, JoinToken};
+use xsan_api::{ClusterStatus, CreatePool, CreateToken, Done, JoinToken, command};
 use xsan_cluster::error::ClusterError;
 use xsan_env::os_disk::Backend;
-use xsan_env::quote::shell;
 use xsan_env::{Env, os, workers};
 use xsan_gateway::uri;
 use xsan_host::dev::{NODES_DEFAULT, NODES_MAX, default_scheme};
@@ -95,7 +94,10 @@ pub(super) async fn run(mut wanted: DevArgs) -> Result<(), Failure> {
             for number in 1..=count {
                 output::announce!("      n{number}  {}", node_dir(&dir, number).display());
             }
-            output::announce!("      any of them: xsan --admin {} status", shell(first.join("admin.sock")));
+            output::announce!(
+                "      any of them: {}",
+                command!("--admin {} status", first.join("admin.sock").display())
+            );
             output::announce!("      NBD          {}", uri::unix("VOLUME", &nbd_socket(&first)));
             output::announce!("      console  {link}");
             watch(&dir, wanted.console, &mut signals, &mut children).await;
@@ -272,9 +274,9 @@ async fn watch(dir: &Path, console: SocketAddr, signals: &mut Signals, children:
             () = signals.wait() => return,
             end = next_end(children) => end,
         };
-        let config = shell(node_dir(dir, ended).join(settings::FILE));
-        let console = if ended == 1 { format!(" --console {}", shell(console.to_string())) } else { String::new() };
-        output::announce!("xsan: n{ended} has exited ({how}); to restart it: xsan node run --config {config}{console}");
+        let run = command!("node run --config {}", node_dir(dir, ended).join(settings::FILE).display());
+        let run = run.options("console", (ended == 1).then_some(&console));
+        output::announce!("xsan: n{ended} has exited ({how}); to restart it: {run}");
         children.retain(|process| process.number != ended);
         if children.is_empty() {
             signals.wait().await;

@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
-use xsan_api::ClusterStatus;
+use xsan_api::{ClusterStatus, command};
 use xsan_env::Env;
-use xsan_env::quote::shell;
 use xsan_host::join::{Place, unfinished};
 use xsan_host::settings;
 
@@ -75,7 +74,7 @@ pub(in crate::commands) async fn start_daemon(env: &Env, Place { dir, settings, 
     } else if matches!(daemon, Daemon::Unit { .. }) {
         "correct the cause; systemd restarts the daemon".to_owned()
     } else {
-        format!("correct the cause and start the daemon: `xsan node run --config {}`", shell(&file))
+        format!("correct the cause and start the daemon: `{}`", command!("node run --config {}", file.display()))
     };
     let steps: Vec<String> = advice.into_iter().chain([then]).collect();
     Err(Failure::Usage(message, Some(format!("{}. Log: {}", steps.join("; "), daemon.log_name()))))

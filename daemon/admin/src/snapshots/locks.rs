@@ -1,4 +1,4 @@
-//! Explains why a snapshot is still locked although its date has passed (RFC 0068).
+//! Explains why a snapshot is still locked although its date has passed (docs/design/metadata.md#the-clusters-time).
 
 use super::{Which, name_of_time};
 use crate::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Operations on snapshots and clones (RFC 0016).
+//! Operations on snapshots and clones (docs/design/index.md#snapshots).
 
 pub(crate) mod list;
 pub(crate) mod locks;

@@ -1,4 +1,5 @@
-//! Rollback of a volume whose index is lost (RFC 0036): it is kept under another name, and a clone of the snapshot replaces it.
+//! Rollback of a volume whose index is lost (docs/design/index.md#lost-pages): it is kept under another name,
+//! and a clone of the snapshot replaces it.
 //!
 //! The clone gets the name last, so the rollback can be repeated wherever it was interrupted.
 

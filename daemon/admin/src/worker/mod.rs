@@ -1,33 +1,26 @@
-//! Runs the jobs of this node, and takes over those of nodes that are down (RFC 0085).
+//! The job runner: runs the requested and the scheduled jobs of this node, and takes over those of nodes that are down
+//! (docs/design/management.md#jobs).
 
 mod following;
 mod transfers;
 
+use crate::cluster::Cluster;
 use crate::commit::transact_batch;
 use crate::handler::Admin;
-use crate::idempotency;
-use crate::jobs::{self, Job, Verdict};
+use crate::jobs::{self, Job, Verdict, Work};
+use crate::{idempotency, job_status};
+use futures::FutureExt;
 use raft_meta::{Batch, MetaError, MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use xsan_cluster::ClusterError;
-use xsan_env::runtime::TaskHandle;
+use xsan_cluster::{ClusterError, duties};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
 /// The backups and restores that one node runs at a time for each tenant, and for all other callers together.
 const TRANSFERS_MAX: usize = 2;
-
-/// Aborts a task when it is dropped.
-struct Task(TaskHandle);
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
 
 /// What this node has to do about a job. A task is replaced when that changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,6 +35,8 @@ fn duty(admin: &Admin, view: &MetaState, job: &Job) -> Option<Duty> {
     match admin.cluster.own_node().filter(|own| job.node != Some(*own)) {
         _ if job.ended_millis.is_some() => None,
         None => Some(if job.verdict.is_none() { Duty::Run } else { Duty::CleanUp }),
+        // Its schedule creates the next job, after a delay in case that this one has crashed its node.
+        Some(_) if matches!(job.work, Work::Scheduled { .. }) => None,
         Some(own) => {
             let is_able = !view.is_witness(own) && view.node(own).is_some_and(|node| node.state != NodeState::Down);
             (is_abandoned && is_able).then_some(Duty::TakeOver)
@@ -51,32 +46,31 @@ fn duty(admin: &Admin, view: &MetaState, job: &Job) -> Option<Duty> {
 
 /// Runs until it is aborted or the metadata shuts down.
 pub async fn run(admin: Admin) {
-    let env = admin.cluster.env();
-    let _expiry = Task(env.spawn("job expiry", expire(admin.clone())));
-    let (mut changes, mut tasks, mut slots) = (admin.cluster.changes(), BTreeMap::new(), BTreeMap::new());
-    loop {
-        changes.borrow_and_update();
-        let (view, mut before) = (admin.cluster.view(), std::mem::take(&mut tasks));
-        for (id, job) in jobs::running(&view) {
-            let Some(duty) = duty(&admin, &view, &job) else { continue };
-            let task = before.remove(&(id.to_owned(), duty)).unwrap_or_else(|| {
-                let slots = slots.entry(job.tenant.clone()).or_insert_with(|| Arc::new(Semaphore::new(TRANSFERS_MAX)));
-                let assignment =
-                    Assignment { admin: admin.clone(), id: id.to_owned(), job, duty, slots: Arc::clone(slots) };
-                Task(env.spawn("job", assignment.complete()))
-            });
-            tasks.insert((id.to_owned(), duty), task);
-        }
-        drop((view, before));
-        if changes.changed().await.is_err() {
-            return;
-        }
+    let cluster = &*admin.cluster;
+    let (mut slots, mut active) = (BTreeMap::new(), Vec::new());
+    let duties = || {
+        let view = cluster.view();
+        let jobs: Vec<(String, Job)> = jobs::active(&view).collect();
+        let before: Vec<String> = std::mem::replace(&mut active, jobs.iter().map(|(id, _)| id.clone()).collect());
+        let failures = before.iter().filter_map(|id| job_status::failure_event(&view, id));
+        cluster.events().add(cluster.env().wall_millis(), failures.collect());
+        let assign = |(id, job): (String, Job)| {
+            let duty = duty(&admin, &view, &job)?;
+            let slots = slots.entry(job.tenant.clone()).or_insert_with(|| Arc::new(Semaphore::new(TRANSFERS_MAX)));
+            let assignment = Assignment { admin: admin.clone(), id: id.clone(), job, duty, slots: Arc::clone(slots) };
+            Some(((id, duty), assignment.complete().boxed()))
+        };
+        jobs.into_iter().filter_map(assign).collect()
+    };
+    tokio::select! {
+        biased;
+        () = duties::follow(cluster.env(), cluster.changes(), duties) => {}
+        () = expire(cluster) => {}
     }
 }
 
 /// While this node leads, deletes old jobs and receipts.
-async fn expire(admin: Admin) {
-    let cluster = &*admin.cluster;
+async fn expire(cluster: &dyn Cluster) {
     loop {
         cluster.env().sleep(EXPIRE_EVERY).await;
         while cluster.leads() {
@@ -103,19 +97,26 @@ struct Assignment {
 impl Assignment {
     /// Every step can be repeated. The task is aborted when the metadata shows that the duty has ended.
     async fn complete(self) {
-        let (own, is_transfer) = (self.admin.cluster.own_node(), self.job.work.repository().is_some());
         loop {
-            let result = match self.duty {
-                Duty::TakeOver => self.update(|_, job, _| job.node = own).await,
-                Duty::Run if is_transfer => transfers::run(&self).await,
-                Duty::Run => following::run(&self).await,
-                Duty::CleanUp if is_transfer => transfers::clean_up(&self).await,
-                Duty::CleanUp => following::reverse(&self).await,
-            };
-            if let Err(error) = result {
+            if let Err(error) = Box::pin(self.step()).await {
                 tracing::debug!(job = self.id, %error, "a step of a job failed; will retry");
             }
             self.admin.cluster.env().sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn step(&self) -> Result<(), ClusterError> {
+        let (own, is_transfer) = (self.admin.cluster.own_node(), self.job.work.repository().is_some());
+        match (self.duty, &self.job.work) {
+            (Duty::TakeOver, _) => self.update(|_, job, _| job.node = own).await,
+            (_, &Work::Scheduled { schedule, attempt }) => match self.admin.cluster.scheduler() {
+                Some(scheduler) => scheduler.run_attempt(schedule, attempt).await,
+                None => Ok(()),
+            },
+            (Duty::Run, _) if is_transfer => transfers::run(self).await,
+            (Duty::Run, _) => following::run(self).await,
+            (Duty::CleanUp, _) if is_transfer => transfers::clean_up(self).await,
+            (Duty::CleanUp, _) => following::reverse(self).await,
         }
     }
 

@@ -1,4 +1,5 @@
-//! The recent jumps of the cluster's time, and how much more retention keeps because of them (RFC 0068). Pure.
+//! The recent jumps of the cluster's time, and how much more retention keeps because of them (docs/design/metadata.md#the-clusters-time).
+//! Pure.
 
 use raft_meta::Schedule;
 use serde::{Deserialize, Serialize};

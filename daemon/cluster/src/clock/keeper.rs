@@ -1,4 +1,4 @@
-//! Stores the timers and the jumps of the cluster's time in the metadata (RFC 0068).
+//! Stores the timers and the jumps of the cluster's time in the metadata (docs/design/metadata.md#the-clusters-time).
 
 use super::timers::{Change, Clocks, Timers};
 use super::{ClusterTime, READING_EVERY, READING_TRIES, jumps, schedule_rules};

@@ -1,4 +1,4 @@
-//! The cluster's time (RFC 0068): a date has passed when the clocks of most hosts have passed it.
+//! The cluster's time (docs/design/metadata.md#the-clusters-time): a date has passed when the clocks of most hosts have passed it.
 
 mod jumps;
 mod keeper;

@@ -1,5 +1,5 @@
-//! Which hosts can exchange full-size messages (RFC 0041). Each host probes its own links, bypasses broken ones
-//! through another host (docs/design/links.md), and treats a peer without any route as offline.
+//! Which hosts can exchange full-size messages (docs/design/hosts.md#link-probes). Each host probes its own links, bypasses broken ones
+//! through another host (docs/design/hosts.md#relays), and treats a peer without any route as offline.
 
 pub mod links;
 mod monitor;

@@ -1,5 +1,5 @@
 //! Connects to hosts by name without depending on a name server, which may be a guest of this cluster
-//! (docs/design/evidence.md, "Names").
+//! (docs/design/hosts.md#names).
 
 use super::links::Network;
 use futures::FutureExt;

@@ -1,4 +1,4 @@
-//! Keeps the connections to one peer on a route that works (docs/design/links.md).
+//! Keeps the connections to one peer on a route that works (docs/design/hosts.md#relays).
 
 use super::links::Links;
 use super::probe::{ECHO, LARGE, is_answer};

@@ -1,4 +1,4 @@
-//! Decides which routes to a peer are tried, and when its direct link is reported or used again (docs/design/links.md). Pure.
+//! Decides which routes to a peer are tried, and when its direct link is reported or used again (docs/design/hosts.md#relays). Pure.
 
 use crate::report::{FaultReport, LinkFault};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Measures whether this host's journals would cross the link to the witness in time (docs/design/outages.md).
+//! Measures whether this host's journals would cross the link to the witness in time (docs/design/hosts.md#the-witness).
 
 use super::links::Links;
 use super::probe::{DISCARD, is_answer};

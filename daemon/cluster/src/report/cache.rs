@@ -1,4 +1,4 @@
-//! The leader's copies of the reports of hosts. A copy is used while heartbeats confirm its version (RFC 0055).
+//! The leader's copies of the reports of hosts. A copy is used while heartbeats confirm its version (docs/design/hosts.md#reports).
 
 use super::{NodeReport, ReportVersion, Reports};
 use std::collections::BTreeMap;

@@ -211,7 +211,7 @@ impl IoCounts {
     }
 }
 
-/// The health of a device's disk (RFC 0063). Fields are added, never changed.
+/// The health of a device's disk (docs/design/management.md#telemetry). Fields are added, never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskReport {

@@ -106,7 +106,7 @@ pub enum CertificateState {
     Loaded(Vec<(u64, u64)>),
 }
 
-/// A guest that a backup has frozen, and whose thaw has failed (RFC 0069).
+/// A guest that a backup has frozen, and whose thaw has failed (docs/design/object-storage.md#guests).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FrozenGuest {
     /// Its name in libvirt.
@@ -117,7 +117,7 @@ pub struct FrozenGuest {
     pub record: String,
 }
 
-/// The progress of a scheduled backup that a host runs (RFC 0048).
+/// The progress of a scheduled backup that a host runs (docs/design/management.md#scheduled-backups).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupProgress {
     /// The schedule's ID.

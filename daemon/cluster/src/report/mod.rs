@@ -11,6 +11,7 @@ mod pool;
 mod version;
 mod volume;
 
+pub use crate::wait_cause::WaitCause;
 pub use cache::*;
 pub use clients::*;
 pub use device::*;
@@ -82,7 +83,7 @@ impl NodeFacts {
 /// What a process says of itself. Travels between nodes as JSON: fields are added, never changed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// The newest version of the metadata that it knows (RFC 0011).
+    /// The newest version of the metadata that it knows (docs/design/metadata.md#feature-versions).
     #[serde(default)]
     pub metadata_version: u16,
     /// The version and commit of its program. Release 8acb475 and older report none.
@@ -104,7 +105,7 @@ pub struct NodeReport {
     /// Volumes that it is opening or closing, for any reason.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub in_transition: BTreeSet<VolumeId>,
-    /// The tokens of incomplete volumes whose writers run on its host (RFC 0049).
+    /// The tokens of incomplete volumes whose writers run on its host (docs/design/ownership.md#incomplete-volumes).
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub writers: BTreeSet<u64>,
     /// Take-overs that are late, and what they have last waited for.
@@ -154,13 +155,13 @@ pub struct NodeReport {
     /// Its links to other hosts.
     #[serde(default)]
     pub links: LinkReport,
-    /// How far its wall clock is ahead of the others, or behind if negative, if that matters (RFC 0068).
+    /// How far its wall clock is ahead of the others, or behind if negative, if that matters (docs/design/metadata.md#the-clusters-time).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_skew_millis: Option<i64>,
     /// Its disks that answer too slowly.
     #[serde(default)]
     pub slow_disks: Vec<SlowDisk>,
-    /// Its devices that are offline because their disks have stalled (RFC 0073). They are not in `devices`.
+    /// Its devices that are offline because their disks have stalled (docs/design/disks.md#stalled-disks). They are not in `devices`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stalled_devices: Vec<DeviceId>,
     /// How often one of its devices was opened, bypassed, went offline or returned. Only its own process needs that.

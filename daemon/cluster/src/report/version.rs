@@ -1,4 +1,5 @@
-//! The version of a host's report. Heartbeats carry it, so that the leader fetches only reports that have changed (RFC 0055).
+//! The version of a host's report. Heartbeats carry it, so that the leader fetches only reports that have changed
+//! (docs/design/hosts.md#reports).
 
 use super::{CarryReport, NodeReport};
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,11 @@
 //! What a process reports about the volumes that it serves.
 
+use super::WaitCause;
 use lsm_block::{Health, Volume as Engine, VolumeStatus};
 use raft_meta::format::COMPACTION_SINCE;
 use raft_meta::{MetaState, Volume};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use xsan_api::{EngineStatus, GuestLatency};
 use xsan_types::{BLOCK_BYTES, PoolId, VolumeId};
 
@@ -38,7 +40,7 @@ pub struct Space {
     /// Of what is stored, what only snapshots need.
     #[serde(default)]
     pub held_bytes: u64,
-    /// Garbage that will not be reclaimed: snapshots retain it until all hosts support packs (RFC 0046).
+    /// Garbage that will not be reclaimed: snapshots retain it until all hosts support packs (docs/design/space.md#packs).
     #[serde(default)]
     pub pinned_garbage_bytes: u64,
     /// Live data that is stored with another volume: the volume is a clone.
@@ -112,7 +114,7 @@ impl Account {
     }
 }
 
-/// What an encrypted volume has left of its plain data (RFC 0062).
+/// What an encrypted volume has left of its plain data (docs/design/security.md#conversion).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PlainData {
@@ -267,6 +269,29 @@ pub struct VolumeReport {
     /// How far it is if it moves to another pool.
     #[serde(default)]
     pub home_move: Option<HomeMove>,
+    /// Read it with [`VolumeReport::waits_for`]: older releases send only `reason`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub causes: Option<BTreeSet<WaitCause>>,
+}
+
+impl VolumeReport {
+    /// Whether its requests wait or fail for this cause, among others.
+    #[must_use]
+    pub fn waits_for(&self, cause: WaitCause) -> bool {
+        match (&self.causes, &self.reason) {
+            (Some(causes), _) => causes.contains(&cause),
+            (None, reason) => reason.as_deref().and_then(crate::older_texts::wait_cause) == Some(cause),
+        }
+    }
+
+    /// Adds a cause, and makes it the reason that is shown.
+    pub fn wait_for(&mut self, cause: WaitCause, reason: &str) {
+        let causes = self.causes.get_or_insert_default();
+        // A pool lacks space only once its garbage is gone, or the trash would be purged for garbage.
+        causes.retain(|other| (cause, *other) != (WaitCause::Reclaiming, WaitCause::NoSpace));
+        causes.insert(cause);
+        self.reason = Some(reason.to_owned());
+    }
 }
 
 /// What an engine says that its volume takes.
@@ -311,8 +336,16 @@ pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
         Health::Waiting { reason, .. } => ("waiting", Some(reason.clone())),
         Health::Fenced(_) | Health::Closed => ("closed", None),
     };
+    let causes = [
+        (WaitCause::NoSpace, status.waits.lacks_journal_space),
+        (WaitCause::Stranded, status.waits.is_stranded),
+        (WaitCause::TooFewShards, status.waits.lacks_shards),
+    ];
+    let causes = causes.into_iter().filter_map(|(cause, holds)| holds.then_some(cause));
     VolumeReport {
         state: state.into(),
+        // A report without a reason needs no causes, which keeps it small.
+        causes: reason.is_some().then(|| causes.collect()),
         reason,
         size: status.size,
         clients,

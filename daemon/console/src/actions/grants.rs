@@ -53,8 +53,8 @@ fn parse(field: &str) -> Result<Grantee, ClientError> {
 fn with_grantee(command: Command, grantee: &Grantee) -> Command {
     match grantee {
         Grantee::Client { name } => command.option("client", name),
-        Grantee::Network { network } => command.flag("network", true).input(network, "NETWORK"),
-        Grantee::Socket { user } => command.flag("socket", true).input(user, "USER"),
+        Grantee::Network { network } => command.required_option("network", network, "NETWORK"),
+        Grantee::Socket { user } => command.required_option("socket", user, "USER"),
         Grantee::Local => command.flag("local", true),
     }
 }

@@ -60,7 +60,7 @@ async fn begin_maintenance(cx: &Context) -> Planned<'_> {
             (Input::required("time", "Duration", "How long the node may be offline before its data is rebuilt.").or("30m").render(&cx.fields))
         },
         loss: None,
-        command: Command::new("node maintenance").argument(name).flag("for", true).input(time, "TIME"),
+        command: Command::new("node maintenance").argument(name).required_option("for", time, "TIME"),
         back: page_of(name),
         run: Box::pin(async move {
             let request = Maintenance { seconds: fields::seconds("duration", time)? };

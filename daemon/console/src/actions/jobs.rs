@@ -15,6 +15,8 @@ pub(crate) const RESUME: Action =
     Action::new("resume-job", "Resume", Role::Operator, Section::Jobs, |cx| Box::pin(pause(cx, false)));
 pub(crate) const CANCEL: Action =
     Action::new("cancel-job", "Cancel job", Role::Operator, Section::Jobs, |cx| Box::pin(cancel(cx)));
+pub(crate) const DISMISS: Action =
+    Action::new("dismiss-job", "Dismiss job", Role::Operator, Section::Jobs, |cx| Box::pin(dismiss(cx)));
 
 const JOBS: &str = "/jobs";
 
@@ -71,5 +73,15 @@ async fn cancel(cx: &Context) -> Planned<'_> {
     Ok(Plan::new(title, html! { p { (effect) } }, Command::new("job cancel").argument(&job.id), JOBS, async move {
         let _: Done = cx.client.post(&route!("/v1/jobs/{}/cancel", job.id), &Done {}).await?;
         Ok("the job is stopping".to_owned())
+    }))
+}
+
+async fn dismiss(cx: &Context) -> Planned<'_> {
+    let id = cx.fields.text("id");
+    let form =
+        html! { p { "Health no longer reports the failure. The job is not repeated, and stays in the history." } };
+    Ok(Plan::new("Dismiss a failed job", form, Command::new("job dismiss").argument(id), JOBS, async move {
+        let _: Done = cx.client.post(&route!("/v1/jobs/{}/dismiss", id), &Done {}).await?;
+        Ok("the job is no longer reported as a problem".to_owned())
     }))
 }

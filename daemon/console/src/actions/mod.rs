@@ -93,6 +93,7 @@ const ALL: &[Action] = &[
     jobs::PAUSE,
     jobs::RESUME,
     jobs::CANCEL,
+    jobs::DISMISS,
     settings::OF_VOLUME,
     settings::OF_POOL,
     settings::RESERVABLE,

@@ -5,9 +5,8 @@ use crate::fields::address;
 use crate::view::layout::Section;
 use futures::future::BoxFuture;
 use maud::{Markup, html};
-use xsan_api::Role;
 use xsan_api::client::ClientError;
-use xsan_env::quote::shell;
+use xsan_api::{CommandLine, Role};
 
 pub(super) type Planned<'a> = Result<Plan<'a>, ClientError>;
 
@@ -132,17 +131,21 @@ pub(super) fn done(message: String, next: impl Into<String>) -> Result<Outcome, 
     Ok(Outcome::Done { message, next: next.into() })
 }
 
-/// A command line of `xsan`, quoted for a shell.
-pub(super) struct Command(String);
+/// The commands that do what a form does, with the fields that the user has filled in so far.
+pub(super) struct Command(Vec<CommandLine>);
 
 impl Command {
     pub(super) fn new(subcommand: &str) -> Self {
-        Self(format!("xsan {subcommand}"))
+        Self(vec![CommandLine::new(subcommand)])
     }
 
     /// Several commands, each on its own line.
     pub(super) fn all(commands: impl Iterator<Item = Self>) -> Self {
-        Self(commands.map(|command| command.0).collect::<Vec<_>>().join("\n"))
+        Self(commands.flat_map(|command| command.0).collect())
+    }
+
+    fn extend(self, add: impl Fn(CommandLine) -> CommandLine) -> Self {
+        Self(self.0.into_iter().map(add).collect())
     }
 
     /// The option once for each value.
@@ -151,7 +154,7 @@ impl Command {
     }
 
     pub(super) fn argument(self, value: &str) -> Self {
-        Self(format!("{} {}", self.0, shell(value)))
+        self.extend(|line| line.argument(value))
     }
 
     /// An argument that the user may not have typed yet.
@@ -161,15 +164,20 @@ impl Command {
 
     /// An option, unless its value is empty.
     pub(super) fn option(self, name: &str, value: &str) -> Self {
-        if value.is_empty() { self } else { self.flag(name, true).argument(value) }
+        if value.is_empty() { self } else { self.extend(|line| line.option(name, value)) }
+    }
+
+    /// An option whose value the user may not have typed yet.
+    pub(super) fn required_option(self, name: &str, value: &str, placeholder: &str) -> Self {
+        self.extend(|line| line.option(name, if value.is_empty() { placeholder } else { value }))
     }
 
     pub(super) fn flag(self, name: &str, is_set: bool) -> Self {
-        if is_set { Self(format!("{} --{name}", self.0)) } else { self }
+        self.extend(|line| line.flag(name, is_set))
     }
 
     pub(super) fn text(&self) -> String {
-        self.0.clone()
+        self.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
     }
 }
 

@@ -83,7 +83,7 @@ async fn label(cx: &Context) -> Planned<'_> {
     Ok(Plan::new(
         format!("Set the labels of {name}"),
         form,
-        command.flag("description", true).argument(description),
+        command.required_option("description", description, ""),
         page_of(&name),
         async move {
             let _: Done = cx.client.patch(&route!("/v1/volumes/{}/labels", name), &request).await?;
@@ -173,7 +173,7 @@ async fn lock(cx: &Context) -> Planned<'_> {
     let (volume, snapshot, time) = (cx.fields.name("volume")?, cx.fields.name("snapshot")?, cx.fields.text("time"));
     let which = format!("{volume}@{snapshot}");
     let hint = "For example 30d. Nobody can shorten a lock, or delete the snapshot before it ends.";
-    let command = Command::new("snapshot lock").argument(&which).flag("for", true).input(time, "TIME");
+    let command = Command::new("snapshot lock").argument(&which).required_option("for", time, "TIME");
     Ok(Plan::new(
         format!("Lock snapshot {which}"),
         Input::required("time", "Duration", hint).render(&cx.fields),

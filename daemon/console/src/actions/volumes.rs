@@ -59,7 +59,7 @@ pub(super) fn refuse_in_use(volume: &VolumeInfo) -> Result<(), ClientError> {
 async fn create(cx: &Context) -> Planned<'_> {
     let (input, policies, encrypt) = (&cx.fields, cx.policy_names(), cx.fields.is_set("encrypt"));
     let command = Command::new("volume create").input(input.text("name"), "NAME");
-    let command = command.flag("size", true).input(input.text("size"), "SIZE");
+    let command = command.required_option("size", input.text("size"), "SIZE");
     Ok(Plan {
         title: "Create a volume".to_owned(),
         form: html! {
@@ -110,8 +110,7 @@ async fn resize(cx: &Context) -> Planned<'_> {
         loss,
         command: Command::new("volume resize")
             .argument(&name)
-            .flag("size", true)
-            .input(text, "SIZE")
+            .required_option("size", text, "SIZE")
             .flag("shrink", shrink),
         back: page_of(&name),
         run: Box::pin(async move {

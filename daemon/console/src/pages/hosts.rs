@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{DeviceInfo, DiskHealth, JobInfo, NodeStatus, ObjectKind, Outlook, Problem, Rebuild, route};
-use xsan_env::quote::shell;
 use xsan_types::format_bytes;
 
 const NO_RACK: &str = "Without a rack";
@@ -23,7 +22,7 @@ async fn what_if(cx: &Context, nodes: &[&str]) -> Markup {
     html! {
         div.pad {
             (loaded(&effect, |effect| outlook::render(&cx.status, nodes, effect)))
-            (command(&format!("xsan what-if --lose {}", shell(&list))))
+            (command(&xsan_api::command!("what-if --lose {}", list).to_string()))
         }
     }
 }

@@ -97,6 +97,7 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         "VOLUME_LOST" | "COLD_DATA_LOST" => html! { a.button.small href="/backups" { "Restore a backup" } },
         "BACKUP_FAILED" | "BACKUP_LATE" => backups::RUN_SCHEDULE.in_row(cx, "Run now", &id),
         "BACKUP_UNENCRYPTED" | "BACKUP_VOLUME_SKIPPED" => backups::CHANGE_SCHEDULE.in_row(cx, "Change schedule", &id),
+        "JOB_FAILED" => jobs::DISMISS.in_row(cx, "Dismiss", &id),
         "JOB_PAUSED" => jobs::RESUME.in_row(cx, "Resume", &id),
         "COLD_SCRUB_INCOMPLETE" => jobs::SCRUB.in_row(cx, "Start scrub", &[]),
         "NBD_OPEN" => grants::SET_DEFAULT.in_row(cx, "Deny by default", &[]),

@@ -1,4 +1,5 @@
-//! Backup schedules (RFC 0048): when a run is due, which node runs it, and which snapshots it uses and deletes.
+//! Backup schedules (docs/design/management.md#scheduled-backups): when a run is due, which node runs it,
+//! and which snapshots it uses and deletes.
 
 pub mod retention;
 pub mod settings;
@@ -24,7 +25,21 @@ const LATE_SECONDS: u64 = 120;
 /// The longest sleep while a schedule exists, because the wall clock may jump.
 const WAKE_MILLIS: u64 = 60_000;
 
-const NO_NODE_ONLINE: &str = "none of its nodes is online";
+/// Why no node can run a schedule now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NoNode {
+    Offline,
+    Busy,
+}
+
+impl NoNode {
+    fn in_text(self) -> &'static str {
+        match self {
+            Self::Offline => "none of its nodes is online",
+            Self::Busy => "its nodes are busy with other backups",
+        }
+    }
+}
 
 /// Why a volume cannot be backed up.
 fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
@@ -82,13 +97,13 @@ pub fn live_attempt(view: &MetaState, schedule: &BackupSchedule) -> Option<Backu
 }
 
 /// The node for the next attempt, or why there is none. With `one_process`, all nodes share the limits of one.
-fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -> Result<NodeId, &'static str> {
+fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -> Result<NodeId, NoNode> {
     let allowed = &schedule.settings.nodes;
     let online = view.data_nodes().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
     let mut nodes: Vec<NodeId> =
         online.map(|node| node.id).filter(|node| allowed.is_empty() || allowed.contains(node)).collect();
     let turn = u64::from(schedule.id).wrapping_add(schedule.attempts).checked_rem(nodes.len() as u64);
-    nodes.rotate_left(turn.and_then(|turn| usize::try_from(turn).ok()).ok_or(NO_NODE_ONLINE)?);
+    nodes.rotate_left(turn.and_then(|turn| usize::try_from(turn).ok()).ok_or(NoNode::Offline)?);
     let load = |node: NodeId| {
         let is_here =
             |other: &&BackupSchedule| live_attempt(view, other).is_some_and(|it| one_process || it.node == node);
@@ -98,7 +113,7 @@ fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -
     let failed = schedule.failure.as_ref().map(|failure| failure.attempt.node);
     let free = nodes.into_iter().filter_map(|node| Some((node, load(node)?)));
     let best = free.min_by_key(|(node, load)| (Some(*node) == failed, *load));
-    best.map(|(node, _)| node).ok_or("its nodes are busy with other backups")
+    best.map(|(node, _)| node).ok_or(NoNode::Busy)
 }
 
 /// The leader's next step.

@@ -1,18 +1,15 @@
 //! What users see of backup schedules: their status, jobs, health problems and events.
 
-use super::{NO_NODE_ONLINE, choose_node, late_seconds, live_attempt, retention, skip_reason, start_millis, volumes};
+use super::{NoNode, choose_node, late_seconds, live_attempt, retention, skip_reason, start_millis, volumes};
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{BackupRun, BackupScheduleInfo, JobStatus, ObjectKind, Problem, SkippedVolume};
+use xsan_api::{BackupRun, BackupScheduleInfo, CommandLine, JobStatus, ObjectKind, Problem, SkippedVolume, command};
 use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
-use xsan_types::{NodeId, format_bytes};
+use xsan_types::format_bytes;
 
 const NODES_REMOVED: &str = "all of its nodes were removed";
-
-fn node_name(view: &MetaState, node: NodeId) -> String {
-    view.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.to_string())
-}
 
 fn run(view: &MetaState, attempt: BackupAttempt) -> BackupRun {
     let BackupAttempt { number, node, started_millis } = attempt;
@@ -30,7 +27,8 @@ pub fn has_no_node(view: &MetaState, schedule: &BackupSchedule) -> bool {
 #[must_use]
 pub fn node_advice(name: &str) -> String {
     format!(
-        "run `xsan backup schedule set {name} --all-nodes`, or name the nodes that reach its repository with --node"
+        "run `{}`, or name the nodes that reach its repository with --node",
+        command!("backup schedule set {} --all-nodes", name)
     )
 }
 
@@ -49,7 +47,7 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         (running.is_none() && !volumes.is_empty() && !no_node).then(|| start_millis(view, schedule, now_millis));
     // Busy nodes may be free by the time it is due.
     let waits_for = next_millis.and_then(|next| {
-        choose_node(view, schedule, false).err().filter(|reason| next <= now_millis || *reason == NO_NODE_ONLINE)
+        choose_node(view, schedule, false).err().filter(|reason| next <= now_millis || *reason == NoNode::Offline)
     });
     BackupScheduleInfo {
         name: name.to_string(),
@@ -67,7 +65,7 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         next_millis,
         freeze: guest.as_ref().map(|guest| guest.freeze),
         guest: guest.map(|guest| guest.domain),
-        waits_for: no_node.then_some(NODES_REMOVED).or(waits_for).map(str::to_owned),
+        waits_for: no_node.then_some(NODES_REMOVED).or(waits_for.map(NoNode::in_text)).map(str::to_owned),
         late_seconds: late_seconds(view, schedule, now_millis).filter(|_| !volumes.is_empty()),
         running: running.map(|attempt| run(view, attempt)),
         last_success: schedule.success.map(|it| BackupRun {
@@ -123,7 +121,7 @@ pub fn problems(view: &MetaState, now_millis: u64) -> Vec<Problem> {
     let infos = infos(view, now_millis);
     infos
         .iter()
-        .flat_map(|info| [skipped(view, info), no_node(info), failed(info), late(info, now_millis)])
+        .flat_map(|info| [skipped(view, info), no_node(view, info), failed(info), late(info, now_millis)])
         .flatten()
         .collect()
 }
@@ -137,16 +135,17 @@ fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
     let successors = successors.filter(|volume| view.incomplete(volume.id).is_none()).map(|it| it.name.as_str());
     let wanted: Vec<&str> = info.volumes.iter().map(String::as_str).chain(successors).collect();
     let command = match wanted.as_slice() {
-        [] => format!("remove the schedule with `xsan backup schedule remove {name}`"),
-        _ => format!("run `xsan backup schedule set {name} {}`", wanted.join(" ")),
+        [] => format!("remove the schedule with `{}`", command!("backup schedule remove {}", name)),
+        _ => format!("run `{}`", wanted.iter().fold(command!("backup schedule set {}", name), CommandLine::argument)),
     };
     let advice = format!("restore or complete those volumes, or {command}; their existing backups are kept");
     (!reasons.is_empty()).then(|| Problem::new("BACKUP_VOLUME_SKIPPED", "warning", name, message, advice))
 }
 
-fn no_node(info: &BackupScheduleInfo) -> Option<Problem> {
-    let (name, reason) = (&info.name, info.waits_for.as_ref().filter(|reason| *reason == NODES_REMOVED)?);
-    let message = format!("backup schedule {name} can never run: {reason} ({})", info.nodes.join(", "));
+fn no_node(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
+    let name = &info.name;
+    view.backup_schedules.get(name.as_str()).filter(|schedule| has_no_node(view, schedule))?;
+    let message = format!("backup schedule {name} can never run: {NODES_REMOVED} ({})", info.nodes.join(", "));
     let problem = Problem::new("BACKUP_NO_NODE", "warning", name, message, node_advice(name));
     Some(problem.about(ObjectKind::Volume, &info.volumes))
 }
@@ -160,13 +159,16 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
     let others = match info.volumes.len() {
         ..2 => String::new(),
         _ => format!(
-            "; if one volume is the cause, list only the others with `xsan backup schedule set {name} VOLUME...`"
+            "; if one volume is the cause, list only the others with `{}`",
+            command!("backup schedule set {} VOLUME...", name)
         ),
     };
     let advice = match (&info.running, &info.waits_for) {
         (Some(running), _) => format!("another attempt is running on node {}: see `xsan job list`", running.node),
         (None, Some(reason)) => waiting_advice(info, reason),
-        (None, None) => format!("correct the cause, then run `xsan backup schedule run {name} --wait`{others}{next}"),
+        (None, None) => {
+            format!("correct the cause, then run `{}`{others}{next}", command!("backup schedule run {} --wait", name))
+        }
     };
     Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice).about(ObjectKind::Volume, &info.volumes))
 }
@@ -174,7 +176,7 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
 fn waiting_advice(info: &BackupScheduleInfo, reason: &str) -> String {
     let others = match info.nodes.is_empty() {
         true => String::new(),
-        false => format!(", or allow other nodes with `xsan backup schedule set {} --all-nodes`", info.name),
+        false => format!(", or allow other nodes with `{}`", command!("backup schedule set {} --all-nodes", info.name)),
     };
     format!("the next attempt cannot start because {reason}: see `xsan node list` and `xsan job list`{others}")
 }
@@ -190,7 +192,7 @@ fn late(info: &BackupScheduleInfo, now_millis: u64) -> Option<Problem> {
             format!("it is running on node {node}; if `xsan job list` shows no progress, check {} there", info.place)
         }
         (None, Some(reason)) => waiting_advice(info, reason),
-        (None, None) => format!("see `xsan backup schedule show {name}` for the last error"),
+        (None, None) => format!("see `{}` for the last error", command!("backup schedule show {}", name)),
     };
     let message = format!("backup schedule {name} is {late} late; {newest}");
     Some(Problem::new("BACKUP_LATE", "warning", name, message, advice).about(ObjectKind::Volume, &info.volumes))

@@ -176,7 +176,7 @@ fn no_attempt_is_announced_while_all_nodes_of_a_schedule_are_offline() {
     world.finish(false);
     (1..=3).for_each(|node| world.apply(Command::SetNodeState { node: NodeId(node), state: NodeState::Down }));
     for now in [NOON, NOON + HOUR] {
-        assert!(status::problems(&world.0, now)[0].advice.contains(NO_NODE_ONLINE));
+        assert!(status::problems(&world.0, now)[0].advice.contains(NoNode::Offline.in_text()));
     }
 }
 

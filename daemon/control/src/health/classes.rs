@@ -1,9 +1,9 @@
-//! Pools that are slower than their disks allow (RFC 0083).
+//! Pools that are slower than their disks allow (docs/design/placement.md#device-classes).
 
 use raft_meta::{ClassCommand, Classes, MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::text::names;
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{CommandLine, ObjectKind, Problem, command};
 
 const FLASH: [&str; 2] = ["nvme", "ssd"];
 
@@ -22,8 +22,7 @@ fn mixed(view: &MetaState, pool: &Pool) -> Option<Problem> {
     let command = |(data, journal): (&str, Option<&str>)| {
         let classes = Classes { data: data.parse().ok(), journal: journal.and_then(|class| class.parse().ok()) };
         view.clone().apply(&ClassCommand::SetPool(pool.id, classes).into()).ok()?;
-        let journal = journal.map(|class| format!(" --journal-class {class}")).unwrap_or_default();
-        Some(format!("`xsan pool set {name} --class {data}{journal}`"))
+        Some(format!("`{}`", command!("pool set {} --class {}", name, data).options("journal-class", journal)))
     };
     let commands: Vec<String> = [("hdd", Some(fast)), (fast, None)].into_iter().filter_map(command).collect();
     let advice = match commands.is_empty() {
@@ -39,7 +38,7 @@ fn slow_journal_class(view: &MetaState, pool: &Pool) -> Option<Problem> {
     let (classes, name) = (view.classes_of(pool.id), pool.name.as_str());
     let is_slow = classes.journal?.as_str() == "hdd" && FLASH.contains(&classes.data?.as_str());
     let message = format!("pool {name} is on SSDs, but its writes wait for journals on hard disks");
-    let advice = format!("run `xsan pool set {name} --journal-class none`");
+    let advice = format!("run `{}`", command!("pool set {} --journal-class none", name));
     is_slow.then(|| Problem::new("POOL_MIXED_CLASSES", "info", name, message, advice).about(ObjectKind::Pool, [name]))
 }
 
@@ -65,10 +64,8 @@ fn misplaced_journals(view: &MetaState, pool: &Pool) -> Option<Problem> {
         .then(|| Problem::new("JOURNAL_MISPLACED", "info", name, message, advice).about(ObjectKind::Pool, [name]))
 }
 
-/// Completes the advice to add a disk, if only one class helps.
-pub(super) fn name_class(view: &MetaState, problem: &mut Problem) {
-    let pool = view.pool_named(&problem.subject).filter(|_| problem.advice.contains("device add PATH`"));
-    if let Some(class) = pool.and_then(|pool| view.classes_of(pool.id).data) {
-        problem.advice = problem.advice.replace("device add PATH`", &format!("device add PATH --class {class}`"));
-    }
+/// The command that adds a disk for a pool. It names the class if only one helps.
+pub(super) fn add_device(view: &MetaState, pool: &str) -> CommandLine {
+    let class = view.pool_named(pool).and_then(|pool| view.classes_of(pool.id).data);
+    command!("device add PATH").options("class", class)
 }

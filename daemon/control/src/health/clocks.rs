@@ -1,4 +1,5 @@
-//! Hosts whose wall clocks differ from the others, and what an unconfirmed time means for retention (RFC 0068).
+//! Hosts whose wall clocks differ from the others, and what an unconfirmed time means for retention
+//! (docs/design/metadata.md#the-clusters-time).
 
 use raft_meta::{MetaState, Schedule};
 use xsan_api::text::{counted, in_words};

@@ -1,9 +1,9 @@
-//! Data that a cold tier has lost (RFC 0069).
+//! Data that a cold tier has lost (docs/design/object-storage.md#lost-cold-objects).
 
 use crate::survival::offline::is_readable_by_guests;
 use raft_meta::{MetaState, Volume};
 use xsan_api::text::{counted, time_of};
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{ObjectKind, Problem, command};
 use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdScrub};
 
 pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
@@ -40,7 +40,10 @@ pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
             "check its clones with `xsan volume lost`, or restore it from the trash to see what is affected".to_owned()
         }
         false => {
-            format!("rewrite the ranges that `xsan volume lost {name}` lists, and delete the snapshots that have them")
+            format!(
+                "rewrite the ranges that `{}` lists, and delete the snapshots that have them",
+                command!("volume lost {}", name)
+            )
         }
     };
     let advice = format!("restore the objects in the bucket and run `xsan scrub start`; otherwise {otherwise}");

@@ -1,9 +1,10 @@
-//! Disks that are much slower than their peers, whose errors grow, or whose SMART data predicts a failure (RFC 0063).
+//! Disks that are much slower than their peers, whose errors grow, or whose SMART data predicts a failure
+//! (docs/design/management.md#telemetry).
 
 use super::Seen;
 use std::collections::BTreeMap;
 use xsan_api::text::{counted, names};
-use xsan_api::{DeviceInfo, DiskHealth, DiskKind, ObjectKind, Problem, Smart, SmartState, latency_in_words};
+use xsan_api::{DeviceInfo, DiskHealth, DiskKind, ObjectKind, Problem, Smart, SmartState, command, latency_in_words};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::{BusyMinute, DiskErrors, DiskReport, Facts};
 use xsan_types::DeviceId;
@@ -114,12 +115,14 @@ pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
         let Some(state) = states.get(device.as_str()) else { continue };
         let replace = || match *state {
             "in" => format!(
-                "on {node}, run `xsan device replace {device} PATH` with a blank disk{}",
+                "on {node}, run `{}` with a blank disk{}",
+                command!("device replace {} PATH", device),
                 seen.or_remove(device)
             ),
-            _ => format!("run `xsan device remove {device}` to finish removing it"),
+            _ => format!("run `{}` to finish removing it", command!("device remove {}", device)),
         };
-        let is_reported = |problem: &Problem| problem.code == "DEVICE_SLOW" && problem.message.contains(device);
+        let is_reported =
+            |problem: &Problem| problem.code == "DEVICE_SLOW" && problem.concerns(ObjectKind::Device, device);
         if let Some(why) = disk.slow.as_ref().filter(|_| !problems.iter().any(is_reported)) {
             let text = format!("device {device} of node {node} is much slower than its peers: {why}");
             let advice =

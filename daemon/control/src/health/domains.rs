@@ -1,4 +1,4 @@
-//! Pools with several shards of a segment in one failure domain (RFC 0037).
+//! Pools with several shards of a segment in one failure domain (docs/design/disks.md#moved-and-replaced-disks).
 
 use raft_meta::MetaState;
 use xsan_api::{Problem, ProblemObjects};
@@ -21,8 +21,8 @@ pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
             advice: match pool.next {
                 Some(_) => "wait for the rebalance to finish: `xsan job watch`".into(),
                 None => format!(
-                    "XSAN rebalances the data once {width} {domain}s have disks; if fewer do, add a disk on another {domain}: \
-                     `xsan device add PATH`"
+                    "XSAN rebalances the data once {width} {domain}s have disks; if fewer do, add a disk on another {domain}: `{}`",
+                    super::classes::add_device(view, name.as_str())
                 ),
             },
         }

@@ -1,25 +1,25 @@
-//! Advice for hosts and disks that will not return, and the pools that they leave too small (RFC 0065).
+//! Advice for hosts and disks that will not return, and the pools that they leave too small (docs/design/disks.md#giving-up).
 
 use super::{Found, Seen, serves};
 use crate::headroom::{domains, misfit};
 use crate::survival::offline::{names_of_away, offline_devices};
 use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::counted;
-use xsan_api::{DeviceInfo, NodeStatus};
+use xsan_api::{DeviceInfo, NodeStatus, command};
 
 /// The command that gives up a node that is down.
 pub(super) fn node_command(node: &str) -> String {
-    format!("`xsan node remove {node} --accept-data-loss`")
+    format!("`{}`", command!("node remove {} --accept-data-loss", node))
 }
 
 fn device_command(device: &str) -> String {
-    format!("`xsan device remove {device} --accept-data-loss`")
+    format!("`{}`", command!("device remove {} --accept-data-loss", device))
 }
 
 /// The step that accepts an older copy of a device, if its node has found one.
 fn accept_older_copy(node: &NodeStatus, device: &DeviceInfo) -> Option<String> {
     let copy = node.unopened.iter().find(|disk| disk.older_copy_of.as_ref() == Some(&device.id))?;
-    Some(format!("on {}, run `xsan device add {} --accept-data-loss`", node.name, xsan_env::quote::shell(&copy.path)))
+    Some(format!("on {}, run `{}`", node.name, command!("device add {} --accept-data-loss", copy.path.display())))
 }
 
 /// Whether a pool has lost positions that the remaining devices cannot take.
@@ -86,10 +86,11 @@ impl Seen<'_> {
         let (name, id) = (&node.name, &device.id);
         if device.given_up {
             return format!(
-                "the device was marked lost and cannot be added again; run `xsan device remove {id}` to finish removing it"
+                "the device was marked lost and cannot be added again; run `{}` to finish removing it",
+                command!("device remove {}", id)
             );
         }
-        let replace = format!("`xsan device replace {id} PATH` with a blank disk");
+        let replace = format!("`{}` with a blank disk", command!("device replace {} PATH", id));
         let give_up = device_command(id);
         if let Some(accept) = accept_older_copy(node, device) {
             let or_replace = if self.loss_without(id).is_none() { format!(", or {replace}") } else { String::new() };
@@ -125,7 +126,8 @@ impl Seen<'_> {
                  `xsan device add PATH`; otherwise, on {name}, run {replace}{remove}"
             ),
             _ => format!(
-                "run `xsan device remove {id}` to finish removing it; if that waits, give the disk up with {give_up}"
+                "run `{}` to finish removing it; if that waits, give the disk up with {give_up}",
+                command!("device remove {}", id)
             ),
         }
     }
@@ -153,8 +155,9 @@ impl Found {
             );
             let smaller = next_step_to_delete(view, pool, left);
             let advice = format!(
-                "add a disk to a host that has none (`xsan device add PATH`) or add a host (`xsan cluster token`), and the \
-                 rebuild starts automatically; or {smaller}"
+                "add a disk to a host that has none (`{}`) or add a host (`xsan cluster token`), and the \
+                 rebuild starts automatically; or {smaller}",
+                super::classes::add_device(view, pool.name.as_str())
             );
             self.warn("POOL_UNDERSIZED", name, text, advice);
         }
@@ -166,23 +169,26 @@ fn next_step_to_delete(view: &MetaState, pool: &Pool, left: usize) -> String {
     if let Some(owner) = view.data_pool(pool.id).and_then(|owner| view.pools.get(&owner)) {
         return match view.classes_of(owner.id).journal {
             Some(_) => {
-                format!("move the index to the data disks with `xsan pool set {} --journal-class none`", owner.name)
+                format!(
+                    "move the index to the data disks with `{}`",
+                    command!("pool set {} --journal-class none", owner.name)
+                )
             }
             None => next_step_to_delete(view, owner, left),
         };
     }
-    let delete = format!("`xsan pool delete {}`", pool.name);
+    let delete = format!("`{}`", command!("pool delete {}", pool.name));
     let users = || view.volumes_in(pool.id);
     let clones = || users().flat_map(|parent| view.readers_of(parent.id)).filter_map(|clone| view.volume(clone));
     let is_trashed = |volume: &&Volume| view.is_trashed(volume.id);
     let step = if users().any(|volume| volume.pool == pool.id && !is_trashed(&volume)) {
         format!(
-            "create a pool that fits (`xsan pool create NEW --replicas {}`) and move each volume there (`xsan volume set \
+            "create a pool that fits (`{}`) and move each volume there (`xsan volume set \
              VOLUME --pool NEW`)",
-            left.clamp(1, 3)
+            command!("pool create NEW --replicas {}", left.clamp(1, 3))
         )
     } else if let Some(clone) = clones().find(|clone| !is_trashed(clone) && !view.flattening.contains(&clone.id)) {
-        format!("flatten the clone that still reads from the pool (`xsan volume flatten {}`)", clone.name)
+        format!("flatten the clone that still reads from the pool (`{}`)", command!("volume flatten {}", clone.name))
     } else if let Some(unread) =
         clones().chain(users()).filter(is_trashed).find(|volume| view.readers_of(volume.id).is_empty())
     {
@@ -191,7 +197,10 @@ fn next_step_to_delete(view: &MetaState, pool: &Pool, left: usize) -> String {
             // The command would delete the other volume of that name.
             Some(_) => format!("wait until the deleted volume {name} expires from the trash (see `xsan volume trash`)"),
             None => {
-                format!("purge the volume in the trash that still uses the pool (`xsan volume delete {name} --now`)")
+                format!(
+                    "purge the volume in the trash that still uses the pool (`{}`)",
+                    command!("volume delete {} --now", name)
+                )
             }
         }
     } else if users().next().is_some() {

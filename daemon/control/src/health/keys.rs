@@ -1,9 +1,9 @@
-//! Hosts that lack the cluster key, and unencrypted backups of encrypted volumes (RFC 0062).
+//! Hosts that lack the cluster key, and unencrypted backups of encrypted volumes (docs/design/security.md#keys).
 
 use raft_meta::options::{POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Name, Volume};
 use xsan_api::text::names;
-use xsan_api::{ObjectKind, Problem, SUPPLY_KEY};
+use xsan_api::{ObjectKind, Problem, SUPPLY_KEY, command};
 use xsan_cluster::maps::answers;
 
 /// Nothing is reported while no volume is encrypted.
@@ -54,8 +54,10 @@ fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
         let volumes: Vec<&str> = encrypted.iter().map(|volume| volume.name.as_str()).collect();
         let message =
             format!("backup schedule {name} stores unencrypted backups of encrypted data: {}", names(&volumes));
-        let advice =
-            format!("use a new, encrypted repository: `xsan backup schedule set {name} --to PLACE --key-file FILE`");
+        let advice = format!(
+            "use a new, encrypted repository: `{}`",
+            command!("backup schedule set {} --to PLACE --key-file FILE", name)
+        );
         let named = encrypted.iter().filter(|volume| !view.is_trashed(volume.id)).map(|volume| &volume.name);
         let problem = Problem::new("BACKUP_UNENCRYPTED", "warning", name.as_str(), message, advice);
         (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, named))

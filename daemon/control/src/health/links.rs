@@ -5,7 +5,7 @@ use raft_meta::NodeState;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use xsan_api::text::names;
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{ObjectKind, Problem, command};
 use xsan_cluster::report::{Facts, LinkFault, NodeFacts, SlowDisk, Slowness};
 use xsan_types::NodeId;
 
@@ -119,8 +119,9 @@ fn slow_disk(facts: &Facts, node: &NodeFacts, disk: &SlowDisk) -> Cause {
     };
     let message = format!("device {device} of node {host} is very slow: {symptom}");
     let advice = format!(
-        "check the disk, its cable and any I/O limit; to replace it, run `xsan device replace {device} PATH` on \
-         {host} with a blank disk"
+        "check the disk, its cable and any I/O limit; to replace it, run `{}` on \
+         {host} with a blank disk",
+        command!("device replace {} PATH", device)
     );
     Cause {
         nodes: vec![node.id],

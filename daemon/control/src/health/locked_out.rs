@@ -1,6 +1,6 @@
 //! Guests that cannot open their volume because it is in use on another node (docs/design/ownership.md#owners).
 
-use xsan_api::{ClientState, Problem};
+use xsan_api::{ClientState, Problem, command};
 use xsan_cluster::report::{Facts, LockedOut, NodeReport};
 use xsan_types::{NodeId, VolumeId};
 
@@ -23,7 +23,8 @@ pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
             format!("{client} on node {node} is locked out of volume {name}, which is in use on node {holder}");
         let advice = format!(
             "stop the client that should not use the volume; to disconnect the clients on {holder} and move the volume, \
-             run `xsan volume attach {name}` on {node}; for the destination of a live migration, add --standby"
+             run `{}` on {node}; for the destination of a live migration, add --standby",
+            command!("volume attach {}", name)
         );
         Some(Problem::new("VOLUME_LOCKED_OUT", "warning", &name, message, advice))
     };

@@ -20,19 +20,18 @@ mod start;
 pub mod suspects;
 mod system_disk;
 mod unprotected;
+mod waiting;
 mod witness;
 pub(crate) mod writers;
 
 use crate::survival::Survival;
-use lsm_block::StoreError;
-use lsm_block::volume::FREEING_SPACE;
-use raft_meta::{Job, NodeState, OnFull};
+use raft_meta::{Job, MetaState, NodeState};
 use std::collections::BTreeMap;
 use xsan_api::text::in_words;
 use xsan_api::text::{counted, names};
 use xsan_api::{
     DeviceInfo, Event, MoveStatus, NodeStatus, ObjectKind, PoolStatus, Problem, ProblemObjects, Rebuild, Reservable,
-    TierInfo, VolumeInfo,
+    TierInfo, VolumeInfo, command,
 };
 use xsan_cluster::capacity::NEARFULL_PERCENT;
 use xsan_cluster::report::{Facts, Growth, KeptOut, is_full};
@@ -115,12 +114,6 @@ impl Filling<'_> {
     }
 }
 
-/// What helps then.
-const MORE_SPACE: &str =
-    "add devices (`xsan device add PATH`), delete volumes or snapshots, or run fstrim in the guests";
-/// The same where garbage may stay while hosts are offline.
-const MORE_SPACE_OR_HOSTS: &str =
-    "bring the offline hosts back, add devices (`xsan device add PATH`), or delete volumes";
 /// What is to be said beside these where deleted volumes take room.
 const TRASH: &str = "; volumes in the trash also use space: see `xsan volume trash`";
 /// A host that joins for longer is stuck, in seconds.
@@ -149,14 +142,14 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     }
     // While garbage makes room, a full device is nobody's concern.
     if seen.filling.iter().any(Filling::is_nearly_full) {
-        found.full_devices(seen.nodes, &more_space(seen.filling));
+        found.full_devices(seen.nodes, &more_space(&seen.facts.view, seen.filling));
         found.drained(seen.nodes);
     }
-    found.nearly_full(seen.filling);
+    found.nearly_full(&seen.facts.view, seen.filling);
     found.unusable_capacity(seen);
     found.0.extend(classes::problems(&seen.facts.view));
-    found.0.extend(seen.pools.iter().filter_map(space::rebuild_space));
-    found.0.extend(seen.pools.iter().filter_map(space::overbooked));
+    found.0.extend(seen.pools.iter().filter_map(|pool| space::rebuild_space(&seen.facts.view, pool)));
+    found.0.extend(seen.pools.iter().filter_map(|pool| space::overbooked(&seen.facts.view, pool)));
     found.0.extend(seen.volumes.iter().filter_map(|volume| space::quota(seen.facts, volume)));
     found.reservations(seen.volumes, seen.reservable);
     found.tiers(seen.tiers);
@@ -186,7 +179,6 @@ pub fn all(seen: &Seen<'_>) -> Vec<Problem> {
     found.0.extend(incomplete::problems(seen.volumes));
     found.0.extend(cold::problems(&seen.facts.view));
     found.lost(seen);
-    found.0.iter_mut().for_each(|problem| classes::name_class(&seen.facts.view, problem));
     found.0
 }
 
@@ -211,23 +203,15 @@ fn name_offline(objects: &mut ProblemObjects, seen: &Seen<'_>, node: &NodeStatus
 }
 
 /// What helps these pools.
-fn more_space<'a>(pools: impl IntoIterator<Item = &'a Filling<'a>>) -> String {
-    let has_trash = pools.into_iter().any(|pool| pool.has_trash);
-    format!("{MORE_SPACE}{}", if has_trash { TRASH } else { "" })
+fn more_space<'a>(view: &MetaState, pools: impl IntoIterator<Item = &'a Filling<'a>>) -> String {
+    let pools = Vec::from_iter(pools);
+    let add = classes::add_device(view, if let [only] = pools[..] { only.pool } else { "" });
+    let trash = if pools.iter().any(|pool| pool.has_trash) { TRASH } else { "" };
+    format!("add devices (`{add}`), delete volumes or snapshots, or run fstrim in the guests{trash}")
 }
 
 fn volume_names(volumes: &[&VolumeInfo]) -> String {
     names(&volumes.iter().map(|volume| volume.name.as_str()).collect::<Vec<_>>())
-}
-
-/// What guests notice of a volume that does not go on.
-fn effect(volume: &VolumeInfo, lacks_space: bool, is_refused: bool) -> &'static str {
-    match (volume.clients, is_refused) {
-        (_, true) => "writes are rejected",
-        (0, _) if volume.engine.is_some() && lacks_space => "writes would wait",
-        (0, _) => "new connections are blocked",
-        (_, false) => "guest I/O is blocked",
-    }
 }
 
 /// `volume v1`, `3 volumes (v1, v2, v3)`.
@@ -273,7 +257,7 @@ fn most_patient(pools: &[PoolStatus]) -> String {
 fn drained_nodes(seen: &Seen<'_>) -> String {
     let draining = seen.nodes.iter().find(|node| node.state == "draining");
     draining.map_or_else(String::new, |node| {
-        format!(" (it cannot use {0} until `xsan node drain {0} --cancel`)", node.name)
+        format!(" (it cannot use {} until `{}`)", node.name, command!("node drain {} --cancel", node.name))
     })
 }
 
@@ -339,7 +323,7 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
 
 /// What to do about an offline node in maintenance mode. Ending that mode only shortens the delay of a rebuild.
 fn advice_for_maintenance(name: &str, rebuild: Option<&Rebuild>, has_quorum: bool) -> String {
-    let end = format!("run `xsan node maintenance {name} --end`");
+    let end = format!("run `{}`", command!("node maintenance {} --end", name));
     let alternative = match rebuild {
         _ if !has_quorum => "maintenance mode cannot be ended until the metadata has quorum".to_owned(),
         Some(Rebuild::Waits { .. }) => format!("to rebuild its data after the pool's usual delay instead, {end}"),
@@ -414,8 +398,10 @@ impl Found {
             let advice = match serves(node) {
                 true if !has_quorum => "leave it running, and start the other hosts".to_owned(),
                 true => format!(
-                    "stop the node when `xsan node maintenance {name} --for {seconds}s` reports that it can be stopped; \
-                     to end maintenance mode, run `xsan node maintenance {name} --end`"
+                    "stop the node when `{}` reports that it can be stopped; \
+                     to end maintenance mode, run `{}`",
+                    command!("node maintenance {} --for {}s", name, seconds),
+                    command!("node maintenance {} --end", name)
                 ),
                 false => advice_for_maintenance(name, node.rebuild.as_ref(), has_quorum),
             };
@@ -429,7 +415,13 @@ impl Found {
                 Job::Moves => "rebalancing is paused: no new data move or rebuild starts; a running rebuild continues",
                 Job::Scrub => "scrubbing is paused: damage is found only when the data is read",
             };
-            self.add("JOB_PAUSED", "notice", &job.to_string(), text.to_owned(), format!("run `xsan job resume {job}`"));
+            self.add(
+                "JOB_PAUSED",
+                "notice",
+                &job.to_string(),
+                text.to_owned(),
+                format!("run `{}`", command!("job resume {}", job)),
+            );
         }
     }
 
@@ -500,8 +492,9 @@ impl Found {
                  replaced: it will fill up before the others, and new data will then be degraded"
             );
             let advice = format!(
-                "on {name}, run `xsan device replace {id} PATH` with a larger disk, or enlarge the disk and \
-                     restart the daemon"
+                "on {name}, run `{}` with a larger disk, or enlarge the disk and \
+                     restart the daemon",
+                command!("device replace {} PATH", id)
             );
             self.warn("DEVICE_SMALL", name, text, advice).set(ObjectKind::Device, [id]);
         }
@@ -530,23 +523,26 @@ impl Found {
                 "NODE_DRAINED",
                 name,
                 text,
-                format!("to use the node again, run `xsan node drain {name} --cancel`"),
+                format!("to use the node again, run `{}`", command!("node drain {} --cancel", name)),
             );
         }
     }
 
-    fn nearly_full(&mut self, pools: &[Filling<'_>]) {
+    fn nearly_full(&mut self, view: &MetaState, pools: &[Filling<'_>]) {
         for filling in pools.iter().filter(|filling| filling.is_nearly_full()) {
             let Filling { pool, taken_bytes, usable_bytes, growth, .. } = *filling;
             let forecast = growth.filter(|_| usable_bytes > taken_bytes).map_or_else(String::new, |growth| {
                 let left = in_words(growth.seconds_for(usable_bytes.saturating_sub(taken_bytes)));
                 format!("; at the growth rate of the last {} it will be full in {left}", in_words(growth.seconds))
             });
+            let (add, trash) = (classes::add_device(view, pool), if filling.has_trash { TRASH } else { "" });
             let (garbage, advice) = match filling.keeps_garbage {
-                true => ("; while disks are offline, garbage may not be reclaimed", MORE_SPACE_OR_HOSTS),
-                false => ("", MORE_SPACE),
+                true => (
+                    "; while disks are offline, garbage may not be reclaimed",
+                    format!("bring the offline hosts back, add devices (`{add}`), or delete volumes{trash}"),
+                ),
+                false => ("", more_space(view, [filling])),
             };
-            let advice = format!("{advice}{}", if filling.has_trash { TRASH } else { "" });
             let percent = filling.percent();
             let reserve = if filling.excludes_reserve { ", not counting its rebuild reserve" } else { "" };
             self.warn("NEARFULL", pool, format!("pool {pool} is {percent} % full{reserve}{forecast}{garbage}"), advice)
@@ -590,8 +586,9 @@ impl Found {
                 these(&missed)
             );
             let advice = format!(
-                "run `xsan explain {name}` to find the cause; if it persists, lower the reservations (see `xsan \
-                 policy list`)"
+                "run `{}` to find the cause; if it persists, lower the reservations (see `xsan \
+                 policy list`)",
+                command!("explain {}", name)
             );
             self.warn("RESERVATION_MISSED", subject(&missed), text, advice)
                 .set(ObjectKind::Volume, missed.iter().map(|volume| &volume.name));
@@ -645,7 +642,8 @@ impl Found {
             let advice = format!(
                 "during a live migration, the guest continues when its source exits; if two guests use the \
                  volume, stop the second and start it again after the first has stopped; to allow several \
-                 writers, run `xsan volume set-shared {name}`"
+                 writers, run `{}`",
+                command!("volume set-shared {}", name)
             );
             self.warn("TWO_WRITERS", name, text, advice).set(ObjectKind::Volume, [name]);
         }
@@ -714,84 +712,6 @@ impl Found {
         }
     }
 
-    fn waiting_volumes(&mut self, seen: &Seen<'_>) {
-        let away = seen.nodes.iter().filter(|node| !serves(node) && node.state != "joining");
-        // A node whose disks were given up can only help as a voter.
-        let away = away.filter(|node| !(seen.metadata_answers && give_up::is_given_up(node)));
-        let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
-        let names = away.join(", ");
-        let mut devices = seen.nodes.iter().flat_map(|node| &node.devices).filter(|device| !device.given_up);
-        let has_unusable_disk = devices.any(|device| (device.missing || device.failed) && device.state != "empty");
-        // One without a reason of its own waits with its pool, and that is told once for all of them.
-        let waits = |volume: &&VolumeInfo| {
-            volume.state == "waiting" || volume.redundancy == "waiting" && volume.reason.is_some()
-        };
-        for volume in seen.volumes.iter().filter(waits) {
-            let reason = volume.reason.as_deref().unwrap_or("too few nodes are online");
-            let lacks_room = reason.ends_with(&StoreError::NoSpace.to_string());
-            let refuses = |pool: &PoolStatus| pool.name == volume.pool && pool.on_full == OnFull::Error;
-            let effect =
-                effect(volume, lacks_room, lacks_room && volume.engine.is_some() && seen.pools.iter().any(refuses));
-            // With a quorum, that ends without the offline nodes.
-            let is_reclaiming = reason == FREEING_SPACE && seen.metadata_answers;
-            let waits_for_nodes = !away.is_empty() && !lacks_room && !is_reclaiming;
-            let text = match waits_for_nodes {
-                false => format!("volume {}: {effect}: {reason}", volume.name),
-                true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),
-            };
-            let view = &seen.facts.view;
-            let needs_stand_ins = |pool: &&raft_meta::Pool| {
-                view.unprotected_writes(pool.id) == raft_meta::UnprotectedWrites::Wait
-                    && seen.pools.iter().any(|status| status.name == volume.pool && status.positions_down > 0)
-            };
-            let advice = match (lacks_room, waits_for_nodes) {
-                (true, _) => &match view.pool_named(&volume.pool).filter(needs_stand_ins) {
-                    Some(pool) => unprotected::advice_for_waiting(view, pool),
-                    None => more_space(seen.filling.iter().filter(|filling| filling.pool == volume.pool)),
-                },
-                _ if is_reclaiming => {
-                    "writes resume when space has been freed; to avoid such pauses, delete data or add disks \
-                     (`xsan device add PATH`)"
-                }
-                _ if view.pool_named(&volume.pool).is_some_and(|pool| give_up::cannot_store(view, pool)) => &format!(
-                    "its pool has too few hosts with disks to store anything, and it may have lost data; add disks \
-                     (`xsan device add PATH`) or hosts, then run `xsan volume lost {} --read`",
-                    volume.name
-                ),
-                _ if crate::survival::offline::needs_new_owner(seen.facts, xsan_types::VolumeId(volume.id)) => {
-                    &format!(
-                        "if this lasts for a minute after several hosts have lost power, writes that were not flushed are gone: \
-                     power off the guest, run `xsan volume attach {}` on a host that does not serve the volume, and start \
-                     the guest again",
-                        volume.name
-                    )
-                }
-                (false, true) => &format!(
-                    "bring the offline nodes back; I/O then resumes automatically{}",
-                    seen.or_give_up(|_| true)
-                ),
-                (false, false)
-                    if !volume.lacking_places().is_empty() && volume.redundancy == "waiting" || has_unusable_disk =>
-                {
-                    &format!(
-                        "bring the missing disks back; I/O then resumes automatically{}",
-                        seen.or_give_up(|_| true)
-                    )
-                }
-                (false, false)
-                    if seen.tiers.iter().any(|tier| tier.pool == volume.pool && !tier.troubles.is_empty()) =>
-                {
-                    "see `xsan tier status`; I/O resumes when the bucket responds"
-                }
-                (false, false) => {
-                    "I/O should resume automatically; if it does not, check the log of the node that serves the \
-                     volume"
-                }
-            };
-            self.add("VOLUME_WAITS", "error", &volume.name, text, advice);
-        }
-    }
-
     fn silent_metadata(&mut self, seen: &Seen<'_>) {
         if !seen.metadata_answers {
             let text = "the metadata has no quorum: too few voters are reachable; this report may be out of date";
@@ -813,14 +733,15 @@ impl Found {
             };
             let flatten = match volume.loss_unconfirmed && seen.facts.view.is_clone(xsan_types::VolumeId(volume.id)) {
                 true => format!(
-                    ". If all of it is readable, `xsan volume flatten {name}` makes it independent of its parent"
+                    ". If all of it is readable, `{}` makes it independent of its parent",
+                    command!("volume flatten {}", name)
                 ),
                 false => String::new(),
             };
             let advice = format!(
-                "if a host or disk that held the data still exists and is not marked lost, bring it back; `xsan \
-                 volume lost {name} --read` lists what to restore from a backup, and `xsan volume salvage {name} \
-                 {name}-salvaged` copies the readable data to a new volume{snapshots}{flatten}"
+                "if a host or disk that held the data still exists and is not marked lost, bring it back; `{}` lists what to restore from a backup, and `{}` copies the readable data to a new volume{snapshots}{flatten}",
+                command!("volume lost {} --read", name),
+                command!("volume salvage {} {}-salvaged", name, name)
             );
             let problem =
                 Problem::new("VOLUME_LOST", "error", name, text, advice).about(ObjectKind::Pool, [&volume.pool]);
@@ -860,17 +781,20 @@ mod tests {
 
     fn told(taken: u64, growth: Option<Growth>) -> Vec<String> {
         let mut found = Found(Vec::new());
-        found.nearly_full(&[Filling {
-            pool: "p",
-            taken_bytes: taken * GIB,
-            usable_bytes: 100 * GIB,
-            growth,
-            is_used: true,
-            is_full: false,
-            excludes_reserve: false,
-            has_trash: false,
-            keeps_garbage: false,
-        }]);
+        found.nearly_full(
+            &MetaState::new(xsan_types::ClusterId(1), true),
+            &[Filling {
+                pool: "p",
+                taken_bytes: taken * GIB,
+                usable_bytes: 100 * GIB,
+                growth,
+                is_used: true,
+                is_full: false,
+                excludes_reserve: false,
+                has_trash: false,
+                keeps_garbage: false,
+            }],
+        );
         found.0.into_iter().map(|problem| problem.message).collect()
     }
 

@@ -1,4 +1,4 @@
-//! Problems and advice that follow from what survives (RFC 0042).
+//! Problems and advice that follow from what survives (docs/design/management.md#survival).
 
 use super::give_up::{is_given_up, node_command};
 use super::links::advice_for;
@@ -7,10 +7,11 @@ use crate::headroom::check_without;
 use crate::survival::links::broken_links;
 use crate::survival::offline::names_of_away;
 use crate::survival::{AtRisk, Verdict, data_loss};
+use raft_meta::detector::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::in_words;
-use xsan_api::unusable_capacity;
-use xsan_api::{Event, Fate, NodeStatus, VolumeInfo};
+use xsan_api::{Fate, NodeChange, NodeStatus, VolumeInfo};
+use xsan_api::{command, unusable_capacity};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
 /// A node flaps if it failed so often within the time for which the detector remembers that.
@@ -18,19 +19,13 @@ const FLAPS_MIN: usize = 3;
 
 /// The detector's reason for marking a node down. Its timeout is omitted, because it would contradict the downtime.
 fn without_timeout(reason: &str, is_in_maintenance: bool) -> &str {
-    match reason.split_once(" for ") {
+    match Reason::of_down(reason) {
         // In a shutdown of the cluster, there is no leader left to notice a clean stop.
-        Some(("nothing heard", _)) if is_in_maintenance => "it is offline in maintenance mode",
-        Some(("nothing heard", _)) => "it stopped responding",
-        Some(("its disk has not answered", _)) => "its disk stopped responding",
+        Some(Reason::Silent(_)) if is_in_maintenance => "it is offline in maintenance mode",
+        Some(Reason::Silent(_)) => "it stopped responding",
+        Some(Reason::Disk(_)) => "its disk stopped responding",
         _ => reason,
     }
-}
-
-/// Whether a node went down without shutting down cleanly. The detector counts only these against it, too.
-fn is_failure(event: &Event) -> bool {
-    let is_clean = event.message.ends_with(&raft_meta::detector::Reason::Left.to_string());
-    event.kind == "node_state" && event.message.contains(" and is down") && !is_clean
 }
 
 impl Seen<'_> {
@@ -73,7 +68,8 @@ impl Seen<'_> {
         let detector = raft_meta::detector::Options::default();
         let since = self.now_millis.saturating_sub(detector.flaps_within.as_millis() as u64);
         let recent = self.events.iter().filter(|event| event.at_millis >= since && event.subject == node.name);
-        let downs = recent.filter(|event| is_failure(event)).count();
+        // The detector does not count a clean shutdown against a node either.
+        let downs = recent.filter(|event| event.node_change() == Some(NodeChange::Failed)).count();
         let reason = without_timeout(&node.reason, node.maintenance_seconds.is_some());
         let responds = self.facts.nodes.iter().any(|facts| facts.id.0 == node.id && facts.while_down.is_some());
         if downs < FLAPS_MIN {
@@ -106,17 +102,18 @@ impl Seen<'_> {
     /// The alternative to replacing a device, if the others have space for its data.
     pub(super) fn or_remove(&self, id: &str) -> String {
         let fits = check_without(self.facts, &self.device(id)).is_ok();
-        if fits { format!(", or `xsan device remove {id}`") } else { String::new() }
+        if fits { format!(", or `{}`", command!("device remove {}", id)) } else { String::new() }
     }
 
     /// The command with which another host, or the same one after a reinstallation, takes the place of a node.
     fn replace_command(&self, node: &NodeStatus) -> String {
         let peer = self.nodes.iter().find(|peer| super::serves(peer)).map_or("HOST", |peer| peer.address.as_str());
-        let peer = xsan_env::quote::shell(peer);
-        let devices = " --device PATH".repeat(node.devices.len().max(1));
-        let which =
-            if node.witness { "--witness".to_owned() } else { format!("--name {} --host {}", node.name, node.host) };
-        format!("`xsan node join TOKEN --peer {peer} --replace {which}{devices}` (get TOKEN from `xsan cluster token`)")
+        let join = match node.witness {
+            true => command!("node join TOKEN --peer {} --replace --witness", peer),
+            false => command!("node join TOKEN --peer {} --replace --name {} --host {}", peer, node.name, node.host),
+        };
+        let join = join.options("device", std::iter::repeat_n("PATH", node.devices.len().max(1)));
+        format!("`{join}` (get TOKEN from `xsan cluster token`)")
     }
 }
 
@@ -125,7 +122,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     let name = &node.name;
     // A node that shares this process has no address of its own.
     if node.address.is_empty() {
-        return format!("run `xsan node start {name}`");
+        return format!("run `{}`", command!("node start {}", name));
     }
     // Only `xsan dev --processes` runs all nodes on one host.
     let restart = match seen.facts.view.single_host {
@@ -138,7 +135,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     let (devices, replace, give_up) = (seen.devices_of(node), seen.replace_command(node), node_command(name));
     let is_unneeded = node.devices.iter().all(|device| device.given_up || device.state == "empty");
     if seen.facts.view.is_left_out(NodeId(node.id)) {
-        let remove = if is_unneeded { format!("`xsan node remove {name}`") } else { give_up };
+        let remove = if is_unneeded { format!("`{}`", command!("node remove {}", name)) } else { give_up };
         let view = &seen.facts.view;
         let consent = match view.volumes.keys().any(|id| view.suspicion(*id).is_some()) {
             true => {
@@ -153,12 +150,13 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     }
     if is_given_up(node) {
         return format!(
-            "its disks were given up, so starting it restores no data; run `xsan node remove {name}`, or, to keep the host, \
-             {restart} and add a blank disk (`xsan device add PATH`)"
+            "its disks were given up, so starting it restores no data; run `{}`, or, to keep the host, \
+             {restart} and add a blank disk (`xsan device add PATH`)",
+            command!("node remove {}", name)
         );
     }
     if is_unneeded {
-        return format!("{restart}; if it will not return, run `xsan node remove {name}`");
+        return format!("{restart}; if it will not return, run `{}`", command!("node remove {}", name));
     }
     let at_risk = data_loss(seen.facts, &devices);
     if let Some(loss) = AtRisk::describe(&at_risk) {
@@ -169,13 +167,14 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     }
     if node.witness {
         return format!(
-            "{restart}; if it will not return, run this on a new machine: {replace}. To continue without a witness, run `xsan node remove {name}`"
+            "{restart}; if it will not return, run this on a new machine: {replace}. To continue without a witness, run `{}`",
+            command!("node remove {}", name)
         );
     }
     let rebuild = if node.devices.iter().all(|device| device.state != "in") {
-        format!("remove it after its rebuild (`xsan node remove {name}`), or ")
+        format!("remove it after its rebuild (`{}`), or ", command!("node remove {}", name))
     } else if check_without(seen.facts, &devices).is_ok() {
-        format!("rebuild its data on the other nodes (`xsan node drain {name}`), or ")
+        format!("rebuild its data on the other nodes (`{}`), or ", command!("node drain {}", name))
     } else {
         String::new()
     };
@@ -263,7 +262,11 @@ impl Found {
     pub(super) fn unusable_capacity(&mut self, seen: &Seen<'_>) {
         for (pool, _) in seen.pools.iter().zip(seen.filling).filter(|(_, filling)| filling.is_nearly_full()) {
             if let Some(text) = unusable_capacity(pool) {
-                let advice = format!("add devices to the smaller {}s with `xsan device add PATH`", pool.failure_domain);
+                let advice = format!(
+                    "add devices to the smaller {}s with `{}`",
+                    pool.failure_domain,
+                    super::classes::add_device(&seen.facts.view, &pool.name)
+                );
                 self.add("CAPACITY_UNUSABLE", "info", &pool.name, text, advice);
             }
         }

@@ -5,7 +5,7 @@ use super::{Found, Seen, serves, subject, these, volume_names};
 use crate::survival::offline::check_blocked_by;
 use std::collections::BTreeMap;
 use xsan_api::text::counted;
-use xsan_api::{NodeStatus, ObjectKind, RepairWait, VolumeInfo};
+use xsan_api::{NodeStatus, ObjectKind, RepairWait, VolumeInfo, command};
 use xsan_types::VolumeId;
 
 /// What to do about shards that are missing on these nodes, if some of them are offline.
@@ -14,7 +14,7 @@ fn bring_back(lacks: &[String], nodes: &[NodeStatus]) -> Option<String> {
     let away: Vec<&str> = away.map(|node| node.name.as_str()).collect();
     let first = away.first()?;
     Some(match nodes.iter().all(|node| node.address.is_empty()) {
-        true => format!("run `xsan node start {first}`"),
+        true => format!("run `{}`", command!("node start {}", first)),
         false => format!(
             "bring {} back online; the health entry of each node explains how to restart or replace it",
             away.join(", ")
@@ -158,7 +158,8 @@ impl Found {
             );
             let advice = format!(
                 "bring offline hosts and disks back, then run `xsan scrub start`; if the damage remains, run \
-                 `xsan volume lost {name} --read` to see whether you must restore from a backup"
+                 `{}` to see whether you must restore from a backup",
+                command!("volume lost {} --read", name)
             );
             self.add("DATA_DAMAGED", "error", name, text, advice)
                 .set(ObjectKind::Volume, readers.iter().map(|reader| &reader.name))

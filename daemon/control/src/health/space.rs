@@ -1,7 +1,9 @@
 //! Pools and volumes that have no space for new data, or for a rebuild.
 
+use super::classes::add_device;
 use super::{Filling, Seen, more_space};
-use xsan_api::{FailureDomain, ObjectKind, PoolStatus, Problem, VolumeInfo};
+use raft_meta::MetaState;
+use xsan_api::{FailureDomain, ObjectKind, PoolStatus, Problem, VolumeInfo, command};
 use xsan_cluster::report::Facts;
 use xsan_types::{VolumeId, format_bytes};
 
@@ -20,13 +22,11 @@ pub(super) fn full_pools<'a>(seen: &'a Seen<'_>) -> impl Iterator<Item = Problem
                      and trims continue"
                 ),
                 format!(
-                    "{}; to let guests use the reserve, run `xsan pool set {pool} --no-rebuild-reserve`",
-                    more_space([filling])
-                ),
+                    "{}; to let guests use the reserve, run `{}`", more_space(&seen.facts.view, [filling]), command!("pool set {} --no-rebuild-reserve", pool)),
             ),
             false => (
                 format!("pool {pool} is full: writes that need more space fail or wait; reads and trims continue"),
-                more_space([filling]),
+                more_space(&seen.facts.view, [filling]),
             ),
         };
         let problem = Problem::new("POOL_FULL", "error", pool, message, advice + &reservation_advice(seen, pool));
@@ -43,7 +43,7 @@ fn reservation_advice(seen: &Seen<'_>, pool: &str) -> String {
 }
 
 /// Reports a pool that could not be rebuilt after the next loss. That is a warning only if the operator has asked for a reserve.
-pub(super) fn rebuild_space(pool: &PoolStatus) -> Option<Problem> {
+pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Problem> {
     let (name, room, domain) = (&pool.name, &pool.room, pool.failure_domain);
     if pool.volumes == 0 || pool.tolerates == 0 {
         return None;
@@ -58,7 +58,7 @@ pub(super) fn rebuild_space(pool: &PoolStatus) -> Option<Problem> {
                 "pool {name} could not be rebuilt after the next loss of a {unit}: it holds {} more than it could store then",
                 format_bytes(bytes)
             ),
-            "bring offline hosts back, add hosts or devices (`xsan device add PATH`), or delete data".to_owned(),
+            format!("bring offline hosts back, add hosts or devices (`{}`), or delete data", add_device(view, name)),
         ),
         _ if !pool.rebuild_reserve => return None,
         (None, _) => (
@@ -79,13 +79,15 @@ pub(super) fn rebuild_space(pool: &PoolStatus) -> Option<Problem> {
 }
 
 /// A warning for a pool whose space reservations no longer fit.
-pub(super) fn overbooked(pool: &PoolStatus) -> Option<Problem> {
+pub(super) fn overbooked(view: &MetaState, pool: &PoolStatus) -> Option<Problem> {
     let (name, bytes) = (&pool.name, pool.room.reservation_shortfall_bytes.filter(|bytes| *bytes > 0)?);
     let message =
         format!("pool {name} lacks {} for its space reservations: writes within them may fail", format_bytes(bytes));
-    let advice = "add devices (`xsan device add PATH`), delete data, or lower reservations (`xsan volume set NAME \
-                  --space-reservation PERCENT`)";
-    Some(Problem::new("SPACE_OVERBOOKED", "warning", name, message, advice.to_owned()).about(ObjectKind::Pool, [name]))
+    let advice = format!(
+        "add devices (`{}`), delete data, or lower reservations (`xsan volume set NAME --space-reservation PERCENT`)",
+        add_device(view, name)
+    );
+    Some(Problem::new("SPACE_OVERBOOKED", "warning", name, message, advice).about(ObjectKind::Pool, [name]))
 }
 
 /// A warning for a volume near its quota, or an error if it is known to reject new data.
@@ -106,6 +108,7 @@ pub(super) fn quota(facts: &Facts, volume: &VolumeInfo) -> Option<Problem> {
             format!("volume {name} uses {percent} % of its {quota} quota: writes that would exceed it are rejected"),
         )
     };
-    let advice = format!("run fstrim in the guest, or raise the quota with `xsan volume set {name} --quota SIZE`");
+    let advice =
+        format!("run fstrim in the guest, or raise the quota with `{}`", command!("volume set {} --quota SIZE", name));
     Some(Problem::new("QUOTA_REACHED", severity, name, message, advice).about(ObjectKind::Volume, [name]))
 }

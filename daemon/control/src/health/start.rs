@@ -1,4 +1,4 @@
-//! Hosts that would not survive a restart, and their HTTPS certificates (RFC 0070).
+//! Hosts that would not survive a restart, and their HTTPS certificates (docs/design/hosts.md#restarts-and-new-addresses).
 
 use xsan_api::text::time_of;
 use xsan_api::{ObjectKind, Problem};

@@ -1,14 +1,16 @@
 //! Suspect volumes: they may lack flushed writes although every read succeeds.
 
 use raft_meta::MetaState;
-use xsan_api::{Problem, VolumeInfo};
+use xsan_api::{Problem, VolumeInfo, command};
 
 /// Advice for a volume whose newer data would be discarded.
 #[must_use]
 pub fn salvage_first(name: &str) -> String {
     format!(
-        "copy it with `xsan volume salvage {name} {name}-salvaged` and check the copy; then \
-         `xsan volume clear-suspect {name} --accept-data-loss` discards the newer data and opens the older state"
+        "copy it with `{}` and check the copy; then \
+         `{}` discards the newer data and opens the older state",
+        command!("volume salvage {} {}-salvaged", name, name),
+        command!("volume clear-suspect {} --accept-data-loss", name)
     )
 }
 
@@ -28,7 +30,8 @@ pub fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
         let advice = match volume.held {
             true => salvage_first(name),
             false => format!(
-                "check the data inside the guest or restore it from a backup, then run `xsan volume clear-suspect {name}`"
+                "check the data inside the guest or restore it from a backup, then run `{}`",
+                command!("volume clear-suspect {}", name)
             ),
         };
         Some(Problem::new("VOLUME_SUSPECT", "error", name, describe(name, reason), advice))

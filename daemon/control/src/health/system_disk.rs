@@ -1,4 +1,4 @@
-//! Problems of a host's system disk and of the metadata replica on it (RFC 0038).
+//! Problems of a host's system disk and of the metadata replica on it (docs/design/metadata.md#the-system-disk).
 
 use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{Facts, SystemDiskReport};

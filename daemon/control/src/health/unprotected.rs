@@ -1,9 +1,9 @@
-//! Writes during an outage that find no space for their redundancy (RFC 0035).
+//! Writes during an outage that find no space for their redundancy (docs/design/space.md#outages).
 
 use raft_meta::{MetaState, Pool, UnprotectedWrites, Volume};
 use std::collections::BTreeMap;
 use xsan_api::text::names;
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{ObjectKind, Problem, command};
 use xsan_cluster::report::{Facts, Protection};
 use xsan_types::{Generation, VolumeId};
 
@@ -32,7 +32,10 @@ fn remedy(view: &MetaState, pool: &Pool) -> String {
 /// For writes that wait for space for their stand-ins. Opening a volume writes too.
 pub(super) fn advice_for_waiting(view: &MetaState, pool: &Pool) -> String {
     let (remedy, name) = (remedy(view, pool), &pool.name);
-    format!("{remedy}; `xsan pool set {name} --unprotected-writes allow` lets writes use the remaining space")
+    format!(
+        "{remedy}; `{}` lets writes use the remaining space",
+        command!("pool set {} --unprotected-writes allow", name)
+    )
 }
 
 /// For each pool, an error if data lacks its stand-ins, and one if writes wait for them.
@@ -59,7 +62,10 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             );
             let advice = match facts.view.unprotected_writes(pool.id) {
                 UnprotectedWrites::Allow => {
-                    format!("{remedy}; `xsan pool set {name} --unprotected-writes wait` stops further such writes")
+                    format!(
+                        "{remedy}; `{}` stops further such writes",
+                        command!("pool set {} --unprotected-writes wait", name)
+                    )
                 }
                 UnprotectedWrites::Wait => remedy,
             };

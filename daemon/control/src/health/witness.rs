@@ -1,9 +1,9 @@
-//! Problems of a cluster with a witness (RFC 0084).
+//! Problems of a cluster with a witness (docs/design/hosts.md#the-witness).
 
 use super::{Seen, serves, these};
 use raft_meta::Volume;
 use xsan_api::text::{counted, in_words, names};
-use xsan_api::{NodeStatus, ObjectKind, Problem, VolumeInfo};
+use xsan_api::{NodeStatus, ObjectKind, Problem, VolumeInfo, command};
 use xsan_cluster::connectivity::throughput::{PAUSE_MAX, journal_bytes};
 use xsan_cluster::maps::{domain, node_name};
 use xsan_types::{NodeId, VolumeId, format_bytes};
@@ -107,7 +107,8 @@ fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
         "the witness {name} shares its {level} with a host, so guests of pool {} may be blocked if a {level} fails",
         pool.name
     );
-    let advice = format!("stop it, run `xsan node remove {name}`, and join a witness with another --{level}");
+    let advice =
+        format!("stop it, run `{}`, and join a witness with another --{level}", command!("node remove {}", name));
     Some(insufficient(name, message, advice))
 }
 

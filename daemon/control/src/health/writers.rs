@@ -2,7 +2,7 @@
 
 use raft_meta::MetaState;
 use raft_meta::ownership::Fenced;
-use xsan_api::{ClientState, ObjectKind, Problem};
+use xsan_api::{ClientState, ObjectKind, Problem, command};
 use xsan_cluster::report::{NodeReport, WriteConflict, disconnected_client};
 
 /// Whether the node of the disconnected client confirms that it is running, or it has reconnected there.
@@ -36,9 +36,9 @@ pub(crate) fn problems(view: &MetaState, reports: &[&NodeReport]) -> Vec<Problem
         );
         let advice = format!(
             "power off {guest}, and check the file system before you start it again; if it is disconnected and no \
-             longer uses the volume, run `xsan volume release {name} --client {}`. A program that only reads has \
+             longer uses the volume, run `{}`. A program that only reads has \
              done no harm: stop it, and open `{name}#read-only` next time",
-            client.id
+            command!("volume release {} --client {}", name, client.id)
         );
         Some(Problem::new("TWO_WRITERS", "warning", &name, message, advice).about(ObjectKind::Volume, [&name]))
     };

@@ -1,4 +1,5 @@
-//! Derives the state of the cluster and the condition of every object from the problems, and from nothing else (RFC 0066).
+//! Derives the state of the cluster and the condition of every object from the problems, and from nothing else
+//! (docs/design/management.md#problems-and-conditions).
 
 use std::collections::BTreeMap;
 use xsan_api::{ClusterStatus, ObjectKind, Problem};

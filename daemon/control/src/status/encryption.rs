@@ -1,8 +1,8 @@
-//! The encryption of volumes, and the progress of their conversion (RFC 0062).
+//! The encryption of volumes, and the progress of their conversion (docs/design/security.md#conversion).
 
 use super::pool_moves::snapshot_remedy;
 use raft_meta::{MetaState, Volume};
-use xsan_api::{Encryption, EncryptionState, JobStatus, VolumeInfo};
+use xsan_api::{Encryption, EncryptionState, JobStatus, VolumeInfo, command};
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, PlainData};
 
@@ -34,14 +34,22 @@ fn held_by(view: &MetaState, volume: &Volume, plain: PlainData) -> Option<String
     if let Some(parent) = view.plain_parent(volume.id).and_then(|parent| view.volume(parent))
         && !view.flattening.contains(&volume.id)
     {
-        return Some(format!("its parent {} has plain data; run `xsan volume flatten {name}`", parent.name));
+        return Some(format!(
+            "its parent {} has plain data; run `{}`",
+            parent.name,
+            command!("volume flatten {}", name)
+        ));
     }
     if plain.is_in_snapshots || view.plain_parent(volume.id).is_some() && plain.borrowed_bytes == 0 {
         if view.snapshots_of(volume.id).next().is_some() {
             return Some(format!("older snapshots still need plain data; {}", snapshot_remedy(view, volume)));
         }
         let clone = view.readers_of(volume.id).into_iter().find_map(|clone| view.volume(clone))?;
-        return Some(format!("clone {0} still needs plain data; run `xsan volume flatten {0}`", clone.name));
+        return Some(format!(
+            "clone {} still needs plain data; run `{}`",
+            clone.name,
+            command!("volume flatten {}", clone.name)
+        ));
     }
     None
 }

@@ -1,4 +1,4 @@
-//! Whether the writer of an incomplete volume is still running (RFC 0049).
+//! Whether the writer of an incomplete volume is still running (docs/design/ownership.md#incomplete-volumes).
 
 use xsan_api::{ClientState, IncompleteInfo};
 use xsan_cluster::maps::answers;

@@ -4,7 +4,7 @@ use lsm_block::segment::SEGMENT_BYTES;
 use raft_meta::Job;
 use std::collections::BTreeMap;
 use xsan_api::text::{in_words, names};
-use xsan_api::{EngineStatus, JobStatus, MoveStatus, NodeStatus, Rebuild, RepairWait, TierInfo, VolumeInfo};
+use xsan_api::{EngineStatus, JobStatus, MoveStatus, NodeStatus, Rebuild, RepairWait, TierInfo, VolumeInfo, command};
 use xsan_cluster::report::Facts;
 use xsan_types::{VolumeId, format_bytes};
 
@@ -45,7 +45,7 @@ fn list(
 ) -> Vec<JobStatus> {
     let pause = |job: JobStatus, of: Job| match paused(of) {
         true => {
-            let reason = Some(format!("resume with `xsan job resume {of}`"));
+            let reason = Some(format!("resume with `{}`", command!("job resume {}", of)));
             JobStatus { state: "paused".into(), reason, rate: None, eta_seconds: None, ..job }
         }
         false => job,

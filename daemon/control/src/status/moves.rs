@@ -7,7 +7,7 @@ use crate::survival::offline::{
 use lsm_block::volume::STRANDED;
 use raft_meta::{Job, Pool, Volume};
 use std::collections::BTreeSet;
-use xsan_api::{EngineStatus, MoveStatus};
+use xsan_api::{EngineStatus, MoveStatus, command};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::{Condition, Known, lacks_nothing_at};
@@ -149,10 +149,12 @@ impl Moves<'_> {
             return self.obstacle(volume)?.remedy;
         }
         let steps = match self.facts.view.is_trashed(volume.id) {
-            true => format!("restore it (`xsan volume restore {name}`), then salvage and delete it"),
+            true => format!("restore it (`{}`), then salvage and delete it", command!("volume restore {}", name)),
             false => format!(
-                "copy its data with `xsan volume salvage {name} {name}-salvaged`, check the copy, then run \
-                 `xsan volume delete {name} --now`"
+                "copy its data with `{}`, check the copy, then run \
+                 `{}`",
+                command!("volume salvage {} {}-salvaged", name, name),
+                command!("volume delete {} --now", name)
             ),
         };
         Some(format!("volume {name} is lost; if it does not open, {steps}"))
@@ -206,7 +208,7 @@ impl Moves<'_> {
         Some(Wait { reason, remedy: Some(format!("{first}{remedy}")) })
     }
 
-    /// With a rebuild reserve, a rebuild starts before the garbage is freed (RFC 0079).
+    /// With a rebuild reserve, a rebuild starts before the garbage is freed (docs/design/space.md#the-rebuild-reserve).
     fn fits_without_garbage(&self, pool: &Pool) -> bool {
         let (view, known) = (&self.facts.view, self.known);
         Limit::of(view, pool.id).is_some() && {
@@ -242,7 +244,8 @@ impl Moves<'_> {
         if view.is_held(volume.id) {
             let remedy = match view.is_trashed(volume.id) {
                 true => format!(
-                    "it is in the trash: run `xsan volume restore {name}`, and follow the advice for VOLUME_SUSPECT"
+                    "it is in the trash: run `{}`, and follow the advice for VOLUME_SUSPECT",
+                    command!("volume restore {}", name)
                 ),
                 false => "follow the advice for VOLUME_SUSPECT".to_owned(),
             };

@@ -1,7 +1,7 @@
-//! The progress of volumes that move to another pool (RFC 0020).
+//! The progress of volumes that move to another pool (docs/design/index.md#changing-pools).
 
 use raft_meta::{MetaState, Volume};
-use xsan_api::{JobStatus, PoolMove, VolumeInfo};
+use xsan_api::{JobStatus, PoolMove, VolumeInfo, command};
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Facts;
 
@@ -34,14 +34,18 @@ fn held_by(view: &MetaState, volume: &Volume) -> Option<String> {
         return Some(format!("snapshots still need data in the old pool; {}", snapshot_remedy(view, volume)));
     }
     let clone = view.readers_of(volume.id).into_iter().find_map(|clone| view.volume(clone))?;
-    Some(format!("clone {0} still needs data in the old pool; run `xsan volume flatten {0}`", clone.name))
+    Some(format!(
+        "clone {} still needs data in the old pool; run `{}`",
+        clone.name,
+        command!("volume flatten {}", clone.name)
+    ))
 }
 
 /// How to free what the snapshots of a volume hold.
 pub(super) fn snapshot_remedy(view: &MetaState, volume: &Volume) -> String {
     match view.is_trashed(volume.id) {
         true => "they are deleted with the volume (see `xsan volume trash`)".to_owned(),
-        false => format!("delete them (see `xsan snapshot list {}`)", volume.name),
+        false => format!("delete them (see `{}`)", command!("snapshot list {}", volume.name)),
     }
 }
 

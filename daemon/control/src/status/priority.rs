@@ -1,4 +1,4 @@
-//! The priority of rebuilds and moves, and whether devices throttle them (RFC 0024).
+//! The priority of rebuilds and moves, and whether devices throttle them (docs/design/scheduling.md#the-device-scheduler).
 
 use raft_meta::MetaState;
 use raft_meta::options::{REBUILD_PRIORITY, Target};

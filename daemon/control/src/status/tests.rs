@@ -399,7 +399,7 @@ fn a_suspect_volume_raises_the_alarm_and_has_one_event() {
     // A daemon that starts after a recovery has not seen the change.
     assert_eq!(unreported_suspects(&cluster.state, &[].into()), happened);
     let (kind, subject, message) = happened[0].clone();
-    let log = [Event { number: 1, at_millis: 0, kind: kind.into(), subject, message }].into();
+    let log = [Event { number: 1, at_millis: 0, kind: kind.into(), subject, message, ..Event::default() }].into();
     assert!(unreported_suspects(&cluster.state, &log).is_empty());
 }
 
@@ -442,6 +442,7 @@ fn only_failures_count_as_flapping() {
             kind: "node_state".into(),
             subject: "n3".into(),
             message: message.clone(),
+            ..Event::default()
         };
         let events = [1, 2, 3].map(event);
         let seen = Observation { facts: &facts, events: &events, now_millis: 0, nbd: &[], nbd_socket: Path::new("") };

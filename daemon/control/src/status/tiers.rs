@@ -1,4 +1,4 @@
-//! The status of cold tiers (RFC 0018).
+//! The status of cold tiers (docs/design/object-storage.md#cold-tier).
 
 use raft_meta::Volume;
 use std::collections::BTreeSet;

@@ -11,7 +11,7 @@ use crate::survival::{Scenario, Survival, assess_with};
 use raft_meta::ownership::Fenced;
 use raft_meta::{ClientId, Schedule};
 use std::collections::{BTreeMap, BTreeSet};
-use xsan_api::{AddressInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo};
+use xsan_api::{AddressInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo, command};
 use xsan_cluster::redundancy::{Condition, Known};
 use xsan_cluster::report::{Facts, Fault, Finding, NodeFacts, NodeReport};
 use xsan_cluster::schedule::late_by;
@@ -113,8 +113,9 @@ pub fn doubts(facts: &Facts, name: &str) -> Vec<String> {
     let silent = (away.needed > 0).then(|| format!("some of its data is unavailable without {names}"));
     let shared = known.lost_origin(volume).map(|origin| shares_a_loss(volume, origin));
     let is_pinned = known.is_lost(volume) && !volume.register().pins.is_empty();
-    let pinned =
-        is_pinned.then(|| format!("its snapshots or clones may need the lost data: see `xsan snapshot list {name}`"));
+    let pinned = is_pinned.then(|| {
+        format!("its snapshots or clones may need the lost data: see `{}`", command!("snapshot list {}", name))
+    });
     [shared, pinned, damage, silent].into_iter().flatten().collect()
 }
 

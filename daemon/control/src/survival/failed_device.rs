@@ -3,6 +3,7 @@
 
 use super::{AtRisk, check_consent, data_loss};
 use std::collections::BTreeSet;
+use xsan_api::command;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
 use xsan_types::DeviceId;
@@ -27,6 +28,7 @@ pub fn check_drain(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Result<(), Cl
     let Some(first) = failed.first() else { return Ok(()) };
     let Some(loss) = AtRisk::describe(&data_loss(facts, &failed)) else { return Ok(()) };
     Err(ClusterError::Invalid(format!(
-        "device {first} has failed, so {loss}. Bring offline hosts and disks back first, or run `xsan device remove {first}`"
+        "device {first} has failed, so {loss}. Bring offline hosts and disks back first, or run `{}`",
+        command!("device remove {}", first)
     )))
 }

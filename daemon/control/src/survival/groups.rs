@@ -55,7 +55,7 @@ pub(super) struct Gaps {
     possible: BTreeSet<DeviceId>,
     /// Every device may.
     is_unchecked: bool,
-    /// Stand-ins (RFC 0035) make up for `certain` while at most so many failure domains are unavailable.
+    /// Stand-ins (docs/design/writes.md#stand-ins) make up for `certain` while at most so many failure domains are unavailable.
     covered: Option<usize>,
 }
 

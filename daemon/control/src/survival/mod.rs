@@ -1,5 +1,5 @@
 //! What survives a scenario: which volumes can be read, which wait for which devices, which lose data, and whether the metadata keeps
-//! its quorum (RFC 0042). Pure: every command that reports or risks availability asks here, so they cannot disagree.
+//! its quorum (docs/design/management.md#survival). Pure: every command that reports or risks availability asks here, so they cannot disagree.
 //!
 //! The answer errs on the safe side. It counts by placement group, and assumes that a volume has data in every group of its pools.
 

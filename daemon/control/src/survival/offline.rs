@@ -5,7 +5,7 @@ use lsm_block::volume::STRANDED;
 use raft_meta::MetaState;
 use std::collections::BTreeSet;
 use xsan_cluster::redundancy::{Condition, Known};
-use xsan_cluster::report::Facts;
+use xsan_cluster::report::{Facts, WaitCause};
 use xsan_types::{DeviceId, VolumeId};
 
 /// Whether the redundancy of a volume counts for the health of the cluster. That of a volume in the trash does, unless repair cannot
@@ -110,10 +110,10 @@ pub(crate) fn name_of_removed(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Op
 
 /// Whether the owner of a volume cannot read back rows that it has not sealed yet.
 pub(crate) fn is_stranded(facts: &Facts, volume: VolumeId) -> bool {
-    facts.volume(volume).and_then(|report| report.reason.as_ref()).is_some_and(|reason| reason.ends_with(STRANDED))
+    facts.volume(volume).is_some_and(|report| report.waits_for(WaitCause::Stranded))
 }
 
-/// The same while no disk that could have them can return. Only a new owner continues without them (RFC 0032).
+/// The same while no disk that could have them can return. Only a new owner continues without them (docs/design/writes.md#limits).
 pub(crate) fn needs_new_owner(facts: &Facts, volume: VolumeId) -> bool {
     let view = &facts.view;
     let pools = view.volume(volume).into_iter().flat_map(|volume| view.pools_of(volume));

@@ -5,17 +5,13 @@ use super::{Scenario, Verdict};
 use raft_meta::Volume;
 use std::collections::BTreeSet;
 use xsan_api::Fate;
-use xsan_cluster::report::Facts;
+use xsan_cluster::report::{Facts, WaitCause};
 use xsan_types::DeviceId;
-
-/// The end of the reason that an owner reports for such reads. Every release uses it.
-const TOO_FEW_SHARDS: &str = "required shards are reachable";
 
 /// Adds the blocked reads of a volume to its verdict.
 pub(super) fn with_blocked_reads(facts: &Facts, scenario: &Scenario, volume: &Volume, mut verdict: Verdict) -> Verdict {
     let view = &facts.view;
-    let reason = facts.volume(volume.id).and_then(|report| report.reason.as_deref());
-    if !reason.is_some_and(|reason| reason.ends_with(TOO_FEW_SHARDS)) {
+    if !facts.volume(volume.id).is_some_and(|report| report.waits_for(WaitCause::TooFewShards)) {
         return verdict;
     }
     let pools = view.pools_of(volume).chain(view.pools_read_by(volume)).filter_map(|pool| view.pools.get(&pool));

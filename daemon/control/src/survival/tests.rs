@@ -272,6 +272,19 @@ fn a_device_that_data_is_moving_to_is_missed_when_it_is_offline() {
 }
 
 #[test]
+fn another_reason_does_not_hide_blocked_reads() {
+    use xsan_cluster::report::WaitCause;
+    let cluster = Cluster { down: vec![3], ..Cluster::new(3, "2+1") };
+    let mut facts = cluster.facts();
+    let served = facts.nodes[0].report.as_mut().and_then(|report| report.volumes.get_mut(&cluster.volume));
+    let served = served.expect("served");
+    served.wait_for(WaitCause::TooFewShards, "any wording");
+    served.wait_for(WaitCause::NoSpace, "any other wording");
+    check_consent(&facts, &devices(&[3]), false).expect_err("refused");
+}
+
+/// The report is that of an older host.
+#[test]
 fn a_host_that_reads_are_waiting_for_is_not_discarded_without_consent() {
     let cluster = Cluster { down: vec![3], ..Cluster::new(3, "2+1") };
     assert_eq!(cluster.loss(&[3]), []);

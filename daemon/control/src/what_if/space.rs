@@ -1,4 +1,4 @@
-//! Whether a pool's data fits on the remaining devices once it is rewritten with stand-ins (RFC 0035).
+//! Whether a pool's data fits on the remaining devices once it is rewritten with stand-ins (docs/design/space.md#outages).
 
 use raft_meta::{DeviceRecord, MetaState, NodeState, Pool, UnprotectedWrites};
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Stops a daemon, alone or in a shutdown of the cluster (docs/design/outages.md).
+//! Stops a daemon, alone or in a shutdown of the cluster (docs/design/hosts.md#shutting-down-a-cluster).
 
 use super::Host;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -160,7 +160,7 @@ pub async fn join_as(
 
 /// Releases without witnesses have no other way to say so.
 fn explain_old_release(error: ClusterError) -> ClusterError {
-    match error.to_string().contains("cannot parse the request") {
+    match xsan_cluster::older_texts::is_unknown_request(&error.to_string()) {
         true => refused("the cluster's release does not support a witness: upgrade its hosts first"),
         false => error,
     }

@@ -23,7 +23,7 @@ pub(super) struct JoinRequest {
     /// How many devices it has.
     #[serde(default)]
     pub devices: Option<usize>,
-    /// The newest version of the metadata that it knows (RFC 0011).
+    /// The newest version of the metadata that it knows (docs/design/metadata.md#feature-versions).
     #[serde(default)]
     pub metadata_version: u16,
     /// Those of its disks that hold devices of the cluster.

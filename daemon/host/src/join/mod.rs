@@ -1,4 +1,4 @@
-//! How a host becomes a node: by making a cluster, or by joining one with a token (RFC 0005).
+//! How a host becomes a node: by making a cluster, or by joining one with a token (docs/design/hosts.md#joining).
 //!
 //! Layout of a node's directory: `xsan.toml` (settings), `identity.json` (who it is; without it the directory is of no member), `lock`,
 //! `pid`, `meta/` (its replica of the metadata), `device.img` if no device is named, `index-DEVICE/` per device, `admin.sock`,

@@ -1,10 +1,12 @@
-//! What becomes of devices when a host joins with disks of the cluster, or replaces a node (RFC 0037). Pure.
+//! What becomes of devices when a host joins with disks of the cluster, or replaces a node (docs/design/disks.md#moved-and-replaced-disks).
+//! Pure.
 
 use super::messages::BroughtDisk;
 use super::new_disks::check_count;
 use raft_meta::disks::superseding_stamp;
 use raft_meta::{Candidacy, DeviceRecord, MetaState, NodeState};
 use std::collections::BTreeMap;
+use xsan_api::command;
 use xsan_cluster::error::ClusterError;
 use xsan_types::{DeviceId, NodeId};
 
@@ -54,8 +56,7 @@ pub(super) fn plan(
         plan.warnings.extend(absent.iter().map(|device| {
             format!(
                 "no disk was specified for device {device}, so it is missing: run `xsan device add PATH` when its disk is \
-                 available, or `xsan device replace {device} PATH` with a blank disk"
-            )
+                 available, or `{}` with a blank disk", command!("device replace {} PATH", device))
         }));
         return Ok(plan);
     }

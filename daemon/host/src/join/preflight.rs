@@ -10,6 +10,7 @@ use futures::stream;
 use futures::stream::StreamExt;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use xsan_api::command;
 use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, Listener};
 use xsan_types::ErrorKind;
@@ -211,7 +212,7 @@ fn check_earlier_attempt(settings: &Settings, members: &[Member]) -> Result<(), 
         flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?))).collect();
     Err(refusal(
         format!("cannot join: an earlier attempt registered {name} with another host, rack or zone"),
-        format!("pass exactly `{}`, or first run `xsan node remove {name}` on a member", flags.join(" ")),
+        format!("pass exactly `{}`, or first run `{}` on a member", flags.join(" "), command!("node remove {}", name)),
     ))
 }
 

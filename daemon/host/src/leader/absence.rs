@@ -1,4 +1,4 @@
-//! Marks devices out and in, as [`xsan_control::absence`] decides (RFC 0014).
+//! Marks devices out and in, as [`xsan_control::absence`] decides (docs/design/disks.md#marking-out).
 
 use super::Leader;
 use raft_meta::{Command, Consensus, MetaState};

@@ -81,7 +81,7 @@ fn reporting(view: &MetaState) -> Vec<NodeId> {
         .collect()
 }
 
-/// As [`Leader::reports`], but fetches only those that have changed (RFC 0055). They may lag by one heartbeat.
+/// As [`Leader::reports`], but fetches only those that have changed (docs/design/hosts.md#reports). They may lag by one heartbeat.
 async fn cached_reports(process: &dyn Leader, view: &Arc<MetaState>, detail: Detail) -> Reports {
     let cache = &process.memory().reports;
     if cache.is_empty() {
@@ -91,7 +91,7 @@ async fn cached_reports(process: &dyn Leader, view: &Arc<MetaState>, detail: Det
 }
 
 /// The versions of all reports, if heartbeats confirm them.
-fn report_versions(process: &dyn Leader, view: &MetaState) -> Option<Versions> {
+pub(crate) fn report_versions(process: &dyn Leader, view: &MetaState) -> Option<Versions> {
     process.memory().reports.versions(&reporting(view), process.env().now())
 }
 

@@ -1,5 +1,5 @@
-//! Repairs idle volumes (RFC 0012): the leader opens a few at a time, lets their engines find and rebuild missing shards, and
-//! closes them again. Nothing is opened while all volumes are known to be healthy.
+//! Repairs idle volumes (docs/design/placement.md#idle-volumes): the leader opens a few at a time, lets their engines find and rebuild
+//! missing shards, and closes them again. Nothing is opened while all volumes are known to be healthy.
 
 use super::{Leader, absence, cached_reports, rebalance, report_versions};
 use lsm_block::SegmentStore;

@@ -1,5 +1,5 @@
-//! Failure detection: the metadata leader derives the states of nodes from their heartbeats (RFC 0005). Hosts and the simulator
-//! run the same code.
+//! Failure detection: the metadata leader derives the states of nodes from their heartbeats (docs/design/hosts.md#failure-detection).
+//! Hosts and the simulator run the same code.
 
 use super::releases;
 use crate::leader::Leader;

@@ -1,4 +1,4 @@
-//! Raises the cluster's feature version when all hosts support a higher one, unless it is held (RFC 0011, RFC 0044, RFC 0071).
+//! Raises the cluster's feature version when all hosts support a higher one, unless it is held (docs/design/metadata.md#feature-versions).
 
 #[doc(hidden)]
 pub use crate::compat::serving::open_early;

@@ -1,4 +1,4 @@
-//! A host's membership in its cluster: heartbeats, its address and devices, and its replica in the metadata group (RFC 0005).
+//! A host's membership in its cluster: heartbeats, its address and devices, and its replica in the metadata group (docs/design/hosts.md).
 
 mod contacts;
 pub mod detection;

@@ -1,4 +1,5 @@
-//! The addresses that `xsan cluster recover` has collected after all hosts have moved (RFC 0070, docs/format/new-addresses.md).
+//! The addresses that `xsan cluster recover` has collected after all hosts have moved
+//! (docs/design/hosts.md#restarts-and-new-addresses, docs/format/new-addresses.md).
 //!
 //! They take precedence over those in the metadata, which cannot change without the quorum that needs them.
 

@@ -1,4 +1,4 @@
-//! Brings an empty replica into the metadata group in place of this node's damaged one (RFC 0038).
+//! Brings an empty replica into the metadata group in place of this node's damaged one (docs/design/metadata.md#damaged-replicas).
 //!
 //! An empty replica is no member and cannot propose, so its node asks the other hosts to register it.
 

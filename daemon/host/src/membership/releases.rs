@@ -1,5 +1,5 @@
-//! Keeps a host down whose release does not support the feature version (RFC 0071). Such a host ignores a snapshot that it cannot
-//! decode, and keeps running with stale metadata.
+//! Keeps a host down whose release does not support the feature version (docs/design/metadata.md#feature-versions).
+//! Such a host ignores a snapshot that it cannot decode, and keeps running with stale metadata.
 
 use crate::leader::{Leader, Release};
 use raft_meta::MetaState;

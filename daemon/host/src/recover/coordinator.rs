@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use xsan_api::command;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_env::runtime::BoxFuture;
@@ -186,8 +187,8 @@ impl Coordinator {
         drop(env.spawn("recovery", async move { server.serve(listener).await }));
         progress(&format!(
             "On every other host, stop the daemon and run this. Add `--device PATH` for each data disk if its directory is lost:\n  \
-             xsan cluster recover {token} --peer {}",
-            xsan_env::quote::shell(address)
+             {}",
+            command!("cluster recover {} --peer {}", token, address)
         ));
         Ok(())
     }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::command;
 use xsan_cluster::Member;
 use xsan_cluster::connectivity::Resolved;
 use xsan_cluster::error::ClusterError;
@@ -95,7 +96,7 @@ pub async fn fenced(member: &Member, node: NodeId, settings: &Settings, dir: &Pa
 
 fn advice(name: &str, settings: &Settings, dir: &Path, peer: &str) -> ClusterError {
     let mut join =
-        format!("xsan node join TOKEN --peer {} --replace --name {name} --host {}", shell(peer), shell(&settings.host));
+        command!("node join TOKEN --peer {} --replace --name {} --host {}", peer, name, settings.host).to_string();
     let optional = [("rack", &settings.rack), ("zone", &settings.zone)];
     join.extend(optional.into_iter().filter_map(|(flag, value)| Some(format!(" --{flag} {}", shell(value.as_ref()?)))));
     join += &format!(

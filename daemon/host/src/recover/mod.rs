@@ -1,4 +1,5 @@
-//! `xsan cluster recover`: restores quorum from the metadata that has survived (RFC 0040, docs/recover/quorum.md).
+//! `xsan cluster recover`: restores quorum from the metadata that has survived
+//! (docs/design/metadata.md#recovering-a-lost-quorum, docs/recover/quorum.md).
 //!
 //! It runs while the daemons are stopped, so nothing is freed. Every host takes a [`Survivor::survey`]. One of them is the
 //! [`Coordinator`], and the others [`participate`]. The rules are in [`raft_meta::recover`].

@@ -12,6 +12,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_api::command;
 use xsan_cluster::ClusterError;
 use xsan_cluster::report::{Obstacle, StartReport};
 use xsan_env::net::UnixOptions;
@@ -142,7 +143,7 @@ impl Running {
             Err(error) => error.to_string(),
         };
         let name = xsan_cluster::maps::node_name(&self.view, self.node);
-        Err(obstacle(cause, format!("run `xsan certificate rotate {name}`, which writes that file again")))
+        Err(obstacle(cause, format!("run `{}`, which writes that file again", command!("certificate rotate {}", name))))
     }
 
     fn check_directory(&self) -> Checked {

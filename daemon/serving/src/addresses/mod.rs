@@ -1,5 +1,5 @@
-//! Service addresses (RFC 0007). A volume's address is configured on the host that serves the volume, and the leader finds an
-//! owner for a volume that has an address and none.
+//! Service addresses (docs/design/hosts.md#service-addresses). A volume's address is configured on the host that serves the volume, and the
+//! leader finds an owner for a volume that has an address and none.
 //!
 //! The kernel keeps an address only for a short lease, which is renewed at every tick, so a frozen or killed process loses its
 //! addresses automatically. A process that has missed a lease checks the metadata before it configures the address again.

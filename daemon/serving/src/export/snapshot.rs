@@ -1,4 +1,4 @@
-//! A snapshot as the gateway sees it: a read-only export named `VOLUME@SNAPSHOT`, which every host can serve (RFC 0016).
+//! A snapshot as the gateway sees it: a read-only export named `VOLUME@SNAPSHOT`, which every host can serve (docs/design/index.md#snapshots).
 
 use super::Outcome;
 use crate::qos::VolumeQos;

@@ -1,4 +1,4 @@
-//! Pauses a request after an outage of its host, until that knows whether the caller still waits (RFC 0085).
+//! Pauses a request after an outage of its host, until that knows whether the caller still waits (docs/design/management.md#delayed-requests).
 
 use super::{abandoned, expired};
 use std::future::poll_fn;

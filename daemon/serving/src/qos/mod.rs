@@ -1,5 +1,5 @@
 //! Quality of service: rate limits ([`throttle`]), guest [`latency`], and reservations. While a volume lags behind its
-//! reservation, it exerts [`Pressure`], which throttles all other volumes on every host (RFC 0022).
+//! reservation, it exerts [`Pressure`], which throttles all other volumes on every host (docs/design/scheduling.md#iops-reservations).
 //!
 //! Bound: one entry for each served volume, and one for each other node.
 

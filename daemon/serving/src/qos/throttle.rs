@@ -1,4 +1,4 @@
-//! The IOPS and bandwidth limits of a volume, for all of its clients together (RFC 0019).
+//! The IOPS and bandwidth limits of a volume, for all of its clients together (docs/design/scheduling.md#policies-and-rate-limits).
 
 use crate::lock;
 use raft_meta::{Term, Terms};

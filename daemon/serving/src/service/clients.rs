@@ -14,7 +14,7 @@ use raft_meta::{ClientId, MetaError, Node, NodeState};
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use xsan_api::{ClientState, DisconnectedClient, FencedClients};
+use xsan_api::{ClientState, DisconnectedClient, FencedClients, command};
 use xsan_cluster::ClusterError;
 use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::maps::answers;
@@ -233,11 +233,11 @@ impl Serving {
         let Some(device) = snapshot_device(&*member.newest_view().await?, volume.id, name) else { return Ok(()) };
         let message =
             format!("snapshot {} is mapped on {}", device.name, device.host.as_deref().unwrap_or("this host"));
-        let mut next_step = format!("run `xsan volume unmap {}` there", device.name);
+        let mut next_step = format!("run `{}` there", command!("volume unmap {}", device.name));
         if known.disconnected.iter().chain(unreported.iter().map(|it| &it.1)).any(|client| client.id == device.client) {
             next_step += &format!(
-                "; if the device or its host is gone, run `xsan volume release {} --client {}`",
-                volume.name, device.client
+                "; if the device or its host is gone, run `{}`",
+                command!("volume release {} --client {}", volume.name, device.client)
             );
         }
         Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step })

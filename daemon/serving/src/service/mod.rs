@@ -200,7 +200,7 @@ impl Serving {
     }
 
     /// Called for each heartbeat, with the report of this host's storage. Announces changes of its devices, and returns the version
-    /// of the entire report (RFC 0055).
+    /// of the entire report (docs/design/hosts.md#reports).
     pub fn observe(&self, storage: NodeReport) -> ReportVersion {
         self.announcer.observe_stalls(storage.availability_changes);
         if self.announcer.observe(self.member(), &storage.devices) {

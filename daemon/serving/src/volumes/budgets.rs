@@ -1,4 +1,4 @@
-//! This host's share of the free space of each pool, and its requests to the leader (docs/design/space.md, "Admission").
+//! This host's share of the free space of each pool, and its requests to the leader (docs/design/space.md#admission).
 
 use super::turns::Turns;
 use crate::lock;

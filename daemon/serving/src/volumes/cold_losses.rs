@@ -1,4 +1,5 @@
-//! Keeps the cold losses that a volume's engine knows equal to those in the metadata, so that they survive a failover (RFC 0069).
+//! Keeps the cold losses that a volume's engine knows equal to those in the metadata, so that they survive a failover
+//! (docs/design/object-storage.md#lost-cold-objects).
 
 use super::Attached;
 use crate::lock;

@@ -1,5 +1,5 @@
-//! The keys of an attached volume, and its conversion from plain data (RFC 0062). The engine rewrites the data; this module records
-//! the completion in the metadata.
+//! The keys of an attached volume, and its conversion from plain data (docs/design/security.md#conversion).
+//! The engine rewrites the data; this module records the completion in the metadata.
 
 use super::Attached;
 use lsm_block::{Encryption, Keys, VolumeKey};

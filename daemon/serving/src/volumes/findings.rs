@@ -124,7 +124,8 @@ impl Findings {
         }
     }
 
-    /// Keeps the findings of healthy idle volumes valid under a new map that changes none of their groups (RFC 0055).
+    /// Keeps the findings of healthy idle volumes valid under a new map that changes none of their groups
+    /// (docs/design/placement.md#partial-checks).
     pub(crate) fn renew(&self, view: &MetaState, revisions: &Revisions) {
         let mut renewed = lock(&self.renewed);
         if renewed.0 == view.epoch {

@@ -1,4 +1,5 @@
-//! Checks whether a volume needs the blocks that its damaged segments have lost (RFC 0031). They may all have been overwritten.
+//! Checks whether a volume needs the blocks that its damaged segments have lost (docs/design/placement.md#confirming-a-loss).
+//! They may all have been overwritten.
 //!
 //! The result only words the alarm. It never raises, delays or ends it.
 

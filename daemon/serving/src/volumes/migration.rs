@@ -1,5 +1,5 @@
-//! Migration of an attached volume to another pool (RFC 0020). The engine moves the data; this module reports the progress, and
-//! records the completion in the metadata.
+//! Migration of an attached volume to another pool (docs/design/index.md#changing-pools).
+//! The engine moves the data; this module reports the progress, and records the completion in the metadata.
 
 use super::Attached;
 use crate::lock;

@@ -1,4 +1,4 @@
-//! What a takeover needs to know about a power cut: its extent, and whether a client has outlived it (RFC 0064).
+//! What a takeover needs to know about a power cut: its extent, and whether a client has outlived it (docs/design/writes.md#power-cuts).
 
 use crate::power_cut::Witness;
 use lsm_block::store::Outage;

@@ -1,4 +1,4 @@
-//! Protects new pins from being released before the metadata has given them a snapshot name (RFC 0016).
+//! Protects new pins from being released before the metadata has given them a snapshot name (docs/design/index.md#snapshots).
 
 use crate::lock;
 use raft_meta::MetaState;

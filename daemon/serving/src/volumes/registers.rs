@@ -118,7 +118,8 @@ impl Registers for MetaRegisters {
 
     fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
         let command = Command::Safeguard(SafeguardCommand::MarkSuspect { volume, reason: reason.to_owned() });
-        // An older host would stop at the command (RFC 0011). The view is current: the taker has just read the register.
+        // An older host would stop at the command (docs/design/metadata.md#feature-versions).
+        // The view is current: the taker has just read the register.
         if self.meta.view().version() < SAFEGUARDS_SINCE {
             drop(self.env.spawn("mark-suspect", propose_after_upgrade(Arc::downgrade(&self.meta), command)));
             return Box::pin(async { Err(RegisterError::Invalid) });

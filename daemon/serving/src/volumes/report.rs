@@ -5,7 +5,7 @@ use crate::lock;
 use lsm_block::StoreError;
 use lsm_block::volume::{FREEING_SPACE, Health, VolumeStatus};
 use std::sync::Arc;
-use xsan_cluster::report::{NodeReport, ServedVolumes, VolumeReport, volume_report};
+use xsan_cluster::report::{NodeReport, ServedVolumes, VolumeReport, WaitCause, volume_report};
 use xsan_types::VolumeId;
 
 impl VolumeManager {
@@ -41,9 +41,10 @@ impl VolumeManager {
             // The engine knows only that devices are full. Whether a write is refused is decided here.
             base.is_refused = attached.is_refused();
             if base.is_refused && (status.lacks_space || status.health == Health::Serving && clients > 0) {
-                (base.state, base.reason) = ("waiting".into(), Some(StoreError::NoSpace.to_string()));
+                base.state = "waiting".into();
+                base.wait_for(WaitCause::NoSpace, &StoreError::NoSpace.to_string());
             } else if status.lacks_space {
-                base.reason = Some(FREEING_SPACE.to_owned());
+                base.wait_for(WaitCause::Reclaiming, FREEING_SPACE);
             }
         }
         let home_move = attached.and_then(|attached| attached.migration_report(self.now()));

@@ -1,5 +1,5 @@
 //! Limits how many volumes of a host write at once, while their allowances are smaller than an open segment
-//! (docs/design/space.md, "Unsealed data").
+//! (docs/design/space.md#unsealed-data).
 
 use super::Attached;
 use lsm_block::{SegmentStore, Volume, VolumeError};

@@ -1,4 +1,5 @@
-//! Copies the shards of moved positions from one device to their targets, and reports the device as emptied (RFC 0006, rule 2).
+//! Copies the shards of moved positions from one device to their targets, and reports the device as emptied
+//! (docs/design/placement.md#backfill).
 
 use super::Work;
 use super::cursors::Window;
@@ -34,7 +35,7 @@ fn may_be_unsealed(view: &MetaState, name: SegmentName) -> bool {
     let served = register.set.as_ref().map_or(register.generation, |set| set.id.generation);
     let is_checkpointed = register.checkpoint.is_some_and(|checkpoint| name.number < checkpoint.border);
     match name.generation.cmp(&served) {
-        // Its register is outdated and decides nothing (RFC 0040).
+        // Its register is outdated and decides nothing (docs/design/metadata.md#recovering-a-lost-quorum).
         _ if view.is_held(volume.id) => true,
         Ordering::Less => false,
         Ordering::Equal => !is_checkpointed && !volume.register.is_handed_over(),

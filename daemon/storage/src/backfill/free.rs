@@ -1,4 +1,4 @@
-//! Frees the misplaced shards of one device after their targets have verified them (RFC 0006, rule 4).
+//! Frees the misplaced shards of one device after their targets have verified them (docs/design/placement.md#freeing-moved-shards).
 //!
 //! Verified shards are freed within a moment, so an interrupted pass does not have to verify them again.
 

@@ -1,4 +1,5 @@
-//! Backfill: copies the shards of moved positions from this node's devices to their targets, and then frees them (P11, RFC 0006).
+//! Backfill: copies the shards of moved positions from this node's devices to their targets, and then frees them
+//! (P11, docs/design/placement.md#backfill).
 //!
 //! Each device has its own task for each pool, which lives as long as the pool's map. After a start, or under a new map, a task
 //! asks the targets which shards they already have.
@@ -41,7 +42,7 @@ use xsan_cluster::maps::awaits_its_positions;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::CarryReport;
 use xsan_env::file::Directory;
-use xsan_env::runtime::TaskHandle;
+use xsan_env::runtime::AbortOnDrop;
 use xsan_env::{Env, Moment};
 use xsan_node::Node;
 use xsan_pool::WorkLimits;
@@ -65,7 +66,8 @@ struct Work {
     pool: PoolId,
     map_epoch: Epoch,
     device: DeviceId,
-    /// A drained device may be removed next. It also copies its stand-ins (RFC 0035), and relies on no old copy at a target.
+    /// A drained device may be removed next. It also copies its stand-ins (docs/design/writes.md#stand-ins),
+    /// and relies on no old copy at a target.
     is_drained: bool,
     /// How many devices are lost. What was copied to one no longer counts, even if no other device can take its positions.
     lost_devices: usize,
@@ -74,15 +76,6 @@ struct Work {
 impl Work {
     fn new(kind: Kind, pool: &Pool, device: DeviceId) -> Self {
         Self { kind, pool: pool.id, map_epoch: pool.map_epoch, device, is_drained: false, lost_devices: 0 }
-    }
-}
-
-/// A task that ends when this is dropped.
-struct Task(TaskHandle);
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 
@@ -158,7 +151,7 @@ fn due_work(view: &MetaState, own: NodeId, open: &[(DeviceId, bool)]) -> (BTreeS
     for pool in view.pools.values() {
         let sources = view.devices_to_empty(pool);
         source_hosts.extend(sources.iter().filter_map(|device| Some(view.devices.get(device)?.node)));
-        // What is not open here is rebuilt from others (rule 5), or its disk returns.
+        // What is not open here is rebuilt from others (docs/design/placement.md#rebuild), or its disk returns.
         for &(device, failed) in open {
             let Some(record) = view.devices.get(&device) else { continue };
             let free = Work::new(Kind::Free, pool, device);
@@ -175,8 +168,8 @@ fn due_work(view: &MetaState, own: NodeId, open: &[(DeviceId, bool)]) -> (BTreeS
     (due, source_hosts.len())
 }
 
-fn start(backfill: &Arc<Backfill>, view: &Arc<MetaState>, work: Work, free_at: Moment) -> Task {
-    Task(match work.kind {
+fn start(backfill: &Arc<Backfill>, view: &Arc<MetaState>, work: Work, free_at: Moment) -> AbortOnDrop {
+    AbortOnDrop(match work.kind {
         Kind::Copy => {
             let pass = Pass::new(backfill, Arc::clone(view), work);
             lock(&backfill.copies).insert(work, Arc::clone(&pass.progress));

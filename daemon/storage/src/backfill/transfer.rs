@@ -131,7 +131,7 @@ impl<'a> Transfer<'a> {
         Ok(listed.map_err(|error| self.failed(&error))?.contains(&self.info))
     }
 
-    /// Whether the target has read its copy and found it intact (RFC 0006, rule 4b).
+    /// Whether the target has read its copy and found it intact (docs/design/placement.md#freeing-moved-shards, condition 2).
     pub(super) async fn is_verified(&self) -> Result<bool, String> {
         let _permit = self.target.verifying.acquire().await;
         self.hold().await

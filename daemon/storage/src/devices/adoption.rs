@@ -1,4 +1,4 @@
-//! Takes over a disk that another node served, or an older copy of a missing device (RFC 0037).
+//! Takes over a disk that another node served, or an older copy of a missing device (docs/design/disks.md#moved-and-replaced-disks).
 
 use super::Devices;
 use crate::disks::label::{assigned_node, older_copy};

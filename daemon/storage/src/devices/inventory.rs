@@ -19,7 +19,7 @@ use xsan_env::{Disk, Env};
 use xsan_node::{DiskLabel, Node, OpenProgress, OpenStep};
 use xsan_types::DeviceId;
 
-/// How long a daemon waits for the labels of its disks before it starts without the missing ones (RFC 0074)...
+/// How long a daemon waits for the labels of its disks before it starts without the missing ones (docs/design/disks.md#opening-large-disks)...
 const LABELS_WITHIN: Duration = Duration::from_secs(10);
 /// ...and how long for their devices to open.
 const OPEN_WITHIN: Duration = Duration::from_secs(20);

@@ -1,4 +1,4 @@
-//! Opens a failed device again when its fault has passed (docs/design/evidence.md, "Reopening").
+//! Opens a failed device again when its fault has passed (docs/design/disks.md#reopening).
 
 use super::Devices;
 use super::inventory::Unopened;

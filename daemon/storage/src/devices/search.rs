@@ -1,4 +1,4 @@
-//! Finds the disks of missing devices under other paths (docs/design/evidence.md, "Renamed disks").
+//! Finds the disks of missing devices under other paths (docs/design/disks.md#reopening).
 
 use super::Devices;
 use super::reopening::TEST_EVERY;

@@ -1,5 +1,5 @@
-//! Keeps older copies of disks out (RFC 0037): checks the stamps of the disks against the metadata when the daemon starts, and
-//! records newer stamps there while the disks are written.
+//! Keeps older copies of disks out (docs/design/disks.md#stamps): checks the stamps of the disks against the metadata when the daemon
+//! starts, and records newer stamps there while the disks are written.
 
 use super::Devices;
 use crate::map::wait_for_newest;

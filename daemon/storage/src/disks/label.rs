@@ -1,12 +1,12 @@
-//! Reads the label of a disk, and decides whether a node may serve the device on it (RFC 0037).
+//! Reads the label of a disk, and decides whether a node may serve the device on it (docs/design/disks.md#moved-and-replaced-disks).
 
 use raft_meta::{MetaState, NodeState};
 use std::path::Path;
 use std::sync::Arc;
+use xsan_api::command;
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_env::Disk;
-use xsan_env::quote::shell;
 use xsan_node::{DeviceIdentity, DiskLabel, Node, NodeOpenError};
 use xsan_types::{ClusterId, DeviceId, NodeId};
 
@@ -49,9 +49,9 @@ pub(crate) async fn device_label(
 ) -> Result<DiskLabel, ClusterError> {
     let blank = || {
         let text = format!(
-            "{} is not an XSAN device: `xsan device add {}` adds it if it is blank",
+            "{} is not an XSAN device: `{}` adds it if it is blank",
             path.display(),
-            shell(path)
+            command!("device add {}", path.display())
         );
         ClusterError::Invalid(text)
     };

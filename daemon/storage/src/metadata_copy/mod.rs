@@ -1,4 +1,5 @@
-//! The copy of the metadata on every data disk (RFC 0039). It lets a cluster recover when its system disks are lost.
+//! The copy of the metadata on every data disk (docs/design/metadata.md#the-copy-on-the-data-disks).
+//! It lets a cluster recover when its system disks are lost.
 //!
 //! [`read`] reads a copy from a bare disk, [`Copies`] keeps those of this host current, and [`CopiedConsensus`] delays the
 //! answer to a change until enough hosts have it on their disks.

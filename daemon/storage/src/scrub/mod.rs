@@ -1,8 +1,9 @@
 //! Scrubbing: reads every shard of this node's devices periodically, so that damage is repaired before the shard is needed. A
 //! corrupt shard is reconstructed from the others, and written only if the result has the hash recorded when it was stored.
 //!
-//! A pass reads all devices in parallel, each at the rate that spreads it over days, and resumes after a restart (RFC 0076). Damage
-//! that a read or a rebuild has found is repaired at once, even while scrubbing is paused, and a failed repair is retried (`retries`).
+//! A pass reads all devices in parallel, each at the rate that spreads it over days, and resumes after a restart
+//! (docs/design/placement.md#scrub). Damage that a read or a rebuild has found is repaired at once, even while scrubbing is paused, and a
+//! failed repair is retried (`retries`).
 
 mod progress;
 mod retries;

@@ -64,7 +64,7 @@ impl DeviceProgress {
     }
 }
 
-/// The part of the saved state that older releases ignore (RFC 0076).
+/// The part of the saved state that older releases ignore (docs/design/placement.md#scrub).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Progress {

@@ -1,4 +1,4 @@
-//! Closes a device in order (docs/design/outages.md).
+//! Closes a device in order (docs/design/hosts.md#a-clean-stop).
 
 use super::Device;
 use crate::clean_stop::StopRecord;
@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use xsan_wire::node::NodeError;
 
 impl Device {
-    /// Makes everything stable. The log gets a last frame, which no earlier copy of the disk has (RFC 0027).
+    /// Makes everything stable. The log gets a last frame, which no earlier copy of the disk has (docs/design/disks.md#stamps).
     pub(crate) async fn close(self: &Arc<Self>) {
         {
             let mut inner = self.lock();

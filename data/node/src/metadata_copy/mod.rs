@@ -1,4 +1,5 @@
-//! Stores the copy of the cluster's metadata on a device (RFC 0039). The content is opaque here: a base and a list of updates.
+//! Stores the copy of the cluster's metadata on a device (docs/design/metadata.md#the-copy-on-the-data-disks).
+//! The content is opaque here: a base and a list of updates.
 //!
 //! A device has two slots. Updates are appended to the current one. A new base goes to the other one, so a crash leaves one complete.
 

@@ -1,4 +1,4 @@
-//! Writes that wait for free space until the shard index has been read (RFC 0074).
+//! Writes that wait for free space until the shard index has been read (docs/design/disks.md#opening-large-disks).
 
 use crate::allocator::Tenant;
 use crate::device::Device;

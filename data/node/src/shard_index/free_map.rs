@@ -1,4 +1,5 @@
-//! The stored free map, with which a large device serves before its shard index has been read (RFC 0074). Pure.
+//! The stored free map, with which a large device serves before its shard index has been read (docs/design/disks.md#opening-large-disks).
+//! Pure.
 //!
 //! It lists space that was free when a log epoch began. Whatever was allocated since is named in that epoch's log.
 

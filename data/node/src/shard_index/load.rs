@@ -1,4 +1,5 @@
-//! What a device reads from its shard index: when it is opened, or afterwards if it has a stored free map (RFC 0074).
+//! What a device reads from its shard index: when it is opened, or afterwards if it has a stored free map
+//! (docs/design/disks.md#opening-large-disks).
 
 use super::cache::{LocationMemory, Locations};
 use super::count::ShardCount;

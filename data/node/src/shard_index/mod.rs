@@ -72,7 +72,8 @@ pub trait ShardIndex: Send + Sync + 'static {
     fn is_new(&self) -> bool;
     /// Notes, durably, that it shows the whole device; called once everything before is durable.
     fn filled(&self) -> IndexResult<()>;
-    /// How far the device's log is known to have been stable. A device whose log ends earlier has lost flushed writes (RFC 0027).
+    /// How far the device's log is known to have been stable. A device whose log ends earlier has lost flushed writes
+    /// (docs/design/disks.md#stamps).
     fn log_position(&self) -> IndexResult<LogPosition>;
     /// Notes that the log is stable so far.
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()>;
@@ -87,7 +88,7 @@ pub trait ShardIndex: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The stored free map (RFC 0074). A device whose index keeps none reads all entries before it serves.
+    /// The stored free map (docs/design/disks.md#opening-large-disks). A device whose index keeps none reads all entries before it serves.
     fn free_map(&self) -> IndexResult<Option<Vec<u8>>> {
         Ok(None)
     }
@@ -107,7 +108,8 @@ pub trait ShardIndex: Send + Sync + 'static {
         0
     }
 
-    /// Memory for the device's watermarks (RFC 0043). If it does not outlive the process, a crash counts as a power loss.
+    /// Memory for the device's watermarks (docs/design/writes.md#watermarks).
+    /// If it does not outlive the process, a crash counts as a power loss.
     fn watermarks(&self) -> Arc<Scratch> {
         Arc::default()
     }

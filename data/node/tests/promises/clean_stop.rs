@@ -1,4 +1,4 @@
-//! A member that was closed in order is whole after a reboot (docs/design/outages.md).
+//! A member that was closed in order is whole after a reboot (docs/design/hosts.md#a-clean-stop).
 
 use crate::{Bench, EIO, boot, bytes, member, run, segment};
 use xsan_env::memory::{Keep, Operation};

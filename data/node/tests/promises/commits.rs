@@ -1,4 +1,4 @@
-//! An append that is answered as flushed is durable (RFC 0080).
+//! An append that is answered as flushed is durable (docs/design/writes.md#commits).
 
 use super::*;
 use xsan_wire::node::AppendMode;

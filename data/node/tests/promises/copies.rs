@@ -1,4 +1,4 @@
-//! An older copy of a device is not taken for the device (RFC 0027).
+//! An older copy of a device is not taken for the device (docs/design/disks.md#stamps).
 
 use crate::{Bench, bytes, flush_of, member, run, segment, shard};
 use xsan_env::Env;

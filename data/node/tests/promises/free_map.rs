@@ -1,4 +1,4 @@
-//! A large device serves before its shard index has been read (RFC 0074).
+//! A large device serves before its shard index has been read (docs/design/disks.md#opening-large-disks).
 
 use super::*;
 use std::sync::Mutex;

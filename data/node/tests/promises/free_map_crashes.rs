@@ -1,4 +1,4 @@
-//! A stored free map stays right through crashes, also while the shard index is being read (RFC 0074).
+//! A stored free map stays right through crashes, also while the shard index is being read (docs/design/disks.md#opening-large-disks).
 
 use super::*;
 use futures::future::{join, join_all};

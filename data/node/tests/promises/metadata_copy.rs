@@ -1,4 +1,4 @@
-//! The metadata copy on a device (RFC 0039).
+//! The metadata copy on a device (docs/design/metadata.md#the-copy-on-the-data-disks).
 
 use crate::{Bench, DEVICE, EIO, run, shard};
 use xsan_env::memory::{Fault, Keep, Operation};

@@ -1,4 +1,4 @@
-//! Volumes share device writes, flushes and log frames (RFC 0051).
+//! Volumes share device writes, flushes and log frames (docs/design/writes.md#shared-device-writes).
 
 use super::sectors::Emulated;
 use super::*;

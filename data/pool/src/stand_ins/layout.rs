@@ -112,7 +112,7 @@ impl Layout {
         planned
     }
 
-    /// A device of the witness, if a replicated segment has no second copy (RFC 0084).
+    /// A device of the witness, if a replicated segment has no second copy (docs/design/hosts.md#the-witness).
     fn witness<'a>(&self, view: &'a View, scheme: Scheme, refused: &BTreeSet<DeviceId>) -> Option<&'a Arc<Link>> {
         let usable = view.links().iter().filter(|link| link.is_witness() && link.up && !link.leaving);
         let mut usable = usable.filter(|link| !refused.contains(&link.device)).peekable();

@@ -1,4 +1,4 @@
-//! Stand-ins (RFC 0035): a shard that its position cannot store is kept on other devices until the position has it.
+//! Stand-ins (docs/design/writes.md#stand-ins): a shard that its position cannot store is kept on other devices until the position has it.
 //!
 //! [`layout`] says where they go, [`lookup`] finds them for reads and repairs, [`ledger`] is what a volume's owner knows of them.
 

@@ -1,4 +1,4 @@
-//! Repairs are bounded per disk, and use the disks that can work (RFC 0075).
+//! Repairs are bounded per disk, and use the disks that can work (docs/design/placement.md#rebuild).
 
 use crate::cluster::{Cluster, segment};
 use crate::fake::Stall;

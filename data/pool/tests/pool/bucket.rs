@@ -1,4 +1,5 @@
-//! Segments that devices do not have any more are read from the pool's bucket (RFC 0018), whatever its server does.
+//! Segments that devices do not have any more are read from the pool's bucket (docs/design/object-storage.md#cold-tier),
+//! whatever its server does.
 
 use crate::cluster::{Cluster, schemes, segment};
 use lsm_block::store::{Check, Cooling, SegmentRead, SegmentStore, StoreError, WantedBy};

@@ -1,4 +1,4 @@
-//! Nodes compute the shards that they miss, and the owner does what they do not (RFC 0033).
+//! Nodes compute the shards that they miss, and the owner does what they do not (docs/design/placement.md#helpers).
 
 use crate::cluster::{Cluster, device, segment};
 use futures::future::join_all;

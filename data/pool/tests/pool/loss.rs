@@ -1,4 +1,4 @@
-//! Rows count as never written only while enough disks of their group are known to be well (RFC 0032).
+//! Rows count as never written only while enough disks of their group are known to be well (docs/design/writes.md#lost-rows).
 
 use crate::cluster::{Cluster, device, segment};
 use lsm_block::store::{GroupLoss, SegmentStore};

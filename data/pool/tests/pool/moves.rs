@@ -1,4 +1,4 @@
-//! While positions move: written at the new place, read there and then at the old one (P11, RFC 0006).
+//! While positions move: written at the new place, read there and then at the old one (P11, docs/design/placement.md#moves).
 
 use crate::cluster::{Cluster, device, schemes, segment};
 use lsm_block::store::{GroupLoss, Holes, SegmentStore, StoreError};

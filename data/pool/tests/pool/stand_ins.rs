@@ -1,4 +1,4 @@
-//! A segment that is sealed during an outage keeps its redundancy (RFC 0035).
+//! A segment that is sealed during an outage keeps its redundancy (docs/design/writes.md#stand-ins).
 
 use crate::cluster::{Cluster, aligned, device, segment};
 use crate::fake::CAPACITY;

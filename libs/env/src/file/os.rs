@@ -4,12 +4,13 @@ use super::{AppendFile, Directory, check_name};
 use crate::error::{EnvError, file_error};
 #[cfg(any(test, feature = "faults"))]
 use crate::faults::{self, Faults};
+use crate::lock;
 use crate::runtime::{BoxFuture, Env};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// A directory of the operating system; cheap to clone.
 #[derive(Clone)]
@@ -85,10 +86,6 @@ fn make_directory(path: &Path) -> io::Result<()> {
 
 fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path).and_then(|directory| directory.sync_all()).map_err(|source| file_error("sync", path, source))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Inner {

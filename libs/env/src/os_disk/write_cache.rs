@@ -1,4 +1,4 @@
-//! Whether the kernel reports a volatile write cache for a block device (RFC 0080).
+//! Whether the kernel reports a volatile write cache for a block device (docs/design/writes.md#commits).
 
 use crate::runtime::Env;
 use std::path::{Path, PathBuf};

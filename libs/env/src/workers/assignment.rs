@@ -1,4 +1,4 @@
-//! The tasks of a volume or a connection, which change their worker together (RFC 0081).
+//! The tasks of a volume or a connection, which change their worker together (docs/design/scheduling.md#balancing).
 //!
 //! They run only on the assignment's worker. Only that worker changes it, between two polls, so no two of them ever run at once.
 

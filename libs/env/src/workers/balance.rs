@@ -1,4 +1,4 @@
-//! Decides which volumes and connections change their worker (RFC 0081). Pure.
+//! Decides which volumes and connections change their worker (docs/design/scheduling.md#balancing). Pure.
 //!
 //! Work that shares a worker also shares its system calls and wake-ups. So light work is packed onto few workers, and an overloaded
 //! worker passes half of its work on. All loads are fractions of one CPU.

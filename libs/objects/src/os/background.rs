@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::OnceLock;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
-use xsan_env::runtime::TaskHandle;
+use xsan_env::runtime::AbortOnDrop;
 use xsan_env::{Env, OsRuntime};
 
 /// With two, a small request need not wait for the checksum of a large one.
@@ -15,14 +15,6 @@ const WORKERS: usize = 2;
 pub struct Background {
     name: &'static str,
     runtime: OnceLock<Option<Runtime>>,
-}
-
-struct AbortOnDrop(TaskHandle);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 impl Background {

@@ -48,8 +48,8 @@ impl Refusal {
     }
 
     pub fn kind(&self) -> ErrorKind {
-        // A full bucket is refused with 403 by those who have quotas (Ceph, Garage).
-        let speaks_of_quota = self.message.to_ascii_lowercase().contains("quota");
+        // Ceph has a code for a full bucket. Garage has only a phrase, which no name of a bucket or an object of XSAN can contain.
+        let speaks_of_quota = self.code.contains("Quota") || self.message.contains(" quota is reached");
         match self.status {
             StatusCode::INSUFFICIENT_STORAGE => ErrorKind::NoSpace,
             StatusCode::FORBIDDEN if speaks_of_quota => ErrorKind::NoSpace,
@@ -125,6 +125,9 @@ mod tests {
         let page = Refusal::of(StatusCode::NOT_FOUND, b"404 page not found");
         assert_eq!(page.map(|page| page.kind()), Some(ErrorKind::Unavailable));
         assert_eq!(kind(403, "QuotaExceeded"), ErrorKind::NoSpace);
+        let denied = |message| Refusal::new(StatusCode::FORBIDDEN, &format!("<Message>{message}</Message>")).kind();
+        assert_eq!(denied("Forbidden: Bucket size quota is reached, maximum total size: 5"), ErrorKind::NoSpace);
+        assert_eq!(denied("no permission for bucket quotations"), ErrorKind::Invalid);
         assert_eq!(kind(507, "XMinioStorageFull"), ErrorKind::NoSpace);
         assert!(refusal(404, "NoSuchKey").is_none() && refusal(412, "PreconditionFailed").is_none());
     }

@@ -161,8 +161,8 @@ impl Connection<'_> {
         }
     }
 
-    /// Leaves the connection once one of its certificates was rotated (RFC 0060). Returns whether it has waited long enough for
-    /// outstanding requests. While there are any, the timer of `silence` repeats this check.
+    /// Leaves the connection once one of its certificates was rotated (docs/design/security.md#node-certificates).
+    /// Returns whether it has waited long enough for outstanding requests. While there are any, the timer of `silence` repeats this check.
     fn follow_rotation(&mut self) -> bool {
         if self.transport.validity() == Validity::Current {
             return false;

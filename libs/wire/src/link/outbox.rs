@@ -2,7 +2,7 @@
 //! around it.
 //!
 //! Requests leave in order, except that those for a device that has used up its part of the window are parked, and others pass them.
-//! The deadline of a node call begins anew whenever it or an earlier request makes progress (docs/design/outages.md).
+//! The deadline of a node call begins anew whenever it or an earlier request makes progress (docs/design/hosts.md#deadlines-measure-progress).
 
 use super::Siblings;
 use super::window::{Allowance, SharedWindow};

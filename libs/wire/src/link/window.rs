@@ -1,4 +1,4 @@
-//! The window that the lanes to one peer borrow from when their own part is in use (RFC 0074).
+//! The window that the lanes to one peer borrow from when their own part is in use (docs/design/hosts.md#windows).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

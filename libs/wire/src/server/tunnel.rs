@@ -1,4 +1,4 @@
-//! Copies the bytes of a connection between two other nodes (docs/design/links.md).
+//! Copies the bytes of a connection between two other nodes (docs/design/hosts.md#relays).
 
 use crate::handshake::Class;
 use futures::future::select;

@@ -3,7 +3,8 @@
 //! `live` counts entries of the trees of the last checkpoint, so newer changes never let a segment go that a restart would
 //! still need.
 //!
-//! A data segment is stored under its own name, or is a member of a pack (RFC 0046). Entries refer to members, and devices hold packs.
+//! A data segment is stored under its own name, or is a member of a pack (docs/design/space.md#packs).
+//! Entries refer to members, and devices hold packs.
 
 mod next;
 mod sums;
@@ -342,8 +343,8 @@ impl Segments {
         self.home.is_some_and(|home| pg.pool != home && Some(pg.pool) != self.index_pool) && self.origins.is_own(number)
     }
 
-    /// Whether the volume may move the blocks of a segment to a pack. Pinned data stays in a former pool (RFC 0020), and
-    /// pinned plaintext is not spread further.
+    /// Whether the volume may move the blocks of a segment to a pack. Pinned data stays in a former pool
+    /// (docs/design/index.md#changing-pools), and pinned plaintext is not spread further.
     pub fn is_packable(&self, line: &Line) -> bool {
         self.is_own(line.number) && self.stored_line(line).is_some_and(|it| !self.is_unwanted_data(it, false))
     }

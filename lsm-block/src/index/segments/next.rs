@@ -1,4 +1,4 @@
-//! Which lines a checkpoint changes (docs/design/live-list.md). The work is proportional to those, not to the list.
+//! Which lines a checkpoint changes (docs/design/index.md#the-live-list). The work is proportional to those, not to the list.
 
 use super::{Line, Segments};
 use crate::index::format::{IndexSegment, LIVE_NUMBER, LiveRow};

@@ -1,4 +1,4 @@
-//! What the index costs, as RFC 0002 promises it.
+//! What the index costs (docs/design/index.md#checkpoints).
 
 use super::*;
 use crate::index::format::TREES_MAX;

@@ -1,4 +1,4 @@
-//! A long live list (docs/design/live-list.md): what checkpoints write of it, and that every reader sees its corrections.
+//! A long live list (docs/design/index.md#corrections): what checkpoints write of it, and that every reader sees its corrections.
 
 use super::*;
 use crate::index::format::{self, LIVE_HOLES, LIVE_TOUCHED, LiveRow, PageKind};

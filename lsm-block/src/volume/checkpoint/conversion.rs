@@ -1,4 +1,5 @@
-//! Tracks whether the live list has all the plain data of a volume whose encryption was enabled while it was served (RFC 0061).
+//! Tracks whether the live list has all the plain data of a volume whose encryption was enabled while it was served
+//! (docs/design/security.md#conversion).
 
 use crate::volume::shared::Shared;
 use std::sync::atomic::Ordering;

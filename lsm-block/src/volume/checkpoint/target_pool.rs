@@ -1,4 +1,4 @@
-//! Tracks the pool that receives new segments (RFC 0020), and whether a checkpoint has completed the move to it.
+//! Tracks the pool that receives new segments (docs/design/index.md#changing-pools), and whether a checkpoint has completed the move to it.
 //! The pool may change while the volume is served. The cleaner copies the data that is in other pools.
 
 use crate::store::Home;

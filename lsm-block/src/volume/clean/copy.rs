@@ -1,4 +1,4 @@
-//! The I/O of a cleaning pass (RFC 0013): finds the live blocks of the victims, and writes them to a new segment.
+//! The I/O of a cleaning pass (docs/design/space.md#cleaning): finds the live blocks of the victims, and writes them to a new segment.
 
 use super::encrypt::Draft;
 use super::pack::{self, Candidate, Member, SURVEYED_AT_ONCE};

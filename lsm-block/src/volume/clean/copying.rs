@@ -66,7 +66,7 @@ impl Cleaner {
         self.failure.is_none() && !(self.survivors.is_empty() && self.members.is_empty() && self.regions.is_empty())
     }
 
-    /// In a full pool, seals take the reserve one at a time (RFC 0010).
+    /// In a full pool, seals take the reserve one at a time (docs/design/space.md#the-device-reserve).
     fn copies_max(&self, shared: &Shared) -> usize {
         if self.is_under_pressure() && !shared.store.is_full() { COPIES_MAX } else { 1 }
     }
@@ -109,7 +109,7 @@ impl Cleaner {
             Vec::new()
         };
         if members.iter().any(|member| victims[&member.number].stored().name.pg.pool != name.pg.pool) {
-            // Pinned data stays in its pool (RFC 0020).
+            // Pinned data stays in its pool (docs/design/index.md#changing-pools).
             self.failure = Some("the volume has changed its pool".to_owned());
             return self.copy_next(volume);
         }

@@ -1,4 +1,5 @@
-//! Encrypts the blocks of a copy that are plain, or under the key of another volume (RFC 0061). All others are copied as they are.
+//! Encrypts the blocks of a copy that are plain, or under the key of another volume (docs/design/security.md#conversion).
+//! All others are copied as they are.
 
 use crate::error::VolumeError;
 use crate::segment::tags::Tags;

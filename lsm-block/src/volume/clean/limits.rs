@@ -1,4 +1,4 @@
-//! What a cleaning pass may cost and must gain, by how much the pool needs space (RFC 0013).
+//! What a cleaning pass may cost and must gain, by how much the pool needs space (docs/design/space.md#pressure).
 
 use crate::index::{Index, LIVE_PART_MAX, PassLimits};
 use crate::store::Need;

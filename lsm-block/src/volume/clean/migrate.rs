@@ -1,6 +1,7 @@
 //! Chooses the segments that the cleaner copies because they are in the wrong place, and not to free space: those in other pools
-//! (RFC 0020), those of other volumes (RFC 0016), those in the bucket (RFC 0018), sparse members of packs (RFC 0046),
-//! and those that must be encrypted (RFC 0061).
+//! (docs/design/index.md#changing-pools), those of other volumes (docs/design/index.md#clones), those in the bucket
+//! (docs/design/object-storage.md#cold-tier), sparse members of packs (docs/design/space.md#packs), and those that must be encrypted
+//! (docs/design/security.md#conversion).
 
 use super::Cleaner;
 use super::copying::degraded_shards;

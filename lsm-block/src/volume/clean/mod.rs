@@ -1,12 +1,13 @@
-//! Cleaning (RFC 0013): copies the live blocks out of segments that are mostly garbage, so that the next checkpoint frees them.
+//! Cleaning (docs/design/space.md#cleaning): copies the live blocks out of segments that are mostly garbage,
+//! so that the next checkpoint frees them.
 //!
 //! One pass runs at a time: it asks how much space the pool needs, chooses victims, surveys them, and copies the live blocks into
 //! new segments, on other workers. Under pressure it writes several copies at once, and [paces](pace) the guests' writes
-//! (RFC 0078). No copy is written while a checkpoint is in progress, because the checkpoint would decide the name of the copy
-//! without listing it.
+//! (docs/design/space.md#pressure). No copy is written while a checkpoint is in progress, because the checkpoint would decide the name of
+//! the copy without listing it.
 //!
-//! Victims that snapshots may need are [packed](pack) instead of copied, so that shared blocks stay shared (RFC 0046).
-//! So are those of a large index, because a pack needs no merge (docs/design/space.md).
+//! Victims that snapshots may need are [packed](pack) instead of copied, so that shared blocks stay shared (docs/design/space.md#packs).
+//! So are those of a large index, because a pack needs no merge (docs/design/space.md#merging).
 //! A pass that finds no victims may [`defragment`] regions that guests read.
 
 mod copy;

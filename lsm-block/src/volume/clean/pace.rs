@@ -1,4 +1,5 @@
-//! Slows guest writes to what cleaning can sustain, so that they do not stop at a full pool (RFC 0078). It has no I/O and no clock.
+//! Slows guest writes to what cleaning can sustain, so that they do not stop at a full pool (docs/design/space.md#pressure).
+//! It has no I/O and no clock.
 //!
 //! Each pass of the cleaner grants a budget. Guests write at the rate that would spend what remains of it in the time of one pass.
 //! A large budget therefore delays nothing, and a pass that takes longer than the last ones slows guests gradually.

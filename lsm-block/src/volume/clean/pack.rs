@@ -1,4 +1,4 @@
-//! Packing (RFC 0046): finds the blocks of pinned segments that are still needed, and writes them to a pack.
+//! Packing (docs/design/space.md#packs): finds the blocks of pinned segments that are still needed, and writes them to a pack.
 
 use super::copy::{Copy, Survey, Victim, draft, seal};
 use super::limits::segment_bytes_min;

@@ -1,4 +1,4 @@
-//! Decides when a volume counts its garbage, with a checkpoint or a scan (docs/design/space.md, "Accounting").
+//! Decides when a volume counts its garbage, with a checkpoint or a scan (docs/design/space.md#accounting).
 
 use super::{CleanEvent, Handles};
 use crate::store::Need;

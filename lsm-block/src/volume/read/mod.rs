@@ -149,7 +149,8 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
                 if shared.is_stopped() {
                     return Err(shared.final_error());
                 }
-                waiting.get_or_insert_with(|| shared.read_waits(&error));
+                // The cause can change while it waits.
+                drop(waiting.replace(shared.read_waits(&error, lacks_shards(&error))));
                 shared.env.timeout(RETRY_AFTER, changes.changed()).await;
             }
             Err(error) => return Err(error),
@@ -218,6 +219,12 @@ async fn try_planned(
 /// Whether an error may pass when nodes return.
 pub(super) fn waits(error: &VolumeError) -> bool {
     error.kind() == xsan_types::ErrorKind::Unavailable
+}
+
+fn lacks_shards(error: &VolumeError) -> bool {
+    use crate::index::IndexError;
+    use crate::store::StoreError::TooFew;
+    matches!(error, VolumeError::Store(TooFew { .. }) | VolumeError::Index(IndexError::Store(TooFew { .. })))
 }
 
 /// Whether a read waits without a timeout: a bucket may be offline for hours, and no error would help a guest.
@@ -383,7 +390,7 @@ pub(super) async fn confirm(shared: &Arc<Shared>) -> Result<(), VolumeError> {
             return Ok(());
         }
         if needs_set && shared.env.timeout(RETRY_AFTER, sets.changed()).await.is_none() {
-            waiting.get_or_insert_with(|| shared.read_waits("a host of its journal does not answer"));
+            waiting.get_or_insert_with(|| shared.read_waits("a host of its journal does not answer", false));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the tags of the blocks of a read, and decrypts the blocks (RFC 0061). Caches and readahead hold ciphertext.
+//! Finds the tags of the blocks of a read, and decrypts the blocks (docs/design/security.md#encryption). Caches and readahead hold ciphertext.
 
 use crate::encryption::Cipher;
 use crate::error::VolumeError;

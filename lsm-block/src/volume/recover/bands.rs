@@ -1,4 +1,4 @@
-//! Recovers the blocks of records that lie in rows, and classifies the rows that cannot be decoded (P9, RFC 0034).
+//! Recovers the blocks of records that lie in rows, and classifies the rows that cannot be decoded (P9, docs/design/writes.md#takeover).
 
 use super::Recovery;
 use super::apply::{Resealer, entries_of};

@@ -1,4 +1,4 @@
-//! Marks a volume as suspect when recovery cannot tell whether writes are missing (P10, RFC 0034).
+//! Marks a volume as suspect when recovery cannot tell whether writes are missing (P10, docs/design/writes.md#takeover).
 
 use super::close::Journal;
 use super::replay::{Replayed, Scan};

@@ -1,4 +1,4 @@
-//! Rows that were not sealed when too many disks were lost (RFC 0032). Reading their blocks must fail.
+//! Rows that were not sealed when too many disks were lost (docs/design/writes.md#lost-rows). Reading their blocks must fail.
 
 use crate::index::{Change, Index};
 use crate::store::{SegmentRead, SegmentStore, StoreError, StoreResult, WantedBy};

@@ -79,7 +79,7 @@ pub struct Reconciler {
     /// Positions whose device has unfinished rows of a segment that was sealed without it. Readers get those rows, and do not ask
     /// a former device.
     hidden: BTreeSet<(u64, ShardIndex)>,
-    /// Stand-ins of listed segments (RFC 0035).
+    /// Stand-ins of listed segments (docs/design/writes.md#stand-ins).
     stand_ins: BTreeMap<SegmentName, Vec<StandIn>>,
     /// Devices that have listed all their shards.
     asked: BTreeSet<DeviceId>,

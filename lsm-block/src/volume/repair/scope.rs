@@ -1,4 +1,4 @@
-//! Chooses the devices that a run of [reconciliation](super::reconcile) asks (RFC 0055). Pure.
+//! Chooses the devices that a run of [reconciliation](super::reconcile) asks (docs/design/placement.md#partial-checks). Pure.
 //!
 //! A complete run asks all devices. A partial run asks those whose content may differ from what the volume knows, and relies on
 //! earlier runs for the others.

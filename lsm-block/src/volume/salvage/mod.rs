@@ -1,4 +1,5 @@
-//! Copies what can be read of a volume into another one (R4, RFC 0036). The source is not taken over, and nothing of it is freed.
+//! Copies what can be read of a volume into another one (R4, docs/design/index.md#salvage).
+//! The source is not taken over, and nothing of it is freed.
 //!
 //! Reading order: [`survey`] finds checkpoints, [`segments`] and journal records; [`choice`] picks the version of each block;
 //! this module copies it; [`report`] is the result.

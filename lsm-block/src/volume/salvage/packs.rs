@@ -1,4 +1,4 @@
-//! Finds the packs of a volume whose live list is lost, so that its snapshots stay readable (RFC 0046).
+//! Finds the packs of a volume whose live list is lost, so that its snapshots stay readable (docs/design/space.md#packs).
 
 use super::FOOTERS_AT_ONCE;
 use super::segments::{Kind, Reader, Stored};

@@ -68,7 +68,7 @@ pub(super) struct Known {
     pub shard_bytes: u64,
     description: Option<SealedSegment>,
     is_index: bool,
-    /// Only a pin lists it, so it may have been packed and deleted (RFC 0046).
+    /// Only a pin lists it, so it may have been packed and deleted (docs/design/space.md#packs).
     may_be_packed: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Compresses segments before they are sealed, and decompresses the blocks that are read from them (RFC 0023).
+//! Compresses segments before they are sealed, and decompresses the blocks that are read from them (docs/design/index.md#compression).
 
 use crate::index::{POSITIONS_MAX, Packed, PageCache, PageKey};
 use crate::segment::compressed::{self, CompressedError, Saving, TABLE_BLOCKS, Table, page_crc};

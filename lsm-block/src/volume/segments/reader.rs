@@ -1,4 +1,4 @@
-//! Reads the blocks of listed data segments, wherever they are stored: under their own name, or in a pack (RFC 0046).
+//! Reads the blocks of listed data segments, wherever they are stored: under their own name, or in a pack (docs/design/space.md#packs).
 //!
 //! Only a segment's owner knows its current location. Snapshots and clones have a copy of an older live list, so after a failed
 //! read they look the segment up in the owner's registered checkpoint.

@@ -1,4 +1,4 @@
-//! Reads the tags of encrypted blocks from the pages of a footer (RFC 0061).
+//! Reads the tags of encrypted blocks from the pages of a footer (docs/design/security.md#encryption).
 
 use crate::index::{POSITIONS_MAX, PageCache, PageKey};
 use crate::segment::compressed::page_crc;

@@ -1,5 +1,6 @@
-//! The write barrier for a consistent snapshot of several volumes (RFC 0016). The caller holds all volumes, cuts all logs, and
-//! resumes them. If a write was sent after another one was acknowledged, no snapshot has the later write without the earlier one.
+//! The write barrier for a consistent snapshot of several volumes (docs/design/index.md#snapshots).
+//! The caller holds all volumes, cuts all logs, and resumes them. If a write was sent after another one was acknowledged, no snapshot has
+//! the later write without the earlier one.
 
 use super::pins::PinRequest;
 use crate::error::VolumeError;

@@ -1,4 +1,4 @@
-//! Tiering (RFC 0018): moves segments that are no longer accessed to the pool's bucket, one at a time.
+//! Tiering (docs/design/object-storage.md#cold-tier): moves segments that are no longer accessed to the pool's bucket, one at a time.
 //!
 //! A segment is read and verified in full, uploaded, and read back. The live list then marks it cold, and its shards are freed
 //! once a registered checkpoint says so (P13). When guests read cold data, the cleaner copies the live blocks back.

@@ -1,4 +1,4 @@
-//! Verifies the cold segments of a checkpoint (RFC 0069). It only reads, so it needs no owner.
+//! Verifies the cold segments of a checkpoint (docs/design/object-storage.md#lost-cold-objects). It only reads, so it needs no owner.
 
 use super::READ_BLOCKS;
 use crate::error::VolumeError;

@@ -1,4 +1,4 @@
-//! Recognizes guests that flush after every write, so that their appends can carry the flush (RFC 0080). Pure.
+//! Recognizes guests that flush after every write, so that their appends can carry the flush (docs/design/writes.md#commits). Pure.
 
 /// So many commits in a row start the prediction. A wrong one delays a write by a flush.
 const STREAK_MIN: u8 = 2;

@@ -1,4 +1,5 @@
-//! Seals the journal before a working set is replaced, so that guests wait for no copy (docs/design/outages.md).
+//! Seals the journal before a working set is replaced, so that guests wait for no copy
+//! (docs/design/hosts.md#journals-leave-before-their-host).
 
 use super::journal::Segment;
 use super::set_change::GROW_MAX;

@@ -1,4 +1,4 @@
-//! Decides which waiting writes form one band (RFC 0025), and when they wait for more.
+//! Decides which waiting writes form one band (docs/design/writes.md#rows-and-bands), and when they wait for more.
 
 use super::Writer;
 use super::batch::LARGE_BLOCKS;

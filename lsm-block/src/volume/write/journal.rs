@@ -123,7 +123,7 @@ pub(super) struct RowSegment {
     pub acknowledged_blocks: u32,
     /// So many of the first changes are flushed on every position.
     pub flushed: usize,
-    /// Blocks that could not be written elsewhere (RFC 0032).
+    /// Blocks that could not be written elsewhere (docs/design/writes.md#limits).
     pub lost: Vec<BlockRef>,
     /// Its bands of small writes. Devices that lose power may forget them, and the owner must not.
     pub held: MemoryCharge,

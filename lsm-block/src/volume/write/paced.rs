@@ -1,4 +1,5 @@
-//! While the cleaner paces writes (RFC 0078), flushes pass them. Snapshots, resizes and the close keep their order, and end the wait.
+//! While the cleaner paces writes (docs/design/space.md#pressure), flushes pass them. Snapshots, resizes and the close keep their order,
+//! and end the wait.
 
 use super::batch::Queued;
 use super::path_selector::PathSelector;

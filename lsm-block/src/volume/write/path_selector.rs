@@ -1,4 +1,5 @@
-//! Chooses whether concurrent small writes go as bands or through the journal (RFC 0025). No I/O; the caller passes the time.
+//! Chooses whether concurrent small writes go as bands or through the journal (docs/design/writes.md#rows-and-bands).
+//! No I/O; the caller passes the time.
 //!
 //! Bands need a third of the bytes and three times the calls. Which is faster depends on the hardware, so the other path is
 //! measured for one interval from time to time.

@@ -328,9 +328,8 @@ impl Writer {
             SetFailure::Plan(error) => {
                 let error = if self.sets.is_full { StoreError::NoSpace } else { error };
                 let since = self.sets.trouble.take().map_or_else(|| self.shared.env.now(), |(since, _)| since);
-                let reason = error.to_string();
-                self.sets.trouble = Some((since, reason.clone()));
-                self.shared.set_health(Health::Waiting { since, reason });
+                self.sets.trouble = Some((since, error.to_string()));
+                self.shared.wait_for_set(since, error);
             }
             // A member failed while a larger set was made.
             SetFailure::Late => return,

@@ -1,5 +1,5 @@
-//! Writes that wait for free space in a full pool (RFC 0010). All other requests continue: reads, trims, flushes, checkpoints,
-//! resizes and the close.
+//! Writes that wait for free space in a full pool (docs/design/space.md#waiting-for-space).
+//! All other requests continue: reads, trims, flushes, checkpoints, resizes and the close.
 
 use super::Writer;
 use super::batch::Queued;

@@ -1,4 +1,4 @@
-//! Keeps a volume's unsealed data within its allowance (docs/design/space.md, "Unsealed data").
+//! Keeps a volume's unsealed data within its allowance (docs/design/space.md#unsealed-data).
 
 use super::Writer;
 use super::journal::RowSegment;

@@ -1,4 +1,4 @@
-//! A host that asks to be let in, as the cluster reads it behind TLS. docs/protocol/wire.md, RFC 0005.
+//! A host that asks to be let in, as the cluster reads it behind TLS (docs/protocol/wire.md, docs/design/hosts.md#joining).
 //!
 //! Input: the length of the request and the request.
 

@@ -26,8 +26,14 @@ fn sample(_: &mut Dice) -> Vec<u8> {
         error: Some("exists".into()),
     };
     let entries: Vec<_> = [0, 0, 1, 2, 3].into_iter().zip(AuditResult::ALL).map(entry).collect();
-    let event =
-        Event { number: 1, at_millis: 7, kind: "job".into(), subject: "scrub".into(), message: "paused".into() };
+    let event = Event {
+        number: 1,
+        at_millis: 7,
+        kind: "job".into(),
+        subject: "scrub".into(),
+        message: "paused".into(),
+        ..Event::default()
+    };
     [file::encode(&entries), file::encode(&[event]), file::encode(&[Audit::Store(entries[..1].to_vec())])].concat()
 }
 

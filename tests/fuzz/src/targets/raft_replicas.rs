@@ -1,5 +1,5 @@
 //! Three replicas of the metadata whose messages are forged, repeated, lost and reordered by somebody inside of the
-//! cluster. RFC 0004.
+//! cluster (docs/design/metadata.md#raft).
 //!
 //! Input: the choices of one life, a byte or eight each; it ends when they are used up.
 

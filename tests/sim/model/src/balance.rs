@@ -1,4 +1,4 @@
-//! Uneven devices (R8, docs/design/space.md): moves end, and a write whose data fits finds a group without a full device.
+//! Uneven devices (R8, docs/design/space.md#uneven-devices): moves end, and a write whose data fits finds a group without a full device.
 //!
 //! The first step chooses any placement. A segment has one shard on each device of its group, and no garbage. Volume v0
 //! is open and writes. Volume v1 is closed, and moves only in the round of a stalled pool.

@@ -1,17 +1,17 @@
-//! The rule for data movement (RFC 0045): a position has a target, and a set of holders that may have its shards.
+//! The rule for data movement (docs/design/placement.md#moves): a position has a target, and a set of holders that may have its shards.
 //!
 //! One group of two copies on up to four nodes, and one segment, which may begin as acknowledged rows. The planner is
 //! arbitrary: at any time it gives one position or both any target that the rule allows. Nodes and owners learn of it
 //! late, and a restarted node may know an older map than before. One disk is lost, and a node that holds no position
-//! may be unplugged. A disk that is given up (RFC 0065) counts as lost, but learns nothing of that, and goes on answering
-//! those who have an older map.
+//! may be unplugged. A disk that is given up (docs/design/disks.md#giving-up) counts as lost, but learns nothing of that, and goes on
+//! answering those who have an older map.
 
 use crate::bits::Bits;
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
 
 rules! {
-    /// The conditions of the rule, numbered as in RFC 0045.
+    /// The conditions of the rule, numbered as in the design.
     HolderRule {
         OldTargetStays = "old-target-stays", "rule 1: the target that a plan replaces stays a holder";
         OnePositionEach = "one-position-each", "rule 2: a node gets no position while it holds another one of the group and is not emptied";
@@ -142,7 +142,7 @@ pub struct Holders {
     sealed: bool,
     rows: bool,
     moving: bool,
-    /// Another segment of the volume is lost, so a lost disk is emptied without a rebuild (RFC 0031).
+    /// Another segment of the volume is lost, so a lost disk is emptied without a rebuild (docs/design/placement.md#rebuild).
     hopeless: bool,
     /// Only position 0 moves.
     single: bool,
@@ -174,7 +174,7 @@ single (only one position moves)";
         (HolderRule::FreesWhatIsSeen, "sealed plan=1"),
         (HolderRule::WaitsAtLimit, "nodes=4 sealed single plan=2 limit=2"),
         (HolderRule::LateSealsChecked, "single plan=1 give-up=1"),
-        // RFC 0031: without that rebuild, the other rules still keep the last copy.
+        // Without that rebuild, the other rules still keep the last copy.
         (HolderRule::BackfilledBeforeMark, "hopeless sealed single plan=2 lost=1 unplug=1 read=1"),
         (HolderRule::RowsBeforeMark, "hopeless rows single plan=2 lost=1 unplug=1"),
     ];

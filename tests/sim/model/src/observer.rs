@@ -1,4 +1,4 @@
-//! A voter whose disk stalls, and its observer (docs/design/evidence.md, "The system disk"): its host sees only entries that a
+//! A voter whose disk stalls, and its observer (docs/design/metadata.md#the-system-disk): its host sees only entries that a
 //! majority has stored, each request has one effect and gets its own outcome, and all requests end although the disk never does.
 //!
 //! There is one leader, which has stored its whole log, and one other voter. Elections are left out, because an observer sends

@@ -1,10 +1,11 @@
-//! Packs (RFC 0046): every block that a volume, a snapshot or a clone needs stays readable while the cleaner packs its segment.
+//! Packs (docs/design/space.md#packs):
+//! every block that a volume, a snapshot or a clone needs stays readable while the cleaner packs its segment.
 //!
 //! A volume has two blocks, which begin in one segment. The owner writes, registers checkpoints, pins and releases them, and packs
 //! any data segment. It may crash or be replaced at any moment, and the previous owner keeps deleting. A reader with an outdated
 //! list stands for both a snapshot's reader and a clone, which differ only in that a clone keeps its pin.
 //!
-//! A scan (docs/design/space.md) reads one block per slice. A survey may use its result in place of the registered checkpoint.
+//! A scan (docs/design/space.md#scans) reads one block per slice. A survey may use its result in place of the registered checkpoint.
 //! A pin never changes, so scanning it is the same as asking it.
 //!
 //! [`crate::pins`] shows that a line stays listed while a pin needs it. Here it is dropped as soon as none does.

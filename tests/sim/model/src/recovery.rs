@@ -1,5 +1,5 @@
-//! Cluster recovery (RFC 0040): a volume that is called current has lost nothing, no newer state on a surveyed disk is freed,
-//! and no generation is used twice.
+//! Cluster recovery (docs/design/metadata.md#recovering-a-lost-quorum): a volume that is called current has lost nothing, no newer state on
+//! a surveyed disk is freed, and no generation is used twice.
 //!
 //! Three hosts with one disk each, and one volume. Its state is one *object*: a journal set or a checkpoint, which the rule treats
 //! alike. An owner writes a new object to some disks, registers it, and then frees the older ones. Every host's metadata may lag

@@ -1,4 +1,5 @@
-//! A backfill that trusts its target's listing, while devices free shards under older maps (RFC 0006, rule 4 and "Resuming").
+//! A backfill that trusts its target's listing, while devices free shards under older maps
+//! (docs/design/placement.md#resuming-a-backfill, docs/design/placement.md#freeing-moved-shards).
 //!
 //! One position with one shard, on three nodes. Unlike in `holders`, a free has several steps, and the answer to a listing takes time.
 //! Other shards appear only as a call that fences a target.
@@ -10,8 +11,8 @@ use crate::rules::{Ruled, Rules, read_words, rules};
 rules! {
     /// Rules of freeing, and of trusting a listing.
     ResumeRule {
-        NewerMapStopsFree = "newer-map-stops-free", "rule 4c: a device frees nothing under an older map than that of a put or a hold";
-        CallsAwaitFree = "calls-await-free", "rule 4c: a put or a hold waits for a free in progress";
+        NewerMapStopsFree = "newer-map-stops-free", "condition 3: a device frees nothing under an older map than that of a put or a hold";
+        CallsAwaitFree = "calls-await-free", "condition 3: a put or a hold waits for a free in progress";
         FenceFirst = "fence-first", "a listing counts only if the target has confirmed a shard for this process";
         FencePerMap = "fence-per-map", "that confirmation was given under the current map";
         FenceBeforeQuestion = "fence-before-question", "and before the listing was requested";
@@ -60,7 +61,7 @@ enum Free {
     Begun(u8),
     /// The target of that map has verified its copy.
     Confirmed(u8),
-    /// It has passed rule 4c. The index still lists the shard.
+    /// It has passed condition 3 for freeing a moved shard. The index still lists the shard.
     Deleting,
 }
 

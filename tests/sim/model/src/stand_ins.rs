@@ -1,4 +1,5 @@
-//! Stand-ins (RFC 0035): data that is sealed during an outage survives the loss of m disks, and is not called lost while it exists.
+//! Stand-ins (docs/design/writes.md#stand-ins): data that is sealed during an outage survives the loss of m disks, and is not called lost
+//! while it exists.
 //!
 //! One segment. Host i holds position i; further hosts are spare. The source is on m + 1 hosts until the seal succeeds. Hosts go
 //! offline and return at any time, disks are replaced by blank ones, deletes arrive late, and a reader takes one step at a time.

@@ -1,4 +1,5 @@
-//! Cold segments in a bucket (RFC 0018): whatever a checkpoint or a snapshot lists can be read, from shards or from an object.
+//! Cold segments in a bucket (docs/design/object-storage.md#cold-tier): whatever a checkpoint or a snapshot lists can be read, from shards
+//! or from an object.
 //!
 //! One segment that is old. Its owner stores it in the bucket and frees its shards; what is alive in it comes back as a copy.
 //! A second owner may take the volume at any moment; the first one goes on with what it knows. The server may lie about

@@ -1,4 +1,4 @@
-//! Turns (R8, docs/design/space.md, "Unsealed data"): any number of volumes leaves the device reserve with space for a seal.
+//! Turns (R8, docs/design/space.md#unsealed-data): any number of volumes leaves the device reserve with space for a seal.
 //!
 //! One host writes to one device, and each volume sends one request. Space is counted in halves of an open segment. A seal takes one
 //! before it frees the segment, and keeps it if the request was a write. Each request makes one half garbage.

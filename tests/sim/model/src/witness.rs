@@ -1,5 +1,5 @@
-//! Two hosts and a witness (RFC 0084): a guest continues through one failure, never reads old data, and loses data with one disk
-//! only if the pool allows single copies and the owner had reported them.
+//! Two hosts and a witness (docs/design/hosts.md#the-witness): a guest continues through one failure, never reads old data, and loses data
+//! with one disk only if the pool allows single copies and the owner had reported them.
 //!
 //! One block is overwritten. Each segment also has other live data, so only the cleaner frees it. A set change and a takeover are
 //! one step each, because the model `volume` covers their messages. A journal and a segment take one unit of space.
@@ -17,7 +17,7 @@ rules! {
         CleansAlone = "cleans-alone", "P7: a host that is alone and short of space cleans into single copies";
         CleanNeedsConsent = "clean-needs-consent", "P7: it does so only if the pool allows unprotected writes";
         WaitsForNewest = "waits-for-newest", "P10.4: a listed segment is waited for, whatever older data the host has";
-        BestLinkedLeads = "best-linked-leads", "RFC 0084: the voter with the most links leads";
+        BestLinkedLeads = "best-linked-leads", "the voter with the most links leads";
     }
 }
 

@@ -1,13 +1,11 @@
-//! A program that manages volumes during the faults. It gives up on requests early, and repeats them on any host (RFC 0085).
+//! A program that manages volumes during the faults. It gives up on requests early, and repeats them on any host
+//! (docs/design/management.md#repeated-requests).
 
 use super::fleet::{Fleet, POOL};
 use crate::executor::Dice;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
-use xsan_host::Host;
-use xsan_host::admin::server::Admin;
 
 const ROUNDS_MAX: usize = 6;
 const ATTEMPTS_MAX: usize = 1000;
@@ -16,12 +14,10 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct Program<'a> {
     fleet: &'a Fleet,
     dice: Dice,
-    /// The daemons that run jobs.
-    workers: Vec<Weak<Host>>,
 }
 
 pub(super) async fn during(fleet: &Fleet, dice: Dice, faults: impl Future<Output = ()>) {
-    let (mut program, have_faults_ended) = (Program { fleet, dice, workers: Vec::new() }, AtomicBool::new(false));
+    let (mut program, have_faults_ended) = (Program { fleet, dice }, AtomicBool::new(false));
     let faults = async {
         faults.await;
         have_faults_ended.store(true, Ordering::Relaxed);
@@ -56,13 +52,6 @@ impl Program<'_> {
     /// Sends a request to a random host, and may stop waiting while that executes it.
     async fn attempt(&mut self, route: &str, headers: &str, body: &Value) -> Option<Result<Value, xsan_api::ApiError>> {
         let daemons: Vec<_> = self.fleet.hosts().iter().filter_map(|machine| machine.daemon()).collect();
-        for daemon in &daemons {
-            if self.workers.iter().all(|known| known.as_ptr() != Arc::as_ptr(&daemon.host)) {
-                self.workers.push(Arc::downgrade(&daemon.host));
-                let admin = Admin { cluster: daemon.host.clone(), nbd: Arc::default() };
-                drop(daemon.env.spawn("jobs", xsan_host::admin::worker::run(admin)));
-            }
-        }
         let patience = Duration::from_micros(100 << (self.dice.word() % 18));
         let Some(at) = (self.dice.word() as usize).checked_rem(daemons.len()) else {
             self.fleet.env.sleep(PAUSE).await;

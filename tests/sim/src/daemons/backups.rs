@@ -1,4 +1,4 @@
-//! A backup schedule runs while hosts fail (RFC 0048). The repository only records which backups it has.
+//! A backup schedule runs while hosts fail (docs/design/management.md#scheduled-backups). The repository only records which backups it has.
 
 use super::fleet::Fleet;
 use super::machine::Daemon;
@@ -77,7 +77,7 @@ struct Mounts {
 /// Starts the scheduler of a daemon.
 pub(super) fn start(daemon: &Daemon, shared: &Arc<Share>) {
     let mounts = Mounts { daemon: daemon.clone(), shared: Arc::clone(shared), local: Arc::default() };
-    drop(daemon.host.scheduler().expect("a host has one").start(Arc::new(mounts)));
+    drop(daemon.host.scheduler().expect("a host has one").start_schedules(Arc::new(mounts)));
 }
 
 impl Runner for Mounts {

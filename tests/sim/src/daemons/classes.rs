@@ -1,4 +1,5 @@
-//! Device classes (RFC 0083). Each host has one disk of each class, and the pool changes its classes between faults.
+//! Device classes (docs/design/placement.md#device-classes).
+//! Each host has one disk of each class, and the pool changes its classes between faults.
 
 use super::fleet::{Fleet, POOL};
 use super::idle::Idle;

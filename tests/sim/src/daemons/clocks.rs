@@ -1,4 +1,5 @@
-//! One host's wall clock is wrong and jumps while a snapshot schedule, a lock and a backup schedule are in force (RFC 0068).
+//! One host's wall clock is wrong and jumps while a snapshot schedule, a lock and a backup schedule are in force
+//! (docs/design/metadata.md#the-clusters-time).
 
 use super::fleet::Fleet;
 use super::machine::{Daemon, Machine};

@@ -1,5 +1,5 @@
 //! Offloads, scrubs, reads and recalls a volume, while each run of requests to the bucket in turn fails or misleads
-//! (docs/design/evidence.md, "Cold tier").
+//! (docs/design/object-storage.md#weak-evidence).
 
 use super::fleet::{Fleet, POOL};
 use super::machine::{Daemon, Role};

@@ -1,4 +1,5 @@
-//! Mapped devices (RFC 0082). Their requests outlast every failure, and a fenced one never changes its volume again.
+//! Mapped devices (docs/design/ownership.md#mapped-devices).
+//! Their requests outlast every failure, and a fenced one never changes its volume again.
 
 use super::fleet::Fleet;
 use super::machine::Machine;

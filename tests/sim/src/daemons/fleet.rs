@@ -467,6 +467,10 @@ impl Fleet {
         if let Some((daemon, share)) = machine.daemon().zip(self.share.as_ref()) {
             backups::start(&daemon, share);
         }
+        if let Some(daemon) = machine.daemon() {
+            let admin = xsan_host::admin::server::Admin { cluster: daemon.host.clone(), nbd: Arc::default() };
+            drop(daemon.env.spawn("jobs", xsan_host::admin::worker::run(admin)));
+        }
     }
 
     async fn make_pool(&self) -> Result<(), String> {

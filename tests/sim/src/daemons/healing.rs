@@ -99,7 +99,7 @@ impl Healing {
         "after a host was drained"
     }
 
-    /// The story of RFC 0009.
+    /// A running move gets a new plan (docs/design/placement.md#moves).
     async fn host_is_lost_while_another_is_drained(&mut self) -> &'static str {
         let [drained, lost] = self.two_to_spare().await;
         self.set_device(&drained, DeviceState::Out).await;
@@ -115,7 +115,7 @@ impl Healing {
         "after a host was lost while another was drained"
     }
 
-    /// No write meets it (RFC 0030).
+    /// No write meets it (docs/design/disks.md#detection).
     pub(super) async fn disk_dies_in_a_quiet_pool(&mut self) -> &'static str {
         let machine = self.story.machine();
         self.stop_guests().await;
@@ -136,7 +136,7 @@ impl Healing {
         self.survives_another_loss(&[&machine]).await;
     }
 
-    /// What is lost holds up nothing else, and is named exactly (RFC 0031, RFC 0032).
+    /// What is lost holds up nothing else, and is named exactly (docs/design/placement.md#rebuild, docs/design/writes.md#lost-rows).
     pub(super) async fn too_many_disks_are_lost(&mut self) {
         let lost = self.two_to_spare().await;
         self.stop_guests().await;

@@ -1,4 +1,5 @@
-//! Links between running hosts break (RFC 0041). Every host must name them, and a host that moves no data must block nothing.
+//! Links between running hosts break (docs/design/hosts.md#link-probes).
+//! Every host must name them, and a host that moves no data must block nothing.
 
 use super::machine::Machine;
 use super::network::Breakage;

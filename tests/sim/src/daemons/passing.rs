@@ -1,4 +1,4 @@
-//! Data disks and system disks that fail for a while (docs/design/evidence.md, "Reopening"). No daemon is restarted after a fault
+//! Data disks and system disks that fail for a while (docs/design/disks.md#reopening). No daemon is restarted after a fault
 //! has ended.
 
 use super::LIMITS;

@@ -1,5 +1,5 @@
-//! A pool at the limit of its rebuild reserve (RFC 0079). Its guest overwrites as fast as cleaning allows (RFC 0078), while daemons
-//! are killed and a host is lost.
+//! A pool at the limit of its rebuild reserve (docs/design/space.md#the-rebuild-reserve).
+//! Its guest overwrites as fast as cleaning allows (docs/design/space.md#pressure), while daemons are killed and a host is lost.
 
 use super::fleet::{Fleet, POOL};
 use super::machine::Machine;

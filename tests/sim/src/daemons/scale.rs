@@ -1,4 +1,4 @@
-//! Counts what idling, a restart and a lost host cost in a cluster of any size (RFC 0055).
+//! Counts what idling, a restart and a lost host cost in a cluster of any size (docs/design/hosts.md).
 //!
 //! Each volume holds one block. Nine of ten stay open without I/O, spread evenly over the hosts; the others have no owner.
 

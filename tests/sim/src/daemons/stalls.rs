@@ -1,4 +1,5 @@
-//! Hosts with two disks. One disk stalls while the other works (RFC 0073), also during a scrub (RFC 0076).
+//! Hosts with two disks. One disk stalls while the other works (docs/design/disks.md#stalled-disks), also during a scrub
+//! (docs/design/placement.md#scrub).
 
 use super::LIMITS;
 use super::fleet::{Fleet, POOL};

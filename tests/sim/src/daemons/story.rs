@@ -60,7 +60,8 @@ impl Story {
         self.can_heal().await;
     }
 
-    /// All hosts use what a rebuild needs while all are there: when it is needed one is gone, and cannot be asked (RFC 0011).
+    /// All hosts use what a rebuild needs while all are there: when it is needed one is gone, and cannot be asked
+    /// (docs/design/metadata.md#feature-versions).
     async fn can_heal(&self) {
         let known = || self.fleet.any().is_some_and(|daemon| daemon.host.view().version() >= REDIRECT_SINCE);
         let is_used = async {
@@ -200,7 +201,8 @@ impl Story {
         "after a disk hung"
     }
 
-    /// A host with a single disk cannot take it offline alone (RFC 0073). If the host stayed up, its data would never be rebuilt.
+    /// A host with a single disk cannot take it offline alone (docs/design/disks.md#stalled-disks).
+    /// If the host stayed up, its data would never be rebuilt.
     async fn is_called_down(&self, machine: &Machine) {
         let is_down = || {
             let view = self.fleet.any().map(|daemon| daemon.host.view());

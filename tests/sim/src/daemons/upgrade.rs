@@ -1,4 +1,5 @@
-//! The feature version of an upgraded cluster is held while hosts fail, and is then finalized (RFC 0071).
+//! The feature version of an upgraded cluster is held while hosts fail, and is then finalized
+//! (docs/design/metadata.md#holding-the-feature-version).
 
 use super::LIMITS;
 use super::fleet::Fleet;

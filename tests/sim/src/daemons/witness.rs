@@ -1,4 +1,5 @@
-//! Two hosts and a witness (RFC 0084). The witness has the smallest possible disk, except in disasters, and its round trip takes 20 ms.
+//! Two hosts and a witness (docs/design/hosts.md#the-witness). The witness has the smallest possible disk, except in disasters, and its
+//! round trip takes 20 ms.
 
 use super::LIMITS;
 use super::fleet::Fleet;

@@ -1,4 +1,5 @@
-//! Moves of a volume between workers (RFC 0081), as the volume sees them: it must stop appending until the move is done.
+//! Moves of a volume between workers (docs/design/scheduling.md#balancing),
+//! as the volume sees them: it must stop appending until the move is done.
 //!
 //! The simulator has one thread and one connection to each peer, so a move changes nothing else.
 

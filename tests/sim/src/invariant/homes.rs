@@ -1,4 +1,4 @@
-//! RFC 0020: once nobody gives volumes other pools any more, all of each is in its own.
+//! Once nobody gives volumes other pools any more, all of each is in its own (docs/design/index.md#changing-pools).
 
 use super::Broken;
 use crate::world::World;

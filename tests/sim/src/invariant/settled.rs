@@ -1,5 +1,5 @@
-//! RFC 0046: a quiet volume stores little more than the distinct blocks that it and its pins need. They are counted here from the
-//! indexes, without the engine's own figures.
+//! A quiet volume stores little more than the distinct blocks that it and its pins need (docs/design/space.md#packs).
+//! They are counted here from the indexes, without the engine's own figures.
 
 use super::Broken;
 use crate::world::World;

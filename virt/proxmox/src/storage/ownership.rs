@@ -1,10 +1,10 @@
-//! Which volumes a storage owns (docs/design/evidence.md, "Proxmox storages").
+//! Which volumes a storage owns (docs/design/ownership.md#proxmox-ve).
 
 use super::{STATUS_TIMEOUT, Storage};
 use crate::names::{Disk, invalid};
 use crate::os::Installation;
 use std::collections::BTreeSet;
-use xsan_api::{ApiError, ChangeLabels, Labels, UpgradeStatus, VolumeSummary, route};
+use xsan_api::{ApiError, ChangeLabels, Labels, UpgradeStatus, VolumeSummary, command, route};
 use xsan_env::quote;
 
 /// See docs/format/proxmox.md.
@@ -99,7 +99,10 @@ impl Storage {
             None => "has no owner, and no guest here has it",
         };
         let own = self.owner(installation)?;
-        let advice = format!("if no other storage uses it, take it over with `xsan volume label {name} {LABEL}={own}`");
+        let advice = format!(
+            "if no other storage uses it, take it over with `{}`",
+            command!("volume label {} {}={}", name, LABEL, own)
+        );
         Err(invalid(format!("the volume {name} {reason}"), &advice))
     }
 

@@ -8,10 +8,10 @@ use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use xsan_api::client::Client;
+use xsan_api::command;
 use xsan_api::text::counted;
 use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Place, Report};
 use xsan_backup_client::{Catalog, Commands, parse_place, run_schedules, schedule_name};
-use xsan_env::quote;
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
@@ -168,7 +168,7 @@ fn print(found: &Found, commands: &Commands, is_full: bool) {
         }
         match schedule {
             Some(name) if found.schedules_started.contains(name) => line!("  schedule {name} is creating a new backup"),
-            Some(name) => line!("  run its schedule now: xsan backup schedule run {} --wait", quote::shell(name)),
+            Some(name) => line!("  run its schedule now: {}", command!("backup schedule run {} --wait", name)),
             None => {}
         }
         line!("  create a new full backup: {} --whole", commands.create(volume));

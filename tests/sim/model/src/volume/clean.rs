@@ -82,8 +82,8 @@ impl Volume {
             // It has the newest version of all.
             return true;
         }
-        // Without `same-version-only` the newer one wins. But a checkpoint forgets when a block was trimmed (RFC 0002), and
-        // one may have come in between.
+        // Without `same-version-only` the newer one wins. But a checkpoint forgets when a block was trimmed
+        // (docs/design/index.md#versions-and-copies), and one may have come in between.
         let wins = !state.is_data(now) || state.rank(copied) > state.rank(now);
         now == copied || wins && !self.hold(Rule::SameVersionOnly)
     }

@@ -1,4 +1,4 @@
-//! Power cuts (RFC 0064): how hosts prove that they lost power together, and what a guest that kept running is told.
+//! Power cuts (docs/design/writes.md#power-cuts): how hosts prove that they lost power together, and what a guest that kept running is told.
 
 use super::state::{BLOCKS_MAX, Member, NODES_MAX, State};
 use super::{Volume, VolumeRule as Rule};

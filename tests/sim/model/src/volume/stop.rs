@@ -1,4 +1,4 @@
-//! Clean stops (docs/design/outages.md): a daemon closes its members, flushes, and writes a stop record. Its host then reboots.
+//! Clean stops (docs/design/hosts.md#a-clean-stop): a daemon closes its members, flushes, and writes a stop record. Its host then reboots.
 //!
 //! That counts as no failure, so every acknowledged write must survive any number of clean stops.
 

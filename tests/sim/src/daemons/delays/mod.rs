@@ -34,7 +34,7 @@ const KINDS: [(&str, &str); 8] = [
     ("DELETE /v1/volumes/NAME", r#"{"with_snapshots": true, "force": true, "now": true}"#),
 ];
 const SECOND: Duration = Duration::from_secs(1);
-/// How long a host that is cut off can repeat a step (RFC 0085).
+/// How long a host that is cut off can repeat a step (docs/design/management.md#delayed-requests).
 const IN_FLIGHT_MAX: Duration = Duration::from_secs(5);
 
 /// What delays the host that has received a request.

@@ -1,4 +1,4 @@
-//! Hard disks with their journals on SSDs, against each kind of disk alone (RFC 0083).
+//! Hard disks with their journals on SSDs, against each kind of disk alone (docs/design/placement.md#device-classes).
 
 use super::cluster::{Cluster, Layout, WIDTH};
 use super::profile::DiskProfile;

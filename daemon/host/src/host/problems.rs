@@ -1,0 +1,53 @@
+//! Records the beginning and the end of each health problem in the event log (docs/design/management.md#events).
+
+use super::Host;
+use crate::leader;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_cluster::rpc::Operation;
+use xsan_control::problem_events::CurrentProblems;
+use xsan_env::lock;
+
+const CHECK_EVERY: Duration = Duration::from_secs(10);
+/// A status fetches the report of every volume, so a large cluster is checked less often.
+const PAUSE_PER_VOLUME: Duration = Duration::from_millis(5);
+/// A quiet cluster is checked this often, for what changes neither the metadata nor a report's version, such as a late backup.
+const QUIET_CHECK_EVERY: Duration = Duration::from_secs(60);
+/// A host checks for itself if no leader has told it for this many intervals, and twice [`QUIET_CHECK_EVERY`]. Its leader may have
+/// an older release, and a learner does not notice the loss of the quorum.
+const MISSED_CHECKS_MAX: u32 = 3;
+
+impl Host {
+    /// Runs until it is aborted. The leader checks for all hosts; a host without one checks for itself.
+    pub(super) async fn follow_problems(self: Arc<Self>) {
+        let (env, status, mut last) = (self.env(), self.group().status(), None);
+        loop {
+            let volumes = u32::try_from(self.view().volumes.len()).unwrap_or(u32::MAX);
+            let interval = CHECK_EVERY + PAUSE_PER_VOLUME * volumes;
+            env.sleep(interval).await;
+            let leads = self.member.leads();
+            let patience = 2 * QUIET_CHECK_EVERY + MISSED_CHECKS_MAX * interval;
+            let is_told = env.now().since(*lock(&self.problems_recorded_at)) < patience;
+            if !leads && is_told && status.borrow().leader.is_some() {
+                continue;
+            }
+            let versions = leader::report_versions(&*self, &self.view()).filter(|_| leads);
+            let state = versions.map(|versions| (self.group().position(), versions));
+            let is_quiet = |(at, before): &(_, _)| *before == state && env.now().since(*at) < QUIET_CHECK_EVERY;
+            if state.is_some() && last.as_ref().is_some_and(is_quiet) {
+                continue;
+            }
+            last = Some((env.now(), state));
+            let problems = CurrentProblems::of(&xsan_admin::status::problems(&*self).await);
+            if self.member.leads() {
+                self.member.broadcast(Operation::Problems, &problems);
+            }
+            self.record_problems(&problems);
+        }
+    }
+
+    pub(super) fn record_problems(&self, problems: &CurrentProblems) {
+        *lock(&self.problems_recorded_at) = self.env().now();
+        self.events.record(self.env().wall_millis(), self.events.inspect(|log| problems.missing_from(log)));
+    }
+}
