@@ -100,6 +100,8 @@ impl Display for CommandLine {
             match word {
                 Word::Value(text) if text.starts_with('-') => write!(f, "={}", shell(text))?,
                 Word::Argument(text) if text.starts_with('-') || !deferred.is_empty() => deferred.push(shell(text)),
+                // Only the first word of a command can be an assignment.
+                Word::Argument(text) if text.split('=').all(|part| shell(part) == part) => write!(f, " {text}")?,
                 Word::Argument(text) | Word::Value(text) => write!(f, " {}", shell(text))?,
                 Word::Fixed(text) if !is_of_option && !deferred.is_empty() => deferred.push(text.clone()),
                 Word::Fixed(text) => write!(f, " {text}")?,

@@ -251,7 +251,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "JOB_FAILED",
         severities: &["info", "warning"],
         stalls: false,
-        meaning: "A backup, restore, scrub or other job has failed, and was not repeated. It is info for a tenant's job, or if nothing is at stake.",
+        meaning: "A backup, restore, scrub or other job has failed, and was not repeated. It is info for a scrub, a tenant's job, or a deleted volume.",
         action: "Correct the cause that the message names, and repeat the job, or run `xsan job dismiss ID`.",
         page: "monitoring.md",
     },

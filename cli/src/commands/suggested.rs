@@ -80,7 +80,7 @@ fn every_built_command_parses_and_no_value_becomes_an_option() {
 #[test]
 fn every_other_command_in_a_message_is_constant_and_exists() {
     let (mut cli, mut faults) = (with_any_values(Cli::command()), Vec::new());
-    for (path, text) in find("`xsan ", '`') {
+    for (path, text) in find("`xsan ", '`').into_iter().filter(|(_, text)| !text.starts_with("COMMAND")) {
         // A name of the metadata starts with a letter or a digit, and needs no quotes.
         if text.contains('{') && !path.ends_with("raft-meta/src/witness.rs") {
             faults.push(format!("{}: build `xsan {text}` with `command!`", path.display()));

@@ -5,7 +5,7 @@ use crate::refused;
 use raft_meta::{MetaState, Name, Quota, Record, Table, Transaction, Usage};
 use serde::{Deserialize, Serialize};
 use xsan_api::text::counted;
-use xsan_api::{ErrorCode, TenantInfo, command};
+use xsan_api::{ErrorCode, TenantInfo};
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
 use xsan_types::{PoolId, VolumeId};
@@ -137,8 +137,7 @@ pub fn create(
         return Err(ClusterError::Invalid(message));
     }
     if view.record::<Tenant>(None, name)?.is_some() {
-        let next = format!("to change it, run `{}`", command!("tenant set {}", name));
-        return Err(refused(Exists, format!("tenant {name} already exists"), &next));
+        return Err(refused(Exists, format!("tenant {name} already exists"), "to change it, use `xsan tenant set`"));
     }
     if view.records::<Tenant>(None).count() >= TENANTS_MAX {
         return Err(ClusterError::Invalid(format!("a cluster can have at most {TENANTS_MAX} tenants")));

@@ -53,8 +53,8 @@ pub(crate) fn failures(view: &MetaState) -> Vec<Problem> {
     let problem = |(id, job): (&str, Job)| {
         let error = job.info(view, id).error;
         let is_harmless = match job.work {
-            // The scheduled scrubs continue, and a failed host is a problem of its own.
-            Work::Scrub { .. } => error.as_ref().is_some_and(|error| error.retry),
+            // Damage and failed hosts are problems of their own, and the scheduled scrubs continue.
+            Work::Scrub { .. } => true,
             Work::Backup { volume, .. } => view.volume(volume).is_none() || view.is_trashed(volume),
             _ => false,
         };

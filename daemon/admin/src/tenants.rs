@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::{MetaState, Transaction};
 use xsan_access::tenants::{self, Tenant};
-use xsan_api::{ApiError, Caller, CreateTenant, Done, ErrorCode, FORBIDDEN, Role, TenantInfo, TenantSettings, command};
+use xsan_api::{ApiError, Caller, CreateTenant, Done, ErrorCode, FORBIDDEN, Role, TenantInfo, TenantSettings};
 use xsan_cluster::ClusterError;
 use xsan_https::{guard, tokens};
 use xsan_scheduler::NamedRepository;
@@ -144,7 +144,6 @@ pub(crate) fn refuse_used(view: &MetaState, what: &str, uses: impl Fn(&Tenant) -
     let Some((name, _)) = view.records::<Tenant>(None).find(|(_, it)| it.as_ref().is_ok_and(&uses)) else {
         return Ok(());
     };
-    let (message, next_step) =
-        (format!("tenant {name} uses {what}"), format!("change that with `{}`", command!("tenant set {}", name)));
-    Err(ApiError::new(ErrorKind::Invalid, message, &next_step).with_code(ErrorCode::InUse))
+    let (message, next_step) = (format!("tenant {name} uses {what}"), "change that with `xsan tenant set`");
+    Err(ApiError::new(ErrorKind::Invalid, message, next_step).with_code(ErrorCode::InUse))
 }

@@ -1,7 +1,7 @@
 //! The composition root of a host's daemon: it creates the metadata replica, the storage node, serving and membership, connects
 //! them, and starts and stops their tasks (docs/design/hosts.md). [`crate::join`] describes the directory.
 
-mod problems;
+pub(crate) mod problems;
 mod stop;
 
 use crate::embedded::{EmbeddedNode, EmbeddedNodes};

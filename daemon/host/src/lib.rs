@@ -17,6 +17,7 @@
     reason = "the composition root: it makes directories and lock files"
 )]
 
+pub use host::problems::problem_check_interval;
 mod compat {
     pub mod control;
     mod dev;

@@ -358,22 +358,24 @@ pub fn content(offset: u64, length: u64, stamp: u64) -> Vec<u8> {
     bytes
 }
 
+/// Tests build this crate without optimization, where iterators and `resize` would take most of a simulation's time.
 fn put_sector(bytes: &mut Vec<u8>, offset: u64, stamp: u64) {
-    if stamp == 0 {
-        bytes.resize(bytes.len() + SECTOR as usize, 0);
-        return;
-    }
-    bytes.extend_from_slice(&stamp.to_le_bytes());
-    bytes.extend_from_slice(&offset.to_le_bytes());
-    let mut word = mix(stamp ^ mix(offset));
-    // Most writes shrink when they are compressed, each by its own measure.
-    let noisy_words = mix(stamp) % (SECTOR / 8 * 5 / 4);
-    for at in 2..SECTOR / 8 {
-        if at < noisy_words {
-            word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23) ^ stamp;
+    const WORDS: usize = SECTOR as usize / 8;
+    let mut words = [[0; 8]; WORDS];
+    if stamp != 0 {
+        (words[0], words[1]) = (stamp.to_le_bytes(), offset.to_le_bytes());
+        // Most writes shrink when they are compressed, each by its own measure.
+        let noisy_words = (mix(stamp) % (SECTOR / 8 * 5 / 4)) as usize;
+        let (mut word, mut at) = (mix(stamp ^ mix(offset)), 2);
+        while at < WORDS {
+            if at < noisy_words {
+                word = word.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23) ^ stamp;
+            }
+            words[at] = word.to_le_bytes();
+            at += 1;
         }
-        bytes.extend_from_slice(&word.to_le_bytes());
     }
+    bytes.extend_from_slice(words.as_flattened());
 }
 
 /// The write that made a sector; `None`: none made all of it.

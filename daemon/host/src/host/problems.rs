@@ -11,19 +11,24 @@ use xsan_env::lock;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A status fetches the report of every volume, so a large cluster is checked less often.
 const PAUSE_PER_VOLUME: Duration = Duration::from_millis(5);
-/// A quiet cluster is checked this often, for what changes neither the metadata nor a report's version, such as a late backup.
-const QUIET_CHECK_EVERY: Duration = Duration::from_secs(60);
+/// An idle cluster is checked this rarely, for what changes neither the metadata nor a report's version, such as a late backup.
+const QUIET_CHECK_EVERY: Duration = Duration::from_secs(600);
 /// A host checks for itself if no leader has told it for this many intervals, and twice [`QUIET_CHECK_EVERY`]. Its leader may have
 /// an older release, and a learner does not notice the loss of the quorum.
 const MISSED_CHECKS_MAX: u32 = 3;
+
+/// The longest time from a change of the metadata to the next check of the problems.
+#[must_use]
+pub fn problem_check_interval(view: &raft_meta::MetaState) -> Duration {
+    CHECK_EVERY + PAUSE_PER_VOLUME * u32::try_from(view.volumes.len()).unwrap_or(u32::MAX)
+}
 
 impl Host {
     /// Runs until it is aborted. The leader checks for all hosts; a host without one checks for itself.
     pub(super) async fn follow_problems(self: Arc<Self>) {
         let (env, status, mut last) = (self.env(), self.group().status(), None);
         loop {
-            let volumes = u32::try_from(self.view().volumes.len()).unwrap_or(u32::MAX);
-            let interval = CHECK_EVERY + PAUSE_PER_VOLUME * volumes;
+            let interval = problem_check_interval(&self.view());
             env.sleep(interval).await;
             let leads = self.member.leads();
             let patience = 2 * QUIET_CHECK_EVERY + MISSED_CHECKS_MAX * interval;

@@ -181,7 +181,9 @@ async fn settle(fleet: &Fleet) {
         daemons.all(|daemon| daemon.host.volumes().statuses().values().all(is_healthy))
     };
     let (mut view, mut since) = (fleet.view(), fleet.env.now());
-    while fleet.env.now().since(since) < QUIET_AFTER + check_spacing(&view) || !are_healthy() {
+    while fleet.env.now().since(since) < QUIET_AFTER + check_spacing(&view) + xsan_host::problem_check_interval(&view)
+        || !are_healthy()
+    {
         fleet.env.sleep(CHECK_EVERY).await;
         let before = std::mem::replace(&mut view, fleet.view());
         if !view.same_cluster(&before) || !view.changed_volumes(&before).is_empty() {
