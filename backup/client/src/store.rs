@@ -63,6 +63,7 @@ impl Location {
 
     /// A place whose objects the caller provides.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_objects(env: Env, place: Place, objects: Arc<dyn Objects>, key: Option<UserKey>) -> Self {
         Self { commands: Commands::new(&place, None), env, place, objects, key }
     }

@@ -66,6 +66,7 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
     /// What stops this daemon in a shutdown of the cluster; `None` if it is no host.
+    #[doc(hidden)]
     fn shutdown_gate(&self) -> Option<&xsan_cluster::shutdown::Gate> {
         None
     }

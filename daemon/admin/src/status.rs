@@ -40,6 +40,7 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &Facts, nbd: &[String
 }
 
 /// The problems of [`cluster_status`]. They are computed on another thread, so that a large cluster delays no heartbeats.
+#[doc(hidden)]
 pub async fn problems(cluster: &dyn Cluster) -> Vec<xsan_api::Problem> {
     let (facts, (events, now_millis)) = (cluster.facts().await, dated_events(cluster).await);
     let computed = move || (compute(&facts, &events, now_millis, &[]), facts);

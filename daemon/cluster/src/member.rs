@@ -86,6 +86,7 @@ impl Member {
     ///
     /// # Errors
     /// `Halted`.
+    #[doc(hidden)]
     pub fn check_not_halted(&self) -> Result<(), ClusterError> {
         if self.group.known_history().has_diverged() { Err(ClusterError::Halted) } else { Ok(()) }
     }

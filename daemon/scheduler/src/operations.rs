@@ -65,6 +65,7 @@ impl Scheduler {
     }
 
     /// Starts to create the jobs that are due, and to thaw guests. The job runner runs them with [`Self::run_attempt`].
+    #[doc(hidden)]
     pub fn start_schedules(&self, runner: Arc<dyn Runner>) -> TaskHandle {
         let (member, runner) = (self.member.clone(), Arc::clone(self.runner.get_or_init(|| runner)));
         self.member.env.spawn("backup schedules", async move {
@@ -84,6 +85,7 @@ impl Scheduler {
     ///
     /// # Errors
     /// The scheduler has not started.
+    #[doc(hidden)]
     pub async fn run_attempt(&self, schedule: u32, attempt: u64) -> Result<(), ClusterError> {
         let runner = Arc::clone(self.runner()?);
         if !self.runs_attempts.load(Ordering::Relaxed) {

@@ -32,6 +32,7 @@ pub mod cold_scrub;
 pub mod cold_tier;
 mod compat;
 pub mod data_loss;
+#[doc(hidden)]
 pub mod departure;
 pub mod export;
 mod fenced;

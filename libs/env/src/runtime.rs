@@ -234,6 +234,7 @@ impl TaskHandle {
 }
 
 /// Ends a task when it is dropped.
+#[doc(hidden)]
 pub struct AbortOnDrop(pub TaskHandle);
 
 impl Drop for AbortOnDrop {

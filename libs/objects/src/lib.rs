@@ -44,6 +44,7 @@ impl StoreError {
 
     /// Whether the server has sent an incomplete or endless listing.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_bad_listing(&self) -> bool {
         remote::bad_listing(&*self.source).is_some()
     }

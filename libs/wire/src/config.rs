@@ -115,6 +115,7 @@ impl Endpoint {
     }
 
     /// Sets the greeter of all clones, unless they have one.
+    #[doc(hidden)]
     pub fn set_greeter(&self, greeter: impl Greeter) {
         self.greeter.get_or_init(|| Box::new(greeter));
     }

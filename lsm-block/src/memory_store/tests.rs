@@ -1,7 +1,11 @@
 use super::*;
-use crate::store::{Registers, WantedBy};
+use crate::segment::Band;
+use crate::store::{Check, Holes, Registers, SegmentRead, WantedBy};
 use futures::FutureExt;
-use xsan_types::{ChangeToken, CheckpointRef, Crc32c, MemberState, RegisterChange, RegisterError, Sequence, crc32c};
+use xsan_types::{
+    ChangeToken, CheckpointRef, Crc32c, FlushRequest, Generation, MemberRef, MemberState, PgId, RegisterChange,
+    RegisterError, SealedSegment, Sequence, crc32c,
+};
 
 const VOLUME: VolumeId = VolumeId(7);
 

@@ -408,11 +408,13 @@ impl Volume {
 
     /// What it needs of its pool.
     #[must_use]
+    #[doc(hidden)]
     pub fn space_use(&self) -> SpaceUse {
         self.shared.space_use()
     }
 
     /// A write depends on the space of its garbage: it counts that in the background, and cleans as far as the pool needs it.
+    #[doc(hidden)]
     pub fn reclaim(&self) {
         self.shared.is_recount_requested.store(true, Ordering::Relaxed);
         self.shared.wake_cleaner();
@@ -512,34 +514,40 @@ impl Volume {
     }
 
     /// Makes it seal segments at this size, but at least 1 MiB, and keep about a quarter of that in flight.
+    #[doc(hidden)]
     pub fn limit_unsealed(&self, bytes: u64) {
         self.shared.unsealed_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// The bytes of its open segments.
     #[must_use]
+    #[doc(hidden)]
     pub fn unsealed_bytes(&self) -> u64 {
         self.shared.open.size().1
     }
 
     /// Seals the segments that are open now, however small they are.
+    #[doc(hidden)]
     pub fn seal(&self) -> Outcome<()> {
         self.shared.submit(Operation::Seal)
     }
 
     /// Replaces the journal set in the background if a better one is possible, because [`SegmentStore::is_departing`] has changed.
+    #[doc(hidden)]
     pub fn review_set(&self) {
         drop(self.shared.submit(Operation::ReviewSet));
     }
 
     /// Whether the journal set has a member on a departing host, and will be replaced for that reason.
     #[must_use]
+    #[doc(hidden)]
     pub fn is_journal_moving(&self) -> bool {
         let set = Arc::clone(&self.shared.set.borrow());
         write::can_leave_departing(&self.shared, &set, &[])
     }
 
     /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
+    #[doc(hidden)]
     pub fn allow_list_corrections(&self) {
         self.shared.index.allow_corrections();
     }

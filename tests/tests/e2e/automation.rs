@@ -161,3 +161,49 @@ fn a_tenant_finds_only_its_own_backups_in_a_shared_repository() {
     tenant("volume delete acme_again --yes", 0);
     tenant("volume restore acme_again", 0);
 }
+
+#[test]
+fn a_failed_job_is_a_problem_with_events_on_every_host_until_it_is_repeated_or_dismissed() {
+    let hosts = Hosts::started(3);
+    let nas = hosts.dir(1).with_file_name("nas");
+    std::fs::create_dir(&nas).expect("created");
+    run(&hosts, 1, &format!("backup repository add nas {}", nas.display()));
+    run(&hosts, 1, "volume create db --size 4MiB");
+    run(&hosts, 1, "job backup db --to nas");
+    let (marker, is_reported) = (nas.join("xsan-backups"), || hosts.run(2, &["health"]).stdout.contains("JOB_FAILED"));
+    let intact = std::fs::read(&marker).expect("a repository");
+    let fail = || {
+        std::fs::write(&marker, "damaged").expect("written");
+        let id = text(&run(&hosts, 1, "job backup db --to nas --no-wait")["id"]).to_owned();
+        assert_ne!(hosts.run(1, &["job", "wait", &id]).code, 0);
+        std::fs::write(&marker, &intact).expect("written");
+        assert!(is_reported());
+        id
+    };
+    let wait_for_event = |id: &str, kind: &str| {
+        for node in 1..=3 {
+            eventually(60, kind, || {
+                let events = run(&hosts, node, "events");
+                let found =
+                    events.as_array().into_iter().flatten().filter(|it| it["kind"] == kind && it["subject"] == id);
+                (found.count() == 1).then_some(()).ok_or_else(|| events.to_string())
+            });
+        }
+    };
+    let id = fail();
+    wait_for_event(&id, "job_failed");
+    wait_for_event(&id, "problem_began");
+    run(&hosts, 3, &format!("job dismiss {id}"));
+    assert!(!is_reported());
+    wait_for_event(&id, "problem_ended");
+    fail();
+    run(&hosts, 1, "job backup db --to nas");
+    assert!(!is_reported());
+
+    run(&hosts, 1, &format!("backup schedule set nightly db --to {} --every 1d", nas.display()));
+    run(&hosts, 1, "backup schedule run nightly --wait");
+    let jobs = run(&hosts, 2, "job history");
+    let is_scheduled = |job: &&Value| job["created_by"] == "schedule nightly" && job["state"] == "succeeded";
+    let job = jobs.as_array().into_iter().flatten().find(is_scheduled).unwrap_or_else(|| panic!("{jobs}"));
+    assert_eq!(run(&hosts, 3, &format!("job wait {}", text(&job["id"])))["subject"], "nightly");
+}

@@ -12,6 +12,7 @@ pub mod compliance;
 pub mod device;
 pub mod explain;
 pub mod grant;
+#[doc(hidden)]
 pub mod history;
 mod image;
 pub mod jobs;
@@ -32,6 +33,7 @@ mod requested_jobs;
 mod reservable;
 mod retention;
 mod salvage;
+#[doc(hidden)]
 pub mod shutdown;
 pub mod snapshot;
 pub mod status;

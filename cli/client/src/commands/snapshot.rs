@@ -225,7 +225,7 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
         None => before.schedule_time_zone.clone(),
     };
     if let Some(old) = before.schedule {
-        let command = xsan_api::CommandLine::new("snapshot schedule").argument(&volume).to_string();
+        let command = xsan_api::CommandLine::new("snapshot schedule").argument(volume).to_string();
         retention::warn_if_shorter("snapshots", &command, old, new);
         retention::warn_if_zone_changed(
             "snapshots",

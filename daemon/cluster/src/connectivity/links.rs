@@ -146,6 +146,7 @@ impl Links {
 
     /// Connects directly to the known address of a node.
     #[must_use]
+    #[doc(hidden)]
     pub fn connector(&self, node: NodeId) -> Arc<dyn Connect> {
         let links = Weak::clone(&self.me);
         Arc::new(move || connect(&links, node))

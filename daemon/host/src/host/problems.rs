@@ -19,6 +19,7 @@ const MISSED_CHECKS_MAX: u32 = 3;
 
 /// The longest time from a change of the metadata to the next check of the problems.
 #[must_use]
+#[doc(hidden)]
 pub fn problem_check_interval(view: &raft_meta::MetaState) -> Duration {
     CHECK_EVERY + PAUSE_PER_VOLUME * u32::try_from(view.volumes.len()).unwrap_or(u32::MAX)
 }

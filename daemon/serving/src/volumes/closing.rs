@@ -48,6 +48,7 @@ impl VolumeManager {
     }
 
     /// Ends all handovers, including later ones, because the process must stop.
+    #[doc(hidden)]
     pub fn abandon_handovers(&self) {
         self.0.abandons.send_replace(true);
     }
