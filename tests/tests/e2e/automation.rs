@@ -183,10 +183,10 @@ fn a_failed_job_is_a_problem_with_events_on_every_host_until_it_is_repeated_or_d
     let wait_for_event = |id: &str, kind: &str| {
         for node in 1..=3 {
             eventually(60, kind, || {
-                let events = run(&hosts, node, "events");
-                let found =
-                    events.as_array().into_iter().flatten().filter(|it| it["kind"] == kind && it["subject"] == id);
-                (found.count() == 1).then_some(()).ok_or_else(|| events.to_string())
+                let events = hosts.run(node, &["events"]).stdout;
+                let parsed = events.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+                let count = parsed.filter(|it| it["kind"] == kind && it["subject"] == id).count();
+                (count == 1).then_some(()).ok_or(events)
             });
         }
     };
