@@ -118,7 +118,7 @@ pub struct EventQuery {
     pub limit: Option<usize>,
     /// The earliest time, in milliseconds since 1970.
     pub since_millis: Option<u64>,
-    /// The kind of event.
+    /// The kind of event, or the code of its problem.
     pub kind: Option<String>,
     /// The lowest severity.
     pub severity: Option<crate::EventSeverity>,

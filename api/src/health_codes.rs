@@ -253,7 +253,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         stalls: false,
         meaning: "A backup, restore, scrub or other job has failed, and was not repeated. It is info for a scrub, a tenant's job, or a deleted volume.",
         action: "Correct the cause that the message names, and repeat the job, or run `xsan job dismiss ID`.",
-        page: "monitoring.md",
+        page: "use/automation.md",
     },
     HealthCode {
         code: "JOB_PAUSED",

@@ -66,7 +66,10 @@ fn pages_in_use(path: &Path, range: std::ops::Range<u64>) -> Vec<u64> {
     let mut pages = Vec::new();
     let mut buffer = vec![0; 1 << 20];
     let mut offset = range.start;
-    while offset < end {
+    // Reading the holes of a sparse device would take most of a test's time.
+    let next_data = |offset| rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(offset)).ok();
+    while let Some(data) = next_data(offset).filter(|data| *data < end) {
+        offset += (data - offset) / PAGE as u64 * PAGE as u64;
         let length = (buffer.len() as u64).min(end - offset) as usize;
         file.read_exact_at(&mut buffer[..length], offset).expect("bytes of the device");
         let used = buffer[..length].chunks(PAGE).enumerate().filter(|(_, page)| **page != [0; PAGE][..page.len()]);

@@ -166,7 +166,10 @@ async fn list_backups(
 }
 
 async fn show_backup(admin: Admin, caller: Caller, Path((name, id)): Path<(String, String)>) -> Answer<BackupInfo> {
-    let found = backups(&admin, &caller, &name).await?.into_iter().find(|backup| backup.id == id);
+    // Commands show the first eight digits of an ID.
+    let mut all = backups(&admin, &caller, &name).await?;
+    all.retain(|backup| backup.id == id || id.len() >= 8 && backup.id.starts_with(&id));
+    let found = all.pop().filter(|_| all.is_empty());
     let (message, next_step) = (
         format!("repository {name} has no backup {id:?}"),
         format!("see `{}`", command!("backup repository show {}", name)),

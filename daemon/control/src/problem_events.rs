@@ -26,16 +26,18 @@ fn key(event: &Event) -> Option<(&str, &str, Option<&str>)> {
 
 fn beginning(problem: &Problem) -> Event {
     let device = Some(&problem.objects.devices).filter(|devices| devices.len() == 1).map(|devices| devices[0].clone());
-    let message = format!("{}: {:.MESSAGE_CHARS_MAX$}", problem.code, problem.message);
+    let message = format!("{} ({}): {:.MESSAGE_CHARS_MAX$}", problem.code, problem.subject, problem.message);
     let (subject, code, severity) = (problem.subject.clone(), problem.code.clone(), problem.severity.clone());
     let problem = Some(EventProblem { code, severity, device });
     Event { kind: BEGAN.to_owned(), subject, message, problem, ..Event::default() }
 }
 
-fn ending(began: &Event) -> Option<Event> {
+/// A problem of several volumes gets another subject when their number changes. It is then replaced by a new one.
+fn ending(began: &Event, is_replaced: bool) -> Option<Event> {
     let (code, subject, device) = key(began)?;
     let device = device.map_or_else(String::new, |device| format!(", device {device}"));
-    Some(Event { kind: ENDED.to_owned(), message: format!("{code} has ended ({subject}{device})"), ..began.clone() })
+    let end = if is_replaced { "is replaced by another problem with this code" } else { "has ended" };
+    Some(Event { kind: ENDED.to_owned(), message: format!("{code} ({subject}{device}) {end}"), ..began.clone() })
 }
 
 impl CurrentProblems {
@@ -69,10 +71,12 @@ impl CurrentProblems {
             self.problems.iter().filter_map(|event| Some((key(event)?, event))).collect();
         // A problem may continue as a part of a group.
         let continues = |key: &(_, _, _)| current.contains_key(key) || current.contains_key(&(key.0, MANY, None));
-        let ended = open.iter().filter(|(key, _)| !continues(key)).filter_map(|(_, began)| ending(began));
         let is_new = |key, event: &Event| open.get(key).is_none_or(|began| began.problem != event.problem);
         let began = current.iter().filter(|(key, event)| is_new(*key, event));
-        ended.chain(began.map(|(_, event)| Event { kind: BEGAN.to_owned(), ..(*event).clone() })).collect()
+        let is_replaced = |code| began.clone().any(|(key, _)| key.0 == code);
+        let ended = open.iter().filter(|(key, _)| !continues(key));
+        let ended = ended.filter_map(|(key, event)| ending(event, is_replaced(key.0)));
+        ended.chain(began.clone().map(|(_, event)| Event { kind: BEGAN.to_owned(), ..(*event).clone() })).collect()
     }
 }
 
@@ -96,12 +100,15 @@ mod tests {
         use EventSeverity::{Error, Info, Warning};
         let log = &mut VecDeque::new();
         let event = |message: &str, severity| vec![(message.to_owned(), severity)];
-        assert_eq!(follow(log, &[missing("a", "warning", "1 s")]), event("DEVICE_MISSING: 1 s", Warning));
+        assert_eq!(follow(log, &[missing("a", "warning", "1 s")]), event("DEVICE_MISSING (n1): 1 s", Warning));
         assert_eq!(follow(log, &[missing("a", "warning", "9 s")]), []);
         let second = missing("b", "warning", "b");
-        assert_eq!(follow(log, &[missing("a", "warning", ""), second.clone()]), event("DEVICE_MISSING: b", Warning));
-        assert_eq!(follow(log, &[second]), event("DEVICE_MISSING has ended (n1, device a)", Info));
-        assert_eq!(follow(log, &[missing("b", "error", "worse")]), event("DEVICE_MISSING: worse", Error));
+        assert_eq!(
+            follow(log, &[missing("a", "warning", ""), second.clone()]),
+            event("DEVICE_MISSING (n1): b", Warning)
+        );
+        assert_eq!(follow(log, &[second]), event("DEVICE_MISSING (n1, device a) has ended", Info));
+        assert_eq!(follow(log, &[missing("b", "error", "worse")]), event("DEVICE_MISSING (n1): worse", Error));
         assert_eq!(follow(log, &[]).len(), 1);
         assert_eq!(follow(log, &[]), []);
     }
@@ -111,7 +118,10 @@ mod tests {
         let problems = Vec::from_iter((0..5000).map(|number| missing(&number.to_string(), "warning", "gone")));
         let log = &mut VecDeque::new();
         follow(log, &problems[..1]);
-        assert_eq!(follow(log, &problems)[0].0, "DEVICE_MISSING: 5000 objects are affected, for example: gone");
+        assert_eq!(
+            follow(log, &problems)[0].0,
+            "DEVICE_MISSING (many objects): 5000 objects are affected, for example: gone"
+        );
         assert_eq!((follow(log, &problems[1..]).len(), log.len()), (0, 2));
     }
 }

@@ -93,7 +93,7 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
     ];
     for (from, why, taken) in cases {
         copy(&from.join("device.img"), &stray);
-        let head = std::fs::read(&stray).expect("the device")[..1 << 20].to_vec();
+        let head = head_of(&stray);
         std::fs::write(&settings, format!("{}{before}", config(&stray))).expect("settings");
         hosts.restart(3);
         eventually(30, "the node runs without it", || match hosts.run(3, &["health"]).stdout {
@@ -101,7 +101,7 @@ async fn a_device_of_another_cluster_or_node_is_refused_and_not_touched() {
             told => Err(told),
         });
         hosts.kill(3);
-        assert!(std::fs::read(&stray).expect("the device")[..1 << 20] == head, "it was not touched");
+        assert!(head_of(&stray) == head, "it was not touched");
         // Nor is it taken as a new one.
         std::fs::write(&settings, &before).expect("settings");
         let stray = stray.to_string_lossy();
@@ -180,7 +180,7 @@ async fn a_join_that_is_refused_for_its_disks_changes_nothing() {
         let how = ["--dir", &path, "--name", name, "--host", "localhost", "--listen", &address, "--address", &address];
         hosts.run(1, &[&["node", "join", &token, "--peer", &peer, "--no-start"][..], &how, more].concat())
     };
-    let is_blank = |path: &str| std::fs::read(path).expect("a disk")[..1 << 20].iter().all(|byte| *byte == 0);
+    let is_blank = |path: &str| head_of(path).iter().all(|byte| *byte == 0);
 
     let refused = join(&hosts, "n5", &["--device", &blank, "--device", &used]);
     assert!(refused.code == 5 && refused.stderr.contains("used.img"), "{refused:?}");
@@ -259,4 +259,10 @@ fn probes_of_the_port_for_other_hosts_are_not_logged() {
     hosts.stop();
     let log = std::fs::read_to_string(hosts.dir(1).join("xsan.log")).expect("the log");
     assert!(!log.contains("peer connection ended"), "{probes:?}: {log}");
+}
+
+fn head_of(device: impl AsRef<std::path::Path>) -> Vec<u8> {
+    let (file, mut head) = (std::fs::File::open(device).expect("the device"), vec![0; 1 << 20]);
+    std::os::unix::fs::FileExt::read_exact_at(&file, &mut head, 0).expect("its first bytes");
+    head
 }

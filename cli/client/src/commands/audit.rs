@@ -30,7 +30,7 @@ pub struct AuditArgs {
 /// The filters of `xsan events`.
 #[derive(Debug, clap::Args)]
 pub struct EventFilter {
-    /// Only events of this kind, for example node_state.
+    /// Only events of this kind or health code, for example node_state or NODE_DOWN.
     #[arg(long, conflicts_with = "follow")]
     kind: Option<String>,
     /// Only events that contain this text, such as the name of a volume.

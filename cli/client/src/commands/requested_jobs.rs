@@ -47,7 +47,7 @@ pub enum RequestedCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// List the running jobs, those of the last week, and the last ones of each backup schedule, with their IDs and results.
+    /// List the running jobs, those of the last week, and each backup schedule's last success and current failure.
     History,
     /// Wait for the end of a job. Fails unless the job succeeds.
     Wait {

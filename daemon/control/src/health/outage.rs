@@ -218,7 +218,7 @@ impl Found {
                 _ => format!("{needed} of these ({})", names.join(", ")),
             };
             let (verb, names) = (if group.len() == 1 { "needs" } else { "need" }, names.join(", "));
-            let text = format!("{} {verb} {which}: I/O that depends on them is blocked", these(&group));
+            let text = format!("{} {verb} {which}: I/O that needs the offline data is blocked", these(&group));
             let advice = other_cause.unwrap_or_else(|| {
                 let give_up = seen.or_give_up(|device| devices.iter().any(|id| id.to_string() == device.id));
                 format!("bring {names} back online, and do not wipe their disks; waiting does not lose data{give_up}")

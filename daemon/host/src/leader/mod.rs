@@ -36,6 +36,9 @@ pub struct LeaderState {
     pub(crate) releases: Mutex<BTreeMap<NodeId, Release>>,
 }
 
+// As in release 0.2.0. Its channels hold no invariant that a panic could break.
+impl std::panic::RefUnwindSafe for LeaderState {}
+
 impl LeaderState {
     /// For how many seconds devices have been offline; empty unless this process leads.
     #[must_use]

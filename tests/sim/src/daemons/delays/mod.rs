@@ -96,6 +96,7 @@ impl Story {
     }
 
     async fn delay(&mut self, kind: usize, fault: Fault, lasts: Duration) {
+        let leads = if matches!(fault, Fault::BrokenLeaderLink) { Some(leader(&self.fleet).await) } else { None };
         let mut hosts = if matches!(fault, Fault::BrokenLink | Fault::BrokenLeaderLink) {
             followers(&self.fleet)
         } else {
@@ -105,7 +106,6 @@ impl Story {
             hosts = self.fleet.hosts();
         }
         let [machine, other] = [(); 2].map(|()| hosts.remove(self.dice.below(hosts.len() as u64) as usize));
-        let leads = matches!(fault, Fault::BrokenLeaderLink).then(|| leader(&self.fleet));
         let machine = leads.filter(|it| it.node() != other.node()).unwrap_or(machine);
         let [delayed, home] = [&machine, &other].map(|it| it.daemon().expect("it runs"));
         let (fleet, env, (route, body)) = (&*self.fleet, &self.fleet.env, KINDS[kind]);
@@ -282,9 +282,17 @@ impl Story {
     }
 }
 
-fn leader(fleet: &Fleet) -> Arc<Machine> {
+/// After a fault, an election may still run, or the witness may lead until it has handed over.
+async fn leader(fleet: &Fleet) -> Arc<Machine> {
     let leads = |machine: &Arc<Machine>| machine.daemon().is_some_and(|daemon| daemon.host.serving().member().leads());
-    fleet.hosts().into_iter().find(leads).expect("there is a leader")
+    let began = fleet.env.now();
+    loop {
+        if let Some(leader) = fleet.hosts().into_iter().find(leads) {
+            return leader;
+        }
+        assert!(fleet.env.now().since(began) < 3 * SECOND, "no host leads");
+        fleet.env.sleep(SECOND / 10).await;
+    }
 }
 
 /// A broken link between two of these leaves both their quorum.

@@ -15,7 +15,8 @@ const NOTICED_AFTER: Duration = Duration::from_secs(4);
 
 impl Story {
     pub(super) async fn owner_loses_the_leader(&mut self) {
-        let (fleet, owner, machine) = (&*self.fleet, &followers(&self.fleet)[0], &leader(&self.fleet));
+        let (fleet, machine) = (&*self.fleet, &leader(&self.fleet).await);
+        let owner = &followers(fleet)[0];
         let [coordinator, home] = &[machine, owner].map(|it| it.daemon().expect("it runs"));
         let names = volumes(fleet, Some(home), "leaderless", 6).await;
         let [abandoned, used, reported, unused @ ..] = &names[..] else { unreachable!("there are six") };
