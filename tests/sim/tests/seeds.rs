@@ -265,6 +265,11 @@ mod soak {
     }
 
     #[test]
+    fn health_does_not_advise_to_confirm_the_history_without_a_quorum() {
+        daemons(0x5_0768_e822, 9, "beyond,workers");
+    }
+
+    #[test]
     fn a_move_that_a_lost_volume_blocks_ends_as_advised() {
         daemons(0x66, 4, "beyond,workers");
     }

@@ -64,7 +64,8 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     // A host that is up usually responds within a second.
     let unmet = unmet.filter(|node| is_short || node.state == NodeState::Down);
     let unmet = Vec::from_iter(BTreeSet::from_iter(unmet.map(|node| node.name.as_str())));
-    if unmet.is_empty() {
+    // Without a quorum, the next lapse would end a confirmation.
+    if unmet.is_empty() || !seen.metadata_answers {
         return;
     }
     let nodes = names(&unmet);
