@@ -95,6 +95,18 @@ pub struct EngineStatus {
     pub flush_micros: u64,
 }
 
+impl EngineStatus {
+    /// What cleaning has cost since the volume was opened.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn cleaning_in_text(&self) -> String {
+        let [copied, written, hot] =
+            [self.copied_bytes, self.write_bytes, self.hot_bytes].map(xsan_types::format_bytes);
+        let hot = if self.hot_bytes > 0 { format!("; {hot} kept apart as short-lived") } else { String::new() };
+        format!("{copied} copied for {written} written{hot}")
+    }
+}
+
 /// The I/O counters of a device since its node started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

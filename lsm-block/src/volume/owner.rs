@@ -512,6 +512,7 @@ impl Owner {
 
     fn idle(&mut self, next_batch: u64) {
         self.has_idle_timer = false;
+        let has_load_fallen = self.cleaner.note_period(&self.shared, self.writer.written_bytes());
         if next_batch == self.writer.next_batch() && self.writer.is_drained() {
             self.seal_unless_small();
             // Other volumes may need the space of dead data, and lost data may have been overwritten.
@@ -520,6 +521,8 @@ impl Owner {
                 self.begin_checkpoint();
             }
             self.cleaner.note_quiet(next_batch);
+            self.wake_cleaner();
+        } else if has_load_fallen {
             self.wake_cleaner();
         }
     }

@@ -159,6 +159,28 @@ fn a_quiet_volume_keeps_less_than_a_tenth_of_garbage() {
 }
 
 #[test]
+fn a_guest_that_writes_little_gets_room_for_a_burst_in_a_nearly_full_pool() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let volume = rig.open_tuned(tuning()).await;
+        fill(&volume).await;
+        for block in (0..BLOCKS).step_by(3) {
+            volume.trim(block * BLOCK_BYTES, BLOCK_BYTES, false).await.expect("a trim");
+        }
+        volume.checkpoint().await.expect("a checkpoint");
+        let room = rig.store.used() * 100 / 93;
+        rig.store.set_room(room);
+        // It is never idle.
+        for _ in 0..30 {
+            write(&volume, 1, 2).await.expect("a write");
+            env.sleep(Duration::from_secs(4)).await;
+        }
+        let used = rig.store.used();
+        assert!(used < room * 89 / 100, "{used} bytes where there is room for {room}");
+    });
+}
+
+#[test]
 fn what_is_copied_while_its_owner_dies_is_neither_lost_nor_left_behind() {
     in_jumping_time(async |env| {
         let rig = rig(&env);

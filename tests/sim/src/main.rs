@@ -133,7 +133,7 @@ fn search(arguments: &Arguments) -> ExitCode {
     let began = Instant::now();
     let mut told = began;
     let (mut runs, mut failures, mut writes, mut errors, mut copied) = (0_u64, 0_u64, 0_u64, 0_u64, 0_u64);
-    let (mut packed, mut shared, mut evacuated) = (0, 0, 0);
+    let (mut hot, mut packed, mut shared, mut evacuated) = (0, 0, 0, 0);
     let (first, count) = arguments.seed.map_or((arguments.from, arguments.seeds), |seed| (seed, 1));
     let limit = arguments.seconds.map(Duration::from_secs);
     let (has_features, mut coverage) = (matches!(arguments.mode, Mode::Daemons), Coverage::default());
@@ -164,6 +164,7 @@ fn search(arguments: &Arguments) -> ExitCode {
                 writes += report.writes;
                 errors += report.errors;
                 copied += report.copied;
+                hot += report.hot;
                 packed += report.packed;
                 shared += report.shared;
                 evacuated += report.evacuated;
@@ -187,7 +188,7 @@ fn search(arguments: &Arguments) -> ExitCode {
     let took = began.elapsed();
     println!(
         "{runs} seeds, {failures} failed, {writes} writes, {errors} guest errors, {copied} blocks copied by cleaners, \
-         {packed} pinned segments packed, {shared} shared appends, {evacuated} bytes evacuated, {took:.1?}"
+         {hot} hot bytes, {packed} pinned segments packed, {shared} shared appends, {evacuated} bytes evacuated, {took:.1?}"
     );
     if failures > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

@@ -623,6 +623,7 @@ impl Planner {
         let Some(attached) = served else { return };
         let status = attached.volume.status();
         self.world.tally.copied.fetch_add(status.counters.copied_blocks, Ordering::Relaxed);
+        self.world.tally.hot.fetch_add(status.counters.hot_bytes, Ordering::Relaxed);
         self.world.tally.saved.fetch_add(status.saved_bytes, Ordering::Relaxed);
         let bytes = attached.volume.size();
         for offset in (0..bytes).step_by(PIECE_BYTES as usize) {

@@ -84,6 +84,8 @@ pub struct Report {
     pub takeovers: u64,
     /// Blocks copied by cleaners, as far as the last owners know.
     pub copied: u64,
+    /// Bytes that they wrote to a hot stream.
+    pub hot: u64,
     /// A lower bound of the pinned segments that cleaners have packed.
     pub packed: u64,
     /// Bytes that compression saved when volumes were checked.
@@ -214,6 +216,7 @@ async fn main(executor: Executor, seed: u64, options: Options) -> Report {
         errors: of(&world.tally.errors),
         takeovers: of(&world.tally.takeovers),
         copied: of(&world.tally.copied),
+        hot: of(&world.tally.hot),
         packed: of(&world.tally.packed),
         saved: of(&world.tally.saved),
         shared: of(&world.tally.shared),

@@ -145,6 +145,8 @@ pub struct Tally {
     pub faults: AtomicU64,
     /// Blocks that the last owners had copied to clean segments when their volumes were read at the end.
     pub copied: AtomicU64,
+    /// Bytes that they had written to a hot stream.
+    pub hot: AtomicU64,
     /// Pinned segments that were packed, by the owners that crashed and by the last ones.
     pub packed: AtomicU64,
     /// Bytes that compression saved.

@@ -11,6 +11,8 @@ pub const MIB: u64 = 1 << 20;
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// A volume notices within twice 10 s that it is idle.
 const IDLE_NOTICED_WITHIN: Duration = Duration::from_secs(21);
+/// A pass follows the checkpoint of the one before, which may wait for 5 s.
+const BETWEEN_PASSES_MAX: Duration = Duration::from_secs(7);
 
 pub struct Pool {
     xsan: Xsan,
@@ -120,12 +122,12 @@ impl Pool {
         })
     }
 
-    /// Waits until the volumes are idle, and cleaning has copied nothing for two samples.
+    /// Waits until the volumes are idle, and cleaning has stopped.
     pub fn wait_until_idle(&self) -> Result<()> {
         pause(IDLE_NOTICED_WITHIN)?;
         let mut copied = -1.0;
         while std::mem::replace(&mut copied, self.totals()?.copied) < copied {
-            pause(2 * SAMPLE_EVERY)?;
+            pause(BETWEEN_PASSES_MAX)?;
         }
         Ok(())
     }

@@ -588,6 +588,7 @@ pub(super) fn volume(volume: &VolumeInfo) {
     );
     line!("written     {} in {}", format_bytes(engine.write_bytes), counted(engine.writes, "write"));
     line!("read        {} in {}", format_bytes(engine.read_bytes), counted(engine.reads, "read"));
+    line!("cleaning    {}", engine.cleaning_in_text());
     line!("checkpoints {}", engine.checkpoints);
 }
 

@@ -104,6 +104,9 @@ fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity:
     if let Some(bytes) = volume.single_copy_bytes.filter(|bytes| *bytes > 0) {
         all.push(("Without redundancy", html! { (xsan_types::format_bytes(bytes)) }));
     }
+    if let Some(engine) = volume.engine.as_ref().filter(|engine| engine.copied_bytes > 0) {
+        all.push(("Cleaning", html! { (engine.cleaning_in_text()) }));
+    }
     if !volume.mapped_devices.is_empty() {
         all.push(("Mapped devices", html! { @for device in &volume.mapped_devices { p { (device) } } }));
     }

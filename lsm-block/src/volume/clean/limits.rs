@@ -18,11 +18,15 @@ const LIVE_FRACTION_QUIET: f64 = 0.95;
 const LIVE_FRACTION_URGENT: (f64, f64) = (0.85, LIVE_PART_MAX);
 /// From this usage of the devices, what guests write is likely to be cleaned under pressure.
 pub(super) const NEARLY_FULL: f64 = 0.85;
+/// From this usage, a volume with a light load is cleaned like an idle one, so that a burst does not begin under pressure.
+pub(super) const BURST_ROOM_FROM: f64 = 0.89;
 /// A pass copies this fraction of the volume, within bounds in segments, so that its gain justifies its checkpoint.
 pub(super) const PASS_DIVISOR: u64 = 16;
 const PASS_SEGMENTS: (u64, u64) = (4, 32);
 /// A pass uses this fraction of the space that is available for copies.
 const SPACE_DIVISOR: u64 = 3;
+/// The same under pressure, until space is short. On small devices, a larger pass would itself make it short.
+const SPACE_DIVISOR_EARLY: u64 = 5;
 /// Segments below this fraction of the full size are joined.
 const SMALL_DIVISOR: u64 = 32;
 
@@ -57,6 +61,7 @@ pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimi
     let copied_bytes = least + ((most - least) as f64 * fraction) as u64;
     let live_part_max = if is_under_pressure { with_need.max(without_need) } else { without_need };
     let space = (need.copy_bytes as f64 / (1.0 + need.stand_in_part)) as u64;
+    let space_divisor = if is_under_pressure && need.part <= 0.0 { SPACE_DIVISOR_EARLY } else { SPACE_DIVISOR };
     PassLimits {
         copy_weight: (1.0 - need.offline_part) * (1.0 + need.stand_in_part),
         segment_bytes_min: segment_bytes_min(shared),
@@ -69,7 +74,7 @@ pub(super) fn limits(shared: &Shared, need: Need, is_thorough: bool) -> PassLimi
             (false, false) => LIVE_FRACTION_BUSY,
         },
         // Copies need space before their sources are freed, and guests write meanwhile. At least one victim must fit.
-        space_bytes_max: (space / SPACE_DIVISOR).max(segment_bytes.min(space)),
+        space_bytes_max: (space / space_divisor).max(segment_bytes.min(space)),
         gain_bytes_min: match (is_under_pressure, packs) {
             // A minimum for each volume would have no bound on its sum.
             _ if need.part >= 1.0 => 0,

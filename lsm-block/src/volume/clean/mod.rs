@@ -15,6 +15,7 @@ mod copying;
 mod defragment;
 mod encrypt;
 mod limits;
+mod load;
 mod migrate;
 mod pace;
 mod pack;
@@ -30,7 +31,8 @@ use crate::index::{IndexError, PassLimits};
 use crate::store::{Cooling, Need, Permit, StoreError};
 use copy::{Copy, Survey, Victim};
 use futures::FutureExt;
-use limits::{NEARLY_FULL, PASS_DIVISOR, has_garbage, limits, may_pack};
+use limits::{BURST_ROOM_FROM, NEARLY_FULL, PASS_DIVISOR, has_garbage, limits, may_pack};
+use load::Load;
 use migrate::Migration;
 use pace::Pace;
 use pack::Member;
@@ -183,6 +185,7 @@ pub(super) struct Cleaner {
     resumes_at: Moment,
     /// The number of the next batch when the volume was last found idle.
     quiet_at: u64,
+    load: Load,
     purpose: Purpose,
     /// See [`crate::store::Move::turn`].
     moving: Option<Permit>,
@@ -245,6 +248,12 @@ impl Cleaner {
 
     pub(super) fn note_quiet(&mut self, next_batch: u64) {
         self.quiet_at = next_batch;
+    }
+
+    /// An idle period has passed. Returns whether the cleaner should look for work, because guests now write little.
+    pub(super) fn note_period(&mut self, shared: &Shared, written_bytes: u64) -> bool {
+        let has_fallen = self.load.end_period(written_bytes, shared.tuning.segment_bytes);
+        has_fallen && shared.is_nearly_full.load(Ordering::Relaxed)
     }
 
     pub(super) fn note_unavailable(&mut self, met_unavailable: bool) {
@@ -434,12 +443,14 @@ impl Cleaner {
         let until_check = (need.spare_bytes / SPARE_DIVISOR).clamp(shared.tuning.segment_bytes, interval);
         (self.need, self.check_at_bytes) = (need, volume.written_bytes + until_check);
         shared.is_nearly_full.store(self.is_under_pressure() || need.taken > NEARLY_FULL, Ordering::Relaxed);
+        let is_quiet = self.is_quiet(volume.next_batch);
+        let makes_room =
+            need.taken > BURST_ROOM_FROM && self.load.is_light(volume.written_bytes, shared.tuning.segment_bytes);
         let is_thorough =
-            (has_garbage(index) || self.has_released) && self.is_quiet(volume.next_batch) && !self.has_rewrites(shared);
+            (has_garbage(index) || self.has_released) && (is_quiet || makes_room) && !self.has_rewrites(shared);
         let limits = limits(shared, need, is_thorough);
         let is_outdated = volume.checkpoints.trimmed_bytes() >= shared.tuning.segment_bytes
             || volume.checkpoints.bytes_since(volume.written_bytes) >= interval.max(stored / PASS_DIVISOR);
-        let is_quiet = self.is_quiet(volume.next_batch);
         let is_awaited = shared.is_recount_requested.load(Ordering::Relaxed);
         self.moving = None;
         let needs_checkpoint = self.recount.advance(volume, need, is_quiet) || self.is_under_pressure() && is_outdated;
@@ -659,7 +670,7 @@ impl Cleaner {
                 self.pause(volume.cx, if self.is_urgent() { BACKOFF } else { volume.cx.shared.tuning.clean_after });
             }
         }
-        match self.is_under_pressure() || self.purpose != Purpose::Garbage {
+        match self.is_under_pressure() || self.need.taken > NEARLY_FULL || self.purpose != Purpose::Garbage {
             true => volume.checkpoints.schedule_for_space(volume.cx),
             false => volume.checkpoints.schedule_reclaim(volume.cx),
         }
