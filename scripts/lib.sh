@@ -241,7 +241,7 @@ ensure_device_test_tools() {
 ensure_what_tests_need() {
   ensure_packages cc:build-essential git:git fio:fio nbdcopy:libnbd-bin nbdfuse:nbdfuse nbdkit:nbdkit qemu-io:qemu-utils \
     mke2fs:e2fsprogs debugfs:e2fsprogs mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs losetup:mount python3:nbd:python3-libnbd \
-    setsid:util-linux ip:iproute2 xz:xz-utils zstd:zstd bzip2:bzip2 lz4:lz4 \
+    python3:aiosmtpd:python3-aiosmtpd setsid:util-linux ip:iproute2 xz:xz-utils zstd:zstd bzip2:bzip2 lz4:lz4 \
     pkg-config:pkg-config /usr/include/libvirt/libvirt.h:libvirt-dev perlcritic:libperl-critic-perl
   ensure_device_test_tools
   ensure_garage

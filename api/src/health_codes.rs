@@ -221,6 +221,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "recover/disk.md",
     },
     HealthCode {
+        code: "GRANT_CROSSES_TENANTS",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The client of a tenant can open a volume that the tenant does not own, and no admin has confirmed that.",
+        action: "Run `xsan grant remove VOLUME --client NAME`. If the access is intended, add the grant again.",
+        page: "use/tenants.md",
+    },
+    HealthCode {
         code: "GUEST_FROZEN",
         severities: &["warning"],
         stalls: false,
@@ -421,6 +429,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         meaning: "A node is not responding but is not marked down. Without quorum, no node can be marked down.",
         action: "Check the node's daemon, host and network.",
         page: "recover/network.md",
+    },
+    HealthCode {
+        code: "NOTIFICATION_FAILED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A mail server, a webhook or a heartbeat URL does not accept its messages. XSAN keeps retrying.",
+        action: "Check the receiver and the network, then run `xsan notify test NAME --all-hosts`.",
+        page: "operate/notifications.md",
     },
     HealthCode {
         code: "OVERBOOKED",

@@ -18,6 +18,8 @@ mod counters;
 mod error;
 mod events;
 pub mod health_codes;
+#[doc(hidden)]
+pub mod incidents;
 mod incomplete;
 mod jobs;
 mod keys;
@@ -25,6 +27,7 @@ mod labels;
 mod losses;
 pub mod node_dir;
 mod nodes;
+mod notifications;
 mod objects;
 mod options;
 mod outages;
@@ -61,6 +64,8 @@ pub use keys::*;
 pub use labels::*;
 pub use losses::*;
 pub use nodes::*;
+#[doc(hidden)]
+pub use notifications::*;
 pub use objects::*;
 pub use options::*;
 pub use outages::*;

@@ -123,6 +123,9 @@ pub struct Problem {
     pub message: String,
     /// What the user can do about it.
     pub advice: String,
+    /// The start of the advice, if the rest is only needed when that does not help.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_step: Option<String>,
     /// The objects whose condition it affects.
     #[serde(default)]
     pub objects: ProblemObjects,
@@ -141,7 +144,15 @@ impl Problem {
     pub fn new(code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) -> Self {
         let objects = ProblemObjects::implied_by(code, subject);
         let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
-        Self { code, severity, subject, message, advice: advice.into(), objects, unconfirmed: false, job: None }
+        let (next_step, unconfirmed, job) = Default::default();
+        Self { code, severity, subject, message, advice: advice.into(), next_step, objects, unconfirmed, job }
+    }
+
+    /// What to do first. It is all of the advice unless that begins with [`Problem::next_step`].
+    #[must_use]
+    #[doc(hidden)]
+    pub fn first_step(&self) -> &str {
+        self.next_step.as_deref().filter(|step| self.advice.starts_with(step)).unwrap_or(&self.advice)
     }
 
     /// Whether it keeps the daemon of this node from starting again.

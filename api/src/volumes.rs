@@ -29,6 +29,9 @@ pub struct VolumeInfo {
     pub name: String,
     /// Its ID.
     pub id: u64,
+    /// Its labels and its description.
+    #[serde(flatten)]
+    pub labels: crate::Labels,
     /// Its pool.
     pub pool: String,
     /// The progress of its move to that pool; `None`: it is not moving.

@@ -5,6 +5,7 @@
 //! their clients. Waiters are served in order of arrival, so a large request is not starved by small ones.
 //!
 //! Requests that wait for long, as for offline hosts, move to a second budget, so that they do not stop other volumes.
+//! A tenant has a *share*: a smaller budget whose charges count in the whole one too.
 
 use futures::task::AtomicWaker;
 use std::collections::VecDeque;
@@ -35,6 +36,8 @@ struct State {
 pub struct Admission {
     state: Arc<Mutex<State>>,
     total: u64,
+    /// The budget of which it is a share.
+    whole: Option<Arc<Admission>>,
 }
 
 impl Admission {
@@ -42,7 +45,13 @@ impl Admission {
     #[must_use]
     pub fn new(total: u64) -> Self {
         let total = total.max(QUANTUM);
-        Self { state: Arc::new(Mutex::new(State { available: total, parked: 0, queue: VecDeque::new() })), total }
+        let state = Arc::new(Mutex::new(State { available: total, parked: 0, queue: VecDeque::new() }));
+        Self { state, total, whole: None }
+    }
+
+    /// A budget of `total` bytes within this one.
+    pub(crate) fn share(&self, total: u64) -> Self {
+        Self { whole: Some(Arc::new(self.clone())), ..Self::new(total) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -58,21 +67,27 @@ impl Admission {
     /// Whether a connection waits for bytes.
     #[must_use]
     pub fn is_contended(&self) -> bool {
-        !self.lock().queue.is_empty()
+        let has_waiters = !self.lock().queue.is_empty();
+        has_waiters || self.whole.as_ref().is_some_and(|whole| whole.is_contended())
     }
 
     /// An account for one connection.
     #[must_use]
     pub fn account(&self) -> Account {
-        Account { admission: self.clone(), held: 0, waiter: None, has_waited: false }
+        let whole = self.whole.as_ref().map(|whole| Box::new(whole.account()));
+        Account { admission: self.clone(), held: 0, waiter: None, has_waited: false, whole }
     }
 
     /// Charges `bytes` to the budget for parked requests, if they fit.
     pub(crate) fn park(&self, bytes: u64) -> Option<Parked> {
+        let whole = match &self.whole {
+            Some(whole) => Some(Box::new(whole.park(bytes)?)),
+            None => None,
+        };
         let mut state = self.lock();
         (state.parked + bytes <= self.total.saturating_mul(PARKED_BUDGETS)).then(|| {
             state.parked += bytes;
-            Parked { admission: self.clone(), bytes }
+            Parked { admission: self.clone(), bytes, _whole: whole }
         })
     }
 
@@ -96,6 +111,7 @@ impl Admission {
 pub(crate) struct Parked {
     admission: Admission,
     bytes: u64,
+    _whole: Option<Box<Parked>>,
 }
 
 impl Drop for Parked {
@@ -111,6 +127,8 @@ pub struct Account {
     waiter: Option<Arc<Waiter>>,
     /// A charge had to wait since the last [`Account::settle`].
     has_waited: bool,
+    /// It is charged last, so that what waits for a share holds nothing of the whole.
+    whole: Option<Box<Account>>,
 }
 
 impl Account {
@@ -120,6 +138,11 @@ impl Account {
     /// `Pending` wakes the task when bytes are granted; if the account's own `used` bytes stand in the way, that they
     /// come back is the caller's to see.
     pub fn poll_charge(&mut self, context: &mut Context<'_>, used: u64, need: u64) -> Poll<()> {
+        std::task::ready!(self.poll_own(context, used, need));
+        self.whole.as_mut().map_or(Poll::Ready(()), |whole| whole.poll_charge(context, used, need))
+    }
+
+    fn poll_own(&mut self, context: &mut Context<'_>, used: u64, need: u64) -> Poll<()> {
         let total = self.admission.total;
         let wanted = if used == 0 { need.min(total) } else { used.saturating_add(need) };
         if wanted > total {
@@ -136,7 +159,7 @@ impl Account {
             }
             self.held += waiter.need;
             self.waiter = None;
-            return self.poll_charge(context, used, need);
+            return self.poll_own(context, used, need);
         }
         let missing = wanted - self.held;
         let mut state = self.admission.lock();
@@ -166,8 +189,14 @@ impl Account {
     /// Gives back what is not needed for `used` bytes; an idle account keeps nothing. An account that has stopped asking for
     /// more leaves the queue.
     pub fn settle(&mut self, used: u64) {
-        if std::mem::take(&mut self.has_waited) && self.waiter.is_some() {
-            return;
+        self.settle_unless_waiting(used);
+    }
+
+    /// Returns whether it waits. It then keeps what it has been granted of a share, or it would lose its place.
+    fn settle_unless_waiting(&mut self, used: u64) -> bool {
+        let waits_for_whole = self.whole.as_mut().is_some_and(|whole| whole.settle_unless_waiting(used));
+        if std::mem::take(&mut self.has_waited) && self.waiter.is_some() || waits_for_whole {
+            return true;
         }
         self.leave_queue();
         let keep = if used == 0 { 0 } else { used + 2 * QUANTUM };
@@ -176,6 +205,7 @@ impl Account {
             self.admission.give_back(self.held - keep);
             self.held = keep;
         }
+        false
     }
 
     fn leave_queue(&mut self) {
@@ -249,6 +279,21 @@ mod tests {
         assert!(!charge(&mut account, 1 << 20, 1));
         assert!(!admission.is_contended(), "it waits for itself only");
         assert!(charge(&mut account, 1 << 19, 1 << 19));
+    }
+
+    #[test]
+    fn accounts_that_wait_for_their_share_delay_nobody_else() {
+        let whole = Admission::new(4 << 20);
+        let share = whole.share(1 << 20);
+        let (mut first, mut second, mut other) = (share.account(), share.account(), whole.account());
+        assert!(charge(&mut first, 0, 1 << 20) && !charge(&mut second, 0, 1 << 20));
+        assert!(!whole.is_contended() && charge(&mut other, 0, 3 << 20));
+        drop(first);
+        assert!(charge(&mut second, 0, 1 << 20));
+        let parked = share.park(PARKED_BUDGETS << 20);
+        assert!(parked.is_some() && share.park(1).is_none() && whole.park(1).is_some());
+        drop((second, other));
+        assert_eq!((whole.used(), share.used()), (0, 0));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::export::{Export, Exports, Transport};
 use crate::gate::{Gate, Origin};
 use crate::nbd::{connection, refusal};
 use crate::observer::Observer;
-use crate::sessions::{ClientInfo, Guard, Order, Peer, Sessions, Turned};
+use crate::sessions::{ClientInfo, Guard, Order, OwnerOf, Peer, Sessions, Tenants, Turned};
 use crate::tls::Tls;
 use crate::vhost;
 use std::sync::{Arc, OnceLock};
@@ -143,6 +143,12 @@ impl Server {
     /// Subjects the later connections of all listeners to `gate`. Only the first call has an effect.
     pub fn set_gate(&self, gate: Arc<dyn Gate>) {
         let _ = self.0.gate.set(gate);
+    }
+
+    /// Gives each tenant a share of the connections and of the request memory. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_tenants(&self, owner_of: OwnerOf) {
+        self.0.sessions.set_tenants(Tenants::new(owner_of, &self.0.admission, self.0.limits.gateway_bytes_max));
     }
 
     /// Closes the connections that have lost a permission. Call it after the rules have changed.

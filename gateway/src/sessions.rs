@@ -7,8 +7,10 @@
 
 mod access;
 mod changes;
+mod tenants;
 
 pub use self::access::UNAUTHORIZED_MAX;
+pub(crate) use self::tenants::{OwnerOf, Tenants};
 use crate::export::Transport;
 use crate::observer::{Connection, Departure, Observer};
 use futures::task::AtomicWaker;
@@ -404,6 +406,7 @@ pub(crate) struct Sessions {
     left: Arc<Notify>,
     connections_max: usize,
     observer: Arc<OnceLock<Arc<dyn Observer>>>,
+    tenants: Arc<OnceLock<Tenants>>,
 }
 
 /// Why a connection may not go on.
@@ -417,7 +420,13 @@ pub(crate) enum Turned {
 
 impl Sessions {
     pub(crate) fn new(connections_max: usize) -> Self {
-        Self { table: Arc::default(), left: Arc::default(), connections_max, observer: Arc::default() }
+        Self {
+            table: Arc::default(),
+            left: Arc::default(),
+            connections_max,
+            observer: Arc::default(),
+            tenants: Arc::default(),
+        }
     }
 
     pub(crate) fn observe(&self, observer: Arc<dyn Observer>) {

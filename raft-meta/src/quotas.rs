@@ -61,13 +61,19 @@ impl MetaState {
         &self.trash_names
     }
 
-    /// The usage of the volumes whose names start with `prefix`.
-    #[must_use]
-    pub fn usage(&self, prefix: &Name) -> Usage {
+    /// The volumes whose names start with `prefix`, including those in the trash.
+    #[doc(hidden)]
+    pub fn volumes_with_prefix<'a>(&'a self, prefix: &'a Name) -> impl Iterator<Item = &'a Volume> {
         let named = [&self.volume_names, &self.trash_names].into_iter().flat_map(|names| {
             names.range(prefix.clone()..).take_while(|(name, _)| name.as_str().starts_with(prefix.as_str()))
         });
-        named.filter_map(|(_, id)| self.volume(*id)).fold(Usage::default(), |sum, volume| Usage {
+        named.filter_map(|(_, id)| self.volume(*id))
+    }
+
+    /// The usage of the volumes whose names start with `prefix`.
+    #[must_use]
+    pub fn usage(&self, prefix: &Name) -> Usage {
+        self.volumes_with_prefix(prefix).fold(Usage::default(), |sum, volume| Usage {
             bytes: sum.bytes.saturating_add(self.counted_bytes(volume)),
             volumes: sum.volumes + 1,
         })

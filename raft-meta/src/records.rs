@@ -84,6 +84,8 @@ pub enum Table {
     Discarded,
     /// The admission counter of a volume, and the order of its clients.
     Admissions,
+    /// Targets of notifications, what they were sent, and muted problems.
+    Notifications,
 }
 
 impl Table {
@@ -236,6 +238,18 @@ impl MetaState {
         records.map(|(key, bytes)| (key.name.as_str(), decode(bytes)))
     }
 
+    /// The bytes of all records of a volume.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn record_bytes(&self, volume: VolumeId) -> usize {
+        self.records_of(volume).map(|(key, value)| key.name.len() + value.len()).sum()
+    }
+
+    fn records_of(&self, volume: VolumeId) -> impl Iterator<Item = (&RecordKey, &Vec<u8>)> {
+        let first = RecordKey { volume: Some(volume), table: Table::AccessSettings, name: String::new() };
+        self.records.range(first..).take_while(move |(key, _)| key.volume == Some(volume))
+    }
+
     /// The records that were created, changed or deleted since `before`.
     pub fn changed_records<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a RecordKey> {
         self.records.changed_keys(&before.records).into_iter()
@@ -288,9 +302,7 @@ impl MetaState {
     }
 
     pub(crate) fn remove_records(&mut self, volume: VolumeId) {
-        let first = RecordKey { volume: Some(volume), table: Table::AccessSettings, name: String::new() };
-        let keys = self.records.range(first..).map(|(key, _)| key).take_while(|key| key.volume == Some(volume));
-        for key in keys.cloned().collect::<Vec<_>>() {
+        for key in self.records_of(volume).map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.records.remove(&key);
         }
     }

@@ -26,6 +26,7 @@ pub mod name_servers;
 pub mod network;
 pub mod proxy;
 pub mod random;
+pub mod receiver;
 mod released;
 pub mod rounds;
 pub mod s3;

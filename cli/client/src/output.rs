@@ -3,7 +3,7 @@
 use crate::stale;
 use clap::ValueEnum;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
-use comfy_table::{CellAlignment, Table, TableComponent};
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, TableComponent};
 use serde::Serialize;
 use std::io::{ErrorKind, Write};
 use xsan_api::ApiError;
@@ -114,6 +114,27 @@ pub fn duration(seconds: u64) -> String {
 
 /// `numbers` lists the columns that are aligned to the right.
 pub fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) {
+    line!("{}", new_table(header, numbers, rows));
+}
+
+/// The width of `xsan status`.
+pub(crate) const STATUS_COLUMNS: usize = 100;
+
+/// A [`table`] without the columns that are `omitted`, whose cells are wrapped to fit `xsan status`.
+pub(crate) fn narrow_table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>, omitted: &[&str]) {
+    let mut table = new_table(header, numbers, rows);
+    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(STATUS_COLUMNS as u16);
+    for (number, (column, name)) in table.column_iter_mut().zip(header).enumerate() {
+        if omitted.contains(name) {
+            column.set_constraint(ColumnConstraint::Hidden);
+        } else if numbers.contains(&number) {
+            column.set_constraint(ColumnConstraint::ContentWidth);
+        }
+    }
+    line!("{table}");
+}
+
+fn new_table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_preset(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
     table.remove_style(TableComponent::HorizontalLines).remove_style(TableComponent::MiddleIntersections);
@@ -125,5 +146,5 @@ pub fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
-    line!("{table}");
+    table
 }

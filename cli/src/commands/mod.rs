@@ -3,6 +3,7 @@
 mod debug;
 mod dev;
 mod generate;
+mod groups;
 mod host;
 pub mod key;
 mod log;
@@ -17,14 +18,14 @@ use self::arguments::name;
 use self::device::DeviceCommand;
 use self::failure::{Failure, refused};
 use self::output::Output;
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use xsan_cluster::schedule::kept_in_order;
 use xsan_env::os;
 use xsan_terminal::commands::{
-    audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, mapping, node, option, output,
-    policy, pool, proxmox, snapshot, status, tenant, tier, token, top, virt, volume, warnings,
+    audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, mapping, node, notify, option,
+    output, policy, pool, proxmox, snapshot, status, tenant, tier, token, top, virt, volume, warnings,
 };
 use xsan_terminal::endpoint::{Endpoint, GLOBAL};
 use xsan_terminal::{arguments, consent, failure, node_dir, stale};
@@ -76,6 +77,9 @@ enum Command {
     ///
     /// Exits with 0 if there are none or all have severity INFO, otherwise with 3.
     Health,
+    /// Report problems by mail or to webhooks.
+    #[command(subcommand)]
+    Notify(notify::NotifyCommand),
     /// Show recent cluster events.
     ///
     /// Shows the newest 1000 events of this node. With a filter, it searches the node's entire history. Times are in UTC.
@@ -237,7 +241,8 @@ enum NodeCommand {
 
 /// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match groups::apply(Cli::command()).try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches))
+    {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() && wants_json() => return misuse(&error).report(Output::Json),
         Err(error) => error.exit(),
@@ -356,6 +361,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Key(command) => key::run(client(), command, cli.output).await,
         Command::Option(command) => option::run(&client()?, command, cli.output).await,
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
+        Command::Notify(command) => notify::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Cluster(command)) => volume::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Mapping(command)) => mapping::run(client(), command, cli.output).await,
         Command::Mapper { name, resize, read_marker } => mapping::serve(name.parse()?, resize, read_marker).await,

@@ -1,7 +1,9 @@
 //! The default grants of pools and policies (docs/design/security.md#grants). They are copied when a volume is created, so that moving a
 //! volume never gives anybody its data.
 
-use crate::grants::{GRANTS_MAX, Names, resolve};
+use crate::boundary::foreign_client;
+use crate::grants::{GRANTS_MAX, resolve};
+use crate::names::Names;
 use crate::records::{DefaultGrants, Grant, Grantee, Grants, SINGLE};
 use raft_meta::options::Target;
 use raft_meta::records::name_of;
@@ -60,14 +62,30 @@ pub fn set(
     Ok(shown)
 }
 
-/// Gives [`NEW_VOLUME`] the defaults of the first of `targets` that has any. Unless its creator `may_grant`, a copy admits only
-/// those who may open its source.
+/// As `apply_to`, for a volume that belongs to no tenant.
 ///
 /// # Errors
 /// A record is damaged.
 pub fn apply(
     view: &MetaState,
     changes: &mut Transaction,
+    targets: &[Target],
+    content: Content,
+    may_grant: bool,
+) -> Result<(), ClusterError> {
+    apply_to(view, changes, "", targets, content, may_grant)
+}
+
+/// Gives [`NEW_VOLUME`], which has this `name`, the defaults of the first of `targets` that has any. It omits the clients of other
+/// tenants. Unless its creator `may_grant`, a copy admits only those who may open its source.
+///
+/// # Errors
+/// A record is damaged.
+#[doc(hidden)]
+pub fn apply_to(
+    view: &MetaState,
+    changes: &mut Transaction,
+    name: &str,
     targets: &[Target],
     content: Content,
     may_grant: bool,
@@ -87,7 +105,9 @@ pub fn apply(
         let is_allowed = |grant: &Grant| may_grant || of_source.iter().any(|known| known.grantee == grant.grantee);
         grants.iter_mut().for_each(|grants| grants.retain(is_allowed));
     }
-    if let Some(grants) = grants {
+    if let Some(mut grants) = grants {
+        let names = Names::of(view)?;
+        grants.retain(|grant| foreign_client(view, &names, name, grant).is_none());
         changes.put(view, Some(NEW_VOLUME), SINGLE, &Grants(grants));
     }
     Ok(())

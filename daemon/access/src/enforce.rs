@@ -25,6 +25,8 @@ pub fn enforce(
     let context = Context { member: member.clone(), on_refusal: Box::new(on_refusal), tls_turn: Default::default() };
     let context = Arc::new(context);
     gateway.set_gate(Arc::new(SharedGate(Arc::clone(&context))));
+    let of_view = member.clone();
+    gateway.set_tenants(Box::new(move |export| crate::tenants::owner(&of_view.view(), export).map(str::to_owned)));
     let sockets = Sockets::new(context, gateway.clone(), dir.to_owned());
     // Side by side, because sockets may wait for the system disk.
     let (reviews, sockets) = (review_access(member.clone(), gateway.clone()), keep_sockets(member.clone(), sockets));

@@ -1,9 +1,9 @@
 //! Lists and changes the grants of volumes. Changes are added to a transaction.
 
-use crate::records::{Client, Grant, Grantee, Grants, SINGLE, Settings};
-use crate::{clients, refused};
+use crate::names::Names;
+use crate::records::{Grant, Grantee, Grants, SINGLE, Settings};
+use crate::{boundary, clients, refused};
 use raft_meta::{MetaState, Transaction};
-use std::collections::BTreeMap;
 use xsan_api::{self as api, ClusterAccess, DefaultAccess, VolumeAccess, command};
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Invalid, NotFound};
@@ -11,40 +11,6 @@ use xsan_types::VolumeId;
 
 /// Grants of a volume.
 pub const GRANTS_MAX: usize = 256;
-
-/// The name of each client and whether it has a valid certificate, by ID.
-pub(crate) struct Names<'a>(BTreeMap<u64, (&'a str, bool)>);
-
-impl<'a> Names<'a> {
-    pub(crate) fn of(view: &'a MetaState) -> Result<Self, ClusterError> {
-        let names = view
-            .records::<Client>(None)
-            .map(|(name, client)| client.map(|client| (client.id, (name, client.valid(view).next().is_some()))));
-        Ok(Self(names.collect::<Result<_, _>>()?))
-    }
-
-    /// `None` for the grant of a deleted client.
-    pub(crate) fn show(&self, grant: &Grant) -> Option<api::Grant> {
-        let grantee = match &grant.grantee {
-            Grantee::Client(id) => api::Grantee::Client { name: self.0.get(id)?.0.to_owned() },
-            Grantee::Network(network) => api::Grantee::Network { network: network.to_string() },
-            Grantee::Local => api::Grantee::Local,
-            Grantee::Socket(user) => api::Grantee::Socket { user: user.to_string() },
-        };
-        Some(api::Grant { grantee, read_only: grant.read_only })
-    }
-
-    fn describe(&self, volume: &str, grants: Option<&Grants>) -> VolumeAccess {
-        let shown = grants.iter().flat_map(|grants| &grants.0).filter_map(|grant| self.show(grant)).collect();
-        let clients = grants.iter().flat_map(|grants| &grants.0).filter_map(|grant| match &grant.grantee {
-            Grantee::Client(id) => self.0.get(id),
-            _ => None,
-        });
-        let inactive_clients =
-            clients.filter(|(_, is_active)| !is_active).map(|(name, _)| (*name).to_owned()).collect();
-        VolumeAccess { volume: volume.to_owned(), restricted: grants.is_some(), grants: shown, inactive_clients }
-    }
-}
 
 fn find_volume(view: &MetaState, name: &str) -> Result<VolumeId, ClusterError> {
     view.volume_named(name).map(|volume| volume.id).ok_or_else(|| ClusterError::NoVolume(name.to_owned()))
@@ -97,16 +63,18 @@ pub fn set_default(view: &MetaState, changes: &mut Transaction, default: Default
     changes.put(view, None, SINGLE, &Settings { deny_by_default: default == DefaultAccess::Deny });
 }
 
+/// `change` returns the grantee that it has added.
 fn edit(
     view: &MetaState,
     changes: &mut Transaction,
     volume: &str,
-    change: impl FnOnce(&mut Vec<Grant>) -> Result<(), ClusterError>,
+    change: impl FnOnce(&mut Vec<Grant>) -> Result<Option<Grantee>, ClusterError>,
 ) -> Result<VolumeAccess, ClusterError> {
     let (id, names) = (find_volume(view, volume)?, Names::of(view)?);
     let mut grants: Grants = view.record(Some(id), SINGLE)?.unwrap_or_default();
     grants.0.retain(|grant| names.show(grant).is_some());
-    change(&mut grants.0)?;
+    let added = change(&mut grants.0)?;
+    view.volume(id).inspect(|volume| boundary::confirm(view, changes, &names, volume, &grants.0, added.as_ref()));
     changes.put(view, Some(id), SINGLE, &grants);
     Ok(names.describe(volume, Some(&grants)))
 }
@@ -134,8 +102,8 @@ pub fn add(
             let message = format!("a volume can have at most {GRANTS_MAX} grants");
             return Err(refused(Invalid, message, "remove some with `xsan grant remove`"));
         }
-        grants.push(Grant { grantee, read_only: grant.read_only });
-        Ok(())
+        grants.push(Grant { grantee: grantee.clone(), read_only: grant.read_only });
+        Ok(Some(grantee))
     })
 }
 
@@ -156,7 +124,7 @@ pub fn remove(
             refused(NotFound, format!("volume {volume} has no grant for {grantee}"), &next)
         })?;
         grants.remove(position);
-        Ok(())
+        Ok(None)
     })
 }
 
@@ -178,7 +146,7 @@ pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Resul
 /// # Errors
 /// A record is damaged.
 pub fn restrict_copy(view: &MetaState, changes: &mut Transaction, copy: &str) -> Result<(), ClusterError> {
-    edit(view, changes, copy, |_| Ok(())).map(drop)
+    edit(view, changes, copy, |_| Ok(None)).map(drop)
 }
 
 /// Whether a volume is restricted regardless of the cluster's default.
@@ -193,6 +161,7 @@ pub fn has_grants(view: &MetaState, volume: VolumeId) -> bool {
 /// The record is damaged.
 pub fn copy(view: &MetaState, changes: &mut Transaction, old: VolumeId, new: VolumeId) -> Result<(), ClusterError> {
     changes.require::<Grants>(view, Some(old), SINGLE);
+    boundary::copy(view, changes, old, new);
     match Grants::of(view, old)? {
         Some(grants) => changes.put(view, Some(new), SINGLE, &grants),
         None => changes.delete::<Grants>(view, Some(new), SINGLE),

@@ -1,4 +1,4 @@
-//! The notices of `xsan health` about access. They never change its exit code.
+//! What `xsan health` reports about access.
 
 use crate::clients;
 use crate::records::Grants;
@@ -6,7 +6,14 @@ use raft_meta::MetaState;
 use xsan_api::Problem;
 use xsan_api::text::{counted, names};
 
-/// `listeners` are the nodes that serve NBD over TCP.
+/// The problems that need action.
+#[must_use]
+#[doc(hidden)]
+pub fn warnings(view: &MetaState) -> Option<Problem> {
+    crate::boundary::problem(view)
+}
+
+/// These never change the exit code. `listeners` are the nodes that serve NBD over TCP.
 #[must_use]
 pub fn notices(view: &MetaState, listeners: &[&str]) -> Vec<Problem> {
     open_ports(view, listeners).into_iter().chain(invalid_clients(view)).collect()

@@ -5,17 +5,21 @@
 //! | [`network`], [`records`] | what the metadata stores (docs/format/access.md) |
 //! | `authority` | issues the certificates of clients and hosts |
 //! | `rules` | decides about a connection. Pure |
+//! | `boundary` | keeps the clients of a tenant from the volumes of others. Pure |
 //! | [`clients`], [`grants`], [`health`] | the administrative operations and notices. Pure |
 //! | `gate`, `sockets`, `enforce` | apply the rules to a gateway |
 #![forbid(unsafe_code)]
 
 mod authority;
+#[doc(hidden)]
+pub mod boundary;
 pub mod clients;
 pub mod defaults;
 mod enforce;
 mod gate;
 pub mod grants;
 pub mod health;
+mod names;
 pub mod network;
 pub mod records;
 mod rules;

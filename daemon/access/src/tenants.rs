@@ -15,6 +15,11 @@ const NAME_BYTES_MAX: usize = 20;
 const TENANTS_MAX: usize = 1000;
 /// The clients of one tenant.
 const CLIENTS_MAX: usize = 128;
+/// What a tenant may have in the metadata, on average for each volume that it may have: snapshots, and bytes of labels and grants.
+const SNAPSHOTS_PER_VOLUME: u64 = 64;
+const RECORD_BYTES_PER_VOLUME: u64 = 16 << 10;
+/// A tenant with fewer volumes gets the limits of so many.
+const VOLUMES_MIN: u64 = 16;
 
 /// The record of a tenant, under its name (docs/format/automation.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +101,39 @@ impl Tenant {
         self.touch(view, changes);
         Ok(())
     }
+}
+
+/// Whether there is any tenant.
+#[must_use]
+#[doc(hidden)]
+pub fn exist(view: &MetaState) -> bool {
+    view.records::<Tenant>(None).next().is_some()
+}
+
+/// Refuses a change that adds to the metadata of a tenant beyond its share. Every host keeps all metadata in memory.
+///
+/// # Errors
+/// It does.
+#[doc(hidden)]
+pub fn check_metadata(quota: &Quota, before: &MetaState, after: &MetaState) -> Result<(), ClusterError> {
+    let exceeded = |per_volume: u64, of_volume: fn(&MetaState, VolumeId) -> usize| {
+        let used = |view: &MetaState| -> usize {
+            view.volumes_with_prefix(&quota.prefix).map(|volume| of_volume(view, volume.id)).sum()
+        };
+        let (needed, limit) = (used(after), quota.limit.volumes.max(VOLUMES_MIN).saturating_mul(per_volume));
+        (needed as u64 > limit && needed > used(before)).then_some(limit)
+    };
+    let limit = exceeded(SNAPSHOTS_PER_VOLUME, |view, id| view.snapshots_of(id).count())
+        .map(|limit| format!("{limit} snapshots"))
+        .or_else(|| {
+            let limit = exceeded(RECORD_BYTES_PER_VOLUME, MetaState::record_bytes)?;
+            Some(format!("{} of labels, descriptions and grants", xsan_types::format_bytes(limit)))
+        });
+    let next_step = "delete some; this limit grows with the tenant's limit on volumes, which an admin can raise";
+    limit.map_or(Ok(()), |limit| {
+        Err(refused(Invalid, format!("the tenant can have at most {limit}"), next_step)
+            .with_code(ErrorCode::QuotaExceeded))
+    })
 }
 
 /// The tenant with this name.

@@ -10,7 +10,6 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::MetaState;
 use raft_meta::options::{Scope, Target};
-use xsan_access::tenants::Tenant;
 use xsan_access::{clients, defaults, grants};
 use xsan_api::{
     Caller, ClientInfo, ClusterAccess, CreateClient, DefaultAccess, DefaultGrants, Done, Grant, Grantee,
@@ -109,7 +108,7 @@ async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) 
 
 async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Answer<Done> {
     let changed = transact(&*admin.cluster, |view, changes| {
-        if request.default == DefaultAccess::Allow && view.records::<Tenant>(None).next().is_some() {
+        if request.default == DefaultAccess::Allow && xsan_access::tenants::exist(view) {
             return invalid(
                 "the default must stay deny while there are tenants, whose clients could open other volumes",
             );

@@ -61,6 +61,16 @@ pub trait Cluster: Send + Sync + 'static {
     fn telemetry(&self) -> Option<&xsan_telemetry::Telemetry> {
         None
     }
+    /// What sends the notifications of this process; `None` in a test double.
+    #[doc(hidden)]
+    fn notifier(&self) -> Option<&xsan_notify::Notifier> {
+        None
+    }
+    /// The queue of the requests whose transactions have conflicted; `None` in a test double.
+    #[doc(hidden)]
+    fn conflict_queue(&self) -> Option<&tokio::sync::Mutex<()>> {
+        None
+    }
     /// This process's copy of the audit log; `None` in a test double.
     fn audit(&self) -> Option<&Arc<xsan_audit::AuditLog>> {
         None

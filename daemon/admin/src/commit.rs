@@ -13,12 +13,13 @@ use raft_meta::{
 use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use xsan_access::{boundary, tenants};
 use xsan_cluster::ClusterError;
 use xsan_env::Moment;
 use xsan_types::VolumeId;
 
-/// How often a transaction is decided again because another one has interfered.
-const ATTEMPTS: usize = 32;
+/// How often a transaction is decided again because another one has interfered. Another host's whole queue may come first.
+const ATTEMPTS: usize = 512;
 /// A request counts as running for so long after its start or its last renewal.
 pub(crate) const RUNNING_MILLIS: u64 = 60_000;
 
@@ -197,8 +198,17 @@ async fn propose(
     outcome
 }
 
-/// Proposes a command, unless it raises space reservations beyond what fits.
+/// Checks the result of a command, so that no way to give a right or to add metadata is missed (docs/design/security.md#tenants).
+fn check_tenants(view: &MetaState, command: &Command) -> Result<(), ClusterError> {
+    // A command that cannot be applied gets its error from the metadata.
+    let Some(Ok(after)) = tenants::exist(view).then(|| preview(view, command)) else { return Ok(()) };
+    Conditions::current().quota.iter().try_for_each(|quota| tenants::check_metadata(quota, view, &after))?;
+    boundary::check(view, &after)
+}
+
+/// Proposes a command, unless it crosses the boundary of a tenant or raises space reservations beyond what fits.
 async fn propose_if_it_fits(cluster: &dyn Cluster, command: Command) -> Result<Outcome, ClusterError> {
+    check_tenants(&cluster.view(), &command)?;
     if !reservations::is_concerned(&cluster.view(), &command) {
         return cluster.propose(command).await;
     }
@@ -257,7 +267,12 @@ async fn transact_with<T>(
     mut decide: impl FnMut(&MetaState, &mut Transaction, &mut Batch) -> Result<T, ClusterError>,
     stored: impl Fn(&T) -> StoredResponse,
 ) -> Result<T, ClusterError> {
-    for _ in 0..ATTEMPTS {
+    let mut turn = None;
+    for attempt in 0..ATTEMPTS {
+        // If all losers of a conflict tried again at once, only one would succeed in each round.
+        if let Some(queue) = cluster.conflict_queue().filter(|_| attempt > 0 && turn.is_none()) {
+            turn = Some(queue.lock().await);
+        }
         let view = newest_view(cluster).await?;
         let (mut records, mut batch) = Default::default();
         let response = decide(&view, &mut records, &mut batch)?;

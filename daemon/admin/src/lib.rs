@@ -29,6 +29,7 @@ mod lease;
 mod locations;
 pub mod metrics;
 mod nodes;
+mod notifications;
 mod objects;
 mod options;
 mod os;

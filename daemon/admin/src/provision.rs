@@ -123,7 +123,7 @@ impl NewVolume<'_> {
         let pool = Target::Pool(after.pool_of_policy(volume.id).unwrap_or(volume.pool));
         let targets: Vec<Target> = policy.into_iter().chain([pool]).collect();
         let may_grant = self.caller.role == Role::Admin || self.caller.tenant.is_some();
-        defaults::apply(view, &mut records, &targets, self.content, may_grant)?;
+        defaults::apply_to(view, &mut records, name, &targets, self.content, may_grant)?;
         labels::put(view, &mut records, NEW_VOLUME, None, self.labels.clone());
         Ok((VolumeSummary { labels: self.labels.clone(), ..objects::volume(&after, volume) }, records))
     }

@@ -39,13 +39,13 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &Facts, nbd: &[String
     add_local(cluster, compute(facts, &events, now_millis, nbd), facts, nbd)
 }
 
-/// The problems of [`cluster_status`]. They are computed on another thread, so that a large cluster delays no heartbeats.
+/// As [`cluster_status`], and whether there is a quorum. It is computed on another thread, so that a large cluster delays no heartbeats.
 #[doc(hidden)]
-pub async fn problems(cluster: &dyn Cluster) -> Vec<xsan_api::Problem> {
+pub async fn check(cluster: &dyn Cluster) -> (ClusterStatus, bool) {
     let (facts, (events, now_millis)) = (cluster.facts().await, dated_events(cluster).await);
     let computed = move || (compute(&facts, &events, now_millis, &[]), facts);
     let (status, facts) = cluster.env().blocking_in(&Queue::named("planning"), computed).await;
-    add_local(cluster, status, &facts, &[]).problems
+    (add_local(cluster, status, &facts, &[]), facts.metadata_answers)
 }
 
 /// The recent events, and the present, both in the cluster's time.
@@ -63,7 +63,10 @@ fn compute(facts: &Facts, events: &[Event], now_millis: u64, nbd: &[String]) -> 
     let nbd_socket = &nbd_socket(&facts.dir);
     let mut status = status::cluster_status(&Observation { facts, events, now_millis, nbd, nbd_socket });
     crate::job_status::add_to(&mut status, facts);
-    add_problems(&mut status, crate::job_status::failures(&facts.view));
+    let mut problems = crate::job_status::failures(&facts.view);
+    problems.extend(xsan_notify::settings::problems(&facts.view));
+    problems.extend(xsan_access::health::warnings(&facts.view));
+    add_problems(&mut status, problems);
     status
 }
 

@@ -58,6 +58,8 @@ pub enum Operation {
     History = 67,
     Vouch = 68,
     Problems = 69,
+    Notified = 70,
+    SendTest = 71,
     Departure = 80,
     Shutdown = 81,
 }

@@ -74,7 +74,10 @@ function address() {
   if (!(form instanceof HTMLFormElement)) return location.href;
   const query = new URLSearchParams();
   for (const [name, value] of new FormData(form)) {
-    if (name !== "csrf" && name !== "confirm") query.append(name, String(value));
+    if (name === "csrf" || name === "confirm") continue;
+    // Addresses are short and get into the logs of proxies, so they say only that such a field has a value.
+    const isWithheld = form.querySelector(`:is(textarea, [type=password])[name="${CSS.escape(name)}"]`) !== null;
+    query.append(name, isWithheld && value !== "" ? "-" : String(value));
   }
   return `${form.getAttribute("action")}?${query}`;
 }

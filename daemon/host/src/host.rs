@@ -43,6 +43,7 @@ use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
+use xsan_notify::Notifier;
 use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
 use xsan_serving::departure::Departure;
@@ -89,6 +90,8 @@ pub struct Host {
     scheduler: Scheduler,
     scrubber: Arc<Scrubber>,
     telemetry: Arc<Telemetry>,
+    notifier: Arc<Notifier>,
+    conflict_queue: tokio::sync::Mutex<()>,
     server: Server,
     endpoint: Endpoint,
     tasks: Mutex<Vec<TaskHandle>>,
@@ -232,6 +235,8 @@ impl Host {
             ),
             memory: LeaderState::default(),
             telemetry: Telemetry::new(&member),
+            notifier: Notifier::new(&member),
+            conflict_queue: tokio::sync::Mutex::default(),
             budget,
             scheduler: Scheduler::new(&serving),
             scrubber: Arc::new(Scrubber::new(
@@ -283,6 +288,7 @@ impl Host {
             env.spawn("metadata", follow(Arc::clone(self))),
             env.spawn("events", events),
             env.spawn("problems", Arc::clone(self).follow_problems()),
+            env.spawn("notifications", Arc::clone(&self.notifier).run()),
             env.spawn("telemetry", Arc::clone(&self.telemetry).record(Arc::<Self>::clone(self))),
         ]);
         self.log_tasks.lock().unwrap_or_else(PoisonError::into_inner).extend(self.logs.start());
@@ -703,6 +709,12 @@ impl Cluster for Host {
     fn telemetry(&self) -> Option<&Telemetry> {
         Some(&self.telemetry)
     }
+    fn notifier(&self) -> Option<&Notifier> {
+        Some(&self.notifier)
+    }
+    fn conflict_queue(&self) -> Option<&tokio::sync::Mutex<()>> {
+        Some(&self.conflict_queue)
+    }
     fn view(&self) -> Arc<MetaState> {
         self.member.group.view()
     }
@@ -826,6 +838,13 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     let recorder = Weak::clone(&host);
     handlers.on_message(Operation::Problems, move |_, problems| {
         recorder.upgrade().inspect(|host| host.record_problems(&problems));
+    });
+    handlers.on(&host, |host, _, request| async move { Some(host.upgrade()?.notifier.serve_test(request).await) });
+    let learner = Weak::clone(&host);
+    handlers.on_message(Operation::Notified, move |_, notified| {
+        if let Some(host) = learner.upgrade() {
+            host.notifier.learn(notified);
+        }
     });
     handlers.on_message(Operation::News, move |_, news: News| {
         if let Some(host) = host.upgrade() {

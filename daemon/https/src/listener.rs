@@ -5,8 +5,10 @@
 //! its own limits, so the network cannot lock out the admin socket.
 
 mod rate;
+mod shares;
 
 use self::rate::{Rates, Source};
+use self::shares::Shares;
 use crate::site::Site;
 use crate::tls::Certificate;
 use axum::body::Body;
@@ -116,6 +118,7 @@ struct Shared {
     requests: Semaphore,
     requests_max: usize,
     rates: Mutex<Rates>,
+    tenants: Shares,
 }
 
 /// Serves `router` without authentication, until the task is aborted.
@@ -147,8 +150,9 @@ pub async fn serve_unlimited(router: Router, stream: Stream) {
 async fn accept(env: Env, listener: Listener, served: Served, limits: &'static Limits) {
     let connections_max = limits.connections_max.min(descriptors::limit() / limits.files_divisor).max(4);
     let requests_max = limits.requests_max.min(connections_max * 3 / 4);
-    let (requests, rates) = (Semaphore::new(requests_max), Mutex::default());
-    let shared = Arc::new(Shared { env: env.clone(), served, limits, connections_max, requests, requests_max, rates });
+    let (requests, rates, tenants) = (Semaphore::new(requests_max), Mutex::default(), Shares::new(requests_max));
+    let shared =
+        Arc::new(Shared { env: env.clone(), served, limits, connections_max, requests, requests_max, rates, tenants });
     let slots = Arc::new(Semaphore::new(connections_max));
     let mut open: Vec<Connection> = Vec::new();
     loop {
@@ -326,6 +330,11 @@ impl Shared {
                 }
             }
         }
+        let tenant = request.extensions().get::<Caller>().and_then(|caller| caller.tenant.clone());
+        let _share = match tenant.map(|tenant| self.tenants.take(tenant)) {
+            Some(None) => return self.too_many("too many requests of this tenant are in progress".to_owned()),
+            share => share,
+        };
         let permit = self.requests.try_acquire();
         let begin = |state: &mut State| {
             let is_open = *state != State::Closed;
@@ -371,6 +380,10 @@ impl Shared {
             rate::PER_SOURCE,
             rate::IN_TOTAL
         );
+        self.too_many(message)
+    }
+
+    fn too_many(&self, message: String) -> Response {
         self.limits.refusals.record(&message);
         let error = ApiError::new(ErrorKind::Unavailable, message, "retry in a second");
         let mut response = refusal(StatusCode::TOO_MANY_REQUESTS, error.with_code(xsan_api::ErrorCode::Busy));

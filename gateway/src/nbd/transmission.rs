@@ -210,6 +210,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
         guard: Arc<Guard>,
         Terms { rules, has_time_limit }: Terms,
     ) -> Self {
+        let budget = guard.budget(&shared.admission);
         Self {
             io,
             env: shared.env.clone(),
@@ -218,7 +219,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             rules,
             has_time_limit,
             limits: shared.limits,
-            account: shared.admission.account(),
+            account: budget.account(),
             input: Input::new(rules.style, shared.pool.clone()),
             current: None,
             turn: Turn::default(),
@@ -226,7 +227,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin + Send> Transmission<'a, S> {
             output: Output::default(),
             coalescer: Coalescer::default(),
             unflushed: false,
-            load: Load::new(&shared.admission),
+            load: Load::new(&budget),
             closing: false,
             draining: false,
             moved_away: false,

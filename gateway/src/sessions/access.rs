@@ -1,7 +1,7 @@
 //! Applies the rules of a [`Gate`](crate::gate::Gate) to connections, and bounds those that are not authorized yet
 //! (docs/design/security.md#client-certificates).
 
-use super::{Guard, Order, Peer, Session, Sessions, Table};
+use super::{Guard, Order, Peer, Session, Sessions, Table, Tenants};
 use crate::export::{Export, ExportInfo, Exports, OpenError};
 use crate::gate::{DEVICE_SUFFIX, Pass, Permission, RECONNECTS_SUFFIX, requested};
 use crate::observer::CERTIFICATE_SEPARATOR;
@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use xsan_env::descriptors::Purpose;
 
 /// TCP connections that have not been permitted to open an export.
 pub const UNAUTHORIZED_MAX: usize = 256;
@@ -24,6 +25,7 @@ pub(super) struct Access {
     /// The user behind a unix socket, if the rules apply to it.
     uid: OnceLock<u32>,
     listings: AtomicUsize,
+    pub tenant: Mutex<Option<Arc<super::tenants::Tenant>>>,
     /// The client may not write to the export that it has opened.
     is_read_only: AtomicBool,
 }
@@ -76,6 +78,16 @@ impl Table {
 }
 
 impl Sessions {
+    /// The most connections that the limits permit now. Each has a socket, and a copy of it to watch.
+    pub(super) fn capacity(&self) -> usize {
+        self.connections_max.min(Purpose::NewClient.limit() / 2)
+    }
+
+    /// Only the first call has an effect.
+    pub(crate) fn set_tenants(&self, tenants: Tenants) {
+        let _ = self.tenants.set(tenants);
+    }
+
     /// Closes the connections that have lost a permission.
     pub(crate) fn review(&self) {
         let sessions: Vec<_> = self.lock().open.values().map(|entry| Arc::clone(&entry.session)).collect();
@@ -98,7 +110,7 @@ impl Guard {
         let _ = self.session.access.uid.set(uid);
         let table = self.sessions.lock();
         let own = table.open.values().filter(|entry| entry.session.access.uid.get() == Some(&uid));
-        own.count() <= self.sessions.connections_max - self.sessions.connections_max / 4
+        own.count() <= self.sessions.capacity() - self.sessions.capacity() / 4
     }
 
     /// The connection's rules, brought up to date; `None` if it may do everything.
@@ -139,6 +151,7 @@ impl Guard {
             pass.check_open(name).await?;
             permission = permission.min(pass.permission(name).ok_or(OpenError::NotFound)?);
         }
+        self.join_tenant(name, pass.is_some())?;
         self.sessions.lock().unauthorized.remove(&self.session.id);
         let export = match permission {
             Permission::ReadOnly => exports.open_read_only(name, self.peer().transport).await?,

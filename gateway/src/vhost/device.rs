@@ -163,14 +163,15 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
 
 async fn transmit(shared: Arc<Shared>, stream: Stream, export: Arc<dyn Export>, name: String, guard: Arc<Guard>) {
     tracing::info!(volume = name, peer = guard.peer().address, "vhost-user client connected");
+    let budget = guard.budget(&shared.admission);
     let mut device = Device {
-        account: shared.admission.account(),
+        account: budget.account(),
         size: export.info().size,
         is_read_only: export.info().read_only,
         stream,
         export,
         guard: Arc::clone(&guard),
-        load: Load::new(&shared.admission),
+        load: Load::new(&budget),
         incoming: Incoming::default(),
         features: 0,
         protocol_features: 0,

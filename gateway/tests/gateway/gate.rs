@@ -7,7 +7,7 @@ use std::time::Duration;
 use xsan_env::net::UnixOptions;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Listener, Stream};
-use xsan_gateway::client::Negotiation;
+use xsan_gateway::client::{Client, Connect, Negotiation};
 use xsan_gateway::gate::{Gate, Origin, Pass, Permission};
 use xsan_gateway::nbd::proto::Style;
 use xsan_gateway::sessions::UNAUTHORIZED_MAX;
@@ -84,6 +84,39 @@ async fn a_flood_from_one_ipv6_network_displaces_only_its_own_oldest() {
     assert!(slow.go(NAME).await.is_ok());
     assert!(flood[0].list().await.is_err());
     assert!(flood[1].list().await.is_ok());
+}
+
+#[tokio::test]
+async fn a_tenant_gets_only_its_share_of_the_connections_and_of_the_memory() {
+    let world = World::with(false, Limits { connections_max: 16, gateway_bytes_max: 8 << 20, ..patient() }, |_| {});
+    world.server.set_gate(Arc::new(Lenient));
+    world.server.set_tenants(Box::new(|_| Some("acme".to_owned())));
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join("nbd");
+    let listener = Listener::unix(&path, &UnixOptions::default()).await.expect("a socket");
+    let _listening = world.server.listen(listener, Tls::off());
+    let connect =
+        async || Client::connect(Stream::connect_unix(&path).await.expect("a socket"), &Connect::to(NAME)).await;
+    let mut share = Vec::new();
+    for _ in 0..4 {
+        share.push(connect().await.expect("a connection"));
+    }
+    let error = connect().await.map(drop).expect_err("refused");
+    assert!(error.to_string().contains("tenant acme has 4"), "{error}");
+    assert!(world.connect(Style::Extended).await.read(0, 512).await.is_ok(), "root is not limited");
+
+    world.export.hold();
+    let started = *world.export.started.borrow();
+    for client in &mut share {
+        client.send(crate::limits::read(0, 1 << 20)).await.expect("sent");
+    }
+    world.export.wait_started(started + 1).await;
+    for _ in 0..100 {
+        xsan_env::yield_now().await;
+    }
+    assert!(*world.export.started.borrow() <= started + 2 && world.server.bytes_under_way() <= 3 << 20);
+    world.export.release();
+    world.export.wait_started(started + 4).await;
 }
 
 #[tokio::test]

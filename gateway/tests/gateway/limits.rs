@@ -12,7 +12,7 @@ fn world(limits: Limits) -> World {
     World::with(true, limits, |info| info.size = 1 << 30)
 }
 
-fn read(offset: u64, length: u64) -> Request<'static> {
+pub fn read(offset: u64, length: u64) -> Request<'static> {
     Request { command: command::READ, offset, length, ..Request::default() }
 }
 

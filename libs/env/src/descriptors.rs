@@ -80,12 +80,19 @@ impl Purpose {
     /// Whether this purpose may keep the descriptor.
     #[must_use]
     pub fn may_keep(self, descriptor: RawFd) -> bool {
+        usize::try_from(descriptor).is_ok_and(|number| number < self.limit())
+    }
+
+    /// It may keep the descriptors below this number.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn limit(self) -> usize {
         let eighths = match self {
             Self::NewClient => 5,
             Self::ConnectedClient => 6,
             Self::Peer => 7,
         };
-        usize::try_from(descriptor).is_ok_and(|number| number < limit() / 8 * eighths)
+        limit() / 8 * eighths
     }
 
     /// Like [`Purpose::may_keep`], with an error for the log.

@@ -14,6 +14,8 @@ pub mod quantity;
 pub mod random;
 pub mod register;
 pub mod scheme;
+#[doc(hidden)]
+pub mod share;
 pub mod units;
 
 pub use checksum::{Crc32c, crc32c};

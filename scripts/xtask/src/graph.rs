@@ -60,6 +60,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-audit", &WITH_CLUSTER),
     ("xsan-https", &WITH_CLUSTER),
     ("xsan-telemetry", &WITH_CLUSTER),
+    ("xsan-notify", &WITH_CLUSTER),
     // It is a client of the admin API, like any other.
     ("xsan-console", &["xsan-types", "xsan-env", "xsan-api"]),
     ("xsan-admin", &SERVICES),
@@ -110,7 +111,7 @@ const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
 const COMPONENTS: [&str; 19] =
     with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
 const WITH_KEYS: [&str; 16] = with(&WITH_CLUSTER, &["xsan-keys"]);
-const SERVICES: [&str; 27] = with(
+const SERVICES: [&str; 28] = with(
     &COMPONENTS,
     &[
         "xsan-scheduler",
@@ -119,15 +120,16 @@ const SERVICES: [&str; 27] = with(
         "xsan-audit",
         "xsan-https",
         "xsan-telemetry",
+        "xsan-notify",
         "xsan-console",
         "xsan-virt",
     ],
 );
-const DAEMON: [&str; 28] = with(&SERVICES, &["xsan-admin"]);
-const WITH_HOST: [&str; 30] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
-const WITH_MAPPER: [&str; 31] = with(&WITH_HOST, &["xsan-mapper"]);
-const WITH_COMMANDS: [&str; 31] = with(&WITH_HOST, &["xsan-terminal"]);
-const WITH_SIM: [&str; 36] =
+const DAEMON: [&str; 29] = with(&SERVICES, &["xsan-admin"]);
+const WITH_HOST: [&str; 31] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
+const WITH_MAPPER: [&str; 32] = with(&WITH_HOST, &["xsan-mapper"]);
+const WITH_COMMANDS: [&str; 32] = with(&WITH_HOST, &["xsan-terminal"]);
+const WITH_SIM: [&str; 37] =
     with(&WITH_COMMANDS, &["xsan-mapper", "xsan-cli", "xsan-cli-security", "xsan-sim", "xsan-launcher"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.

@@ -47,7 +47,7 @@ pub mod volume;
 pub mod world;
 
 pub use canary::Canary;
-pub use daemons::{simulate_daemons, simulate_failed_disk};
+pub use daemons::{simulate_daemons, simulate_failed_disk, simulate_notifications};
 pub use executor::{Dice, Executor, Limits, Owner, Stuck};
 pub use model::{Broken, Model};
 pub use run::{Failure, Options, Report, simulate};

@@ -199,6 +199,14 @@ fn an_idle_volume_is_opened_although_the_leader_has_missed_a_report() {
 }
 
 #[test]
+fn a_failure_is_reported_once_within_a_minute_also_without_its_leader_or_its_quorum() {
+    let seeds = std::env::var("XSAN_TEST_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(4);
+    for seed in 1..=seeds {
+        xsan_sim::simulate_notifications(seed).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
 fn two_failed_disks_can_be_given_up_while_they_are_attached() {
     for (seed, has_spares) in [(1, false), (2, true)] {
         simulate_two_failed_disks(seed, has_spares).unwrap_or_else(|failure| panic!("{failure}"));

@@ -122,6 +122,19 @@ fn a_host_that_freezes_during_a_restore_from_s3_neither_blocks_nor_overwrites_a_
     io(&hosts, "again", &["read -P 2 0 16M"]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_changes_of_one_volume_queue_on_all_hosts() {
+    let hosts = Hosts::started(3);
+    run(&hosts, 1, "volume create db --size 1MiB");
+    let clients = [1, 2, 3].map(|node| Client::new(OsRuntime::current(), hosts.dir(node).join("admin.sock")));
+    let grant = async |number: usize| {
+        let grant = json!({ "grantee": { "kind": "network", "network": format!("10.0.{number}.0/24") } });
+        clients[number % 3].post::<Value>("/v1/volumes/db/grants", &grant).await
+    };
+    futures::future::try_join_all((0..120).map(grant)).await.expect("all succeed");
+    assert_eq!(run(&hosts, 1, "grant list db")["grants"].as_array().map(Vec::len), Some(120));
+}
+
 #[test]
 fn a_tenant_finds_only_its_own_backups_in_a_shared_repository() {
     let mut hosts = Hosts::started(3);

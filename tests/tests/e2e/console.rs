@@ -7,6 +7,7 @@ use serde_json::json;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use xsan_tests::cluster::{outcome, program};
+use xsan_tests::receiver::Receiver;
 use xsan_tests::{Cluster, Hosts, eventually, tools};
 
 const HOSTILE: &str = r#"<img id=injected src=x>'"; $(id)"#;
@@ -30,7 +31,9 @@ fn submit(browser: &mut Browser, action: &str, fields: &[(&str, &str)], command:
     let shown = browser.text("#command pre");
     let script = format!(r#"xsan() {{ "$0" --admin /dev/null/admin.sock "$@"; }}; {shown}"#);
     let parsed = outcome(Command::new("sh").args(["-c", &script]).arg(program()));
-    let is_valid = ["cannot reach", "confirmation is required"].iter().any(|text| parsed.stderr.contains(text));
+    let is_valid = ["cannot reach", "confirmation is required", "cannot read FILE"]
+        .iter()
+        .any(|text| parsed.stderr.contains(text));
     assert!(is_valid || shown.contains("injected"), "{shown}: {parsed:?}");
     browser.press("#submit");
 }
@@ -89,7 +92,9 @@ fn the_console_follows_a_failure_and_is_never_green_when_stale() {
         println!("degraded after {delay:.1?}");
         browser.wait_for("#summary", "The data does not survive another node failure");
         browser.wait_for("#summary h2", "Node n3: ");
-        browser.wait_for("#problems", "n3");
+        browser.wait_for("#problems", "Next step: restart the node");
+        let shown = browser.text("#problems");
+        assert!(shown.split_whitespace().count() < 120 && !shown.contains("--accept-data-loss"), "{shown}");
         browser.assert_accessible();
         hosts.restart(3);
         delay <= Duration::from_secs(5)
@@ -172,6 +177,20 @@ fn the_console_changes_only_what_a_permitted_user_has_confirmed() {
     cluster.create_volume("vm0", "1GiB");
     browser.wait_for("#list", "vm0");
     assert_eq!(browser.evaluate("document.activeElement.value"), "vm");
+
+    cluster.ok(&["volume", "label", "vm0", "team=db"]);
+    browser.fill("q", "team=db");
+    browser.wait_for("#list", "1 volume");
+
+    // The address of a webhook is a secret.
+    let receiver = Receiver::start();
+    browser.open("/settings");
+    let target = [("name", "chat"), ("kind", "slack"), ("url", &receiver.url("/s3cr3t"))];
+    submit(browser, "add-target", &target, "xsan notify add-webhook chat --format slack --url-file FILE");
+    act(browser, "test-target", &[], "xsan notify test chat");
+    assert_eq!(receiver.at("/s3cr3t").len(), 1);
+    assert_eq!(browser.evaluate("document.documentElement.outerHTML.includes('s3cr3t')"), false);
+    browser.assert_accessible();
 
     let pages = ["/", "/hosts?lose=n1", "/hosts/n1", "/volumes", "/volumes/vm1", "/trash", "/pools", "/events"];
     for page in pages.into_iter().chain(["/audit", "/actions/create-pool", "/login"]) {

@@ -56,6 +56,7 @@ mod memory;
 mod metrics;
 mod moves;
 mod nodes;
+mod notifications;
 mod objects;
 mod outage_writes;
 mod outages;

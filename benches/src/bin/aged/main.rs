@@ -12,6 +12,8 @@ use clap::{Parser, value_parser};
 use pool::{MIB, Measured, Pool};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
+use xsan_benches::devices::Kind;
 use xsan_benches::median;
 use xsan_benches::process::{self, Result};
 use xsan_benches::servers::Layout;
@@ -19,6 +21,7 @@ use xsan_benches::servers::Layout;
 /// A burst writes this percentage of the pool's usable capacity.
 const BURST_PERCENT: u64 = 2;
 const BURSTS: usize = 3;
+const FRESH_REST: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Distribution {
@@ -85,25 +88,23 @@ fn load(options: &Options, distribution: Distribution) -> String {
     format!("--rw=randwrite --norandommap --bs={}k --iodepth={} {skew}", options.write_kib, options.depth)
 }
 
-/// `limit` ends the run at `iops`. Before each burst, the pool is left idle until it has finished cleaning.
-fn details(options: &Options, pool: &Pool, load: &str, limit: &str, iops: f64) -> Result<Option<[f64; 2]>> {
-    if options.rates_only {
-        return Ok(None);
-    }
+/// The p99.9 latency in ms at `iops`. `limit` ends the run.
+fn latency(options: &Options, pool: &Pool, load: &str, limit: &str, iops: f64) -> Result<f64> {
     let rate = (iops as u64 / options.volumes).max(1);
-    let latency = pool.write(&format!("{load} {limit} --rate_iops={rate} --rate_process=poisson"))?.done.p999_ms;
-    let burst = |_| {
-        pool.wait_until_idle()?;
-        let mib = (pool.usable_mib * BURST_PERCENT / 100 / options.volumes).max(1);
-        Ok(pool.write(&format!("{load} --io_size={mib}m"))?.done.iops)
-    };
-    Ok(Some([latency, median(&(0..BURSTS).map(burst).collect::<Result<Vec<_>>>()?)]))
+    Ok(pool.write(&format!("{load} {limit} --rate_iops={rate} --rate_process=poisson"))?.done.p999_ms)
+}
+
+/// The median rate of bursts, each after `rest`.
+fn burst(options: &Options, pool: &Pool, load: &str, rest: impl Fn() -> Result<()>) -> Result<f64> {
+    let mib = (pool.usable_mib * BURST_PERCENT / 100 / options.volumes).max(1);
+    let one = |_| rest().and_then(|()| Ok(pool.write(&format!("{load} --io_size={mib}m"))?.done.iops));
+    Ok(median(&(0..BURSTS).map(one).collect::<Result<Vec<_>>>()?))
 }
 
 fn measure_case(options: &Options, distribution: Distribution, live_percent: u64) -> Result<Case> {
-    let start = || Pool::start(&options.layout, options.disk_mib * MIB, live_percent, options.volumes);
+    let start = |layout: &Layout| Pool::start(layout, options.disk_mib * MIB, live_percent, options.volumes);
     let say = |step: &str| eprintln!("{distribution:?}, {live_percent} % live: {step}");
-    let (load, pool) = (load(options, distribution), start()?);
+    let (load, pool) = (load(options, distribution), start(&options.layout)?);
     say(&format!("filling, and overwriting {} %", options.overwrite_percent));
     pool.write("--rw=write --bs=1m --iodepth=8")?;
     let aging =
@@ -112,15 +113,28 @@ fn measure_case(options: &Options, distribution: Distribution, live_percent: u64
     let limit = format!("--time_based --runtime={}", options.seconds);
     let top = pool.write(&format!("{load} {limit}"))?.with_worst_of(aging);
     let half_rate = top.done.iops / 2.0;
-    let aged = State { details: details(options, &pool, &load, &limit, half_rate)?, top };
+    let mut aged = State { top, details: None };
+    if !options.rates_only {
+        let latency = latency(options, &pool, &load, &limit, half_rate)?;
+        aged.details = Some([latency, burst(options, &pool, &load, || pool.wait_until_idle())?]);
+    }
     drop(pool);
 
     say("writing to a fresh pool");
-    let pool = start()?;
+    let pool = start(&options.layout)?;
     // Both runs together end before the pool needs cleaning, however fast the machine is.
     let limit = format!("--runtime={} --io_size={}m", options.seconds, pool.usable_mib / 3 / options.volumes);
-    let top = pool.write(&format!("{load} {limit}"))?;
-    let fresh = State { details: details(options, &pool, &load, &limit, half_rate)?, top };
+    let mut fresh = State { top: pool.write(&format!("{load} {limit}"))?, details: None };
+    if !options.rates_only {
+        let latency = latency(options, &pool, &load, &limit, half_rate)?;
+        drop(pool);
+        // An idle pool discards its free space, so the aged one has written its bursts to holes.
+        let mut layout = options.layout.clone();
+        if layout.testbed.devices == Kind::Prewritten {
+            layout.testbed.devices = Kind::Sparse;
+        }
+        fresh.details = Some([latency, burst(options, &start(&layout)?, &load, || process::pause(FRESH_REST))?]);
+    }
     Ok(Case { distribution, live_percent, fresh, aged })
 }
 

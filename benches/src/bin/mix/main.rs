@@ -14,6 +14,7 @@ mod guest;
 mod hold;
 mod image;
 mod mapped;
+mod notified;
 mod operator;
 mod resources;
 mod steps;
@@ -136,6 +137,7 @@ fn start(options: &mut Options, dir: &Scratch) -> Result<Cluster> {
 fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
     operator::wait_until_healthy(world)?;
     let mut resources = Resources::new(world)?;
+    let receiver = notified::Receiver::start(world)?;
     world.begin(Duration::from_secs(options.seconds));
     std::thread::scope(|scope| {
         let own = random.fork();
@@ -155,6 +157,7 @@ fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
         });
     });
     world.act("closing", || closing::check(world));
+    world.act("closing", || receiver.check(world));
     resources.check(world)
 }
 

@@ -64,8 +64,8 @@ pub struct SetArgs {
     /// The volumes, which are backed up from one instant. They replace the previous list.
     #[arg(value_parser = name, value_name = "VOLUME")]
     volumes: Vec<String>,
-    /// The repository: `s3://BUCKET/PREFIX`, or a directory that the nodes share.
-    #[arg(long = "to", value_parser = place, value_name = "PLACE")]
+    /// The repository: its name, `s3://BUCKET/PREFIX`, or a directory that the nodes share.
+    #[arg(long = "to", value_name = "PLACE")]
     place: Option<String>,
     /// Interval between backups, for example 1h, 1d or 1w.
     #[arg(long, value_parser = seconds, value_name = "TIME")]
@@ -179,9 +179,17 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         client.require_field("SetBackupSchedule", "guest").await?;
     }
     let reset = args.keep_all.then_some(0);
+    let (location, named_key) = match args.place {
+        None => (None, None),
+        Some(text) => match super::backup::named(client, &text).await? {
+            // The key of another repository must not stay.
+            Some((location, key_file)) => (Some(location), Some(key_file.unwrap_or_default())),
+            None => (Some(place(&text).map_err(|error| Failure::Usage(error, None))?), None),
+        },
+    };
     let request = SetBackupSchedule {
         volumes: Some(args.volumes).filter(|volumes| !volumes.is_empty()),
-        place: args.place,
+        place: location,
         every_seconds: args.every,
         at_seconds: args.at,
         time_zone: args.time_zone,
@@ -189,7 +197,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         keep: args.keep.map(|keep| keep.max(1)).or(reset),
         daily: args.daily.or(reset),
         weekly: args.weekly.or(reset),
-        key_file: args.key_file.or(args.no_key_file.then(String::new)),
+        key_file: args.key_file.or(args.no_key_file.then(String::new)).or(named_key),
         nodes: Some(args.nodes).filter(|nodes| args.all_nodes || !nodes.is_empty()),
         guest: args.guest.or(args.no_guest.then(String::new)),
         freeze: args.freeze,

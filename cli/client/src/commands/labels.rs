@@ -33,6 +33,19 @@ impl NewLabels {
     }
 }
 
+#[derive(Debug, Default, Args)]
+pub struct LabelFilter {
+    /// List only those with this label. Can be repeated.
+    #[arg(long = "label", value_name = "KEY[=VALUE]")]
+    terms: Vec<String>,
+}
+
+impl LabelFilter {
+    pub(super) fn matches(&self, labels: &Labels) -> bool {
+        self.terms.iter().all(|term| labels.matches(term))
+    }
+}
+
 #[derive(Debug, Args)]
 pub struct LabelArgs {
     /// The volume, or VOLUME@SNAPSHOT.
@@ -68,6 +81,14 @@ pub(super) async fn change(client: &Client, args: LabelArgs, output: Output) -> 
         request => client.patch(&format!("{path}/labels"), &request).await?,
     };
     output::show(output, &labels, || if labels.is_empty() { line!("no labels") } else { print(&labels) });
+    Ok(())
+}
+
+/// Lists the volumes that match, with their status.
+pub(super) async fn list(client: &Client, filter: LabelFilter, output: Output) -> Result<(), Failure> {
+    let mut volumes = client.volumes().await?;
+    volumes.retain(|volume| filter.matches(&volume.labels));
+    output::show(output, &volumes, || output::volumes(&volumes));
     Ok(())
 }
 

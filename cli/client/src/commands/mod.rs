@@ -22,6 +22,8 @@ mod lost;
 pub mod mapping;
 mod moves;
 pub mod node;
+#[doc(hidden)]
+pub mod notify;
 pub mod option;
 mod outlook;
 pub mod output;
@@ -37,6 +39,7 @@ mod salvage;
 pub mod shutdown;
 pub mod snapshot;
 pub mod status;
+mod summary;
 pub mod tenant;
 pub mod tier;
 pub mod token;

@@ -1,10 +1,11 @@
 //! The text form of the cluster and its objects.
 
+use super::summary;
 pub use crate::line;
 pub use crate::output::*;
 use xsan_api::text::{counted, time_of};
 use xsan_api::{
-    ClusterStatus, DeviceInfo, Event, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus, Problem,
+    ClusterStatus, DeviceInfo, Event, Labels, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus, Problem,
     RepairWait, SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
 };
 use xsan_api::{command, unusable_capacity};
@@ -50,17 +51,10 @@ fn with_condition(state: String, condition: Option<&ObjectCondition>) -> String 
 
 pub(super) fn status(status: &ClusterStatus) {
     line!("cluster {}  {}", &status.cluster[..8.min(status.cluster.len())], headline(status));
-    for reason in &status.reasons {
-        line!("  - {reason}");
-    }
-    for limit in status.problems.iter().filter(|problem| !problem.affects_health()) {
-        line!("  {}", limit.message);
-    }
-    if status.single_host {
-        line!("  all nodes run on one host: the cluster tolerates node failures, but not the loss of the host");
-    }
+    summary::print(status);
     line!();
-    nodes(&status.nodes);
+    let (header, numbers, rows) = node_table(&status.nodes);
+    narrow_table(&header, &numbers, rows, &["shards", "journals"]);
     status.classes.iter().filter(|all| all.len() > 1).for_each(|all| classes(all));
     pools(&status.pools);
     if status.pools.is_empty() {
@@ -68,10 +62,11 @@ pub(super) fn status(status: &ClusterStatus) {
     } else if status.volumes.is_empty() {
         line!("no volumes; create one with `xsan volume create vm1 --size 100GiB`");
     } else {
-        volumes(&status.volumes);
+        let (header, numbers, rows) = volume_table(&status.volumes);
+        narrow_table(&header, &numbers, rows, &["stored", "address", "encrypted", "labels"]);
     }
     for progress in &status.moves {
-        line!("{}", moving(progress));
+        line!("{}", summary::wrap("", &moving(progress)));
     }
     if let Some(version) = status.feature_version {
         line!("feature version: {version}");
@@ -87,7 +82,7 @@ fn classes(classes: &[xsan_api::ClassStatus]) {
         let used = format!("{} of {}", known(class.used), format_bytes(class.capacity));
         vec![class.name.clone(), class.devices.to_string(), class.nodes.to_string(), used, pools]
     };
-    table(&["class", "disks", "nodes", "used", "pools"], &[1, 2, 3], classes.iter().map(row).collect());
+    narrow_table(&["class", "disks", "nodes", "used", "pools"], &[1, 2, 3], classes.iter().map(row).collect(), &[]);
 }
 
 /// One line about the progress of a move.
@@ -109,7 +104,15 @@ pub(super) fn moving(progress: &MoveStatus) -> String {
     format!("pool {}: {amount} off device {device} of {}: {rest}{priority}", progress.pool, progress.node)
 }
 
+/// The header of a table, its columns of numbers, and its rows.
+type Cells = (Vec<&'static str>, Vec<usize>, Vec<Vec<String>>);
+
 pub(super) fn nodes(nodes: &[NodeStatus]) {
+    let (header, numbers, rows) = node_table(nodes);
+    table(&header, &numbers, rows);
+}
+
+fn node_table(nodes: &[NodeStatus]) -> Cells {
     let row = |node: &NodeStatus| {
         let used = if node.state == "up" && node.answers {
             format!("{} of {}", format_bytes(node.used), format_bytes(node.capacity))
@@ -130,7 +133,7 @@ pub(super) fn nodes(nodes: &[NodeStatus]) {
         vec![node.name.clone(), state, used, shards, journals, memory, metadata, version(node).to_owned()]
     };
     let header = ["node", "state", "used", "shards", "journals", "memory budget", "metadata", "version"];
-    table(&header, &[2, 3, 4, 5], nodes.iter().map(row).collect());
+    (header.into(), vec![2, 3, 4, 5], nodes.iter().map(row).collect())
 }
 
 fn memory_use(memory: &xsan_api::MemoryStatus) -> String {
@@ -298,7 +301,7 @@ pub(super) fn pools(pools: &[PoolStatus]) {
         ]
     };
     let header = ["pool", "scheme", "survives", "state", "volumes", "free", "safe free"];
-    table(&header, &[4, 5, 6], pools.iter().map(row).collect());
+    narrow_table(&header, &[4, 5, 6], pools.iter().map(row).collect(), &[]);
 }
 
 /// What can still be written while a loss can be rebuilt.
@@ -466,7 +469,22 @@ fn volume_state(volume: &VolumeInfo) -> String {
     with_condition(text + &single.unwrap_or_default(), volume.condition.as_ref())
 }
 
+/// Adds a column of labels, if any row has one.
+fn with_labels<'a>((mut header, numbers, mut rows): Cells, labels: impl Iterator<Item = &'a Labels>) -> Cells {
+    let texts: Vec<String> = labels.map(|labels| Vec::from_iter(labels.pairs()).join(",")).collect();
+    if texts.iter().any(|text| !text.is_empty()) {
+        header.push("labels");
+        rows.iter_mut().zip(texts).for_each(|(row, text)| row.push(text));
+    }
+    (header, numbers, rows)
+}
+
 pub(super) fn volumes(volumes: &[VolumeInfo]) {
+    let (header, numbers, rows) = volume_table(volumes);
+    table(&header, &numbers, rows);
+}
+
+fn volume_table(volumes: &[VolumeInfo]) -> Cells {
     let row = |volume: &VolumeInfo| {
         vec![
             volume.name.clone(),
@@ -485,7 +503,10 @@ pub(super) fn volumes(volumes: &[VolumeInfo]) {
         ]
     };
     let header = ["volume", "size", "live", "stored", "pool", "state", "served by", "clients", "address", "encrypted"];
-    table(&header, &[1, 2, 3, 7], volumes.iter().map(row).collect());
+    with_labels(
+        (header.into(), vec![1, 2, 3, 7], volumes.iter().map(row).collect()),
+        volumes.iter().map(|it| &it.labels),
+    )
 }
 
 pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
@@ -500,7 +521,9 @@ pub(super) fn snapshots(snapshots: &[SnapshotInfo]) {
         ]
     };
     let header = ["snapshot", "created", "size", "reclaimable", "locked until", "clones"];
-    table(&header, &[2, 3], snapshots.iter().map(row).collect());
+    let cells = (header.into(), vec![2, 3], snapshots.iter().map(row).collect());
+    let (header, numbers, rows) = with_labels(cells, snapshots.iter().map(|it| &it.labels));
+    table(&header, &numbers, rows);
 }
 
 pub(super) fn volume(volume: &VolumeInfo) {

@@ -44,6 +44,8 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
         /// List only this volume's snapshots, with the space that deleting each would free.
         #[arg(value_parser = name)]
         volume: Option<String>,
+        #[command(flatten)]
+        filter: super::labels::LabelFilter,
     },
     /// Delete a snapshot permanently. The volume is not changed.
     Delete {
@@ -157,10 +159,11 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
             let of: Vec<String> = volumes.iter().map(|volume| format!("{volume}@{}", created.name)).collect();
             output::done(output, &created, &format!("snapshot {} created", of.join(", ")));
         }
-        SnapshotCommand::List { volume } => {
+        SnapshotCommand::List { volume, filter } => {
             let path =
                 volume.map_or_else(|| "/v1/snapshots".to_owned(), |name| route!("/v1/volumes/{}/snapshots", name));
-            let snapshots: Vec<SnapshotInfo> = client.get(&path).await?;
+            let mut snapshots: Vec<SnapshotInfo> = client.get(&path).await?;
+            snapshots.retain(|snapshot| filter.matches(&snapshot.labels));
             output::show(output, &snapshots, || output::snapshots(&snapshots));
         }
         SnapshotCommand::Delete { which, yes } => {

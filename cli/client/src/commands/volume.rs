@@ -74,6 +74,11 @@ The volume is not served to guests until the import has finished.")]
   xsan volume export vm1 - | ssh backup 'zstd > vm1.raw.zst'")]
     Export(image::ExportArgs),
     /// List volumes with their state and space usage.
+    #[command(name = "list")]
+    #[doc(hidden)]
+    ListMatching(super::labels::LabelFilter),
+    // Released programs construct it.
+    #[command(skip)]
     List,
     /// List the volumes that have certain labels.
     #[command(after_help = "Example:
@@ -454,10 +459,8 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
         VolumeCommand::Find { labels } => super::labels::find(client, &labels, output).await?,
         VolumeCommand::Label(args) => super::labels::change(client, args, output).await?,
-        VolumeCommand::List => {
-            let volumes = client.volumes().await?;
-            output::show(output, &volumes, || output::volumes(&volumes));
-        }
+        VolumeCommand::List => super::labels::list(client, Default::default(), output).await?,
+        VolumeCommand::ListMatching(filter) => super::labels::list(client, filter, output).await?,
         VolumeCommand::Stat { name } => {
             let volume = client.volume(&name).await?;
             output::show(output, &volume, || output::volume(&volume));

@@ -1,6 +1,7 @@
 //! Every route with every role, in one process.
 #![allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
 
+mod boundary;
 mod changes;
 mod objects;
 mod operations;

@@ -21,6 +21,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 const EXPIRE_EVERY: Duration = Duration::from_secs(3600);
 /// The backups and restores that one node runs at a time for each tenant, and for all other callers together.
 const TRANSFERS_MAX: usize = 2;
+/// Those that it runs for all tenants together.
+const TENANT_TRANSFERS_MAX: usize = 6;
 
 /// What this node has to do about a job. A task is replaced when that changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,6 +50,7 @@ fn duty(admin: &Admin, view: &MetaState, job: &Job) -> Option<Duty> {
 pub async fn run(admin: Admin) {
     let cluster = &*admin.cluster;
     let (mut slots, mut active) = (BTreeMap::new(), Vec::new());
+    let of_tenants = Arc::new(Semaphore::new(TENANT_TRANSFERS_MAX));
     let duties = || {
         let view = cluster.view();
         let jobs: Vec<(String, Job)> = jobs::active(&view).collect();
@@ -57,7 +60,8 @@ pub async fn run(admin: Admin) {
         let assign = |(id, job): (String, Job)| {
             let duty = duty(&admin, &view, &job)?;
             let slots = slots.entry(job.tenant.clone()).or_insert_with(|| Arc::new(Semaphore::new(TRANSFERS_MAX)));
-            let assignment = Assignment { admin: admin.clone(), id: id.clone(), job, duty, slots: Arc::clone(slots) };
+            let slots = [&*slots].into_iter().chain(job.tenant.as_ref().map(|_| &of_tenants)).cloned().collect();
+            let assignment = Assignment { admin: admin.clone(), id: id.clone(), job, duty, slots };
             Some(((id, duty), assignment.complete().boxed()))
         };
         jobs.into_iter().filter_map(assign).collect()
@@ -91,7 +95,8 @@ struct Assignment {
     /// As it was when the duty began.
     job: Job,
     duty: Duty,
-    slots: Arc<Semaphore>,
+    /// A transfer needs a place in each, in this order.
+    slots: Vec<Arc<Semaphore>>,
 }
 
 impl Assignment {

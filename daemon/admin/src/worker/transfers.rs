@@ -45,7 +45,10 @@ async fn announce(task: &Assignment) -> Infallible {
 }
 
 async fn attempt(task: &Assignment) -> Result<(), ClusterError> {
-    let (cluster, slot) = (&*task.admin.cluster, task.slots.acquire().await);
+    let (cluster, mut slot) = (&*task.admin.cluster, Vec::new());
+    for slots in &task.slots {
+        slot.push(slots.acquire().await);
+    }
     task.update(|_, job, _| (job.attempts, job.waits_for) = (job.attempts + 1, None)).await?;
     let attempts = jobs::find(&cluster.view(), &task.id).map_or(0, |job| job.attempts);
     let (sender, progress) = watch::channel((0, 0));

@@ -9,6 +9,7 @@ pub(crate) mod hosts;
 pub(crate) mod identities;
 pub(crate) mod jobs;
 pub(crate) mod membership;
+pub(crate) mod notifications;
 mod plan;
 pub(crate) mod pools;
 mod retention;
@@ -106,11 +107,16 @@ const ALL: &[Action] = &[
     membership::SET_CLASS,
     membership::SHUT_DOWN,
     membership::CONFIRM_HISTORY,
+    notifications::ADD,
+    notifications::TEST,
+    notifications::REMOVE,
+    notifications::MUTE,
+    notifications::UNMUTE,
 ];
 
 /// The fields that name the object of an action. A form passes them on.
-const SUBJECTS: [&str; 9] =
-    ["grantee", "of-repository", "id", "volume", "snapshot", "node", "device", "of-pool", "of-policy"];
+const SUBJECTS: [&str; 10] =
+    ["grantee", "of-repository", "id", "subject", "volume", "snapshot", "node", "device", "of-pool", "of-policy"];
 
 /// What a request for an action leads to.
 pub(crate) enum Step {

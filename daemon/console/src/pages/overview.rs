@@ -7,6 +7,7 @@ use crate::view::layout::{Page, Section};
 use crate::view::widgets::{Tone, badge, card, empty};
 use crate::view::{states, words};
 use maud::{Markup, html};
+use xsan_api::incidents::{Incident, incidents};
 use xsan_api::text::counted;
 use xsan_api::{Overview, Tolerance};
 
@@ -52,9 +53,13 @@ fn verdict(overview: &Overview) -> (Tone, String, Vec<String>) {
             (Tone::Good, format!("The data survives {}", counted(*count, format!("{more}{domain} failure"))))
         }
     };
-    let worst = status.problems.iter().max_by_key(|problem| problem.rank());
+    let first = incidents(&status.problems).into_iter().next();
+    let worst = first.as_ref().map(Incident::worst);
     let (headline, survival) = match worst.filter(|problem| states::severity(&problem.severity).0 >= Tone::Warning) {
-        Some(problem) => (words::capitalized(&problem.title()), (!problem.stalls()).then(|| format!("{survival}."))),
+        Some(problem) => {
+            let title = first.as_ref().map(Incident::title).unwrap_or_default();
+            (words::capitalized(&title), (!problem.stalls()).then(|| format!("{survival}.")))
+        }
         None => (survival, None),
     };
     let stall = worst.filter(|problem| problem.stalls()).map(|_| "Some I/O is blocked or fails.".to_owned());

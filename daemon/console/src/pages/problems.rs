@@ -1,11 +1,12 @@
 //! Lists of problems with their remedies.
 
-use crate::actions::{backups, grants, hosts, jobs, membership, settings, volume_settings, volumes};
+use crate::actions::{backups, grants, hosts, jobs, membership, notifications, settings, volume_settings, volumes};
 use crate::context::Context;
-use crate::view::widgets::{badge, card};
+use crate::view::widgets::{Tone, badge, card};
 use crate::view::{states, words};
 use maud::{Markup, html};
-use std::cmp::Reverse;
+use xsan_api::incidents::{Incident, incidents};
+use xsan_api::text::{counted, names};
 use xsan_api::{ClusterStatus, ObjectKind, Problem, route};
 
 /// Problems beyond this number are only counted.
@@ -23,25 +24,67 @@ pub(crate) fn section(cx: &Context, problems: Vec<&Problem>) -> Markup {
     html! { @if !problems.is_empty() { (card("problems", "Problems", html! {}, list(cx, problems))) } }
 }
 
-/// The problems, the worst first.
-pub(crate) fn list(cx: &Context, mut problems: Vec<&Problem>) -> Markup {
-    problems.sort_by_key(|problem| Reverse(problem.rank()));
+/// The incidents of these problems, the worst first. Lasting limits are folded away beside anything worse.
+pub(crate) fn list(cx: &Context, problems: Vec<&Problem>) -> Markup {
+    let mut all = incidents(problems);
+    let count = all.iter().take_while(|incident| incident.worst().affects_health()).count();
+    let notes = all.split_off(if count > 0 { count } else { all.len() });
     html! {
         ul.rows {
-            @for problem in problems.iter().take(LISTED_MAX) {
-                li.problem data-key={ (problem.code) (problem.subject) } {
-                    (badge(states::severity(&problem.severity)))
-                    div {
-                        h3 { (words::capitalized(&problem.title())) }
-                        p { (words::sentence(&problem.message)) }
-                        p.muted { (words::sentence(&problem.advice)) }
-                        div.links { (remedy(cx, problem).unwrap_or_default()) (links(cx, problem)) }
-                    }
-                    span.code.muted.wide { (problem.code) }
-                }
-            }
-            @if problems.len() > LISTED_MAX { li.muted { (problems.len() - LISTED_MAX) " more; see " code { "xsan health" } } }
+            @for one in &all { (incident(cx, one)) }
+            @if !notes.is_empty() { li data-key="notes" { details {
+                summary { (counted(notes.len(), "note")) " on the configuration" }
+                (details(cx, notes.iter().flat_map(Incident::problems).collect()))
+            } } }
         }
+    }
+}
+
+/// The cause, its effect and the next step. Consequences and other remedies are folded away.
+fn incident(cx: &Context, incident: &Incident<'_>) -> Markup {
+    let (head, is_serious) = (incident.head(), states::severity(&incident.worst().severity).0 >= Tone::Warning);
+    let rest: Vec<&Problem> = incident.problems().skip(1).collect();
+    let has_remedies = head.first_step() != head.advice;
+    let mute = [("subject", head.subject.as_str()), ("id", head.code.as_str())];
+    html! {
+        li.problem data-key=(incident.key) {
+            (badge(states::severity(&incident.worst().severity)))
+            div {
+                h3 { (words::sentence(&head.message)) }
+                @if incident.causes.len() > 1 {
+                    p { "Also: " (names(&Vec::from_iter(incident.causes[1..].iter().map(|it| it.subject.as_str())))) "." }
+                }
+                @if is_serious { p { strong { "Guests: " } (incident.effect(&cx.status.volumes)) "." } }
+                p { strong { "Next step: " } (words::prose(head.first_step())) "." }
+                div.links {
+                    (remedy(cx, head).unwrap_or_default())
+                    @if is_serious { (notifications::MUTE.in_row(cx, "Mute", &mute)) }
+                    (links(cx, head))
+                }
+                @if !rest.is_empty() { details data-key="related" {
+                    summary { (counted(rest.len(), "related problem")) }
+                    (details(cx, rest))
+                } }
+                @if has_remedies { details data-key="remedies" {
+                    summary { "If that does not help" }
+                    p.muted { (words::sentence(&head.advice)) }
+                } }
+            }
+            span.code.muted.wide { (head.code) }
+        }
+    }
+}
+
+fn details(cx: &Context, problems: Vec<&Problem>) -> Markup {
+    html! {
+        @for problem in problems.iter().take(LISTED_MAX) {
+            div.related data-key={ (problem.code) (problem.subject) } {
+                p { (words::sentence(&problem.message)) " " span.code.muted { (problem.code) } }
+                p.muted { (words::sentence(&problem.advice)) }
+                div.links { (remedy(cx, problem).unwrap_or_default()) (links(cx, problem)) }
+            }
+        }
+        @if problems.len() > LISTED_MAX { p.muted { (problems.len() - LISTED_MAX) " more; see " code { "xsan health" } } }
     }
 }
 
@@ -100,6 +143,7 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         "JOB_FAILED" => jobs::DISMISS.in_row(cx, "Dismiss", &id),
         "JOB_PAUSED" => jobs::RESUME.in_row(cx, "Resume", &id),
         "COLD_SCRUB_INCOMPLETE" => jobs::SCRUB.in_row(cx, "Start scrub", &[]),
+        "NOTIFICATION_FAILED" => notifications::TEST.in_row(cx, "Send test", &id),
         "NBD_OPEN" => grants::SET_DEFAULT.in_row(cx, "Deny by default", &[]),
         "OVERBOOKED" => settings::RESERVABLE.in_row(cx, "Set reservable IOPS", &[]),
         "UPGRADE_HELD" => settings::FINALIZE.in_row(cx, "Finalize the upgrade", &[]),

@@ -1,12 +1,12 @@
-//! What concerns the entire cluster: its key, its upgrade and its limits.
+//! What concerns the entire cluster: its notifications, its key, its upgrade and its limits.
 
-use crate::actions::settings as actions;
+use crate::actions::{notifications, settings as actions};
 use crate::context::Context;
 use crate::view::layout::{Page, Section};
-use crate::view::widgets::{Tone, badge, card, facts, kept, loaded, table};
+use crate::view::widgets::{Tone, badge, card, empty, facts, kept, loaded, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
-use xsan_api::{KeyStatus, Reservable, Role, UpgradeStatus};
+use xsan_api::{KeyStatus, MuteInfo, NotificationTargetInfo, Reservable, Role, UpgradeStatus};
 
 pub(super) async fn page(cx: &Context) -> Page {
     // It makes every host read its key file or run its key command.
@@ -30,8 +30,14 @@ pub(super) async fn page(cx: &Context) -> Page {
             ),
         ])
     });
+    let targets = match cx.caller.role {
+        Role::Admin => loaded(&cx.client.get::<Vec<_>>("/v1/notification-targets").await, |all| targets(cx, all)),
+        _ => html! { p.pad.muted { "Only admins can see the targets." } },
+    };
+    let mutes = loaded(&cx.client.get::<Vec<_>>("/v1/mutes").await, |all| mutes(cx, all));
     let body = html! {
         (card("general", "Cluster", html! {}, general))
+        (card("notifications", "Notifications", notifications::ADD.button(cx, &[]), html! { (targets) (mutes) }))
         (card("keys", "Encryption key", html! {}, keys))
         (card("upgrade", "Releases and upgrade", html! {}, upgrade))
     };
@@ -41,6 +47,38 @@ pub(super) async fn page(cx: &Context) -> Page {
         tools: actions::SUPPORT_BUNDLE.button(cx, &[]),
         body,
     }
+}
+
+fn targets(cx: &Context, targets: &[NotificationTargetInfo]) -> Markup {
+    if targets.is_empty() {
+        return empty("Nobody is told of a failure", "Add a target for mail, a chat or a webhook.", html! {});
+    }
+    let rows = html! {
+        @for target in targets { tr data-key=(target.name) {
+            @let id = &[("id", target.name.as_str())];
+            th scope="row" { (target.name) }
+            td { p.path { (target.kind.in_text()) ": " (target.destination) } p.muted.small { (target.sends_in_text()) } }
+            td { @match (&target.failure, target.last_sent_millis) {
+                (Some(failure), _) => { (badge((Tone::Warning, "Failing"))) p.path.small { (failure) } },
+                (None, Some(millis)) => (words::relative(millis, cx.now_millis)),
+                (None, None) => "–",
+            } }
+            td.actions { (notifications::TEST.in_row(cx, "Test", id)) (notifications::REMOVE.in_row(cx, "Remove", id)) }
+        } }
+    };
+    table("Targets", &with_actions(&["Name", "Destination", "Last incident message"]), rows)
+}
+
+fn mutes(cx: &Context, mutes: &[MuteInfo]) -> Markup {
+    let rows = html! {
+        @for MuteInfo { code, subject, until_millis } in mutes { tr {
+            @let subject = subject.as_deref().unwrap_or_default();
+            th.code scope="row" { (code) " " (subject) }
+            td { (words::relative(*until_millis, cx.now_millis)) }
+            td.actions { (notifications::UNMUTE.in_row(cx, "Unmute", &[("subject", subject), ("id", code)])) }
+        } }
+    };
+    html! { @if !mutes.is_empty() { (table("Muted problems", &with_actions(&["Muted problem", "Ends"]), rows)) } }
 }
 
 fn keys(cx: &Context, status: &KeyStatus) -> Markup {

@@ -16,15 +16,18 @@ use xsan_types::format_bytes;
 /// The key in the address, the heading, the classes, and the order that the first click selects.
 type Column = (&'static str, &'static str, &'static str, fn(&VolumeInfo, &VolumeInfo) -> Ordering);
 
+/// The labels that a row shows.
+const LABELS_MAX: usize = 4;
+
 const COLUMNS: [Column; 9] = [
     ("name", "Name", "", |a, b| a.name.cmp(&b.name)),
     ("state", "State", "", |a, b| states::volume(b).cmp(&states::volume(a))),
     ("size", "Size", "number", |a, b| b.size.cmp(&a.size)),
     ("live", "Live data", "number wide", |a, b| b.live_bytes.cmp(&a.live_bytes)),
-    ("snapshots", "Snapshots", "number wide", |a, b| b.snapshots.cmp(&a.snapshots)),
+    ("snapshots", "Snapshots", "number wider", |a, b| b.snapshots.cmp(&a.snapshots)),
     ("pool", "Pool", "wide", |a, b| a.pool.cmp(&b.pool)),
-    ("policy", "Policy", "wide", |a, b| a.policy.cmp(&b.policy)),
-    ("encryption", "Encrypted", "wide", |a, b| a.encryption.is_on().cmp(&b.encryption.is_on())),
+    ("policy", "Policy", "wider", |a, b| a.policy.cmp(&b.policy)),
+    ("encryption", "Encrypted", "wider", |a, b| a.encryption.is_on().cmp(&b.encryption.is_on())),
     ("node", "In use on", "wide", |a, b| (a.clients == 0, &a.node).cmp(&(b.clients == 0, &b.node))),
 ];
 
@@ -45,7 +48,11 @@ pub(super) fn list(cx: &Context) -> Page {
         let state = states::volume(volume).1;
         let texts = [&volume.name, &volume.pool, volume.policy.as_deref().unwrap_or_default(), state.as_str()];
         (node.is_empty() || volume.node.as_deref() == Some(node))
-            && texts.iter().any(|text| text.to_lowercase().contains(&needle))
+            && texts
+                .map(str::to_owned)
+                .into_iter()
+                .chain(volume.labels.pairs())
+                .any(|it| it.to_lowercase().contains(&needle))
     };
     let mut shown: Vec<&VolumeInfo> = cx.status.volumes.iter().filter(is_shown).collect();
     let order = COLUMNS.iter().find(|column| column.0 == key).unwrap_or(&COLUMNS[0]).3;
@@ -69,7 +76,7 @@ pub(super) fn list(cx: &Context) -> Page {
             @if !node.is_empty() { input type="hidden" name="node" value=(node); }
             input type="hidden" name="sort" value=(sort);
             span.muted.nowrap { (counted(shown.len(), "volume")) @if !node.is_empty() { " on " (node) } }
-            input type="search" name="q" value=(search) placeholder="Name, pool, policy or state" aria-label="Search volumes";
+            input type="search" name="q" value=(search) placeholder="Name, label, pool or state" aria-label="Search volumes";
         }
     };
     let content = if cx.status.pools.is_empty() {
@@ -78,7 +85,7 @@ pub(super) fn list(cx: &Context) -> Page {
         let text = "A volume is a virtual disk for a guest. To start from a disk image, run `xsan volume import`.";
         empty("No volumes yet", text, volumes::CREATE.button(cx, &[]))
     } else if shown.is_empty() {
-        empty("No volume matches", "The search covers names, pools, policies and states.", html! {})
+        empty("No volume matches", "The search covers names, labels, pools, policies and states.", html! {})
     } else {
         let actions = [
             selection::SNAPSHOT,
@@ -104,15 +111,19 @@ fn row(volume: &VolumeInfo, may_select: bool) -> Markup {
         tr data-key=(volume.name) {
             th scope="row" { div.line {
                 @if may_select { input type="checkbox" name="volume" value=(volume.name) aria-label={ "Select " (volume.name) }; }
-                a href=(route!("/volumes/{}", volume.name)) { (volume.name) }
-            } }
+                a.name href=(route!("/volumes/{}", volume.name)) { (volume.name) }
+            }
+            @if !volume.labels.labels.is_empty() { div.labels {
+                @for pair in volume.labels.pairs().take(LABELS_MAX) { a href=(address("/volumes", &[("q", &pair)])) { (pair) } }
+                @if volume.labels.labels.len() > LABELS_MAX { span { "…" } }
+            } } }
             td { (badge(states::volume(volume))) }
             td.number { (format_bytes(volume.size)) }
             td.number.wide { (words::bytes(volume.live_bytes)) }
-            td.number.wide { (volume.snapshots) }
+            td.number.wider { (volume.snapshots) }
             td.wide { (volume.pool) }
-            td.wide { (volume.policy.as_deref().unwrap_or("–")) }
-            td.wide { (volume.encryption.in_column()) }
+            td.wider { (volume.policy.as_deref().unwrap_or("–")) }
+            td.wider { (volume.encryption.in_column()) }
             td.wide { @if volume.clients == 0 { "–" } @else { (volume.node.as_deref().unwrap_or("this host")) } @if !volume.mapped_devices.is_empty() { " " span.muted { "(mapped)" } } }
         }
     }

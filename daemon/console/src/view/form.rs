@@ -10,11 +10,12 @@ pub(crate) struct Input<'a> {
     hint: &'a str,
     default: &'a str,
     is_required: bool,
+    is_secret: bool,
 }
 
 impl<'a> Input<'a> {
     pub(crate) fn optional(name: &'a str, label: &'a str, hint: &'a str) -> Self {
-        Self { name, label, hint, default: "", is_required: false }
+        Self { name, label, hint, default: "", is_required: false, is_secret: false }
     }
 
     pub(crate) fn required(name: &'a str, label: &'a str, hint: &'a str) -> Self {
@@ -25,15 +26,32 @@ impl<'a> Input<'a> {
         Self { default, ..self }
     }
 
+    /// Its value is hidden, and never sent back to the browser.
+    pub(crate) fn secret(self) -> Self {
+        Self { is_secret: true, ..self }
+    }
+
     pub(crate) fn render(&self, fields: &Fields) -> Markup {
-        let Self { name, label, hint, default, is_required } = *self;
+        let Self { name, label, hint, default, is_required, is_secret } = *self;
+        let (kind, value) = if is_secret { ("password", "") } else { ("text", fields.or(name, default)) };
         html! {
             div.field data-key=(name) {
                 label for=(name) { (label) @if !is_required { " " span.muted { "(optional)" } } }
-                input type="text" id=(name) name=(name) value=(fields.or(name, default)) required[is_required]
-                    autocomplete="off" autocapitalize="off" spellcheck="false" aria-describedby={ (name) "-hint" };
+                input type=(kind) id=(name) name=(name) value=(value) required[is_required]
+                    autocomplete=(if is_secret { "new-password" } else { "off" }) autocapitalize="off" spellcheck="false" aria-describedby={ (name) "-hint" };
                 p.hint id={ (name) "-hint" } { (hint) }
             }
+        }
+    }
+}
+
+/// An optional text of several lines.
+pub(crate) fn text_area(fields: &Fields, name: &str, label: &str, hint: &str) -> Markup {
+    html! {
+        div.field data-key=(name) {
+            label for=(name) { (label) " " span.muted { "(optional)" } }
+            textarea id=(name) name=(name) rows="3" spellcheck="false" data-keep aria-describedby={ (name) "-hint" } { (fields.text(name)) }
+            p.hint id={ (name) "-hint" } { (hint) }
         }
     }
 }

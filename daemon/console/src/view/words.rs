@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use xsan_api::PolicyTerms;
+pub(crate) use xsan_api::text::capitalized;
 use xsan_api::text::{exact_duration, in_words, time_of};
 use xsan_types::{Scheme, format_bytes};
 
@@ -88,15 +89,7 @@ pub(crate) fn prose(text: &str) -> Markup {
 
 /// The same as a sentence.
 pub(crate) fn sentence(text: &str) -> Markup {
-    // A message may begin with a name, whose case matters.
-    let is_word = text.split(' ').next().is_some_and(|word| word.chars().all(|c| c.is_ascii_lowercase() || c == ':'));
-    let text = if is_word { capitalized(text) } else { text.to_owned() };
-    html! { (prose(&text)) @if !text.is_empty() && !text.ends_with(['.', '?', '!']) { "." } }
-}
-
-pub(crate) fn capitalized(text: &str) -> String {
-    let mut characters = text.chars();
-    characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
+    prose(&xsan_api::text::sentence(text))
 }
 
 /// Seconds after midnight, as `02:30`.

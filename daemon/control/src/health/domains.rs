@@ -13,6 +13,7 @@ pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
             subject: name.to_string(),
             unconfirmed: false,
             job: None,
+            next_step: None,
             objects: ProblemObjects { pools: vec![name.to_string()], ..ProblemObjects::default() },
             message: format!(
                 "pool {name} has several shards of some segments on one {domain}, because a disk was moved there: \

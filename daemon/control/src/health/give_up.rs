@@ -16,6 +16,17 @@ fn device_command(device: &str) -> String {
     format!("`{}`", command!("device remove {} --accept-data-loss", device))
 }
 
+fn replace_step(device: &str) -> String {
+    format!("`{}` with a blank disk", command!("device replace {} PATH", device))
+}
+
+fn check_or_replace(node: &str, replace: &str) -> String {
+    format!(
+        "check the disk and its cable; if the fault has passed, the device returns by itself, or at once with \
+         `xsan device add PATH`; otherwise, on {node}, run {replace}"
+    )
+}
+
 /// The step that accepts an older copy of a device, if its node has found one.
 fn accept_older_copy(node: &NodeStatus, device: &DeviceInfo) -> Option<String> {
     let copy = node.unopened.iter().find(|disk| disk.older_copy_of.as_ref() == Some(&device.id))?;
@@ -81,6 +92,24 @@ impl Seen<'_> {
         }
     }
 
+    /// The starts of [`Self::advice_for_disk`] that can stand alone.
+    pub(super) fn first_steps_for_disk(&self, node: &NodeStatus, device: &DeviceInfo) -> Vec<String> {
+        let (back, name, id) = (self.step_to_bring_back(node, device), &node.name, &device.id);
+        let replace = replace_step(id);
+        vec![format!("keep the disk: {back}"), format!("{back}, or {replace}"), check_or_replace(name, &replace)]
+    }
+
+    fn step_to_bring_back(&self, NodeStatus { name, .. }: &NodeStatus, device: &DeviceInfo) -> String {
+        match device.missing {
+            true if self.is_stalled(device) => format!(
+                "check the disk and its cable (the device returns by itself when the disk has responded for up to 32 s); on \
+                 {name}, look for errors with `dmesg`"
+            ),
+            true => format!("on {name}, run `xsan device add PATH` when the disk is back"),
+            false => "check the disk's cable and controller, and bring other offline hosts and disks back".to_owned(),
+        }
+    }
+
     /// What to do about a disk that is missing or has failed.
     pub(super) fn advice_for_disk(&self, node: &NodeStatus, device: &DeviceInfo) -> String {
         let (name, id) = (&node.name, &device.id);
@@ -90,7 +119,7 @@ impl Seen<'_> {
                 command!("device remove {}", id)
             );
         }
-        let replace = format!("`{}` with a blank disk", command!("device replace {} PATH", id));
+        let replace = replace_step(id);
         let give_up = device_command(id);
         if let Some(accept) = accept_older_copy(node, device) {
             let or_replace = if self.loss_without(id).is_none() { format!(", or {replace}") } else { String::new() };
@@ -98,14 +127,7 @@ impl Seen<'_> {
                 "{accept} to use this copy and rebuild what it lacks{or_replace}; but if the current disk still exists, add that instead"
             );
         }
-        let back = match device.missing {
-            true if self.is_stalled(device) => format!(
-                "check the disk and its cable (the device returns by itself when the disk has responded for up to 32 s); on \
-                 {name}, look for errors with `dmesg`"
-            ),
-            true => format!("on {name}, run `xsan device add PATH` when the disk is back"),
-            false => "check the disk's cable and controller, and bring other offline hosts and disks back".to_owned(),
-        };
+        let back = self.step_to_bring_back(node, device);
         if let Some(loss) = self.loss_without(id) {
             let copy = if device.failed { "; add --copy-first if it can still be read" } else { "" };
             let has_others = self.nodes.iter().any(|other| other.name != *name && has_disk_to_return(other));
@@ -121,10 +143,7 @@ impl Seen<'_> {
         };
         match device.state.as_str() {
             _ if device.missing => format!("{back}, or {replace}{remove}"),
-            "in" => format!(
-                "check the disk and its cable; if the fault has passed, the device returns by itself, or at once with \
-                 `xsan device add PATH`; otherwise, on {name}, run {replace}{remove}"
-            ),
+            "in" => check_or_replace(name, &replace) + &remove,
             _ => format!(
                 "run `{}` to finish removing it; if that waits, give the disk up with {give_up}",
                 command!("device remove {}", id)

@@ -13,6 +13,7 @@ mod keys;
 pub mod links;
 mod locked_out;
 mod metadata_copy;
+mod next_steps;
 mod outage;
 mod redundancy;
 mod space;
@@ -770,6 +771,7 @@ pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     problems.extend(unprotected::problems(facts));
     history::add_rollback(seen, &mut problems);
     history::add_unconfirmed(seen, &mut problems);
+    next_steps::mark(seen, &mut problems);
     problems
 }
 

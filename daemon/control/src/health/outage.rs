@@ -117,6 +117,15 @@ impl Seen<'_> {
     }
 }
 
+/// The first step for most nodes that are down.
+pub(super) fn restart_step(seen: &Seen<'_>) -> &'static str {
+    // Only `xsan dev --processes` runs all nodes on one host.
+    match seen.facts.view.single_host {
+        true => "restart the node (`xsan node run --config FILE`, with the xsan.toml in its directory)",
+        false => "restart the node (`systemctl restart xsan` on its host)",
+    }
+}
+
 /// What to do about a node that is down. It names only commands that would be accepted now.
 pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     let name = &node.name;
@@ -124,11 +133,7 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if node.address.is_empty() {
         return format!("run `{}`", command!("node start {}", name));
     }
-    // Only `xsan dev --processes` runs all nodes on one host.
-    let restart = match seen.facts.view.single_host {
-        true => "restart the node (`xsan node run --config FILE`, with the xsan.toml in its directory)",
-        false => "restart the node (`systemctl restart xsan` on its host)",
-    };
+    let restart = restart_step(seen);
     if !seen.metadata_answers {
         return format!("{restart}; it cannot be replaced or removed while the metadata has no quorum");
     }
@@ -184,6 +189,8 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     )
 }
 
+pub(super) const START_HOSTS: &str = "start the hosts that are down";
+
 /// What to do while the metadata has no quorum.
 pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
     let effect = "without quorum, open volumes keep working unless a host of their journal fails, new connections are \
@@ -195,7 +202,7 @@ pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
     let is_shut_down = view.data_nodes().all(|node| view.maintenance(node.id).is_some());
     let cause = if is_shut_down { " (all are in maintenance mode, as after `xsan cluster shutdown`)" } else { "" };
     format!(
-        "start the hosts that are down{cause}; {effect}. If they are permanently lost, or all have new addresses, stop the \
+        "{START_HOSTS}{cause}; {effect}. If they are permanently lost, or all have new addresses, stop the \
          daemon on every surviving host, then run `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
     )
 }

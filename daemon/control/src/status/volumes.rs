@@ -201,6 +201,7 @@ pub(super) fn volume_infos(
         let served_at = server.and_then(|node| node.told()?.nbd_socket.as_deref());
         VolumeInfo {
             id: volume.id.0,
+            labels: view.labels(volume.id, None).into(),
             pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.as_str().to_owned()),
             pool_move: pool_move(facts, known, volume),
             size: told.map_or(volume.register().size, |told| told.size),

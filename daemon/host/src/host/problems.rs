@@ -1,7 +1,7 @@
-//! Records the beginning and the end of each health problem in the event log (docs/design/management.md#events).
+//! Checks the health problems regularly, for the event log (docs/design/management.md#events) and for notifications.
 
 use super::Host;
-use crate::leader;
+use crate::{Cluster, leader};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::rpc::Operation;
@@ -11,6 +11,8 @@ use xsan_env::lock;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 /// A status fetches the report of every volume, so a large cluster is checked less often.
 const PAUSE_PER_VOLUME: Duration = Duration::from_millis(5);
+/// While there are targets of notifications, no check is later or skipped, so that a message is sent within a minute.
+const NOTIFYING_CHECK_EVERY: Duration = Duration::from_secs(20);
 /// An idle cluster is checked this rarely, for what changes neither the metadata nor a report's version, such as a late backup.
 const QUIET_CHECK_EVERY: Duration = Duration::from_secs(600);
 /// A host checks for itself if no leader has told it for this many intervals, and twice [`QUIET_CHECK_EVERY`]. Its leader may have
@@ -30,21 +32,24 @@ impl Host {
         let (env, status, mut last) = (self.env(), self.group().status(), None);
         loop {
             let interval = problem_check_interval(&self.view());
-            env.sleep(interval).await;
-            let leads = self.member.leads();
+            let delay = self.notifier.shortest_delay();
+            env.sleep(delay.map_or(interval, |delay| interval.min(delay).min(NOTIFYING_CHECK_EVERY))).await;
+            let (leads, notifies) = (self.member.leads(), delay.is_some());
             let patience = 2 * QUIET_CHECK_EVERY + MISSED_CHECKS_MAX * interval;
             let is_told = env.now().since(*lock(&self.problems_recorded_at)) < patience;
-            if !leads && is_told && status.borrow().leader.is_some() {
+            if !leads && is_told && status.borrow().leader.is_some() && (!notifies || self.catch_up().await) {
                 continue;
             }
-            let versions = leader::report_versions(&*self, &self.view()).filter(|_| leads);
+            let versions = leader::report_versions(&*self, &self.view()).filter(|_| leads && !notifies);
             let state = versions.map(|versions| (self.group().position(), versions));
             let is_quiet = |(at, before): &(_, _)| *before == state && env.now().since(*at) < QUIET_CHECK_EVERY;
             if state.is_some() && last.as_ref().is_some_and(is_quiet) {
                 continue;
             }
             last = Some((env.now(), state));
-            let problems = CurrentProblems::of(&xsan_admin::status::problems(&*self).await);
+            let (checked, has_quorum) = xsan_admin::status::check(&*self).await;
+            self.notifier.observe(&checked, has_quorum);
+            let problems = CurrentProblems::of(&checked.problems);
             if self.member.leads() {
                 self.member.broadcast(Operation::Problems, &problems);
             }

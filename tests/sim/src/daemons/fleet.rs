@@ -6,6 +6,7 @@ use super::guest::Seat;
 use super::hardware::Rack;
 use super::machine::{Daemon, Machine, Role, SystemImage};
 use super::network::Cables;
+use super::notifications::Inbox;
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Owner, WORLD};
 use crate::run::{Options, Report};
@@ -61,6 +62,7 @@ pub(super) struct Fleet {
     pub is_upgraded: bool,
     /// The directory for backups, if the daemons run schedules.
     pub share: Option<Arc<Share>>,
+    pub inbox: Arc<Inbox>,
     pub clocks: WallClocks,
     /// Unless it is zero, guests pause for up to this time with an even distribution, and also flush.
     pub steady_pause_us: AtomicU64,
@@ -274,6 +276,7 @@ impl Fleet {
             rack: None,
             is_upgraded: dice.chance(150) && !options.beyond,
             share: options.snapshots.then(Arc::default),
+            inbox: Arc::default(),
             clocks: WallClocks::default(),
             steady_pause_us: AtomicU64::new(0),
             disconnects: AtomicU64::new(0),
@@ -468,6 +471,8 @@ impl Fleet {
             backups::start(&daemon, share);
         }
         if let Some(daemon) = machine.daemon() {
+            let notifier = xsan_host::Cluster::notifier(&*daemon.host);
+            notifier.inspect(|notifier| notifier.set_transport(Arc::<Inbox>::clone(&self.inbox)));
             let admin = xsan_host::admin::server::Admin { cluster: daemon.host.clone(), nbd: Arc::default() };
             drop(daemon.env.spawn("jobs", xsan_host::admin::worker::run(admin)));
         }

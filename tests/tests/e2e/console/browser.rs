@@ -170,7 +170,12 @@ impl Browser {
     }
 
     /// Checks the page with axe-core, both wide and light, and narrow and dark.
+    /// At 1,024 pixels, no table may need scrolling.
     pub fn assert_accessible(&mut self) {
+        self.set_screen(1024, "light");
+        let clipped = "[...document.querySelectorAll('.scroll')].filter(it => it.scrollWidth > it.clientWidth)
+            .map(it => `${location.pathname}: ${it.ariaLabel}`)";
+        assert_eq!(self.evaluate(clipped), json!([]));
         self.evaluate(&format!("{}; 0", self.axe));
         let findings = "axe.run({preload: false, resultTypes: ['violations']}).then(result => result.violations
             .filter(rule => ['serious', 'critical'].includes(rule.impact))

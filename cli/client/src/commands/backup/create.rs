@@ -2,14 +2,14 @@
 
 use super::list::BackupInfo;
 use super::observer;
-use super::place::{KeyArgs, locate};
+use super::place::{KeyArgs, PlaceArg, locate};
 use crate::commands::arguments::{name, name_or_snapshot};
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
 use xsan_api::client::Client;
-use xsan_backup_client::{Backup, CreateOptions, Place, parse_place, short_id};
+use xsan_backup_client::{Backup, CreateOptions, Place, short_id};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
@@ -21,17 +21,17 @@ pub struct CreateArgs {
     #[arg(long, value_parser = name, value_name = "VOLUME")]
     with: Vec<String>,
     #[command(flatten)]
-    to: Destination,
+    pub(super) to: Destination,
 }
 
 /// Where and how backups are stored.
 #[derive(Debug, Args)]
 pub(super) struct Destination {
-    /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(long = "to", value_parser = parse_place, value_name = "PLACE")]
-    pub place: Place,
+    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
+    #[arg(long = "to", value_name = "PLACE")]
+    pub(super) place: PlaceArg,
     #[command(flatten)]
-    pub key: KeyArgs,
+    pub(super) key: KeyArgs,
     /// Create a full backup, which does not depend on earlier ones.
     #[arg(long)]
     pub whole: bool,

@@ -3,7 +3,7 @@
 use super::create::{Destination, print};
 use super::list::{GuestInfo, consistency};
 use super::observer;
-use super::place::{KeyArgs, locate, read};
+use super::place::{KeyArgs, PlaceArg, locate, read, resolve};
 use super::restore::{Origin, restore_all};
 use crate::commands::arguments::name;
 use crate::commands::image::unless_interrupted;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_backup_client::freeze::{self, FreezeRecord, Freezer};
-use xsan_backup_client::{Freeze, GuestOptions, Place, adapt_definition, back_up_guest, parse_place, short_id};
+use xsan_backup_client::{Freeze, GuestOptions, adapt_definition, back_up_guest, short_id};
 use xsan_env::{os, quote};
 
 /// A thaw can wait for the guest's disks, and so for the daemon, which restarts only after `thaw-abandoned` has ended.
@@ -48,7 +48,7 @@ pub struct BackupArgs {
     /// The name of the guest (libvirt domain).
     domain: String,
     #[command(flatten)]
-    to: Destination,
+    pub(super) to: Destination,
     /// Fail if the running guest cannot be frozen. By default, the backup is then crash-consistent.
     #[arg(long)]
     require_freeze: bool,
@@ -68,18 +68,18 @@ pub struct RestoreArgs {
     #[arg(long, allow_hyphen_values = true)]
     suffix: Option<String>,
     #[command(flatten)]
-    from: Origin,
+    pub(super) from: Origin,
 }
 
 #[derive(Debug, Args)]
 pub struct DefinitionArgs {
     /// The ID of a guest's backup, or the name of a guest for its newest backup.
     backup: String,
-    /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(long = "from", value_parser = parse_place, value_name = "PLACE")]
-    place: Place,
+    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
+    #[arg(long = "from", value_name = "PLACE")]
+    pub(super) place: PlaceArg,
     #[command(flatten)]
-    key: KeyArgs,
+    pub(super) key: KeyArgs,
 }
 
 pub(in crate::commands) async fn run_guest(
@@ -88,8 +88,14 @@ pub(in crate::commands) async fn run_guest(
     output: Output,
 ) -> Result<(), Failure> {
     match command {
-        GuestCommand::Backup(args) => back_up(&client?, args, output).await,
-        GuestCommand::Restore(args) => restore(&client?, args, output).await,
+        GuestCommand::Backup(mut args) => {
+            resolve(client.as_ref().ok(), &mut args.to.place, &mut args.to.key).await?;
+            back_up(&client?, args, output).await
+        }
+        GuestCommand::Restore(mut args) => {
+            resolve(client.as_ref().ok(), &mut args.from.place, &mut args.from.key).await?;
+            restore(&client?, args, output).await
+        }
         GuestCommand::HoldFrozen { domain, node_dir } => {
             let (env, mut signals) = (os::OsRuntime::current(), Signals::new()?);
             match node_dir {

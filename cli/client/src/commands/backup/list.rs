@@ -1,25 +1,24 @@
 //! `xsan backup list`, and how backups are shown.
 
-use super::place::{KeyArgs, read};
+use super::place::{KeyArgs, PlaceArg, read};
 use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use xsan_api::text::time_of;
 use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List};
-use xsan_backup_client::{Catalog, Commands, Place, parse_place, series, short_id};
+use xsan_backup_client::{Catalog, Commands, series, short_id};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(value_parser = parse_place)]
-    place: Place,
+    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
+    pub(super) place: PlaceArg,
     /// List only the backups of whole guests, which `xsan virt backup` creates.
     #[arg(long)]
     guests: bool,
     #[command(flatten)]
-    key: KeyArgs,
+    pub(super) key: KeyArgs,
 }
 
 /// The JSON form of a volume's backup. If it is unreadable, only `id` and `damage` are set.

@@ -11,6 +11,7 @@ mod restore;
 mod verify;
 
 pub(super) use guest::{GuestCommand, run_guest};
+pub(super) use place::named;
 pub use prune::Retention;
 
 use super::image::Progress;
@@ -66,10 +67,22 @@ The newest backup of each volume and guest is kept unless you specify its ID.")]
 /// `client`: of the cluster. Not all commands need one. `retention` is the rule of the daemon's schedules, which `prune` applies too.
 pub async fn run(
     client: Result<Client, Failure>,
-    command: BackupCommand,
+    mut command: BackupCommand,
     retention: Retention,
     output: Output,
 ) -> Result<(), Failure> {
+    let repository = match &mut command {
+        BackupCommand::Create(args) => Some((&mut args.to.place, &mut args.to.key)),
+        BackupCommand::List(args) => Some((&mut args.place, &mut args.key)),
+        BackupCommand::Verify(args) => Some((&mut args.place, &mut args.key)),
+        BackupCommand::Restore(args) => Some((&mut args.from.place, &mut args.from.key)),
+        BackupCommand::Definition(args) => Some((&mut args.place, &mut args.key)),
+        BackupCommand::Prune(args) => Some((&mut args.place, &mut args.key)),
+        BackupCommand::Repository(_) | BackupCommand::Schedule(_) => None,
+    };
+    if let Some((place, key)) = repository {
+        place::resolve(client.as_ref().ok(), place, key).await?;
+    }
     match command {
         BackupCommand::Create(args) => create::create(&client?, args, output).await,
         BackupCommand::List(args) => list::list(args, output).await,

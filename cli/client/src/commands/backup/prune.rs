@@ -1,7 +1,7 @@
 //! `xsan backup prune`.
 
 use super::list::{guest_table, table};
-use super::place::{KeyArgs, locate};
+use super::place::{KeyArgs, PlaceArg, locate};
 use crate::commands::arguments::{count, name};
 use crate::commands::consent::confirm;
 use crate::commands::{Failure, Output, output, refused};
@@ -10,8 +10,8 @@ use raft_meta::Schedule;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use xsan_api::text::counted;
-use xsan_backup::{Backup, BackupId, List, Place, Pruned};
-use xsan_backup_client::{Commands, Prune, PruneOptions, Retain, parse_place};
+use xsan_backup::{Backup, BackupId, List, Pruned};
+use xsan_backup_client::{Commands, Prune, PruneOptions, Retain};
 use xsan_types::format_bytes;
 
 /// Selects the backups that a schedule keeps. They are passed with their dates, the oldest first.
@@ -19,9 +19,8 @@ pub type Retention = fn(&Schedule, Vec<(u64, BackupId)>) -> BTreeSet<BackupId>;
 
 #[derive(Debug, Args)]
 pub struct PruneArgs {
-    /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(value_parser = parse_place)]
-    place: Place,
+    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
+    pub(super) place: PlaceArg,
     /// IDs of backups to delete, regardless of the retention options. The ID of a guest's backup includes its disks.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
@@ -41,7 +40,7 @@ pub struct PruneArgs {
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    key: KeyArgs,
+    pub(super) key: KeyArgs,
 }
 
 /// What was done, as programs read it.

@@ -1,7 +1,7 @@
 //! `xsan backup restore`.
 
 use super::observer;
-use super::place::{KeyArgs, read};
+use super::place::{KeyArgs, PlaceArg, read};
 use crate::commands::arguments::name;
 use crate::commands::image::{NewVolume, unless_interrupted};
 use crate::commands::{Failure, Output, output, warnings};
@@ -9,7 +9,7 @@ use clap::Args;
 use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_backup_client::{Backup, Place, Restore, Store, parse_place, short_id};
+use xsan_backup_client::{Backup, Restore, Store, short_id};
 
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
@@ -19,15 +19,15 @@ pub struct RestoreArgs {
     #[arg(value_parser = name, value_name = "NEW-VOLUME")]
     volume: String,
     #[command(flatten)]
-    from: Origin,
+    pub(super) from: Origin,
 }
 
 /// Where backups are read, and how they are restored.
 #[derive(Debug, Args)]
 pub(super) struct Origin {
-    /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(long = "from", value_parser = parse_place, value_name = "PLACE")]
-    pub place: Place,
+    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
+    #[arg(long = "from", value_name = "PLACE")]
+    pub(super) place: PlaceArg,
     #[command(flatten)]
     new: NewVolume,
     /// Skip damaged data. The skipped ranges read as zeroes.
@@ -37,7 +37,7 @@ pub(super) struct Origin {
     #[arg(long)]
     allow_plain: bool,
     #[command(flatten)]
-    pub key: KeyArgs,
+    pub(super) key: KeyArgs,
 }
 
 pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {

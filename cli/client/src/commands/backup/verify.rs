@@ -1,7 +1,7 @@
 //! `xsan backup verify`.
 
 use super::observer;
-use super::place::{KeyArgs, read};
+use super::place::{KeyArgs, PlaceArg, read};
 use crate::commands::output::{self, line};
 use crate::commands::{Failure, Output};
 use clap::Args;
@@ -10,15 +10,14 @@ use std::collections::BTreeSet;
 use xsan_api::client::Client;
 use xsan_api::command;
 use xsan_api::text::counted;
-use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Place, Report};
-use xsan_backup_client::{Catalog, Commands, parse_place, run_schedules, schedule_name};
+use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Report};
+use xsan_backup_client::{Catalog, Commands, run_schedules, schedule_name};
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
-    /// The repository: `s3://BUCKET/PREFIX` or a directory.
-    #[arg(value_parser = parse_place)]
-    place: Place,
+    /// The repository: its name, `s3://BUCKET/PREFIX` or a directory.
+    pub(super) place: PlaceArg,
     /// Verify only these backups: IDs, or the name of a volume or guest for its newest backup.
     #[arg(value_name = "BACKUP")]
     backups: Vec<String>,
@@ -27,7 +26,7 @@ pub struct VerifyArgs {
     #[arg(long)]
     full: bool,
     #[command(flatten)]
-    key: KeyArgs,
+    pub(super) key: KeyArgs,
 }
 
 /// What was found, as programs read it.

@@ -1,0 +1,259 @@
+//! `xsan notify`: where the cluster reports its problems.
+
+use crate::arguments::{name, seconds};
+use crate::{Failure, Output, line, output, refused};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use xsan_api::client::Client;
+use xsan_api::text::time_of;
+use xsan_api::{
+    CreateNotificationTarget, Done, MailSecurity, MailSettings, MuteInfo, MuteProblem, NotificationKind,
+    NotificationTargetInfo, NotificationTest, TestNotification, command, route,
+};
+use xsan_env::input::read_text;
+
+const FILE_BYTES_MAX: u64 = 64 << 10;
+
+#[derive(Debug, Subcommand)]
+pub enum NotifyCommand {
+    /// Send notifications by mail.
+    #[command(after_help = "Example:
+  xsan notify add-mail ops --server smtp.example.com --user xsan --password-file /root/smtp.txt \\
+      --from xsan@example.com --to ops@example.com")]
+    AddMail(MailArgs),
+    /// Send notifications to a webhook, Slack, Gotify or ntfy.
+    #[command(after_help = "Examples:
+  xsan notify add-webhook chat --format slack --url-file /root/slack-url.txt
+  xsan notify add-webhook phone --format ntfy --url https://ntfy.example.com/xsan --errors-only")]
+    AddWebhook {
+        #[command(flatten)]
+        target: UrlArgs,
+        /// The form of the messages.
+        #[arg(long, default_value = "json", value_parser = named(&NotificationKind::NAMED[1..5]))]
+        format: NotificationKind,
+        /// File with the key that signs JSON, or with the token of Gotify or ntfy.
+        #[arg(long, value_name = "FILE")]
+        secret_file: Option<PathBuf>,
+        #[command(flatten)]
+        filter: Filter,
+    },
+    /// Request a URL regularly, so that a service elsewhere notices when the cluster is down.
+    AddHeartbeat {
+        #[command(flatten)]
+        target: UrlArgs,
+        /// Time between two requests.
+        #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = seconds)]
+        every: u32,
+    },
+    /// Send a test message. Fails unless the receiver accepts it.
+    Test {
+        /// Name of the target.
+        #[arg(value_parser = name)]
+        name: String,
+        /// Send one from every host, because any host may have to report a failure.
+        #[arg(long)]
+        all_hosts: bool,
+    },
+    /// List the targets and the muted problems.
+    List,
+    /// Remove a target.
+    Remove {
+        /// Name of the target.
+        #[arg(value_parser = name)]
+        name: String,
+    },
+    /// Send nothing about a problem for a time. `xsan health` still shows it.
+    #[command(after_help = "Example:
+  xsan notify mute NODE_DOWN h3 --for 3d")]
+    Mute {
+        #[command(flatten)]
+        problem: ProblemArgs,
+        /// How long.
+        #[arg(long = "for", value_name = "DURATION", value_parser = seconds)]
+        time: u32,
+    },
+    /// Report a muted problem again.
+    Unmute(ProblemArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct MailArgs {
+    /// Name of the new target.
+    #[arg(value_parser = name)]
+    name: String,
+    /// The mail server. The default port is 587, or 465 for `tls` and 25 for `none`.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    server: String,
+    /// Protection of the connection. Default: `tls` for port 465, otherwise `starttls`.
+    #[arg(long, value_parser = named(&MailSecurity::NAMED))]
+    security: Option<MailSecurity>,
+    /// Name to log in with.
+    #[arg(long, requires = "password_file")]
+    user: Option<String>,
+    /// File with the password; `/dev/stdin` works too.
+    #[arg(long, value_name = "FILE", requires = "user")]
+    password_file: Option<PathBuf>,
+    /// Address of the sender.
+    #[arg(long, value_name = "ADDRESS")]
+    from: String,
+    /// Address of a recipient. Can be repeated.
+    #[arg(long, value_name = "ADDRESS", required = true, value_delimiter = ',')]
+    to: Vec<String>,
+    /// File with the certificate of the server's CA, in place of the system's.
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    #[command(flatten)]
+    filter: Filter,
+}
+
+#[derive(Debug, Args)]
+pub struct UrlArgs {
+    /// Name of the new target.
+    #[arg(value_parser = name)]
+    name: String,
+    /// The URL. XSAN never shows it again.
+    #[arg(long, required_unless_present = "url_file", conflicts_with = "url_file")]
+    url: Option<String>,
+    /// File with the URL, which keeps it out of the shell's history.
+    #[arg(long, value_name = "FILE")]
+    url_file: Option<PathBuf>,
+    /// File with the certificate of the server's CA, in place of the system's.
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub struct Filter {
+    /// Send only errors, which block guests or endanger data, and no warnings.
+    #[arg(long)]
+    errors_only: bool,
+    /// Report only what lasts this long.
+    #[arg(long, default_value = "20s", value_name = "DURATION", value_parser = seconds)]
+    delay: u32,
+}
+
+#[derive(Debug, Args)]
+pub struct ProblemArgs {
+    /// Its code, as `xsan health` shows it.
+    code: String,
+    /// Only for this node, pool, volume or schedule. For a disk, specify its node.
+    subject: Option<String>,
+}
+
+fn named<T: Copy + Send + Sync>(all: &'static [(&'static str, T)]) -> impl TypedValueParser<Value = T> {
+    let value = |text: String| all.iter().find(|(name, _)| *name == text).expect("a possible value").1;
+    PossibleValuesParser::new(all.iter().map(|(name, _)| *name)).map(value)
+}
+
+/// The content of a file, without its final line break.
+fn read(path: Option<PathBuf>) -> Result<Option<String>, Failure> {
+    let text = |path: &Path| read_text(path, FILE_BYTES_MAX).map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
+    path.map(|path| text(&path).map_err(Failure::io(format!("cannot read {}", path.display())))).transpose()
+}
+
+impl UrlArgs {
+    fn request(self, kind: NotificationKind, seconds: u32) -> Result<CreateNotificationTarget, Failure> {
+        let (name, url, ca) = (self.name, self.url.or(read(self.url_file)?), read(self.ca_file)?);
+        let (mail, secret, errors_only) = Default::default();
+        Ok(CreateNotificationTarget { name, kind, url, mail, secret, ca, errors_only, seconds: Some(seconds) })
+    }
+}
+
+pub async fn run(client: &Client, command: NotifyCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        NotifyCommand::AddMail(MailArgs { name, server, security, user, password_file, from, to, ca_file, filter }) => {
+            let request = CreateNotificationTarget {
+                name,
+                kind: NotificationKind::Mail,
+                url: None,
+                mail: Some(MailSettings { server, security, user, from, to }),
+                secret: read(password_file)?,
+                ca: read(ca_file)?,
+                errors_only: filter.errors_only,
+                seconds: Some(filter.delay),
+            };
+            add(client, request, output).await
+        }
+        NotifyCommand::AddWebhook { target, format, secret_file, filter: Filter { errors_only, delay } } => {
+            let (secret, request) = (read(secret_file)?, target.request(format, delay)?);
+            add(client, CreateNotificationTarget { secret, errors_only, ..request }, output).await
+        }
+        NotifyCommand::AddHeartbeat { target, every } => {
+            add(client, target.request(NotificationKind::Heartbeat, every)?, output).await
+        }
+        NotifyCommand::Test { name, all_hosts } => test(client, &name, all_hosts, output).await,
+        NotifyCommand::List => list(client, output).await,
+        NotifyCommand::Remove { name } => {
+            let done: Done = client.delete(&route!("/v1/notification-targets/{}", name), &Done {}).await?;
+            output::done(output, &done, &format!("target {name} removed"));
+            Ok(())
+        }
+        NotifyCommand::Mute { problem, time } => mute(client, problem, time.max(1), output).await,
+        NotifyCommand::Unmute(problem) => mute(client, problem, 0, output).await,
+    }
+}
+
+async fn add(client: &Client, request: CreateNotificationTarget, output: Output) -> Result<(), Failure> {
+    let added: NotificationTargetInfo = client.post("/v1/notification-targets", &request).await?;
+    let test = command!("notify test {} --all-hosts", added.name);
+    output::done(output, &added, &format!("target {} added; test it with `{test}`", added.name));
+    Ok(())
+}
+
+async fn test(client: &Client, name: &str, all_hosts: bool, output: Output) -> Result<(), Failure> {
+    let (client, path) = (client.clone().on_slow_response(|| {}), route!("/v1/notification-targets/{}/test", name));
+    let results: Vec<NotificationTest> = client.post(&path, &TestNotification { all_hosts }).await?;
+    output::show(output, &results, || {
+        for NotificationTest { node, error } in &results {
+            line!("{node}: {}", error.as_deref().unwrap_or("the receiver has accepted the message"));
+        }
+    });
+    if results.iter().all(|result| result.error.is_none()) {
+        return Ok(());
+    }
+    let next_step = "check the receiver and the network; to correct a setting, remove the target and add it again";
+    Err(refused("unavailable", format!("a test message to target {name} was not delivered"), next_step))
+}
+
+fn muted(mute: &MuteInfo) -> String {
+    mute.subject.iter().fold(mute.code.clone(), |code, subject| format!("{code} of {subject}"))
+}
+
+async fn list(client: &Client, output: Output) -> Result<(), Failure> {
+    let targets: Vec<NotificationTargetInfo> = client.get("/v1/notification-targets").await?;
+    let mutes: Vec<MuteInfo> = client.get("/v1/mutes").await?;
+    output::show(output, &json!({ "targets": targets, "mutes": mutes }), || {
+        let row = |it: &NotificationTargetInfo| {
+            let last = it.last_sent_millis.map_or_else(|| "-".to_owned(), time_of);
+            vec![it.name.clone(), it.kind.in_text().to_owned(), it.destination.clone(), it.sends_in_text(), last]
+        };
+        let header = ["target", "kind", "destination", "sends", "last incident message"];
+        output::list(Output::Text, &targets, "no targets, so nobody is told of a failure", &header, &[], row);
+        for (name, failure) in targets.iter().filter_map(|it| Some((&it.name, it.failure.as_ref()?))) {
+            line!("target {name} is failing: {failure}");
+        }
+        mutes.iter().for_each(|mute| line!("{} is muted until {}", muted(mute), time_of(mute.until_millis)));
+    });
+    Ok(())
+}
+
+async fn mute(client: &Client, problem: ProblemArgs, seconds: u32, output: Output) -> Result<(), Failure> {
+    let request = MuteProblem { code: problem.code, subject: problem.subject, seconds };
+    let mute: MuteInfo = client.post("/v1/mutes", &request).await?;
+    let state =
+        if seconds == 0 { "no longer muted".to_owned() } else { format!("muted until {}", time_of(mute.until_millis)) };
+    output::done(output, &mute, &format!("{} is {state}", muted(&mute)));
+    if seconds > 0 && mute.subject.is_some() {
+        let problems = client.status().await?.problems;
+        let subjects = Vec::from_iter(problems.iter().filter(|it| it.code == mute.code).map(|it| it.subject.as_str()));
+        if !subjects.is_empty() && !subjects.contains(&mute.subject.as_deref().unwrap_or_default()) {
+            output::remark(&format!(
+                "note: at present, this problem exists only for {}",
+                xsan_api::text::names(&subjects)
+            ));
+        }
+    }
+    Ok(())
+}

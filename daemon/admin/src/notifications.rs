@@ -1,0 +1,52 @@
+//! Targets of notifications, and muted problems (docs/design/notifications.md).
+
+use crate::commit::transact;
+use crate::handler::{Admin, Answer, Routes, done, invalid};
+use crate::paths::Path;
+use axum::Json;
+use xsan_api::{
+    CreateNotificationTarget, Done, MuteInfo, MuteProblem, NotificationTargetInfo, NotificationTest, Role,
+    TestNotification,
+};
+use xsan_notify::settings;
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .get("/v1/notification-targets", Role::Admin, "List the targets of notifications", list)
+        .post("/v1/notification-targets", Role::Admin, "Add a target of notifications", add)
+        .delete("/v1/notification-targets/{name}", Role::Admin, "Remove a target of notifications", remove)
+        .post("/v1/notification-targets/{name}/test", Role::Admin, "Send a test message", test)
+        .get("/v1/mutes", Role::Viewer, "List the problems that cause no notifications", list_mutes)
+        .post("/v1/mutes", Role::Admin, "Mute a problem for a time, or end that", mute)
+}
+
+async fn list(admin: Admin) -> Answer<Vec<NotificationTargetInfo>> {
+    Ok(Json(settings::list(&*admin.current_view().await)))
+}
+
+async fn add(admin: Admin, Json(request): Json<CreateNotificationTarget>) -> Answer<NotificationTargetInfo> {
+    let id = admin.cluster.env().random();
+    Ok(Json(transact(&*admin.cluster, |view, records| settings::add(view, records, &request, id)).await?))
+}
+
+async fn remove(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    done(transact(&*admin.cluster, |view, records| settings::remove(view, records, &name).map(|()| Done {})).await)
+}
+
+async fn test(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<TestNotification>,
+) -> Answer<Vec<NotificationTest>> {
+    let Some(notifier) = admin.cluster.notifier() else { return invalid("this process sends no notifications") };
+    Ok(Json(notifier.test(&name, request.all_hosts).await?))
+}
+
+async fn list_mutes(admin: Admin) -> Answer<Vec<MuteInfo>> {
+    Ok(Json(settings::mutes(&*admin.current_view().await, admin.cluster.time().millis)))
+}
+
+async fn mute(admin: Admin, Json(request): Json<MuteProblem>) -> Answer<MuteInfo> {
+    let now_millis = admin.cluster.time().millis;
+    Ok(Json(transact(&*admin.cluster, |view, records| Ok(settings::mute(view, records, &request, now_millis)?)).await?))
+}

@@ -1,0 +1,284 @@
+//! Runs a task for each target, which delivers its messages and records them (docs/design/notifications.md#who-sends).
+
+use crate::message::{Change, Description, Message, Origin};
+use crate::outbox::Outbox;
+use crate::plan::Rules;
+use crate::records::{Failure, Sent, Stored, Target};
+use crate::settings::{self, FAILED};
+use crate::transport::{Network, Transport};
+use crate::watch::Check;
+use futures::FutureExt;
+use raft_meta::Consensus;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+use tokio::sync::Notify;
+use xsan_api::{ClusterStatus, NodeStatus, NotificationKind, NotificationTest};
+use xsan_cluster::rpc::Operation;
+use xsan_cluster::{ClusterError, Member, duties};
+use xsan_env::lock;
+use xsan_types::NodeId;
+
+const SEND_TIMEOUT: Duration = Duration::from_secs(15);
+/// The pause after a failure doubles between these.
+const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// Failures in a row that are a problem.
+const FAILURES_MIN: u32 = 2;
+/// Without a quorum, a host waits so much longer for each host that should send before it.
+const STAGGER: Duration = Duration::from_secs(15);
+/// How long the next message waits for the metadata.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Tells other hosts what a target has accepted, while that cannot be recorded.
+#[derive(Serialize, Deserialize)]
+pub struct Notified {
+    target: u64,
+    sent: Sent,
+}
+
+/// Asks a host to send a test message to the target with this name. The response is its error.
+#[derive(Serialize, Deserialize)]
+pub struct SendTest(String);
+xsan_cluster::request!(SendTest -> Option<String>);
+
+/// What the checks and the task of a target share.
+struct Channel {
+    name: String,
+    target: Target,
+    outbox: Mutex<Outbox>,
+    has_work: Notify,
+}
+
+/// The notifications of one host.
+pub struct Notifier {
+    member: Member,
+    transport: OnceLock<Arc<dyn Transport>>,
+    /// By the ID of the target.
+    channels: Mutex<BTreeMap<u64, Arc<Channel>>>,
+}
+
+impl Notifier {
+    /// It sends nothing until it [runs](Self::run).
+    #[must_use]
+    pub fn new(member: &Member) -> Arc<Self> {
+        Arc::new(Self { member: member.clone(), transport: OnceLock::new(), channels: Mutex::default() })
+    }
+
+    /// Replaces the network, if nothing was sent yet.
+    pub fn set_transport(&self, transport: Arc<dyn Transport>) {
+        self.transport.get_or_init(|| transport);
+    }
+
+    /// The shortest delay of the targets that are told of incidents, if there are any.
+    #[must_use]
+    pub fn shortest_delay(&self) -> Option<Duration> {
+        let channels = lock(&self.channels);
+        let told = channels.values().filter(|channel| channel.target.kind != NotificationKind::Heartbeat);
+        told.map(|channel| Duration::from_secs(channel.target.seconds.into())).min()
+    }
+
+    /// Runs until it is aborted or the metadata shuts down.
+    pub async fn run(self: Arc<Self>) {
+        let tasks = || {
+            let (view, mut channels) = (self.member.view(), lock(&self.channels));
+            let mut before = std::mem::take(&mut *channels);
+            for (name, target) in Target::all(&view) {
+                let (id, name, (outbox, has_work)) = (target.id, name.to_owned(), Default::default());
+                let channel =
+                    before.remove(&id).unwrap_or_else(|| Arc::new(Channel { name, target, outbox, has_work }));
+                channels.insert(id, channel);
+            }
+            channels.iter().map(|(id, it)| (*id, Arc::clone(&self).serve(Arc::clone(it)).boxed())).collect()
+        };
+        duties::follow(&self.member.env, self.member.group.subscribe(), tasks).await;
+    }
+
+    /// Queues the messages that are due after a check of the cluster. It never waits.
+    pub fn observe(&self, status: &ClusterStatus, has_quorum: bool) {
+        let (view, now, now_millis) = (self.member.view(), self.member.env.now(), self.member.time().millis);
+        let channels: Vec<_> = lock(&self.channels).values().cloned().collect();
+        // A removed host knows nothing of the cluster, and only the leader knows all of it.
+        let is_removed = status.problems.iter().any(|problem| problem.code == "NODE_REMOVED");
+        if channels.is_empty() || is_removed || has_quorum && !self.member.leads() {
+            return;
+        }
+        let is_planned = |node: &&NodeStatus| {
+            let down_for = node.seconds_in_state(now_millis).filter(|_| node.state == "down").unwrap_or(0);
+            node.maintenance_seconds.is_some_and(|allowed| down_for < allowed)
+        };
+        let check = Check {
+            problems: status.problems.clone(),
+            volumes: status.volumes.iter().filter(|it| !it.disconnected_clients.is_empty()).cloned().collect(),
+            mutes: settings::mutes(&view, now_millis),
+            planned: status.nodes.iter().filter(is_planned).map(|node| node.name.clone()).collect(),
+            is_shut_down: view.data_nodes().all(|node| view.maintenance(node.id).is_some()),
+        };
+        let before = status.nodes.iter().filter(|node| node.answers && Some(NodeId(node.id)) < self.member.own());
+        let stagger = (!has_quorum).then(|| STAGGER * before.count() as u32);
+        for channel in channels.iter().filter(|channel| channel.target.kind != NotificationKind::Heartbeat) {
+            let (Channel { name, target, .. }, mut outbox) = (&**channel, lock(&channel.outbox));
+            outbox.watch.add(now, &check, |problem| problem.code == FAILED && problem.subject == *name);
+            outbox.learn(Sent::find(&view, name).unwrap_or_default());
+            let delay = Duration::from_secs(target.seconds.into());
+            outbox.plan(Rules { delay, errors_only: target.errors_only, stagger, now_millis }, || self.origin());
+            channel.has_work.notify_one();
+        }
+    }
+
+    /// Takes note of another host's delivery.
+    pub fn learn(&self, Notified { target, sent }: Notified) {
+        if let Some(channel) = lock(&self.channels).get(&target) {
+            lock(&channel.outbox).learn(sent);
+            channel.has_work.notify_one();
+        }
+    }
+
+    fn origin(&self) -> Origin {
+        let view = self.member.view();
+        let node = self.member.own().and_then(|own| view.node(own));
+        let node = node.map_or_else(|| "this host".to_owned(), |node| node.name.to_string());
+        Origin { cluster: view.cluster.to_string(), node, at_millis: self.member.time().millis }
+    }
+
+    async fn send(&self, target: &Target, message: Option<&Message>) -> Result<(), String> {
+        let env = &self.member.env;
+        let transport = self.transport.get_or_init(|| Arc::new(Network(env.clone())));
+        let late = || Err(format!("the receiver did not respond within {} s", SEND_TIMEOUT.as_secs()));
+        env.timeout(SEND_TIMEOUT, transport.send(target, message)).await.unwrap_or_else(late)
+    }
+
+    async fn serve(self: Arc<Self>, channel: Arc<Channel>) {
+        let (env, mut failures) = (&self.member.env, 0);
+        let interval = Duration::from_secs(channel.target.seconds.into());
+        let is_heartbeat = channel.target.kind == NotificationKind::Heartbeat;
+        // The result of the last attempt, until it is recorded.
+        let mut unrecorded = None;
+        loop {
+            let result = if is_heartbeat { self.beat(&channel).await } else { self.deliver_next(&channel).await };
+            match &result {
+                Some(Err(reason)) => {
+                    tracing::warn!(name = channel.name, reason, "cannot deliver a notification");
+                    failures += 1;
+                }
+                _ => failures = 0,
+            }
+            unrecorded = result.clone().filter(|it| it.is_ok() || failures >= FAILURES_MIN).or(unrecorded);
+            let is_recorded = self.record(&channel.name, &channel.target, Some(&channel), unrecorded.as_ref()).await;
+            unrecorded.take_if(|_| is_recorded);
+            let backoff = RETRY_AFTER.0.saturating_mul(1 << failures.clamp(1, 8).saturating_sub(1)).min(RETRY_AFTER.1);
+            match result {
+                Some(Err(_)) if !is_heartbeat || backoff < interval => env.sleep(backoff).await,
+                Some(_) if is_heartbeat => env.sleep(interval).await,
+                Some(_) => {}
+                // A new leader must not wait for a whole interval.
+                None if is_heartbeat || !is_recorded => {
+                    env.timeout(RETRY_AFTER.0, channel.has_work.notified()).await;
+                }
+                None => channel.has_work.notified().await,
+            }
+        }
+    }
+
+    /// `None`: this host is not a leader with a quorum.
+    async fn beat(&self, channel: &Channel) -> Option<Result<(), String>> {
+        Some(()).filter(|()| self.member.leads())?;
+        self.member.env.timeout(RECORD_TIMEOUT, self.member.newest_view()).await?.ok()?;
+        Some(self.send(&channel.target, None).await)
+    }
+
+    /// `None`: nothing is queued.
+    async fn deliver_next(&self, channel: &Channel) -> Option<Result<(), String>> {
+        let (message, sent) = {
+            let mut outbox = lock(&channel.outbox);
+            outbox.learn(Sent::find(&self.member.view(), &channel.name).unwrap_or_default());
+            outbox.next()?
+        };
+        let result = self.send(&channel.target, Some(&message)).await;
+        if result.is_ok() {
+            tracing::info!(name = channel.name, title = message.title, "notification delivered");
+            lock(&channel.outbox).learn(sent.clone());
+            if !self.member.leads() {
+                self.member.broadcast(Operation::Notified, &Notified { target: channel.target.id, sent });
+            }
+        }
+        Some(result)
+    }
+
+    /// Stores what was delivered, and whether deliveries work. Returns whether the metadata has all of that.
+    async fn record(
+        &self,
+        name: &str,
+        target: &Target,
+        channel: Option<&Channel>,
+        result: Option<&Result<(), String>>,
+    ) -> bool {
+        let delivered = channel.map(|channel| lock(&channel.outbox).delivered.clone()).unwrap_or_default();
+        let Origin { node, at_millis, .. } = self.origin();
+        let decide = |view: &raft_meta::MetaState, records: &mut raft_meta::Transaction| {
+            if Target::find(view, name).is_none_or(|current| current.id != target.id) {
+                return;
+            }
+            let stored = Sent::find(view, name).unwrap_or_default();
+            let mut merged = stored.clone();
+            merged.merge(delivered.0.clone());
+            if merged != stored {
+                merged.put(view, records, name);
+            }
+            match (result, Failure::find(view, name)) {
+                (Some(Ok(())), Some(_)) => Failure::delete(view, records, name),
+                (Some(Err(reason)), None) => {
+                    Failure { since_millis: at_millis, node: node.clone(), reason: reason.clone() }
+                        .put(view, records, name);
+                }
+                _ => {}
+            }
+            if !records.is_empty() {
+                Target::require(view, records, name);
+            }
+        };
+        // Without this, every check would ask the quorum.
+        let mut changes = raft_meta::Transaction::default();
+        decide(&self.member.view(), &mut changes);
+        let commit = self.member.transact(|view, records| {
+            decide(view, records);
+            Ok(())
+        });
+        changes.is_empty() || matches!(self.member.env.timeout(RECORD_TIMEOUT, commit).await, Some(Ok(())))
+    }
+
+    /// Sends a test message from this host. The response is its error.
+    pub async fn serve_test(&self, SendTest(name): SendTest) -> Option<String> {
+        let target = match settings::find(&self.member.view(), &name) {
+            Ok(target) => target,
+            Err(error) => return Some(error.message),
+        };
+        let origin = self.origin();
+        let description = Description::test(&name, &origin.node);
+        let message = Message::new(origin, "test", Change::Test, description);
+        self.send(&target, Some(&message).filter(|_| target.kind != NotificationKind::Heartbeat)).await.err()
+    }
+
+    /// Sends a test message from this host, or from all. If each one arrives, a recorded failure ends.
+    ///
+    /// # Errors
+    /// The target does not exist.
+    pub async fn test(&self, name: &str, all_hosts: bool) -> Result<Vec<NotificationTest>, ClusterError> {
+        let (view, request) = (self.member.view(), || SendTest(name.to_owned()));
+        let target = settings::find(&view, name)?;
+        let is_member = |node: &&raft_meta::Node| node.state != raft_meta::NodeState::Removed;
+        let others = view.nodes.values().filter(is_member).filter(|node| all_hosts && !self.member.is(node.id));
+        let remote = others.map(|node| async {
+            let response = self.member.call(node.id, &request(), SEND_TIMEOUT + RECORD_TIMEOUT).await;
+            let error = response.unwrap_or_else(|| Some("this host does not respond".to_owned()));
+            NotificationTest { node: node.name.to_string(), error }
+        });
+        let (error, mut results) = futures::join!(self.serve_test(request()), futures::future::join_all(remote));
+        results.push(NotificationTest { node: self.origin().node, error });
+        results.sort_by(|one, other| one.node.cmp(&other.node));
+        if results.iter().all(|result| result.error.is_none()) {
+            self.record(name, &target, None, Some(&Ok(()))).await;
+        }
+        Ok(results)
+    }
+}
