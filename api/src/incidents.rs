@@ -181,7 +181,8 @@ impl<'a> Incident<'a> {
         let effects = [
             concerned(&Problem::is_data_loss).map(|these| format!("reads of {these} can fail")),
             concerned(&is_blocking).map(|these| format!("I/O to {these} is blocked or fails")),
-            with(&["METADATA_SILENT"]).map(|_| "no guest can start, and running ones may be blocked".to_owned()),
+            with(&["METADATA_SILENT"])
+                .map(|_| "on hosts without a quorum, no guest can start, and running ones may be blocked".to_owned()),
             with(&["POOL_FULL"]).map(|_| "writes of new data fail or wait".to_owned()),
             (!disconnected.is_empty()).then(|| format!("the guests of {} are disconnected", these(&disconnected))),
             with(&["VOLUME_UNSERVED"])

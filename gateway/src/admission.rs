@@ -9,7 +9,7 @@
 
 use futures::task::AtomicWaker;
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
@@ -20,7 +20,8 @@ const QUANTUM: u64 = 256 << 10;
 const PARKED_BUDGETS: u64 = 4;
 
 struct Waiter {
-    need: u64,
+    /// It changes only under the lock of the budget, until it is granted.
+    need: AtomicU64,
     granted: AtomicBool,
     task: AtomicWaker,
 }
@@ -91,16 +92,27 @@ impl Admission {
         })
     }
 
+    /// Returns false if it was granted already.
+    fn change_need(&self, waiter: &Waiter, need: u64) -> bool {
+        let _state = self.lock();
+        let waits = !waiter.granted.load(Ordering::Acquire);
+        if waits {
+            waiter.need.store(need, Ordering::Relaxed);
+        }
+        waits
+    }
+
     /// Returns bytes (maybe none: after a waiter left the queue) and serves those who wait, in order.
     fn give_back(&self, bytes: u64) {
         let mut state = self.lock();
         state.available += bytes;
         while let Some(front) = state.queue.front() {
-            if front.need > state.available {
+            let need = front.need.load(Ordering::Relaxed);
+            if need > state.available {
                 break;
             }
             let Some(front) = state.queue.pop_front() else { break };
-            state.available -= front.need;
+            state.available -= need;
             front.granted.store(true, Ordering::Release);
             front.task.wake();
         }
@@ -153,11 +165,16 @@ impl Account {
         }
         if let Some(waiter) = &self.waiter {
             waiter.task.register(context.waker());
+            // If waiters kept what their finished requests have used, they could all wait for each other.
+            if self.held > used && self.admission.change_need(waiter, wanted - used) {
+                self.admission.give_back(self.held - used);
+                self.held = used;
+            }
             if !waiter.granted.load(Ordering::Acquire) {
                 self.has_waited = true;
                 return Poll::Pending;
             }
-            self.held += waiter.need;
+            self.held += waiter.need.load(Ordering::Relaxed);
             self.waiter = None;
             return self.poll_own(context, used, need);
         }
@@ -172,12 +189,13 @@ impl Account {
                 }
             }
         }
-        let waiter = Arc::new(Waiter { need: missing, granted: AtomicBool::new(false), task: AtomicWaker::new() });
+        let waiter =
+            Arc::new(Waiter { need: missing.into(), granted: AtomicBool::new(false), task: AtomicWaker::new() });
         waiter.task.register(context.waker());
         state.queue.push_back(Arc::clone(&waiter));
+        drop(state);
         self.waiter = Some(waiter);
-        self.has_waited = true;
-        Poll::Pending
+        self.poll_own(context, used, need)
     }
 
     /// Whether any connection waits for bytes.
@@ -211,7 +229,8 @@ impl Account {
     fn leave_queue(&mut self) {
         let Some(waiter) = self.waiter.take() else { return };
         self.admission.lock().queue.retain(|queued| !Arc::ptr_eq(queued, &waiter));
-        self.admission.give_back(if waiter.granted.load(Ordering::Acquire) { waiter.need } else { 0 });
+        let is_granted = waiter.granted.load(Ordering::Acquire);
+        self.admission.give_back(if is_granted { waiter.need.load(Ordering::Relaxed) } else { 0 });
     }
 }
 
@@ -287,13 +306,23 @@ mod tests {
         let share = whole.share(1 << 20);
         let (mut first, mut second, mut other) = (share.account(), share.account(), whole.account());
         assert!(charge(&mut first, 0, 1 << 20) && !charge(&mut second, 0, 1 << 20));
-        assert!(!whole.is_contended() && charge(&mut other, 0, 3 << 20));
+        assert!(!whole.is_contended() && charge(&mut other, 0, 2 << 20));
         drop(first);
         assert!(charge(&mut second, 0, 1 << 20));
         let parked = share.park(PARKED_BUDGETS << 20);
         assert!(parked.is_some() && share.park(1).is_none() && whole.park(1).is_some());
         drop((second, other));
         assert_eq!((whole.used(), share.used()), (0, 0));
+    }
+
+    #[test]
+    fn accounts_that_wait_return_what_their_finished_requests_have_used() {
+        let admission = Admission::new(64 << 20);
+        let mut accounts = [admission.account(), admission.account()];
+        assert!(accounts.iter_mut().all(|account| charge(account, 0, 20 << 20)));
+        assert!(accounts.iter_mut().all(|account| !charge(account, 20 << 20, 40 << 20)));
+        accounts.iter_mut().for_each(|account| _ = charge(account, 0, 40 << 20));
+        assert!(charge(&mut accounts[0], 0, 40 << 20));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::error::MetaError;
 use crate::format::{CLOCKS_SINCE, HISTORY_SINCE, RECORDS_SINCE};
 use crate::hosts::TEXT_BYTES_MAX;
 use crate::options::Target;
+use crate::sharing::SharedMap;
 use crate::state::MetaState;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -116,11 +117,35 @@ pub trait Record: Serialize + DeserializeOwned {
     const TABLE: Table;
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Write {
     key: RecordKey,
     expected: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
+}
+
+/// A value as people may see it: empty if it can contain secrets.
+fn shown<'a>(key: &RecordKey, value: &'a [u8]) -> &'a [u8] {
+    if key.table == Table::Notifications { &[] } else { value }
+}
+
+impl std::fmt::Debug for Write {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let [expected, value] =
+            [&self.expected, &self.value].map(|it| it.as_ref().map(|bytes| shown(&self.key, bytes)));
+        out.debug_struct("Write").field("key", &self.key).field("expected", &expected).field("value", &value).finish()
+    }
+}
+
+/// Serializes all records. People get pairs, because the keys of JSON must be text.
+pub(crate) fn without_secrets_if_shown<S: serde::Serializer>(
+    records: &SharedMap<RecordKey, Vec<u8>>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    match serializer.is_human_readable() {
+        true => serializer.collect_seq(records.iter().map(|(key, value)| (key, shown(key, value)))),
+        false => records.serialize(serializer),
+    }
 }
 
 /// Changes of records, applied all or none. It fails with [`MetaError::RecordChanged`] unless each record that it names still has

@@ -264,6 +264,7 @@ pub struct MetaState {
     /// For each pool whose placement groups were split, how many it had at first.
     pub(crate) first_groups: BTreeMap<PoolId, u32>,
     /// See [`Self::record`].
+    #[serde(serialize_with = "crate::records::without_secrets_if_shown")]
     pub(crate) records: SharedMap<RecordKey, Vec<u8>>,
     // A new field goes here, with a row in `migration::snapshot` and a comparison in `changes`.
     /// Derived from `origins`: each pin with each clone that needs it.

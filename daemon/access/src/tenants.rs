@@ -20,6 +20,9 @@ const SNAPSHOTS_PER_VOLUME: u64 = 64;
 const RECORD_BYTES_PER_VOLUME: u64 = 16 << 10;
 /// A tenant with fewer volumes gets the limits of so many.
 const VOLUMES_MIN: u64 = 16;
+/// No tenant gets more than an equal part of these.
+const SNAPSHOTS_OF_ALL: u64 = 1 << 20;
+const RECORD_BYTES_OF_ALL: u64 = 256 << 20;
 
 /// The record of a tenant, under its name (docs/format/automation.md).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,20 +119,22 @@ pub fn exist(view: &MetaState) -> bool {
 /// It does.
 #[doc(hidden)]
 pub fn check_metadata(quota: &Quota, before: &MetaState, after: &MetaState) -> Result<(), ClusterError> {
-    let exceeded = |per_volume: u64, of_volume: fn(&MetaState, VolumeId) -> usize| {
+    let exceeded = |per_volume: u64, of_all: u64, of_volume: fn(&MetaState, VolumeId) -> usize| {
         let used = |view: &MetaState| -> usize {
             view.volumes_with_prefix(&quota.prefix).map(|volume| of_volume(view, volume.id)).sum()
         };
-        let (needed, limit) = (used(after), quota.limit.volumes.max(VOLUMES_MIN).saturating_mul(per_volume));
-        (needed as u64 > limit && needed > used(before)).then_some(limit)
+        let needed = Some(used(after)).filter(|needed| *needed > used(before))?;
+        let part = of_all / after.records::<Tenant>(None).count().max(1) as u64;
+        let limit = quota.limit.volumes.max(VOLUMES_MIN).saturating_mul(per_volume).min(part);
+        (needed as u64 > limit).then_some(limit)
     };
-    let limit = exceeded(SNAPSHOTS_PER_VOLUME, |view, id| view.snapshots_of(id).count())
+    let limit = exceeded(SNAPSHOTS_PER_VOLUME, SNAPSHOTS_OF_ALL, |view, id| view.snapshots_of(id).count())
         .map(|limit| format!("{limit} snapshots"))
         .or_else(|| {
-            let limit = exceeded(RECORD_BYTES_PER_VOLUME, MetaState::record_bytes)?;
+            let limit = exceeded(RECORD_BYTES_PER_VOLUME, RECORD_BYTES_OF_ALL, MetaState::record_bytes)?;
             Some(format!("{} of labels, descriptions and grants", xsan_types::format_bytes(limit)))
         });
-    let next_step = "delete some; this limit grows with the tenant's limit on volumes, which an admin can raise";
+    let next_step = "delete some, or ask an admin for a higher limit on volumes, on which this one depends";
     limit.map_or(Ok(()), |limit| {
         Err(refused(Invalid, format!("the tenant can have at most {limit}"), next_step)
             .with_code(ErrorCode::QuotaExceeded))

@@ -59,7 +59,7 @@ pub enum Operation {
     Vouch = 68,
     Problems = 69,
     Notified = 70,
-    SendTest = 71,
+    Deliver = 71,
     Departure = 80,
     Shutdown = 81,
 }

@@ -317,6 +317,12 @@ impl Cluster for DevCluster {
     fn telemetry(&self) -> Option<&Telemetry> {
         self.host.telemetry()
     }
+    fn notifier(&self) -> Option<&xsan_notify::Notifier> {
+        self.host.notifier()
+    }
+    fn conflict_queue(&self) -> Option<&tokio::sync::Mutex<()>> {
+        self.host.conflict_queue()
+    }
     fn audit(&self) -> Option<&Arc<AuditLog>> {
         self.host.audit()
     }

@@ -839,7 +839,7 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on_message(Operation::Problems, move |_, problems| {
         recorder.upgrade().inspect(|host| host.record_problems(&problems));
     });
-    handlers.on(&host, |host, _, request| async move { Some(host.upgrade()?.notifier.serve_test(request).await) });
+    handlers.on(&host, |host, _, request| async move { Some(host.upgrade()?.notifier.deliver(request).await) });
     let learner = Weak::clone(&host);
     handlers.on_message(Operation::Notified, move |_, notified| {
         if let Some(host) = learner.upgrade() {

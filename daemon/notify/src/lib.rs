@@ -25,7 +25,7 @@ mod watch;
 #[doc(hidden)]
 pub use {
     message::{Change, Message},
-    notifier::{Notified, Notifier, SendTest},
+    notifier::{Deliver, Notified, Notifier},
     records::Target,
     transport::Transport,
 };

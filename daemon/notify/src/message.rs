@@ -1,22 +1,22 @@
 //! The text of a message, and its form for each kind of webhook (docs/reference/notifications.md).
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::fmt::Write;
 use xsan_api::incidents::Incident;
 use xsan_api::text::{in_words, sentence, time_of};
-use xsan_api::{NotificationKind, Problem, VolumeInfo};
+use xsan_api::{NotificationKind, ObjectKind, Problem, ProblemObjects, VolumeInfo};
 
 const TITLE_CHARS_MAX: usize = 120;
-/// The causes that the text describes, and the problems that the JSON form lists.
+/// The causes that the text describes, and the problems and objects that the JSON form lists.
 const DESCRIBED_MAX: usize = 5;
-const LISTED_MAX: usize = 32;
+const LISTED_MAX: usize = 16;
 const SENTENCE_CHARS_MAX: usize = 600;
 /// ntfy turns a longer text into an attachment, and Slack divides it.
 const TEXT_BYTES_MAX: usize = 3900;
 
 /// Why a message is sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs, reason = "docs/reference/notifications.md describes each")]
 pub enum Change {
@@ -41,8 +41,18 @@ fn line(text: &str, chars_max: usize) -> String {
     text.chars().map(|it| if it.is_control() { ' ' } else { it }).take(chars_max).collect()
 }
 
+/// A receiver may refuse a large body.
+fn abridged(problem: &Problem) -> Problem {
+    let [message, advice] = [&problem.message, &problem.advice].map(|text| line(text, 2 * SENTENCE_CHARS_MAX));
+    let mut objects = ProblemObjects::default();
+    for kind in ObjectKind::ALL {
+        objects.set(kind, problem.objects.of(kind).iter().take(LISTED_MAX));
+    }
+    Problem { message, advice, objects, ..problem.clone() }
+}
+
 impl Description {
-    pub fn of(incident: &Incident<'_>, volumes: &[VolumeInfo]) -> Self {
+    pub fn of(incident: &Incident<'_>, volumes: &[VolumeInfo], caveat: &str) -> Self {
         let (head, mut text) = (incident.head(), String::new());
         let short = |text: &str| line(text, SENTENCE_CHARS_MAX);
         for problem in incident.problems().take(incident.causes.len().clamp(1, DESCRIBED_MAX)) {
@@ -52,12 +62,16 @@ impl Description {
             _ = writeln!(text, "There are {} more like these.", incident.causes.len() - DESCRIBED_MAX);
         }
         let (effect, step) = (short(&incident.effect(volumes)), line(head.first_step(), 2 * SENTENCE_CHARS_MAX));
-        _ = write!(text, "\nGuests: {effect}.\nNext step: {step}.\n\nFor details, run `xsan health` ({}).", head.code);
+        _ = write!(
+            text,
+            "{caveat}\nGuests: {effect}.\nNext step: {step}.\n\nFor details, run `xsan health` ({}).",
+            head.code
+        );
         Self {
             title: line(&incident.title(), TITLE_CHARS_MAX),
             severity: incident.worst().severity.clone(),
             text,
-            problems: incident.problems().take(LISTED_MAX).cloned().collect(),
+            problems: incident.problems().take(LISTED_MAX).map(abridged).collect(),
         }
     }
 
@@ -78,7 +92,7 @@ impl Description {
 }
 
 /// A notification. The kind `json` sends it as it is.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Message {
     /// The ID of the cluster.
     pub cluster: String,

@@ -8,7 +8,7 @@ use crate::settings::{self, FAILED};
 use crate::transport::{Network, Transport};
 use crate::watch::Check;
 use futures::FutureExt;
-use raft_meta::Consensus;
+use raft_meta::{Consensus, MetaState, NodeState, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -37,10 +37,13 @@ pub struct Notified {
     sent: Sent,
 }
 
-/// Asks a host to send a test message to the target with this name. The response is its error.
+/// Asks a host to deliver a message, or a heartbeat, to the target with this name. The response is its error.
 #[derive(Serialize, Deserialize)]
-pub struct SendTest(String);
-xsan_cluster::request!(SendTest -> Option<String>);
+pub struct Deliver {
+    target: String,
+    message: Option<Message>,
+}
+xsan_cluster::request!(Deliver -> Option<String>);
 
 /// What the checks and the task of a target share.
 struct Channel {
@@ -84,7 +87,8 @@ impl Notifier {
             let (view, mut channels) = (self.member.view(), lock(&self.channels));
             let mut before = std::mem::take(&mut *channels);
             for (name, target) in Target::all(&view) {
-                let (id, name, (outbox, has_work)) = (target.id, name.to_owned(), Default::default());
+                let (id, name, has_work) = (target.id, name.to_owned(), Notify::new());
+                let outbox = Mutex::new(Outbox::new(Duration::from_secs(target.seconds.into())));
                 let channel =
                     before.remove(&id).unwrap_or_else(|| Arc::new(Channel { name, target, outbox, has_work }));
                 channels.insert(id, channel);
@@ -107,7 +111,13 @@ impl Notifier {
             let down_for = node.seconds_in_state(now_millis).filter(|_| node.state == "down").unwrap_or(0);
             node.maintenance_seconds.is_some_and(|allowed| down_for < allowed)
         };
+        let (reached, own) = (status.nodes.iter().filter(|node| node.answers).count(), self.origin().node);
+        let caveat = format!(
+            "\n{own} reaches {reached} of {} hosts. If it is only cut off, the others may be working.\n",
+            status.nodes.len()
+        );
         let check = Check {
+            caveat: if has_quorum { String::new() } else { caveat },
             problems: status.problems.clone(),
             volumes: status.volumes.iter().filter(|it| !it.disconnected_clients.is_empty()).cloned().collect(),
             mutes: settings::mutes(&view, now_millis),
@@ -148,6 +158,33 @@ impl Notifier {
         env.timeout(SEND_TIMEOUT, transport.send(target, message)).await.unwrap_or_else(late)
     }
 
+    /// Has a host deliver a message.
+    async fn send_from(&self, node: NodeId, name: &str, message: Option<&Message>) -> Result<(), String> {
+        let request = Deliver { target: name.to_owned(), message: message.cloned() };
+        let response = self.member.call(node, &request, SEND_TIMEOUT + RECORD_TIMEOUT).await;
+        response.ok_or("this host does not respond")?.map_or(Ok(()), Err)
+    }
+
+    /// Delivers a message for another host. The response is its error.
+    pub async fn deliver(&self, Deliver { target, message }: Deliver) -> Option<String> {
+        match settings::find(&self.member.view(), &target) {
+            Ok(target) => self.send(&target, message.as_ref()).await.err(),
+            Err(error) => Some(error.message),
+        }
+    }
+
+    /// Tries another host too, because this one may lack the route or the name server.
+    async fn send_or_relay(&self, channel: &Channel, message: Option<&Message>) -> Result<(), String> {
+        let Err(reason) = self.send(&channel.target, message).await else { return Ok(()) };
+        let view = self.member.view();
+        let others = view.nodes.values().filter(|node| node.state == NodeState::Up && !self.member.is(node.id));
+        let others: Vec<NodeId> = others.map(|node| node.id).collect();
+        match self.member.env.random().checked_rem(others.len() as u64) {
+            Some(at) => self.send_from(others[at as usize], &channel.name, message).await.or(Err(reason)),
+            None => Err(reason),
+        }
+    }
+
     async fn serve(self: Arc<Self>, channel: Arc<Channel>) {
         let (env, mut failures) = (&self.member.env, 0);
         let interval = Duration::from_secs(channel.target.seconds.into());
@@ -184,7 +221,7 @@ impl Notifier {
     async fn beat(&self, channel: &Channel) -> Option<Result<(), String>> {
         Some(()).filter(|()| self.member.leads())?;
         self.member.env.timeout(RECORD_TIMEOUT, self.member.newest_view()).await?.ok()?;
-        Some(self.send(&channel.target, None).await)
+        Some(self.send_or_relay(channel, None).await)
     }
 
     /// `None`: nothing is queued.
@@ -194,10 +231,10 @@ impl Notifier {
             outbox.learn(Sent::find(&self.member.view(), &channel.name).unwrap_or_default());
             outbox.next()?
         };
-        let result = self.send(&channel.target, Some(&message)).await;
+        let result = self.send_or_relay(channel, Some(&message)).await;
         if result.is_ok() {
             tracing::info!(name = channel.name, title = message.title, "notification delivered");
-            lock(&channel.outbox).learn(sent.clone());
+            lock(&channel.outbox).accept(sent.clone());
             if !self.member.leads() {
                 self.member.broadcast(Operation::Notified, &Notified { target: channel.target.id, sent });
             }
@@ -215,7 +252,7 @@ impl Notifier {
     ) -> bool {
         let delivered = channel.map(|channel| lock(&channel.outbox).delivered.clone()).unwrap_or_default();
         let Origin { node, at_millis, .. } = self.origin();
-        let decide = |view: &raft_meta::MetaState, records: &mut raft_meta::Transaction| {
+        let decide = |view: &MetaState, records: &mut Transaction| {
             if Target::find(view, name).is_none_or(|current| current.id != target.id) {
                 return;
             }
@@ -238,7 +275,7 @@ impl Notifier {
             }
         };
         // Without this, every check would ask the quorum.
-        let mut changes = raft_meta::Transaction::default();
+        let mut changes = Transaction::default();
         decide(&self.member.view(), &mut changes);
         let commit = self.member.transact(|view, records| {
             decide(view, records);
@@ -247,37 +284,31 @@ impl Notifier {
         changes.is_empty() || matches!(self.member.env.timeout(RECORD_TIMEOUT, commit).await, Some(Ok(())))
     }
 
-    /// Sends a test message from this host. The response is its error.
-    pub async fn serve_test(&self, SendTest(name): SendTest) -> Option<String> {
-        let target = match settings::find(&self.member.view(), &name) {
-            Ok(target) => target,
-            Err(error) => return Some(error.message),
-        };
-        let origin = self.origin();
-        let description = Description::test(&name, &origin.node);
-        let message = Message::new(origin, "test", Change::Test, description);
-        self.send(&target, Some(&message).filter(|_| target.kind != NotificationKind::Heartbeat)).await.err()
-    }
-
     /// Sends a test message from this host, or from all. If each one arrives, a recorded failure ends.
     ///
     /// # Errors
     /// The target does not exist.
     pub async fn test(&self, name: &str, all_hosts: bool) -> Result<Vec<NotificationTest>, ClusterError> {
-        let (view, request) = (self.member.view(), || SendTest(name.to_owned()));
-        let target = settings::find(&view, name)?;
-        let is_member = |node: &&raft_meta::Node| node.state != raft_meta::NodeState::Removed;
-        let others = view.nodes.values().filter(is_member).filter(|node| all_hosts && !self.member.is(node.id));
-        let remote = others.map(|node| async {
-            let response = self.member.call(node.id, &request(), SEND_TIMEOUT + RECORD_TIMEOUT).await;
-            let error = response.unwrap_or_else(|| Some("this host does not respond".to_owned()));
-            NotificationTest { node: node.name.to_string(), error }
-        });
-        let (error, mut results) = futures::join!(self.serve_test(request()), futures::future::join_all(remote));
-        results.push(NotificationTest { node: self.origin().node, error });
+        let view = self.member.view();
+        let target = &settings::find(&view, name)?;
+        let from = async |id: Option<NodeId>, node: String| {
+            let origin = Origin { node: node.clone(), ..self.origin() };
+            let message = Message::new(origin, "test", Change::Test, Description::test(name, &node));
+            let message = Some(&message).filter(|_| target.kind != NotificationKind::Heartbeat);
+            let result = match id {
+                Some(id) => self.send_from(id, name, message).await,
+                None => self.send(target, message).await,
+            };
+            NotificationTest { node, error: result.err() }
+        };
+        let others =
+            view.nodes.values().filter(|it| all_hosts && it.state != NodeState::Removed && !self.member.is(it.id));
+        let hosts: Vec<_> =
+            others.map(|node| (Some(node.id), node.name.to_string())).chain([(None, self.origin().node)]).collect();
+        let mut results = futures::future::join_all(hosts.into_iter().map(|(id, node)| from(id, node))).await;
         results.sort_by(|one, other| one.node.cmp(&other.node));
         if results.iter().all(|result| result.error.is_none()) {
-            self.record(name, &target, None, Some(&Ok(()))).await;
+            self.record(name, target, None, Some(&Ok(()))).await;
         }
         Ok(results)
     }

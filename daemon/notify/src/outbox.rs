@@ -5,6 +5,7 @@ use crate::plan::{Rules, Step, steps};
 use crate::records::{Entry, Sent};
 use crate::watch::Watch;
 use std::collections::VecDeque;
+use std::time::Duration;
 
 /// A further message displaces the oldest.
 const QUEUED_MAX: usize = 32;
@@ -15,7 +16,6 @@ struct Queued {
     message: Option<Message>,
 }
 
-#[derive(Default)]
 pub(crate) struct Outbox {
     pub watch: Watch,
     /// What the target has accepted from any host, as far as this one knows.
@@ -24,11 +24,21 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Adds what other hosts have delivered, and drops the messages that this has overtaken.
+    pub fn new(delay: Duration) -> Self {
+        Self { watch: Watch::new(delay), delivered: Sent::default(), queue: VecDeque::new() }
+    }
+
+    /// Adds what other hosts have delivered. What is queued about those incidents is outdated.
     pub fn learn(&mut self, sent: Sent) {
+        let is_news = |key: &String| sent.0.get(key) > self.delivered.0.get(key);
+        self.queue.retain(|queued| !is_news(&queued.key));
         self.delivered.merge(sent.0);
-        let delivered = &self.delivered.0;
-        self.queue.retain(|it| delivered.get(&it.key).is_none_or(|known| known.number < it.entry.number));
+    }
+
+    /// The target has accepted a message of this host.
+    pub fn accept(&mut self, sent: Sent) {
+        self.queue.retain(|it| sent.0.get(&it.key).is_none_or(|accepted| accepted.number < it.entry.number));
+        self.delivered.merge(sent.0);
     }
 
     /// Queues what is due after the last check.
@@ -42,14 +52,14 @@ impl Outbox {
         self.queue.drain(..self.queue.len().saturating_sub(QUEUED_MAX));
     }
 
-    /// The next message, with what [`Self::learn`] is to be told once it is accepted.
+    /// The next message, with what [`Self::accept`] is to be told once it is accepted.
     pub fn next(&mut self) -> Option<(Message, Sent)> {
         loop {
             let Queued { key, entry, message } = self.queue.front()?;
             let sent = Sent([(key.clone(), entry.clone())].into());
             match message {
                 Some(message) => return Some((message.clone(), sent)),
-                None => self.learn(sent),
+                None => self.accept(sent),
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::message::{Change, Description};
 use crate::records::{Entry, Open, Sent, Sign};
-use crate::watch::{Finding, Watch, aftermath};
+use crate::watch::{Finding, Watch};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::incidents::OUTAGE;
@@ -62,9 +62,15 @@ fn step(watch: &Watch, key: &str, last: &Entry, rules: Rules) -> Option<Step> {
     let (ended, mut known): (BTreeSet<Sign>, BTreeSet<Sign>) =
         open.signs.iter().partition(|sign| has_ended(Some(**sign)));
     let has_waited = Duration::from_millis(now_millis.abs_diff(last.sent_millis)) >= REMIND_AFTER + stagger;
-    let change = if is_wanted && counting().any(|sign| sign != aftermath() && !known.contains(&sign)) {
+    // Causes that were too many to list are no new ones.
+    let is_new = |sign| match sign {
+        _ if known.contains(&sign) || sign == Sign::aftermath() => false,
+        _ => sign == Sign::error() || sign == Sign::stall() || !open.signs.contains(&Sign::many()),
+    };
+    let has_recovered = ended.contains(&Sign::error()) || ended.contains(&Sign::stall());
+    let change = if is_wanted && counting().any(is_new) {
         Change::Worsened
-    } else if ended.contains(&Sign::error()) || !ended.is_empty() && *has_causes && is_wanted {
+    } else if has_recovered || !ended.is_empty() && *has_causes && is_wanted {
         Change::Improved
     } else if is_wanted && has_waited {
         Change::Reminder

@@ -110,6 +110,21 @@ impl Sign {
     pub fn error() -> Self {
         Self::named("error")
     }
+
+    /// It blocks requests.
+    pub fn stall() -> Self {
+        Self::named("stall")
+    }
+
+    /// It has too many causes to list.
+    pub fn many() -> Self {
+        Self::named("many")
+    }
+
+    /// Only consequences are left.
+    pub fn aftermath() -> Self {
+        Self::named("aftermath")
+    }
 }
 
 impl Sent {

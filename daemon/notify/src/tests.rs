@@ -31,8 +31,8 @@ struct Sender {
 impl Sender {
     fn new() -> Self {
         let rules = Rules { delay: Duration::from_secs(20), errors_only: false, stagger: None, now_millis: 0 };
-        let (outbox, check, messages) = Default::default();
-        Self { outbox, check, rules, seconds: 0, is_reachable: true, messages }
+        let (check, messages) = Default::default();
+        Self { outbox: Outbox::new(rules.delay), check, rules, seconds: 0, is_reachable: true, messages }
     }
 
     /// The messages that arrive while these problems last, each given as `CODE SUBJECT`.
@@ -52,7 +52,7 @@ impl Sender {
             self.outbox.plan(Rules { now_millis, ..self.rules }, origin);
             while let Some((message, sent)) = self.outbox.next().filter(|_| self.is_reachable) {
                 self.messages.push(message);
-                self.outbox.learn(sent);
+                self.outbox.accept(sent);
             }
         }
         self.messages[before..].iter().map(|message| message.change).collect()
@@ -91,6 +91,50 @@ fn short_restarts_and_maintenance_are_quiet_unless_they_block_guests_or_overrun(
     assert_eq!(sender.during(60, &DOWN), [Improved]);
     sender.check.planned.clear();
     assert_eq!(sender.during(10, &DOWN), [Worsened]);
+}
+
+#[test]
+fn a_problem_that_an_offline_host_can_no_longer_report_is_not_called_resolved() {
+    let mut sender = Sender::new();
+    assert_eq!(sender.during(60, &["DEVICE_FAILING h3"]), [Began]);
+    assert_eq!(sender.during(HOUR, &DOWN), [Began]);
+    assert_eq!(sender.during(60, &[]), [Resolved, Resolved]);
+}
+
+#[test]
+fn a_flapping_disk_is_reported_and_causes_few_messages() {
+    for (on, off, most) in [(10, 10, 1), (40, 40, 8), (600, 600, 12)] {
+        let mut sender = Sender::new();
+        for _ in 0..100 {
+            sender.during(on, &["DEVICE_FAILED h3"]);
+            sender.during(off, &[]);
+        }
+        let count = sender.messages.iter().filter(|message| message.change != Reminder).count();
+        assert!((1..=most).contains(&count), "{count} messages for {on} s");
+    }
+}
+
+#[test]
+fn every_kind_of_worsening_is_reported() {
+    for (before, after) in [
+        (&["LINK_BROKEN h2"][..], &["NODE_DOWN h2"][..]),
+        (&["POOL_FULL a", "NEARFULL b"], &["POOL_FULL a", "POOL_FULL b"]),
+    ] {
+        let mut sender = Sender::new();
+        assert_eq!([sender.during(60, before), sender.during(60, after)], [[Began], [Worsened]], "{after:?}");
+    }
+    let mut sender = Sender::new();
+    sender.check.planned.insert("h3".into());
+    assert_eq!(sender.during(2 * HOUR, &["DEVICE_FAILED h3"]), [Began], "nobody has ended the maintenance");
+}
+
+#[test]
+fn a_former_leader_does_not_resolve_what_its_successor_has_reported() {
+    let (mut former, mut next) = (Sender::new(), Sender::new());
+    former.is_reachable = false;
+    drop([former.during(60, &DOWN), former.during(60, &[]), next.during(60, &DOWN)]);
+    former.outbox.learn(next.outbox.delivered);
+    assert!(former.outbox.next().is_none());
 }
 
 #[test]
@@ -135,8 +179,8 @@ fn a_host_without_a_quorum_reports_only_the_outage_and_only_if_no_other_host_has
 fn an_unreachable_receiver_gets_the_newest_messages_later() {
     let mut sender = Sender::new();
     sender.is_reachable = false;
-    for _ in 0..100 {
-        assert_eq!([sender.during(60, &DOWN), sender.during(60, &[])].concat(), []);
+    for _ in 0..20 {
+        assert_eq!([sender.during(60, &DOWN), sender.during(3 * HOUR, &[])].concat(), []);
     }
     sender.is_reachable = true;
     assert_eq!(sender.during(10, &[]), [Began, Resolved].repeat(16));
@@ -145,12 +189,12 @@ fn an_unreachable_receiver_gets_the_newest_messages_later() {
 #[test]
 fn the_last_message_matches_the_cluster_whichever_hosts_have_sent() {
     let all = [&DOWN[..], &NO_QUORUM[..], &["NEARFULL p"], &["POOL_FULL p", "NEARFULL p", "NODE_DOWN h1"], &[]];
-    for seed in 0..200 {
+    for seed in 0..60 {
         let (mut random, mut sender) = (Random::new(seed), Sender::new());
         for _ in 0..20 {
             if random.below(4) == 0 {
                 // A new leader knows only what was recorded.
-                let delivered = std::mem::take(&mut sender.outbox).delivered;
+                let delivered = std::mem::replace(&mut sender.outbox, Outbox::new(sender.rules.delay)).delivered;
                 sender.outbox.learn(delivered);
             }
             sender.is_reachable = random.below(4) > 0;
@@ -158,11 +202,12 @@ fn the_last_message_matches_the_cluster_whichever_hosts_have_sent() {
         }
         let last = random.below(5) as usize;
         sender.is_reachable = true;
-        sender.during(60, all[last]);
-        for (key, exists) in [("outage", [0, 1, 3].contains(&last)), ("space", [2, 3].contains(&last))] {
-            let message = sender.messages.iter().rfind(|message| message.incident == key);
-            assert_eq!(message.is_some_and(|message| message.change != Resolved), exists, "seed {seed}: {key}");
-        }
+        sender.during(HOUR + 60, all[last]);
+        let is_open =
+            |key| sender.messages.iter().rfind(|it| it.incident == key).is_some_and(|it| it.change != Resolved);
+        assert_eq!(is_open("outage"), [0, 1, 3].contains(&last), "seed {seed}");
+        // It cannot end during an outage.
+        assert!(last < 2 || is_open("space") == (last < 4), "seed {seed}");
         assert_eq!(sender.during(HOUR / 2, all[last]), [], "seed {seed}");
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::message::Description;
 use crate::records::Sign;
+use crate::settings::FAILED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use xsan_api::incidents::{Incident, OUTAGE, incidents, object_of};
@@ -28,6 +29,8 @@ pub(crate) struct Check {
     pub planned: BTreeSet<String>,
     /// All hosts are in maintenance mode.
     pub is_shut_down: bool,
+    /// A paragraph on what the check could not see, or empty.
+    pub caveat: String,
 }
 
 /// An incident with a warning or an error, as of the last check.
@@ -38,16 +41,32 @@ pub(crate) struct Finding {
     pub has_causes: bool,
 }
 
+/// Only the metadata decides about these incidents. Others can vanish because the host or disk that reports them is offline.
+const INDEPENDENT_OF_HOSTS: [&str; 5] = [OUTAGE, "backups", "GRANT_CROSSES_TENANTS", "JOB_FAILED", FAILED];
+/// A sign that has returned more often than this takes four times as long to end with each further return.
+const RETURNS_MAX: u32 = 2;
+
 /// `None` stands for the incident as a whole.
 type Key = (String, Option<Sign>);
 
-/// The history of the checks.
-#[derive(Default)]
+#[derive(Clone, Copy)]
+struct State {
+    /// The first check in which it was present. A shorter absence than the delay does not interrupt it.
+    since: Moment,
+    /// The first check of its absence.
+    gone_at: Option<Moment>,
+    /// How often it has lasted for the delay, ended, and returned.
+    returns: u32,
+}
+
+/// The history of the checks, for one target.
 pub(crate) struct Watch {
+    delay: Duration,
     /// The first and the last check.
     span: Option<(Moment, Moment)>,
-    /// Whether each sign is present, and since which check.
-    states: BTreeMap<Key, (bool, Moment)>,
+    /// The last check in which a host or a disk was offline.
+    offline_at: Option<Moment>,
+    states: BTreeMap<Key, State>,
     pub findings: BTreeMap<String, Finding>,
 }
 
@@ -59,7 +78,6 @@ impl Check {
 
     /// The signs of an incident, each with the least age at which it is reported; `None` if it is muted or planned.
     fn signs(&self, incident: &Incident<'_>) -> BTreeMap<Sign, Option<Duration>> {
-        let is_planned = |cause: &Problem| incident.key == OUTAGE && self.planned.contains(&cause.subject);
         let causes: Vec<&Problem> = incident.causes.iter().copied().filter(|cause| is_serious(cause)).collect();
         let mut signs = BTreeMap::<Sign, Option<Duration>>::new();
         let mut add = |sign, problem, age: Option<Duration>| {
@@ -67,27 +85,36 @@ impl Check {
             *known = known.or(age.filter(|_| !self.is_muted(problem)));
         };
         for &cause in &causes {
-            let (subject, device) = object_of(cause);
-            let name = format!("cause/{subject}/{}", device.unwrap_or_default());
-            let sign = Sign::named(if causes.len() > CAUSES_MAX { "many" } else { &name });
-            // A host in maintenance mode may lack disks too.
-            add(sign, cause, (!is_planned(cause)).then_some(Duration::ZERO));
+            let age = match incident.key == OUTAGE && self.planned.contains(&cause.subject) {
+                false => Some(Duration::ZERO),
+                true if cause.code.starts_with("NODE_") => None,
+                // The disk may be being exchanged, or nobody has ended the maintenance.
+                true => Some(PATIENCE),
+            };
+            let ((subject, device), is_link) = (object_of(cause), cause.code == "LINK_BROKEN");
+            let name = format!("cause/{subject}/{}", device.unwrap_or(if is_link { "link" } else { "" }));
+            if causes.len() > CAUSES_MAX {
+                add(Sign::many(), cause, age);
+                continue;
+            }
+            add(Sign::named(&name), cause, age);
+            if cause.severity == "error" {
+                add(Sign::named(&format!("{name}/error")), cause, age);
+            }
         }
         let error_age = if incident.key == OUTAGE && self.is_shut_down { PATIENCE } else { Duration::ZERO };
         for problem in incident.problems().filter(|problem| is_serious(problem)) {
+            if problem.stalls() {
+                add(Sign::stall(), problem, Some(error_age));
+            }
             if problem.severity == "error" {
                 add(Sign::error(), problem, Some(error_age));
             } else if causes.is_empty() {
-                add(aftermath(), problem, Some(PATIENCE));
+                add(Sign::aftermath(), problem, Some(PATIENCE));
             }
         }
         signs
     }
-}
-
-/// Only consequences are left.
-pub(crate) fn aftermath() -> Sign {
-    Sign::named("aftermath")
 }
 
 fn is_serious(problem: &Problem) -> bool {
@@ -95,6 +122,10 @@ fn is_serious(problem: &Problem) -> bool {
 }
 
 impl Watch {
+    pub fn new(delay: Duration) -> Self {
+        Self { delay, span: None, offline_at: None, states: BTreeMap::new(), findings: BTreeMap::new() }
+    }
+
     /// Adds a check. Problems for which `is_ignored` holds do not exist for it.
     pub fn add(&mut self, now: Moment, check: &Check, is_ignored: impl Fn(&Problem) -> bool) {
         let first = self.span.filter(|(_, last)| now.since(*last) <= PAUSE_MAX).map(|(first, _)| first);
@@ -108,32 +139,50 @@ impl Watch {
             let mut age_of = |sign| {
                 let key = (incident.key.to_owned(), sign);
                 present.insert(key.clone());
-                let state = self.states.entry(key).or_insert((true, now));
-                if !state.0 {
-                    *state = (true, now);
-                }
-                now.since(state.1)
+                self.note_present(key, now)
             };
             age_of(None);
             let signs = check.signs(incident).into_iter().map(|(sign, least)| (sign, age_of(Some(sign)), least));
             let signs = signs.filter(|(_, age, least)| least.is_some_and(|least| *age >= least));
             let finding = Finding {
                 signs: signs.map(|(sign, age, _)| (sign, age)).collect(),
-                description: Description::of(incident, &check.volumes),
+                description: Description::of(incident, &check.volumes, &check.caveat),
                 has_causes: !incident.causes.is_empty(),
             };
+            if incident.key == OUTAGE && finding.has_causes {
+                self.offline_at = Some(now);
+            }
             self.findings.insert(incident.key.to_owned(), finding);
         }
-        for (_, state) in self.states.iter_mut().filter(|(key, state)| state.0 && !present.contains(*key)) {
-            *state = (false, now);
+        for (_, state) in self.states.iter_mut().filter(|(key, _)| !present.contains(*key)) {
+            state.gone_at.get_or_insert(now);
         }
-        self.states.retain(|_, (is_present, since)| *is_present || now.since(*since) < REMEMBERED_FOR);
+        self.states.retain(|_, state| state.gone_at.is_none_or(|at| now.since(at) < REMEMBERED_FOR));
     }
 
-    /// Whether a sign, or with `None` the incident, was absent in all checks over this time.
+    /// Returns its age.
+    fn note_present(&mut self, key: Key, now: Moment) -> Duration {
+        let is_sign = key.1.is_some();
+        let state = self.states.entry(key).or_insert(State { since: now, gone_at: None, returns: 0 });
+        if let Some(gone_at) = state.gone_at.take().filter(|at| now.since(*at) >= self.delay) {
+            state.returns += u32::from(is_sign && gone_at.since(state.since) > self.delay);
+            state.since = now;
+        }
+        now.since(state.since)
+    }
+
+    /// Whether a sign, or with `None` the incident with all its signs, was absent in all checks over this time.
     pub fn is_absent_for(&self, incident: &str, sign: Option<Sign>, time: Duration) -> bool {
         let Some((first, last)) = self.span else { return false };
-        let (is_present, since) = self.states.get(&(incident.to_owned(), sign)).copied().unwrap_or((false, first));
-        !is_present && last.since(since) >= time
+        let offline_at = self.offline_at.filter(|_| !INDEPENDENT_OF_HOSTS.contains(&incident));
+        let has_ended = |state: &State| {
+            let longer = time.saturating_mul(4_u32.saturating_pow(state.returns.saturating_sub(RETURNS_MAX)));
+            state.gone_at.is_some_and(|at| last.since(at) >= longer.min(PATIENCE).max(time))
+        };
+        let mut states =
+            self.states.iter().filter(|((key, own), _)| key == incident && (sign.is_none() || *own == sign));
+        last.since(first) >= time
+            && offline_at.is_none_or(|at| last.since(at) > time)
+            && states.all(|(_, state)| has_ended(state))
     }
 }

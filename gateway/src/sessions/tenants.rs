@@ -9,7 +9,7 @@ use xsan_env::{descriptors, lock};
 use xsan_types::share;
 
 /// One tenant may use this fraction of the request memory.
-const MEMORY_DIVISOR: u64 = 4;
+const MEMORY_DIVISOR: u64 = 8;
 
 /// Names the tenant that owns the export with this name.
 pub type OwnerOf = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;

@@ -88,7 +88,7 @@ async fn a_flood_from_one_ipv6_network_displaces_only_its_own_oldest() {
 
 #[tokio::test]
 async fn a_tenant_gets_only_its_share_of_the_connections_and_of_the_memory() {
-    let world = World::with(false, Limits { connections_max: 16, gateway_bytes_max: 8 << 20, ..patient() }, |_| {});
+    let world = World::with(false, Limits { connections_max: 16, gateway_bytes_max: 16 << 20, ..patient() }, |_| {});
     world.server.set_gate(Arc::new(Lenient));
     world.server.set_tenants(Box::new(|_| Some("acme".to_owned())));
     let dir = tempfile::tempdir().expect("a directory");

@@ -188,4 +188,7 @@ fn a_failed_backup_reaches_every_receiver_although_one_hangs_and_no_secret_is_sh
     for text in shown.into_iter().chain([bundle, cluster.log(), format!("{refused:?}")]) {
         assert!(!text.contains(SECRET) && !text.is_empty(), "{text}");
     }
+    let metadata = cluster.run(&words(&format!("debug meta {dir}/meta"))).stdout;
+    let bytes = format!("{:?}", SECRET.as_bytes());
+    assert!(metadata.contains("target/ops") && !metadata.contains(bytes.trim_matches(['[', ']'])), "{metadata}");
 }
