@@ -192,7 +192,8 @@ impl<'a> Incident<'a> {
         ];
         let mut effects: Vec<String> = effects.into_iter().flatten().collect();
         if effects.is_empty() {
-            effects.push("this blocks no I/O".to_owned());
+            let when_full = with(&["NEARFULL"]).map(|_| "when no space is free, writes of new data fail or wait");
+            effects.push(when_full.unwrap_or("this blocks no I/O").to_owned());
         }
         let degraded = with(&["POSITIONS_MISSING", "JOURNAL_SHORT", "SINGLE_COPY", "WRITES_UNPROTECTED"]);
         effects.extend(degraded.map(|these| format!("the redundancy of {these} is reduced")));

@@ -6,6 +6,7 @@ use crate::paths::Path;
 use crate::{clients, policies, pools, snapshots, status, trash};
 use axum::Json;
 use axum::extract::Query;
+use raft_meta::MetaState;
 use raft_meta::format::CLASSES_SINCE;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -69,6 +70,20 @@ pub(super) async fn snapshot(admin: &Admin) -> Arc<Snapshot> {
     }
 }
 
+/// A snapshot in which `find` has the same result as in the current metadata, so that an old one never hides an object.
+async fn snapshot_with<T: PartialEq>(admin: &Admin, find: impl Fn(&MetaState) -> T) -> Arc<Snapshot> {
+    let shared = snapshot(admin).await;
+    if find(&shared.facts.view) == find(&admin.cluster.view()) {
+        return shared;
+    }
+    admin.cluster.telemetry().inspect(|telemetry| telemetry.note_change());
+    snapshot(admin).await
+}
+
+async fn snapshot_with_volume(admin: &Admin, name: &str) -> Arc<Snapshot> {
+    snapshot_with(admin, |view| find_volume(view, name).ok().map(|volume| volume.id)).await
+}
+
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
@@ -83,11 +98,13 @@ async fn overview(admin: Admin, caller: Caller) -> Answer<Overview> {
 }
 
 async fn pool_status(admin: Admin, Path(name): Path<String>) -> Answer<PoolStatus> {
-    Ok(Json(snapshot(&admin).await.overview.status.pool(&name)?.clone()))
+    let snapshot = snapshot_with(&admin, |view| find_pool(view, &name).ok().map(|pool| pool.id)).await;
+    Ok(Json(snapshot.overview.status.pool(&name)?.clone()))
 }
 
 async fn node_status(admin: Admin, Path(name): Path<String>) -> Answer<NodeStatus> {
-    Ok(Json(snapshot(&admin).await.overview.status.node(&name)?.clone()))
+    let snapshot = snapshot_with(&admin, |view| view.nodes.values().any(|node| node.name.as_str() == name)).await;
+    Ok(Json(snapshot.overview.status.node(&name)?.clone()))
 }
 
 async fn feasibility(
@@ -194,7 +211,7 @@ async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Qu
 }
 
 async fn activity(admin: Admin, Path(name): Path<String>) -> Answer<VolumeActivity> {
-    let snapshot = snapshot(&admin).await;
+    let snapshot = snapshot_with_volume(&admin, &name).await;
     let (facts, status, baseline) = (&snapshot.facts, &snapshot.overview.status, snapshot.baseline());
     let volume = find_volume(&facts.view, &name)?;
     Ok(Json(VolumeActivity {
@@ -229,7 +246,7 @@ async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups
 }
 
 async fn libvirt(admin: Admin, Path(name): Path<String>) -> Answer<LibvirtDisk> {
-    let status = &snapshot(&admin).await.overview.status;
+    let status = &snapshot_with_volume(&admin, &name).await.overview.status;
     let volume = status.volume(&name).map_err(|_| ClusterError::NoVolume(name.clone()))?;
     let access = xsan_access::grants::describe(&admin.cluster.view(), &name)?;
     match xsan_virt::disk::nbd(status, volume, &access, "vda") {

@@ -11,6 +11,7 @@ const TITLE_CHARS_MAX: usize = 120;
 /// The causes that the text describes, and the problems and objects that the JSON form lists.
 const DESCRIBED_MAX: usize = 5;
 const LISTED_MAX: usize = 16;
+const LATE_SECONDS: u64 = 15;
 const SENTENCE_CHARS_MAX: usize = 600;
 /// ntfy turns a longer text into an attachment, and Slack divides it.
 const TEXT_BYTES_MAX: usize = 3900;
@@ -129,6 +130,16 @@ pub(crate) struct Post {
 }
 
 impl Message {
+    /// Says so if it has waited for long.
+    pub(crate) fn sent_at(mut self, now_millis: u64) -> Self {
+        let seconds = now_millis.saturating_sub(self.at_millis) / 1000;
+        if seconds >= LATE_SECONDS {
+            let note = format!("This message was delayed by {}, so it may be outdated.\n\n", in_words(seconds));
+            self.text.insert_str(0, &note);
+        }
+        self
+    }
+
     pub(crate) fn new(origin: Origin, incident: &str, change: Change, description: Description) -> Self {
         let (Origin { cluster, node, at_millis }, Description { title, severity, text, problems }) =
             (origin, description);

@@ -45,6 +45,22 @@ pub struct Deliver {
 }
 xsan_cluster::request!(Deliver -> Option<String>);
 
+/// What a reader must know beyond the problems of one incident.
+fn caveat(status: &ClusterStatus, has_quorum: bool, own: &str) -> String {
+    if !has_quorum {
+        let (reached, all) = (status.nodes.iter().filter(|node| node.answers).count(), status.nodes.len());
+        return format!(
+            "\n{own} has no quorum, and reaches {reached} of {all} hosts. If it is only cut off, the others may be working.\n"
+        );
+    }
+    let exposed = status.pools.iter().filter(|pool| pool.volumes > 0 && pool.tolerates > 0 && pool.survives == Some(0));
+    let exposed: Vec<&str> = exposed.map(|pool| pool.name.as_str()).collect();
+    if exposed.is_empty() {
+        return String::new();
+    }
+    format!("\nThese pools have no redundancy left: {}.\n", xsan_api::text::names(&exposed))
+}
+
 /// What the checks and the task of a target share.
 struct Channel {
     name: String,
@@ -111,13 +127,8 @@ impl Notifier {
             let down_for = node.seconds_in_state(now_millis).filter(|_| node.state == "down").unwrap_or(0);
             node.maintenance_seconds.is_some_and(|allowed| down_for < allowed)
         };
-        let (reached, own) = (status.nodes.iter().filter(|node| node.answers).count(), self.origin().node);
-        let caveat = format!(
-            "\n{own} reaches {reached} of {} hosts. If it is only cut off, the others may be working.\n",
-            status.nodes.len()
-        );
         let check = Check {
-            caveat: if has_quorum { String::new() } else { caveat },
+            caveat: caveat(status, has_quorum, &self.origin().node),
             problems: status.problems.clone(),
             volumes: status.volumes.iter().filter(|it| !it.disconnected_clients.is_empty()).cloned().collect(),
             mutes: settings::mutes(&view, now_millis),
@@ -231,6 +242,7 @@ impl Notifier {
             outbox.learn(Sent::find(&self.member.view(), &channel.name).unwrap_or_default());
             outbox.next()?
         };
+        let message = message.sent_at(self.member.time().millis);
         let result = self.send_or_relay(channel, Some(&message)).await;
         if result.is_ok() {
             tracing::info!(name = channel.name, title = message.title, "notification delivered");

@@ -70,7 +70,7 @@ fn step(watch: &Watch, key: &str, last: &Entry, rules: Rules) -> Option<Step> {
     let has_recovered = ended.contains(&Sign::error()) || ended.contains(&Sign::stall());
     let change = if is_wanted && counting().any(is_new) {
         Change::Worsened
-    } else if has_recovered || !ended.is_empty() && *has_causes && is_wanted {
+    } else if has_recovered || !ended.is_empty() && *has_causes && (is_wanted || !rules.errors_only) {
         Change::Improved
     } else if is_wanted && has_waited {
         Change::Reminder

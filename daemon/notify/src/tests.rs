@@ -90,7 +90,18 @@ fn short_restarts_and_maintenance_are_quiet_unless_they_block_guests_or_overrun(
     assert_eq!(sender.during(60, &[DOWN[0], NO_QUORUM[2]]), [Began]);
     assert_eq!(sender.during(60, &DOWN), [Improved]);
     sender.check.planned.clear();
-    assert_eq!(sender.during(10, &DOWN), [Worsened]);
+    assert_eq!(sender.during(30, &DOWN), [Worsened]);
+}
+
+#[test]
+fn a_failure_beside_maintenance_ends_without_a_false_alarm() {
+    let mut sender = Sender::new();
+    sender.check.planned.insert("h3".into());
+    assert_eq!(sender.during(60, &[DOWN[0], "NODE_DOWN h2"]), [Began]);
+    assert_eq!(sender.during(60, &DOWN), [Improved]);
+    sender.check.planned.clear();
+    assert_eq!(sender.during(10, &DOWN), [], "the host is starting");
+    assert_eq!(sender.during(60, &[]), [Resolved]);
 }
 
 #[test]
@@ -147,7 +158,7 @@ fn a_muted_problem_is_neither_reported_nor_called_resolved() {
     assert_eq!(sender.during(60, &[]), [Resolved]);
     assert_eq!(sender.during(2 * HOUR, &DOWN), []);
     sender.check.mutes.clear();
-    assert_eq!(sender.during(10, &DOWN), [Began]);
+    assert_eq!(sender.during(30, &DOWN), [Began]);
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(crate) struct Check {
     pub planned: BTreeSet<String>,
     /// All hosts are in maintenance mode.
     pub is_shut_down: bool,
-    /// A paragraph on what the check could not see, or empty.
+    /// A paragraph for every message, or empty.
     pub caveat: String,
 }
 
@@ -136,13 +136,16 @@ impl Watch {
         self.findings.clear();
         let (mut present, all) = (BTreeSet::new(), incidents(check.problems.iter().filter(|it| !is_ignored(it))));
         for incident in all.iter().filter(|incident| is_serious(incident.worst())) {
-            let mut age_of = |sign| {
+            let mut age_of = |sign, is_quiet| {
                 let key = (incident.key.to_owned(), sign);
                 present.insert(key.clone());
-                self.note_present(key, now)
+                self.note_present(key, now, is_quiet)
             };
-            age_of(None);
-            let signs = check.signs(incident).into_iter().map(|(sign, least)| (sign, age_of(Some(sign)), least));
+            age_of(None, false);
+            let signs = check
+                .signs(incident)
+                .into_iter()
+                .map(|(sign, least)| (sign, age_of(Some(sign), least.is_none()), least));
             let signs = signs.filter(|(_, age, least)| least.is_some_and(|least| *age >= least));
             let finding = Finding {
                 signs: signs.map(|(sign, age, _)| (sign, age)).collect(),
@@ -160,12 +163,15 @@ impl Watch {
         self.states.retain(|_, state| state.gone_at.is_none_or(|at| now.since(at) < REMEMBERED_FOR));
     }
 
-    /// Returns its age.
-    fn note_present(&mut self, key: Key, now: Moment) -> Duration {
+    /// Returns its age. A muted or planned sign does not age, because a host leaves maintenance mode just before it is up.
+    fn note_present(&mut self, key: Key, now: Moment, is_quiet: bool) -> Duration {
         let is_sign = key.1.is_some();
         let state = self.states.entry(key).or_insert(State { since: now, gone_at: None, returns: 0 });
         if let Some(gone_at) = state.gone_at.take().filter(|at| now.since(*at) >= self.delay) {
             state.returns += u32::from(is_sign && gone_at.since(state.since) > self.delay);
+            state.since = now;
+        }
+        if is_quiet {
             state.since = now;
         }
         now.since(state.since)

@@ -9,9 +9,10 @@ use crate::volumes::pins::Pinning;
 use futures::future::join_all;
 use lsm_block::volume::Hold;
 use raft_meta::PinId;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use xsan_cluster::ClusterError;
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
@@ -144,6 +145,28 @@ impl Participant for RemoteParticipant<'_> {
         Box::pin(
             async move { Ok(PinId { volume: self.volume, root: self.step(HoldVolume::GO_ON, PINNED_WITHIN).await? }) },
         )
+    }
+}
+
+/// The queues of the groups that this node coordinates, one for each volume.
+#[derive(Default)]
+pub(crate) struct GroupQueues(Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>);
+
+impl GroupQueues {
+    /// Waits for the earlier groups that have one of these volumes. The common order prevents a deadlock.
+    pub async fn enter(&self, names: &[String]) -> Vec<OwnedMutexGuard<()>> {
+        lock(&self.0).retain(|_, queue| queue.strong_count() > 0);
+        let mut turns = Vec::new();
+        for name in BTreeSet::from_iter(names) {
+            let queue = {
+                let mut queues = lock(&self.0);
+                let queue = queues.get(name).and_then(Weak::upgrade).unwrap_or_default();
+                queues.insert(name.clone(), Arc::downgrade(&queue));
+                queue
+            };
+            turns.push(queue.lock_owned().await);
+        }
+        turns
     }
 }
 

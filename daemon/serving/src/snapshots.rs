@@ -20,10 +20,10 @@ use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// How often a snapshot is attempted whose pins are released before they have their name.
-const ATTEMPTS: u32 = 4;
+const ATTEMPTS: u32 = 16;
 
 /// Repeats an `attempt` to pin volumes and name the pins. Only the owner that has created a pin waits for its name, so the pin
-/// may be gone if the volume has moved in between.
+/// may be gone if the volume has moved in between. A group may also get the same pin as another request.
 ///
 /// # Errors
 /// Those of `attempt`.
@@ -36,7 +36,8 @@ pub async fn until_named<T, F: Future<Output = Result<T, ClusterError>>>(
             outcome => return outcome,
         }
     }
-    let message = "the volume kept moving between nodes; no snapshot was created".into();
+    let message =
+        "the volume kept moving between nodes, or other snapshots kept interfering; no snapshot was created".into();
     Err(ClusterError::Refused { kind: ErrorKind::Unavailable, message, next_step: "try again".into() })
 }
 

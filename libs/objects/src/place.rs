@@ -101,7 +101,10 @@ impl PlaceError {
             Self::Setting { advice, .. } => advice.clone(),
             Self::Stalled(_) => "check the server of the mounted file system, and try again".into(),
             Self::Refused { place: Place::Directory(path), .. } => {
-                format!("mount the directory, or create it: mkdir -p {}", quote::shell(path))
+                format!(
+                    "mount or restore the directory; only if it has never existed, create it: mkdir -p {}",
+                    quote::shell(path)
+                )
             }
             _ => return None,
         })

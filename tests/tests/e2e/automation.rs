@@ -133,6 +133,26 @@ async fn concurrent_changes_of_one_volume_queue_on_all_hosts() {
     };
     futures::future::try_join_all((0..120).map(grant)).await.expect("all succeed");
     assert_eq!(run(&hosts, 1, "grant list db")["grants"].as_array().map(Vec::len), Some(120));
+
+    run(&hosts, 1, "volume create log --size 1MiB");
+    for volumes in [json!(["db"]), json!(["db", "log"])] {
+        let snapshot = async |number: usize| {
+            let name = format!("s{}-{number}", volumes.as_array().map_or(0, Vec::len));
+            clients[number % 3].post::<Value>("/v1/snapshots", &json!({ "volumes": volumes, "name": name })).await
+        };
+        futures::future::try_join_all((0..30).map(snapshot)).await.expect("all succeed");
+    }
+}
+
+#[tokio::test]
+async fn a_cached_status_hides_no_new_volume() {
+    let hosts = Hosts::started(2);
+    let client = Client::new(OsRuntime::current(), hosts.dir(2).join("admin.sock"));
+    for route in ["activity", "libvirt"] {
+        client.get::<Value>("/v1/overview").await.expect("the status");
+        run(&hosts, 1, &format!("volume create {route} --size 1MiB"));
+        client.get::<Value>(&format!("/v1/volumes/{route}/{route}")).await.expect("found");
+    }
 }
 
 #[test]

@@ -154,7 +154,7 @@ fn a_failed_backup_reaches_every_receiver_although_one_hangs_and_no_secret_is_sh
     xsan(&format!("backup repository add nas {dir}/nas"));
     xsan("backup create vm1 --to nas");
     assert!(cluster.run(&words("backup list nas")).stdout.contains("vm1"));
-    assert_eq!(xsan("backup schedule set daily vm1 --to nas --every 1d")["place"], format!("{dir}/nas"));
+    assert_eq!(xsan("backup schedule set daily vm1 --to nas --every 1d")["schedule"]["place"], format!("{dir}/nas"));
     xsan("backup schedule run daily --wait");
     std::fs::rename(cluster.dir().join("nas"), cluster.dir().join("away")).expect("moved");
     xsan("backup schedule run daily");

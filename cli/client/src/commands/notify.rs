@@ -213,7 +213,13 @@ async fn test(client: &Client, name: &str, all_hosts: bool, output: Output) -> R
     if results.iter().all(|result| result.error.is_none()) {
         return Ok(());
     }
-    let next_step = "check the receiver and the network; to correct a setting, remove the target and add it again";
+    let next_step = match results.iter().any(|result| result.error.is_none()) {
+        true => "the target works from other hosts, so check those that have failed, and their network",
+        false => {
+            "check the receiver, its port, and whether it uses TLS (`https` or `http`; `--security` for mail); to correct a \
+             setting, remove the target and add it again"
+        }
+    };
     Err(refused("unavailable", format!("a test message to target {name} was not delivered"), next_step))
 }
 
@@ -248,7 +254,9 @@ async fn mute(client: &Client, problem: ProblemArgs, seconds: u32, output: Outpu
     if seconds > 0 && mute.subject.is_some() {
         let problems = client.status().await?.problems;
         let subjects = Vec::from_iter(problems.iter().filter(|it| it.code == mute.code).map(|it| it.subject.as_str()));
-        if !subjects.is_empty() && !subjects.contains(&mute.subject.as_deref().unwrap_or_default()) {
+        if subjects.is_empty() {
+            output::remark("note: this problem does not exist at present, so its subject could not be checked");
+        } else if !subjects.contains(&mute.subject.as_deref().unwrap_or_default()) {
             output::remark(&format!(
                 "note: at present, this problem exists only for {}",
                 xsan_api::text::names(&subjects)

@@ -9,7 +9,7 @@ use crate::addresses::{self, AddressSettings, ServiceAddresses};
 use crate::attachments::{Attachments, RECORD_FOR};
 use crate::export::snapshot::{parts_of, snapshot_info};
 use crate::export::{VolumeExport, blocked_writers, volume_info};
-use crate::group_snapshot::PausedVolumes;
+use crate::group_snapshot::{GroupQueues, PausedVolumes};
 use crate::incomplete::Writers;
 use crate::ownership::{Demand, NEWEST_FOR, Ownership};
 use crate::pools::{self, Pools};
@@ -40,6 +40,7 @@ pub struct Serving {
     standby: Arc<Standby>,
     keys: Arc<Keyring>,
     paused: PausedVolumes,
+    group_queues: GroupQueues,
     announcer: Arc<Announcer>,
     writers: Writers,
     report_version: Mutex<VersionCounter>,
@@ -72,6 +73,7 @@ impl Serving {
             standby: Standby::new(&ownership),
             keys,
             paused: PausedVolumes::default(),
+            group_queues: GroupQueues::default(),
             announcer: Arc::default(),
             writers: Writers::default(),
             report_version: Mutex::default(),

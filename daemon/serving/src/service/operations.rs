@@ -218,6 +218,7 @@ impl Serving {
 
     /// As [`Serving::pin`], for several volumes at one instant.
     pub async fn pin_group(&self, names: &[String]) -> Result<Vec<PinId>, ClusterError> {
+        let _turns = self.group_queues.enter(names).await;
         follow(&self.member().env, || group_snapshot::coordinate(&self.ownership, names)).await
     }
 

@@ -43,6 +43,8 @@ pub struct Attached {
     pub(crate) latency: Latency,
     pub(crate) qos: Arc<VolumeQos>,
     pub(crate) pins: Arc<Pins>,
+    /// Held while a pin is made. The engine would give concurrent requests the same one, which takes only one name.
+    pinning: tokio::sync::Mutex<()>,
     pub(crate) snapshot_tasks: SnapshotTasks,
     /// Held during a resize. A shrink waits here instead of in the engine, where it could not be stopped.
     pub(crate) resizing: Arc<tokio::sync::Mutex<()>>,
@@ -92,6 +94,7 @@ impl Attached {
             latency: manager.qos.totals().add_volume(&manager.env, record.id),
             qos: manager.qos.add_volume(),
             pins: Arc::default(),
+            pinning: tokio::sync::Mutex::default(),
             resizing: Arc::default(),
             snapshot_tasks: SnapshotTasks::default(),
             env,
@@ -120,6 +123,7 @@ impl Attached {
     /// # Errors
     /// Those of the engine.
     pub async fn pin(self: &Arc<Self>, env: &Env) -> Result<CheckpointRef, ClusterError> {
+        let _turn = self.pinning.lock().await;
         let pinning = self.pins.begin();
         let pin = self.volume.pin().await?;
         pinning.end(pin.segment.number, env.now());

@@ -56,7 +56,14 @@ pub(in crate::commands) async fn named(
     let found: RepositoryInfo = match client.get(&route!("/v1/repositories/{}", text)).await {
         Ok(found) => found,
         // An older release has no named repositories, and refuses the route.
-        Err(ClientError::Refused(error)) if matches!(error.kind.as_str(), "not_found" | "invalid") => return Ok(None),
+        Err(ClientError::Refused(error)) if matches!(error.kind.as_str(), "not_found" | "invalid") => {
+            if !Path::new(text).is_dir() {
+                output::remark(&format!(
+                    "note: no repository is named {text} (see `xsan backup repository list`), so it is taken as a directory"
+                ));
+            }
+            return Ok(None);
+        }
         // Backups must be usable without their cluster.
         Err(_) if Path::new(text).is_dir() => return Ok(None),
         Err(error) => {
