@@ -17,3 +17,6 @@ pub mod stale;
 
 pub use failure::{Failure, refused};
 pub use output::Output;
+
+/// The width of `xsan status`.
+const STATUS_COLUMNS: usize = 100;

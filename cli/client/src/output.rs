@@ -117,13 +117,10 @@ pub fn table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) {
     line!("{}", new_table(header, numbers, rows));
 }
 
-/// The width of `xsan status`.
-pub(crate) const STATUS_COLUMNS: usize = 100;
-
 /// A [`table`] without the columns that are `omitted`, whose cells are wrapped to fit `xsan status`.
 pub(crate) fn narrow_table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>, omitted: &[&str]) {
     let mut table = new_table(header, numbers, rows);
-    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(STATUS_COLUMNS as u16);
+    table.set_content_arrangement(ContentArrangement::Dynamic).set_width(crate::STATUS_COLUMNS as u16);
     for (number, (column, name)) in table.column_iter_mut().zip(header).enumerate() {
         if omitted.contains(name) {
             column.set_constraint(ColumnConstraint::Hidden);

@@ -4,8 +4,9 @@ pub use crate::handler::Admin;
 use crate::handler::{Answer, Routes};
 use crate::{access, api_tokens, audit, backup_schedules, certificates, devices, incomplete, keys, metrics, nodes};
 use crate::{options, policies, pools, salvage, snapshots, status, telemetry, tiers, trash, upgrade, volumes};
+use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderValue, Method};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::{Json, Router};
@@ -154,8 +155,8 @@ async fn note_arrival(admin: Admin, mut request: Request, next: Next) -> Respons
 }
 
 /// Lets a change see the earlier changes that were made through other nodes. Without quorum, the change itself fails.
-/// A read does the same on request, and its response is marked if there is no quorum.
-async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
+/// A read does the same on request or before a 404, and its response is marked if there is no quorum.
+async fn catch_up(admin: Admin, mut request: Request, next: Next) -> Response {
     let (rule, caller) = (request.extensions().get::<Rule>(), request.extensions().get::<Caller>());
     let is_change = rule.is_some_and(Rule::is_change);
     let needs_metadata = is_change && request.uri().path() != crate::shutdown::ROUTE;
@@ -171,6 +172,15 @@ async fn catch_up(admin: Admin, request: Request, next: Next) -> Response {
         }
     } else if request.method() != Method::GET || request.headers().contains_key(CONFIRM_HEADER) || has_id {
         is_stale = !admin.cluster.catch_up().await;
+    } else {
+        // This host's replica may not have a new object yet, so it does not decide alone that there is none.
+        let (parts, body) = request.into_parts();
+        let response = next.clone().run(Request::from_parts(parts.clone(), body)).await;
+        if response.status() != StatusCode::NOT_FOUND {
+            return response;
+        }
+        is_stale = !admin.cluster.catch_up().await;
+        request = Request::from_parts(parts, Body::empty());
     }
     if !is_change {
         let mut response = next.run(request).await;

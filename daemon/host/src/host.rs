@@ -835,17 +835,7 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on_message(Operation::Reclaim, move |_, reclaim| volumes.reclaim(reclaim));
     let volumes = serving.volumes().clone();
     handlers.on_message(Operation::RestoreStandIns, move |_, restore| volumes.restore_stand_ins(restore));
-    let recorder = Weak::clone(&host);
-    handlers.on_message(Operation::Problems, move |_, problems| {
-        recorder.upgrade().inspect(|host| host.record_problems(&problems));
-    });
-    handlers.on(&host, |host, _, request| async move { Some(host.upgrade()?.notifier.deliver(request).await) });
-    let learner = Weak::clone(&host);
-    handlers.on_message(Operation::Notified, move |_, notified| {
-        if let Some(host) = learner.upgrade() {
-            host.notifier.learn(notified);
-        }
-    });
+    problems::add_handlers(&mut handlers, &host);
     handlers.on_message(Operation::News, move |_, news: News| {
         if let Some(host) = host.upgrade() {
             host.events.add(host.env().wall_millis(), news);

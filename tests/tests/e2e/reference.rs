@@ -122,6 +122,7 @@ fn daemon_lines() -> Vec<String> {
         "daemon/storage",
         "daemon/host",
         "daemon/keys",
+        "daemon/notify",
     ];
     crates.into_iter().flat_map(|name| source_lines(&repository(name).join("src"))).collect()
 }
@@ -138,7 +139,7 @@ fn every_health_code_has_an_entry() {
     // The names of environment variables look like codes.
     lines.retain(|line| !["env!(", "var(", "var_os(", "\"XSAN_"].iter().any(|marker| line.contains(marker)));
     let is_code = |word: &&str| word.len() > 6 && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
-    let reported: BTreeSet<&str> = quoted_words(&lines).filter(is_code).collect();
+    let reported: BTreeSet<&str> = quoted_words(&lines).filter(is_code).filter(|word| !word.ends_with('_')).collect();
     let listed: BTreeSet<&str> = HEALTH_CODES.iter().map(|entry| entry.code).collect();
     let different: Vec<_> = reported.symmetric_difference(&listed).collect();
     assert!(different.is_empty(), "api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}");

@@ -181,7 +181,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     let reset = args.keep_all.then_some(0);
     let (location, named_key) = match args.place {
         None => (None, None),
-        Some(text) => match super::backup::named(client, &text).await? {
+        Some(text) => match super::repository::named(client, &text).await? {
             // The key of another repository must not stay.
             Some((location, key_file)) => (Some(location), Some(key_file.unwrap_or_default())),
             None => (Some(place(&text).map_err(|error| Failure::Usage(error, None))?), None),

@@ -20,12 +20,12 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 pub enum NotifyCommand {
     /// Send notifications by mail.
     #[command(after_help = "Example:
-  xsan notify add-mail ops --server smtp.example.com --user xsan --password-file /root/smtp.txt \\
+  xsan notify add-mail ops --server smtp.example.com --user xsan --password-file smtp.txt \\
       --from xsan@example.com --to ops@example.com")]
     AddMail(MailArgs),
     /// Send notifications to a webhook, Slack, Gotify or ntfy.
     #[command(after_help = "Examples:
-  xsan notify add-webhook chat --format slack --url-file /root/slack-url.txt
+  xsan notify add-webhook chat --format slack --url-file slack-url.txt
   xsan notify add-webhook phone --format ntfy --url https://ntfy.example.com/xsan --errors-only")]
     AddWebhook {
         #[command(flatten)]

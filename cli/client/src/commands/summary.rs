@@ -1,7 +1,6 @@
 //! The incidents at the top of `xsan status`.
 
-use crate::line;
-use crate::output::STATUS_COLUMNS;
+use crate::{STATUS_COLUMNS, line};
 use xsan_api::ClusterStatus;
 use xsan_api::incidents::{Incident, incidents};
 use xsan_api::text::counted;

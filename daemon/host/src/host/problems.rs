@@ -2,9 +2,9 @@
 
 use super::Host;
 use crate::{Cluster, leader};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use xsan_cluster::rpc::Operation;
+use xsan_cluster::rpc::{Handlers, Operation};
 use xsan_control::problem_events::CurrentProblems;
 use xsan_env::lock;
 
@@ -24,6 +24,21 @@ const MISSED_CHECKS_MAX: u32 = 3;
 #[doc(hidden)]
 pub fn problem_check_interval(view: &raft_meta::MetaState) -> Duration {
     CHECK_EVERY + PAUSE_PER_VOLUME * u32::try_from(view.volumes.len()).unwrap_or(u32::MAX)
+}
+
+/// Handles the messages of other hosts about problems and notifications.
+pub(super) fn add_handlers(handlers: &mut Handlers, host: &Arc<Weak<Host>>) {
+    let recorder = Weak::clone(host);
+    handlers.on_message(Operation::Problems, move |_, problems| {
+        recorder.upgrade().inspect(|host| host.record_problems(&problems));
+    });
+    handlers.on(host, |host, _, request| async move { Some(host.upgrade()?.notifier.deliver(request).await) });
+    let learner = Weak::clone(host);
+    handlers.on_message(Operation::Notified, move |_, notified| {
+        if let Some(host) = learner.upgrade() {
+            host.notifier.learn(notified);
+        }
+    });
 }
 
 impl Host {
@@ -57,7 +72,7 @@ impl Host {
         }
     }
 
-    pub(super) fn record_problems(&self, problems: &CurrentProblems) {
+    fn record_problems(&self, problems: &CurrentProblems) {
         *lock(&self.problems_recorded_at) = self.env().now();
         self.events.record(self.env().wall_millis(), self.events.inspect(|log| problems.missing_from(log)));
     }

@@ -11,7 +11,6 @@ mod restore;
 mod verify;
 
 pub(super) use guest::{GuestCommand, run_guest};
-pub(super) use place::named;
 pub use prune::Retention;
 
 use super::image::Progress;

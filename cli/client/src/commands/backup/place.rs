@@ -1,10 +1,11 @@
 //! Opens the repository that a command line names.
 
+use crate::commands::repository::named;
 use crate::commands::{Failure, output};
 use clap::Args;
 use std::path::{Path, PathBuf};
-use xsan_api::client::{Client, ClientError};
-use xsan_api::{Name, RepositoryInfo, route};
+use xsan_api::Name;
+use xsan_api::client::Client;
 use xsan_backup_client::{Catalog, Location, Place, Store, parse_place, read_key};
 use xsan_env::os;
 
@@ -43,43 +44,6 @@ impl std::fmt::Display for PlaceArg {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.place.fmt(out)
     }
-}
-
-/// The location and the key file of the repository with the name `text`, if the cluster has one.
-pub(in crate::commands) async fn named(
-    client: &Client,
-    text: &str,
-) -> Result<Option<(String, Option<String>)>, Failure> {
-    if text.parse::<Name>().is_err() {
-        return Ok(None);
-    }
-    let found: RepositoryInfo = match client.get(&route!("/v1/repositories/{}", text)).await {
-        Ok(found) => found,
-        // An older release has no named repositories, and refuses the route.
-        Err(ClientError::Refused(error)) if matches!(error.kind.as_str(), "not_found" | "invalid") => {
-            if !Path::new(text).is_dir() {
-                output::remark(&format!(
-                    "note: no repository is named {text} (see `xsan backup repository list`), so it is taken as a directory"
-                ));
-            }
-            return Ok(None);
-        }
-        // Backups must be usable without their cluster.
-        Err(_) if Path::new(text).is_dir() => return Ok(None),
-        Err(error) => {
-            return Err(Failure::from(error).and("to use a repository without its cluster, specify its location"));
-        }
-    };
-    let Some(place) = found.place else {
-        let message = format!("a tenant cannot open repository {text} directly");
-        return Err(Failure::Usage(message, Some("use `xsan job backup` and `xsan job restore`".to_owned())));
-    };
-    let has_files = std::fs::read_dir(text).is_ok_and(|mut entries| entries.next().is_some());
-    if has_files && std::fs::canonicalize(text).ok() != std::fs::canonicalize(&place).ok() {
-        let message = format!("{text} is both a directory here and the name of the repository at {place}");
-        return Err(Failure::Usage(message, Some(format!("specify ./{text} or {place}"))));
-    }
-    Ok(Some((place, found.key_file)))
 }
 
 /// Replaces the name of a repository with its location, and with its key file unless one was specified.
