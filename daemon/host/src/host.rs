@@ -837,9 +837,7 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     handlers.on_message(Operation::RestoreStandIns, move |_, restore| volumes.restore_stand_ins(restore));
     problems::add_handlers(&mut handlers, &host);
     handlers.on_message(Operation::News, move |_, news: News| {
-        if let Some(host) = host.upgrade() {
-            host.events.add(host.env().wall_millis(), news);
-        }
+        host.upgrade().inspect(|host| host.events.add(host.env().wall_millis(), news));
     });
     handlers
 }
