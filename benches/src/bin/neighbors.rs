@@ -49,7 +49,7 @@ fn measure(options: &Options) -> Result<()> {
         "tenant create quiet --quota 1GiB",
         "tenant create loud --quota 1GiB",
         "policy reservable 1000",
-        "policy create none",
+        "policy create none --no-compress",
         "policy create reserved --min-iops 200",
         "policy create limited --max-bandwidth 5MiB",
         "volume create quiet_db --size 64MiB",
