@@ -63,9 +63,11 @@ impl Cleaner {
         self.failure.is_none() && !(self.survivors.is_empty() && self.members.is_empty() && self.regions.is_empty())
     }
 
-    /// In a full pool, seals take the reserve one at a time (docs/design/space.md#the-device-reserve).
+    /// Parallel copies delay guests, so they begin only when one at a time is too slow. In a full pool, seals take the reserve one at a
+    /// time (docs/design/space.md#the-device-reserve).
     fn copies_max(&self, shared: &Shared) -> usize {
-        if self.is_under_pressure() && !shared.store.is_full() { COPIES_MAX } else { 1 }
+        let is_behind = self.is_urgent() || self.has_paced_pass;
+        if self.is_under_pressure() && is_behind && !shared.store.is_full() { COPIES_MAX } else { 1 }
     }
 
     /// The cold blocks of the next copy or pack, unless it has none or they are in memory.

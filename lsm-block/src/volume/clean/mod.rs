@@ -2,7 +2,7 @@
 //! so that the next checkpoint frees them.
 //!
 //! One pass runs at a time: it asks how much space the pool needs, chooses victims, surveys them, and copies the live blocks into
-//! new segments, on other workers. Under pressure it writes several copies at once, and [paces](pace) the guests' writes
+//! new segments, on other workers. Under pressure it [paces](pace) the guests' writes, and then writes several copies at once
 //! (docs/design/space.md#pressure). No copy is written while a checkpoint is in progress, because the checkpoint would decide the name of
 //! the copy without listing it.
 //!
@@ -122,6 +122,8 @@ pub(super) struct Cleaner {
     copying: BTreeSet<SegmentName>,
     /// Tells them that a checkpoint waits.
     is_checkpoint_waiting: Arc<AtomicBool>,
+    /// A write was delayed since the pass began.
+    has_paced_pass: bool,
     /// Why the pass is aborted when they have ended.
     failure: Option<String>,
     pace: Pace,
@@ -273,7 +275,7 @@ impl Cleaner {
     pub(super) fn note_written(&mut self, cx: &Context, written_bytes: u64) {
         let delay = self.pace.delay(written_bytes, || cx.shared.env.now());
         let Some(delay) = delay.filter(|_| !self.delays_writes) else { return };
-        (self.delays_writes, self.has_delayed_writes) = (true, true);
+        (self.delays_writes, self.has_delayed_writes, self.has_paced_pass) = (true, true, true);
         count(&cx.shared.counters.paced_micros, delay.as_micros() as u64);
         cx.after(delay, Event::Clean(CleanEvent::WritesResume));
         if !cx.shared.is_paced.load(Ordering::Relaxed) {
@@ -635,7 +637,7 @@ impl Cleaner {
     fn end_pass(&mut self, volume: &mut Handles, is_complete: bool) {
         let (victims, copied_bytes) = (std::mem::take(&mut self.victims), std::mem::take(&mut self.copied_bytes));
         (self.survivors, self.members, self.is_partial, self.stage) = (Vec::new(), Vec::new(), false, Stage::Idle);
-        (self.prefetched, self.failure) = (None, None);
+        (self.prefetched, self.failure, self.has_paced_pass) = (None, None, false);
         self.pass += 1;
         self.judge_sample(&volume.cx.shared, Some(copied_bytes).filter(|_| is_complete && !victims.is_empty()));
         let has_rewritten = victims.is_empty() && copied_bytes > 0;
