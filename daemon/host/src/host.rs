@@ -2,8 +2,10 @@
 //! them, and starts and stops their tasks (docs/design/hosts.md). [`crate::join`] describes the directory.
 
 pub(crate) mod problems;
+pub(crate) mod services;
 mod stop;
 
+use self::services::{admitter, services};
 use crate::embedded::{EmbeddedNode, EmbeddedNodes};
 use crate::join::Admitter;
 use crate::join::identity::Identity;
@@ -11,10 +13,9 @@ use crate::leader::{Leader, LeaderState};
 use crate::membership::detection::{Beats, Heard};
 use crate::membership::garbage::WhileUnmet;
 use crate::membership::new_addresses::NewAddresses;
-use crate::membership::{Membership, Scrub, detection, gate};
+use crate::membership::{Membership, detection, gate};
 pub use crate::parts::HostOptions;
 use crate::parts::Parts;
-use crate::recover::fence::FenceService;
 use crate::restart::{RestartCheck, Running};
 use crate::settings::Settings;
 use crate::settings::devices::SettingsFile;
@@ -27,18 +28,16 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_admin::cluster::SelectVolume;
-use xsan_admin::disks::{AddDisk, ScanDisks};
 use xsan_audit::{AuditLog, Logs, Stored};
-use xsan_cluster::budget::SpaceBudget;
 use xsan_cluster::connectivity::LinkProber;
-use xsan_cluster::connectivity::links::{Links, MetaService, Neighbours};
+use xsan_cluster::connectivity::links::{Links, Neighbours};
 use xsan_cluster::events::{Events, News};
 use xsan_cluster::maps::answers;
-use xsan_cluster::member::{PartialReport, Report};
+use xsan_cluster::member::PartialReport;
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{Facts, NodeReport, Reports, StartReport};
-use xsan_cluster::rpc::{Handlers, Operation};
-use xsan_cluster::shutdown::{Gate, Shutdown};
+use xsan_cluster::rpc::Operation;
+use xsan_cluster::shutdown::Gate;
 use xsan_cluster::{ClusterError, Done, Member};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
@@ -46,21 +45,19 @@ use xsan_node::Node;
 use xsan_notify::Notifier;
 use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
-use xsan_serving::departure::Departure;
 use xsan_serving::pools::Pools;
-use xsan_serving::protocol::Reply;
 use xsan_serving::volumes::BudgetRequest;
 use xsan_serving::{Serving, VolumeManager};
 use xsan_storage::follow::Follower;
 use xsan_storage::handle::NodeHandle;
 use xsan_storage::memory::HostMemory;
-use xsan_storage::metadata_copy::{CopiedConsensus, Copies, CopyBarrier};
+use xsan_storage::metadata_copy::{CopiedConsensus, Copies};
 use xsan_storage::scrub::Scrubber;
 use xsan_storage::{Devices, scrub};
 use xsan_telemetry::Telemetry;
 use xsan_types::{DeviceId, NodeId};
 use xsan_wire::node::NodeApi;
-use xsan_wire::{Endpoint, Server, ServiceId, Services};
+use xsan_wire::{Endpoint, Server};
 
 /// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
 const CARE_SINCE: u16 = 5;
@@ -793,86 +790,6 @@ fn publisher(member: &Member, events: &Arc<Events>) -> impl Fn(News) + Send + Sy
         }
         events.add(member.env.wall_millis(), news);
     }
-}
-
-/// The handlers of [`ServiceId::MEMBERSHIP`].
-pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving: &Arc<Serving>) -> Handlers {
-    let (mut handlers, host) = (Handlers::default(), Arc::new(Weak::clone(host)));
-    membership.register(&mut handlers);
-    serving.register(&mut handlers);
-    handlers.on(&host, |host, _, Report| async move { Some(host.upgrade()?.report().await) });
-    handlers.on(&host, |host, _, PartialReport(volumes)| async move {
-        Some(host.upgrade()?.report_on(Some(&volumes)).await)
-    });
-    handlers.on(&host, |host, _, CopyBarrier(position)| async move {
-        Some(host.upgrade()?.copies.any_holds(position).await)
-    });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.serve(request).await });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.find_guest(request).await });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.snapshot_guest(request).await });
-    handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {
-        Some(host.upgrade()?.telemetry.serve(&request))
-    });
-    handlers.on(&host, |host, _, request| async move { host.upgrade()?.logs.audit.serve(request).await });
-    handlers.on(&host, |host, _, request: xsan_telemetry::ObjectHistory| async move {
-        Some(host.upgrade()?.telemetry.serve_object(&request))
-    });
-    handlers.on(&host, |host, _, request: ScanDisks| async move { Some(request.serve(&*host.upgrade()?).await) });
-    handlers.on(&host, |host, _, request: AddDisk| async move { request.serve(host.upgrade()?).await });
-    handlers.on(serving, |serving, _, request: Departure| async move { request.serve(&serving).await });
-    handlers.on(&host, |host, _, request: Shutdown| async move {
-        host.upgrade().map(|host| host.shutdown.serve(host.env().now(), request))
-    });
-    handlers.on(&host, |host, _, Scrub| async move {
-        host.upgrade()?.scrubber.hurry();
-        Some(Reply::Done)
-    });
-    handlers.on(&host, |host, _, request: SpaceBudget| async move {
-        let host = host.upgrade()?;
-        leader::space::answer(&*host, &host.member, request).await
-    });
-    let volumes = serving.volumes().clone();
-    handlers.on_message(Operation::Reclaim, move |_, reclaim| volumes.reclaim(reclaim));
-    let volumes = serving.volumes().clone();
-    handlers.on_message(Operation::RestoreStandIns, move |_, restore| volumes.restore_stand_ins(restore));
-    problems::add_handlers(&mut handlers, &host);
-    handlers.on_message(Operation::News, move |_, news: News| {
-        host.upgrade().inspect(|host| host.events.add(host.env().wall_millis(), news));
-    });
-    handlers
-}
-
-fn admitter(host: &Weak<Host>, member: &Member, devices: &Arc<Devices>) -> Admitter {
-    let host = Weak::clone(host);
-    let facts = move || -> BoxFuture<'static, Option<Facts>> {
-        let host = host.upgrade();
-        Box::pin(async move { Some(host?.facts().await) })
-    };
-    Admitter { member: member.clone(), devices: Arc::clone(devices), facts: Arc::new(facts) }
-}
-
-fn services(
-    host: &Weak<Host>,
-    membership: &Arc<Membership>,
-    serving: &Arc<Serving>,
-    devices: &Arc<Devices>,
-    prober: &Arc<LinkProber>,
-    storage: Arc<dyn NodeApi>,
-) -> Services {
-    let consensus = Arc::clone(&membership.member.consensus);
-    let join = FenceService { consensus: Arc::clone(&consensus), others: admitter(host, &membership.member, devices) };
-    // A node that this replica has not heard of yet has a certificate all the same.
-    let admission =
-        move |node: NodeId| consensus.view().nodes.get(&node).is_none_or(|node| node.state != NodeState::Removed);
-    let links = Arc::clone(&membership.links);
-    Services::new()
-        .with_tunnels(move |node| links.connector(node))
-        .with_node(storage)
-        .with(ServiceId::META, Arc::new(MetaService(Arc::clone(&membership.links))))
-        .with(ServiceId::PROBE, Arc::<LinkProber>::clone(prober))
-        .with(ServiceId::MEMBERSHIP, Arc::new(handlers(host, membership, serving)))
-        .with_join(Arc::new(join))
-        .with_admission(Arc::new(admission))
 }
 
 /// Applies each change of the metadata to this host.

@@ -90,7 +90,7 @@ pub(crate) mod membership {
 
     impl MembershipService {
         fn handlers(&self) -> Option<impl Service> {
-            self.0.upgrade().map(|host| crate::host::handlers(&self.0, &host.membership, host.serving()))
+            self.0.upgrade().map(|host| crate::host::services::handlers(&self.0, &host.membership, host.serving()))
         }
     }
 
