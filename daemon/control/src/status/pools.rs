@@ -22,9 +22,15 @@ pub(super) fn growth(facts: &Facts, pool: &raft_meta::Pool) -> Option<Growth> {
 /// A pool is full if it refuses a write of this size.
 const LARGE_WRITE_BYTES: u64 = 4 << 20;
 
+/// Whether needed data certainly leaves no free space. The margin above the usable bytes may still admit small writes.
+fn is_used_up(Room { usable_bytes, budget, .. }: &Room) -> bool {
+    let refuses = budget.fit(LARGE_WRITE_BYTES.min(usable_bytes / 50)) == Fit::Full;
+    *usable_bytes > 0 && (refuses || budget.least_bytes >= *usable_bytes)
+}
+
 /// Whether needed data has reached the limit, or new data fits into no placement group and cleaning is known not to help.
 fn is_full(facts: &Facts, pool: &raft_meta::Pool, room: &Room) -> bool {
-    if room.usable_bytes > 0 && room.budget.fit(LARGE_WRITE_BYTES.min(room.usable_bytes / 50)) == Fit::Full {
+    if is_used_up(room) {
         return true;
     }
     // During an outage, stand-ins may yet give way.
@@ -225,20 +231,37 @@ fn pool_state(
 mod tests {
     use super::*;
 
-    /// The reported fill of a pool, from percentages of its usable space.
-    fn fill(taken: u64, needed: u64, garbage: u64) -> u64 {
-        let room = Room {
+    fn room(usable_bytes: u64, free_bytes: u64) -> Room {
+        Room {
             raw_bytes: 0,
             reserved_bytes: 0,
-            usable_bytes: 100,
-            free_bytes: 100 - taken,
+            usable_bytes,
+            free_bytes,
             keeps_garbage: false,
             all_answer: true,
             volumes: None,
             budget: <_>::default(),
             are_devices_full: false,
+        }
+    }
+
+    /// The reported fill of a pool, from percentages of its usable space.
+    fn fill(taken: u64, needed: u64, garbage: u64) -> u64 {
+        lasting_bytes(&room(100, 100 - taken), needed, garbage)
+    }
+
+    #[test]
+    fn a_pool_without_free_space_is_full_although_its_margin_admits_small_writes() {
+        let is_full = |least: u64, most: u64| {
+            let budget = xsan_cluster::budget::Budget {
+                limit_bytes: 1010 << 30,
+                least_bytes: least << 30,
+                most_bytes: most << 30,
+            };
+            is_used_up(&Room { budget, ..room(1000 << 30, 0) })
         };
-        lasting_bytes(&room, needed, garbage)
+        assert!(is_full(1000, 1000));
+        assert!(!is_full(900, 1000), "a recount may find garbage");
     }
 
     #[test]
