@@ -185,6 +185,9 @@ async fn catch_up(admin: Admin, mut request: Request, next: Next) -> Response {
     if !is_change {
         let mut response = next.run(request).await;
         if is_stale {
+            if let Some(error) = response.extensions().get::<ApiError>().filter(|error| error.kind == "not_found") {
+                response = response::error(ApiError { retry: true, ..error.clone() });
+            }
             response.headers_mut().insert(STALE_HEADER, HeaderValue::from_static("no-quorum"));
         }
         return response;

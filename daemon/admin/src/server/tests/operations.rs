@@ -23,6 +23,19 @@ async fn every_read_without_quorum_is_marked_as_stale() {
     }
 }
 
+#[tokio::test]
+async fn only_a_quorum_says_for_good_that_something_does_not_exist() {
+    let (host, anonymous) = Host::start();
+    let client = anonymous.with_token(&host.token("a", Role::Viewer, host.env.wall_millis()).await);
+    for has_quorum in [true, false] {
+        let Err(ClientError::Refused(error)) = client.get::<serde_json::Value>("/v1/volumes/missing").await else {
+            panic!("refused")
+        };
+        assert_eq!((error.kind.as_str(), error.retry), ("not_found", !has_quorum));
+        *host.quorum.lock().expect("locked") = None;
+    }
+}
+
 /// A host that applies commands at once. The leader always wins a race: it marks a joining node as up right after a refusal,
 /// and deletes a volume first.
 struct Racing(Arc<Host>);
