@@ -190,7 +190,7 @@ fn a_tenant_finds_only_its_own_backups_in_a_shared_repository() {
     tenant(&restore, 0);
     assert!(!tenant(&restore, 5).stderr.contains("exists_with_other_parameters"));
     assert!(tenant("job backup acme_db --to nas", 2).stderr.contains("quota_exceeded"));
-    tenant("grant add acme_again --local", 0);
+    assert!(tenant("grant add acme_again --local", 0).stderr.contains("admits the hosts of other tenants"));
     tenant("volume delete acme_again --yes", 0);
     tenant("volume restore acme_again", 0);
 }

@@ -236,7 +236,7 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
             vec![it.name.clone(), it.kind.in_text().to_owned(), it.destination.clone(), it.sends_in_text(), last]
         };
         let header = ["target", "kind", "destination", "sends", "last incident message"];
-        output::list(Output::Text, &targets, "no targets, so nobody is told of a failure", &header, &[], row);
+        output::list(Output::Text, &targets, "no targets: failures send no notifications", &header, &[], row);
         for (name, failure) in targets.iter().filter_map(|it| Some((&it.name, it.failure.as_ref()?))) {
             line!("target {name} is failing: {failure}");
         }

@@ -76,7 +76,7 @@ async fn grant_form(cx: &Context) -> Result<(Markup, Grant), ClientError> {
         @if who == "network:" { (Input::required("value", "Network", "For example 10.0.5.0/24, or one address.").render(&cx.fields)) }
         @if who == "socket:" { (Input::required("value", "User", "The volume gets its own socket, which belongs to this user.").render(&cx.fields)) }
         (checkbox(&cx.fields, "read-only", "Refuse writes"))
-        p.muted { "To admit a machine by its certificate, " a href="/actions/create-client" { "create a client" } " first." }
+        p.muted { "A grant for a network or for local clients admits all tenants there. To admit a machine by its certificate, " a href="/actions/create-client" { "create a client" } " first." }
     };
     let value = if who.ends_with(':') { cx.fields.text("value") } else { "" };
     Ok((form, Grant { grantee: parse(&format!("{who}{value}"))?, read_only: cx.fields.is_set("read-only") }))

@@ -134,6 +134,15 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
                     "warning: this grant was read-only; to restore that, repeat the command with --read-only",
                 );
             }
+            if matches!(grant.grantee, Grantee::Network { .. } | Grantee::Local)
+                && let Some((tenant, _)) = volume.split_once('_')
+                && client.get::<xsan_api::TenantInfo>(&route!("/v1/tenants/{}", tenant)).await.is_ok()
+            {
+                output::remark(&format!(
+                    "warning: this also admits the hosts of other tenants there; to admit only tenant {tenant}, grant the \
+                     volume with --client instead"
+                ));
+            }
             if let Grantee::Socket { user } = &grant.grantee
                 && let Err(error) = xsan_api::user_id(user)
             {
