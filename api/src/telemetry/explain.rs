@@ -201,7 +201,8 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
             Some(format!("above its reservation of {iops} IOPS, the volume is throttled like all others"))
         }
         (None, _, true) => {
-            Some("the volume is throttled to meet the reservations of other volumes; see `xsan policy list`".to_owned())
+            Some("the volume is throttled to meet the reservations of other volumes (see `xsan policy list`), or because its \
+                  tenant's load delays other guests".to_owned())
         }
         _ => None,
     });

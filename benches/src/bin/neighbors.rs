@@ -15,16 +15,18 @@ use xsan_benches::servers::{Layout, Xsan};
 
 const DISK_BYTES: u64 = 1 << 30;
 const GUEST: &str = "--rw=randrw --bs=4k --iodepth=1 --rate_iops=100 --time_based";
-const FLOOD: &str = "--rw=randwrite --bs=1m --iodepth=32 --time_based";
+const LARGE: &str = "--rw=randwrite --bs=1m --iodepth=32 --time_based";
+const SMALL: &str = "--rw=randwrite --bs=4k --iodepth=32 --time_based";
 const FLOOD_VOLUMES: usize = 8;
 /// The flood begins so long before the guest, and ends as much later.
 const MARGIN_SECONDS: u64 = 1;
 
-/// The name of each case, and the policies of the guest and of the flood.
-const CASES: [(&str, &str, &str); 3] = [
-    ("No policies", "none", "none"),
-    ("The guest has a reservation of 200 IOPS", "reserved", "none"),
-    ("Each flooded volume is limited to 5 MiB/s", "none", "limited"),
+/// The name of each case, the value of `tenant-isolation`, and the flood.
+const CASES: [(&str, &str, &str); 4] = [
+    ("1 MiB, without isolation", "off", LARGE),
+    ("4 KiB, without isolation", "off", SMALL),
+    ("1 MiB", "normal", LARGE),
+    ("4 KiB", "normal", SMALL),
 ];
 
 /// Measure the p99 latency of a light guest beside a tenant that floods eight volumes on the same host.
@@ -33,7 +35,7 @@ struct Options {
     #[command(flatten)]
     layout: Layout,
     /// Duration of each measurement.
-    #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 15, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// Number of rounds.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..))]
@@ -48,10 +50,6 @@ fn measure(options: &Options) -> Result<()> {
         "grant default deny --yes",
         "tenant create quiet --quota 1GiB",
         "tenant create loud --quota 1GiB",
-        "policy reservable 1000",
-        "policy create none --no-compress",
-        "policy create reserved --min-iops 200",
-        "policy create limited --max-bandwidth 5MiB",
         "volume create quiet_db --size 64MiB",
     ];
     let volumes = floods.iter().map(|name| format!("volume create {name} --size 64MiB"));
@@ -60,12 +58,11 @@ fn measure(options: &Options) -> Result<()> {
     fio(&guest, "--rw=write --bs=1m --end_fsync=1")?;
     let p99_ms = || fio(&guest, &format!("{GUEST} --runtime={}", options.seconds)).map(|done| done.p99_ms);
 
-    println!("| Case | Alone, ms | Beside the flood, ms | Ratio | Flood, MiB/s |\n|---|--:|--:|--:|--:|");
-    for (case, of_guest, of_flood) in CASES {
-        xsan.run(&format!("volume set quiet_db --policy {of_guest}"))?;
-        floods.iter().try_for_each(|name| xsan.run(&format!("volume set {name} --policy {of_flood}")).map(drop))?;
+    println!("| Flood | Alone, ms | Beside the flood, ms | Ratio | Flood, writes/s |\n|---|--:|--:|--:|--:|");
+    for (case, isolation, load) in CASES {
+        xsan.run(&format!("option set pool default tenant-isolation={isolation}"))?;
         let round = |_| -> Result<[f64; 4]> {
-            let (alone, job) = (p99_ms()?, format!("{FLOOD} --runtime={}", options.seconds + 2 * MARGIN_SECONDS));
+            let (alone, job) = (p99_ms()?, format!("{load} --runtime={}", options.seconds + 2 * MARGIN_SECONDS));
             std::thread::scope(|scope| {
                 let flooding = scope.spawn(|| fio(&flood, &job).map_err(|error| error.to_string()));
                 process::pause(Duration::from_secs(MARGIN_SECONDS))?;

@@ -105,7 +105,7 @@ pub fn check(before: &MetaState, after: &MetaState) -> Result<(), ClusterError> 
 
 /// Reports the grants that cross the boundary without a confirmation: those of earlier releases, and of adopted objects.
 pub(crate) fn problem(view: &MetaState) -> Option<Problem> {
-    let clients = tenants::exist(view).then(|| Names::of(view).ok())??;
+    let clients = view.has_tenants().then(|| Names::of(view).ok())??;
     let first_intruder = |(name, id): (&'_ raft_meta::Name, &VolumeId)| {
         intruders(view, &clients, *id).first().map(|client| (name.to_string(), *client))
     };

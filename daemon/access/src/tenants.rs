@@ -106,13 +106,6 @@ impl Tenant {
     }
 }
 
-/// Whether there is any tenant.
-#[must_use]
-#[doc(hidden)]
-pub fn exist(view: &MetaState) -> bool {
-    view.records::<Tenant>(None).next().is_some()
-}
-
 /// Refuses a change that adds to the metadata of a tenant beyond its share. Every host keeps all metadata in memory.
 ///
 /// # Errors
@@ -158,8 +151,7 @@ pub fn unknown(name: &str) -> ClusterError {
 /// The name of the tenant that owns the volume or the client with this name.
 #[must_use]
 pub fn owner<'a>(view: &MetaState, name: &'a str) -> Option<&'a str> {
-    let (tenant, _) = name.split_once('_')?;
-    (view.record::<Tenant>(None, tenant) != Ok(None)).then_some(tenant)
+    view.tenant_of(name)
 }
 
 /// A new tenant without a quota or a pool. The caller stores it.

@@ -108,7 +108,7 @@ async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) 
 
 async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Answer<Done> {
     let changed = transact(&*admin.cluster, |view, changes| {
-        if request.default == DefaultAccess::Allow && xsan_access::tenants::exist(view) {
+        if request.default == DefaultAccess::Allow && view.has_tenants() {
             return invalid(
                 "the default must stay deny while there are tenants, whose clients could open other volumes",
             );

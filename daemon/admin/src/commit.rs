@@ -201,7 +201,7 @@ async fn propose(
 /// Checks the result of a command, so that no way to give a right or to add metadata is missed (docs/design/security.md#tenants).
 fn check_tenants(view: &MetaState, command: &Command) -> Result<(), ClusterError> {
     // A command that cannot be applied gets its error from the metadata.
-    let Some(Ok(after)) = tenants::exist(view).then(|| preview(view, command)) else { return Ok(()) };
+    let Some(Ok(after)) = view.has_tenants().then(|| preview(view, command)) else { return Ok(()) };
     Conditions::current().quota.iter().try_for_each(|quota| tenants::check_metadata(quota, view, &after))?;
     boundary::check(view, &after)
 }

@@ -158,7 +158,7 @@ impl Told {
         add("xsan_volume_write_duration_seconds", help, Value::Histogram(writes));
         let help = "Time that requests were throttled by the volume's limits, summed over requests.";
         add("xsan_volume_held_seconds_total", help, Value::Counter(told.latency_us.held / 1_000_000));
-        let help = "Time that requests were throttled for other volumes' reservations, summed over requests.";
+        let help = "Time that requests were throttled for reservations or tenant isolation, summed over requests.";
         add("xsan_volume_gave_way_seconds_total", help, Value::Counter(told.latency_us.gave_way / 1_000_000));
         let engine = &told.engine;
         add("xsan_volume_read_bytes_total", "Bytes read by guests.", Value::Counter(engine.read_bytes));

@@ -13,6 +13,6 @@ impl Cursor {
     /// call or something else has changed.
     pub fn advance(&mut self, view: &MetaState) -> Option<BTreeSet<VolumeId>> {
         let before = self.0.replace(view.clone())?;
-        view.same_cluster(&before).then(|| view.changed_volumes(&before))
+        (view.same_cluster(&before) && view.same_tenants(&before)).then(|| view.changed_volumes(&before))
     }
 }

@@ -60,6 +60,7 @@ pub enum Operation {
     Problems = 69,
     Notified = 70,
     Deliver = 71,
+    Ceiling = 72,
     Departure = 80,
     Shutdown = 81,
 }

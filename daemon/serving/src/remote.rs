@@ -44,7 +44,9 @@ pub async fn read(volumes: &VolumeManager, read: Read) -> Option<Vec<u8>> {
     if let Some(admitted) = attached.admit(read.length.into()) {
         admitted.await;
     }
-    let pieces = match attached.volume.read(read.offset, u64::from(read.length)).await {
+    let in_flight = attached.qos.begin(read.length.into());
+    let pieces = attached.volume.read(read.offset, u64::from(read.length));
+    let pieces = match crate::export::cold::read(&attached, pieces, in_flight).await {
         Ok(pieces) => pieces,
         Err(error) if error_of(&error) == ExportError::Moved || error.kind() == ErrorKind::Unavailable => return None,
         Err(_) => return Some(Vec::new()),

@@ -514,6 +514,12 @@ impl Volume {
         self.shared.bands.store(true, Ordering::Relaxed);
     }
 
+    /// Uses the hot stream however full the pool is. For the simulator, whose devices are too small to be nearly full for long.
+    #[doc(hidden)]
+    pub fn always_separate_lifetimes(&self) {
+        self.shared.always_separates_lifetimes.store(true, Ordering::Relaxed);
+    }
+
     /// Garbage in pinned segments may be reclaimed from now on (docs/design/space.md#packs). Every host must be able to read packs.
     pub fn allow_packing(&self) {
         let index = &self.shared.index;

@@ -342,6 +342,8 @@ pub(super) struct Shared {
     is_settled: AtomicBool,
     /// Whether the pool was under pressure, or close to it, when the cleaner last asked.
     pub is_nearly_full: AtomicBool,
+    /// See [`super::Volume::always_separate_lifetimes`].
+    pub always_separates_lifetimes: AtomicBool,
     /// See [`VolumeStatus::is_paced`].
     pub is_paced: AtomicBool,
     /// See [`VolumeStatus::is_stuck`].
@@ -458,6 +460,7 @@ impl Shared {
             told: AtomicU64::new(0),
             shortage: Mutex::default(),
             is_nearly_full: AtomicBool::new(false),
+            always_separates_lifetimes: AtomicBool::new(false),
             is_paced: AtomicBool::new(false),
             is_stuck: AtomicBool::new(false),
             sampled_bytes: AtomicU64::new(0),

@@ -77,4 +77,7 @@ options! {
     SPACE_RESERVATION = 19, "space-reservation", Volume, Percent { max: 400 }, None, SPACE_SINCE;
     /// Space reserved for each volume and its snapshots, as a percentage of the volume's size.
     POLICY_SPACE_RESERVATION = 20, "space-reservation", Policy, Percent { max: 400 }, Some(0), SPACE_SINCE;
+    /// Throttle the busiest tenants, in all pools, while the light guests of this pool are slower than usual. With
+    /// normal, latencies of up to 3 ms are tolerated.
+    TENANT_ISOLATION = 21, "tenant-isolation", Pool, Choice(&["off", "normal", "strict"]), Some(1), SPACE_SINCE;
 }

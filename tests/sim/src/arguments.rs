@@ -36,6 +36,7 @@ For the default mode and --daemons:
   --full           Run only pools that fill up
   --snapshots      Also create snapshots, and clones or backups
   --homes          Also move volumes between pools
+  --hot            Write the hot stream however full the pools are
   --compress       Also switch compression on and off
   --encrypt        Also encrypt all volumes, from the start or online
   --idle           Run only seeds with idle volumes (not with --daemons)
@@ -179,6 +180,7 @@ impl Arguments {
             "--full" => self.full = true,
             "--snapshots" => self.options.snapshots = true,
             "--homes" => self.options.homes = true,
+            "--hot" => self.options.hot = true,
             "--compress" => self.options.compress = true,
             "--encrypt" => self.options.encrypt = true,
             "--idle" => self.idle = true,
@@ -211,8 +213,10 @@ impl Arguments {
         let fixed = |mode: &str, options: &str| (mode.to_owned(), format!("{mode} {options}"));
         let canary = self.options.canary;
         match self.mode {
-            Mode::Storage if self.seed.is_some() => search("the default mode", &format!("{WORK} --faults --canary")),
-            Mode::Storage => search("the default mode", &format!("{WORK} --faults --full --idle")),
+            Mode::Storage if self.seed.is_some() => {
+                search("the default mode", &format!("{WORK} --hot --faults --canary"))
+            }
+            Mode::Storage => search("the default mode", &format!("{WORK} --hot --faults --full --idle")),
             Mode::Daemons if self.seed.is_some() && canary.is_beyond() => {
                 search("this canary", "--daemons --canary --faults --beyond")
             }
@@ -244,13 +248,14 @@ impl Arguments {
 
     /// The options that repeat one seed.
     pub fn replay(&self, seed: u64, faults: u64) -> String {
-        let Options { beyond, snapshots, homes, compress, encrypt, canary, .. } = self.options;
+        let Options { beyond, snapshots, homes, compress, encrypt, hot, canary, .. } = self.options;
         let work = [
             (beyond, "beyond"),
             (snapshots, "snapshots"),
             (homes, "homes"),
             (compress, "compress"),
             (encrypt, "encrypt"),
+            (hot, "hot"),
         ];
         let mut words = match self.mode {
             Mode::Daemons if canary == Canary::Off => format!(" --daemons --features {}", self.features(seed)),

@@ -33,6 +33,9 @@ const HEALING_PAUSE: Duration = Duration::from_millis(50);
 /// (P8).
 pub fn start(world: &Arc<World>, gateway: &Arc<Gateway>, volume: &Arc<TestVolume>) {
     let reads_only = Dice::new(gateway.env.random()).chance(350);
+    if let Some(attached) = gateway.volume(volume.id).filter(|_| world.is_hot) {
+        attached.volume.always_separate_lifetimes();
+    }
     for _ in 0..volume.shape.guests {
         volume.guests.fetch_add(1, Ordering::Relaxed);
         let guest = Guest {

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use xsan_sim::arguments::number;
 use xsan_sim::daemons::hardware::{
-    Cache, DiskProfile, ImageStore, Job, Row, Selection, Variant, compare_classes, compare_write_paths, measure,
+    Cache, DiskProfile, ImageStore, Job, Row, Selection, Variant, compare_classes, compare_isolation,
+    compare_write_paths, measure,
 };
 
 pub const HELP: &str = "\
@@ -20,6 +21,7 @@ xsan-sim --hardware: measure background jobs on modelled disks and links. A LIST
   --variant LIST   Of the first five jobs: quiet, guests, twice (default: all)
   --write-paths    Instead of jobs, compare the rates of writes with each write path turned off
   --classes        Instead of jobs, compare hard disks with two SSDs per host for journals to each kind alone
+  --tenants        Instead of jobs, measure a light guest beside a flood, with and without tenant isolation
   --gbe N          The speed of the links in Gbit/s (default: 25)
   --rate N         The rate of the disks in MB/s, instead of that of their profile
   --cache MODE     write-back or write-through (default: write-back for hard disks only)
@@ -40,6 +42,7 @@ struct Arguments {
     images: ImageDirectory,
     write_paths: bool,
     classes: bool,
+    tenants: bool,
     explain: bool,
     json: bool,
     check: bool,
@@ -108,6 +111,7 @@ fn parse() -> Result<Arguments, String> {
             "--logs" => show_logs(),
             "--write-paths" => arguments.write_paths = true,
             "--classes" => arguments.classes = true,
+            "--tenants" => arguments.tenants = true,
             "--explain" => arguments.explain = true,
             "--limit" => {
                 let text = words.next().unwrap_or_default();
@@ -142,7 +146,7 @@ fn print_rows<R: Display + Serialize, E: Display>(
 }
 
 pub fn run() -> ExitCode {
-    let Arguments { selection, images, write_paths, classes, explain, json, check, limits } = match parse() {
+    let Arguments { selection, images, write_paths, classes, tenants, explain, json, check, limits } = match parse() {
         Ok(arguments) => arguments,
         Err(message) => {
             eprintln!("{message}");
@@ -157,6 +161,9 @@ pub fn run() -> ExitCode {
     }
     if classes {
         return print_rows(&selection, json, |report| compare_classes(&selection, report));
+    }
+    if tenants {
+        return print_rows(&selection, json, |report| compare_isolation(&selection, report));
     }
     let mut rows = Vec::new();
     measure(&selection, &images, |row| {

@@ -32,6 +32,8 @@ pub struct Options {
     pub compress: bool,
     /// Encrypt all volumes.
     pub encrypt: bool,
+    /// Write the hot stream however full the pools are.
+    pub hot: bool,
     /// Tell the story on standard error as it happens.
     pub print: bool,
 }
@@ -58,6 +60,7 @@ impl Default for Options {
             homes: false,
             compress: false,
             encrypt: false,
+            hot: false,
             print: false,
         }
     }

@@ -186,6 +186,8 @@ pub struct World {
     pub canary: Canary,
     /// Snapshots are made as well.
     pub has_snapshots: bool,
+    /// See [`Options::hot`].
+    pub is_hot: bool,
     /// `None`: nothing is encrypted.
     pub keys: Option<Arc<SimKeys>>,
     /// Nodes take orders. Else owners rebuild alone, as in `xsan dev` and beside older hosts.
@@ -262,6 +264,7 @@ impl World {
             meta,
             env,
             has_snapshots: options.has_snapshots() && !beyond,
+            is_hot: options.hot,
             keys: options.encrypt.then(|| SimKeys::new(dice.clone())),
             has_helpers,
             shape,

@@ -13,6 +13,7 @@ const SMALL: Options = Options {
     homes: false,
     compress: false,
     encrypt: false,
+    hot: false,
     print: false,
 };
 
@@ -84,6 +85,24 @@ fn compressed_data_holds_whatever_happens() {
         Err(failure) => panic!("{failure}\nagain: cargo xtask sim --compress --snapshots --seed {seed:#x} --faults 4"),
     };
     assert!((400..406).any(|seed| run(seed) > 0), "nothing was compressed");
+}
+
+#[test]
+fn data_in_the_hot_stream_holds_whatever_happens() {
+    let run = |seed| match simulate(seed, Options { hot: true, ..SMALL }) {
+        Ok(report) => report.hot,
+        Err(failure) => panic!("{failure}\nagain: cargo xtask sim --hot --seed {seed:#x} --faults 4"),
+    };
+    assert!((400..410).any(|seed| run(seed) > 0), "nothing was hot");
+}
+
+#[test]
+fn under_strict_isolation_a_flood_from_another_host_at_most_triples_the_latency_of_a_light_guest() {
+    use xsan_sim::daemons::hardware::{DiskProfile, LinkProfile, Selection, measure_isolation};
+    let selection = Selection { disks: 4, link: LinkProfile { gigabits: 10 }, ..Selection::default() };
+    let row = measure_isolation(&selection, DiskProfile::SSD, false, &["strict", "off"])
+        .unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(row.modes["off"].0 > 3.0 * row.quiet_ms && row.modes["strict"].0 <= 3.0 * row.quiet_ms, "{row}");
 }
 
 #[test]

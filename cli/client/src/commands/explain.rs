@@ -45,7 +45,7 @@ fn print(found: &Explanation) {
         output::put(&format!("policy limits added {} per request", in_words(found.held_us)));
     }
     if found.gave_way_us > 0 {
-        output::put(&format!("throttling for reservations added {} per request", in_words(found.gave_way_us)));
+        output::put(&format!("throttling for other guests added {} per request", in_words(found.gave_way_us)));
     }
     let row = |device: &DeviceLatency| {
         let times = [device.read_us, device.write_us, device.flush_us].map(in_words);

@@ -15,10 +15,11 @@ use xsan_types::BLOCK_BYTES;
 const STALLED_AFTER: Duration = Duration::from_millis(250);
 
 /// Waits for a read. A stalled one stops counting as in flight, because reservations would throttle other requests for it.
-pub(super) async fn read<T>(attached: &Attached, mut read: BoxFuture<'static, T>, in_flight: InFlight) -> T {
+pub(crate) async fn read<T>(attached: &Attached, mut read: BoxFuture<'static, T>, mut in_flight: InFlight) -> T {
     if !attached.may_read_cold_data() {
         return read.await;
     }
+    in_flight.ignore_latency();
     if let Some(done) = attached.env.timeout(STALLED_AFTER, &mut read).await {
         return done;
     }

@@ -1,6 +1,6 @@
 //! A volume as the gateway sees it.
 
-mod cold;
+pub(crate) mod cold;
 pub mod snapshot;
 
 use self::snapshot::{parts_of, snapshot_info};

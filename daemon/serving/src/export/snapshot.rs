@@ -54,6 +54,7 @@ impl VolumeManager {
             OpenError::Unavailable(error.to_string())
         })?;
         let (volumes, other, qos) = (self.clone(), Arc::default(), self.qos().add_volume());
+        qos.follow_snapshot(&view, volume);
         Ok(Arc::new(SnapshotExport { key, info, snapshot, volumes, volume, other, qos }))
     }
 }

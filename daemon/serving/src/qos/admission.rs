@@ -12,7 +12,7 @@ const SLACK: Duration = Duration::from_millis(2);
 /// A request counts as its size in these units, rounded up.
 const UNIT_BYTES: u64 = 16 << 10;
 
-fn units(bytes: u64) -> u64 {
+pub(super) fn units(bytes: u64) -> u64 {
     bytes.div_ceil(UNIT_BYTES)
 }
 
@@ -54,6 +54,11 @@ impl Admission {
             Some(account) => account.take(now, units(bytes)).map(|for_reserved| for_reserved.min(for_share)),
             None => Some(for_share),
         }
+    }
+
+    /// Admits a request if the reservation covers it.
+    pub(super) fn take_reserved(&mut self, now: Moment, bytes: u64) -> bool {
+        self.account.as_mut().is_some_and(|account| account.take(now, units(bytes)).is_none())
     }
 
     /// Counts a new request. Returns whether the volume has a reservation.

@@ -1,21 +1,27 @@
 //! Quality of service: rate limits ([`throttle`]), guest [`latency`], and reservations. While a volume lags behind its
 //! reservation, it exerts [`Pressure`], which throttles all other volumes on every host (docs/design/scheduling.md#iops-reservations).
+//! The `isolation` of tenants works similarly, by latency.
 //!
 //! Bound: one entry for each served volume, and one for each other node.
 
 mod account;
 mod admission;
+mod ceiling;
+mod isolation;
 pub mod latency;
 mod pressure;
 pub mod throttle;
+mod usage;
 
 pub use self::account::Reservation;
 pub use self::pressure::Pressure;
 pub use xsan_api::MEASURED_DEPTH;
 
-use self::admission::{Admission, WAIT_MAX};
+use self::admission::{Admission, WAIT_MAX, units};
+use self::isolation::{Isolation, Member, Request};
 use self::pressure::Damper;
 use crate::lock;
+use raft_meta::MetaState;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -23,7 +29,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment};
-use xsan_types::NodeId;
+use xsan_types::{NodeId, VolumeId};
 
 /// How often the pressure is updated while it has a source.
 const UPDATE_EVERY: Duration = Duration::from_millis(10);
@@ -50,6 +56,7 @@ pub struct Qos {
     sources: Mutex<Sources>,
     publish: OnceLock<Box<dyn Fn(Pressure) + Send + Sync>>,
     totals: latency::Totals,
+    pub(crate) isolation: Arc<Isolation>,
 }
 
 impl Qos {
@@ -63,6 +70,7 @@ impl Qos {
             sources,
             publish: OnceLock::new(),
             totals: latency::Totals::default(),
+            isolation: Isolation::new(env),
         })
     }
 
@@ -92,6 +100,7 @@ impl Qos {
         Arc::new(VolumeQos {
             qos: Arc::clone(self),
             admission: Mutex::default(),
+            member: Mutex::default(),
             is_source: AtomicBool::new(false),
             answered: Notify::new(),
             throttled_micros: AtomicU64::new(0),
@@ -151,6 +160,7 @@ impl Qos {
 pub struct VolumeQos {
     qos: Arc<Qos>,
     admission: Mutex<Admission>,
+    member: Mutex<Option<Arc<Member>>>,
     /// Whether it is among the sources. Changes under the lock of `admission`.
     is_source: AtomicBool,
     answered: Notify,
@@ -162,6 +172,16 @@ impl VolumeQos {
     /// Sets its reservation.
     pub fn reserve(&self, reservation: Option<Reservation>) {
         lock(&self.admission).reserve(self.qos.env.now(), reservation);
+    }
+
+    /// Takes the tenant and the pool of a volume from the metadata.
+    pub(crate) fn follow_volume(&self, view: &MetaState, volume: VolumeId) {
+        *lock(&self.member) = self.qos.isolation.member(view, volume).map(Arc::new);
+    }
+
+    /// The same for one of its snapshots. Its latency does not count, because it may read from a cold tier.
+    pub(crate) fn follow_snapshot(&self, view: &MetaState, volume: VolumeId) {
+        *lock(&self.member) = self.qos.isolation.member(view, volume).map(|it| Arc::new(it.unprotected()));
     }
 
     /// Whether it recently got less than its reservation, although all other volumes were throttled.
@@ -180,6 +200,28 @@ impl VolumeQos {
     /// Waits until a request may begin; `None` if it may begin now.
     #[must_use]
     pub fn admit(self: &Arc<Self>, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        let Some(ceiling) = self.qos.isolation.ceiling() else { return self.admit_under_pressure(bytes) };
+        let now = self.qos.env.now();
+        if lock(&self.admission).take_reserved(now, bytes) {
+            return None;
+        }
+        let delay = lock(&self.member).as_ref().and_then(|member| member.delay(now, ceiling, units(bytes)));
+        let Some(delay) = delay else { return self.admit_under_pressure(bytes) };
+        let volume = Arc::clone(self);
+        Some(Box::pin(async move {
+            volume.qos.env.sleep(delay).await;
+            volume.count_throttled(delay);
+            if let Some(admitted) = volume.admit_under_pressure(bytes) {
+                admitted.await;
+            }
+        }))
+    }
+
+    fn count_throttled(&self, time: Duration) {
+        self.throttled_micros.fetch_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    fn admit_under_pressure(self: &Arc<Self>, bytes: u64) -> Option<BoxFuture<'static, ()>> {
         self.wait(bytes)?;
         let volume = Arc::clone(self);
         Some(Box::pin(async move {
@@ -191,8 +233,7 @@ impl VolumeQos {
                 // The pressure may fall meanwhile.
                 let _ = env.timeout(wait.min(UPDATE_EVERY), answered).await;
             }
-            let waited = u64::try_from(env.now().since(since).as_micros()).unwrap_or(u64::MAX);
-            volume.throttled_micros.fetch_add(waited, Ordering::Relaxed);
+            volume.count_throttled(env.now().since(since));
         }))
     }
 
@@ -212,7 +253,8 @@ impl VolumeQos {
         if is_new_source {
             self.qos.add_source(|sources| sources.volumes.push(Arc::downgrade(self)));
         }
-        InFlight { volume: Arc::clone(self), bytes, began }
+        let isolated = lock(&self.member).as_ref().map(|member| member.begin(began, units(bytes)));
+        InFlight { volume: Arc::clone(self), bytes, began, isolated }
     }
 
     /// The pressure that it exerts; `None` if it ceases to be a source until its next request.
@@ -231,13 +273,24 @@ pub struct InFlight {
     volume: Arc<VolumeQos>,
     bytes: u64,
     began: Moment,
+    isolated: Option<Request>,
+}
+
+impl InFlight {
+    /// Its latency says nothing about the load of the hosts.
+    pub(crate) fn ignore_latency(&mut self) {
+        self.isolated.iter_mut().for_each(Request::ignore_latency);
+    }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         let VolumeQos { qos, admission, answered, .. } = &*self.volume;
-        let pressure = qos.pressure();
-        lock(admission).end(qos.env.now(), pressure, self.bytes, self.began);
+        let (pressure, now) = (qos.pressure(), qos.env.now());
+        lock(admission).end(now, pressure, self.bytes, self.began);
+        if let Some(request) = self.isolated.take() {
+            request.end(now, self.began);
+        }
         if pressure != Pressure::NONE {
             answered.notify_waiters();
         }

@@ -61,6 +61,8 @@ impl Serving {
         volumes.findings().load(dir);
         let others = member.clone();
         volumes.qos().publish_with(move |pressure| others.broadcast(Operation::Pressure, &pressure));
+        let others = member.clone();
+        volumes.qos().isolation.publish_with(move |ceiling| others.broadcast(Operation::Ceiling, &ceiling));
         let keys = Keyring::new(member);
         volumes.set_keyring(&keys);
         volumes.set_node(member.own());

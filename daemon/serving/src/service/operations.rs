@@ -90,6 +90,8 @@ impl Serving {
         handlers.on(&self.keys, |keys, _, request| async move { Some(keys.check_here(request).await) });
         let qos = Arc::clone(self.volumes().qos());
         handlers.on_message(Operation::Pressure, move |from, pressure| qos.receive(from.node, pressure));
+        let isolation = Arc::clone(&self.volumes().qos().isolation);
+        handlers.on_message(Operation::Ceiling, move |from, ceiling| isolation.receive(from.node, ceiling));
     }
 
     async fn call<R: Request>(

@@ -529,6 +529,7 @@ impl VolumeManager {
             attached.volume.allow_list_corrections();
         }
         attached.qos.reserve(Reservation::of(view, attached.id));
+        attached.qos.follow_volume(view, attached.id);
         let is_open = follow_pool(&attached.store, &self.0.pools, view, attached.id);
         if let Some(leaving) = view.leaving.get(&attached.id).filter(|_| is_open) {
             migration::watch(attached, leaving.since);

@@ -13,6 +13,7 @@ mod profile;
 mod queue;
 mod switch;
 mod table;
+mod tenants;
 mod write_paths;
 
 pub use account::{Account, Load};
@@ -25,4 +26,5 @@ pub use journal_class::{ClassRow, compare_classes};
 pub use profile::{Cache, DiskProfile, LinkProfile, Mechanics};
 pub(super) use switch::Switch;
 pub use table::{ImageStore, Row, Selection, Variant, measure};
+pub use tenants::{TenantRow, compare_isolation, measure_isolation};
 pub use write_paths::{PathRow, compare_write_paths};
