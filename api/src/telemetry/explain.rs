@@ -200,10 +200,11 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
         (Some(iops), false, true) => {
             Some(format!("above its reservation of {iops} IOPS, the volume is throttled like all others"))
         }
-        (None, _, true) => {
-            Some("the volume is throttled to meet the reservations of other volumes (see `xsan policy list`), or because its \
-                  tenant's load delays other guests".to_owned())
-        }
+        (None, _, true) => Some(
+            "the volume is throttled for other guests: because its tenant's load delays them (the pool option \
+             tenant-isolation), or because they have reservations (see `xsan policy list`)"
+                .to_owned(),
+        ),
         _ => None,
     });
     let queueing = match volume.engine.as_ref().is_some_and(|engine| engine.is_paced) {
@@ -212,7 +213,10 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
     };
     let parts = [
         (found.queue_us, queueing),
-        (found.journal_us, "writes mostly wait for the journal; check its disks and the network"),
+        (
+            found.journal_us,
+            "writes mostly wait for the journal; check its disks, the network, and the load in `xsan top`",
+        ),
         (
             found.flush_us,
             "writes mostly wait for disk flushes: the volume uses `--ack persisted`, or its guests request FUA",

@@ -68,12 +68,13 @@ impl Isolation {
         let tenant = view.tenant_of(volume.name.as_str());
         let mut state = lock(&self.state);
         state.owners.retain(|_, usage| usage.strong_count() > 0);
-        state.controllers.retain(|pool, _| view.pools.contains_key(pool));
+        let mode_of = |pool| view.option(Target::Pool(pool), TENANT_ISOLATION);
+        state.controllers.retain(|pool, _| view.pools.contains_key(pool) && mode_of(*pool) != Some(OFF));
         let known = state.owners.entry(tenant.map_or(Owner::Cluster(id), |name| Owner::Tenant(name.to_owned())));
         let known = known.or_default();
         let usage = known.upgrade().unwrap_or_default();
         *known = Arc::downgrade(&usage);
-        let mode = view.option(Target::Pool(volume.pool), TENANT_ISOLATION);
+        let mode = mode_of(volume.pool);
         let controller = (mode != Some(OFF)).then(|| Arc::clone(state.controllers.entry(volume.pool).or_default()));
         controller.iter().for_each(|controller| lock(controller).is_strict = mode == Some(STRICT));
         Some(Member { isolation: Arc::clone(self), usage, is_tenant: tenant.is_some(), controller })
