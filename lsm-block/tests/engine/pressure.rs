@@ -28,8 +28,11 @@ async fn aged(rig: &Rig) -> (Arc<Volume>, Vec<u8>) {
 /// Puts the pool under pressure, and returns the copies of the first pass before they are sealed.
 async fn copies_in_flight(rig: &Rig) -> Vec<oneshot::Sender<()>> {
     let mut held = rig.store.hold_copies();
+    // Copies run in parallel only if the pass begins in need, or delays a write.
+    rig.store.set_room(rig.store.used() + rig.store.used() / 80);
     rig.store.set_pressure(true);
     rig.env.sleep(SECOND).await;
+    rig.store.set_room(usize::MAX);
     let copies: Vec<_> = std::iter::from_fn(|| held.try_recv().ok()).collect();
     assert!(copies.len() >= 3, "{} copies", copies.len());
     copies
@@ -152,6 +155,21 @@ fn pacing_is_reported_and_delays_neither_flushes_nor_the_close() {
         assert!(poll!(&mut delayed).is_pending());
         env.timeout(moment, volume.close()).await.expect("it does not wait").expect("a hand-over");
         delayed.await.expect("the write came before the close");
+    });
+}
+
+#[test]
+fn a_pass_writes_one_copy_at_a_time_until_it_delays_a_write() {
+    in_jumping_time(async |env| {
+        let rig = rig(&env);
+        let ((volume, _), mut held) = (aged(&rig).await, rig.store.hold_copies());
+        rig.store.set_pressure(true);
+        env.sleep(SECOND).await;
+        assert_eq!(held.len(), 1);
+        volume.write(0, Buf::copied(&vec![2; 128 << 10]), false).await.expect("a write");
+        release(held.try_recv());
+        env.sleep(SECOND).await;
+        assert!(held.len() > 1, "{} copies", held.len());
     });
 }
 

@@ -43,8 +43,8 @@ fn the_option_command_and_the_flags_change_the_same_settings() {
     assert_eq!(run("option list volume vm2").code, 4);
 
     ok("pool set default --on-full wait --rebuild-after never");
-    assert_eq!(values("option list pool default"), "wait,never,allow,false,15s,guests,false");
-    assert_eq!(values("option reset pool default rebuild-after"), "wait,10m,allow,false,15s,guests,false");
+    assert_eq!(values("option list pool default"), "wait,never,allow,false,15s,guests,false,normal");
+    assert_eq!(values("option reset pool default rebuild-after"), "wait,10m,allow,false,15s,guests,false,normal");
 
     ok("policy create gold --max-iops 1k --burst 1m");
     assert_eq!(run("option set policy gold min-iops=2k").code, 2, "a reservation above the limit");
