@@ -586,7 +586,7 @@ impl ClusterError {
             Self::ReplicaDamaged { .. } => {
                 "its files are unchanged, and the data disks hold a copy: restore it with `xsan cluster recover` (docs/recover/metadata-replica.md)".into()
             }
-            Self::AddedAlready { .. } => "to finish a `device replace`, or to release the path of a failed disk, run `xsan device remove OLD`".into(),
+            Self::AddedAlready { .. } => "if the disk was missing, it has returned by itself: check `xsan health`. To finish a `device replace`, or to release the path of a failed disk, run `xsan device remove OLD`".into(),
             Self::GivenUp { .. } => {
                 "keep the disk while `xsan health` reports a problem, because it may hold the only copy of some \
                  data; then see docs/recover/disk.md, \"Reusing a disk\""

@@ -104,7 +104,8 @@ fn a_dead_disk_a_dead_leader_and_a_lost_quorum_each_give_one_mail_and_maintenanc
     hosts.restart(3);
     assert_eq!(server.until("WARNING"), ["WARNING: node n3: disk missing"]);
     std::fs::rename(&pulled, &disk).expect("moved");
-    hosts.ok(3, &["device", "add", &tools::name(&disk)]);
+    let added = hosts.run(3, &["device", "add", &tools::name(&disk)]);
+    assert!(added.code == 0 || added.stderr.contains("returned by itself"), "{added:?}");
     hosts.ok(1, &words("notify unmute NODE_DOWN n3"));
     assert_eq!(server.until("Resolved"), ["Resolved: node n3: disk missing"]);
 
