@@ -16,8 +16,10 @@ pub struct GuestLatency {
     pub writes: Distribution,
     /// The total time for which policy limits throttled requests.
     pub held: u64,
-    /// The total time for which requests were throttled to meet reservations.
+    /// The total time for which requests were throttled for other guests: to meet reservations, or to isolate tenants.
     pub gave_way: u64,
+    /// The part of `gave_way` that isolated tenants.
+    pub isolated: u64,
 }
 
 /// The state and counters of an attached volume's engine.

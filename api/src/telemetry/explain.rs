@@ -32,8 +32,10 @@ pub struct Explanation {
     pub gateway_us: u64,
     /// The time for which policy limits throttled each request, in addition to its latency.
     pub held_us: u64,
-    /// The same for the reservations of other volumes.
+    /// The same for other guests: their reservations, and tenant isolation.
     pub gave_way_us: u64,
+    /// The part of that for tenant isolation.
+    pub isolated_us: u64,
     /// All devices, the slowest first.
     pub devices: Vec<DeviceLatency>,
     /// The conclusions, the most important first.
@@ -134,6 +136,7 @@ fn of_volume(before: Option<&VolumeInfo>, now: &VolumeInfo) -> Explanation {
         gateway_us: write_us.saturating_sub(queue_us + journal_us + flush_us),
         held_us: mean(latency.held.saturating_sub(old_latency.held), reads.count() + writes.count()),
         gave_way_us: mean(latency.gave_way.saturating_sub(old_latency.gave_way), reads.count() + writes.count()),
+        isolated_us: mean(latency.isolated.saturating_sub(old_latency.isolated), reads.count() + writes.count()),
         ..Explanation::default()
     }
 }
@@ -193,18 +196,20 @@ fn findings(found: &Explanation, volume: &VolumeInfo) -> Vec<String> {
             command!("policy show {}", policy)
         ));
     }
-    lines.extend(match (volume.reserved_iops, volume.reservation_missed, found.gave_way_us > 0) {
+    if found.isolated_us > 0 {
+        let cause = "the volume is throttled because its tenant is busy while other guests are late";
+        lines.push(format!("{cause}; see the pool option tenant-isolation"));
+    }
+    lines.extend(match (volume.reserved_iops, volume.reservation_missed, found.gave_way_us > found.isolated_us) {
         (Some(iops), true, _) => {
             Some(format!("the volume has recently received less than its reservation of {iops} IOPS"))
         }
         (Some(iops), false, true) => {
             Some(format!("above its reservation of {iops} IOPS, the volume is throttled like all others"))
         }
-        (None, _, true) => Some(
-            "the volume is throttled for other guests: because its tenant's load delays them (the pool option \
-             tenant-isolation), or because they have reservations (see `xsan policy list`)"
-                .to_owned(),
-        ),
+        (None, _, true) => {
+            Some("the volume is throttled for the reservations of other volumes; see `xsan policy list`".to_owned())
+        }
         _ => None,
     });
     let queueing = match volume.engine.as_ref().is_some_and(|engine| engine.is_paced) {
@@ -259,13 +264,27 @@ mod tests {
         DeviceLatency { node, device, write_us, write_bytes: 4096, ..DeviceLatency::default() }
     }
 
-    #[test]
-    fn a_slow_disk_is_named_and_equal_ones_are_not() {
-        let volume: VolumeInfo = serde_json::from_value(serde_json::json!({
+    fn volume() -> VolumeInfo {
+        serde_json::from_value(serde_json::json!({
             "name": "vm1", "id": 1, "pool": "p", "size": 1, "ack": "replicated", "state": "serving", "reason": null,
             "node": null, "clients": 1, "generation": 1, "uri": "", "engine": null
         }))
-        .expect("a volume");
+        .expect("a volume")
+    }
+
+    #[test]
+    fn only_the_actual_cause_of_throttling_is_named() {
+        for (isolated_us, cause) in [(0, "reservations"), (9, "tenant-isolation")] {
+            let found = Explanation { reads: 1, gave_way_us: 9, isolated_us, ..Explanation::default() };
+            let mut lines = findings(&found, &volume());
+            lines.retain(|line| line.contains("throttled"));
+            assert!(lines.len() == 1 && lines[0].contains(cause), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn a_slow_disk_is_named_and_equal_ones_are_not() {
+        let volume = volume();
         let with =
             |devices| Explanation { writes: 10, write_us: 9000, journal_us: 8000, devices, ..Explanation::default() };
         let lines = findings(&with(vec![device("n3", 9000), device("n1", 500), device("n2", 400)]), &volume);

@@ -128,6 +128,8 @@ fn start(options: &mut Options, dir: &Scratch) -> Result<Cluster> {
         "pool create mirror --replicas 2 --rebuild-reserve",
         &format!("pool create safe {scheme} --encrypt --class hdd --journal-class ssd"),
         "policy create small --compress",
+        "grant default deny",
+        "tenant create acme --quota 1TiB --max-volumes 1000 --pool default --pool mirror --pool safe",
     ] {
         cluster.xsan(0, setup)?;
     }
@@ -143,7 +145,8 @@ fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {
         let own = random.fork();
         let mut actors = vec![scope.spawn(|| world.act("operator", || operator::run(world, own)))];
         for number in 0..options.clients {
-            let (name, own) = (format!("c{number}"), random.fork());
+            // The volumes of every second client belong to the tenant.
+            let (name, own) = (format!("{}c{number}", ["", "acme_"][number % 2]), random.fork());
             actors.push(scope.spawn(move || world.act(&name, || client::run(world, &name, own))));
         }
         scope.spawn(|| world.act("alarms", || alarms::watch(world)));

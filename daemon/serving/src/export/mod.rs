@@ -10,6 +10,7 @@ use lsm_block::{Piece, VolumeError};
 use raft_meta::MetaState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::report::KeptOut;
@@ -219,11 +220,22 @@ impl Export for VolumeExport {
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
         self.after_partial_blocks("write", offset, data.len() as u64, move || {
             let bytes = data.len() as u64;
-            let in_flight = attached.qos.begin(bytes);
+            let mut in_flight = attached.qos.begin(bytes);
             Box::pin(async move {
-                let _in_flight = in_flight;
+                let stalls = || attached.limits.stalls.load(Ordering::Relaxed);
+                let before = stalls();
                 let write = capacity::write(Arc::clone(&attached), offset, data, fua, client_left);
-                attached.latency.of_write(write).await.inspect(|()| attached.latency.add_written_bytes(bytes))
+                let mut write = std::pin::pin!(attached.latency.of_write(write));
+                let outcome = std::future::poll_fn(|context| {
+                    let outcome = write.as_mut().poll(context);
+                    // A full pool must not affect the tenants of others.
+                    if matches!(outcome, Poll::Ready(Err(_))) || stalls() != before {
+                        in_flight.leave_isolation();
+                    }
+                    outcome
+                });
+                let outcome = outcome.await;
+                outcome.inspect(|()| attached.latency.add_written_bytes(bytes))
             })
         })
     }

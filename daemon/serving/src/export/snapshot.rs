@@ -54,7 +54,6 @@ impl VolumeManager {
             OpenError::Unavailable(error.to_string())
         })?;
         let (volumes, other, qos) = (self.clone(), Arc::default(), self.qos().add_volume());
-        qos.follow_snapshot(&view, volume);
         Ok(Arc::new(SnapshotExport { key, info, snapshot, volumes, volume, other, qos }))
     }
 }
@@ -98,6 +97,7 @@ impl Export for SnapshotExport {
     }
 
     fn turn(&self, bytes: u64) -> Option<BoxFuture<'static, ()>> {
+        self.qos.follow_snapshot(|| self.volumes.view(), self.volume);
         self.qos.admit(bytes)
     }
 

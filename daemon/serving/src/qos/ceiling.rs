@@ -24,7 +24,7 @@ const HARMLESS: Duration = Duration::from_millis(3);
 /// The baseline follows the slowest of so many requests, and changes at most by these factors each time.
 const WINDOW: u32 = 200;
 const CHANGE: (f64, f64) = (0.85, 1.4);
-/// After this time within a step of the floor, the queues of a flood have drained.
+/// After this time within three steps of the floor, the queues of a flood have drained.
 const DRAINED_AFTER: Duration = Duration::from_millis(500);
 
 /// The units per second that each tenant may use on a host. Travels between nodes as JSON.
@@ -101,7 +101,8 @@ impl Controller {
         if began < self.lowered_at {
             return false;
         }
-        if self.near_floor_since.is_some_and(|since| began.since(since) >= DRAINED_AFTER) {
+        let has_drained = self.near_floor_since.is_some_and(|since| began.since(since) >= DRAINED_AFTER);
+        if has_drained && self.steps >= STEPS - 1.0 {
             // Tenants are not the cause.
             self.baseline = self.baseline.mul_f64(CHANGE.1);
         }
@@ -132,7 +133,7 @@ impl Controller {
 
     fn raise(&mut self, steps: f64) {
         self.steps = (self.steps - steps).max(0.0);
-        self.near_floor_since.take_if(|_| self.steps < STEPS - 1.0);
+        self.near_floor_since.take_if(|_| self.steps < STEPS - 3.0);
     }
 }
 
@@ -216,6 +217,18 @@ mod tests {
         bench.service *= 20;
         bench.run(60);
         assert!(bench.run(100).1 > 0.18);
+    }
+
+    #[test]
+    fn tenants_recover_from_delays_that_recur_whatever_the_ceiling() {
+        let (mut controller, mut now) = (Controller::default(), Moment(1));
+        for request in 0..120_000 {
+            let is_delayed = request > 10_000 && request % 182 < 2;
+            let (began, latency) = (now, Duration::from_millis(if is_delayed { 10 } else { 1 }));
+            now = began.after(latency);
+            controller.observe(now, began, latency);
+        }
+        assert_eq!(controller.ceiling(now), Ceiling::NONE);
     }
 
     #[test]

@@ -139,6 +139,7 @@ impl Latency {
             writes: self.completed.writes.snapshot(),
             held,
             gave_way,
+            isolated: qos.isolated_micros.load(Ordering::Relaxed),
         }
     }
 }

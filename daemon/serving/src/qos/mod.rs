@@ -104,6 +104,7 @@ impl Qos {
             is_source: AtomicBool::new(false),
             answered: Notify::new(),
             throttled_micros: AtomicU64::new(0),
+            isolated_micros: AtomicU64::new(0),
         })
     }
 
@@ -164,8 +165,9 @@ pub struct VolumeQos {
     /// Whether it is among the sources. Changes under the lock of `admission`.
     is_source: AtomicBool,
     answered: Notify,
-    /// Microseconds.
     throttled_micros: AtomicU64,
+    /// The part of that for the ceiling of tenants.
+    isolated_micros: AtomicU64,
 }
 
 impl VolumeQos {
@@ -179,9 +181,12 @@ impl VolumeQos {
         *lock(&self.member) = self.qos.isolation.member(view, volume).map(Arc::new);
     }
 
-    /// The same for one of its snapshots. Its latency does not count, because it may read from a cold tier.
-    pub(crate) fn follow_snapshot(&self, view: &MetaState, volume: VolumeId) {
-        *lock(&self.member) = self.qos.isolation.member(view, volume).map(|it| Arc::new(it.unprotected()));
+    /// The same for one of its snapshots, until it has an owner. Its latency does not count, because it may read from a cold tier.
+    pub(crate) fn follow_snapshot(&self, view: impl FnOnce() -> Arc<MetaState>, volume: VolumeId) {
+        let mut member = lock(&self.member);
+        if member.is_none() {
+            *member = self.qos.isolation.member(&view(), volume).map(|it| Arc::new(it.unprotected()));
+        }
     }
 
     /// Whether it recently got less than its reservation, although all other volumes were throttled.
@@ -211,6 +216,7 @@ impl VolumeQos {
         Some(Box::pin(async move {
             volume.qos.env.sleep(delay).await;
             volume.count_throttled(delay);
+            volume.isolated_micros.fetch_add(delay.as_micros() as u64, Ordering::Relaxed);
             if let Some(admitted) = volume.admit_under_pressure(bytes) {
                 admitted.await;
             }
@@ -280,6 +286,14 @@ impl InFlight {
     /// Its latency says nothing about the load of the hosts.
     pub(crate) fn ignore_latency(&mut self) {
         self.isolated.iter_mut().for_each(Request::ignore_latency);
+    }
+
+    /// It puts no load on the hosts, so it no longer counts for its tenant.
+    pub(crate) fn leave_isolation(&mut self) {
+        self.ignore_latency();
+        if let Some(request) = self.isolated.take() {
+            request.end(self.volume.qos.env.now(), self.began);
+        }
     }
 }
 

@@ -15,7 +15,9 @@ const EXCESS_MAX: f64 = 1250.0;
 const BURST: Duration = Duration::from_millis(20);
 /// A request waits at most so long for each unit, so that a quiet guest does not queue behind the floods of its tenant.
 const WAIT_PER_UNIT: Duration = Duration::from_millis(10);
-const DEBT_MAX: f64 = 32_768.0;
+/// Nor does any request wait longer. A connection admits them in order, and a guest that has queued 256 must not reach the usual
+/// timeout of 30 s.
+const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// Units that are paid off at a rate.
 #[derive(Debug, Default)]
@@ -53,9 +55,10 @@ impl Usage {
         if self.units + units <= FREE_UNITS {
             return None;
         }
-        let debt = self.debt.add(now, ceiling, units, DEBT_MAX);
+        // A second's worth at most, because the bounded waits let a flood run up more than it will ever pay.
+        let debt = self.debt.add(now, ceiling, units, ceiling.rate());
         let ahead = Duration::from_secs_f64(debt / ceiling.rate());
-        let longest = WAIT_PER_UNIT.saturating_mul(u32::try_from(units).unwrap_or(u32::MAX));
+        let longest = WAIT_PER_UNIT.saturating_mul(u32::try_from(units).unwrap_or(u32::MAX)).min(WAIT_MAX);
         // Half of the burst remains, so that a late timer does not lower the rate.
         (ahead > BURST && (debt > HEAVY_FROM || self.is_heavy(now)))
             .then(|| ahead.saturating_sub(BURST / 2).min(longest))
@@ -128,7 +131,28 @@ mod tests {
     fn a_small_request_does_not_queue_behind_the_floods_of_its_tenant() {
         let (mut usage, now) = (Usage::default(), Moment(0));
         usage.begin(now, 64);
-        assert!((0..9).filter_map(|_| usage.delay(now, Ceiling::FLOOR, 64)).last() > Some(WAIT_PER_UNIT * 40));
+        assert_eq!((0..9).filter_map(|_| usage.delay(now, Ceiling::FLOOR, 64)).last(), Some(WAIT_MAX));
         assert_eq!(usage.delay(now, Ceiling::FLOOR, 1), Some(WAIT_PER_UNIT));
+    }
+
+    #[test]
+    fn a_flood_is_forgotten_after_two_seconds() {
+        let (mut usage, now) = (Usage::default(), Moment(0));
+        assert!((0..1000).filter_map(|_| usage.delay(now, Ceiling::FLOOR, 64)).count() > 900);
+        assert_eq!(usage.delay(now.after(Duration::from_secs(2)), Ceiling::FLOOR, 8), None);
+    }
+
+    #[test]
+    fn a_full_queue_drains_within_a_guests_timeout_however_much_its_tenant_has_queued() {
+        for units in [1, 8, 64, 2048] {
+            let (mut usage, mut now) = (Usage::default(), Moment(0));
+            usage.begin(now, 2048);
+            for _ in 0..256 {
+                let longest = (0..64).filter_map(|_| usage.delay(now, Ceiling::FLOOR, units)).last();
+                now = now.after(longest.unwrap_or_default());
+            }
+            let waited = now.since(Moment(0));
+            assert!(waited > Duration::from_secs(2) && waited < Duration::from_secs(26), "{waited:?} for {units}");
+        }
     }
 }

@@ -54,7 +54,7 @@ pub struct Attached {
     pub(super) store: Arc<HomeStore>,
     pub(super) migration: Migration,
     pub(super) keys: Arc<VolumeKeys>,
-    pub(super) limits: Limits,
+    pub(crate) limits: Limits,
     pub(super) budgets: Arc<Budgets>,
     /// When a write was last refused because its pool is full.
     pub(super) refused_at: Mutex<Option<Moment>>,

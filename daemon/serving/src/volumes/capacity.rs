@@ -50,6 +50,8 @@ pub struct Limits {
     refused_bytes: AtomicU64,
     /// The bytes of its writes that wait for a budget or for the cleaner.
     pub(super) delayed_bytes: AtomicU64,
+    /// How often a write has waited for space or for a key.
+    pub(crate) stalls: AtomicU64,
 }
 
 impl Limits {
@@ -64,6 +66,7 @@ impl Limits {
             counted: Mutex::new(Moment(0)),
             refused_bytes: AtomicU64::new(0),
             delayed_bytes: AtomicU64::new(0),
+            stalls: AtomicU64::new(0),
         }
     }
 
@@ -114,6 +117,7 @@ pub async fn write(
         if !(lacks_key || lacks_space) || must_end(&attached, &client_left) {
             return outcome;
         }
+        attached.limits.stalls.fetch_add(1, Ordering::Relaxed);
         // Retry until there is free space or a key, or the setting changes.
         // A key that is only being stored arrives soon, so such a write must not fail.
         if waits.is_none() && (lacks_space || attached.is_cluster_key_missing()) {

@@ -84,6 +84,7 @@ impl Attached {
 
     /// Counts a write as waiting.
     fn delay(&self, data: &Buf) -> [Adding<'_>; 2] {
+        self.limits.stalls.fetch_add(1, Ordering::Relaxed);
         [&self.limits.delayed_bytes, &self.budgets.delayed_bytes].map(|sum| Adding::to(sum, data.len() as u64))
     }
 

@@ -1,7 +1,7 @@
 //! Changes to how the guests' data is stored, made while faults happen: encryption, compression and moves between pools.
 
 use super::features::{Feature, Features};
-use super::fleet::{Fleet, POOL};
+use super::fleet::{Fleet, POOL, TENANT};
 use super::story::Story;
 use crate::executor::Dice;
 use raft_meta::HomeCommand;
@@ -39,6 +39,11 @@ impl Changes {
             for pool in changes.pools() {
                 fleet.request(&format!("POST /v1/pools/{pool}/policy"), json!({ "policy": POLICY })).await;
             }
+        }
+        if features.has(Feature::Tenants) {
+            fleet.request("PATCH /v1/access", json!({ "default": "deny" })).await;
+            let tenant = json!({ "name": TENANT, "quota_bytes": 1_u64 << 40, "pools": changes.pools() });
+            fleet.request("POST /v1/tenants", tenant).await;
         }
         // Snapshots keep plain data, and a full pool has no space to convert it.
         let prevents_conversion = [Feature::Snapshots, Feature::Automation, Feature::Space, Feature::Reserve];

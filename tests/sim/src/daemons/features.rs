@@ -40,15 +40,17 @@ pub enum Feature {
     Homes,
     /// Volumes change their worker.
     Workers,
+    /// Some guests belong to a tenant, and read in bursts.
+    Tenants,
 }
 
 use Feature::{
     Automation, Beyond, Classes, Compress, Encrypt, Homes, Mapped, Passing, Rebuilds, Reserve, Snapshots, Space,
-    Stalls, Witness, Workers,
+    Stalls, Tenants, Witness, Workers,
 };
 
 /// Each feature is drawn so many times in a thousand, in this order.
-const CHANCES: [(Feature, u64); 15] = [
+const CHANCES: [(Feature, u64); 16] = [
     (Beyond, 0),
     (Space, 65),
     (Reserve, 65),
@@ -64,6 +66,7 @@ const CHANCES: [(Feature, u64); 15] = [
     (Compress, 300),
     (Homes, 250),
     (Workers, 333),
+    (Tenants, 250),
 ];
 
 impl Feature {

@@ -43,6 +43,9 @@ pub(super) struct Layout {
     pub has_small_disks: bool,
 }
 
+/// If it exists, it owns every second guest.
+pub(super) const TENANT: &str = "acme";
+
 pub(super) struct Fleet {
     pub executor: Executor,
     pub env: Env,
@@ -138,6 +141,14 @@ impl Fleet {
         let fleet = Self::new(executor, dice, shape, Options::default());
         Self { roles, scheme, has_chassis, has_small_witness: false, is_upgraded: false, ..fleet }
             .formed(dice, roles.len() as u64)
+            .await
+    }
+
+    /// One of several clusters in a run, with a pool and no volumes.
+    pub(super) async fn site(executor: &Executor, dice: &mut Dice, number: u64) -> Arc<Self> {
+        let (shape, next_owner) = (Shape::draw(dice), AtomicU64::new(10 + number * 100_000));
+        Self { is_upgraded: false, next_owner, ..Self::new(executor, dice, shape, Options::default()) }
+            .formed(dice, HOSTS)
             .await
     }
 
@@ -535,7 +546,8 @@ impl Fleet {
     }
 
     pub(super) async fn seat_guest(self: &Arc<Self>, number: u64) {
-        let name = format!("vm{number}");
+        let is_tenant = number % 2 == 1 && self.view().has_tenants();
+        let name = if is_tenant { format!("{TENANT}_vm{number}") } else { format!("vm{number}") };
         let id = self.make_volume(&name, VOLUME_BYTES).await;
         let shape = VolumeShape {
             pool: 0,

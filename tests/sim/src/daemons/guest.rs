@@ -2,7 +2,7 @@
 //! and sends what was not
 //! answered once more.
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, TENANT};
 use super::machine::Machine;
 use super::reserve::connect;
 use super::waits::Waits;
@@ -19,6 +19,8 @@ use xsan_gateway::client::{Client, ClientError, Connect};
 
 /// Longest pause between two requests.
 const PAUSE_US: u64 = 400_000;
+/// A tenant is heavy after 4 MiB.
+const FLOOD_BYTES: u64 = 8 << 20;
 /// The same in the scenarios that wait for minutes.
 const LONG_PAUSE_US: u64 = 3_000_000;
 /// As QEMU, after each failure.
@@ -180,6 +182,7 @@ impl Guest {
                     self.write(client, offset, length, ticket).await?;
                 }
                 None if steady_pause_us > 0 && self.dice.chance(200) => client.flush().await?,
+                None if self.volume.name.starts_with(TENANT) && self.dice.chance(10) => self.flood(client).await?,
                 None if self.dice.chance(400) => self.read(client).await?,
                 None => {
                     let (offset, length) = self.place();
@@ -194,6 +197,15 @@ impl Guest {
                 most => self.dice.below(most),
             };
             self.fleet.env.sleep(Duration::from_micros(pause_us)).await;
+        }
+        Ok(())
+    }
+
+    /// Reads enough to be throttled, if other guests are late.
+    async fn flood(&self, client: &mut Client<Stream>) -> Result<(), ClientError> {
+        let length = self.volume.shape.bytes.min(1 << 20);
+        for _ in 0..FLOOD_BYTES / length {
+            self.read_at(client, 0, length).await?;
         }
         Ok(())
     }
