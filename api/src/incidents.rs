@@ -106,6 +106,7 @@ impl<'a> Context<'a> {
             "DEVICE_ERRORS" | "DEVICE_FAILING" | "DEVICE_SLOW" if is_offline() => (OUTAGE, false),
             "DEVICE_ERRORS" | "DEVICE_FAILING" | "DEVICE_SLOW" => ("disks", true),
             "BACKUP_FAILED" | "BACKUP_LATE" | "BACKUP_NO_NODE" => ("backups", true),
+            "REPLICATION_FAILED" | "REPLICATION_LATE" => ("replication", true),
             code => (code, true),
         }
     }

@@ -33,6 +33,7 @@ mod options;
 mod outages;
 mod policies;
 mod problems;
+mod replication;
 mod repositories;
 mod requests;
 mod schema;
@@ -71,6 +72,8 @@ pub use options::*;
 pub use outages::*;
 pub use policies::*;
 pub use problems::*;
+#[doc(hidden)]
+pub use replication::*;
 pub use repositories::*;
 pub use requests::*;
 pub use snapshots::*;

@@ -51,6 +51,9 @@ pub struct ClusterStatus {
     /// Backup schedules.
     #[serde(default)]
     pub backup_schedules: Vec<crate::BackupScheduleInfo>,
+    /// The groups that are replicated to or from other sites.
+    #[serde(default)]
+    pub replication: Vec<crate::ReplicationInfo>,
     /// The I/O counters of the process.
     pub counters: ProcessCounters,
 }
@@ -156,7 +159,7 @@ impl MoveStatus {
 #[serde(default)]
 pub struct JobStatus {
     /// `move`, `rebuild` (of offline devices), `change-pool`, `flatten`, `recall` (from the cold tier), `encrypt`,
-    /// `check` (for missing shards), `repair`, `scrub`, `clean`, `backup` or `restore`.
+    /// `check` (for missing shards), `repair`, `scrub`, `clean`, `backup`, `restore` or `replicate`.
     pub job: String,
     /// What it works on.
     pub subject: String,

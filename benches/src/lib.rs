@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod devices;
 pub mod fio;
 pub mod nbd;
+pub mod postgres;
 pub mod relay;
 pub mod servers;
 pub mod trace;

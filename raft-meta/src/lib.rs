@@ -48,6 +48,8 @@ pub mod receipts;
 pub mod records;
 pub mod recover;
 pub mod register;
+#[doc(hidden)]
+pub mod replicated;
 mod reservations;
 pub mod safeguards;
 mod schedules;

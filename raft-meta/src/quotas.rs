@@ -86,10 +86,15 @@ impl MetaState {
         reserved.map(|ReservedSize(bytes)| bytes).fold(volume.register().size, u64::max)
     }
 
-    /// A deleted snapshot counts while a clone needs it.
+    /// A deleted snapshot counts while a clone needs it. Recovery points are the admin's, and count only then too.
     fn counted_bytes(&self, volume: &Volume) -> u64 {
         let pins = self.pins.get(&volume.id).into_iter().flatten();
-        let needed = pins.filter(|(root, _)| self.is_needed(PinId { volume: volume.id, root: **root }));
+        let points = self.replicated(volume.id).unwrap_or_default().roots;
+        let counts = |pin: PinId| match points.contains(&pin.root) {
+            true => self.clones_of(pin).next().is_some(),
+            false => self.is_needed(pin),
+        };
+        let needed = pins.filter(|(root, _)| counts(PinId { volume: volume.id, root: **root }));
         let size = self.reserved_size(volume);
         needed.fold(size, |sum, (_, pin)| sum.saturating_add(pin.size)).max(self.reserved_bytes_at(volume.id, size))
     }

@@ -87,6 +87,8 @@ pub enum Table {
     Admissions,
     /// Targets of notifications, what they were sent, and muted problems.
     Notifications,
+    /// Peers, replication groups and their members.
+    Replication,
 }
 
 impl Table {
@@ -126,7 +128,9 @@ struct Write {
 
 /// A value as people may see it: empty if it can contain secrets.
 fn shown<'a>(key: &RecordKey, value: &'a [u8]) -> &'a [u8] {
-    if key.table == Table::Notifications { &[] } else { value }
+    // The definition of a guest can have passwords.
+    let is_guest = key.table == Table::Replication && key.name.starts_with("guest/");
+    if key.table == Table::Notifications || is_guest { &[] } else { value }
 }
 
 impl std::fmt::Debug for Write {

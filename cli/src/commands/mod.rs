@@ -25,7 +25,7 @@ use xsan_cluster::schedule::kept_in_order;
 use xsan_env::os;
 use xsan_terminal::commands::{
     audit, backup, bench, certificate, client, compliance, device, explain, grant, jobs, mapping, node, notify, option,
-    output, policy, pool, proxmox, snapshot, status, tenant, tier, token, top, virt, volume, warnings,
+    output, policy, pool, proxmox, replication, snapshot, status, tenant, tier, token, top, virt, volume, warnings,
 };
 use xsan_terminal::endpoint::{Endpoint, GLOBAL};
 use xsan_terminal::{arguments, consent, failure, node_dir, stale};
@@ -161,6 +161,9 @@ enum Command {
     /// Back up volumes to an S3 bucket or a directory, and restore them.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    /// Replicate volumes to a second site, and fail over to it.
+    #[command(subcommand)]
+    Replication(replication::ReplicationCommand),
     /// Create, rotate and revoke the certificates of NBD clients.
     #[command(subcommand)]
     Client(client::ClientCommand),
@@ -361,6 +364,7 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Key(command) => key::run(client(), command, cli.output).await,
         Command::Option(command) => option::run(&client()?, command, cli.output).await,
         Command::Tier(command) => tier::run(&client()?, command, cli.output).await,
+        Command::Replication(command) => replication::run(&client()?, command, cli.output).await,
         Command::Notify(command) => notify::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Cluster(command)) => volume::run(&client()?, command, cli.output).await,
         Command::Volume(VolumeCommand::Mapping(command)) => mapping::run(client(), command, cli.output).await,

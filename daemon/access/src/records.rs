@@ -105,6 +105,13 @@ impl Grants {
     }
 }
 
+/// Whether a client needs a grant for a volume. A damaged record restricts it.
+#[must_use]
+#[doc(hidden)]
+pub fn is_restricted(view: &MetaState, volume: VolumeId) -> bool {
+    !matches!(Grants::in_force(view, volume), Ok(None))
+}
+
 /// Access to a volume and its snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {

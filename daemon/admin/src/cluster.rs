@@ -66,6 +66,11 @@ pub trait Cluster: Send + Sync + 'static {
     fn notifier(&self) -> Option<&xsan_notify::Notifier> {
         None
     }
+    /// What replicates in this process; `None` in a test double.
+    #[doc(hidden)]
+    fn site(&self) -> Option<&xsan_replication::Site> {
+        None
+    }
     /// The queue of the requests whose transactions have conflicted; `None` in a test double.
     #[doc(hidden)]
     fn conflict_queue(&self) -> Option<&tokio::sync::Mutex<()>> {
@@ -230,7 +235,7 @@ pub trait Cluster: Send + Sync + 'static {
 const ONLY_DEV: &str = "this command works only with `xsan dev` in a single process. With --processes, kill the process in \
                         DIR/nN/pid, or run `xsan node run --config DIR/nN/xsan.toml`. On a host, run `systemctl stop xsan` or \
                         `systemctl start xsan`; without systemd, see docs/operate/daemon.md";
-const ONLY_HOSTS: &str =
+pub(crate) const ONLY_HOSTS: &str =
     "`xsan dev` runs all nodes in one process; this command requires a cluster of hosts or `xsan dev --processes`";
 
 fn refuse<T: Send + 'static>(reason: &str) -> Done<'static, T> {

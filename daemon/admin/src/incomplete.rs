@@ -51,6 +51,7 @@ fn expect_writer(admin: &Admin, token: u64, process: Option<&str>) {
 
 async fn mark(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkIncomplete>) -> Answer<Done> {
     let (volume, replaces) = (find_volume(&admin.cluster.view(), &name)?.id, request.replaces);
+    xsan_cluster::replicas::refuse(&admin.cluster.view(), volume)?;
     let Some(mark) = supported(&admin, Some(request)).await? else { return Ok(Json(Done {})) };
     admin.apply(IncompleteCommand::Mark { volume, mark, replaces }.into()).await
 }
@@ -62,8 +63,9 @@ async fn clear(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkC
     admin.apply(IncompleteCommand::Clear { volume, token: request.token }.into()).await
 }
 
-/// Refuses an operation on an incomplete volume.
+/// Refuses an operation on an incomplete volume, or on a replica.
 pub(super) fn refuse(view: &MetaState, volume: VolumeId, name: &str) -> Result<(), ClusterError> {
+    xsan_cluster::replicas::refuse(view, volume)?;
     let Some(Incomplete { operation, .. }) = view.incomplete(volume) else { return Ok(()) };
     let message = format!(
         "volume {name} is incomplete: its {operation} has not finished; see `{}`",

@@ -1,21 +1,13 @@
 //! Labels and descriptions of volumes and snapshots.
 
 use crate::commit::transact;
-use crate::handler::{Admin, Answer, Routes, find_snapshot, find_volume, invalid};
-use crate::pages::is_label_byte;
+use crate::handler::{Admin, Answer, Routes, find_snapshot, find_volume};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{MetaState, Transaction};
 use xsan_api::{ChangeLabels, Labels, Role};
-use xsan_cluster::ClusterError;
+pub(crate) use xsan_cluster::labels::check;
 use xsan_types::VolumeId;
-
-const LABELS_MAX: usize = 32;
-const KEY_BYTES_MAX: usize = 128;
-const VALUE_BYTES_MAX: usize = 256;
-const DESCRIPTION_CHARS_MAX: usize = 1024;
-/// Of all keys and values together. Every host keeps them in memory.
-const TOTAL_BYTES_MAX: usize = 4096;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
@@ -28,34 +20,6 @@ pub(super) fn routes() -> Routes {
             of_snapshot,
         )
         .for_tenants()
-}
-
-pub(crate) fn check(Labels { description, labels }: &Labels) -> Result<(), ClusterError> {
-    if let Some(key) =
-        labels.keys().find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len()) || !key.bytes().all(is_label_byte))
-    {
-        let key: String = key.chars().take(KEY_BYTES_MAX).collect();
-        return invalid(format!(
-            "the label {key:?} must have 1 to {KEY_BYTES_MAX} letters, digits, '.', '_', '-' and '/'"
-        ));
-    }
-    if let Some((key, _)) = labels.iter().find(|(_, value)| value.len() > VALUE_BYTES_MAX || value.contains(',')) {
-        return invalid(format!("the value of label {key} must have at most {VALUE_BYTES_MAX} bytes, and no comma"));
-    }
-    let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
-    if labels.len() > LABELS_MAX || bytes > TOTAL_BYTES_MAX {
-        return invalid(format!(
-            "an object can have at most {LABELS_MAX} labels, with {TOTAL_BYTES_MAX} bytes in total"
-        ));
-    }
-    if description.chars().count() > DESCRIPTION_CHARS_MAX {
-        return invalid(format!("a description can have at most {DESCRIPTION_CHARS_MAX} characters"));
-    }
-    // They are printed in terminals.
-    if labels.values().chain([description]).any(|text| text.contains(char::is_control)) {
-        return invalid("labels and descriptions must not contain line breaks or other control characters");
-    }
-    Ok(())
 }
 
 /// Sets the labels of a volume, or of its snapshot with this root. If nothing changes, older hosts support the transaction.

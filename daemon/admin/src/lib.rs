@@ -38,6 +38,7 @@ mod paths;
 pub mod policies;
 pub mod pools;
 mod provision;
+mod replication;
 mod repositories;
 mod reservations;
 mod reserve;

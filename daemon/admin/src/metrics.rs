@@ -185,6 +185,24 @@ impl Told {
 
     /// What is not known is left out.
     fn room(&mut self, status: &ClusterStatus) {
+        for group in &status.replication {
+            let labels = [("group", group.name.as_str()), ("peer", group.peer.as_str())];
+            let mut gauge = |family, help, value: Option<u64>| {
+                value.into_iter().for_each(|value| self.gauge(family, &labels, help, value));
+            };
+            let is_primary = group.role == xsan_api::ReplicationRole::Primary;
+            gauge(
+                "xsan_replication_primary",
+                "Whether this site is the primary of the group.",
+                Some(is_primary.into()),
+            );
+            gauge("xsan_replication_age_seconds", "Age of the replica's newest recovery point.", group.age_seconds);
+            gauge(
+                "xsan_replication_held_bytes",
+                "Space that the snapshots of a primary's volumes keep.",
+                group.held_bytes,
+            );
+        }
         for volume in &status.volumes {
             let labels = [("volume", volume.name.as_str()), ("pool", volume.pool.as_str())];
             let mut gauge = |family, help, value: Option<u64>| {

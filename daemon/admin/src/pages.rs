@@ -87,15 +87,10 @@ impl Page {
 pub(crate) fn check_filter(name: &str, value: &serde_json::Value) -> Result<(), ClusterError> {
     let Some(text) = value.as_str() else { return Ok(()) };
     let mut keys = text.split(',').map(|term| term.split_once('=').map_or(term, |(key, _)| key));
-    if name == "label" && !keys.all(|key| key.bytes().all(is_label_byte)) {
+    if name == "label" && !keys.all(|key| key.bytes().all(xsan_cluster::labels::is_label_byte)) {
         return Err(ClusterError::Invalid("`label` must be a list of KEY or KEY=VALUE, separated by commas".into()));
     }
     refuse_id(name, text)
-}
-
-/// Whether the key of a label can contain it.
-pub(crate) fn is_label_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"._-/".contains(&byte)
 }
 
 pub(crate) fn refuse_id(field: &str, text: &str) -> Result<(), ClusterError> {

@@ -160,7 +160,7 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
                 return Err(ClusterError::Refused {
                     kind: error.kind(),
                     message: format!("{error}; the witness does not count, because it holds no pool data"),
-                    next_step: format!("run `{}`", first_pool_command(&cluster.view())),
+                    next_step: advice_for_fewer_domains(&cluster.view(), pool, missing_domains(&error).unwrap_or(0)),
                 }
                 .with_code(ErrorCode::DoesNotFit));
             }
@@ -177,6 +177,31 @@ async fn create_when_joined(cluster: &dyn Cluster, pool: &Creation) -> Result<()
             env.sleep(POLL_EVERY).await;
         }
     }
+}
+
+/// It keeps the failure domain and the classes of the request, because a pool without them would not survive what it should.
+fn advice_for_fewer_domains(view: &MetaState, pool: &Creation, missing: usize) -> String {
+    let (scheme, domain, classes) = match &pool.object {
+        NewObject::PoolWithClasses { scheme, failure_domain, classes } => (*scheme, *failure_domain, classes.clone()),
+        NewObject::Pool { scheme, failure_domain, .. } => (*scheme, *failure_domain, Classes::default()),
+        _ => return String::new(),
+    };
+    let (found, unit) = (scheme.width().saturating_sub(missing), domain.unwrap_or(FailureDomain::Host));
+    if unit == FailureDomain::Host && classes == Classes::default() {
+        return format!("run `{}`", first_pool_command(view));
+    }
+    let mut advice = format!("add hosts in {missing} more {unit}(s)");
+    if found >= 2 {
+        let copies = found.min(3);
+        let mut smaller = command!("pool create --replicas {} --failure-domain {}", copies, unit).to_string();
+        smaller.extend(classes.data.iter().map(|class| format!(" --class {class}")));
+        smaller.extend(classes.journal.iter().map(|class| format!(" --journal-class {class}")));
+        advice += &format!(", or keep {copies} copies with `{smaller}`");
+    }
+    if unit == FailureDomain::Zone && found == 2 {
+        advice += "; for two copies in each zone, see docs/install/stretched.md";
+    }
+    advice
 }
 
 fn joining_nodes(view: &MetaState) -> Vec<String> {

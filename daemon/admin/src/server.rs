@@ -104,6 +104,7 @@ fn routes() -> Routes {
         .merge(crate::repositories::routes())
         .merge(crate::job_routes::routes())
         .merge(crate::notifications::routes())
+        .merge(crate::replication::routes())
         .merge(crate::disks::routes())
         .merge(crate::locations::routes())
         .merge(crate::os::routes())

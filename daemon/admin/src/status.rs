@@ -66,6 +66,7 @@ fn compute(facts: &Facts, events: &[Event], now_millis: u64, nbd: &[String]) -> 
     let mut problems = crate::job_status::failures(&facts.view);
     problems.extend(xsan_notify::settings::problems(&facts.view));
     problems.extend(xsan_access::health::warnings(&facts.view));
+    problems.extend(xsan_replication::status::add_to(&mut status, &facts.view, now_millis));
     add_problems(&mut status, problems);
     status
 }
@@ -91,13 +92,13 @@ pub(super) async fn check_key_sources(cluster: &dyn Cluster, status: &mut Cluste
     add_problems(status, serving.keys().source_problems().await);
 }
 
-/// Adds problems that are no errors.
 fn add_problems(status: &mut ClusterStatus, warnings: Vec<xsan_api::Problem>) {
     if warnings.is_empty() {
         return;
     }
     // The worst problems come last.
-    let (infos, warnings): (Vec<_>, Vec<_>) = warnings.into_iter().partition(|problem| problem.severity == "info");
+    let (infos, mut warnings): (Vec<_>, Vec<_>) = warnings.into_iter().partition(|problem| problem.severity == "info");
+    warnings.sort_by_key(|problem| problem.severity == "error");
     status.problems.splice(..0, infos);
     let at = status.problems.iter().take_while(|problem| problem.severity != "error").count();
     status.problems.splice(at..at, warnings);

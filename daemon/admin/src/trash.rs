@@ -49,6 +49,7 @@ pub(super) async fn delete_volume(
     }
     let (cluster, view) = (&*admin.cluster, admin.cluster.view());
     let live = find_volume(&view, &name).inspect(|volume| commit::bind_name(volume)).ok();
+    live.map_or(Ok(()), |volume| xsan_cluster::replicas::refuse(&view, volume.id))?;
     let clients = match live {
         Some(_) if force => describe(cluster, &name).await,
         Some(volume) => jobs::refuse_transfer(&view, volume).map(|()| Vec::new())?,

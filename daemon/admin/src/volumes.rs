@@ -255,6 +255,7 @@ async fn change_volume(
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?;
     let (id, old) = (volume.id, volume.register().size);
+    xsan_cluster::replicas::refuse(&view, id)?;
     let resize = async {
         let Some(size) = request.size.map(volume_bytes).transpose()? else { return Ok(()) };
         if size < old && !request.shrink {

@@ -8,10 +8,10 @@ pub const WITHHELD: &str = "(withheld)";
 /// The fields whose text is recorded, besides options. A new field is withheld until it is listed.
 const PUBLIC_FIELDS: &str = "ack address class client clients code default devices failure_domain freeze guest id \
                              interface journal_class kind name network \
-                             node nodes on_full operation path place policy pool replaces role scheme security snapshot source \
+                             node nodes on_full operation path peer place point policy pool replaces role scheme security snapshot source \
                              subject time_zone to unprotected_writes user volume volumes without";
-/// How join tokens and API tokens begin. Users may paste them where a name belongs.
-const TOKEN_PREFIXES: [&str; 2] = ["xsan1-", xsan_api::API_TOKEN_PREFIX];
+/// How join tokens, invitations and API tokens begin. Users may paste them where a name belongs.
+const TOKEN_PREFIXES: [&str; 3] = ["xsan1-", "xsan-site1-", xsan_api::API_TOKEN_PREFIX];
 /// Every token is longer than a name can be, so a caller cannot name an object such that it is withheld.
 const TOKEN_BYTES_MIN: usize = 64;
 /// The parameters of one entry.

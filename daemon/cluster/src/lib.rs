@@ -16,6 +16,8 @@ pub mod duties;
 pub mod error;
 pub mod events;
 pub mod growth;
+#[doc(hidden)]
+pub mod labels;
 pub mod mapped;
 pub mod maps;
 pub mod member;
@@ -24,6 +26,8 @@ pub mod older_texts;
 pub mod peers;
 pub mod rebuild;
 pub mod redundancy;
+#[doc(hidden)]
+pub mod replicas;
 pub mod report;
 #[doc(hidden)]
 pub mod reservations;

@@ -106,10 +106,13 @@ impl Maps {
         let table = pool.places().positions.clone();
         let revisions = Arc::clone(self.tracker.lock().unwrap_or_else(PoisonError::into_inner).revisions());
         let (Classes { data, journal }, ids) = (view.classes_of(pool.id), || view.devices.keys().copied());
+        let zone_of = |node| view.node(node).and_then(|node| node.zone.as_ref());
+        let own_zone = self.peers.own().and_then(zone_of);
         Arc::new(PoolView {
             other_class: ids().filter(|id| !view.is_in_class(*id, data.as_ref())).collect(),
             journal_class: journal.map(|class| ids().filter(|id| view.is_in_class(*id, Some(&class))).collect()),
             witness: ids().filter(|id| view.is_on_witness(*id)).collect(),
+            nearby: ids().filter(|id| own_zone.is_some() && zone_of(view.devices[id].node) == own_zone).collect(),
             index_pool: view.index_pool(pool.id),
             epoch: view.epoch,
             table,

@@ -61,6 +61,7 @@ pub enum Operation {
     Notified = 70,
     Deliver = 71,
     Ceiling = 72,
+    IsUnchanged = 73,
     Departure = 80,
     Shutdown = 81,
 }

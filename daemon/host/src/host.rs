@@ -43,6 +43,7 @@ use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_env::{BufPool, Env, Listener, Registry};
 use xsan_node::Node;
 use xsan_notify::Notifier;
+use xsan_replication::{Replicator, Site};
 use xsan_scheduler::Scheduler;
 use xsan_serving::addresses::AddressSettings;
 use xsan_serving::pools::Pools;
@@ -84,7 +85,8 @@ pub struct Host {
     follower: Follower,
     memory: LeaderState,
     budget: HostMemory,
-    scheduler: Scheduler,
+    scheduler: Arc<Scheduler>,
+    replicator: Arc<Replicator>,
     scrubber: Arc<Scrubber>,
     telemetry: Arc<Telemetry>,
     notifier: Arc<Notifier>,
@@ -219,6 +221,10 @@ impl Host {
         let logs = Logs::new(&member, stored);
         let events = Arc::clone(&logs.events);
         let scrub_dir = member.own().map(|_| dir.clone());
+        let scheduler = Arc::new(Scheduler::new(&serving));
+        let links = Arc::clone(&membership.links);
+        let replicator =
+            Replicator::new(Site { serving: Arc::clone(&serving), scheduler: Arc::clone(&scheduler), links });
         let host = Arc::new_cyclic(|me: &Weak<Self>| Self {
             admitter: admitter(me, &member, &devices),
             follower: Follower::start_on_host(
@@ -235,7 +241,7 @@ impl Host {
             notifier: Notifier::new(&member),
             conflict_queue: tokio::sync::Mutex::default(),
             budget,
-            scheduler: Scheduler::new(&serving),
+            scheduler,
             scrubber: Arc::new(Scrubber::new(
                 env,
                 &node,
@@ -243,7 +249,12 @@ impl Host {
                 scrub_dir.as_deref(),
                 publisher(&member, &events),
             )),
-            server: Server::new(&endpoint, services(me, &membership, &serving, &devices, &prober, own)),
+            server: Server::new(
+                &endpoint,
+                services(me, &membership, &serving, &devices, &prober, own)
+                    .with_sites(Arc::<Replicator>::clone(&replicator)),
+            ),
+            replicator,
             endpoint,
             member,
             embedded,
@@ -335,6 +346,7 @@ impl Host {
             env.spawn("heartbeat", membership().send_heartbeats(move || Arc::clone(&host).heartbeat_state())),
             env.spawn("link probes", prober.run()),
             env.spawn("detector", detection::lead(Arc::clone(self) as _, Options::default(), heard)),
+            env.spawn("replication", Arc::clone(&self.replicator).run()),
             env.spawn("replicas", membership().add_replicas()),
             env.spawn("gate", gate::raise_version_when_supported(self.member.clone())),
         ];
@@ -446,6 +458,13 @@ impl Host {
     #[must_use]
     pub fn links(&self) -> &Arc<Links> {
         &self.membership.links
+    }
+
+    /// What serves the hosts of other clusters.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn sites(&self) -> &dyn xsan_wire::site::SiteService {
+        &*self.replicator
     }
 
     /// Its scrubber.
@@ -706,6 +725,10 @@ impl Cluster for Host {
     fn telemetry(&self) -> Option<&Telemetry> {
         Some(&self.telemetry)
     }
+    fn site(&self) -> Option<&Site> {
+        Some(self.replicator.site())
+    }
+
     fn notifier(&self) -> Option<&Notifier> {
         Some(&self.notifier)
     }

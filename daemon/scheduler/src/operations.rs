@@ -104,6 +104,16 @@ impl Scheduler {
         Some(request.perform(&**self.runner.get()?).await)
     }
 
+    /// Asks all hosts for a guest. Unless `volumes` is empty, it must have one of them.
+    ///
+    /// # Errors
+    /// No host that responds has it.
+    #[doc(hidden)]
+    pub async fn locate_guest(&self, domain: &str, volumes: &[VolumeId]) -> Result<Guest, ApiError> {
+        let runner = self.runner.get().ok_or_else(|| unavailable("this host cannot ask libvirt yet", "try again"))?;
+        Ok(crate::guests::find(&self.member, &**runner, domain, volumes).await?.guest)
+    }
+
     /// As [`Scheduler::serve`].
     pub async fn snapshot_guest(&self, request: SnapshotGuest) -> Option<Result<GuestState, ApiError>> {
         Some(request.perform(&self.serving, &**self.runner.get()?).await)
@@ -303,7 +313,10 @@ impl Scheduler {
             return Ok(BackupRequested { attempt: running.number, already_running: true });
         }
         if xsan_control::backups::volumes(&view, schedule).is_empty() {
-            return Err(unavailable("all volumes of the schedule are deleted or incomplete", "see `xsan health`"));
+            return Err(unavailable(
+                "all volumes of the schedule are deleted, incomplete or replicas",
+                "see `xsan health`",
+            ));
         }
         if status::has_no_node(&view, schedule) {
             return Err(unavailable("all nodes of the schedule were removed", &status::node_advice(name)));

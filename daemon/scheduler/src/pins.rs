@@ -28,7 +28,11 @@ impl Group {
         let (member, view) = (serving.member(), serving.member().view());
         let names: Vec<_> = self.volumes.iter().filter_map(|id| Some(view.volume(*id)?.name.to_string())).collect();
         let pins = match names.as_slice() {
-            [] => return Err(ClusterError::Invalid("all volumes of the schedule are deleted or incomplete".into())),
+            [] => {
+                return Err(ClusterError::Invalid(
+                    "all volumes of the schedule are deleted, incomplete or replicas".into(),
+                ));
+            }
             [name] => vec![serving.pin(name).await?],
             names => serving.pin_group(names).await?,
         };

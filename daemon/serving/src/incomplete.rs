@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 use xsan_api::{TOKEN_SEPARATOR, command};
-use xsan_cluster::Member;
+use xsan_cluster::{Member, replicas};
 use xsan_env::Moment;
 use xsan_env::process::Process;
 use xsan_gateway::OpenError;
@@ -48,9 +48,12 @@ pub(crate) fn without_token(export: &str) -> &str {
     export.split_once(TOKEN_SEPARATOR).map_or(export, |(name, _)| name)
 }
 
-/// Refuses an export name unless it has the token of the volume's mark, or neither exists.
+/// Refuses an export name unless it has the token of the volume's mark, or neither exists. A replica has no such token.
 pub(crate) fn check(view: &MetaState, export: &str) -> Result<(), OpenError> {
     let name = without_token(export);
+    if let Some(Err(error)) = view.volume_named(name).map(|volume| replicas::refuse(view, volume.id)) {
+        return Err(OpenError::Unavailable(format!("{error}; {}", error.next_step().unwrap_or_default())));
+    }
     let mark = view.volume_named(name).and_then(|volume| view.incomplete(volume.id));
     match mark {
         None if name == export => Ok(()),

@@ -233,6 +233,14 @@ pub struct SnapshotSpace {
 }
 request!(SnapshotSpace -> BTreeMap<u64, u64>);
 
+/// Returns whether a volume is known to equal one of its snapshots.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct IsUnchanged {
+    pub volume: VolumeId,
+    pub snapshot: String,
+}
+request!(IsUnchanged -> bool);
+
 /// Performs one step of a group snapshot.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HoldVolume {

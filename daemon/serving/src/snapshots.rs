@@ -111,7 +111,8 @@ pub(crate) async fn follow_with(env: Env, clock: Clock, volumes: VolumeManager, 
             if !roots.is_empty() {
                 release_pins(&env, &attached, roots);
             }
-            let is_skipped = attached.is_for_repair() || view.incomplete(attached.id).is_some();
+            let is_skipped =
+                attached.is_for_repair() || view.incomplete(attached.id).is_some() || view.is_replica(attached.id);
             if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !is_skipped) {
                 let due = run_schedule(&env, &clock, &volumes, &attached, *schedule, &meta);
                 next = next.into_iter().chain([now.after(due)]).min();

@@ -27,6 +27,8 @@ const BACKGROUND_LATE_AFTER: Duration = Duration::from_secs(1);
 
 /// A copy on another host is read only if the local one has so many more reads in flight.
 const REMOTE_PENALTY: u32 = 32;
+/// The same for a copy in another zone.
+const ZONE_PENALTY: u32 = 256;
 
 /// Bytes of a block.
 pub(crate) const BLOCK: usize = BLOCK_BYTES as usize;
@@ -385,7 +387,7 @@ fn validate(shared: &Shared, read: &SegmentRead) -> Result<Stripe, StoreError> {
     shared.stripe(read.segment_bytes)
 }
 
-/// The position to ask for a piece: that of its shard, or for copies the least busy device that is up, preferably a local one.
+/// The position to ask for a piece: that of its shard, or for copies the least busy device that is up, preferably a near one.
 fn position_of(reading: &Reading, piece: &Piece) -> usize {
     let scheme = reading.shared.scheme();
     if !scheme.is_replica() {
@@ -394,9 +396,16 @@ fn position_of(reading: &Reading, piece: &Piece) -> usize {
     let width = scheme.width();
     // A block stays with one copy while nobody is busy, so that a device's own cache sees it again.
     let start = crate::plan::hash(reading.segment.number, piece.shard_offset >> 16) as usize % width;
+    let has_zones = (0..width).any(|index| reading.source(index).is_some_and(|source| source.0.first.is_nearby));
+    let remote_penalty = if has_zones { ZONE_PENALTY } else { REMOTE_PENALTY };
     let busy = |index: usize| {
         let link = reading.source(index)?.0.first;
-        Some((link.load.is_late(), link.load.inflight() + if link.is_local { 0 } else { REMOTE_PENALTY }))
+        let penalty = match (link.is_local, link.is_nearby) {
+            (true, _) => 0,
+            (_, true) => REMOTE_PENALTY,
+            _ => remote_penalty,
+        };
+        Some((link.load.is_late(), link.load.inflight() + penalty))
     };
     let around = (0..width).map(|step| (start + step) % width);
     around.filter_map(|index| Some((busy(index)?, index))).min_by_key(|&(busy, _)| busy).map_or(0, |(_, index)| index)

@@ -69,6 +69,8 @@ pub struct PoolView {
     pub index_pool: Option<PoolId>,
     /// The devices of the witness (docs/design/hosts.md#the-witness). They are also in `other_class`.
     pub witness: BTreeSet<DeviceId>,
+    /// The devices in the zone of the pool's user.
+    pub nearby: BTreeSet<DeviceId>,
 }
 
 /// How well a device suits the journals of a pool, the best first.
@@ -115,6 +117,7 @@ pub(crate) struct Link {
     pub(crate) leaving: bool,
     pub(crate) free: u64,
     pub(crate) is_local: bool,
+    pub(crate) is_nearby: bool,
     pub(crate) helper: Option<Arc<dyn Helper>>,
     pub(crate) load: Arc<Load>,
     /// It is of the pool's class.
@@ -240,6 +243,7 @@ impl View {
                     leaving: view.leaving,
                     free: view.free,
                     is_local: view.is_local,
+                    is_nearby: map.nearby.contains(&device),
                     helper: view.helper.clone(),
                     load: loads.of(device),
                     is_eligible: !map.other_class.contains(&device),

@@ -27,6 +27,8 @@ pub mod remote;
 mod route;
 pub mod server;
 pub mod service;
+#[doc(hidden)]
+pub mod site;
 mod timer;
 mod transport;
 

@@ -244,6 +244,8 @@ enum Shaken {
     Tunnel(Box<Tunnel>),
     /// A host that wants to become one, and where it is.
     Joiner(Box<TlsStream<ReadAhead>>, String),
+    /// A host of another cluster.
+    Site(crate::site::Channel),
 }
 
 /// A connection's place in the table; given back whatever happens to its task.
@@ -316,6 +318,12 @@ impl Shared {
         let (transport, input, peer) = match shaken.unwrap_or(Err(ConnectError::Silent))? {
             Shaken::Peer(peer) => *peer,
             Shaken::Tunnel(tunnel) => return self.relay(entry, *tunnel).await,
+            Shaken::Site(channel) => {
+                if let Some(sites) = &self.services.sites {
+                    sites.serve(channel);
+                }
+                return Ok(());
+            }
             Shaken::Joiner(stream, address) => {
                 let joined = self.let_join(*stream, address);
                 return self.until_ordered(entry, joined).await.unwrap_or(Ok(()));
@@ -361,7 +369,9 @@ impl Shared {
     }
 
     async fn shake(&self, entry: &Arc<Entry>, stream: Stream, address: String) -> Result<Shaken, ConnectError> {
-        let (mut transport, certified) = match Transport::server(&self.endpoint, stream).await? {
+        let sites = self.services.sites.as_deref();
+        let (mut transport, certified) = match Transport::server(&self.endpoint, stream, sites).await? {
+            Arrival::Site(channel) => return Ok(Shaken::Site(channel)),
             Arrival::Peer(transport, certified) => (transport, certified),
             Arrival::Joiner(stream) => return Ok(Shaken::Joiner(stream, address)),
         };

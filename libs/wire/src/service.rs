@@ -4,6 +4,7 @@ use crate::codec::WireVersion;
 use crate::handshake::Class;
 use crate::join::JoinService;
 use crate::node::NodeApi;
+use crate::site::SiteService;
 use crate::transport::Connect;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -98,6 +99,7 @@ pub struct Services {
     pub(crate) others: BTreeMap<u8, Arc<dyn Service>>,
     pub(crate) admission: Option<Admission>,
     pub(crate) join: Option<Arc<dyn JoinService>>,
+    pub(crate) sites: Option<Arc<dyn SiteService>>,
     pub(crate) tunnels: Option<Connectors>,
 }
 
@@ -132,6 +134,14 @@ impl Services {
     #[must_use]
     pub fn with_join(mut self, service: Arc<dyn JoinService>) -> Self {
         self.join = Some(service);
+        self
+    }
+
+    /// Passes the hosts of other clusters to `service`; only on endpoints with TLS.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_sites(mut self, service: Arc<dyn SiteService>) -> Self {
+        self.sites = Some(service);
         self
     }
 

@@ -6,6 +6,7 @@ use crate::error::ConnectError;
 use crate::frame::{Frame, Input, Output, PayloadCheck};
 use crate::identity::{Credentials, IdentityError, Validity};
 use crate::join::JOIN_ALPN;
+use crate::site::{Channel, SITE_ALPN, SiteService};
 use rustls::server::Acceptor;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -99,6 +100,8 @@ pub(crate) enum Arrival {
     Peer(Transport, Option<NodeId>),
     /// A host without a certificate.
     Joiner(Box<TlsStream<ReadAhead>>),
+    /// A host of another cluster.
+    Site(Channel),
 }
 
 impl Transport {
@@ -117,13 +120,23 @@ impl Transport {
     }
 
     /// The server's side: who comes says in the first message of TLS whether it wants to join.
-    pub(crate) async fn server(endpoint: &Endpoint, stream: Stream) -> Result<Arrival, ConnectError> {
+    pub(crate) async fn server(
+        endpoint: &Endpoint,
+        stream: Stream,
+        sites: Option<&dyn SiteService>,
+    ) -> Result<Arrival, ConnectError> {
         let Some(tls) = &endpoint.tls else {
             return Ok(Arrival::Peer(Self::new(Pipe::Plain(stream)), None));
         };
         let hello = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream, endpoint));
         let start = hello.await.map_err(handshake_error)?;
-        let joins = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN));
+        let asks_for = |wanted| start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == wanted));
+        let joins = asks_for(JOIN_ALPN);
+        if let Some(key) = sites.filter(|_| asks_for(SITE_ALPN)).and_then(SiteService::key) {
+            let config = key.server_config(&endpoint.env).map_err(ConnectError::Tls)?;
+            let stream = start.into_stream(config).await.map_err(handshake_error)?;
+            return Channel::accepted(stream).map(Arrival::Site).map_err(ConnectError::Tls);
+        }
         let configs = tls.configs();
         let config = if joins { &configs.join } else { &configs.server };
         let stream = start.into_stream(Arc::clone(config)).await.map_err(handshake_error)?;

@@ -98,6 +98,16 @@ impl Index {
         Ok(differences.runs)
     }
 
+    /// Whether it holds the same as the checkpoint `before`. Any change in memory counts as a difference, even a cleaner's copy.
+    pub(crate) async fn is_known_to_equal(&self, before: &Self) -> Result<bool, IndexError> {
+        let is_checkpointed = {
+            let state = self.state();
+            state.active.is_empty() && state.frozen.as_ref().is_none_or(|frozen| frozen.is_empty())
+        };
+        let everything = BlockRange::between(0, LBA_MAX);
+        Ok(is_checkpointed && self.changes(before, everything, 2).await?.iter().all(|run| !run.is_changed))
+    }
+
     /// The number of holes at the start of a range.
     async fn leading_holes(&self, range: Range<u64>) -> Result<u64, IndexError> {
         let runs = self.status(BlockRange::between(range.start, range.end), 1).await?;

@@ -61,6 +61,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-https", &WITH_CLUSTER),
     ("xsan-telemetry", &WITH_CLUSTER),
     ("xsan-notify", &WITH_CLUSTER),
+    ("xsan-replication", &WITH_SCHEDULER),
     // It is a client of the admin API, like any other.
     ("xsan-console", &["xsan-types", "xsan-env", "xsan-api"]),
     ("xsan-admin", &SERVICES),
@@ -111,7 +112,8 @@ const WITH_CLUSTER: [&str; 15] = with(&WITH_API, &["xsan-cluster"]);
 const COMPONENTS: [&str; 19] =
     with(&WITH_CLUSTER, &["xsan-control", "xsan-serving", "xsan-storage", "xsan-backup-client"]);
 const WITH_KEYS: [&str; 16] = with(&WITH_CLUSTER, &["xsan-keys"]);
-const SERVICES: [&str; 28] = with(
+const WITH_SCHEDULER: [&str; 22] = with(&COMPONENTS, &["xsan-scheduler", "xsan-keys", "xsan-access"]);
+const SERVICES: [&str; 29] = with(
     &COMPONENTS,
     &[
         "xsan-scheduler",
@@ -121,15 +123,16 @@ const SERVICES: [&str; 28] = with(
         "xsan-https",
         "xsan-telemetry",
         "xsan-notify",
+        "xsan-replication",
         "xsan-console",
         "xsan-virt",
     ],
 );
-const DAEMON: [&str; 29] = with(&SERVICES, &["xsan-admin"]);
-const WITH_HOST: [&str; 31] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
-const WITH_MAPPER: [&str; 32] = with(&WITH_HOST, &["xsan-mapper"]);
-const WITH_COMMANDS: [&str; 32] = with(&WITH_HOST, &["xsan-terminal"]);
-const WITH_SIM: [&str; 37] =
+const DAEMON: [&str; 30] = with(&SERVICES, &["xsan-admin"]);
+const WITH_HOST: [&str; 32] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
+const WITH_MAPPER: [&str; 33] = with(&WITH_HOST, &["xsan-mapper"]);
+const WITH_COMMANDS: [&str; 33] = with(&WITH_HOST, &["xsan-terminal"]);
+const WITH_SIM: [&str; 38] =
     with(&WITH_COMMANDS, &["xsan-mapper", "xsan-cli", "xsan-cli-security", "xsan-sim", "xsan-launcher"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.

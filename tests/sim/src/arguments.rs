@@ -1,6 +1,8 @@
 //! The command line of `xsan-sim`. It refuses every option that would have no effect.
 
-use crate::daemons::{Case, Feature, Features, LASTING, simulate_hold, simulate_images, simulate_passing_faults};
+use crate::daemons::{
+    Case, Feature, Features, LASTING, simulate_hold, simulate_images, simulate_passing_faults, simulate_sites,
+};
 use crate::{Canary, Failure, Options, Report};
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ Modes (default: storage nodes, metadata and gateways):
   --daemons        Simulate complete daemons, including membership and failover. Each seed draws its features
   --hold           Simulate complete daemons whose feature version is held, and then finalized
   --passing        Simulate complete daemons whose data disks and system disks fail for a while
+  --sites          Simulate two clusters that replicate a group and fail over
   --images         Simulate complete daemons whose hosts are restored from images
   --liveness       Check that guests keep running under each single fault of three clusters
   --scale H V      Count the calls, bytes and memory of idling, a restart and a lost host, with H hosts
@@ -154,6 +157,7 @@ impl Arguments {
             "--daemons" => self.mode = Mode::Daemons,
             "--hold" => self.mode = Mode::Scenario(simulate_hold, "--hold"),
             "--passing" => self.mode = Mode::Scenario(simulate_passing_faults, "--passing"),
+            "--sites" => self.mode = Mode::Scenario(simulate_sites, "--sites"),
             "--images" => self.mode = Mode::Scenario(simulate_images, "--images"),
             "--liveness" => self.mode = Mode::Liveness,
             "--scale" => match (number(words.next())?, number(words.next())?) {

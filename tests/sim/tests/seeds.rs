@@ -106,6 +106,13 @@ fn under_strict_isolation_a_flood_from_another_host_at_most_triples_the_latency_
 }
 
 #[test]
+fn every_recovery_point_is_a_state_of_the_group_through_faults_and_failovers() {
+    let options = xsan_sim::Options { faults: 2, ..xsan_sim::Options::default() };
+    let report = xsan_sim::daemons::simulate_sites(1, options).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(report.writes > 20 && report.reads > 4, "too little happened: {report:?}");
+}
+
+#[test]
 fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
     let run = || daemons(2, 6, "rebuilds");
     let report = run();

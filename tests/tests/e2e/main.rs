@@ -68,6 +68,7 @@ mod recover;
 mod reference;
 mod remote;
 mod replicas;
+mod replication;
 mod restart;
 mod returns;
 mod reverse_proxy;

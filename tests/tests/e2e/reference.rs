@@ -42,7 +42,7 @@ same quantity, so sums over all hosts are correct. A metric whose value is unkno
 /// The sections of the metrics page: heading, the host that reports the metrics, and whether a metric belongs to the section.
 /// The first section that matches counts.
 type Section = (&'static str, &'static str, fn(&str, &str) -> bool);
-const SECTIONS: [Section; 11] = [
+const SECTIONS: [Section; 12] = [
     ("Health", "The metadata leader reports this metric. Without quorum, every host reports it.", |name, _| {
         name.starts_with("xsan_health_")
     }),
@@ -55,6 +55,9 @@ const SECTIONS: [Section; 11] = [
     ("Daemon", "Each host reports its own daemon.", |name, _| {
         let prefixes = ["xsan_connections_", "xsan_open_files_", "xsan_memory_", "xsan_worker_"];
         prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }),
+    ("Replication", "The metadata leader of each site reports these metrics.", |name, _| {
+        name.starts_with("xsan_replication_")
     }),
     ("Devices", "Each host reports its own devices.", |name, _| name.starts_with("xsan_device_")),
     ("Capacity and reservations", "The metadata leader reports these metrics.", |name, kind| {
@@ -123,6 +126,7 @@ fn daemon_lines() -> Vec<String> {
         "daemon/host",
         "daemon/keys",
         "daemon/notify",
+        "daemon/replication",
     ];
     crates.into_iter().flat_map(|name| source_lines(&repository(name).join("src"))).collect()
 }
@@ -158,15 +162,29 @@ fn the_page_of_health_codes_is_current() {
     assert_current("docs/reference/health-codes.md", &format!("{HEALTH_INTRODUCTION}{}", rows.concat()));
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Metric {
     help: String,
     kind: String,
     labels: BTreeSet<String>,
 }
 
-fn scrape(cluster: &Cluster) -> BTreeMap<String, Metric> {
-    let mut socket = UnixStream::connect(cluster.dir().join("admin.sock")).expect("the admin socket");
+/// They need two clusters of hosts.
+fn metrics_of_replication() -> BTreeMap<String, Metric> {
+    let ([east, west], mut metrics) = ([(); 2].map(|()| xsan_tests::Hosts::started(1)), BTreeMap::new());
+    crate::replication::pair(&east, &west);
+    east.ok(1, &["volume", "create", "vm1", "--size", "4MiB"]);
+    east.ok(1, &["replication", "create", "vm1", "--to", "west", "--volume", "vm1"]);
+    eventually(60, "a recovery point", || {
+        metrics = scrape(&east.dir(1));
+        metrics.retain(|name, _| name.starts_with("xsan_replication_"));
+        (metrics.len() >= 3).then_some(()).ok_or_else(|| format!("{:?}", metrics.keys()))
+    });
+    metrics
+}
+
+fn scrape(dir: &std::path::Path) -> BTreeMap<String, Metric> {
+    let mut socket = UnixStream::connect(dir.join("admin.sock")).expect("the admin socket");
     socket.write_all(b"GET /metrics HTTP/1.1\r\nhost: xsan\r\nconnection: close\r\n\r\n").expect("a request");
     let mut response = String::new();
     socket.read_to_string(&mut response).expect("a response");
@@ -189,6 +207,7 @@ fn scrape(cluster: &Cluster) -> BTreeMap<String, Metric> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_of_metrics_is_current() {
+    let of_replication = metrics_of_replication();
     // A quota, a bucket, a backup schedule, a guest and a health problem make the daemon report all of its metrics.
     let mut cluster = Cluster::new(&["--device-size", "1GiB", "--nodes", "1"]);
     cluster.start();
@@ -207,7 +226,8 @@ async fn the_page_of_metrics_is_current() {
     let in_source: Vec<&str> = quoted_words(&lines).filter(|word| word.starts_with("xsan_")).collect();
     let mut metrics = BTreeMap::new();
     eventually(30, "every metric is reported", || {
-        metrics = scrape(&cluster);
+        metrics = scrape(&cluster.dir());
+        metrics.extend(of_replication.clone());
         // The counters of a pool, and those of its bucket, are registered all at once.
         let mut expected = in_source.iter().chain(&["xsan_pool_reads_total", "xsan_tier_puts_total"]);
         expected.find(|name| !metrics.contains_key(**name)).map_or(Ok(()), |name| Err(format!("{name} is missing")))

@@ -48,6 +48,38 @@ fn wait_until_idle(hosts: &Hosts) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stretched_cluster_keeps_every_write_when_a_room_is_lost() {
+    let host = |rack: &'static str| ["--device-size", "384MiB", "--zone", &rack[..1], "--rack", rack];
+    let witness = ["--witness", "--device-size", "144MiB", "--zone", "c", "--rack", "c1"];
+    let hosts = Hosts::in_network_of(&[&host("a1"), &host("b1"), &witness, &host("a2"), &host("b2")], 0);
+    let Ok(mut hosts) = hosts.map_err(|reason| skipped(&format!("no network namespaces here: {reason}"))) else {
+        return;
+    };
+    let refused = run(&hosts, 1, "pool create --replicas 4 --failure-domain zone").stderr;
+    assert!(refused.contains("--replicas 2 --failure-domain zone") && !refused.contains("--ec"), "{refused}");
+    let (mut random, mut volumes) = (Random::of_test(), Vec::new());
+    for (name, scheme) in [("one", "2 --failure-domain zone"), ("two", "4 --failure-domain rack")] {
+        ok(&hosts, 1, &format!("pool create {name} --replicas {scheme}"));
+        ok(&hosts, 1, &format!("volume create {name} --size 8MiB --pool {name}"));
+        let ledger = Arc::new(Mutex::new(Ledger::new(8 * MIB)));
+        write_some(hosts.dir(1), name, &ledger, &mut random, 2, 2 * MIB).await;
+        volumes.push((name, ledger));
+    }
+    hosts.wait_until_whole(1, 120);
+    eventually(90, "a room can be lost", || {
+        Some(run(&hosts, 1, "what-if --lose n1 --lose n4"))
+            .filter(|it| it.code != 0)
+            .map_or(Ok(()), |it| Err(it.stdout))
+    });
+    hosts.kill(1);
+    hosts.kill(4);
+    for (name, ledger) in &volumes {
+        write_some(hosts.dir(2), name, ledger, &mut random, 2, 2 * MIB).await;
+        read_all_back(&mut hosts.connect(5, name).await.expect("it opens"), ledger, "in the other room").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn guests_of_both_hosts_continue_through_any_broken_link() {
     let (Some(hosts), mut random) = (cluster(), Random::of_test()) else { return };
     for node in [1, 2] {

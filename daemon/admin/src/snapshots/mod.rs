@@ -141,6 +141,7 @@ pub async fn delete(cluster: &dyn Cluster, which: &Which) -> Result<(), ClusterE
     refuse_mapped_snapshots(cluster, find_volume(&view, &which.volume)?, Some(&which.snapshot)).await?;
     let view = cluster.view();
     let (volume, name) = which.find(&view)?;
+    xsan_cluster::replicas::refuse_point(&view, find_snapshot(&view, &which.volume, &which.snapshot)?)?;
     propose_unless_locked(cluster, which, view.delete_snapshot_command(volume, name, cluster.time().confirmed_millis))
         .await
 }

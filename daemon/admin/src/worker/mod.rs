@@ -70,6 +70,7 @@ pub async fn run(admin: Admin) {
         biased;
         () = duties::follow(cluster.env(), cluster.changes(), duties) => {}
         () = expire(cluster) => {}
+        () = crate::replication::protect_space(cluster) => {}
     }
 }
 

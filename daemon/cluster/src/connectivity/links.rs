@@ -74,6 +74,13 @@ impl Links {
         Arc::new_cyclic(|me| Self { endpoint, network, book, monitor: Mutex::default(), group, me: Weak::clone(me) })
     }
 
+    /// A connection to an address outside the cluster.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn connect_to(&self, address: String) -> BoxFuture<'static, io::Result<Stream>> {
+        self.network.connect(address)
+    }
+
     fn book(&self) -> RwLockReadGuard<'_, Book> {
         self.book.read().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,4 +1,4 @@
-//! Repositories, their backups, and backup schedules.
+//! Repositories, their backups, backup schedules, and replication.
 
 use crate::actions::backups as actions;
 use crate::context::Context;
@@ -19,9 +19,10 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
     let all = cx.repositories().await?;
     let obstacle = all.is_empty().then_some("Needs a repository");
     let body = html! {
-        (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.starts_with("BACKUP_")).collect()))
+        (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.starts_with("BACKUP_") || it.code.starts_with("REPLICATION_")).collect()))
         (card("repositories", "Repositories", html! {}, repositories(cx, &all)))
         (card("schedules", "Schedules", actions::CREATE_SCHEDULE.unless(cx, obstacle, &[]), schedules(cx, &all)))
+        (card("replication", "Replication", html! {}, replication(cx)))
     };
     Ok(Page {
         section: Section::Backups,
@@ -29,6 +30,28 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
         tools: actions::ADD_REPOSITORY.primary(cx, &[]),
         body,
     })
+}
+
+fn replication(cx: &Context) -> Markup {
+    if cx.status.replication.is_empty() {
+        return empty(
+            "No second site",
+            "To replicate volumes to another cluster, see xsan replication --help.",
+            html! {},
+        );
+    }
+    let rows = html! {
+        @for one in &cx.status.replication { tr data-key=(one.name) {
+            th scope="row" { (one.name) }
+            td { (one.role_in_text()) }
+            td { (one.peer_in_text()) }
+            td { (names(&one.volumes.iter().map(String::as_str).collect::<Vec<_>>())) }
+            td { (one.age_in_text()) }
+            td { (one.held_bytes.map_or_else(|| "-".to_owned(), xsan_types::format_bytes)) }
+            td { (one.state_in_text()) }
+        } }
+    };
+    table("Replication", &["Group", "Role", "Peer", "Volumes", "Age", "Held", "State"].map(|it| (it, "")), rows)
 }
 
 fn repositories(cx: &Context, all: &[RepositoryInfo]) -> Markup {

@@ -46,6 +46,7 @@ fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
     match view.volume(volume) {
         None => Some("deleted"),
         Some(_) if view.is_trashed(volume) => Some("in the trash"),
+        Some(_) if view.is_replica(volume) => Some("a replica"),
         Some(_) => view.incomplete(volume).map(|_| "incomplete"),
     }
 }

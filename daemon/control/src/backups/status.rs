@@ -132,13 +132,20 @@ fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
     let message = format!("backup schedule {name} skips volumes: {}", reasons.join(", "));
     // A volume that has taken over the name is probably the replacement.
     let successors = info.skipped.iter().filter_map(|it| view.volume_named(&it.name));
-    let successors = successors.filter(|volume| view.incomplete(volume.id).is_none()).map(|it| it.name.as_str());
+    let (replicas, successors): (Vec<_>, Vec<_>) = successors.partition(|volume| view.is_replica(volume.id));
+    let successors =
+        successors.into_iter().filter(|volume| view.incomplete(volume.id).is_none()).map(|it| it.name.as_str());
     let wanted: Vec<&str> = info.volumes.iter().map(String::as_str).chain(successors).collect();
     let command = match wanted.as_slice() {
         [] => format!("remove the schedule with `{}`", command!("backup schedule remove {}", name)),
         _ => format!("run `{}`", wanted.iter().fold(command!("backup schedule set {}", name), CommandLine::argument)),
     };
-    let advice = format!("restore or complete those volumes, or {command}; their existing backups are kept");
+    let advice = match replicas.is_empty() {
+        true => format!("restore or complete those volumes, or {command}; their existing backups are kept"),
+        false => {
+            format!("back replicas up at their primary; here, {command}, or wait until this site is the primary again")
+        }
+    };
     (!reasons.is_empty()).then(|| Problem::new("BACKUP_VOLUME_SKIPPED", "warning", name, message, advice))
 }
 

@@ -122,6 +122,7 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
         counters: counters(facts),
         jobs,
         backup_schedules,
+        replication: Vec::new(),
         moves,
         nodes,
         pools,

@@ -221,10 +221,13 @@ pub(super) fn volume_infos(
                 SetSchedule { every_seconds, keep, daily, weekly }
             }),
             schedule_time_zone: view.time_zone(raft_meta::ScheduleId::Snapshots(volume.id)),
-            snapshot_late_seconds: told.filter(|_| view.incomplete(volume.id).is_none()).and_then(|_| {
-                let snapshots: Vec<_> = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
-                late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
-            }),
+            snapshot_late_seconds: told
+                .filter(|_| view.incomplete(volume.id).is_none() && !view.is_replica(volume.id))
+                .and_then(|_| {
+                    let snapshots: Vec<_> =
+                        view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
+                    late_by(view.schedules.get(&volume.id)?, &snapshots, now_millis)
+                }),
             suspect: view.suspicion(volume.id).map(str::to_owned),
             held: view.is_held(volume.id),
             incomplete: super::incomplete::incomplete_info(facts, volume.id),

@@ -336,7 +336,7 @@ impl Attachments {
             self.member.env.sleep(DELAY).await;
             return None;
         };
-        (state_in(&view) == opened).then_some(connection)
+        (state_in(&view) == opened && !(may_write && view.is_replica(volume))).then_some(connection)
     }
 
     /// Returns `None` after it has waited for the end of an exclusion or in vain for the record, and for a fenced writer or a deleted

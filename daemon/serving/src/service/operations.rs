@@ -9,8 +9,8 @@ use crate::guard::Guard;
 use crate::older_hosts::intent::Intent;
 use crate::ownership::Demand;
 use crate::protocol::{
-    FindUnreadable, Guarded, GuardedReply, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply, Serve,
-    SnapshotSpace, moved,
+    FindUnreadable, Guarded, GuardedReply, IsUnchanged, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply,
+    Serve, SnapshotSpace, moved,
 };
 use crate::routine::{self, follow, unless_waiting};
 use crate::volumes::Attached;
@@ -26,7 +26,7 @@ use xsan_cluster::clock::RecordedTime;
 use xsan_cluster::maps::answers;
 use xsan_cluster::rpc::{Handlers, Operation, Request};
 use xsan_env::Env;
-use xsan_types::{CheckpointRef, ErrorKind, NodeId, VolumeId};
+use xsan_types::{BLOCK_BYTES, CheckpointRef, ErrorKind, NodeId, VolumeId};
 
 /// How long the owner may take to write the checkpoint that is pinned.
 const PIN_FOR: Duration = Duration::from_secs(120);
@@ -69,6 +69,9 @@ impl Serving {
         handlers.on(self, |this, _, request| async move { remote::allocation(this.volumes(), request).await });
         handlers.on(self, |this, _, SnapshotSpace { volume }| async move {
             Some(this.ownership.open_for_peer(volume).await?.volume.held().await.alone)
+        });
+        handlers.on(self, |this, _, IsUnchanged { volume, snapshot }| async move {
+            Some(this.is_unchanged_here(&*this.ownership.open_for_peer(volume).await?, &snapshot).await)
         });
         handlers.on(self, |this, _, Lost { volume }| async move {
             KnownLoss::of(&this.member().env, &*this.ownership.open_for_peer(volume).await?).await.ok()
@@ -239,6 +242,28 @@ impl Serving {
             }
         };
         unless_waiting(&self.ownership, volume, owner, inquiry).await.map_err(|why| unread(name, why))?
+    }
+
+    /// Whether a volume is known to equal one of its snapshots. It creates no checkpoint, so a recent write always counts.
+    #[doc(hidden)]
+    pub async fn is_unchanged(&self, name: &str, snapshot: &str) -> Result<bool, ClusterError> {
+        let attempt = || async {
+            match self.ownership.locate(name).await? {
+                (volume, None) => Ok(self.is_unchanged_here(&*self.open_for_routine(volume).await?, snapshot).await),
+                (volume, Some(owner)) => {
+                    self.call(volume, owner, IsUnchanged { volume, snapshot: snapshot.to_owned() }, INSPECT_FOR).await
+                }
+            }
+        };
+        follow(&self.member().env, attempt).await
+    }
+
+    /// As [`Serving::is_unchanged`], for a volume of this process.
+    #[doc(hidden)]
+    pub async fn is_unchanged_here(&self, attached: &Attached, snapshot: &str) -> bool {
+        let Ok(snapshot) = self.volumes().read_snapshot(attached.id, snapshot).await else { return false };
+        // The inquiry confirms that no newer owner has acknowledged a write (P8).
+        snapshot.is_current(&attached.volume).await && attached.volume.allocation(0, BLOCK_BYTES, 1).await.is_ok()
     }
 
     /// Moves a volume without clients here, and then acts as [`VolumeManager::roll_back`](crate::VolumeManager::roll_back).

@@ -94,6 +94,18 @@ async fn a_local_copy_is_read_while_it_is_online() {
 }
 
 #[tokio::test]
+async fn a_copy_in_the_readers_zone_is_preferred() {
+    let mut cluster = Cluster::new(Scheme::replica(3).unwrap(), 0);
+    let body = Random::new(4).bytes(1 << 20);
+    cluster.seal(segment(1), &body).await.unwrap();
+    cluster.update(|view| view.nearby = [crate::cluster::device(2)].into());
+    for block in 0..256 {
+        cluster.read_blocks(segment(1), &body, block * 4096, 4096).await.unwrap();
+    }
+    assert_eq!(cluster.nodes[2].state().reads, 256);
+}
+
+#[tokio::test]
 async fn a_rebuilding_read_of_whole_rows_does_not_read_twice_what_it_has() {
     let mut cluster = Cluster::new(Scheme::rs(4, 2).unwrap(), 0);
     let body = Random::new(5).bytes(1 << 20);

@@ -14,7 +14,7 @@ use crate::volume::read::tags::{Fetched, TagPlan};
 use crate::volume::read::{fetch, plan, trim, waits, waits_for_long};
 use crate::volume::segments::reader::SegmentReader;
 use crate::volume::shared::Piece;
-use crate::volume::{Outcome, VolumeConfig};
+use crate::volume::{Outcome, Volume, VolumeConfig};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -99,6 +99,12 @@ impl Snapshot {
             let range = checked?;
             with_retries(&snapshot.config, || snapshot.index.changes(&before.index, range, runs_max)).await
         })
+    }
+
+    /// Whether its volume still has this size and content. It may fail to see that until the volume's next checkpoint.
+    #[doc(hidden)]
+    pub async fn is_current(&self, volume: &Volume) -> bool {
+        volume.size() == self.size && volume.index().is_known_to_equal(&self.index).await.unwrap_or(false)
     }
 
     /// The blocks that cover a range, if it is inside the snapshot.

@@ -16,6 +16,7 @@ pub mod packs;
 pub mod pins;
 pub mod reconnect;
 pub mod recovery;
+pub mod replication;
 pub mod resume;
 pub mod rows;
 pub mod rules;

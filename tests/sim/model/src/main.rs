@@ -17,6 +17,7 @@ use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
+use xsan_model::replication::Replication;
 use xsan_model::resume::Resume;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules, judge};
@@ -66,6 +67,7 @@ fn main() -> ExitCode {
         Reconnect::NAME => run::<Reconnect>(&request),
         Witness::NAME => run::<Witness>(&request),
         StandIns::NAME => run::<StandIns>(&request),
+        Replication::NAME => run::<Replication>(&request),
         Attachments::NAME => run::<Attachments>(&request),
         Ownership::NAME => run::<Ownership>(&request),
         Delays::NAME => run::<Delays>(&request),
@@ -133,6 +135,7 @@ fn help() {
     help_for::<Observer>();
     help_for::<Recovery>();
     help_for::<Attachments>();
+    help_for::<Replication>();
     help_for::<Ownership>();
     help_for::<Delays>();
     help_for::<Space>();

@@ -95,7 +95,7 @@ pub async fn run(
 }
 
 /// A progress bar, and an observer that updates it and prints notices.
-fn observer() -> (Arc<Progress>, Observer) {
+pub(super) fn observer() -> (Arc<Progress>, Observer) {
     let progress = Arc::new(Progress::new(0));
     let shown = Arc::clone(&progress);
     // A notice replaces the progress bar's line.

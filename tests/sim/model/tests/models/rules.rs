@@ -14,6 +14,7 @@ use xsan_model::packs::Packs;
 use xsan_model::pins::Pins;
 use xsan_model::reconnect::Reconnect;
 use xsan_model::recovery::Recovery;
+use xsan_model::replication::Replication;
 use xsan_model::resume::Resume;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules};
@@ -83,6 +84,11 @@ fn every_rule_of_rows_is_needed() {
 #[test]
 fn every_rule_of_ownership_is_needed() {
     every_rule_is_needed::<Ownership>();
+}
+
+#[test]
+fn every_rule_of_replication_is_needed() {
+    every_rule_is_needed::<Replication>();
 }
 
 #[test]

@@ -1,0 +1,281 @@
+//! Replication to a second site (docs/design/replication.md).
+
+use crate::text::in_words;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use xsan_types::format_bytes;
+
+/// Invites another cluster to replicate groups of this one.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct InviteSite {
+    /// The name by which this cluster knows the other one.
+    pub name: String,
+    /// Where the other cluster reaches this one, as `HOST:PORT`. Default: the addresses of its hosts.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// How long the invitation can be accepted. Default: a day.
+    pub valid_seconds: Option<u32>,
+}
+
+/// An invitation. It is shown only once.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SiteInvitation {
+    /// The secret text that the other cluster accepts.
+    pub invitation: String,
+    /// The addresses in it.
+    pub addresses: Vec<String>,
+    /// When it expires, in milliseconds since 1970.
+    pub expires_millis: u64,
+}
+
+/// Accepts an invitation. This cluster then keeps replicas of the groups that the other one offers.
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct AcceptSite {
+    /// The name by which this cluster knows the other one.
+    pub name: String,
+    /// The text of the invitation.
+    pub invitation: String,
+    /// Where the other cluster reaches this one. Default: the addresses of its hosts.
+    #[serde(default)]
+    pub addresses: Vec<String>,
+    /// Further settings.
+    #[serde(default)]
+    pub settings: ChangeSite,
+}
+
+/// Changes the settings of a peer. What is omitted stays.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ChangeSite {
+    /// The pool of new replicas.
+    pub pool: Option<String>,
+    /// The bytes per second that this cluster receives from the peer at most; 0: no limit.
+    pub limit_bytes: Option<u64>,
+    /// Where this cluster reaches the peer.
+    pub peer_addresses: Option<Vec<String>>,
+}
+
+/// Another cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct SiteInfo {
+    /// Its name here.
+    pub name: String,
+    /// Whether an invitation has been accepted.
+    pub is_paired: bool,
+    /// Where it is reached.
+    pub addresses: Vec<String>,
+    /// Whether this cluster creates replicas of its groups.
+    pub accepts_groups: bool,
+    /// The pool of new replicas; null: the default pool.
+    pub pool: Option<String>,
+    /// The bytes per second that this cluster receives from it at most.
+    pub limit_bytes: Option<u64>,
+    /// Why the last contact failed.
+    pub error: Option<String>,
+}
+
+/// Starts to replicate a group. It has either volumes, a label or a guest.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct CreateReplication {
+    /// Its name on both sites.
+    pub name: String,
+    /// The peer that gets the replica.
+    pub peer: String,
+    /// Its members and settings.
+    #[serde(default)]
+    pub settings: ChangeReplication,
+}
+
+/// Changes a group. What is omitted stays. Only `keep_days` can be changed at the replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ChangeReplication {
+    /// The names of all its volumes.
+    pub volumes: Option<Vec<String>>,
+    /// A selector such as `app=shop`. The group has the volumes that match it.
+    pub label: Option<String>,
+    /// A guest of libvirt. The group has its disks and its definition.
+    pub guest: Option<String>,
+    /// The time between two rounds. Default: 60.
+    pub every_seconds: Option<u32>,
+    /// The age from which health warns. Default: 300 more than twice the interval.
+    pub warn_seconds: Option<u32>,
+    /// For how many days this site keeps the points that it has received. Default: 7.
+    pub keep_days: Option<u32>,
+}
+
+/// The role of a site in a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ReplicationRole {
+    /// Guests use the volumes.
+    Primary,
+    /// It was the primary, refuses guests, and waits for the other site to take over.
+    Demoted,
+    /// It receives recovery points.
+    #[default]
+    Replica,
+}
+
+impl std::fmt::Display for ReplicationRole {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.pad(match self {
+            Self::Primary => "primary",
+            Self::Demoted => "demoted",
+            Self::Replica => "replica",
+        })
+    }
+}
+
+/// A replication group, as this site knows it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReplicationInfo {
+    /// Its name.
+    pub name: String,
+    /// The other site.
+    pub peer: String,
+    /// The role of this site.
+    pub role: ReplicationRole,
+    /// A promotion has begun.
+    pub is_promoting: bool,
+    /// It rises with each promotion.
+    pub epoch: u64,
+    /// The role of the other site; null: it cannot be reached, or does not have the group.
+    pub peer_role: Option<ReplicationRole>,
+    /// Its volumes.
+    pub volumes: Vec<String>,
+    /// The selector of its volumes, if it has one.
+    pub label: Option<String>,
+    /// Its guest, if it has one.
+    pub guest: Option<String>,
+    /// The disks of that guest that are no volumes of this cluster. Only in the response that creates the group.
+    pub skipped_disks: Vec<String>,
+    /// The time between two rounds.
+    pub every_seconds: u32,
+    /// The age from which health warns.
+    pub warn_seconds: u32,
+    /// For how many days this site keeps the points that it has received.
+    pub keep_days: u32,
+    /// A forced failover would lose the writes of at most so many seconds; null: the replica has no recovery point yet.
+    pub age_seconds: Option<u64>,
+    /// On a primary, the space that all snapshots of its volumes keep, including those held for the peer. Only in lists.
+    pub held_bytes: Option<u64>,
+    /// The recovery points of this site, the oldest first. Not in lists.
+    pub points: Vec<RecoveryPoint>,
+    /// The snapshots with writes that only this site has, as `VOLUME@SNAPSHOT`.
+    pub diverged: Vec<String>,
+    /// The transfer that the replica has begun.
+    pub transfer: Option<ReplicationTransfer>,
+    /// Why replication does not proceed.
+    pub error: Option<String>,
+    /// What to do about that.
+    pub next_step: Option<String>,
+}
+
+/// Snapshots of one instant.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct RecoveryPoint {
+    /// The name of its snapshots.
+    pub name: String,
+    /// That instant, in milliseconds since 1970.
+    pub millis: u64,
+    /// The time since the primary was last known to have this content.
+    pub age_seconds: u64,
+    /// Its volumes.
+    pub volumes: Vec<String>,
+}
+
+/// The progress of a transfer.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReplicationTransfer {
+    /// The part of the volumes that is complete, including what is unchanged or empty.
+    pub done_bytes: u64,
+    /// The size of the volumes.
+    pub total_bytes: u64,
+    /// The time left, if the rest of the volumes is like this part.
+    pub eta_seconds: Option<u64>,
+}
+
+/// Makes this site the primary of a group.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PromoteReplication {
+    /// Do not wait for the other site. Its writes since the recovery point stay there.
+    pub force: bool,
+    /// With `force`, the name of the recovery point. Default: the newest.
+    pub point: Option<String>,
+}
+
+/// Clones the volumes of a recovery point.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TestReplication {
+    /// Its name. Default: the newest.
+    pub point: Option<String>,
+    /// What the name of a clone adds to that of its volume. Default: `-test`.
+    pub suffix: Option<String>,
+}
+
+/// The clones of a test.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct TestedReplication {
+    /// Their source.
+    pub point: RecoveryPoint,
+    /// Their names.
+    pub clones: Vec<String>,
+}
+
+/// The newest definition of a group's guest.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct ReplicatedGuest {
+    /// libvirt's domain XML, as the primary had it.
+    pub definition: String,
+    /// Pairs of a target device and the name of its volume.
+    pub disks: Vec<(String, String)>,
+}
+
+impl ReplicationInfo {
+    /// The role of this site, for people.
+    #[must_use]
+    pub fn role_in_text(&self) -> String {
+        if self.is_promoting { "promoting".to_owned() } else { self.role.to_string() }
+    }
+
+    /// The other site and its role, for people.
+    #[must_use]
+    pub fn peer_in_text(&self) -> String {
+        format!("{} ({})", self.peer, self.peer_role.map_or_else(|| "unknown".to_owned(), |role| role.to_string()))
+    }
+
+    /// The age of the newest recovery point, for people.
+    #[must_use]
+    pub fn age_in_text(&self) -> String {
+        self.age_seconds.map_or_else(|| "none yet".to_owned(), in_words)
+    }
+
+    /// What it is doing, or why it does not proceed.
+    #[must_use]
+    pub fn state_in_text(&self) -> String {
+        match (&self.error, self.transfer, self.age_seconds) {
+            _ if self.role == ReplicationRole::Primary && self.peer_role == Some(self.role) => {
+                "two primaries".to_owned()
+            }
+            (Some(error), ..) => error.clone(),
+            (_, Some(ReplicationTransfer { done_bytes: done_bytes @ 1.., total_bytes, eta_seconds }), _) => {
+                let left = eta_seconds.map(|seconds| format!(", about {} left", in_words(seconds)));
+                let percent = u128::from(done_bytes) * 100 / u128::from(total_bytes.max(1));
+                format!("copying, {percent} % of {}{}", format_bytes(total_bytes), left.unwrap_or_default())
+            }
+            (_, Some(_), _) | (_, _, None) => "copying".to_owned(),
+            _ if self.is_promoting => "taking over".to_owned(),
+            (_, _, Some(age)) if age > self.warn_seconds.into() => "late".to_owned(),
+            _ => "ok".to_owned(),
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Replicates between two clusters over a slow link, and fails a database over and back (benches/README.md).
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a measurement reads the real clock and the real disk"
+)]
+
+use clap::Parser;
+use serde_json::Value;
+use std::process::{Command, ExitCode};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use xsan_benches::cluster::{Cluster, Testbed, items, number};
+use xsan_benches::devices::{self, Device};
+use xsan_benches::postgres::Database;
+use xsan_benches::process::{self, Background, Result, Scratch, retry, run};
+use xsan_benches::relay::{Link, Traffic};
+
+const HOSTS: usize = 3;
+const MIB: u64 = 1 << 20;
+const ROUND_TRIP: Duration = Duration::from_millis(50);
+const BYTES_PER_SECOND: f64 = 100e6 / 8.0;
+
+/// Measure replication at 100 Mbit/s with a round trip of 50 ms. Needs root, fio, PostgreSQL and nbdfuse.
+///
+/// Exits with 1 if the database is damaged after a failover, or lacks a transaction after the failback.
+#[derive(Parser)]
+struct Options {
+    #[command(flatten)]
+    testbed: Testbed,
+}
+
+struct Sites {
+    east: Cluster,
+    west: Cluster,
+    link: Arc<Link>,
+}
+
+fn now_millis() -> Result<f64> {
+    Ok(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs_f64() * 1e3)
+}
+
+/// Writes random bytes to different blocks in a range of MiB.
+fn write(site: &Cluster, pattern: &str, range: std::ops::Range<u64>, bytes: u64) -> Result<()> {
+    let mut fio = Command::new("fio");
+    fio.args(["--name=w", "--ioengine=nbd", "--iodepth=16", "--refill_buffers", "--randrepeat=0", "--end_fsync=1"]);
+    fio.args([format!("--offset={}m", range.start), format!("--size={}m", range.end - range.start)]);
+    run(fio.args(pattern.split(' ')).arg(format!("--io_size={bytes}")).arg(format!("--uri={}", site.uri(0, "v"))))
+        .map(drop)
+}
+
+const LARGE: &str = "--rw=write --bs=1m";
+const SCATTERED: &str = "--rw=randwrite --bs=4k";
+
+/// Waits until a replica has all that was written before, and returns its group.
+fn catch_up(replica: &Cluster, group: &str) -> Result<Value> {
+    let since = now_millis()?;
+    retry(300, || {
+        let (asked, shown) = (now_millis()?, replica.xsan(0, &format!("replication show {group}"))?);
+        let is_current = shown["role"] == "replica" && asked - number(&shown, "age_seconds")? * 1e3 >= since;
+        if is_current { Ok(shown) } else { Err(shown.to_string().into()) }
+    })
+}
+
+fn link_use(traffic: Traffic, bytes: u64) -> f64 {
+    bytes as f64 / traffic.busy.map_or(f64::NAN, |(began, ended)| (ended - began).as_secs_f64()) / BYTES_PER_SECOND
+}
+
+fn row(what: &str, value: f64) {
+    println!("| {what} | {value:.2} |");
+}
+
+impl Sites {
+    fn start(testbed: &Testbed, dir: &Scratch, disks: &[Device]) -> Result<Self> {
+        let start =
+            |name, disks| Cluster::start(&testbed.program, &dir.path().join(name), &devices::paths(disks), "--ec 2+1");
+        let sites = Self {
+            east: start("east", &disks[..HOSTS])?,
+            west: start("west", &disks[HOSTS..])?,
+            link: Link::limited(ROUND_TRIP, BYTES_PER_SECOND),
+        };
+        let addresses = |site: &Cluster| -> Result<String> {
+            let nodes = site.xsan(0, "node list")?;
+            let relays =
+                items(&nodes).iter().map(|node| sites.link.relay(node["address"].as_str().unwrap_or_default()));
+            Ok(relays.collect::<std::io::Result<Vec<_>>>()?.join(","))
+        };
+        let invited = sites.east.xsan(0, &format!("replication invite west --address {}", addresses(&sites.east)?))?;
+        let invitation = invited["invitation"].as_str().unwrap_or_default();
+        sites.west.xsan(0, &format!("replication accept east {invitation} --address {}", addresses(&sites.west)?))?;
+        Ok(sites)
+    }
+
+    fn cpu_seconds(&self) -> f64 {
+        self.east.pids().into_iter().chain(self.west.pids()).map(xsan_benches::cpu_seconds).sum()
+    }
+
+    /// The CPU time of eight rounds with 1 MiB each, scattered over so many MiB.
+    fn cost_of_rounds(&self, mib: u64) -> Result<f64> {
+        let before = self.cpu_seconds();
+        for _ in 0..8 {
+            write(&self.east, SCATTERED, 0..mib, MIB)?;
+            std::thread::sleep(Duration::from_secs(2));
+        }
+        Ok(self.cpu_seconds() - before)
+    }
+
+    fn measure(&self) -> Result<()> {
+        let Self { east, west, link } = self;
+        println!("| Measurement | Result |\n|---|--:|");
+        east.xsan(0, "volume create v --size 1GiB")?;
+        write(east, LARGE, 0..48, 48 * MIB)?;
+        east.xsan(0, "replication create g --to west --volume v --every 1s")?;
+        catch_up(west, "g")?;
+        row("Use of the link, first copy", link_use(link.take_traffic(), 48 * MIB));
+        let small = self.cost_of_rounds(48)?;
+        write(east, LARGE, 48..480, 432 * MIB)?;
+        catch_up(west, "g")?;
+        row("CPU time of a round with ten times the data", self.cost_of_rounds(480)? / small);
+        catch_up(west, "g")?;
+        link.take_traffic();
+        write(east, SCATTERED, 0..480, 96 * MIB)?;
+        let (newest, traffic) = (catch_up(west, "g")?["points"].clone(), link.take_traffic());
+        row("Bytes on the link per scattered byte", traffic.bytes as f64 / (96 * MIB) as f64);
+        row("Use of the link, scattered blocks", link_use(traffic, 96 * MIB));
+        std::thread::sleep(Duration::from_secs(5));
+        let (name, points) = (
+            |points: &Value| items(points).last().map(|it| it["name"].clone()),
+            catch_up(west, "g")?["points"].clone(),
+        );
+        row("New points of an unchanged group", f64::from(name(&points) != name(&newest)));
+
+        west.xsan(0, "replication promote g --force --yes")?;
+        link.take_traffic();
+        [east, west].into_iter().try_for_each(|site| write(site, SCATTERED, 0..480, 16 * MIB))?;
+        retry(10, || east.xsan(0, "replication demote g"))?;
+        catch_up(east, "g")?;
+        row("Bytes of a failback per byte changed at both sites", link.take_traffic().bytes as f64 / (32 * MIB) as f64);
+        west.xsan(0, "replication set g --every 1d").map(drop)
+    }
+
+    fn fail_database_over(&mut self, dir: &Scratch) -> Result<()> {
+        let start = |site: &Cluster, is_new| Database::start(dir, &["data", "wal"].map(|it| site.uri(0, it)), is_new);
+        let check = |database: &Database| run(&mut database.command("pg_amcheck --install-missing --heapallindexed"));
+        for name in ["data", "wal"] {
+            self.east.xsan(0, &format!("volume create {name} --size 512MiB --label db"))?;
+        }
+        let database = start(&self.east, true)?;
+        self.east.xsan(0, "replication create db --to west --label db --every 2s")?;
+        catch_up(&self.west, "db")?;
+        let (mut load, mut oldest) =
+            (Background::start(&mut database.pgbench(2, 120), &dir.path().join("pgbench.log"))?, 0_f64);
+        for _ in 0..100 {
+            std::thread::sleep(Duration::from_millis(200));
+            oldest = oldest.max(number(&self.west.xsan(0, "replication show db")?, "age_seconds")?);
+        }
+        row("Greatest age under pgbench, at an interval of 2 s", oldest);
+        let before = database.transactions()?;
+        (0..HOSTS).try_for_each(|node| self.east.signal(node, libc::SIGKILL))?;
+        drop(database);
+        load.wait()?;
+
+        self.west.xsan(0, "replication promote db --force --yes")?;
+        let database = start(&self.west, false)?;
+        check(&database)?;
+        println!(
+            "\nThe second site has {} of about {before} transactions, and passes pg_amcheck.",
+            database.transactions()?
+        );
+        run(&mut database.pgbench(2, 3))?;
+        let committed = database.transactions()?;
+        drop(database);
+        self.east.restart_all(libc::SIGKILL)?;
+        retry(60, || self.east.xsan(0, "replication demote db"))?;
+        catch_up(&self.east, "db")?;
+        retry(60, || self.west.xsan(0, "replication demote db"))?;
+        self.east.xsan(0, "replication promote db")?;
+        let database = start(&self.east, false)?;
+        check(&database)?;
+        let found = database.transactions()?;
+        println!("After the failback, the first site has {found} of {committed}, and passes pg_amcheck.");
+        if found == committed { Ok(()) } else { Err("committed transactions are missing".into()) }
+    }
+}
+
+fn main() -> ExitCode {
+    let Options { testbed } = Options::parse();
+    process::main(|| {
+        let dir = Scratch::create(&testbed.dir, "replication")?;
+        let disks = Device::create_blank(testbed.devices, &dir, 2 * HOSTS, 1536 * MIB)?;
+        let mut sites = Sites::start(&testbed, &dir, &disks)?;
+        sites.measure()?;
+        sites.fail_database_over(&dir)
+    })
+}

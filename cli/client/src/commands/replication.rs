@@ -1,0 +1,277 @@
+//! `xsan replication`: a copy of volumes at a second site.
+
+mod failover;
+mod show;
+
+use crate::arguments::{count, name, rate, seconds};
+use crate::consent::confirm;
+use crate::{Failure, Output, output};
+use clap::{Args, Subcommand};
+use xsan_api::client::Client;
+use xsan_api::text::time_of;
+use xsan_api::{
+    AcceptSite, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, ReplicationInfo, SiteInfo,
+    SiteInvitation, command, route,
+};
+
+#[derive(Debug, Subcommand)]
+pub enum ReplicationCommand {
+    /// Invite another cluster to keep replicas of this one's volumes.
+    #[command(after_help = "Example:
+  east# xsan replication invite west
+  west# xsan replication accept east INVITATION
+  east# xsan replication create shop --to west --guest shop1")]
+    Invite {
+        /// The name by which this cluster knows the other one.
+        #[arg(value_parser = name)]
+        peer: String,
+        #[command(flatten)]
+        own: OwnAddresses,
+        /// How long the invitation can be accepted.
+        #[arg(long, default_value = "1d", value_name = "DURATION", value_parser = seconds)]
+        valid_for: u32,
+    },
+    /// Accept an invitation. This cluster then keeps replicas of the groups that the other one offers.
+    Accept {
+        /// The name by which this cluster knows the other one.
+        #[arg(value_parser = name)]
+        peer: String,
+        /// The text that `xsan replication invite` has printed there.
+        invitation: String,
+        #[command(flatten)]
+        own: OwnAddresses,
+        #[command(flatten)]
+        settings: PeerSettings,
+    },
+    /// Replicate a group of volumes. All of them have the same recovery points.
+    #[command(
+        group = clap::ArgGroup::new("members").required(true).args(["volumes", "label", "guest"]),
+        after_help = "Examples:
+  xsan replication create db --to west --volume db-data --volume db-wal --every 10s
+  xsan replication create web --to west --label app=web"
+    )]
+    Create {
+        #[command(flatten)]
+        group: GroupName,
+        /// The peer that gets the replica.
+        #[arg(long, value_name = "PEER", value_parser = name)]
+        to: String,
+        #[command(flatten)]
+        settings: GroupSettings,
+    },
+    /// Change the members or the settings of a group.
+    #[command(arg_required_else_help = true)]
+    Set {
+        #[command(flatten)]
+        group: GroupName,
+        #[command(flatten)]
+        settings: GroupSettings,
+        /// For how many days this site keeps the recovery points that it has received. Default: 7.
+        #[arg(long, value_name = "DAYS", value_parser = count::<u32>)]
+        keep_days: Option<u32>,
+    },
+    /// List the groups, with their roles and the age of their newest recovery points.
+    List,
+    /// Show a group and its recovery points.
+    Show(GroupName),
+    /// Clone a recovery point into writable volumes, while replication continues.
+    Test {
+        #[command(flatten)]
+        group: GroupName,
+        /// The recovery point. Default: the newest.
+        #[arg(long, value_name = "NAME")]
+        point: Option<String>,
+        /// What the name of a clone adds to that of its volume.
+        #[arg(long, default_value = "-test", allow_hyphen_values = true)]
+        suffix: String,
+    },
+    /// Close the volumes of the primary to guests, so that the other site can take over.
+    ///
+    /// If the other site is a primary already, this one becomes its replica. Writes that only this site has are kept as snapshots.
+    Demote(GroupName),
+    /// Make this site the primary. Without --force, the other site must be demoted, and nothing is lost.
+    #[command(after_help = "Examples:
+  east# xsan replication demote shop
+  west# xsan replication promote shop
+  west# xsan replication promote shop --force     # if east is lost")]
+    Promote(failover::PromoteArgs),
+    /// Print the definition of a group's guest, with the disks of this site.
+    #[command(after_help = "Example: xsan replication definition shop > shop1.xml")]
+    Definition {
+        #[command(flatten)]
+        group: GroupName,
+        /// Use the clones of `xsan replication test`, which have this suffix.
+        #[arg(long, allow_hyphen_values = true)]
+        suffix: Option<String>,
+    },
+    /// Stop replicating a group. Its volumes stay at both sites.
+    Delete {
+        #[command(flatten)]
+        group: GroupName,
+        /// Do not ask for confirmation.
+        #[arg(long, short)]
+        yes: bool,
+    },
+    /// List, change and remove the other sites.
+    #[command(subcommand)]
+    Peer(PeerCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub enum PeerCommand {
+    /// List the other sites.
+    List,
+    /// Change the pool, the limit or the addresses of a peer.
+    Set {
+        /// Name of the peer.
+        #[arg(value_parser = name)]
+        peer: String,
+        #[command(flatten)]
+        settings: PeerSettings,
+    },
+    /// End the access of a peer. Its groups stay, and continue after a new invitation.
+    Remove {
+        /// Name of the peer.
+        #[arg(value_parser = name)]
+        peer: String,
+    },
+}
+
+#[derive(Debug, Args)]
+pub struct GroupName {
+    /// Name of the group.
+    #[arg(value_parser = name, value_name = "GROUP")]
+    name: String,
+}
+
+#[derive(Debug, Args)]
+pub struct OwnAddresses {
+    /// Where the other cluster reaches this one. Can be repeated. Default: the addresses of this cluster's hosts.
+    #[arg(long = "address", value_name = "HOST:PORT", value_delimiter = ',')]
+    addresses: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct PeerSettings {
+    /// The pool of new replicas. Default: the default pool.
+    #[arg(long, value_parser = name)]
+    pool: Option<String>,
+    /// How much this cluster receives from the peer at most, such as 10MiB/s. 0 ends the limit.
+    #[arg(long, value_name = "RATE", value_parser = limit)]
+    limit: Option<u64>,
+    /// Where this cluster reaches the peer, in place of the addresses that it has given. Can be repeated.
+    #[arg(long = "peer-address", value_name = "HOST:PORT", value_delimiter = ',')]
+    peer_addresses: Option<Vec<String>>,
+}
+
+#[derive(Debug, Args)]
+pub struct GroupSettings {
+    /// A volume of the group. Can be repeated.
+    #[arg(long = "volume", value_name = "NAME", value_parser = name, value_delimiter = ',', conflicts_with_all = ["label", "guest"])]
+    volumes: Option<Vec<String>>,
+    /// All volumes with these labels, including future ones.
+    #[arg(long, value_name = "KEY[=VALUE],...", conflicts_with = "guest")]
+    label: Option<String>,
+    /// All disks of this libvirt guest, including future ones, and its definition.
+    #[arg(long, value_name = "NAME")]
+    guest: Option<String>,
+    /// The time between two recovery points. Default for a new group: 60s.
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    every: Option<u32>,
+    /// The age of the newest recovery point from which health warns. Default: twice the interval, plus 5m.
+    #[arg(long, value_name = "DURATION", value_parser = seconds)]
+    warn_after: Option<u32>,
+}
+
+fn limit(text: &str) -> Result<u64, String> {
+    if text == "0" { Ok(0) } else { rate(text) }
+}
+
+impl From<PeerSettings> for ChangeSite {
+    fn from(PeerSettings { pool, limit, peer_addresses }: PeerSettings) -> Self {
+        Self { pool, limit_bytes: limit, peer_addresses }
+    }
+}
+
+impl From<GroupSettings> for ChangeReplication {
+    fn from(GroupSettings { volumes, label, guest, every, warn_after }: GroupSettings) -> Self {
+        Self { volumes, label, guest, every_seconds: every, warn_seconds: warn_after, keep_days: None }
+    }
+}
+
+pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        ReplicationCommand::Invite { peer, own, valid_for } => {
+            let request = InviteSite { name: peer, addresses: own.addresses, valid_seconds: Some(valid_for) };
+            let invited: SiteInvitation = client.post("/v1/replication/invitations", &request).await?;
+            output::show(output, &invited, || {
+                output::put(&invited.invitation);
+                output::remark(&format!(
+                    "This secret is valid until {}, and names {}.\nAt site {}, run `{}`, where PEER is a name for this site.",
+                    time_of(invited.expires_millis),
+                    invited.addresses.join(", "),
+                    request.name,
+                    command!("replication accept PEER INVITATION")
+                ));
+            });
+        }
+        ReplicationCommand::Accept { peer, invitation, own, settings } => {
+            let request = AcceptSite { name: peer, invitation, addresses: own.addresses, settings: settings.into() };
+            let peer: SiteInfo = client.post("/v1/replication/peers", &request).await?;
+            let next = command!("replication create GROUP --to PEER --volume NAME");
+            output::done(
+                output,
+                &peer,
+                &format!("paired with site {}; to replicate volumes, run `{next}` there", peer.name),
+            );
+        }
+        ReplicationCommand::Create { group, to, settings } => {
+            let request = CreateReplication { name: group.name, peer: to, settings: settings.into() };
+            let group: ReplicationInfo = client.post("/v1/replication/groups", &request).await?;
+            for disk in &group.skipped_disks {
+                output::remark(&format!(
+                    "warning: disk {disk} is not a volume of this cluster, so it is not replicated"
+                ));
+            }
+            let ReplicationInfo { name, peer, volumes, .. } = &group;
+            let (volumes, show) = (volumes.join(", "), command!("replication show {}", name));
+            output::done(
+                output,
+                &group,
+                &format!("group {name} ({volumes}) is being copied to {peer}; `{show}` there shows the progress"),
+            );
+        }
+        ReplicationCommand::Set { group: GroupName { name }, settings, keep_days } => {
+            let request = ChangeReplication { keep_days, ..settings.into() };
+            let group: ReplicationInfo = client.patch(&route!("/v1/replication/groups/{}", name), &request).await?;
+            output::done(output, &group, &format!("group {name} changed"));
+        }
+        ReplicationCommand::List => show::list(client, output).await?,
+        ReplicationCommand::Show(group) => show::group(client, &group.name, output).await?,
+        ReplicationCommand::Test { group, point, suffix } => {
+            failover::test(client, &group.name, point, suffix, output).await?
+        }
+        ReplicationCommand::Demote(group) => failover::demote(client, &group.name, output).await?,
+        ReplicationCommand::Promote(args) => failover::promote(client, args, output).await?,
+        ReplicationCommand::Definition { group, suffix } => {
+            failover::definition(client, &group.name, suffix, output).await?
+        }
+        ReplicationCommand::Delete { group: GroupName { name }, yes } => {
+            show::get(client, &name).await?;
+            confirm(yes, &format!("Stop replicating group {name}? A new group would have to copy everything again."))?;
+            let done: Done = client.delete(&route!("/v1/replication/groups/{}", name), &Done {}).await?;
+            output::done(output, &done, &format!("group {name} deleted at this site; its volumes stay"));
+        }
+        ReplicationCommand::Peer(PeerCommand::List) => show::peers(client, output).await?,
+        ReplicationCommand::Peer(PeerCommand::Set { peer, settings }) => {
+            let changed: SiteInfo =
+                client.patch(&route!("/v1/replication/peers/{}", peer), &ChangeSite::from(settings)).await?;
+            output::done(output, &changed, &format!("peer {peer} changed"));
+        }
+        ReplicationCommand::Peer(PeerCommand::Remove { peer }) => {
+            let done: Done = client.delete(&route!("/v1/replication/peers/{}", peer), &Done {}).await?;
+            output::done(output, &done, &format!("peer {peer} removed"));
+        }
+    }
+    Ok(())
+}

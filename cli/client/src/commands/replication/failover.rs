@@ -1,0 +1,142 @@
+//! Tests a failover, and exchanges the roles of the sites.
+
+use super::{GroupName, show};
+use crate::consent::confirm;
+use crate::{Failure, Output, output, refused};
+use clap::Args;
+use std::time::Duration;
+use xsan_api::client::Client;
+use xsan_api::text::{in_words, time_of};
+use xsan_api::{
+    Done, PromoteReplication, ReplicatedGuest, ReplicationInfo, ReplicationRole, TestReplication, TestedReplication,
+    command, route,
+};
+use xsan_backup_client::adapt_definition;
+use xsan_env::os::OsRuntime;
+
+const POLL_EVERY: Duration = Duration::from_millis(200);
+/// The command ends after so many polls with the same error. The promotion continues.
+const PATIENCE: u32 = 300;
+
+#[derive(Debug, Args)]
+pub struct PromoteArgs {
+    #[command(flatten)]
+    group: GroupName,
+    /// Take over without the other site. What it has not sent yet is missing here.
+    #[arg(long)]
+    force: bool,
+    /// An older recovery point, for example one from before an attack.
+    #[arg(long, value_name = "NAME", requires = "force")]
+    point: Option<String>,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub(super) async fn test(
+    client: &Client,
+    name: &str,
+    point: Option<String>,
+    suffix: String,
+    output: Output,
+) -> Result<(), Failure> {
+    let request = TestReplication { point, suffix: Some(suffix) };
+    let tested: TestedReplication = client.post(&route!("/v1/replication/groups/{}/test", name), &request).await?;
+    let (clones, time) = (tested.clones.join(", "), time_of(tested.point.millis));
+    let text =
+        format!("created {clones} as of {time}; after the test, run `{}` for each", command!("volume delete NAME"));
+    output::done(output, &tested, &text);
+    Ok(())
+}
+
+pub(super) async fn demote(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
+    let group: ReplicationInfo = client.post(&route!("/v1/replication/groups/{}/demote", name), &Done {}).await?;
+    let peer = &group.peer;
+    let text = match (group.role, group.peer_role) {
+        (ReplicationRole::Replica, _) => format!("this site is a replica of group {name}, and follows {peer}"),
+        (_, Some(ReplicationRole::Primary)) => {
+            format!(
+                "group {name} is demoted, and will follow {peer}; writes that only this site has are kept as snapshots"
+            )
+        }
+        (_, peer_role) => {
+            let warning = if peer_role.is_none() { format!(", but {peer} cannot be reached") } else { String::new() };
+            format!("group {name} is demoted{warning}; {}", group.next_step.as_deref().unwrap_or_default())
+        }
+    };
+    output::done(output, &group, &text);
+    Ok(())
+}
+
+/// What a forced promotion gives up.
+fn consequence(group: &ReplicationInfo, wanted: Option<&str>) -> Option<String> {
+    let point = group.points.iter().rfind(|point| wanted.is_none_or(|wanted| point.name == wanted))?;
+    let (name, peer) = (&group.name, &group.peer);
+    let rival = match group.peer_role {
+        Some(ReplicationRole::Primary) => format!("Site {peer} was reached seconds ago, and is still the primary."),
+        _ => format!("Make sure that its guests no longer run at {peer}."),
+    };
+    Some(format!(
+        "Group {name} will have the data of {} ({}), which is up to {} old. {rival}",
+        time_of(point.millis),
+        point.volumes.join(", "),
+        in_words(point.age_seconds)
+    ))
+}
+
+pub(super) async fn promote(client: &Client, args: PromoteArgs, output: Output) -> Result<(), Failure> {
+    let PromoteArgs { group: GroupName { name }, force, point, yes } = args;
+    let before = show::get(client, &name).await?;
+    if let Some(text) =
+        consequence(&before, point.as_deref()).filter(|_| force && before.role == ReplicationRole::Replica)
+    {
+        output::remark(&text);
+        confirm(yes, "Take over?")?;
+    }
+    let path = route!("/v1/replication/groups/{}/promote", name);
+    let mut group: ReplicationInfo = client.post(&path, &PromoteReplication { force, point }).await?;
+    // The error of an earlier round says nothing about the promotion.
+    let (mut shown, mut failures) = (group.state_in_text(), 0);
+    while group.is_promoting {
+        OsRuntime::current().sleep(POLL_EVERY).await;
+        group = show::get(client, &name).await?;
+        failures = if group.error.is_some() { failures + 1 } else { 0 };
+        if group.is_promoting && shown != group.state_in_text() {
+            shown = group.state_in_text();
+            output::remark(&shown);
+        }
+        if failures == PATIENCE {
+            let next_step = group.next_step.unwrap_or_default();
+            return Err(refused("unavailable", format!("the promotion continues, but waits: {shown}"), &next_step));
+        }
+    }
+    if group.role != ReplicationRole::Primary {
+        let message =
+            format!("the promotion was given up, because site {} is the primary again or it was canceled", group.peer);
+        return Err(refused("invalid", message, &format!("see `{}`", command!("replication show {}", name))));
+    }
+    let guest =
+        group.guest.as_ref().map(|_| format!("; `{}` prints its guest", command!("replication definition {}", name)));
+    let volumes = group.volumes.join(", ");
+    output::done(
+        output,
+        &group,
+        &format!("this site is the primary of group {name} ({volumes}){}", guest.unwrap_or_default()),
+    );
+    Ok(())
+}
+
+pub(super) async fn definition(
+    client: &Client,
+    name: &str,
+    suffix: Option<String>,
+    output: Output,
+) -> Result<(), Failure> {
+    let mut guest: ReplicatedGuest = client.get(&route!("/v1/replication/groups/{}/guest", name)).await?;
+    guest.disks.iter_mut().for_each(|(_, volume)| volume.extend(suffix.clone()));
+    let disks: Vec<_> = guest.disks.iter().map(|(target, volume)| (target.as_str(), volume.clone())).collect();
+    let observer = crate::commands::backup::observer().1;
+    guest.definition = adapt_definition(client, &guest.definition, &disks, &observer).await?;
+    output::show(output, &guest, || output::write(guest.definition.as_bytes()));
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! Replication to a second site (docs/design/replication.md).
+
+use crate::cluster::Cluster;
+use crate::commit::{transact, transact_batch, transact_secret};
+use crate::guards::{Guard, GuardedRoutes};
+use crate::handler::{Admin, Answer, Routes, done};
+use crate::paths::Path;
+use crate::provision::NewVolume;
+use axum::Json;
+use raft_meta::{Batch, Creation, MetaState, NewObject};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use xsan_access::defaults::Content;
+use xsan_api::{
+    AcceptSite, ApiError, Caller, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels,
+    PromoteReplication, ReplicatedGuest, ReplicationInfo, Role, SiteInfo, SiteInvitation, TestReplication,
+    TestedReplication,
+};
+use xsan_cluster::capacity::Room;
+use xsan_cluster::redundancy::Known;
+use xsan_cluster::reserve::limits_in_use;
+use xsan_cluster::{ClusterError, Facts};
+use xsan_replication::space::{self, PoolSpace, TIGHT_PERCENT};
+use xsan_replication::{Site, groups, peers, status};
+use xsan_types::{ErrorKind, PoolId};
+
+const CHECK_SPACE_EVERY: Duration = Duration::from_secs(3);
+
+pub(super) fn routes() -> Routes {
+    const PEER: &str = "/v1/replication/peers/{name}";
+    const GROUP: &str = "/v1/replication/groups/{name}";
+    Routes::new()
+        .post("/v1/replication/invitations", Role::Admin, "Invite a second site", invite)
+        .get("/v1/replication/peers", Role::Viewer, "List the other sites", list_peers)
+        .post("/v1/replication/peers", Role::Admin, "Accept the invitation of another site", accept)
+        .patch(PEER, Role::Admin, "Change the settings of another site", change_peer)
+        .delete(PEER, Role::Admin, "End the access of another site", remove_peer)
+        .get("/v1/replication/groups", Role::Viewer, "List the replication groups", list)
+        .post("/v1/replication/groups", Role::Admin, "Replicate a group of volumes", create)
+        .get(GROUP, Role::Viewer, "Show a replication group and its recovery points", show)
+        .patch(GROUP, Role::Admin, "Change a replication group", change)
+        .delete(GROUP, Role::Admin, "Stop replicating a group", delete)
+        .post("/v1/replication/groups/{name}/demote", Role::Admin, "Give up the role of the primary", demote)
+        .guarded(Guard::Caller)
+        .post("/v1/replication/groups/{name}/promote", Role::Admin, "Make this site the primary", promote)
+        .guarded(Guard::Caller)
+        .post("/v1/replication/groups/{name}/test", Role::Admin, "Clone a recovery point", test)
+        .get("/v1/replication/groups/{name}/guest", Role::Admin, "Show the definition of a replicated guest", guest)
+}
+
+fn site(admin: &Admin) -> Result<&Site, ClusterError> {
+    let site = admin.cluster.site().filter(|_| admin.cluster.own_node().is_some());
+    let site = site.ok_or_else(|| ClusterError::Invalid(crate::cluster::ONLY_HOSTS.into()))?;
+    xsan_cluster::witness::refuse(&admin.cluster.view(), admin.cluster.own_node())?;
+    Ok(site)
+}
+
+async fn invite(admin: Admin, Json(request): Json<InviteSite>) -> Answer<SiteInvitation> {
+    let (_, now_millis) = (site(&admin)?, admin.cluster.time().millis);
+    Ok(Json(
+        transact_secret(&*admin.cluster, |view, records| peers::invite(view, records, &request, now_millis)).await?,
+    ))
+}
+
+async fn accept(admin: Admin, Json(request): Json<AcceptSite>) -> Answer<SiteInfo> {
+    admin.cluster.check_all_know(raft_meta::format::HISTORY_SINCE).await?;
+    peers::present(site(&admin)?, &request).await?;
+    Ok(Json(transact(&*admin.cluster, |view, records| peers::accept(view, records, &request)).await?))
+}
+
+async fn list_peers(admin: Admin) -> Answer<Vec<SiteInfo>> {
+    Ok(Json(peers::list(&*admin.current_view().await)))
+}
+
+async fn change_peer(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangeSite>) -> Answer<SiteInfo> {
+    Ok(Json(transact(&*admin.cluster, |view, records| peers::change(view, records, &name, &request)).await?))
+}
+
+async fn remove_peer(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    done(transact(&*admin.cluster, |view, records| peers::remove(view, records, &name).map(|()| Done {})).await)
+}
+
+async fn list(admin: Admin) -> Answer<Vec<ReplicationInfo>> {
+    Ok(Json(crate::status::cluster_status(&*admin.cluster, &admin.nbd).await.replication))
+}
+
+async fn show(admin: Admin, Path(name): Path<String>) -> Answer<ReplicationInfo> {
+    Ok(Json(status::show(&*admin.current_view().await, &name, admin.cluster.time().millis)?))
+}
+
+/// Commits a change of a group, and responds with its result.
+async fn commit(
+    admin: &Admin,
+    name: &str,
+    change: impl Fn(&MetaState, &mut Batch) -> Result<(), ClusterError>,
+) -> Answer<ReplicationInfo> {
+    let committed = transact_batch(&*admin.cluster, |view, _, batch| {
+        change(view, batch)?;
+        status::show(&crate::commit::preview(view, &batch.clone().into())?, name, admin.cluster.time().millis)
+    });
+    Ok(Json(committed.await?))
+}
+
+async fn create(admin: Admin, Json(request): Json<CreateReplication>) -> Answer<ReplicationInfo> {
+    let site = site(&admin)?;
+    let members = groups::members(site, &request.name, &request.settings).await?;
+    let mut created =
+        commit(&admin, &request.name, |view, batch| groups::create(site, view, batch, &request, members.as_ref()))
+            .await?;
+    created.skipped_disks = members.map(|members| members.skipped).unwrap_or_default();
+    Ok(created)
+}
+
+async fn change(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<ChangeReplication>,
+) -> Answer<ReplicationInfo> {
+    let site = site(&admin)?;
+    let members = groups::members(site, &name, &request).await?;
+    commit(&admin, &name, |view, batch| groups::change(site, view, batch, &name, &request, members.as_ref())).await
+}
+
+async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
+    let site = site(&admin)?;
+    done(
+        transact_batch(&*admin.cluster, |view, _, batch| groups::delete(site, view, batch, &name).map(|()| Done {}))
+            .await,
+    )
+}
+
+async fn demote(admin: Admin, Path(name): Path<String>) -> Answer<ReplicationInfo> {
+    let site = site(&admin)?;
+    // The response says whether the peer can take over.
+    let contact = groups::refresh(site, &name).await?;
+    let unused = groups::check_unused(site, &name).await?;
+    let mut demoted = commit(&admin, &name, |view, batch| groups::demote(site, view, batch, &name, &unused)).await?;
+    demoted.peer_role.take_if(|_| contact.is_err());
+    Ok(demoted)
+}
+
+async fn promote(
+    admin: Admin,
+    Path(name): Path<String>,
+    Json(request): Json<PromoteReplication>,
+) -> Answer<ReplicationInfo> {
+    let site = site(&admin)?;
+    let contact = if request.force { Ok(()) } else { groups::refresh(site, &name).await? };
+    commit(&admin, &name, |view, batch| groups::promote(site, view, batch, &name, &request, contact.as_ref().err()))
+        .await
+}
+
+async fn test(
+    admin: Admin,
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<TestReplication>,
+) -> Answer<TestedReplication> {
+    let tested = transact_batch(&*admin.cluster, |view, _, batch| {
+        let (point, pins) = groups::point(view, &name, request.point.as_deref(), admin.cluster.time().millis)?;
+        let mut clones = Vec::new();
+        for volume in pins.iter().filter_map(|pin| view.volume(pin.volume)) {
+            let clone = format!("{}{}", volume.name, request.suffix.as_deref().unwrap_or("-test"));
+            if view.volume_named(&clone).is_some() {
+                let next_step = "delete the clones of the earlier test, or pass another --suffix";
+                return Err(
+                    ApiError::new(ErrorKind::Exists, format!("volume {clone} exists already"), next_step).into()
+                );
+            }
+            let (snapshot, content) = (point.name.parse()?, Content::Clone(volume.id));
+            let object = NewObject::Clone { volume: volume.id, snapshot, size: None, pool: None, policy: None };
+            let creation = Creation { name: clone.parse()?, object, options: [].into() };
+            let new = NewVolume { caller: &caller, creation, content, labels: Labels::default(), backup: None };
+            let (_, records) = new.plan(view)?;
+            batch.push(new.creation);
+            batch.push(records);
+            clones.push(clone);
+        }
+        clones.sort();
+        Ok(TestedReplication { point, clones })
+    });
+    Ok(Json(tested.await?))
+}
+
+async fn guest(admin: Admin, Path(name): Path<String>) -> Answer<ReplicatedGuest> {
+    Ok(Json(groups::guest(&admin.cluster.view(), &name)?))
+}
+
+fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
+    let known = Known::new(&facts.view, facts.reports());
+    let limits: BTreeMap<_, _> = limits_in_use(&facts.view).map(|(pool, limit)| (pool.id, limit.free_bytes)).collect();
+    let space = |pool: &raft_meta::Pool| {
+        let room = Room::of(&facts.view, &known, pool);
+        let free_bytes = room.free_bytes.min(limits.get(&pool.id).copied().unwrap_or(u64::MAX));
+        (pool.id, PoolSpace { usable_bytes: room.usable_bytes, free_bytes })
+    };
+    facts.view.pools.values().map(space).filter(|(_, space)| space.is_below(TIGHT_PERCENT)).collect()
+}
+
+/// While this node leads, keeps replication from filling a pool.
+pub(crate) async fn protect_space(cluster: &dyn Cluster) {
+    let (Some(serving), mut changes) = (cluster.serving(), cluster.changes()) else {
+        return std::future::pending().await;
+    };
+    loop {
+        // An idle cluster without replication sets no timer.
+        while !space::has_groups(&cluster.view()) {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+        cluster.env().sleep(CHECK_SPACE_EVERY).await;
+        if !cluster.leads() {
+            continue;
+        }
+        // The garbage of volumes only adds free space, so they are examined only if the disks are nearly full.
+        let (mut tight, mut held) = (tight_pools(&cluster.facts_of(&|_| None).await), BTreeMap::new());
+        if !tight.is_empty() {
+            let facts = cluster.facts().await;
+            tight = tight_pools(&facts);
+            let known = Known::new(&facts.view, facts.reports());
+            held = facts.view.volumes.values().filter_map(|it| Some((it.id, known.space(it)?.held_bytes))).collect();
+        }
+        if let Err(error) = space::protect(serving, &tight, &held).await {
+            tracing::debug!(%error, "cannot check the space of replication groups; will retry");
+        }
+    }
+}

@@ -1,0 +1,282 @@
+//! Creates and changes groups, and their roles. Each change is appended to a batch that the caller proposes.
+#![allow(clippy::missing_errors_doc, reason = "each refuses an invalid request, and says why")]
+
+mod selection;
+
+pub use selection::Selected;
+pub(crate) use selection::select;
+
+use crate::records::{GROUPS_MAX, Group, Guest, Named, Peer, Point, Promotion, Role, Selection, Settings, volume_name};
+use crate::retention::KEEP_DAYS_MAX;
+use crate::site::Site;
+use crate::{Result, invalid, overtaken, refused, store, watch};
+use raft_meta::ownership::OwnershipCommand;
+use raft_meta::{Batch, MetaState, Name, PinId};
+use std::collections::BTreeMap;
+use xsan_api::{
+    ChangeReplication, CreateReplication, ErrorCode, PromoteReplication, RecoveryPoint, ReplicatedGuest, command,
+};
+use xsan_cluster::ClusterError;
+use xsan_types::{ErrorKind, VolumeId};
+
+const EVERY_SECONDS: u32 = 60;
+
+fn selection_of(change: &ChangeReplication) -> Result<Option<Selection>> {
+    match (&change.volumes, &change.label, &change.guest) {
+        (None, None, None) => Ok(None),
+        (Some(_), None, None) => Ok(Some(Selection::Volumes)),
+        (None, Some(label), None) => Ok(Some(Selection::Label(label.clone()))),
+        (None, None, Some(guest)) => Ok(Some(Selection::Guest(guest.clone()))),
+        _ => invalid("a group has either volumes, a label or a guest", ""),
+    }
+}
+
+/// Finds the members that a request names, if it names any.
+pub async fn members(site: &Site, name: &str, change: &ChangeReplication) -> Result<Option<Selected>> {
+    let view = site.member().view();
+    let selected = match selection_of(change)? {
+        None => return Ok(None),
+        Some(Selection::Volumes) => Selected::named(&view, change.volumes.iter().flatten())?,
+        Some(Selection::Label(label)) => Selected::labeled(&view, name, &label),
+        Some(Selection::Guest(guest)) => Selected::of_guest(site, &guest, &[]).await?,
+    };
+    match selected.volumes.is_empty() {
+        true => invalid("the group would have no volumes", "see `xsan volume list`; a volume can be in only one group"),
+        false => Ok(Some(selected)),
+    }
+}
+
+/// Creates a group whose primary is this site. `selected` is the result of [`members`].
+pub fn create(
+    site: &Site,
+    view: &MetaState,
+    batch: &mut Batch,
+    request: &CreateReplication,
+    selected: Option<&Selected>,
+) -> Result<()> {
+    let CreateReplication { name, peer, settings: change } = request;
+    name.parse::<Name>()?;
+    if Group::get(view, name)?.is_some() {
+        return Err(refused(ErrorKind::Exists, format!("replication group {name} exists already"), "use another name"));
+    }
+    if Peer::get(view, peer)?.is_none() {
+        let next_step = format!("invite it with `{}`", command!("replication invite {}", peer));
+        return Err(refused(ErrorKind::NotFound, format!("this cluster has no peer {peer:?}"), &next_step));
+    }
+    if Group::all(view).count() >= GROUPS_MAX {
+        return invalid(format!("a cluster can have {GROUPS_MAX} replication groups"), "");
+    }
+    let Some(selection) = selection_of(change)? else {
+        return invalid("a group needs volumes, a label or a guest", "");
+    };
+    let (member, settings) = (site.member(), Settings { selection, every_seconds: EVERY_SECONDS, warn_seconds: None });
+    let group = Group::new(member.env.random(), peer, Role::Primary, settings, member.time().millis);
+    apply(site, view, batch, (name, group), change, selected)
+}
+
+/// Changes the settings of a group. `selected` is the result of [`members`].
+pub fn change(
+    site: &Site,
+    view: &MetaState,
+    batch: &mut Batch,
+    name: &str,
+    change: &ChangeReplication,
+    selected: Option<&Selected>,
+) -> Result<()> {
+    let group = Group::find(view, name)?;
+    if group.role != Role::Primary
+        && *change != (ChangeReplication { keep_days: change.keep_days, ..ChangeReplication::default() })
+    {
+        return invalid(
+            format!("this site is not the primary of group {name}, so it can change only its own history"),
+            "run this at the primary",
+        );
+    }
+    apply(site, view, batch, (name, group), change, selected)
+}
+
+fn apply(
+    site: &Site,
+    view: &MetaState,
+    batch: &mut Batch,
+    (name, mut group): (&str, Group),
+    change: &ChangeReplication,
+    selected: Option<&Selected>,
+) -> Result<()> {
+    let old = group.settings.clone();
+    group.settings = Settings {
+        selection: selection_of(change)?.unwrap_or(old.selection),
+        every_seconds: change.every_seconds.unwrap_or(old.every_seconds),
+        warn_seconds: change.warn_seconds.or(old.warn_seconds),
+    };
+    group.settings.check()?;
+    group.keep_days = change.keep_days.unwrap_or(group.keep_days);
+    if group.keep_days > KEEP_DAYS_MAX {
+        return invalid(
+            format!("a site keeps recovery points for at most {KEEP_DAYS_MAX} days"),
+            "use backups for longer times",
+        );
+    }
+    selected.map_or(Ok(()), |selected| selected.apply(&site.member().env, view, name, &mut group, batch))?;
+    store::put(view, batch, name, group, site.member().time().confirmed_millis)
+}
+
+/// Ends the replication of a group at this site. Its volumes stay.
+pub fn delete(site: &Site, view: &MetaState, batch: &mut Batch, name: &str) -> Result<()> {
+    let group = Group::find(view, name)?;
+    if group.role.is_replica() && group.intact_points(view).next().is_some() {
+        let next_step = format!(
+            "delete the group at the primary first; then run `{}` here, and repeat this",
+            command!("replication promote {} --force", name)
+        );
+        return invalid(
+            format!("the volumes of group {name} are replicas, which may be between two points"),
+            &next_step,
+        );
+    }
+    store::remove(view, batch, name, &group, site.member().time().confirmed_millis);
+    Ok(())
+}
+
+/// Asks the peer of a group for its role now.
+pub async fn refresh(site: &Site, name: &str) -> Result<Result<()>> {
+    let peer = Group::find(&site.member().view(), name)?.peer;
+    Ok(watch::poll(site, &peer).await.map(drop))
+}
+
+/// The volumes of a primary, with the admission counters at which they had no clients.
+#[derive(Default)]
+pub struct Unused(Option<Selected>, BTreeMap<VolumeId, u64>);
+
+/// Checks that no client has a volume of a group.
+pub async fn check_unused(site: &Site, name: &str) -> Result<Unused> {
+    let group = Group::find(&site.member().view(), name)?;
+    if group.role != Role::Primary {
+        return Ok(Unused::default());
+    }
+    let (selected, view, mut counters) = (select(site, name, &group).await?, site.member().view(), BTreeMap::new());
+    for volume in selected.volumes.iter().filter_map(|volume| view.volume(*volume)) {
+        counters.insert(volume.id, view.admissions(volume.id).ok_or_else(overtaken)?);
+        let in_use = |clients| {
+            let message = format!("volume {} is in use by {}", volume.name, xsan_api::text::counted(clients, "client"));
+            let next_step =
+                format!("shut its guest down first; `{}` shows its clients", command!("volume stat {}", volume.name));
+            refused(ErrorKind::Invalid, message, &next_step).with_code(ErrorCode::InUse)
+        };
+        site.serving.run_if_unused(volume, in_use, || true, async { Ok(()) }).await?;
+    }
+    Ok(Unused(Some(selected), counters))
+}
+
+/// Closes the volumes of a primary to guests. A replica consents to follow an outdated primary, or gives up a planned promotion.
+pub fn demote(
+    site: &Site,
+    view: &MetaState,
+    batch: &mut Batch,
+    name: &str,
+    Unused(selected, counters): &Unused,
+) -> Result<()> {
+    let mut group = Group::find(view, name)?;
+    match group.role {
+        Role::Demoted { .. } => {}
+        Role::Replica { .. } => {
+            group.promotion.take_if(|promotion| *promotion == Promotion::Planned);
+            group.epoch =
+                group.seen.as_ref().filter(|_| group.has_outdated_primary()).map_or(group.epoch, |seen| seen.epoch);
+        }
+        Role::Primary => {
+            selected.as_ref().ok_or_else(overtaken)?.apply(&site.member().env, view, name, &mut group, batch)?;
+            for (&volume, &admissions) in counters {
+                if !view.is_as_expected(volume, admissions, true) {
+                    return Err(xsan_serving::guard::opened());
+                }
+                batch.push(OwnershipCommand::Expect { volume, admissions, is_unused: true });
+            }
+            group.role = Role::Demoted { last: None };
+        }
+    }
+    store::put(view, batch, name, group, site.member().time().confirmed_millis)
+}
+
+fn find_point<'a>(view: &'a MetaState, name: &str, group: &'a Group, point: Option<&str>) -> Result<&'a Point> {
+    let found = group.intact_points(view).filter(|it| point.is_none_or(|point| it.name(view) == point)).last();
+    found.ok_or_else(|| {
+        let which = point.map_or_else(|| "yet".to_owned(), |point| format!("{point:?}"));
+        let next_step = format!("see `{}`", command!("replication show {}", name));
+        refused(ErrorKind::NotFound, format!("group {name} has no recovery point {which} at this site"), &next_step)
+    })
+}
+
+/// Begins a promotion, which the runner completes. `contact` is the result of [`refresh`].
+pub fn promote(
+    site: &Site,
+    view: &MetaState,
+    batch: &mut Batch,
+    name: &str,
+    request: &PromoteReplication,
+    contact: Option<&ClusterError>,
+) -> Result<()> {
+    let mut group = Group::find(view, name)?;
+    let (force, peer) = (command!("replication promote {} --force", name), group.peer.clone());
+    if request.point.is_some() && (!request.force || matches!(group.role, Role::Demoted { .. })) {
+        return invalid("only the forced promotion of a replica can choose a recovery point", "");
+    }
+    let seen = group.seen.as_ref().map(|seen| (seen.role, seen.epoch));
+    match (group.role, seen) {
+        (Role::Primary, _) => {}
+        (Role::Demoted { .. }, _) if !request.force && !group.may_resume() => {
+            let message = format!("site {peer} has been a primary of group {name} too, and may have newer data");
+            return invalid(message, &format!("to use the data of this site, run `{force}`"));
+        }
+        (Role::Demoted { .. }, _) => group.become_primary(group.next_epoch()),
+        (Role::Replica { .. }, _) if request.force => {
+            let point = find_point(view, name, &group, request.point.as_deref())?.id;
+            group.promotion = Some(Promotion::Decided { point, epoch: group.next_epoch() });
+        }
+        _ if group.promotion.is_some() => {}
+        _ if contact.is_some() => {
+            let cause = contact.map(ToString::to_string).unwrap_or_default();
+            let next_step = format!("if that site is lost, run `{force}`");
+            return invalid(format!("a planned failover needs site {peer}: {cause}"), &next_step);
+        }
+        (_, Some((Role::Demoted { .. }, _))) => group.promotion = Some(Promotion::Planned),
+        (_, Some((Role::Replica { handed_over: Some(point) }, epoch)))
+            if epoch > group.epoch && group.point(Some(point)).is_some() =>
+        {
+            group.promotion = Some(Promotion::Decided { point, epoch });
+        }
+        (_, Some((Role::Primary, _))) => {
+            let next_step =
+                format!("shut its guests down, and run `{}` there", command!("replication demote {}", name));
+            return invalid(format!("site {peer} is still the primary of group {name}"), &next_step);
+        }
+        _ => {
+            let next_step = format!("promote that site instead, or run `{force}` here");
+            return invalid(format!("site {peer} has not handed group {name} over"), &next_step);
+        }
+    }
+    store::put(view, batch, name, group, site.member().time().confirmed_millis)
+}
+
+/// A recovery point, by default the newest, and its snapshots.
+pub fn point(
+    view: &MetaState,
+    name: &str,
+    point: Option<&str>,
+    now_millis: u64,
+) -> Result<(RecoveryPoint, Vec<PinId>)> {
+    let group = Group::find(view, name)?;
+    let point = find_point(view, name, &group, point)?;
+    Ok((crate::status::point(view, point, now_millis), point.pins.values().copied().collect()))
+}
+
+/// The guest of a group.
+pub fn guest(view: &MetaState, name: &str) -> Result<ReplicatedGuest> {
+    let group = Group::find(view, name)?;
+    let Some(Guest { definition, disks }) = Guest::get(view, name)? else {
+        let next_step = "only a group that was created with --guest has one, after its first recovery point";
+        return Err(refused(ErrorKind::NotFound, format!("group {name} has no definition of a guest"), next_step));
+    };
+    let disk = |(target, key)| Some((target, volume_name(view, group.members.get(&key)?.volume)?.to_owned()));
+    Ok(ReplicatedGuest { definition, disks: disks.into_iter().filter_map(disk).collect() })
+}

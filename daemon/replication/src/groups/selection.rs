@@ -1,0 +1,125 @@
+//! The volumes that a group has now (docs/design/replication.md#members).
+
+use crate::records::{DEFINITION_BYTES_MAX, Group, Guest, Key, Member, Named, Selection, VOLUMES_MAX, volume_name};
+use crate::site::Site;
+use crate::{Result, invalid};
+use raft_meta::{Batch, MetaState, Transaction};
+use std::collections::BTreeSet;
+use xsan_api::Labels;
+use xsan_cluster::ClusterError;
+use xsan_env::Env;
+use xsan_types::{ErrorKind, VolumeId};
+
+/// The members of a group.
+#[derive(Clone, Debug, Default)]
+pub struct Selected {
+    pub(crate) volumes: BTreeSet<VolumeId>,
+    /// The definition of their guest, and its disks.
+    guest: Option<(String, Vec<(String, VolumeId)>)>,
+    /// The disks of that guest that are no volumes of this cluster.
+    pub skipped: Vec<String>,
+}
+
+/// Evaluates the selection of a primary.
+pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Selected> {
+    let known = Selected::members(&site.member().view(), group);
+    match &group.settings.selection {
+        Selection::Volumes => Ok(known),
+        Selection::Label(label) => Ok(Selected::labeled(&site.member().view(), name, label)),
+        Selection::Guest(guest) => {
+            match Selected::of_guest(site, guest, &Vec::from_iter(known.volumes.clone())).await {
+                // It is not defined at this site yet, or its host is down.
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unavailable) => Ok(known),
+                found => found,
+            }
+        }
+    }
+}
+
+impl Selected {
+    fn of(volumes: impl IntoIterator<Item = VolumeId>) -> Self {
+        Self { volumes: volumes.into_iter().collect(), ..Self::default() }
+    }
+
+    pub(crate) fn members(view: &MetaState, group: &Group) -> Self {
+        Self::of(group.selected().map(|(_, volume)| volume).filter(|volume| volume_name(view, *volume).is_some()))
+    }
+
+    pub(super) fn named<'a>(view: &MetaState, names: impl Iterator<Item = &'a String>) -> Result<Self> {
+        let find =
+            |name: &String| view.volume_named(name).map(|it| it.id).ok_or_else(|| ClusterError::NoVolume(name.clone()));
+        names.map(find).collect::<Result<Vec<_>>>().map(Self::of)
+    }
+
+    pub(super) fn labeled(view: &MetaState, group: &str, label: &str) -> Self {
+        let matching =
+            view.volume_names.values().copied().filter(|it| Labels::from(view.labels(*it, None)).matches(label));
+        Self::of(
+            matching
+                .filter(|it| view.incomplete(*it).is_none() && view.replicated(*it).is_none_or(|it| it.group == group)),
+        )
+    }
+
+    pub(super) async fn of_guest(site: &Site, name: &str, known: &[VolumeId]) -> Result<Self> {
+        let guest = site.scheduler.locate_guest(name, known).await?;
+        if guest.definition.len() > DEFINITION_BYTES_MAX {
+            return invalid(
+                format!("the definition of guest {name} exceeds {DEFINITION_BYTES_MAX} bytes"),
+                "replicate its volumes instead",
+            );
+        }
+        let disks: Vec<_> = guest.volumes.into_iter().map(|disk| (disk.target, disk.id)).collect();
+        let volumes = disks.iter().map(|(_, volume)| *volume).collect();
+        Ok(Self { volumes, guest: Some((guest.definition, disks)), skipped: guest.skipped })
+    }
+
+    /// Makes them the members of the group `name`.
+    pub(crate) fn apply(
+        &self,
+        env: &Env,
+        view: &MetaState,
+        name: &str,
+        group: &mut Group,
+        batch: &mut Batch,
+    ) -> Result<()> {
+        if self.volumes.len() > VOLUMES_MAX {
+            return invalid(
+                format!("a group can have {VOLUMES_MAX} volumes, but {name} has {}", self.volumes.len()),
+                "split it",
+            );
+        }
+        group.members.values_mut().for_each(|member| member.is_selected = self.volumes.contains(&member.volume));
+        for &volume in &self.volumes {
+            let volume_name = volume_name(view, volume).ok_or_else(crate::overtaken)?;
+            if let Some(other) = view.replicated(volume).filter(|other| other.group != name) {
+                return invalid(
+                    format!("volume {volume_name} is in replication group {}", other.group),
+                    "a volume can be in only one",
+                );
+            }
+            if view.incomplete(volume).is_some() {
+                return invalid(
+                    format!("volume {volume_name} is incomplete"),
+                    "wait until its import or restore has finished",
+                );
+            }
+            while group.members.values().all(|member| member.volume != volume) {
+                // A volume that returns keeps its key, and with it its base.
+                let mut pins = group.points.iter().flat_map(|point| &point.pins);
+                let former = pins.find(|(key, pin)| pin.volume == volume && !group.members.contains_key(key));
+                let key = former.map_or_else(|| env.random() as Key, |(key, _)| *key);
+                group.members.entry(key).or_insert(Member { volume, is_selected: true, is_torn: false });
+            }
+        }
+        if let Some((definition, disks)) = &self.guest {
+            let key_of = |volume| group.selected().find(|(_, other)| *other == volume).map(|(key, _)| key);
+            let disks = disks.iter().filter_map(|(target, volume)| Some((target.clone(), key_of(*volume)?))).collect();
+            let (guest, mut records) = (Guest { definition: definition.clone(), disks }, Transaction::default());
+            if Guest::get(view, name)?.as_ref() != Some(&guest) {
+                guest.put(view, &mut records, name);
+                batch.push(records);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,52 @@
+//! Replication to a second site (docs/design/replication.md).
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `records`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
+//! | `roles`, `retention`, [`space`], [`status`] | the rules. Pure |
+//! | `invitation`, `protocol`, `chunks` | what sites send each other (docs/protocol/replication.md) |
+//! | [`peers`], [`groups`] | the administrative operations |
+//! | `site`, `watch`, `replicator` | this cluster's end of a connection, the polling of peers, and a host's tasks |
+//! | `source`, `replica` | the two ends of a round |
+#![forbid(unsafe_code)]
+
+mod chunks;
+pub mod groups;
+mod invitation;
+pub mod peers;
+mod protocol;
+mod records;
+mod replica;
+mod replicator;
+mod retention;
+mod roles;
+mod site;
+mod source;
+pub mod space;
+pub mod status;
+mod store;
+#[cfg(test)]
+mod tests;
+mod watch;
+
+pub use replicator::Replicator;
+pub use site::Site;
+
+use xsan_api::ApiError;
+use xsan_cluster::ClusterError;
+use xsan_types::ErrorKind;
+
+type Result<T, E = ClusterError> = std::result::Result<T, E>;
+
+fn refused(kind: ErrorKind, message: impl Into<String>, next_step: &str) -> ClusterError {
+    ApiError::new(kind, message, next_step).into()
+}
+
+fn invalid<T>(message: impl Into<String>, next_step: &str) -> Result<T> {
+    Err(refused(ErrorKind::Invalid, message, next_step))
+}
+
+/// The error of a step that the next attempt decides again.
+fn overtaken() -> ClusterError {
+    refused(ErrorKind::Unavailable, "the replication group has changed meanwhile", "try again")
+}

@@ -1,0 +1,149 @@
+//! Gives a replica the volumes, names, labels and definition of its primary (docs/design/replication.md#members).
+
+use super::Runner;
+use crate::protocol::{Offer, OfferedVolume};
+use crate::records::{
+    DEFINITION_BYTES_MAX, Group, Guest, Member, Named, Peer, Point, PointId, VOLUMES_MAX, name_at, volume_name,
+};
+use crate::{Result, invalid, refused};
+use lsm_block::volume::SIZE_MAX;
+use raft_meta::options::{ENCRYPT, Target};
+use raft_meta::replicated::Replicated;
+use raft_meta::{Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction};
+use std::collections::BTreeSet;
+use xsan_access::defaults::{self, Content};
+use xsan_api::command;
+use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId};
+
+/// Whether a peer's offer is within all limits. `has` are the points that it was told of.
+pub(super) fn is_valid(offer: &Offer, has: &[PointId]) -> bool {
+    let is_valid = |OfferedVolume { name, size, labels, .. }: &OfferedVolume| {
+        let has_size = (BLOCK_BYTES..=SIZE_MAX).contains(size) && size.is_multiple_of(BLOCK_BYTES);
+        has_size && name.parse::<Name>().is_ok() && xsan_cluster::labels::check(labels).is_ok()
+    };
+    let is_valid_guest = |Guest { definition, disks }: &Guest| {
+        let has_targets = disks.iter().all(|(target, _)| target.parse::<Name>().is_ok());
+        definition.len() <= DEFINITION_BYTES_MAX && disks.len() <= VOLUMES_MAX && has_targets
+    };
+    let (keys, names): (BTreeSet<_>, BTreeSet<_>) = offer.volumes.iter().map(|it| (it.key, &it.name)).unzip();
+    (1..=VOLUMES_MAX).contains(&offer.volumes.len())
+        && [keys.len(), names.len()] == [offer.volumes.len(); 2]
+        && offer.volumes.iter().all(is_valid)
+        && offer.guest.iter().all(is_valid_guest)
+        && offer.base.is_none_or(|base| has.contains(&base))
+        // A point that has arrived is never replaced.
+        && (offer.base == Some(offer.point) || !has.contains(&offer.point))
+}
+
+fn pool_of(view: &MetaState, peer: &str) -> Result<PoolId> {
+    let redundant = || view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
+    let pool = match Peer::find(view, peer)?.pool {
+        Some(pool) => view.pools.get(&pool),
+        None => view.pool_named("default").or_else(redundant).or_else(|| view.pools.values().next()),
+    };
+    let next_step = format!("create one, and run `{}`", command!("replication peer set {} --pool POOL", peer));
+    pool.map_or_else(|| invalid("this site has no pool for the replicas", &next_step), |pool| Ok(pool.id))
+}
+
+/// Frees the name of a member.
+fn set_aside(view: &MetaState, volume: VolumeId) -> Result<Command> {
+    let name = format!("{:.40}-old-{}", volume_name(view, volume).unwrap_or_default(), volume.0).parse()?;
+    Ok(Command::RenameVolume { volume, name })
+}
+
+/// Gives the volumes of a point the names that they had in it, except those that other volumes of this site have taken.
+pub(super) fn restore_names(view: &MetaState, group: &Group, point: &Point, batch: &mut Batch) -> Result<()> {
+    let is_member = |volume| group.members.values().any(|member| member.volume == volume);
+    let holder = |name: &str| view.volume_named(name).map(|volume| volume.id);
+    let names = point.pins.values().filter_map(|pin| Some((pin.volume, name_at(view, *pin)?)));
+    let wrong: Vec<_> =
+        names.filter(|(volume, name)| holder(name).is_none_or(|it| it != *volume && is_member(it))).collect();
+    for holder in wrong.iter().filter_map(|(_, name)| holder(name)) {
+        batch.push(set_aside(view, holder)?);
+    }
+    for (volume, name) in wrong {
+        batch.push(Command::RenameVolume { volume, name: name.parse()? });
+    }
+    Ok(())
+}
+
+impl Runner {
+    /// Creates and renames volumes, and encrypts them before they get any data.
+    pub(super) async fn arrange(&self, offer: &Offer) -> Result<()> {
+        for offered in &offer.volumes {
+            let (view, group) = (self.site.member().view(), self.group()?);
+            let volume = group.members.get(&offered.key).map(|member| member.volume);
+            let must_encrypt = offered.is_encrypted && !volume.is_some_and(|volume| view.encrypts(volume));
+            if must_encrypt && let Err(error) = self.site.serving.keys().enable().await {
+                let message = format!("volume {} is encrypted, but this site cannot encrypt it: {error}", offered.name);
+                return Err(refused(error.kind(), message, &error.next_step().unwrap_or_default()));
+            }
+            if must_encrypt || volume.and_then(|volume| volume_name(&view, volume)) != Some(&offered.name) {
+                self.update(|view, group, batch| self.provide(view, group, batch, offered)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn provide(&self, view: &MetaState, group: &mut Group, batch: &mut Batch, offered: &OfferedVolume) -> Result<()> {
+        let name: Name = offered.name.parse()?;
+        let own = group.members.get(&offered.key).map(|it| it.volume).filter(|it| volume_name(view, *it).is_some());
+        match view.volume_named(&offered.name).map(|volume| volume.id).filter(|other| Some(*other) != own) {
+            // The primary has deleted or renamed it.
+            Some(volume) if group.members.values().any(|member| member.volume == volume) => {
+                batch.push(set_aside(view, volume)?);
+            }
+            Some(_) => {
+                let message = format!("this site has another volume named {name}, so the replica cannot be created");
+                let next_step =
+                    format!("rename the one at this site with `{}`", command!("volume rename {} NEW", name));
+                return Err(refused(ErrorKind::Exists, message, &next_step));
+            }
+            None => {}
+        }
+        let options: raft_meta::options::Changes =
+            offered.is_encrypted.then_some((ENCRYPT, Some(1))).into_iter().collect();
+        if let Some(volume) = own {
+            batch.push(Command::RenameVolume { volume, name });
+            view.option_commands(Target::Volume(volume), options).into_iter().for_each(|command| batch.push(command));
+            return Ok(());
+        }
+        let (pool, mut records) = (pool_of(view, &group.peer)?, Transaction::default());
+        let object = NewObject::Volume { pool, size: offered.size, ack: None, policy: None, mark: None, address: None };
+        batch.push(Creation { name, object, options });
+        defaults::apply_to(view, &mut records, &offered.name, &[Target::Pool(pool)], Content::Empty, true)?;
+        if offered.is_restricted && records.is_empty() {
+            defaults::apply_to(view, &mut records, &offered.name, &[], Content::Backup(None), false)?;
+        }
+        let mark = Replicated { group: self.name.clone(), is_replica: true, roots: BTreeSet::new() };
+        records.put(view, Some(NEW_VOLUME), "", &mark);
+        batch.push(records);
+        group.members.insert(offered.key, Member { volume: view.next_volume_id(), is_selected: true, is_torn: true });
+        Ok(())
+    }
+
+    /// The group has the point of `offer` now.
+    pub(super) fn follow(&self, view: &MetaState, group: &mut Group, batch: &mut Batch, offer: &Offer) -> Result<()> {
+        let mut records = Transaction::default();
+        for (key, member) in &mut group.members {
+            let offered = offer.volumes.iter().find(|offered| offered.key == *key);
+            member.is_selected = offered.is_some();
+            let labels = offered
+                .map(|it| Labels { description: it.labels.description.clone(), labels: it.labels.labels.clone() });
+            if let Some(labels) = labels.filter(|labels| *labels != view.labels(member.volume, None)) {
+                records.put(view, Some(member.volume), "", &labels);
+            }
+        }
+        if let Some(guest) =
+            offer.guest.as_ref().filter(|new| Guest::get(view, &self.name).ok().flatten().as_ref() != Some(*new))
+        {
+            guest.put(view, &mut records, &self.name);
+        }
+        batch.push(records);
+        // Its own later points are in the snapshots of what has diverged.
+        group.points.retain(|point| point.received_millis.is_some() || point.id == offer.point);
+        (group.common, group.transfer, group.fault) = (Some(offer.point), None, None);
+        group.expire_points(self.site.member().time().confirmed_millis);
+        Ok(())
+    }
+}

@@ -1,0 +1,183 @@
+//! The runner of a replica: it pulls rounds, and carries out promotions (docs/design/replication.md#rounds).
+
+mod arrange;
+mod transfer;
+mod volumes;
+
+use crate::protocol::{FRAME_WITHIN, Offer, Request};
+use crate::records::{Fault, Group, Named, PointId, Promotion, volume_name};
+use crate::site::{REPLY_WITHIN, Site, chosen};
+use crate::{Result, overtaken, refused, store, watch};
+use raft_meta::{Batch, MetaState};
+use std::time::Duration;
+use xsan_api::command;
+use xsan_types::ErrorKind;
+
+const RETRY_AFTER: Duration = Duration::from_secs(3);
+const PROMOTE_AGAIN_AFTER: Duration = Duration::from_millis(200);
+
+struct Runner {
+    site: Site,
+    name: String,
+    id: u64,
+}
+
+/// Every step can be repeated. The task is aborted when the duty ends.
+pub(crate) async fn run(site: Site, name: String, id: u64) {
+    let runner = Runner { site, name, id };
+    let member = runner.site.member();
+    loop {
+        let orders = || runner.group().map(|group| (group.promotion, group.settings.every_seconds)).ok();
+        let (mut changes, before) = (member.consensus.subscribe(), orders());
+        // A forced promotion must not wait for a peer that hangs, nor a new interval for the end of the old one.
+        let interrupted = async {
+            while orders() == before {
+                if changes.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        };
+        let round = async {
+            let began = member.env.now();
+            let fault = Box::pin(runner.step()).await.err().map(Fault::from);
+            let pause = match (&fault, runner.group()) {
+                (None, Ok(group)) if group.promotion.is_some() => PROMOTE_AGAIN_AFTER,
+                (None, Ok(group)) => {
+                    began.after(Duration::from_secs(group.settings.every_seconds.into())).since(member.env.now())
+                }
+                _ => RETRY_AFTER,
+            };
+            runner.record(fault).await;
+            member.env.sleep(pause).await;
+        };
+        tokio::select! {
+            biased;
+            () = interrupted => {}
+            () = round => {}
+        }
+    }
+}
+
+impl Runner {
+    fn group(&self) -> Result<Group> {
+        Group::find(&self.site.member().view(), &self.name)
+    }
+
+    /// Changes the group if this host is still its runner.
+    async fn update(&self, mut decide: impl FnMut(&MetaState, &mut Group, &mut Batch) -> Result<()>) -> Result<Group> {
+        let member = self.site.member();
+        let updated = store::update(member, &self.name, |view, group, batch| {
+            let is_runner = group.id == self.id && group.role.is_replica() && group.runner == member.own();
+            if is_runner { decide(view, group, batch) } else { Err(overtaken()) }
+        });
+        updated.await
+    }
+
+    async fn check(&self) -> Result<Group> {
+        self.update(|_, _, _| Ok(())).await
+    }
+
+    async fn record(&self, fault: Option<Fault>) {
+        if self.group().is_ok_and(|group| group.fault != fault) {
+            fault
+                .iter()
+                .for_each(|it| tracing::warn!(group = self.name, error = it.message, "replication failed; will retry"));
+            let recorded = self.update(|_, group, _| {
+                group.fault.clone_from(&fault);
+                Ok(())
+            });
+            let _ = recorded.await;
+        }
+    }
+
+    async fn step(&self) -> Result<()> {
+        let member = self.site.member();
+        let claimed = store::update(member, &self.name, |view, group, _| {
+            let is_chosen = group.id == self.id && group.role.is_replica() && chosen(view, self.id) == member.own();
+            group.runner = member.own();
+            if is_chosen { Ok(()) } else { Err(overtaken()) }
+        });
+        let group = claimed.await?;
+        match group.promotion {
+            Some(Promotion::Decided { point, epoch }) => self.promote(&group, point, epoch).await,
+            None => self.pull(&group, false).await,
+            Some(Promotion::Planned) => {
+                let pulled = self.pull(&group, true).await;
+                // This finds the handover, even if its reply was lost.
+                let polled = watch::poll(&self.site, &group.peer).await;
+                pulled.and(polled).map(drop)
+            }
+        }
+    }
+
+    async fn pull(&self, group: &Group, takes_over: bool) -> Result<()> {
+        let member = self.site.member();
+        let has = |group: &Group| group.intact_points(&member.view()).map(|point| point.id).collect();
+        let mut link = self.site.connect(&group.peer).await?;
+        let (asked_millis, round) =
+            (member.time().millis, Request::Round { group: self.id, epoch: group.epoch, has: has(group) });
+        let offer: Offer = link.call(&round, FRAME_WITHIN).await?;
+        let current_millis = asked_millis.saturating_sub(offer.age_millis);
+        if !arrange::is_valid(&offer, &has(group)) {
+            return Err(link.malformed("recovery point"));
+        }
+        self.keep_diverged(offer.base).await?;
+        self.arrange(&offer).await?;
+        if offer.base == Some(offer.point) {
+            self.confirm_unchanged(&offer, current_millis).await?;
+        } else {
+            let group = Box::pin(self.transfer(&mut link, &offer, current_millis)).await?;
+            link.call::<()>(&Request::Acknowledge { group: self.id, has: has(&group) }, REPLY_WITHIN).await?;
+        }
+        if takes_over && offer.is_last {
+            link.call::<()>(&Request::HandOver { group: self.id, point: offer.point }, REPLY_WITHIN).await?;
+        }
+        Ok(())
+    }
+
+    async fn confirm_unchanged(&self, offer: &Offer, current_millis: u64) -> Result<Group> {
+        let confirmed = self.update(|view, group, batch| {
+            let point = group.points.iter_mut().find(|point| point.id == offer.point).ok_or_else(overtaken)?;
+            point.current_millis = point.current_millis.max(current_millis);
+            self.follow(view, group, batch, offer)
+        });
+        confirmed.await
+    }
+
+    async fn promote(&self, group: &Group, point: PointId, epoch: u64) -> Result<()> {
+        let member = self.site.member();
+        let Some(target) = group.point(Some(point)).filter(|point| point.is_intact(&member.view())) else {
+            let next_step =
+                format!("choose another one with `{}`", command!("replication promote {} --force", self.name));
+            return Err(refused(ErrorKind::NotFound, "a snapshot of the recovery point is gone", &next_step));
+        };
+        self.keep_diverged(Some(point)).await?;
+        let decided = self.update(|_, group, _| {
+            group.transfer = None;
+            Ok(())
+        });
+        let group = decided.await?;
+        for (&key, pin) in &target.pins {
+            let is_torn = group.members.get(&key).is_none_or(|member| member.is_torn);
+            self.restore(pin.volume, &target.name(&member.view()), is_torn).await?;
+        }
+        let promoted = self.update(|view, group, batch| {
+            let is_current = group.promotion == Some(Promotion::Decided { point, epoch });
+            if !is_current || target.pins.values().any(|pin| volume_name(view, pin.volume).is_none()) {
+                return Err(overtaken());
+            }
+            arrange::restore_names(view, group, target, batch)?;
+            group.members.values_mut().for_each(|member| member.is_selected = false);
+            for (&key, pin) in &target.pins {
+                group
+                    .members
+                    .insert(key, crate::records::Member { volume: pin.volume, is_selected: true, is_torn: false });
+            }
+            group.become_primary(epoch);
+            Ok(())
+        });
+        promoted.await?;
+        tracing::info!(group = self.name, epoch, "this site has become the primary of a replication group");
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! The roles of a group, and the points that its primary holds (docs/design/replication.md#roles). The model is `replication`.
+
+use crate::protocol::Summary;
+use crate::records::{Group, Point, PointId, Promotion, Role, Seen};
+use crate::{Result, overtaken};
+
+impl Group {
+    /// The point that the peer has not confirmed yet.
+    pub fn offer(&self) -> Option<&Point> {
+        self.points.last().filter(|point| point.received_millis.is_none() && Some(point.id) != self.common)
+    }
+
+    /// The peer has these points. Releases this site's own older ones.
+    pub fn confirm(&mut self, has: &[PointId]) {
+        let newest = self.points.iter().rposition(|point| has.contains(&point.id));
+        self.common = newest.map(|at| self.points[at].id);
+        // A late request must not release the real base, so whatever is newer than the confirmed point stays.
+        let older: Vec<PointId> = self.points[..newest.unwrap_or(0)].iter().map(|point| point.id).collect();
+        self.points.retain(|point| point.received_millis.is_some() || !older.contains(&point.id));
+    }
+
+    /// Releases the points that this site has cut.
+    pub fn release_own_points(&mut self) {
+        self.points.retain(|point| point.received_millis.is_some());
+        self.common = self.point(self.common).map(|point| point.id);
+    }
+
+    /// Handles the peer's request for the handover.
+    pub fn hand_over(&mut self, point: PointId) -> Result<()> {
+        match self.role {
+            Role::Demoted { last } if last == Some(point) => {
+                (self.role, self.epoch) = (Role::Replica { handed_over: last }, self.epoch.saturating_add(1));
+                Ok(())
+            }
+            Role::Replica { handed_over } if handed_over == Some(point) => Ok(()),
+            _ => Err(overtaken()),
+        }
+    }
+
+    /// Takes note of the peer's state, which was read while this site had its current role and epoch.
+    pub fn observe(&mut self, peer: Option<&Summary>) {
+        self.seen = peer.map(|peer| Seen { role: peer.role, epoch: peer.epoch, fault: peer.fault.clone() });
+        let Some(peer) = peer else { return };
+        match (self.role, peer.role, self.promotion) {
+            (Role::Demoted { .. }, Role::Primary, _) => (self.role, self.epoch) = (Role::REPLICA, peer.epoch),
+            (Role::Replica { .. }, Role::Replica { handed_over: Some(point) }, Some(Promotion::Planned))
+                if peer.epoch > self.epoch && self.point(Some(point)).is_some() =>
+            {
+                self.promotion = Some(Promotion::Decided { point, epoch: peer.epoch });
+            }
+            (Role::Replica { .. }, Role::Primary, Some(Promotion::Planned)) => self.promotion = None,
+            _ => {}
+        }
+        if self.role.is_replica() && !peer.role.is_replica() && peer.epoch >= self.epoch {
+            (self.role, self.epoch, self.settings) = (Role::REPLICA, peer.epoch, peer.settings.clone());
+        }
+    }
+
+    /// Whether a demoted site may become the primary again without force.
+    pub fn may_resume(&self) -> bool {
+        self.seen.as_ref().is_none_or(|seen| seen.role.is_replica())
+    }
+
+    /// The epoch of a promotion without a handover.
+    pub fn next_epoch(&self) -> u64 {
+        self.seen.as_ref().map_or(0, |seen| seen.epoch).max(self.epoch).saturating_add(1)
+    }
+
+    /// Whether the peer serves an epoch that this replica has left behind.
+    pub fn has_outdated_primary(&self) -> bool {
+        self.role.is_replica()
+            && self.seen.as_ref().is_some_and(|seen| !seen.role.is_replica() && seen.epoch < self.epoch)
+    }
+
+    pub fn become_primary(&mut self, epoch: u64) {
+        (self.role, self.epoch) = (Role::Primary, epoch);
+        (self.received_under, self.runner, self.transfer, self.promotion, self.fault) = Default::default();
+    }
+}

@@ -1,0 +1,172 @@
+//! Sends the blocks in which a snapshot differs from its base.
+
+use crate::chunks::{CHUNK_BLOCKS, Chunk, Run};
+use crate::peers::LIMIT_MIN;
+use crate::protocol::{Link, Read};
+use crate::records::Group;
+use crate::site::Site;
+use crate::{Result, invalid, overtaken};
+use futures::{StreamExt, TryStreamExt, stream};
+use lsm_block::{Piece, Snapshot};
+use raft_meta::MetaState;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use xsan_types::BLOCK_BYTES;
+
+/// Then the peer must ask again, so that it is checked again.
+const READ_FOR: Duration = Duration::from_secs(10);
+/// One lookup covers at most so many blocks and runs, so that chunks keep coming.
+const WINDOW_BLOCKS: u64 = 1 << 20;
+const RUNS_MAX: usize = 1024;
+const CHUNKS_AHEAD: usize = 4;
+const READS_PER_CHUNK: usize = 16;
+
+pub(super) async fn send(site: &Site, view: &MetaState, group: &Group, read: Read, link: &mut Link) -> Result<()> {
+    let open = async |point| {
+        let point = group.point(Some(point)).filter(|_| !group.role.is_replica()).ok_or_else(overtaken)?;
+        let volume = point.pins.get(&read.volume).ok_or_else(overtaken)?.volume;
+        site.serving
+            .volumes()
+            .read_snapshot(volume, point.snapshot(view, read.volume, volume).ok_or_else(overtaken)?)
+            .await
+    };
+    let snapshot = open(read.point).await?;
+    let base = match read.base {
+        Some(base) => Some(open(base).await?),
+        None => None,
+    };
+    if !read.offset.is_multiple_of(BLOCK_BYTES) || read.offset >= snapshot.size() {
+        return invalid("the offset is not a block of the volume", "");
+    }
+    let scan = Scan { snapshot: Arc::clone(&snapshot), base, at: read.offset / BLOCK_BYTES, pending: VecDeque::new() };
+    let plans = stream::try_unfold(scan, |mut scan| async move { Ok(scan.next().await?.map(|plan| (plan, scan))) });
+    let chunks =
+        plans.map_ok(move |(first, runs)| fetch(Arc::clone(&snapshot), first, runs)).try_buffered(CHUNKS_AHEAD);
+    let (mut chunks, env, mut sent) = (chunks.boxed(), &site.member().env, 0);
+    let began = env.now();
+    while let Some(chunk) = chunks.try_next().await? {
+        let bytes = chunk.encode();
+        link.send_chunk(&bytes).await?;
+        sent += bytes.len() as u64;
+        if let Some(limit) = read.limit {
+            let due = began.after(Duration::from_secs_f64(sent as f64 / limit.max(LIMIT_MIN) as f64));
+            env.sleep(due.since(env.now())).await;
+        }
+        if env.now().since(began) >= READ_FOR {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// A run that is not in a chunk yet.
+#[derive(Clone, Copy)]
+enum Pending {
+    Known(Run),
+    /// They differ, and may be holes.
+    Changed(u64),
+}
+
+struct Scan {
+    snapshot: Arc<Snapshot>,
+    base: Option<Arc<Snapshot>>,
+    /// The first block that is not in a chunk yet.
+    at: u64,
+    pending: VecDeque<Pending>,
+}
+
+impl Scan {
+    /// The first block and the runs of the next chunk.
+    async fn next(&mut self) -> Result<Option<(u64, Vec<Run>)>> {
+        let (first, left) = (self.at, self.snapshot.size() / BLOCK_BYTES - self.at);
+        if left == 0 {
+            return Ok(None);
+        }
+        if self.pending.is_empty() {
+            self.pending = self.compare(left.min(WINDOW_BLOCKS)).await?;
+        }
+        let (mut runs, mut room) = (Vec::new(), CHUNK_BLOCKS);
+        while room > 0
+            && runs.len() < RUNS_MAX
+            && let Some(pending) = self.pending.pop_front()
+        {
+            let run = match pending {
+                // A large trim must not be read.
+                Pending::Changed(blocks) if blocks > CHUNK_BLOCKS => {
+                    self.find_holes(blocks).await?;
+                    continue;
+                }
+                Pending::Changed(blocks) | Pending::Known(Run::Data(blocks)) => {
+                    if blocks > room {
+                        self.pending.push_front(Pending::Known(Run::Data(blocks - room)));
+                    }
+                    let taken = blocks.min(room);
+                    room -= taken;
+                    Run::Data(taken)
+                }
+                Pending::Known(run) => run,
+            };
+            self.at += run.blocks();
+            runs.push(run);
+        }
+        Ok(Some((first, runs)))
+    }
+
+    async fn compare(&self, blocks: u64) -> Result<VecDeque<Pending>> {
+        let Some(base) = &self.base else { return Ok([Pending::Changed(blocks)].into()) };
+        let runs = self.snapshot.changes(base, self.at * BLOCK_BYTES, blocks * BLOCK_BYTES, RUNS_MAX).await?;
+        let pending = |run: lsm_block::index::ChangedRun| match run.is_changed {
+            true => Pending::Changed(run.blocks),
+            false => Pending::Known(Run::Same(run.blocks)),
+        };
+        Ok(runs.into_iter().map(pending).collect())
+    }
+
+    async fn find_holes(&mut self, blocks: u64) -> Result<()> {
+        let runs = self.snapshot.allocation(self.at * BLOCK_BYTES, blocks * BLOCK_BYTES, RUNS_MAX).await?;
+        let rest = blocks - runs.iter().map(|run| run.blocks).sum::<u64>();
+        if rest > 0 {
+            self.pending.push_front(Pending::Changed(rest));
+        }
+        for run in runs.into_iter().rev() {
+            self.pending.push_front(Pending::Known(if run.hole {
+                Run::Zeroes(run.blocks)
+            } else {
+                Run::Data(run.blocks)
+            }));
+        }
+        Ok(())
+    }
+}
+
+async fn fetch(snapshot: Arc<Snapshot>, mut at: u64, runs: Vec<Run>) -> Result<Chunk> {
+    let mut reads = Vec::new();
+    for run in &runs {
+        if let Run::Data(blocks) = run {
+            reads.push(snapshot.read(at * BLOCK_BYTES, blocks * BLOCK_BYTES));
+        }
+        at += run.blocks();
+    }
+    let (mut reads, mut chunk) = (stream::iter(reads).buffered(READS_PER_CHUNK), Chunk::default());
+    for run in runs {
+        if !matches!(run, Run::Data(_)) {
+            chunk.runs.push(run);
+            continue;
+        }
+        for piece in reads.try_next().await?.unwrap_or_default() {
+            match piece {
+                Piece::Hole(bytes) => chunk.runs.push(Run::Zeroes(bytes / BLOCK_BYTES)),
+                Piece::Data(data) => {
+                    let blocks = data.len() as u64 / BLOCK_BYTES;
+                    match chunk.runs.last_mut() {
+                        Some(Run::Data(before)) => *before += blocks,
+                        _ => chunk.runs.push(Run::Data(blocks)),
+                    }
+                    chunk.data.extend_from_slice(&data);
+                }
+            }
+        }
+    }
+    Ok(chunk)
+}

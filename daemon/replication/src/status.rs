@@ -1,0 +1,211 @@
+//! What people are told about replication. Pure.
+
+use crate::Result;
+use crate::records::{Fault, Group, Named, Peer, Point, Role, Selection, name_at, volume_name};
+use raft_meta::MetaState;
+use xsan_api::text::in_words;
+use xsan_api::{
+    ClusterStatus, JobStatus, Problem, RecoveryPoint, ReplicationInfo, ReplicationRole, ReplicationTransfer, command,
+};
+use xsan_types::format_bytes;
+
+/// The start of the names of the snapshots that keep what only this site has.
+pub(crate) const DIVERGED: &str = "diverged-";
+
+fn seconds_since(millis: u64, now_millis: u64) -> u64 {
+    now_millis.saturating_sub(millis).div_ceil(1000)
+}
+
+pub(crate) fn point(view: &MetaState, point: &Point, now_millis: u64) -> RecoveryPoint {
+    let name = point.name(view);
+    let snapshot = point.pins.values().find_map(|pin| view.snapshot_named(pin.volume, &name)?.1.snapshot.as_ref());
+    let mut volumes: Vec<_> = point.pins.values().filter_map(|pin| name_at(view, *pin)).collect();
+    volumes.sort();
+    let (millis, age_seconds) =
+        (snapshot.map_or(0, |it| it.created_millis), seconds_since(point.current_millis, now_millis));
+    RecoveryPoint { name, millis, age_seconds, volumes }
+}
+
+/// Why a group does not proceed.
+fn fault(name: &str, group: &Group, peer: Option<&Peer>) -> Option<Fault> {
+    let site = &group.peer;
+    let fault = |message, next_step, is_lasting| Some(Fault { message, next_step: Some(next_step), is_lasting });
+    let Some(peer) = peer.filter(|peer| peer.key.is_some()) else {
+        let next_step = format!("run `{}`, and accept that there", command!("replication invite {}", site));
+        return fault(format!("site {site} is not paired with this one"), next_step, false);
+    };
+    let remote = group.seen.as_ref().and_then(|seen| seen.fault.as_ref());
+    match group.role {
+        Role::Replica { .. } if peer.is_reached && group.seen.is_none() && group.promotion.is_none() => {
+            let (promote, delete) =
+                (command!("replication promote {} --force", name), command!("replication delete {}", name));
+            let first = if group.points.is_empty() { String::new() } else { format!("`{promote}` and ") };
+            fault(
+                format!("site {site} no longer has the group"),
+                format!("to end it here too, run {first}`{delete}`"),
+                true,
+            )
+        }
+        Role::Replica { .. } => group.fault.clone().or_else(|| peer.fault.clone().filter(|_| !peer.is_reached)),
+        Role::Demoted { .. } if remote.is_none() => {
+            let force = if group.may_resume() { "" } else { " --force" };
+            let promote = command!("replication promote {}", name);
+            let next_step = format!("run `{promote}` at {site}, or `{promote}{force}` here");
+            fault("this site is demoted, so its guests cannot run".to_owned(), next_step, false)
+        }
+        _ if group.is_suspended => fault(
+            "the pool is too full to hold a recovery point".to_owned(),
+            "free space, or add disks".to_owned(),
+            true,
+        ),
+        // The peer has a problem of its own.
+        _ if peer.fault.is_some() && !peer.is_reached => {
+            peer.fault.clone().map(|fault| Fault { is_lasting: false, ..fault })
+        }
+        _ if remote.is_some() => {
+            fault(format!("at site {site}: {}", remote?), "see `xsan health` there".to_owned(), true)
+        }
+        _ if group.seen.is_none() => {
+            fault(format!("site {site} has no replica"), "see `xsan health` there".to_owned(), false)
+        }
+        _ => None,
+    }
+}
+
+fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64) -> (ReplicationInfo, Option<Fault>) {
+    let peer = Peer::get(view, &group.peer).ok().flatten();
+    let fault = fault(name, group, peer.as_ref());
+    let is_reached = peer.is_some_and(|peer| peer.is_reached);
+    let newest = if group.role.is_replica() { group.intact_points(view).last() } else { group.point(group.common) };
+    let mut volumes: Vec<_> = group.selected().filter_map(|(_, id)| Some(volume_name(view, id)?.to_owned())).collect();
+    volumes.sort();
+    let diverged = group.members.values().filter_map(|member| view.volume(member.volume)).flat_map(|volume| {
+        let names = view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.name.as_str());
+        names.filter(|name| name.starts_with(DIVERGED)).map(move |name| format!("{}@{name}", volume.name))
+    });
+    let (label, guest) = match group.settings.selection.clone() {
+        Selection::Volumes => (None, None),
+        Selection::Label(label) => (Some(label), None),
+        Selection::Guest(guest) => (None, Some(guest)),
+    };
+    let info = ReplicationInfo {
+        name: name.to_owned(),
+        peer: group.peer.clone(),
+        role: group.role.shown(),
+        is_promoting: group.promotion.is_some(),
+        epoch: group.epoch,
+        peer_role: group.seen.as_ref().filter(|_| is_reached).map(|seen| seen.role.shown()),
+        volumes,
+        label,
+        guest,
+        skipped_disks: Vec::new(),
+        every_seconds: group.settings.every_seconds,
+        warn_seconds: group.settings.warn_after_seconds(),
+        keep_days: group.keep_days,
+        age_seconds: newest.map(|point| seconds_since(point.current_millis, now_millis)),
+        held_bytes: None,
+        points: Vec::new(),
+        diverged: diverged.collect(),
+        transfer: group.transfer.as_ref().map(|transfer| ReplicationTransfer {
+            done_bytes: transfer.cursors.values().sum(),
+            total_bytes: transfer.total_bytes,
+            eta_seconds: transfer.eta_seconds.filter(|_| fault.is_none()),
+        }),
+        error: fault.as_ref().map(|fault| fault.message.clone()),
+        next_step: fault.as_ref().and_then(|fault| fault.next_step.clone()),
+    };
+    (info, fault)
+}
+
+/// A group with its recovery points.
+///
+/// # Errors
+/// It does not exist.
+pub fn show(view: &MetaState, name: &str, now_millis: u64) -> Result<ReplicationInfo> {
+    let group = Group::find(view, name)?;
+    let points = group.intact_points(view).map(|it| point(view, it, now_millis)).collect();
+    Ok(ReplicationInfo { points, ..info(view, name, &group, now_millis).0 })
+}
+
+/// Adds the groups and their transfers to a status, and returns their problems.
+pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for (name, peer) in Peer::all(view) {
+        if let Some(Fault { message, next_step, is_lasting: true }) = peer.fault {
+            problems.push(Problem::new("REPLICATION_FAILED", "warning", name, message, next_step.unwrap_or_default()));
+        }
+    }
+    for (name, group) in Group::all(view) {
+        let (mut info, fault) = info(view, name, &group, now_millis);
+        if !group.role.is_replica() {
+            let volumes = status.volumes.iter().filter(|volume| info.volumes.contains(&volume.name));
+            info.held_bytes = volumes.map(|volume| volume.snapshot_bytes).sum();
+        }
+        // A round that ends within seconds records no progress.
+        if let Some(transfer) = info.transfer.filter(|transfer| transfer.done_bytes > 0) {
+            status.jobs.push(JobStatus {
+                job: "replicate".to_owned(),
+                subject: format!("group {name} from {}", info.peer),
+                state: if fault.is_some() { "waits" } else { "runs" }.to_owned(),
+                done_bytes: Some(transfer.done_bytes),
+                total_bytes: Some(transfer.total_bytes),
+                rate: None,
+                eta_seconds: transfer.eta_seconds,
+                reason: info.error.clone(),
+            });
+        }
+        problems.extend(problem(&group, &info, fault, now_millis));
+        status.replication.push(info);
+    }
+    problems
+}
+
+fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault>, now_millis: u64) -> Option<Problem> {
+    let ReplicationInfo { name, peer, .. } = info;
+    let demote = command!("replication demote {}", name);
+    let conflict = |message, advice| Some(Problem::new("REPLICATION_CONFLICT", "error", name, message, advice));
+    if group.role == Role::Primary && info.peer_role == Some(ReplicationRole::Primary) {
+        let later = if group.seen.as_ref()?.epoch > group.epoch { peer } else { "this one" };
+        return conflict(
+            format!("both this site and {peer} are the primary of group {name}; the later promotion was at {later}"),
+            format!(
+                "stop the guests at the site that should follow, and run `{demote}` there; its own writes are kept as snapshots"
+            ),
+        );
+    }
+    if group.has_outdated_primary() {
+        return conflict(
+            format!("site {peer} serves group {name} in a role that it had given up, so its data may be old"),
+            format!(
+                "to follow it anyway, run `{demote}` here; otherwise run `{}`",
+                command!("replication promote {} --force", name)
+            ),
+        );
+    }
+    let is_late =
+        info.age_seconds.unwrap_or(seconds_since(group.created_millis, now_millis)) > info.warn_seconds.into();
+    let (code, severity) = match (&fault, info.age_seconds) {
+        (Some(Fault { is_lasting: true, .. }), _) => ("REPLICATION_FAILED", "warning"),
+        (Some(_), _) | (_, Some(_)) if is_late => ("REPLICATION_LATE", "warning"),
+        _ if info.role == ReplicationRole::Demoted => ("REPLICATION_LATE", "notice"),
+        (_, None) => ("REPLICATION_LATE", "info"),
+        _ => return None,
+    };
+    let replica = if info.role == ReplicationRole::Replica { "this site" } else { peer };
+    let mut message = match info.age_seconds {
+        Some(age) => format!("the newest recovery point of group {name} at {replica} is {} old", in_words(age)),
+        None if group.role.is_replica() => format!("group {name} has no recovery point at {replica} yet"),
+        None => format!("group {name} is being copied whole, so {replica} has no recovery point, or an old one"),
+    };
+    if let Some(held) = info.held_bytes.filter(|held| *held > 0) {
+        message += &format!(", and its snapshots keep {} here", format_bytes(held));
+    }
+    message.extend(fault.iter().map(|fault| format!(": {}", fault.message)));
+    let advice = fault.and_then(|fault| fault.next_step).unwrap_or_else(|| {
+        format!(
+            "`{}` at the replica shows the progress; the link may be too slow",
+            command!("replication show {}", name)
+        )
+    });
+    Some(Problem::new(code, severity, name, message, advice))
+}

@@ -1,0 +1,197 @@
+//! `xsan replication` between two clusters of processes.
+
+use crate::encryption::add_setting;
+use serde_json::{Value, json};
+use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use xsan_tests::{Hosts, Outcome, eventually, tools};
+
+fn run(site: &Hosts, words: &str) -> Outcome {
+    site.run(1, &words.split(' ').collect::<Vec<_>>())
+}
+
+fn ok(site: &Hosts, words: &str) -> Value {
+    site.ok(1, &words.split(' ').collect::<Vec<_>>())
+}
+
+fn refused(site: &Hosts, words: &str, text: &str) {
+    let outcome = run(site, words);
+    assert!(outcome.code != 0 && outcome.stderr.contains(text), "{words}: {outcome:?}");
+}
+
+/// Runs a command of qemu-io, and returns its output if it fails.
+fn io(site: &Hosts, export: &str, command: &str) -> Result<(), String> {
+    let uri = format!("nbd+unix:///{export}?socket={}", site.dir(1).join("nbd.sock").display());
+    let mode = if command.starts_with("read") { "-r" } else { "-n" };
+    let output = tools::tool("qemu-io").args([mode, "-f", "raw", "-c", command, &uri]).output().expect("it runs");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    if output.status.success() { Ok(()) } else { Err(text) }
+}
+
+fn group_until(site: &Hosts, what: &str, test: impl Fn(&Value) -> bool) -> Value {
+    let mut group = Value::Null;
+    eventually(90, what, || {
+        let outcome = run(site, "replication show db");
+        group = if outcome.code == 0 { outcome.json() } else { Value::Null };
+        test(&group).then_some(()).ok_or(format!("{outcome:?}"))
+    });
+    group
+}
+
+/// Waits until the newest recovery point passes a read, and returns its name.
+fn arrives(site: &Hosts, volume: &str, read: &str) -> String {
+    let mut point = String::new();
+    eventually(90, read, || {
+        let group = group_until(site, "a recovery point", |group| group["points"][0].is_object());
+        point = group["points"].as_array().and_then(|all| all.last()?["name"].as_str()).unwrap_or_default().into();
+        io(site, &format!("{volume}@{point}"), read)
+    });
+    point
+}
+
+fn reports(site: &Hosts, code: &str, text: &str) {
+    eventually(90, code, || {
+        let health = run(site, "health").stdout;
+        (health.contains(code) && health.contains(text)).then_some(()).ok_or(health)
+    });
+}
+
+pub(crate) fn pair(east: &Hosts, west: &Hosts) -> String {
+    let invitation = ok(east, "replication invite west")["invitation"].as_str().expect("a text").to_owned();
+    ok(west, &format!("replication accept east {invitation}"));
+    invitation
+}
+
+#[test]
+fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
+    let (mut east, west) = (Hosts::started(3), Hosts::started(3));
+    let expired =
+        ok(&east, "replication invite west --valid-for 1s")["invitation"].as_str().expect("a text").to_owned();
+    eventually(30, "the invitation expires", || {
+        let outcome = run(&west, &format!("replication accept east {expired}"));
+        outcome.stderr.contains("has expired").then_some(()).ok_or(format!("{outcome:?}"))
+    });
+    refused(&west, &format!("replication accept east {}", &expired[..90]), "truncated");
+    refused(&east, &format!("replication accept east {expired}"), "its own invitation");
+    let invitation = pair(&east, &west);
+    refused(&west, &format!("replication accept east {expired}"), "unknown");
+    assert!(!(run(&west, "audit").stdout + &run(&east, "audit").stdout).contains(&invitation[20..60]));
+
+    for volume in ["data", "log"] {
+        ok(&east, &format!("volume create {volume} --size 16TiB --label app=db"));
+        io(&east, volume, "write -P 1 0 2M").expect("written");
+    }
+    ok(&west, "volume create log --size 4MiB");
+    ok(&east, "replication create db --to west --label app=db --every 1s");
+    reports(&west, "REPLICATION_FAILED", "another volume named log");
+    reports(&east, "REPLICATION_FAILED", "another volume named log");
+    ok(&west, "volume rename log other");
+    let first = arrives(&west, "log", "read -P 1 0 2M");
+    assert!(io(&west, "log", "write 0 4k").is_err_and(|text| text.contains("not its primary")));
+    for command in ["volume resize log --size 17TiB", "volume delete log --yes", "snapshot create log"] {
+        refused(&west, command, "not its primary");
+    }
+    refused(&west, &format!("snapshot delete log@{first} --yes"), "recovery point");
+    refused(&west, "replication promote db", "still the primary");
+
+    // An unchanged group stays young without a new point.
+    let created = ok(&west, "replication show db")["points"][0]["millis"].as_u64().expect("a time");
+    let is_later = || SystemTime::now() > UNIX_EPOCH + Duration::from_millis(created + 6000);
+    for site in [&west, &east] {
+        let group = group_until(site, "a later round", |it| is_later() && it["age_seconds"].as_u64() <= Some(3));
+        assert!(group["points"][0].is_object() && group["points"][1].is_null(), "{group}");
+    }
+
+    ok(&east, "volume create extra --size 4MiB --label app=db");
+    ok(&east, "volume resize extra --size 8MiB");
+    io(&east, "extra", "write -P 2 7M 4k").expect("written");
+    io(&east, "data", "discard 0 1M").expect("trimmed");
+    io(&east, "data", "write -P 2 15T 4k").expect("written");
+    arrives(&west, "data", "read -P 2 15T 4k");
+    assert_eq!(ok(&west, "replication test db")["clones"], json!(["data-test", "extra-test", "log-test"]));
+    for (volume, command) in
+        [("data-test", "read -P 0 0 1M"), ("extra-test", "read -P 2 7M 4k"), ("log-test", "write 0 4k")]
+    {
+        io(&west, volume, command).expect(command);
+    }
+
+    // The first site is lost with a write that it has not sent.
+    ok(&east, "replication peer remove west");
+    io(&east, "log", "write -P 3 0 4k").expect("written");
+    east.kill_all();
+    refused(&west, "replication promote db", "--force");
+    ok(&west, "replication promote db --force --yes");
+    assert!(!run(&west, "health").stdout.contains("REPLICATION_CONFLICT"), "the first site is not known to run");
+    io(&west, "log", "read -P 1 0 4k").expect("the last point");
+    io(&west, "data", "write -P 4 0 4k").expect("written");
+
+    east.start();
+    pair(&east, &west);
+    reports(&east, "REPLICATION_CONFLICT", "both this site and west");
+    reports(&west, "REPLICATION_CONFLICT", "both this site and east");
+    ok(&east, "replication demote db");
+    arrives(&east, "data", "read -P 4 0 4k");
+    let diverged = ok(&east, "replication show db")["diverged"].clone();
+    let kept = diverged.as_array().into_iter().flatten().filter_map(Value::as_str).find(|it| it.starts_with("log@"));
+    io(&east, kept.expect("a snapshot"), "read -P 3 0 4k").expect("the write that diverged");
+
+    io(&west, "log", "write -P 5 4k 4k").expect("written");
+    ok(&west, "replication demote db");
+    assert!(io(&west, "log", "write 0 4k").is_err());
+    ok(&east, "replication promote db");
+    io(&east, "log", "read -P 5 4k 4k").and(io(&east, "log", "read -P 1 0 4k")).expect("all writes of the second site");
+    io(&east, "log", "write -P 6 0 4k").expect("written");
+    arrives(&west, "log", "read -P 6 0 4k");
+    assert_eq!(ok(&west, "replication show db")["diverged"], json!([]));
+
+    // An older point has its names and its members.
+    let older = arrives(&west, "log", "read -P 6 0 4k");
+    for command in ["rename log swap", "rename data log", "create late --size 4MiB --label app=db"] {
+        ok(&east, &format!("volume {command}"));
+    }
+    arrives(&west, "late", "read 0 4k");
+    let promoted = ok(&west, &format!("replication promote db --force --yes --point {older}"));
+    assert_eq!(promoted["volumes"], json!(["data", "extra", "log"]));
+    io(&west, "log", "read -P 6 0 4k").expect("the volume of that name");
+    assert!(!run(&west, "volume list --label app=db").stdout.contains("late"));
+}
+
+#[test]
+fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool() {
+    let (mut east, mut west) = (Hosts::with_devices_of(3, "512MiB"), Hosts::started(3));
+    let give_key = |site: &Hosts| {
+        let key = site.dir(1).with_extension("key");
+        ok(site, &format!("key generate {}", key.display()));
+        (1..=3).for_each(|node| add_setting(&site.dir(node), &format!("key_file = {key:?}")));
+    };
+    give_key(&east);
+    ok(&east, "volume create sys --size 1GiB --encrypt");
+    let (bin, disk) = (east.dir(1).with_extension("bin"), east.ok(2, &["virt", "xml", "sys"])["xml"].clone());
+    let xml = format!("<domain><name>web1</name><devices>{}</devices></domain>", disk.as_str().expect("a disk"));
+    std::fs::create_dir(&bin).expect("created");
+    let script =
+        format!("#!/bin/sh\ncase $1 in domstate) echo running ;; dumpxml) cat <<'E'\n{xml}\nE\n;; *) exit 1 ;; esac\n");
+    std::fs::write(bin.join("virsh"), script).expect("written");
+    std::fs::set_permissions(bin.join("virsh"), PermissionsExt::from_mode(0o755)).expect("executable");
+    east.kill(2);
+    east.restart_with(2, "PATH", format!("{}:/usr/bin:/bin", bin.display()).as_ref());
+    east.wait_until_whole(1, 60);
+    io(&east, "sys", "write -P 1 0 600M").expect("written");
+
+    pair(&east, &west);
+    ok(&east, "replication create db --to west --guest web1 --every 1s --warn-after 2s");
+    reports(&west, "REPLICATION_FAILED", "cannot encrypt it");
+    assert_eq!(ok(&west, "volume list"), json!([]));
+    give_key(&west);
+    arrives(&west, "sys", "read -P 1 599M 1M");
+    assert_eq!(ok(&west, "volume stat sys")["encryption"]["state"], "encrypted");
+    let definition = ok(&west, "replication definition db")["definition"].as_str().expect("XML").to_owned();
+    assert!(definition.contains("web1") && definition.contains(&tools::name(&west.dir(1))), "{definition}");
+
+    west.kill_all();
+    reports(&east, "REPLICATION_LATE", "cannot reach site west");
+    eventually(120, "an overwrite that needs the space of the hold", || io(&east, "sys", "write -P 2 0 600M"));
+    assert_eq!(ok(&east, "replication show db")["points"], json!([]));
+    west.start();
+    arrives(&west, "sys", "read -P 2 599M 1M");
+}
