@@ -107,6 +107,9 @@ pub struct VolumeInfo {
     pub held: bool,
     /// Its mark, while an import, a restore or a salvage has not finished writing it.
     pub incomplete: Option<crate::IncompleteInfo>,
+    /// Another site is its primary, so it refuses clients.
+    #[serde(default)]
+    pub is_replica: bool,
     /// The names of the nodes that `redundancy` refers to: those to be repaired if it is `mending`, those with damaged shards if
     /// `damaged`, the offline ones if `waiting`, and the offline or else the full ones if `lacking`.
     #[serde(default)]

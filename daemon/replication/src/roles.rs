@@ -74,6 +74,8 @@ impl Group {
 
     pub fn become_primary(&mut self, epoch: u64) {
         (self.role, self.epoch) = (Role::Primary, epoch);
+        // Only a peer that answers afterwards is a second primary.
+        self.seen.take_if(|seen| !seen.role.is_replica());
         (self.received_under, self.runner, self.transfer, self.promotion, self.fault) = Default::default();
     }
 }

@@ -89,6 +89,9 @@ pub async fn connect(volume: &VolumeInfo, how: &Connect) -> Result<Disk, Error> 
         return Err(error(Unavailable, text, &advice));
     };
     connected.map_err(|cause| match &cause {
+        ClientError::Refused { message, .. } if volume.is_replica && export == name => {
+            error(Invalid, format!("{export}: {message}"), "or name one of its snapshots, as VOLUME@SNAPSHOT")
+        }
         ClientError::Refused { kind: option_reply::ERR_POLICY, message, .. } => error(
             Unavailable,
             format!("{export}: {message}"),

@@ -440,7 +440,8 @@ fn repair_wait(wait: RepairWait) -> &'static str {
 
 /// What a volume does, and what is wrong with it.
 fn volume_state(volume: &VolumeInfo) -> String {
-    let state = &*volume.incomplete.as_ref().map_or_else(|| volume.state.clone(), |mark| mark.summary());
+    let state = if volume.is_replica { "replica" } else { &volume.state };
+    let state = &*volume.incomplete.as_ref().map_or_else(|| state.to_owned(), |mark| mark.summary());
     let lacks = volume.lacking_places().join(", ");
     let text = match volume.redundancy.as_str() {
         "lost" if volume.loss_unconfirmed => format!("{state}, data possibly lost"),

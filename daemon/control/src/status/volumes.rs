@@ -231,6 +231,7 @@ pub(super) fn volume_infos(
             suspect: view.suspicion(volume.id).map(str::to_owned),
             held: view.is_held(volume.id),
             incomplete: super::incomplete::incomplete_info(facts, volume.id),
+            is_replica: view.is_replica(volume.id),
             quota_bytes: view.quota(volume.id),
             space_reservation_percent: view.space_reservation(volume.id),
             space_reservation_bytes: view.reserved_bytes(volume.id),

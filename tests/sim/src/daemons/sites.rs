@@ -2,6 +2,7 @@
 //! (docs/design/replication.md). Every recovery point must be a state that the group has had.
 
 use super::LIMITS;
+use super::beyond::recovery::recover_as;
 use super::fleet::Fleet;
 use crate::executor::Dice;
 use crate::run::{Failure, Options, Report, run_one};
@@ -52,6 +53,11 @@ pub fn simulate_sites(seed: u64, options: Options) -> Result<Report, Box<Failure
             let kind = (seed.wrapping_add(event)) % 3;
             sites.during_faults(faults, Box::pin(sites.happen(kind, &mut primary, &mut image, &mut dice))).await;
             Box::pin(sites.catch_up(primary, &image)).await;
+            if event > 0 && dice.chance(250) {
+                Box::pin(sites.recover(dice.below(2) as usize)).await;
+                Box::pin(sites.write(primary, &mut image, &mut dice)).await;
+                Box::pin(sites.catch_up(primary, &image)).await;
+            }
         }
         let writes = lock(&sites.history).1;
         Report { writes, reads: lock(&sites.verified).len() as u64, ..sites.fleets[0].report() }
@@ -60,6 +66,11 @@ pub fn simulate_sites(seed: u64, options: Options) -> Result<Report, Box<Failure
 
 fn addresses(site: usize) -> Vec<String> {
     (1..=3).map(|host| format!("{}{host}:7400", NAMES[site])).collect()
+}
+
+fn new_authority(fleet: &Fleet) -> Authority {
+    let ca = xsan_wire::Ca::new(fleet.view().cluster).expect("a CA");
+    Authority { certificate: ca.certificate_pem().to_owned(), key: ca.key_pem() }
 }
 
 impl Sites {
@@ -108,13 +119,7 @@ impl Sites {
 
     async fn pair(&self, is_encrypted: bool) {
         for (site, fleet) in self.fleets.iter().enumerate() {
-            let ca = xsan_wire::Ca::new(fleet.view().cluster).expect("a CA");
-            fleet
-                .command(Command::SetAuthority(Authority {
-                    certificate: ca.certificate_pem().to_owned(),
-                    key: ca.key_pem(),
-                }))
-                .await;
+            fleet.command(Command::SetAuthority(new_authority(fleet))).await;
             for (machine, address) in fleet.machines().into_iter().zip(addresses(site)) {
                 let listener = self.fleets[1 - site].cables.listen(&address);
                 drop(fleet.env.spawn("site port", async move {
@@ -140,14 +145,41 @@ impl Sites {
             )
             .await;
         }
+        self.invite().await;
+        let group = json!({ "name": "db", "peer": NAMES[1], "settings": { "volumes": VOLUMES, "every_seconds": 1 } });
+        self.call::<Value>(0, "POST /v1/replication/groups", group).await;
+        self.group_until(1, "the first copy", |group| !group.points.is_empty()).await;
+    }
+
+    async fn invite(&self) {
         let invited: Value = self
             .call(0, "POST /v1/replication/invitations", json!({ "name": NAMES[1], "addresses": addresses(0) }))
             .await;
         let accept = json!({ "name": NAMES[0], "invitation": invited["invitation"], "addresses": addresses(1) });
         self.call::<Value>(1, "POST /v1/replication/peers", accept).await;
-        let group = json!({ "name": "db", "peer": NAMES[1], "settings": { "volumes": VOLUMES, "every_seconds": 1 } });
-        self.call::<Value>(0, "POST /v1/replication/groups", group).await;
-        self.group_until(1, "the first copy", |group| !group.points.is_empty()).await;
+    }
+
+    /// All system disks of a site are lost while its guests are idle, and it is recovered from its data disks.
+    async fn recover(&self, site: usize) {
+        let fleet = &self.fleets[site];
+        self.note(&format!("{} is recovered from its disks", NAMES[site]));
+        // Until the disks have the metadata of the last point.
+        fleet.env.sleep(Duration::from_secs(30)).await;
+        let authority = new_authority(fleet);
+        for machine in fleet.machines() {
+            machine.kill(&fleet.executor);
+            machine.lose_system_disk();
+        }
+        recover_as(fleet, authority).await;
+        self.group_until(1 - site, "the report of another key", |group| group.peer_role.is_none()).await;
+        self.invite().await;
+        self.until("the repair after a recovery", || self.is_whole(site)).await;
+    }
+
+    async fn is_whole(&self, site: usize) -> Result<(), String> {
+        let problems = self.fleets[site].status().await.problems;
+        let problem = problems.into_iter().find(|it| !it.code.starts_with("REPLICATION_") && it.severity != "info");
+        problem.map_or(Ok(()), |problem| Err(problem.message))
     }
 
     /// At most one daemon of each site is away at a time.
@@ -173,15 +205,8 @@ impl Sites {
                 if kind < 2 {
                     fleet.start(machine).await;
                 }
-                let is_whole = || async {
-                    let status = fleet.status().await;
-                    let is_own = |problem: &&xsan_api::Problem| {
-                        !problem.code.starts_with("REPLICATION_") && problem.severity != "info"
-                    };
-                    status.problems.iter().find(is_own).map_or(Ok(()), |problem| Err(problem.message.clone()))
-                };
                 fleet.env.sleep(Duration::from_secs(2)).await;
-                self.until("the repair after a fault", is_whole).await;
+                self.until("the repair after a fault", || self.is_whole(site)).await;
             }
         };
         let work = async {

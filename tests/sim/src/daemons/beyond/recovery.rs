@@ -16,15 +16,24 @@ use xsan_storage::metadata_copy;
 /// Stops all daemons, recovers the cluster on the hosts that have any disk left, and starts those. The operator consents
 /// to the loss of the volumes that the plan names.
 pub(super) async fn recover(fleet: &Fleet, volumes: &[Arc<Tracked>]) {
-    recover_with(fleet, volumes, None).await;
+    recover_with(fleet, volumes, None, no_authority()).await;
 }
 
 /// A recovery without consent to any loss. If it asks for a history, it gets that of the node `keep`.
 pub(in crate::daemons) async fn recover_keeping(fleet: &Fleet, keep: &str) {
-    recover_with(fleet, &[], Some(keep)).await;
+    recover_with(fleet, &[], Some(keep), no_authority()).await;
 }
 
-async fn recover_with(fleet: &Fleet, volumes: &[Arc<Tracked>], keep: Option<&str>) {
+/// A recovery without consent to any loss, which gives the cluster this CA.
+pub(in crate::daemons) async fn recover_as(fleet: &Fleet, authority: Authority) {
+    recover_with(fleet, &[], None, authority).await;
+}
+
+fn no_authority() -> Authority {
+    Authority { certificate: String::new(), key: String::new() }
+}
+
+async fn recover_with(fleet: &Fleet, volumes: &[Arc<Tracked>], keep: Option<&str>, authority: Authority) {
     let (survivors, lost): (Vec<_>, Vec<_>) =
         fleet.machines().into_iter().partition(|machine| machine.has_disk() || machine.has_system_disk());
     let mut surveys = Vec::new();
@@ -42,7 +51,7 @@ async fn recover_with(fleet: &Fleet, volumes: &[Arc<Tracked>], keep: Option<&str
             fleet.executor.note(|| format!("the cluster is recovered: {:?}", plan.summary));
             let at_risk = volumes.iter().filter(|volume| plan.summary.volumes_at_risk.contains(&volume.name));
             at_risk.for_each(|volume| volume.give_consent());
-            let first = plan.machine(Authority { certificate: String::new(), key: String::new() });
+            let first = plan.machine(authority);
             for (machine, survey) in survivors.iter().zip(&surveys) {
                 let files = machine.new_replica_directory();
                 for (name, bytes) in new_replica_files(&first, ReplicaId(survey.replica)) {
