@@ -143,10 +143,10 @@ impl Sites {
         let start = |site: &Cluster, is_new| Database::start(dir, &["data", "wal"].map(|it| site.uri(0, it)), is_new);
         let check = |database: &Database| run(&mut database.command("pg_amcheck --install-missing --heapallindexed"));
         for name in ["data", "wal"] {
-            self.east.xsan(0, &format!("volume create {name} --size 512MiB --label db"))?;
+            self.east.xsan(0, &format!("volume create {name} --size 512MiB --label app=db"))?;
         }
         let database = start(&self.east, true)?;
-        self.east.xsan(0, "replication create db --to west --label db --every 2s")?;
+        self.east.xsan(0, "replication create db --to west --label app=db --every 2s")?;
         catch_up(&self.west, "db")?;
         let (mut load, mut oldest) =
             (Background::start(&mut database.pgbench(2, 120), &dir.path().join("pgbench.log"))?, 0_f64);

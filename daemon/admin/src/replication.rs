@@ -56,7 +56,8 @@ fn site(admin: &Admin) -> Result<&Site, ClusterError> {
 }
 
 async fn invite(admin: Admin, Json(request): Json<InviteSite>) -> Answer<SiteInvitation> {
-    let (_, now_millis) = (site(&admin)?, admin.cluster.time().millis);
+    // Another host checks the expiry, by this same measure.
+    let now_millis = site(&admin)?.serving.member().recorded_time().await?.latest_millis;
     Ok(Json(
         transact_secret(&*admin.cluster, |view, records| peers::invite(view, records, &request, now_millis)).await?,
     ))

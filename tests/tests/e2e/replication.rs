@@ -153,7 +153,7 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     let promoted = ok(&west, &format!("replication promote db --force --yes --point {older}"));
     assert_eq!(promoted["volumes"], json!(["data", "extra", "log"]));
     io(&west, "log", "read -P 6 0 4k").expect("the volume of that name");
-    assert!(!run(&west, "volume list --label app=db").stdout.contains("late"));
+    assert!(!run(&west, "volume list --label app=db").stdout.contains("\"late\""));
 }
 
 #[test]

@@ -28,7 +28,7 @@ use xsan_types::{Scheme, VolumeId};
 pub(super) const POOL: &str = "pool";
 /// The pool with three replicas.
 pub(super) const COPIES: &str = "copies";
-const HOSTS: u64 = 4;
+pub(super) const HOSTS: u64 = 4;
 const VOLUMES: u64 = 3;
 const VOLUME_BYTES: u64 = 1 << 20;
 /// A cluster of hosts that all answer is ready within it.

@@ -3,7 +3,7 @@
 
 use super::LIMITS;
 use super::beyond::recovery::recover_as;
-use super::fleet::Fleet;
+use super::fleet::{Fleet, HOSTS};
 use crate::executor::Dice;
 use crate::run::{Failure, Options, Report, run_one};
 use raft_meta::{Authority, Command};
@@ -65,7 +65,7 @@ pub fn simulate_sites(seed: u64, options: Options) -> Result<Report, Box<Failure
 }
 
 fn addresses(site: usize) -> Vec<String> {
-    (1..=3).map(|host| format!("{}{host}:7400", NAMES[site])).collect()
+    (1..=HOSTS).map(|host| format!("{}{host}:7400", NAMES[site])).collect()
 }
 
 fn new_authority(fleet: &Fleet) -> Authority {
@@ -191,7 +191,7 @@ impl Sites {
             while runs() {
                 fleet.env.sleep(Duration::from_millis(dice.below(6_000))).await;
                 let (machine, away) =
-                    (&fleet.machines()[dice.below(3) as usize], Duration::from_millis(dice.skewed(12_000)));
+                    (&fleet.machines()[dice.below(HOSTS) as usize], Duration::from_millis(dice.skewed(12_000)));
                 let kind = dice.below(4);
                 self.note(&format!("fault {kind} at {} of {} for {away:?}", machine.name(), NAMES[site]));
                 match kind {
@@ -228,7 +228,7 @@ impl Sites {
             let (data, offset) = (number.to_le_bytes().repeat(BLOCK / 8), (block * BLOCK) as u64);
             let host = Mutex::new(Dice::new(dice.word()));
             let attempt = || async {
-                let machine = lock(&host).below(3) as usize;
+                let machine = lock(&host).below(HOSTS) as usize;
                 let daemon = self.fleets[site].machines()[machine].daemon().ok_or("it is down")?;
                 let mut client = daemon.open(VOLUMES[volume]).await?;
                 let written = if is_trim {
