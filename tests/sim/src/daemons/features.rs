@@ -77,7 +77,7 @@ impl Feature {
     /// Why two different features cannot be in one run.
     fn conflict(self, other: Self) -> Option<&'static str> {
         match (self.min(other), self.max(other)) {
-            (_, Workers) | (Beyond, Witness | Classes) | (Space | Reserve, Encrypt) => None,
+            (_, Workers) | (Beyond, Witness | Classes) | (Space | Reserve, Encrypt | Tenants) => None,
             (Beyond, _) => Some("disasters have their own volumes and faults"),
             (Space | Reserve, _) => Some("a full pool accounts for all data on its own disks"),
             (Passing, Stalls | Classes | Automation | Snapshots | Rebuilds) => {
