@@ -16,8 +16,8 @@ use xsan_types::BLOCK_BYTES;
 
 /// Then the peer must ask again, so that it is checked again.
 const READ_FOR: Duration = Duration::from_secs(10);
-/// One lookup covers at most so many blocks and runs, so that chunks keep coming.
-const WINDOW_BLOCKS: u64 = 1 << 20;
+/// One lookup covers at most so many blocks and runs, so that chunks keep coming. The window grows while it finds no data.
+const WINDOW_BLOCKS: (u64, u64) = (1 << 20, 1 << 25);
 const RUNS_MAX: usize = 1024;
 const CHUNKS_AHEAD: usize = 4;
 const READS_PER_CHUNK: usize = 16;
@@ -39,7 +39,13 @@ pub(super) async fn send(site: &Site, view: &MetaState, group: &Group, read: Rea
     if !read.offset.is_multiple_of(BLOCK_BYTES) || read.offset >= snapshot.size() {
         return invalid("the offset is not a block of the volume", "");
     }
-    let scan = Scan { snapshot: Arc::clone(&snapshot), base, at: read.offset / BLOCK_BYTES, pending: VecDeque::new() };
+    let scan = Scan {
+        snapshot: Arc::clone(&snapshot),
+        base,
+        at: read.offset / BLOCK_BYTES,
+        pending: VecDeque::new(),
+        window: WINDOW_BLOCKS.0,
+    };
     let plans = stream::try_unfold(scan, |mut scan| async move { Ok(scan.next().await?.map(|plan| (plan, scan))) });
     let chunks =
         plans.map_ok(move |(first, runs)| fetch(Arc::clone(&snapshot), first, runs)).try_buffered(CHUNKS_AHEAD);
@@ -74,6 +80,7 @@ struct Scan {
     /// The first block that is not in a chunk yet.
     at: u64,
     pending: VecDeque<Pending>,
+    window: u64,
 }
 
 impl Scan {
@@ -84,7 +91,7 @@ impl Scan {
             return Ok(None);
         }
         if self.pending.is_empty() {
-            self.pending = self.compare(left.min(WINDOW_BLOCKS)).await?;
+            self.pending = self.compare(left.min(self.window)).await?;
         }
         let (mut runs, mut room) = (Vec::new(), CHUNK_BLOCKS);
         while room > 0
@@ -110,6 +117,7 @@ impl Scan {
             self.at += run.blocks();
             runs.push(run);
         }
+        self.window = if room == CHUNK_BLOCKS { (self.window * 2).min(WINDOW_BLOCKS.1) } else { WINDOW_BLOCKS.0 };
         Ok(Some((first, runs)))
     }
 
