@@ -5,6 +5,8 @@ use xsan_types::BLOCK_BYTES;
 
 /// The most data blocks in one chunk.
 pub(crate) const CHUNK_BLOCKS: u64 = 128;
+/// The most runs in one chunk. The replica applies them concurrently, so this bounds its memory.
+pub(crate) const CHUNK_RUNS: usize = 2048;
 
 /// So many consecutive blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +53,8 @@ impl Chunk {
         let total = runs.iter().try_fold(0_u64, |sum, run| sum.checked_add(run.blocks()))?;
         let is_valid = |run: &Run| run.blocks() > 0 && (has_base || !matches!(run, Run::Same(_)));
         let blocks: u64 = runs.iter().filter(|run| matches!(run, Run::Data(_))).map(|run| run.blocks()).sum();
-        if !(1..=blocks_left).contains(&total) || blocks > CHUNK_BLOCKS || !runs.iter().all(is_valid) {
+        let is_too_large = blocks > CHUNK_BLOCKS || runs.len() > CHUNK_RUNS;
+        if !(1..=blocks_left).contains(&total) || is_too_large || !runs.iter().all(is_valid) {
             return None;
         }
         let length = (blocks * BLOCK_BYTES) as usize;

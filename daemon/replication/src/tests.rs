@@ -104,6 +104,14 @@ fn messages_keep_their_form() {
 }
 
 #[test]
+fn a_chunk_with_too_many_runs_is_refused() {
+    let decode =
+        |runs| Chunk::decode(&Chunk { runs: vec![Run::Zeroes(1); runs], data: Vec::new() }.encode(), 1 << 20, true);
+    assert!(decode(2048).is_some());
+    assert!(decode(2049).is_none());
+}
+
+#[test]
 fn a_damaged_chunk_is_refused_or_stays_within_its_volume() {
     let (mut random, runs) = (Random::new(1), vec![Run::Same(5), Run::Data(2), Run::Zeroes(3)]);
     for data in [vec![7; 8192], (0..8192).map(|_| random.below(256) as u8).collect()] {

@@ -1,6 +1,6 @@
 //! Sends the blocks in which a snapshot differs from its base.
 
-use crate::chunks::{CHUNK_BLOCKS, Chunk, Run};
+use crate::chunks::{CHUNK_BLOCKS, CHUNK_RUNS, Chunk, Run};
 use crate::peers::LIMIT_MIN;
 use crate::protocol::{Link, Read};
 use crate::records::Group;
@@ -18,7 +18,8 @@ use xsan_types::BLOCK_BYTES;
 const READ_FOR: Duration = Duration::from_secs(10);
 /// One lookup covers at most so many blocks and runs, so that chunks keep coming. The window grows while it finds no data.
 const WINDOW_BLOCKS: (u64, u64) = (1 << 20, 1 << 25);
-const RUNS_MAX: usize = 1024;
+/// Holes in the data add runs later, at most one per block.
+const RUNS_MAX: usize = CHUNK_RUNS / 2;
 const CHUNKS_AHEAD: usize = 4;
 const READS_PER_CHUNK: usize = 16;
 
