@@ -10,6 +10,7 @@ use xsan_model::check::{Outcome, Report, Walks, search, walk};
 use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
+use xsan_model::holds::Holds;
 use xsan_model::moves::Moves;
 use xsan_model::observer::Observer;
 use xsan_model::ownership::Ownership;
@@ -21,6 +22,7 @@ use xsan_model::replication::Replication;
 use xsan_model::resume::Resume;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules, judge};
+use xsan_model::sources::Sources;
 use xsan_model::space::Space;
 use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
@@ -78,6 +80,8 @@ fn main() -> ExitCode {
         Balance::NAME => run::<Balance>(&request),
         Unsealed::NAME => run::<Unsealed>(&request),
         Tier::NAME => run::<Tier>(&request),
+        Sources::NAME => run::<Sources>(&request),
+        Holds::NAME => run::<Holds>(&request),
         "help" | "--help" | "-h" => {
             help();
             Ok(true)
@@ -142,6 +146,8 @@ fn help() {
     help_for::<Balance>();
     help_for::<Unsealed>();
     help_for::<Tier>();
+    help_for::<Sources>();
+    help_for::<Holds>();
 }
 
 fn help_for<M: Ruled>() {

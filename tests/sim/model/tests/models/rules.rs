@@ -7,6 +7,7 @@ use xsan_model::check::search;
 use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
+use xsan_model::holds::Holds;
 use xsan_model::moves::Moves;
 use xsan_model::observer::Observer;
 use xsan_model::ownership::Ownership;
@@ -18,6 +19,7 @@ use xsan_model::replication::Replication;
 use xsan_model::resume::Resume;
 use xsan_model::rows::Rows;
 use xsan_model::rules::{Rule, Ruled, Rules};
+use xsan_model::sources::Sources;
 use xsan_model::space::Space;
 use xsan_model::stand_ins::StandIns;
 use xsan_model::tier::Tier;
@@ -139,6 +141,30 @@ fn every_rule_of_connections_is_needed() {
 #[test]
 fn every_rule_of_cold_segments_is_needed() {
     every_rule_is_needed::<Tier>();
+}
+
+#[test]
+fn every_rule_of_sources_is_needed() {
+    every_rule_is_needed::<Sources>();
+}
+
+#[test]
+fn sources_keep_their_promises_when_failures_combine() {
+    for words in ["trim=1 patch=1 fills=2 late=1 power=1", "trim=1 read=1 take=1 power=1 snap=1"] {
+        let model = Sources::build(&Vec::from_iter(words.split_whitespace()), Rules::all()).unwrap();
+        let report = search(&model, STATES_MAX);
+        assert!(report.is_clean(), "{words}: {report:?}");
+    }
+}
+
+#[test]
+fn every_rule_of_holds_is_needed() {
+    every_rule_is_needed::<Holds>();
+}
+
+#[test]
+fn found_a_prune_whose_mark_was_taken_for_dead_misses_a_hold() {
+    assert!(search(&Holds::build(&["slow"], Rules::all()).unwrap(), STATES_MAX).story().is_some());
 }
 
 #[test]
