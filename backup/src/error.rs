@@ -82,6 +82,10 @@ pub enum Error {
     /// The definition of a guest is larger than the format allows.
     #[error("the guest's definition is larger than 8 MiB")]
     GuestTooLarge,
+    /// A read is too long, or ends behind the volume.
+    #[error("cannot read {} blocks at {} of the backup: the range is too long or beyond its end", .0.count, .0.start)]
+    #[doc(hidden)]
+    ReadRange(BlockRange),
     /// The volume could not be written.
     #[error("cannot write the volume: {0}")]
     Target(io::Error),
@@ -105,6 +109,7 @@ impl Error {
             | Self::KeyUnused
             | Self::BaseOther(_)
             | Self::GuestTooLarge
+            | Self::ReadRange(_)
             | Self::SourceRange(_)
             | Self::SourceShape => ErrorKind::Invalid,
         }

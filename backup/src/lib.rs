@@ -3,7 +3,7 @@
 //!
 //! [`Place`] says where, [`Repository`] does everything: [`Repository::back_up`] from a [`Source`],
 //! [`Repository::restore`] to a [`Target`], [`Repository::verify`], [`Repository::prune`]. Reading order: `volume`,
-//! `repository`, `listing`, `create`, `view`, `restore`, `verify`, `marks`, `owners`, `prune`, `guests`; below them, without I/O, `needed`, `order`, `plan`, `index` and `format`.
+//! `repository`, `listing`, `create`, `view`, `restore`, `reader`, `verify`, `marks`, `owners`, `prune`, `guests`; below them, without I/O, `needed`, `order`, `plan`, `index` and `format`.
 #![forbid(unsafe_code)]
 
 mod create;
@@ -20,6 +20,7 @@ mod owners;
 mod packs;
 mod plan;
 mod prune;
+mod reader;
 mod repository;
 mod restore;
 mod verify;
@@ -37,6 +38,8 @@ pub use guests::Guests;
 pub use order::snapshot_number;
 pub use plan::Change;
 pub use prune::{GIVEN_UP_AFTER, Pruned};
+#[doc(hidden)]
+pub use reader::Reader;
 pub use repository::{List, Repository};
 pub use restore::Restored;
 pub use verify::{DamagedBackup, DamagedObject, Depth, Report};

@@ -103,7 +103,8 @@ impl RunReader {
     }
 }
 
-async fn fetch(
+/// Reads a part of the run that `writer` wrote.
+pub async fn fetch(
     repository: &Repository,
     writer: BackupId,
     number: u32,

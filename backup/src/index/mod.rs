@@ -1,5 +1,6 @@
 //! Where the blocks of a volume lie: extents, sorted in runs. Pure.
 
+pub mod lookup;
 pub mod merge;
 pub mod needs;
 pub mod tiers;

@@ -1,7 +1,7 @@
 //! Random chains of backups, and how much one of them moves.
 
 use crate::store::{memory, names};
-use crate::support::{Kept, Snapshot, Volume, assert_restores, back_up, new_backup, quiet, repository};
+use crate::support::{Kept, Snapshot, Volume, assert_reads, assert_restores, back_up, new_backup, quiet, repository};
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
@@ -41,6 +41,9 @@ async fn chain(seed: u64) {
             }
         }
     }
+    for kept in &kept {
+        assert_reads(&repository, kept, &mut random, &format!("seed {seed}")).await;
+    }
     let report = repository.verify(Depth::Full, None, quiet()).await.unwrap();
     assert_eq!(
         (report.backups, &report.objects[..], &report.damaged[..]),
@@ -57,7 +60,7 @@ async fn chain(seed: u64) {
 }
 
 #[tokio::test]
-async fn every_point_of_random_chains_is_restored() {
+async fn every_point_of_random_chains_is_restored_and_read_at_random() {
     for seed in 0..50 {
         chain(seed).await;
     }

@@ -4,7 +4,7 @@
 //! layout needs a new version and new files beside the old ones; `XSAN_GOLDEN=write` makes the files of the newest.
 
 use crate::store::{Faulty, memory, names};
-use crate::support::{Kept, Volume, assert_restores, back_up};
+use crate::support::{Kept, Volume, assert_reads, assert_restores, back_up};
 use std::any::Any;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -126,7 +126,9 @@ async fn golden(file: &str, user: Option<UserKey>) {
     for (snapshot, volume) in volumes().into_iter().enumerate() {
         let backup = backups.iter().find(|backup| backup.snapshot == format!("s{snapshot}")).unwrap().clone();
         assert_eq!((backup.name.as_str(), backup.made_at), ("vm1", 1_766_000_000_000));
-        assert_restores(&repository, &Kept { backup, volume }, file).await;
+        let kept = Kept { backup, volume };
+        assert_restores(&repository, &kept, file).await;
+        assert_reads(&repository, &kept, &mut xsan_types::Random::new(1), file).await;
     }
     let pruned = repository.prune(&[], Duration::MAX).await.unwrap();
     assert_eq!((pruned.unfinished, pruned.given_up), (1, 0));

@@ -13,6 +13,7 @@ mod keys;
 mod marks;
 mod misleading;
 mod races;
+mod reader;
 mod real;
 mod store;
 mod support;

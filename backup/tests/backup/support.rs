@@ -41,6 +41,11 @@ impl Volume {
         self.0.len() as u64 * BLOCK_BYTES
     }
 
+    pub fn content(&self, range: BlockRange) -> Vec<u8> {
+        let blocks = &self.0[range.start.0 as usize..range.end().0 as usize];
+        blocks.iter().map(|&content| block(content)).collect::<Vec<_>>().concat()
+    }
+
     /// Writes random data to a random range.
     pub fn write(&mut self, random: &mut Random, blocks_max: u64) {
         self.fill(random, blocks_max, |random| random.word() | 1);
@@ -95,8 +100,7 @@ impl Source for Snapshot {
     fn read(&self, range: BlockRange) -> BoxFuture<'_, io::Result<Vec<u8>>> {
         self.read_blocks.fetch_add(range.count, Ordering::Relaxed);
         assert!(range.count <= 32, "{range:?}");
-        let blocks = &self.volume.0[range.start.0 as usize..range.end().0 as usize];
-        Box::pin(std::future::ready(Ok(blocks.iter().map(|&content| block(content)).collect::<Vec<_>>().concat())))
+        Box::pin(std::future::ready(Ok(self.volume.content(range))))
     }
 }
 
@@ -171,6 +175,34 @@ pub async fn assert_restores(repository: &Repository, kept: &Kept, context: &str
     assert_eq!(restored.lost, []);
     let differences = target.differences(&kept.volume);
     assert!(differences.is_empty(), "{context}: {}: {differences:?}", kept.backup.snapshot);
+}
+
+/// Reads all of a backup at random, as a guest would.
+pub async fn assert_reads(repository: &Repository, kept: &Kept, random: &mut Random, context: &str) {
+    let reader = repository.reader(kept.backup.id).await.unwrap();
+    assert_eq!(reader.backup(), &kept.backup);
+    let (blocks, mut at, mut ranges) = (kept.volume.0.len() as u64, 0, Vec::new());
+    while at < blocks {
+        let count = (1 + random.below(200)).min(blocks - at);
+        ranges.insert(random.below(ranges.len() as u64 + 1) as usize, BlockRange { start: Lba(at), count });
+        at += count;
+    }
+    let read = futures::future::try_join_all(ranges.iter().map(|&range| reader.read(range))).await.unwrap();
+    for (range, read) in ranges.iter().zip(read) {
+        assert!(read == kept.volume.content(*range), "{context}: {range:?}");
+    }
+    let (mut has_data, mut from) = (vec![false; blocks as usize], Lba(0));
+    while from.0 < blocks {
+        let limit = 1 + random.below(5) as usize;
+        let (ranges, until) = reader.data(from, limit).await.unwrap();
+        assert!(until > from && ranges.len() <= limit, "{context}: {from}");
+        for range in ranges {
+            assert!(from <= range.start && range.end() <= until, "{context}: {range:?}");
+            has_data[range.start.0 as usize..range.end().0 as usize].fill(true);
+        }
+        from = until;
+    }
+    assert!(has_data.into_iter().eq(kept.volume.0.iter().map(|&content| content != 0)), "{context}");
 }
 
 pub async fn repository(objects: Arc<dyn Objects>, pack_blocks: u64) -> Repository {

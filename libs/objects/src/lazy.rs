@@ -56,6 +56,15 @@ impl Objects for Lazy {
         Box::pin(async move { self.opened().await?.list(prefix).await })
     }
 
+    fn list_after(
+        &self,
+        prefix: String,
+        after: String,
+        count: usize,
+    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+        Box::pin(async move { self.opened().await?.list_after(prefix, after, count).await })
+    }
+
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move { self.opened().await?.delete(names).await })
     }

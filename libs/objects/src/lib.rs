@@ -103,6 +103,16 @@ pub trait Objects: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>>;
     /// All objects below a prefix, which ends with a slash.
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>>;
+    /// The objects below a prefix whose names sort after `after`: at least the first `count`, and possibly others.
+    #[doc(hidden)]
+    fn list_after(
+        &self,
+        prefix: String,
+        _after: String,
+        _count: usize,
+    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+        self.list(prefix)
+    }
     /// Deletes objects; fine when there are none.
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>>;
     /// The running and the killed writes below a prefix, which [`Objects::list`] omits.

@@ -2,11 +2,12 @@
 
 use crate::s3::{BadListing, Client, Refusal};
 use crate::{Listed, Objects, StoreError};
-use futures::{StreamExt, stream};
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{Error, GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+use object_store::{Error, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 use std::collections::BTreeMap;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -86,9 +87,9 @@ impl Remote {
         delete_from(&*s3.basic, names).await.map(|()| s3.rejects_bulk_delete.store(true, Ordering::Relaxed))
     }
 
-    async fn list_all(&self, prefix: &Path) -> Result<Vec<Listed>, Error> {
+    async fn collect(&self, mut objects: BoxStream<'_, Result<ObjectMeta, Error>>) -> Result<Vec<Listed>, Error> {
         let bad = |cause: BadListing| Error::Generic { store: "S3", source: cause.into() };
-        let (mut objects, mut found) = (self.store.list(Some(prefix)), BTreeMap::new());
+        let mut found = BTreeMap::new();
         loop {
             let next = self.env.timeout(NEXT_NAME_WITHIN, objects.next()).await.filter(|_| found.len() < NAMES_MAX);
             let Some(meta) = next.ok_or_else(|| bad(BadListing::Endless))?.transpose()? else { break };
@@ -199,7 +200,28 @@ impl Objects for Remote {
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
         Box::pin(async move {
             let path = Path::from(prefix.as_str());
-            self.attempt("list", &prefix, || self.list_all(&path)).await
+            self.attempt("list", &prefix, || self.collect(self.store.list(Some(&path)))).await
+        })
+    }
+
+    fn list_after(
+        &self,
+        prefix: String,
+        after: String,
+        count: usize,
+    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+        // Only S3 lists in order.
+        if self.s3.is_none() {
+            return self.list(prefix);
+        }
+        Box::pin(async move {
+            let (path, after) = (Path::from(prefix.as_str()), Path::from(after.as_str()));
+            let request = || {
+                // Some servers ignore the offset.
+                let objects = self.store.list_with_offset(Some(&path), &after);
+                self.collect(objects.try_filter(|meta| ready(meta.location > after)).take(count).boxed())
+            };
+            self.attempt("list", &prefix, request).await
         })
     }
 

@@ -38,6 +38,16 @@ impl Objects for Bucket {
         Box::pin(Background::run(&self.env, async move { remote.list(prefix).await }))
     }
 
+    fn list_after(
+        &self,
+        prefix: String,
+        after: String,
+        count: usize,
+    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+        let remote = Arc::clone(&self.remote);
+        Box::pin(Background::run(&self.env, async move { remote.list_after(prefix, after, count).await }))
+    }
+
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
         let remote = Arc::clone(&self.remote);
         Box::pin(Background::run(&self.env, async move { remote.delete(names).await }))
