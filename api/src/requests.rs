@@ -33,6 +33,7 @@ pub struct CreatePool {
     #[schemars(with = "String", regex(pattern = r"^(replica\([0-9]+\)|rs\([0-9]+,[0-9]+\)|[0-9]+[+:][0-9]+)$"))]
     pub scheme: Scheme,
     /// The shards of a segment are placed in different ones. `None`: the host, or the node if all are on one host.
+    /// Zones share the replicas equally if these are a multiple of them.
     #[schemars(with = "Option<crate::schema::FailureDomain>")]
     pub failure_domain: Option<FailureDomain>,
     /// What happens to writes while the pool is full.

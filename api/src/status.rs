@@ -59,6 +59,14 @@ pub struct ClusterStatus {
 }
 
 impl PoolStatus {
+    /// `2 copies in each of the zones a, b`, if it has [zones](Self::zones).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn zones_in_text(&self) -> Option<String> {
+        let copies = self.scheme.width().checked_div(self.zones.len())?;
+        Some(format!("{copies} copies in each of the zones {}", self.zones.join(", ")))
+    }
+
     /// Its classes, for people.
     #[must_use]
     pub fn classes_in_text(&self) -> String {
@@ -196,6 +204,9 @@ pub struct PoolStatus {
     /// `node`, `host`, `rack` or `zone`.
     #[schemars(with = "crate::schema::FailureDomain")]
     pub failure_domain: FailureDomain,
+    /// The zones that share its replicas equally, if each has several. Its failure domain is then the host.
+    #[serde(default)]
+    pub zones: Vec<String>,
     /// How many failure domains a healthy pool can lose.
     pub tolerates: usize,
     /// The largest number of offline positions in one placement group.

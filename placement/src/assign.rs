@@ -69,6 +69,9 @@ pub fn assign_with_returns(
     previous: Option<&PgTable>,
     former: &FormerPositions,
 ) -> Result<PgTable, PlacementError> {
+    if !topology.zones().is_empty() {
+        return crate::zones::assign(topology, shape, least, previous, former);
+    }
     let mut plan = start(topology, shape, least, previous)?;
     let (joined, vacated) = (plan.joined(former), plan.cells.contains(&HOLE));
     plan.balance(&joined, vacated, former);

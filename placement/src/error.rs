@@ -54,6 +54,17 @@ pub enum PlacementError {
     /// A stored table whose parts do not fit each other.
     #[error("the stored placement table is inconsistent")]
     Table,
+    /// A zone has fewer hosts than the pool has copies there.
+    #[doc(hidden)]
+    #[error("the pool needs {needed} hosts with devices in zone {zone}, but can use only {found}")]
+    TooFewInZone {
+        /// Which.
+        zone: String,
+        /// Its hosts with a device that may hold data.
+        found: usize,
+        /// The copies in each zone.
+        needed: usize,
+    },
 }
 
 impl PlacementError {
@@ -61,7 +72,7 @@ impl PlacementError {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::TooFewDomains { .. } => ErrorKind::Unavailable,
+            Self::TooFewDomains { .. } | Self::TooFewInZone { .. } => ErrorKind::Unavailable,
             Self::Table => ErrorKind::Corrupt,
             _ => ErrorKind::Invalid,
         }

@@ -22,6 +22,7 @@ pub mod redirect;
 pub mod table;
 mod targets;
 pub mod topology;
+mod zones;
 
 pub use assign::{assign, assign_with_holes, assign_with_returns, suggested_pg_count};
 pub use check::{DeviceLoad, Report, Violation, check};

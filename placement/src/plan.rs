@@ -44,6 +44,9 @@ pub fn plan_split(
     available: &BTreeSet<DeviceId>,
 ) -> Result<PgTable, PlacementError> {
     let Holders { topology, targets, earlier, .. } = *holders;
+    if !topology.zones().is_empty() {
+        return crate::zones::plan(holders, first_groups, returned, full, available);
+    }
     let balanced = earlier.is_empty().then(|| balanced(topology, targets, first_groups, returned)).transpose()?;
     let origins = earlier.last().unwrap_or(&targets);
     let mut plan = targets.clone();

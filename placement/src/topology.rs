@@ -91,6 +91,8 @@ impl Device {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
     devices: Vec<Device>,
+    /// The zones that share the positions of each group equally, if there are such.
+    zones: Vec<String>,
 }
 
 /// Identity of a failure domain at one level. Ordered and comparable only within that level.
@@ -125,7 +127,25 @@ impl Topology {
                 return Err(PlacementError::SplitHost { device: device.id });
             }
         }
-        Ok(Self { devices })
+        Ok(Self { devices, zones: Vec::new() })
+    }
+
+    /// The same devices, for a pool that has equally many positions in each of these zones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_zones(self, zones: Vec<String>) -> Self {
+        Self { zones, ..self }
+    }
+
+    pub(crate) fn zones(&self) -> &[String] {
+        &self.zones
+    }
+
+    /// The same devices, with those of other zones out.
+    pub(crate) fn only(&self, zone: &str) -> Self {
+        let mut devices = self.devices.clone();
+        devices.iter_mut().filter(|device| device.zone != zone).for_each(|device| device.state = DeviceState::Out);
+        Self { devices, zones: Vec::new() }
     }
 
     /// The devices, ordered by id.

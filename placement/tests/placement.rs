@@ -433,3 +433,34 @@ fn moves_are_changed_as_they_always_were() {
     assert!(!tables.contains(&rebuilt), "one of them changes nothing");
     assert_eq!(tables.each_ref().map(checksum), [0x3ca8_951d, 0xa31e_f1f6, 0xb9c6_176b, 0x15ab_148d]);
 }
+
+/// Hosts 0 to 2 are in zone a, and the others in b.
+fn in_two_zones(devices: &[Device]) -> Topology {
+    let place = |it: &Device| Device { zone: if it.node.0 < 3 { "a" } else { "b" }.into(), ..it.clone() };
+    Topology::new(devices.iter().map(place).collect()).unwrap().in_zones(vec!["a".into(), "b".into()])
+}
+
+#[test]
+fn each_zone_keeps_its_copies_on_different_hosts_as_hosts_come_and_go() {
+    let (all, none) = (cluster(8, 2, |_, _| 100), BTreeSet::new());
+    let hosts = |nodes: &[u32]| {
+        let state = |it: &Device| if nodes.contains(&it.node.0) { DeviceState::In } else { DeviceState::Out };
+        in_two_zones(&all.iter().map(|it| Device { state: state(it), ..it.clone() }).collect::<Vec<_>>())
+    };
+    let plan = |topology: &Topology, targets: &PgTable| {
+        let holders = xsan_placement::Holders { topology, targets, earlier: &[], emptied: &none };
+        xsan_placement::plan(&holders, &FormerPositions::new(), &none, &none)
+    };
+    let mut table = assign(&hosts(&[0, 1, 3, 4]), shape(4, FailureDomain::Host), None).unwrap();
+    for nodes in [&[0, 1, 3, 4][..], &[0, 1, 3, 4, 5, 6, 7], &[0, 1, 2, 3, 4, 5, 6, 7], &[0, 2, 5, 7]] {
+        let topology = hosts(nodes);
+        table = plan(&topology, &table).unwrap();
+        assert_eq!((check(&topology, &table).violations, table.devices().len()), (vec![], 2 * nodes.len()));
+        for group in &table.positions {
+            let zones = group.iter().map(|id| topology.device(id.unwrap()).unwrap().zone.as_str());
+            assert_eq!(zones.collect::<String>(), "aabb");
+        }
+    }
+    let short = PlacementError::TooFewInZone { zone: "a".into(), found: 1, needed: 2 };
+    assert_eq!(plan(&hosts(&[0, 3, 4, 5, 6, 7]), &table), Err(short));
+}

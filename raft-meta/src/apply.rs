@@ -324,6 +324,7 @@ impl MetaState {
             self.redirected.remove(&id);
             self.former_positions.remove(&id);
             self.first_groups.remove(&id);
+            self.forget_zones(id);
             self.tiers.remove(&id);
             self.policies.of_pools.remove(&id);
             self.remove_options(&Target::Pool(id));

@@ -40,6 +40,28 @@ pub enum ClassCommand {
         /// Its classes.
         classes: Classes,
     },
+    /// Creates a pool with equally many copies in each zone, on different hosts.
+    #[doc(hidden)]
+    CreateInZones {
+        /// Its name.
+        name: Name,
+        /// Its redundancy.
+        scheme: Scheme,
+        /// Its zones.
+        zones: BTreeSet<Name>,
+        /// Its classes.
+        classes: Classes,
+    },
+}
+
+impl ClassCommand {
+    pub(crate) fn version(&self) -> u16 {
+        if matches!(self, Self::CreateInZones { .. }) {
+            crate::format::ZONES_SINCE
+        } else {
+            crate::format::CLASSES_SINCE
+        }
+    }
 }
 
 impl From<ClassCommand> for Command {
@@ -136,10 +158,12 @@ impl MetaState {
         !self.is_on_witness(device) && (class.is_none() || self.class_of(device).as_ref() == class)
     }
 
-    /// Whether the class of a device allows it positions of a pool.
+    /// Whether the class and the zone of a device allow it positions of a pool.
     #[must_use]
     pub fn is_eligible(&self, pool: PoolId, device: DeviceId) -> bool {
+        let zones = self.zones_of(pool);
         self.is_in_class(device, self.classes_of(pool).data.as_ref())
+            && (zones.is_empty() || self.zone_among(&zones, device).is_some())
     }
 
     /// Whether a device is in, and [eligible](Self::is_eligible). For that pool, all others count as out.
@@ -187,7 +211,8 @@ impl MetaState {
     /// # Errors
     /// As [`MetaState::topology`].
     pub fn topology_of(&self, pool: PoolId) -> Result<Topology, PlacementError> {
-        self.topology_in(self.classes_of(pool).data.as_ref())
+        let zones = self.zones_of(pool).iter().map(ToString::to_string).collect();
+        Ok(self.topology_in(self.classes_of(pool).data.as_ref())?.in_zones(zones))
     }
 
     /// Checks that a class has enough failure domains for a pool.
@@ -207,7 +232,7 @@ impl MetaState {
     /// Applies all of a command or nothing.
     pub(crate) fn apply_class(&mut self, command: &ClassCommand) -> Result<Outcome, MetaError> {
         let (mut after, mut outcome) = (self.clone(), Outcome::Done);
-        after.apply(&Command::RaiseVersion { version: crate::format::CLASSES_SINCE })?;
+        after.apply(&Command::RaiseVersion { version: command.version() })?;
         match command {
             ClassCommand::Detected(classes) => {
                 let is_new = |id: &DeviceId| self.devices.contains_key(id) && self.class_of(*id).is_none();
@@ -223,7 +248,12 @@ impl MetaState {
                 }
                 after.check_no_pool_shrinks(self)?;
             }
-            ClassCommand::SetPool(pool, classes) => after.set_pool_classes(*pool, classes)?,
+            ClassCommand::SetPool(pool, classes) => {
+                after.set_pool_classes(*pool, classes)?;
+                if let Some(index) = after.index_pool(*pool).filter(|_| self.index_pool(*pool).is_none()) {
+                    after.place_in_zones(index, self.zones_of(*pool))?;
+                }
+            }
             ClassCommand::CreatePool { name, scheme, failure_domain, classes } => {
                 let pool = after.create_pool(
                     name,
@@ -236,6 +266,18 @@ impl MetaState {
                 after.set_pool_classes(pool, classes)?;
                 outcome = Outcome::Pool(pool);
             }
+            ClassCommand::CreateInZones { name, scheme, zones, classes } => {
+                let (domain, class) = (Some(FailureDomain::Host), classes.data.as_ref());
+                let pool = after.create_pool(name, *scheme, domain, None, AckPolicy::Replicated, class)?;
+                after.set_pool_classes(pool, classes)?;
+                for id in [pool].into_iter().chain(after.index_pool(pool)) {
+                    after.place_in_zones(id, zones.iter().cloned().collect())?;
+                }
+                outcome = Outcome::Pool(pool);
+            }
+        }
+        if !matches!(command, ClassCommand::Detected(_)) {
+            after.check_zones(self)?;
         }
         // Otherwise no map depends on it, and an upgrade has no volume checked again.
         if self.uses_classes() || after.uses_classes() {

@@ -419,7 +419,7 @@ impl Command {
             Self::Incomplete(_) => INCOMPLETE_SINCE,
             Self::Records(transaction) => transaction.version(),
             Self::RemoveLostDevice { .. } => GIVE_UP_SINCE,
-            Self::Class(_) => crate::format::CLASSES_SINCE,
+            Self::Class(command) => command.version(),
             Self::AdmitWitness(_) => crate::format::WITNESS_SINCE,
             Self::Create(creation) => creation.version(),
             Self::SetSchedule { records, .. } => records.version().max(crate::format::CLOCKS_SINCE),

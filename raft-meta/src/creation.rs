@@ -78,6 +78,16 @@ pub enum NewObject {
         /// Its policy.
         policy: Option<Name>,
     },
+    /// A pool with equally many copies in each zone.
+    #[doc(hidden)]
+    PoolInZones {
+        /// Its redundancy.
+        scheme: Scheme,
+        /// Its zones.
+        zones: std::collections::BTreeSet<Name>,
+        /// Its classes.
+        classes: Classes,
+    },
 }
 
 impl From<Creation> for Command {
@@ -88,7 +98,12 @@ impl From<Creation> for Command {
 
 impl Creation {
     pub(crate) fn version(&self) -> u16 {
-        self.options.keys().map(|tag| tag.definition().since).fold(CREATION_SINCE, u16::max)
+        let own = if matches!(self.object, NewObject::PoolInZones { .. }) {
+            crate::format::ZONES_SINCE
+        } else {
+            CREATION_SINCE
+        };
+        self.options.keys().map(|tag| tag.definition().since).fold(own, u16::max)
     }
 
     /// Whether [`Creation::first_step`] is all that it needs.
@@ -119,6 +134,9 @@ impl Creation {
             }
             NewObject::PoolWithClasses { scheme, failure_domain, classes } => {
                 ClassCommand::CreatePool { name, scheme, failure_domain, classes }.into()
+            }
+            NewObject::PoolInZones { scheme, zones, classes } => {
+                ClassCommand::CreateInZones { name, scheme, zones, classes }.into()
             }
             NewObject::Clone { volume, snapshot, .. } => {
                 Command::Snapshot(SnapshotCommand::Clone { volume, snapshot, name })

@@ -110,6 +110,9 @@ pub const OWNERSHIP_SINCE: u16 = 25;
 /// Every node accepts compressed appends.
 #[doc(hidden)]
 pub const COMPRESSED_APPENDS_SINCE: u16 = 25;
+/// The feature version of pools with several copies in each zone.
+#[doc(hidden)]
+pub const ZONES_SINCE: u16 = 25;
 /// Every leader answers the fetches of an observer.
 #[doc(hidden)]
 pub const FETCH_SINCE: u16 = 25;

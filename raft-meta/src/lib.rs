@@ -65,6 +65,7 @@ pub mod tombstones;
 pub mod trash;
 mod unprotected;
 mod witness;
+mod zones;
 
 pub use absence::Job;
 pub use addresses::{AddressCommand, AddressRecord, ServiceAddress};

@@ -12,9 +12,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use xsan_benches::cluster::{Cluster, Testbed, items, number};
 use xsan_benches::devices::{self, Device};
+use xsan_benches::fio::fio;
+use xsan_benches::median;
 use xsan_benches::postgres::Database;
 use xsan_benches::process::{self, Background, Result, Scratch, retry, run};
 use xsan_benches::relay::{Link, Traffic};
+use xsan_benches::usage::MEMORY;
 
 const HOSTS: usize = 3;
 const MIB: u64 = 1 << 20;
@@ -42,11 +45,14 @@ fn now_millis() -> Result<f64> {
 
 /// Writes random bytes to different blocks in a range of MiB.
 fn write(site: &Cluster, pattern: &str, range: std::ops::Range<u64>, bytes: u64) -> Result<()> {
+    write_to(&site.uri(0, "v"), pattern, range, bytes)
+}
+
+fn write_to(uri: &str, pattern: &str, range: std::ops::Range<u64>, bytes: u64) -> Result<()> {
     let mut fio = Command::new("fio");
     fio.args(["--name=w", "--ioengine=nbd", "--iodepth=16", "--refill_buffers", "--randrepeat=0", "--end_fsync=1"]);
     fio.args([format!("--offset={}m", range.start), format!("--size={}m", range.end - range.start)]);
-    run(fio.args(pattern.split(' ')).arg(format!("--io_size={bytes}")).arg(format!("--uri={}", site.uri(0, "v"))))
-        .map(drop)
+    run(fio.args(pattern.split(' ')).arg(format!("--io_size={bytes}")).arg(format!("--uri={uri}"))).map(drop)
 }
 
 const LARGE: &str = "--rw=write --bs=1m";
@@ -105,9 +111,61 @@ impl Sites {
         Ok(self.cpu_seconds() - before)
     }
 
+    /// How much the memory of a daemon grows at most during a first copy. New processes have no freed memory to reuse.
+    fn measure_memory(&mut self, mib: u64) -> Result<()> {
+        let name = format!("m{mib}");
+        self.east.xsan(0, &format!("volume create {name} --size {mib}MiB"))?;
+        write_to(&self.east.uri(0, &name), LARGE, 0..mib, mib * MIB)?;
+        self.east.restart_all(libc::SIGTERM)?;
+        self.west.restart_all(libc::SIGTERM)?;
+        let pids = [self.east.pids(), self.west.pids()].concat();
+        let sample = || pids.iter().map(|pid| (MEMORY.measure)(*pid, "".as_ref())).collect::<Result<Vec<_>>>();
+        let (before, mut growth) = (sample()?, [0_f64; 2]);
+        retry(30, || self.east.xsan(0, &format!("replication create {name} --to west --volume {name} --every 1d")))?;
+        std::thread::scope(|scope| -> Result<()> {
+            let age = || number(&self.west.xsan(0, &format!("replication show {name}"))?, "age_seconds");
+            let arrival = scope.spawn(move || retry(300, age).map(drop).map_err(|error| error.to_string()));
+            while !arrival.is_finished() {
+                for (at, (now, before)) in sample()?.into_iter().zip(&before).enumerate() {
+                    growth[at / HOSTS] = growth[at / HOSTS].max(now - before);
+                }
+                std::thread::sleep(Duration::from_millis(50));
+            }
+            Ok(arrival.join().map_err(|_| "a thread panicked")??)
+        })?;
+        row(&format!("Memory of a transfer of {mib} MiB at the primary, MiB"), growth[0]);
+        row(&format!("Memory of a transfer of {mib} MiB at the replica, MiB"), growth[1]);
+        Ok(())
+    }
+
+    /// The median of the longest write of a light guest with two disks, in seconds in which `event` happens.
+    fn pause_ms(&self, event: impl Fn(u32) -> Result<()>) -> Result<f64> {
+        let uris = ["p1", "p2"].map(|name| self.east.uri(0, name));
+        let second = |number| {
+            std::thread::scope(|scope| -> Result<f64> {
+                let load = "--rw=randwrite --bs=4k --rate_iops=200 --time_based --runtime=1";
+                let guest = scope.spawn(|| fio(&uris, load).map_err(|error| error.to_string()));
+                std::thread::sleep(Duration::from_millis(600));
+                event(number)?;
+                Ok(guest.join().map_err(|_| "a thread panicked")??.max_ms)
+            })
+        };
+        Ok(median(&(0..11).map(second).collect::<Result<Vec<_>>>()?))
+    }
+
+    fn measure_pause(&self) -> Result<()> {
+        let east = |words: &str| self.east.xsan(0, words).map(drop);
+        ["p1", "p2"].iter().try_for_each(|name| east(&format!("volume create {name} --size 64MiB")))?;
+        let plain = self.pause_ms(|number| east(&format!("snapshot create p1 --with p2 --name s{number}")))?;
+        row("Longest write around a plain snapshot, ms", plain);
+        east("replication create p --to west --volume p1 --volume p2 --every 1s")?;
+        catch_up(&self.west, "p")?;
+        row("Longest write around a round, ms", self.pause_ms(|_| Ok(()))?);
+        east("replication set p --every 1d")
+    }
+
     fn measure(&self) -> Result<()> {
         let Self { east, west, link } = self;
-        println!("| Measurement | Result |\n|---|--:|");
         east.xsan(0, "volume create v --size 1GiB")?;
         write(east, LARGE, 0..48, 48 * MIB)?;
         east.xsan(0, "replication create g --to west --volume v --every 1s")?;
@@ -189,6 +247,9 @@ fn main() -> ExitCode {
         let dir = Scratch::create(&testbed.dir, "replication")?;
         let disks = Device::create_blank(testbed.devices, &dir, 2 * HOSTS, 1536 * MIB)?;
         let mut sites = Sites::start(&testbed, &dir, &disks)?;
+        println!("| Measurement | Result |\n|---|--:|");
+        [24, 240].into_iter().try_for_each(|mib| sites.measure_memory(mib))?;
+        sites.measure_pause()?;
         sites.measure()?;
         sites.fail_database_over(&dir)
     })

@@ -64,7 +64,7 @@ async fn is_atomic(cluster: &dyn Cluster, creation: &Creation) -> Result<bool, C
 pub(super) fn unfinished(creation: &Creation, error: &ClusterError) -> ClusterError {
     let kind = match creation.object {
         NewObject::Volume { .. } | NewObject::Clone { .. } => "volume",
-        NewObject::Pool { .. } | NewObject::PoolWithClasses { .. } => "pool",
+        NewObject::Pool { .. } | NewObject::PoolWithClasses { .. } | NewObject::PoolInZones { .. } => "pool",
         NewObject::Policy(_) => "policy",
     };
     let name = &creation.name;

@@ -109,11 +109,14 @@ async fn create_with_options(
         changes.entry(REBUILD_AFTER).or_insert(None);
     }
     let lacks_default = !changes.contains_key(&REBUILD_AFTER);
-    let object = if classes == Classes::default() {
-        NewObject::Pool { scheme, failure_domain, ack: AckPolicy::Replicated }
-    } else {
+    let has_classes = classes != Classes::default();
+    if has_classes {
         classes::enable(cluster).await?;
-        NewObject::PoolWithClasses { scheme, failure_domain, classes }
+    }
+    let object = match shared_zones(&cluster.view(), scheme, failure_domain) {
+        Some(zones) => NewObject::PoolInZones { scheme, zones, classes },
+        None if has_classes => NewObject::PoolWithClasses { scheme, failure_domain, classes },
+        None => NewObject::Pool { scheme, failure_domain, ack: AckPolicy::Replicated },
     };
     let pool = Creation { name: name.clone(), object, options: changes };
     reserve::check_new_pool(cluster, &pool).await?;
@@ -135,6 +138,14 @@ async fn create_with_options(
         );
     }
     cluster.follow_pools().await
+}
+
+/// The zones, if each of them gets several replicas. A host without a zone could be in any room, so there must be none.
+fn shared_zones(view: &MetaState, scheme: Scheme, domain: Option<FailureDomain>) -> Option<BTreeSet<Name>> {
+    let nodes = view.data_nodes().filter(|node| node.state.takes_data() || node.state == NodeState::Joining);
+    let zones: BTreeSet<Name> = nodes.map(|node| node.zone.clone()).collect::<Option<_>>()?;
+    let is_shared = (2..scheme.width()).contains(&zones.len()) && scheme.width().is_multiple_of(zones.len());
+    (domain == Some(FailureDomain::Zone) && scheme.is_replica() && is_shared).then_some(zones)
 }
 
 async fn enable_rebuilds(cluster: &dyn Cluster, pool: &str) -> Result<(), ClusterError> {
@@ -184,7 +195,7 @@ fn advice_for_fewer_domains(view: &MetaState, pool: &Creation, missing: usize) -
     let (scheme, domain, classes) = match &pool.object {
         NewObject::PoolWithClasses { scheme, failure_domain, classes } => (*scheme, *failure_domain, classes.clone()),
         NewObject::Pool { scheme, failure_domain, .. } => (*scheme, *failure_domain, Classes::default()),
-        _ => return String::new(),
+        _ => return format!("add {missing} more host(s), so that each zone has one for each of its copies"),
     };
     let (found, unit) = (scheme.width().saturating_sub(missing), domain.unwrap_or(FailureDomain::Host));
     if unit == FailureDomain::Host && classes == Classes::default() {
@@ -199,7 +210,7 @@ fn advice_for_fewer_domains(view: &MetaState, pool: &Creation, missing: usize) -
         advice += &format!(", or keep {copies} copies with `{smaller}`");
     }
     if unit == FailureDomain::Zone && found == 2 {
-        advice += "; for two copies in each zone, see docs/install/stretched.md";
+        advice += "; `--replicas 4` keeps two in each zone, if all hosts have one";
     }
     advice
 }
@@ -210,9 +221,9 @@ fn joining_nodes(view: &MetaState) -> Vec<String> {
 
 fn missing_domains(error: &ClusterError) -> Option<usize> {
     match error {
-        ClusterError::Meta(MetaError::Placement(PlacementError::TooFewDomains { found, needed, .. })) => {
-            Some(needed.saturating_sub(*found))
-        }
+        ClusterError::Meta(MetaError::Placement(
+            PlacementError::TooFewDomains { found, needed, .. } | PlacementError::TooFewInZone { found, needed, .. },
+        )) => Some(needed.saturating_sub(*found)),
         _ => None,
     }
 }

@@ -108,11 +108,17 @@ impl Maps {
         let (Classes { data, journal }, ids) = (view.classes_of(pool.id), || view.devices.keys().copied());
         let zone_of = |node| view.node(node).and_then(|node| node.zone.as_ref());
         let own_zone = self.peers.own().and_then(zone_of);
+        let shared = view.zones_of(pool.id);
+        let zones: BTreeMap<_, _> = ids().filter_map(|id| Some((id, view.zone_among(&shared, id)?))).collect();
+        let in_zones = |id: &DeviceId| shared.is_empty() || zones.contains_key(id);
         Arc::new(PoolView {
-            other_class: ids().filter(|id| !view.is_in_class(*id, data.as_ref())).collect(),
-            journal_class: journal.map(|class| ids().filter(|id| view.is_in_class(*id, Some(&class))).collect()),
+            other_class: ids().filter(|id| !view.is_in_class(*id, data.as_ref()) || !in_zones(id)).collect(),
+            journal_class: journal
+                .map(|class| ids().filter(in_zones).filter(|id| view.is_in_class(*id, Some(&class))).collect()),
             witness: ids().filter(|id| view.is_on_witness(*id)).collect(),
             nearby: ids().filter(|id| own_zone.is_some() && zone_of(view.devices[id].node) == own_zone).collect(),
+            zones,
+            copies_per_zone: pool.scheme.width().checked_div(shared.len()).unwrap_or(0),
             index_pool: view.index_pool(pool.id),
             epoch: view.epoch,
             table,

@@ -46,31 +46,40 @@ struct Disk {
     fill_limit: u64,
 }
 
-/// The disks that take data of a pool, by failure domain.
-fn domains(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Vec<Vec<Disk>> {
-    let mut domains: BTreeMap<String, Vec<Disk>> = BTreeMap::new();
+/// Disks by failure domain.
+type Domains = Vec<Vec<Disk>>;
+
+/// The disks that take data of a pool. They are in one part, unless zones share its positions equally.
+fn parts(view: &MetaState, known: &Known<'_>, pool: &Pool) -> Vec<Domains> {
+    let zones = view.zones_of(pool.id);
+    let mut parts = vec![BTreeMap::<String, Vec<Disk>>::new(); zones.len().max(1)];
     for record in view.devices.values().filter(|record| view.is_in_for(pool.id, record.id) && record.capacity > 0) {
         let Some(node) = view.node(record.node).filter(|node| node.state.takes_data()) else { continue };
         // The metadata knows the first disk of a device: it may have grown, or been replaced.
         let capacity = known.device(record.id).map_or(record.capacity, |report| report.capacity);
         let disk = Disk { id: record.id, weight: record.capacity, fill_limit: fill_limit(capacity) };
+        let domains = &mut parts[view.zone_among(&zones, record.id).unwrap_or(0)];
         domains.entry(domain(node, record.id, pool.failure_domain)).or_default().push(disk);
     }
-    domains.into_values().collect()
+    parts.into_iter().map(|domains| domains.into_values().collect()).collect()
 }
 
 /// How much fits when the disks that are not `lost` have all positions of a pool, and all placement groups are equally full.
 ///
 /// A disk gets its share by weight, rounded up, and a failure domain at most one position of each group. Running the placement
 /// itself for every loss would be too slow for the status.
-fn bytes_without(pool: &Pool, domains: &[Vec<Disk>], lost: &BTreeSet<DeviceId>) -> u64 {
+fn bytes_without(pool: &Pool, parts: &[Domains], lost: &BTreeSet<DeviceId>) -> u64 {
+    let width = pool.scheme.width() / parts.len();
+    parts.iter().map(|domains| bytes_in_part(pool, width, domains, lost)).min().unwrap_or(0)
+}
+
+fn bytes_in_part(pool: &Pool, width: usize, domains: &[Vec<Disk>], lost: &BTreeSet<DeviceId>) -> u64 {
     let is_left = |disk: &&Disk| !lost.contains(&disk.id);
     let weight_of = |disks: &[Disk]| disks.iter().filter(is_left).map(|disk| u128::from(disk.weight)).sum::<u128>();
     let mut weighted: Vec<_> = domains.iter().map(|disks| (weight_of(disks), disks)).collect();
     weighted.sort_by_key(|(weight, _)| Reverse(*weight));
     let groups = pool.places().positions.len() as u64;
-    let (mut shards, mut total) =
-        (pool.scheme.width() as u128, weighted.iter().map(|(weight, _)| weight).sum::<u128>());
+    let (mut shards, mut total) = (width as u128, weighted.iter().map(|(weight, _)| weight).sum::<u128>());
     let mut shard_bytes = None::<u64>;
     for (weight, disks) in weighted.into_iter().filter(|(weight, _)| *weight > 0) {
         let is_capped = weight * shards >= total;
@@ -104,15 +113,16 @@ impl RebuildSpace {
             return None;
         }
         // Disks are marked out for all pools at once, so every pool must have enough failure domains without them.
-        let all: Vec<_> = view.pools.values().map(|one| (one.scheme.width(), domains(view, known, one))).collect();
+        let all: Vec<_> = view.pools.values().map(|one| (one.scheme.width(), parts(view, known, one))).collect();
         let can_rebuild = |lost: &BTreeSet<DeviceId>| {
             let remains = |disks: &&Vec<Disk>| disks.iter().any(|disk| !lost.contains(&disk.id));
-            all.iter().all(|(width, domains)| domains.iter().filter(remains).count() >= *width)
+            all.iter()
+                .all(|(width, parts)| parts.iter().all(|it| it.iter().filter(remains).count() >= width / parts.len()))
         };
-        let own = domains(view, known, pool);
+        let own = parts(view, known, pool);
         let mut covers = pool.failure_domain;
         let mut losses: Vec<BTreeSet<DeviceId>> =
-            own.iter().map(|disks| disks.iter().map(|disk| disk.id).collect()).collect();
+            own.iter().flatten().map(|disks| disks.iter().map(|disk| disk.id).collect()).collect();
         if view.uses_classes() && !view.are_classes_separate() {
             let domain_of =
                 |id: &DeviceId| Some(domain(view.node(view.devices.get(id)?.node)?, *id, pool.failure_domain));
@@ -121,7 +131,7 @@ impl RebuildSpace {
             losses = losses.iter().filter_map(|lost| by_domain.remove(&domain_of(lost.first()?))).collect();
         }
         if !losses.iter().all(can_rebuild) {
-            let largest = own.iter().filter_map(|disks| disks.iter().max_by_key(|disk| disk.weight));
+            let largest = own.iter().flatten().filter_map(|disks| disks.iter().max_by_key(|disk| disk.weight));
             losses = largest.map(|disk| BTreeSet::from([disk.id])).filter(can_rebuild).collect();
             covers = FailureDomain::Device;
         }
@@ -235,7 +245,7 @@ pub fn limits_in_use(view: &MetaState) -> impl Iterator<Item = (&Pool, Limit)> {
 pub fn uncovered(view: &MetaState, known: &Known<'_>, lost: &BTreeSet<DeviceId>) -> BTreeSet<DeviceId> {
     let mut left = lost.clone();
     for (pool, limit) in limits_in_use(view) {
-        if limit.fill_percent < 100 && limit.limit_bytes <= bytes_without(pool, &domains(view, known, pool), lost) {
+        if limit.fill_percent < 100 && limit.limit_bytes <= bytes_without(pool, &parts(view, known, pool), lost) {
             left.retain(|device| !view.is_eligible(pool.id, *device));
         }
     }

@@ -28,6 +28,7 @@ pub fn next_plan(view: &MetaState, pool: &Pool, reports: &Reports) -> Option<Com
     };
     let is_wanted = pool.next.is_some()
         || view.shared_positions(pool) > 0
+        || view.misplaced_positions(pool) > 0
         || !view.lost_targets(pool).is_empty()
         || view.split_count(pool).is_some()
         || view.devices.keys().any(needs_move);

@@ -8,9 +8,12 @@
 //! | [`peers`], [`groups`] | the administrative operations |
 //! | `site`, `watch`, `replicator` | this cluster's end of a connection, the polling of peers, and a host's tasks |
 //! | `source`, `replica` | the two ends of a round |
+//! | `decoders` | what the fuzzer calls |
 #![forbid(unsafe_code)]
 
 mod chunks;
+#[doc(hidden)]
+pub mod decoders;
 pub mod groups;
 mod invitation;
 pub mod peers;

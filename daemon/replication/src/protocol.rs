@@ -72,6 +72,12 @@ pub(crate) struct Summary {
     pub fault: Option<String>,
 }
 
+impl Summary {
+    pub fn is_valid(&self) -> bool {
+        self.name.parse::<raft_meta::Name>().is_ok() && self.settings.check().is_ok()
+    }
+}
+
 /// The newest point of a primary. It equals its base if the replica has it already.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Offer {

@@ -209,7 +209,7 @@ pub(crate) struct Group {
     pub transfer: Option<Transfer>,
     pub promotion: Option<Promotion>,
     pub seen: Option<Seen>,
-    /// Why the runner's last attempt failed.
+    /// Why the runner's last attempt failed, or why the primary could not cut a point.
     pub fault: Option<Fault>,
     /// Its pool is too full for a round.
     pub is_suspended: bool,

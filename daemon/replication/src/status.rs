@@ -47,6 +47,7 @@ fn fault(name: &str, group: &Group, peer: Option<&Peer>) -> Option<Fault> {
             )
         }
         Role::Replica { .. } => group.fault.clone().or_else(|| peer.fault.clone().filter(|_| !peer.is_reached)),
+        _ if group.fault.is_some() && peer.is_reached => group.fault.clone(),
         Role::Demoted { .. } if remote.is_none() => {
             let force = if group.may_resume() { "" } else { " --force" };
             let promote = command!("replication promote {}", name);
@@ -72,7 +73,7 @@ fn fault(name: &str, group: &Group, peer: Option<&Peer>) -> Option<Fault> {
     }
 }
 
-fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64) -> (ReplicationInfo, Option<Fault>) {
+pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64) -> (ReplicationInfo, Option<Fault>) {
     let peer = Peer::get(view, &group.peer).ok().flatten();
     let fault = fault(name, group, peer.as_ref());
     let is_reached = peer.is_some_and(|peer| peer.is_reached);
@@ -107,7 +108,7 @@ fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64) -> (Replic
         points: Vec::new(),
         diverged: diverged.collect(),
         transfer: group.transfer.as_ref().map(|transfer| ReplicationTransfer {
-            done_bytes: transfer.cursors.values().sum(),
+            done_bytes: transfer.cursors.values().fold(0, |sum, bytes| bytes.saturating_add(sum)),
             total_bytes: transfer.total_bytes,
             eta_seconds: transfer.eta_seconds.filter(|_| fault.is_none()),
         }),
@@ -160,7 +161,7 @@ pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> 
     problems
 }
 
-fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault>, now_millis: u64) -> Option<Problem> {
+pub(crate) fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault>, now_millis: u64) -> Option<Problem> {
     let ReplicationInfo { name, peer, .. } = info;
     let demote = command!("replication demote {}", name);
     let conflict = |message, advice| Some(Problem::new("REPLICATION_CONFLICT", "error", name, message, advice));
@@ -195,6 +196,7 @@ fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault>, now_mill
     let mut message = match info.age_seconds {
         Some(age) => format!("the newest recovery point of group {name} at {replica} is {} old", in_words(age)),
         None if group.role.is_replica() => format!("group {name} has no recovery point at {replica} yet"),
+        None if fault.is_some() => format!("group {name} has no recent recovery point at {replica}"),
         None => format!("group {name} is being copied whole, so {replica} has no recovery point, or an old one"),
     };
     if let Some(held) = info.held_bytes.filter(|held| *held > 0) {

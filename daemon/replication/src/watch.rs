@@ -5,7 +5,6 @@ use crate::records::{Fault, GROUPS_MAX, Group, Named, Peer, Role};
 use crate::site::{REPLY_WITHIN, Site};
 use crate::store::update;
 use crate::{Result, invalid, refused};
-use raft_meta::Name;
 use std::time::Duration;
 use xsan_api::{ApiError, command};
 use xsan_cluster::ClusterError;
@@ -60,7 +59,7 @@ pub(crate) async fn poll(site: &Site, peer: &str) -> Result<Option<ClusterError>
     let mut summaries: Vec<Summary> = site.connect(peer).await?.call(&Request::List {}, REPLY_WITHIN).await?;
     for summary in &mut summaries {
         summary.fault = summary.fault.as_deref().map(sanitized);
-        if summary.name.parse::<Name>().is_err() || summary.settings.check().is_err() {
+        if !summary.is_valid() {
             return Err(malformed(peer, "list of groups"));
         }
     }

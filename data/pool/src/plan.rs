@@ -56,15 +56,29 @@ pub(crate) fn plan_set(
     }
     let mut ranked: Vec<_> = domains.into_values().collect();
     ranked.sort_by(|a, b| order(&a.0, &b.0));
-    let members = ranked.into_iter().take(wanted).enumerate().filter(|(at, (_, link))| *at < 2 || !link.is_witness());
-    Ok(members.map(|(_, (_, link))| link.device).collect())
+    let allowed = within_zone_limits(view, ranked.into_iter().map(|(_, link)| link));
+    let members = allowed.take(wanted).enumerate().filter(|(at, link)| *at < 2 || !link.is_witness());
+    Ok(members.map(|(_, link)| link.device).collect())
+}
+
+/// Skips the devices that would give a zone more than its copies. A set that lacks a zone thus stays small, and grows when the
+/// zone returns.
+fn within_zone_limits<'a>(
+    view: &View,
+    links: impl Iterator<Item = &'a Arc<Link>>,
+) -> impl Iterator<Item = &'a Arc<Link>> {
+    let (mut counts, most) = (BTreeMap::new(), view.copies_per_zone);
+    links.filter(move |link| {
+        link.zone.is_none_or(|zone| *counts.entry(zone).and_modify(|it| *it += 1).or_insert(1) <= most)
+    })
 }
 
 /// How many failure domains could take a journal member on the preferred class.
 pub(crate) fn preferred_domains(view: &View, full: &BTreeSet<DeviceId>) -> usize {
     let preferred = view.links().iter().filter(|link| link.journal_rank == JournalRank::Preferred);
     let usable = preferred.filter(|link| link.up && !link.leaving && !full.contains(&link.device));
-    usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len()
+    let domains: BTreeMap<_, _> = usable.map(|link| (&link.domain, link)).collect();
+    within_zone_limits(view, domains.into_values()).count()
 }
 
 /// Under pressure, a segment goes to the emptiest of so many groups. Comparing all would send every writer to the same one.

@@ -71,6 +71,12 @@ pub struct PoolView {
     pub witness: BTreeSet<DeviceId>,
     /// The devices in the zone of the pool's user.
     pub nearby: BTreeSet<DeviceId>,
+    /// If the pool has several copies in each zone: the number of the zone of each device in one of them.
+    #[doc(hidden)]
+    pub zones: BTreeMap<DeviceId, usize>,
+    /// How many copies that is.
+    #[doc(hidden)]
+    pub copies_per_zone: usize,
 }
 
 /// How well a device suits the journals of a pool, the best first.
@@ -118,6 +124,8 @@ pub(crate) struct Link {
     pub(crate) free: u64,
     pub(crate) is_local: bool,
     pub(crate) is_nearby: bool,
+    /// See [`PoolView::zones`].
+    pub(crate) zone: Option<usize>,
     pub(crate) helper: Option<Arc<dyn Helper>>,
     pub(crate) load: Arc<Load>,
     /// It is of the pool's class.
@@ -212,6 +220,7 @@ pub(crate) struct View {
     pub(crate) nodes: Vec<Arc<dyn NodeApi>>,
     /// Failure domains that are not leaving, up or not.
     pub(crate) domains: usize,
+    pub(crate) copies_per_zone: usize,
     pub(crate) stand_ins: StandIns,
     pub(crate) has_journal_class: bool,
     pub(crate) witness: Option<Arc<dyn NodeApi>>,
@@ -244,6 +253,7 @@ impl View {
                     free: view.free,
                     is_local: view.is_local,
                     is_nearby: map.nearby.contains(&device),
+                    zone: map.zones.get(&device).copied(),
                     helper: view.helper.clone(),
                     load: loads.of(device),
                     is_eligible: !map.other_class.contains(&device),
@@ -286,6 +296,7 @@ impl View {
             best_up,
             nodes,
             domains,
+            copies_per_zone: map.copies_per_zone,
             stand_ins: map.stand_ins,
             has_journal_class: map.journal_class.is_some(),
             index_pool: map.index_pool,

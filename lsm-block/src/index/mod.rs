@@ -247,9 +247,20 @@ impl Index {
         cache: Arc<PageCache>,
         root: CheckpointRef,
     ) -> Result<Self, IndexError> {
+        Self::open_with(volume, store, cache, root, true).await
+    }
+
+    /// Without the live list, the index can be compared with others, but locates no data.
+    pub(crate) async fn open_with(
+        volume: VolumeId,
+        store: Arc<dyn SegmentStore>,
+        cache: Arc<PageCache>,
+        root: CheckpointRef,
+        has_live_list: bool,
+    ) -> Result<Self, IndexError> {
         let SegmentName { number, volume: writer, .. } = root.segment;
         let (pages, roots) = open_root(&store, &cache, root).await?;
-        let rows = live_pages::read(&pages, &roots, 0).await?;
+        let rows = if has_live_list { live_pages::read(&pages, &roots, 0).await? } else { Vec::new() };
         let mut origins = pages.origins;
         if writer != volume {
             let last = rows.last().map_or(0, |row| row[0]).max(number);

@@ -126,3 +126,43 @@ fn commands_and_records_of_classes_keep_their_format() {
     assert_eq!(read.classes_of(POOL), classes(Some("hdd"), Some("ssd")));
     assert_eq!((read.index_pool(POOL), read.class_of(device(11))), (Some(PoolId(2)), Some(name("ssd"))));
 }
+
+#[test]
+fn a_pool_and_its_index_keep_their_zones_and_their_format() {
+    let mut commands = Vec::new();
+    for (node, zone) in (1..).zip(["a", "a", "b", "b", "b", "c"]) {
+        let (id, host) = (NodeId(node), name(&format!("h{node}")));
+        commands.push(Command::AddNode { name: host.clone(), host, rack: None, zone: Some(name(zone)) });
+        commands.extend([node, 10 + node].map(|number| Command::AddDevice {
+            device: device(number),
+            node: id,
+            capacity: GIB,
+        }));
+        commands.push(Command::SetNodeState { node: id, state: raft_meta::NodeState::Up });
+    }
+    commands.extend([detected((1..=6).map(device).collect(), "hdd"), detected((11..=16).map(device).collect(), "ssd")]);
+    let mut state = state_after(&commands);
+    let create = |zones: [&str; 2]| {
+        let (scheme, classes) = (xsan_types::Scheme::replica(4).unwrap(), classes(Some("hdd"), None));
+        Command::from(ClassCommand::CreateInZones { name: name("p"), scheme, zones: zones.map(name).into(), classes })
+    };
+    assert!(refusal(&mut state, create(["b", "c"])).contains("2 hosts with devices in zone c"));
+    let command = create(["a", "b"]);
+    let written = || format::encode_frame(1, &[format::encode_command(&command)]);
+    assert_eq!((command.version(), golden("zone-commands-v1.bin", written)), (25, written()));
+    ask(&mut state, command).unwrap();
+    ask(&mut state, ClassCommand::SetPool(POOL, classes(Some("hdd"), Some("ssd")))).unwrap();
+    for pool in state.pools.values() {
+        assert_eq!(
+            (state.zones_of(pool.id).len(), pool.table.devices().len(), state.misplaced_positions(pool)),
+            (2, 5, 0)
+        );
+        assert!(!state.is_eligible(pool.id, device(6)) && !state.is_eligible(pool.id, device(16)));
+    }
+    assert!(refusal(&mut state, ClassCommand::SetDevices([device(1)].into(), name("ssd"))).contains("in zone a"));
+    let (read, _) =
+        format::decode_snapshot(&golden("snapshot-zones-v25.bin", || format::encode_snapshot(&state, 20))).unwrap();
+    assert_eq!(read.zones_of(POOL), ["a", "b"].map(name));
+    ask(&mut state, Command::DeletePool { pool: POOL }).unwrap();
+    assert!(state.zones_of(POOL).is_empty());
+}

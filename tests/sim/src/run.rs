@@ -85,6 +85,8 @@ pub struct Report {
     pub errors: u64,
     /// Take-overs that were read back.
     pub takeovers: u64,
+    /// Clusters that were killed at a chosen step.
+    pub kills: u64,
     /// Blocks copied by cleaners, as far as the last owners know.
     pub copied: u64,
     /// Bytes that they wrote to a hot stream.

@@ -113,6 +113,14 @@ fn every_recovery_point_is_a_state_of_the_group_through_faults_and_failovers() {
 }
 
 #[test]
+fn a_failover_and_a_failback_complete_although_a_site_is_killed_in_the_middle() {
+    for seed in [2_030, 6_040] {
+        let report = xsan_sim::daemons::simulate_site_step(seed, xsan_sim::Options::default());
+        assert_eq!(report.unwrap_or_else(|failure| panic!("{failure}")).kills, 1);
+    }
+}
+
+#[test]
 fn guests_go_on_and_pools_heal_whatever_happens_to_daemons() {
     let run = || daemons(2, 6, "rebuilds");
     let report = run();

@@ -4,7 +4,7 @@ use crate::encryption::add_setting;
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use xsan_tests::{Hosts, Outcome, eventually, tools};
+use xsan_tests::{Hosts, Outcome, Random, eventually, tools};
 
 fn run(site: &Hosts, words: &str) -> Outcome {
     site.run(1, &words.split(' ').collect::<Vec<_>>())
@@ -194,4 +194,57 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     assert_eq!(ok(&east, "replication show db")["points"], json!([]));
     west.start();
     arrives(&west, "sys", "read -P 2 599M 1M");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
+    const MIB: usize = 1 << 20;
+    let (east, west) = (Hosts::started(3), Hosts::with_devices_of(3, "192MiB"));
+    let mut content = Random::of_test().bytes(16 * MIB);
+    let write = async |node, bytes: &[u8]| {
+        let mut guest = east.connect(node, "vm").await.expect("it opens");
+        guest.write(0, bytes, 0).await.and(guest.flush().await).expect("written");
+        drop(guest.disconnect().await);
+    };
+    let has = |content: &[u8]| {
+        let (file, group) = (west.dir(1).with_extension("raw"), ok(&west, "replication show db"));
+        let point = group["points"].as_array().and_then(|all| all.last()?["name"].as_str()).ok_or(group.to_string())?;
+        ok(&west, &format!("volume export vm@{point} {} --force", file.display()));
+        (std::fs::read(file).expect("exported") == content).then_some(()).ok_or(group.to_string())
+    };
+    let has_error = |site, text| group_until(site, text, |it| it["error"].as_str().is_some_and(|it| it.contains(text)));
+    ok(&east, "volume create vm --size 16MiB --label app=db");
+    write(1, &content).await;
+    let (bucket, pool) = (east.dir(1).with_file_name("bucket"), ok(&east, "volume stat vm")["pool"].take());
+    std::fs::create_dir(&bucket).expect("a directory");
+    ok(&east, &format!("pool set {} --tier {} --cold-after 1s", pool.as_str().expect("a name"), bucket.display()));
+    eventually(90, "the data is cold", || {
+        let tier = ok(&east, "tier status");
+        (tier[0]["live_bytes"].as_u64() >= Some(8 << 20)).then_some(()).ok_or(tier.to_string())
+    });
+
+    pair(&east, &west);
+    ok(&west, "replication peer set east --limit 2MiB");
+    ok(&east, "replication create db --to west --label app=db --every 1s");
+    group_until(&west, "a transfer", |group| group["transfer"].is_object() || group["points"][0].is_object());
+    for node in [2, 3] {
+        content[..4096].fill(node as u8);
+        write(node, &content[..4096]).await;
+    }
+    ok(&west, "replication peer set east --limit 1GiB");
+    eventually(90, "the last write arrives", || has(&content));
+
+    ok(&west, "volume create filler --size 1GiB");
+    assert!(io(&west, "filler", "write 0 512M").is_err_and(|text| text.contains("No space")));
+    let changed = Random::of_test().fork().bytes(16 * MIB);
+    write(1, &changed).await;
+    has_error(&west, "the pool of the replica is too full");
+    has(&content).expect("the last point is intact");
+    ok(&west, "volume delete filler --yes --now");
+    eventually(90, "the transfer resumes", || has(&changed));
+
+    // The primary itself says why it cuts no point.
+    ok(&east, "replication set db --label app=other");
+    has_error(&west, "the group has no volumes");
+    assert_eq!(has_error(&east, "no volumes")["error"], "the group has no volumes");
 }

@@ -49,34 +49,48 @@ fn wait_until_idle(hosts: &Hosts) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stretched_cluster_keeps_every_write_when_a_room_is_lost() {
-    let host = |rack: &'static str| ["--device-size", "384MiB", "--zone", &rack[..1], "--rack", rack];
-    let witness = ["--witness", "--device-size", "144MiB", "--zone", "c", "--rack", "c1"];
-    let hosts = Hosts::in_network_of(&[&host("a1"), &host("b1"), &witness, &host("a2"), &host("b2")], 0);
+    let host = |zone| ["--device-size", "384MiB", "--zone", zone];
+    let witness = ["--witness", "--device-size", "144MiB", "--zone", "c"];
+    let hosts = Hosts::in_network_of(&[&host("a"), &host("b"), &witness, &host("a"), &host("b"), &host("a")], 0);
     let Ok(mut hosts) = hosts.map_err(|reason| skipped(&format!("no network namespaces here: {reason}"))) else {
         return;
     };
-    let refused = run(&hosts, 1, "pool create --replicas 4 --failure-domain zone").stderr;
-    assert!(refused.contains("--replicas 2 --failure-domain zone") && !refused.contains("--ec"), "{refused}");
+    for (replicas, text) in [(3, "--replicas 2 --failure-domain zone"), (6, "3 hosts with devices in zone b")] {
+        let refused = run(&hosts, 1, &format!("pool create --replicas {replicas} --failure-domain zone")).stderr;
+        assert!(refused.contains(text) && !refused.contains("--ec"), "{refused}");
+    }
     let (mut random, mut volumes) = (Random::of_test(), Vec::new());
-    for (name, scheme) in [("one", "2 --failure-domain zone"), ("two", "4 --failure-domain rack")] {
-        ok(&hosts, 1, &format!("pool create {name} --replicas {scheme}"));
+    for (name, replicas) in [("one", 2), ("two", 4)] {
+        ok(&hosts, 1, &format!("pool create {name} --replicas {replicas} --failure-domain zone"));
         ok(&hosts, 1, &format!("volume create {name} --size 8MiB --pool {name}"));
         let ledger = Arc::new(Mutex::new(Ledger::new(8 * MIB)));
         write_some(hosts.dir(1), name, &ledger, &mut random, 2, 2 * MIB).await;
         volumes.push((name, ledger));
     }
     hosts.wait_until_whole(1, 120);
-    eventually(90, "a room can be lost", || {
-        Some(run(&hosts, 1, "what-if --lose n1 --lose n4"))
-            .filter(|it| it.code != 0)
-            .map_or(Ok(()), |it| Err(it.stdout))
-    });
-    hosts.kill(1);
-    hosts.kill(4);
+    let pool = ok(&hosts, 1, "pool stat two");
+    assert_eq!(pool["zones"], serde_json::json!(["a", "b"]));
+    assert_eq!(pool["rebuild_covers"], "device", "b has no spare host: {pool}");
+    for room in ["--lose n1 --lose n4 --lose n6", "--lose n2 --lose n5"] {
+        eventually(90, "a room can be lost", || {
+            Some(run(&hosts, 1, &format!("what-if {room}")))
+                .filter(|it| it.code != 0)
+                .map_or(Ok(()), |it| Err(it.stdout))
+        });
+    }
+    let outlook = run(&hosts, 1, "what-if --lose n1 --lose n4 --lose n6 --lose n5").stdout;
+    assert!(outlook.contains("pool one: some data") && !outlook.contains("pool two: some data"), "{outlook}");
+    [1, 4, 6].into_iter().for_each(|node| hosts.kill(node));
     for (name, ledger) in &volumes {
         write_some(hosts.dir(2), name, ledger, &mut random, 2, 2 * MIB).await;
         read_all_back(&mut hosts.connect(5, name).await.expect("it opens"), ledger, "in the other room").await;
     }
+    hosts.kill(5);
+    std::fs::remove_file(hosts.dir(5).join("device.img")).expect("removed");
+    hosts.restart(5);
+    let (name, ledger) = &volumes[1];
+    write_some(hosts.dir(2), name, ledger, &mut random, 2, 2 * MIB).await;
+    read_all_back(&mut hosts.connect(2, name).await.expect("it opens"), ledger, "from the last copy").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

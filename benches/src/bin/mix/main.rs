@@ -87,8 +87,10 @@ fn mix(mut options: Options) -> Result<()> {
     let seed = options.seed.unwrap_or(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs());
     println!("seed {seed}");
     let dir = Scratch::create(&options.dir, "xsan-mix")?;
+    let second_site = (!options.full).then(|| start_second_site(&options.program, &dir)).transpose()?;
     let cluster = if options.full { full::start(&mut options, &dir)? } else { start(&mut options, &dir)? };
     let world = World::new(&options, dir.path(), cluster)?;
+    second_site.into_iter().try_for_each(|site| world.add_second_site(site))?;
     let mode = if options.full { full::run } else { run };
     if let Err(error) = mode(&world, &options, Random::hashed(seed)) {
         world.report("main", &error);
@@ -134,6 +136,13 @@ fn start(options: &mut Options, dir: &Scratch) -> Result<Cluster> {
         cluster.xsan(0, setup)?;
     }
     Ok(cluster)
+}
+
+/// One host with a key of its own.
+fn start_second_site(program: &Program, dir: &Scratch) -> Result<Cluster> {
+    let own = dir.path().join("far");
+    std::fs::create_dir(&own)?;
+    Cluster::start(&program.with_key(&own)?, &own, &[dir.sparse_file("far.img", DISK_BYTES)?], "--replicas 1")
 }
 
 fn run(world: &World, options: &Options, mut random: Random) -> Result<()> {

@@ -33,6 +33,8 @@ pub struct World {
     cores: Option<f64>,
     keeps_going: bool,
     cluster: Mutex<Cluster>,
+    /// It never fails.
+    second_site: Mutex<Option<Cluster>>,
     /// No failure begins while it is read.
     calm: RwLock<()>,
     state: Mutex<State>,
@@ -92,6 +94,7 @@ impl World {
             cores: options.cores,
             keeps_going: options.keep_going,
             cluster: Mutex::new(cluster),
+            second_site: Mutex::default(),
             calm: RwLock::default(),
             state: Mutex::new(state),
         })
@@ -107,6 +110,20 @@ impl World {
         let result = change(&mut cluster);
         self.state().pids = cluster.pids();
         result
+    }
+
+    /// Pairs it with the cluster, under the name `far`.
+    pub fn add_second_site(&self, site: Cluster) -> Result<()> {
+        let invited = self.xsan("", 0, "replication invite far").run()?.json();
+        site.xsan(0, &format!("replication accept near {}", invited["invitation"].as_str().unwrap_or_default()))?;
+        *self.second_site.lock().unwrap_or_else(PoisonError::into_inner) = Some(site);
+        Ok(())
+    }
+
+    /// The output of a command at the second site.
+    pub fn at_second_site(&self, words: &str) -> Result<serde_json::Value> {
+        let site = self.second_site.lock().unwrap_or_else(PoisonError::into_inner);
+        site.as_ref().ok_or("there is no second site")?.xsan(0, words)
     }
 
     pub fn nodes(&self) -> usize {

@@ -65,7 +65,8 @@ pub(super) async fn pool_created(
     };
     let lines: String = warnings.iter().map(|warning| format!("\nwarning: {warning}")).collect();
     let class = pool.class.as_ref().map(|_| format!(" on {}", pool.classes_in_text())).unwrap_or_default();
-    let text = format!("pool {name} created: {}{class}{survives}{lines}", pool.scheme);
+    let zones = pool.zones_in_text().map(|zones| format!(" with {zones}")).unwrap_or_default();
+    let text = format!("pool {name} created: {}{class}{zones}{survives}{lines}", pool.scheme);
     output::done(output, &Answer { name, warnings: &warnings }, &text);
     Ok(())
 }

@@ -355,6 +355,9 @@ pub(super) fn pool(pool: &PoolStatus) {
     line!("pool       {}", pool.name);
     line!("scheme     {}", pool.scheme);
     line!("class      {}", pool.classes_in_text());
+    if let Some(zones) = pool.zones_in_text() {
+        line!("zones      {zones}");
+    }
     line!("survives   {}", survives(pool));
     line!("state      {}", pool_state(pool));
     line!("raw        {}", known(room.raw_bytes));

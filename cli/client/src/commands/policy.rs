@@ -214,7 +214,9 @@ async fn pool_with(
     let is_it = |pool: &PoolStatus| {
         pool.scheme == scheme
             && has_class(pool, class.as_deref())
-            && domain.is_none_or(|domain| pool.failure_domain == domain)
+            && domain.is_none_or(|domain| {
+                pool.failure_domain == domain || domain == FailureDomain::Zone && !pool.zones.is_empty()
+            })
     };
     if let Some(pool) = client.status().await?.pools.into_iter().find(is_it) {
         return Ok(pool.name);

@@ -131,7 +131,7 @@ pub struct CreatePoolArgs {
     #[arg(long, value_name = "N")]
     replicas: Option<u8>,
     /// Failure domain: the shards of a segment are placed in different ones. Default: host. Nodes on the same host
-    /// count as one, unless the cluster has only one host.
+    /// count as one, unless the cluster has only one host. Zones share the replicas equally if these are a multiple of them.
     #[arg(long, value_name = "DOMAIN", value_parser = failure_domain())]
     failure_domain: Option<FailureDomain>,
     /// What happens to writes while the pool is full. `error`: they fail with ENOSPC. `wait`: they wait for free space,

@@ -43,12 +43,12 @@ fn replication(cx: &Context) -> Markup {
     let rows = html! {
         @for one in &cx.status.replication { tr data-key=(one.name) {
             th scope="row" { (one.name) }
-            td { (one.role_in_text()) }
-            td { (one.peer_in_text()) }
+            td.nowrap { (one.role_in_text()) }
+            td.nowrap { (one.peer_in_text()) }
             td { (names(&one.volumes.iter().map(String::as_str).collect::<Vec<_>>())) }
-            td { (one.age_in_text()) }
-            td { (one.held_bytes.map_or_else(|| "-".to_owned(), xsan_types::format_bytes)) }
-            td { (one.state_in_text()) }
+            td.nowrap { (one.age_in_text()) }
+            td.nowrap { (one.held_bytes.map_or_else(|| "-".to_owned(), xsan_types::format_bytes)) }
+            td { @if one.error.is_some() { (badge((Tone::Warning, "Stopped"))) " " } (one.state_in_text()) }
         } }
     };
     table("Replication", &["Group", "Role", "Peer", "Volumes", "Age", "Held", "State"].map(|it| (it, "")), rows)

@@ -61,7 +61,7 @@ fn pool(cx: &Context, pool: &PoolStatus, is_in_list: bool) -> Markup {
     };
     let rebuild = pool.rebuild_after_seconds.map(|seconds| format!("after {} offline", exact_duration(seconds)));
     let mut all = vec![
-        ("Scheme", html! { (words::scheme(pool.scheme)) }),
+        ("Scheme", html! { (words::scheme(pool.scheme)) @if let Some(zones) = pool.zones_in_text() { ": " (zones) } }),
         ("Disk class", html! { (pool.classes_in_text()) }),
         ("Survives", html! { (survives) }),
         (

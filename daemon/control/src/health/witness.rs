@@ -98,11 +98,15 @@ fn slow_link(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
 fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
     let (view, name) = (&seen.facts.view, witness.name.as_str());
     let own = view.devices_of(NodeId(witness.id)).next()?;
+    let level_of = |pool: &raft_meta::Pool| match view.zones_of(pool.id).is_empty() {
+        true => pool.failure_domain,
+        false => xsan_placement::FailureDomain::Zone,
+    };
     let pool = view.pools.values().find(|pool| {
-        let of = |it: &raft_meta::DeviceRecord| view.node(it.node).map(|node| domain(node, it.id, pool.failure_domain));
+        let of = |it: &raft_meta::DeviceRecord| view.node(it.node).map(|node| domain(node, it.id, level_of(pool)));
         view.devices.values().any(|other| other.node != own.node && of(other) == of(own))
     })?;
-    let level = pool.failure_domain;
+    let level = level_of(pool);
     let message = format!(
         "the witness {name} shares its {level} with a host, so guests of pool {} may be blocked if a {level} fails",
         pool.name

@@ -171,6 +171,7 @@ pub(super) fn pool_statuses(
             index_of: owner.map(|owner| owner.name.to_string()),
             placement_groups: pool.table.positions.len(),
             failure_domain: pool.failure_domain,
+            zones: view.zones_of(pool.id).iter().map(ToString::to_string).collect(),
             tolerates: pool.scheme.tolerates(),
             worst_down: most_of_a_group(pool, &away),
             positions_down: pool.table.positions.iter().flatten().flatten().filter(|at| away.contains(at)).count(),

@@ -16,7 +16,7 @@ use xsan_api::command;
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId};
 
 /// Whether a peer's offer is within all limits. `has` are the points that it was told of.
-pub(super) fn is_valid(offer: &Offer, has: &[PointId]) -> bool {
+pub(crate) fn is_valid(offer: &Offer, has: &[PointId]) -> bool {
     let is_valid = |OfferedVolume { name, size, labels, .. }: &OfferedVolume| {
         let has_size = (BLOCK_BYTES..=SIZE_MAX).contains(size) && size.is_multiple_of(BLOCK_BYTES);
         has_size && name.parse::<Name>().is_ok() && xsan_cluster::labels::check(labels).is_ok()

@@ -1,6 +1,6 @@
 //! The runner of a replica: it pulls rounds, and carries out promotions (docs/design/replication.md#rounds).
 
-mod arrange;
+pub(crate) mod arrange;
 mod transfer;
 mod volumes;
 

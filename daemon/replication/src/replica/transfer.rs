@@ -6,7 +6,7 @@ use crate::protocol::{FRAME_WITHIN, Frame, Link, Offer, OfferedVolume, Read, Req
 use crate::records::{Group, Key, NAME_LABEL, Named, Peer, Point, Transfer};
 use crate::store::name_pins;
 use crate::{Result, overtaken, refused};
-use futures::future::{try_join, try_join_all};
+use futures::future::{join, try_join_all};
 use raft_meta::{Labels, Transaction};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,14 +43,20 @@ impl Runner {
                 let base = offer.base.filter(|_| target.has_base);
                 let read =
                     Read { group: self.id, point: offer.point, base, volume: key, offset, limit: self.allowance()? };
-                cursors.insert(key, target.receive(link, read).await?);
+                let cursor = cursors.entry(key).or_default();
+                let received = target.receive(link, read, cursor).await;
+                if *cursor == offset {
+                    return Err(received.err().unwrap_or_else(|| link.malformed("reply")));
+                }
                 target.export.flush().await.map_err(|error| target.failed(error))?;
-                if env.now().since(recorded_at) >= RECORD_EVERY {
+                // What arrived before an error counts, or a link that often breaks would let nothing through.
+                if received.is_err() || env.now().since(recorded_at) >= RECORD_EVERY {
                     recorded_at = env.now();
                     let rate =
                         (cursors.values().sum::<u64>() - done_before) / recorded_at.since(began).as_secs().max(1);
                     self.record_cursors(offer, &cursors, rate).await?;
                 }
+                received?;
             }
         }
         let pins = self.pin(&targets.iter().map(|target| &target.attached).collect::<Vec<_>>()).await?;
@@ -164,23 +170,21 @@ impl Target<'_> {
         refused(kind, format!("cannot write to replica {}: {error}", self.offered.name), "see `xsan health`")
     }
 
-    /// Writes each chunk while the next one arrives. Returns the offset that it has reached.
-    async fn receive(&self, link: &mut Link, read: Read) -> Result<u64> {
+    /// Writes each chunk while the next one arrives. Advances `offset` past those that are written.
+    async fn receive(&self, link: &mut Link, read: Read, offset: &mut u64) -> Result<()> {
         link.send(&Request::Read(read)).await?;
-        let (mut offset, mut frame) = (read.offset, link.receive(FRAME_WITHIN).await?);
+        let mut frame = link.receive(FRAME_WITHIN).await?;
         loop {
             let bytes = match frame {
                 Frame::Chunk(bytes) => bytes,
-                Frame::Message(body) => {
-                    link.reply::<()>(&body)?;
-                    return if offset > read.offset { Ok(offset) } else { Err(link.malformed("reply")) };
-                }
+                Frame::Message(body) => return link.reply(&body),
             };
-            let chunk = Chunk::decode(&bytes, (self.offered.size - offset) / BLOCK_BYTES, self.has_base);
+            let chunk = Chunk::decode(&bytes, (self.offered.size - *offset) / BLOCK_BYTES, self.has_base);
             let chunk = chunk.ok_or_else(|| link.malformed("chunk"))?;
-            let written = async { self.apply(offset, &chunk).await.map_err(|error| self.failed(error)) };
-            ((), frame) = try_join(written, link.receive(FRAME_WITHIN)).await?;
-            offset += chunk.blocks() * BLOCK_BYTES;
+            let (written, next) = join(self.apply(*offset, &chunk), link.receive(FRAME_WITHIN)).await;
+            written.map_err(|error| self.failed(error))?;
+            *offset += chunk.blocks() * BLOCK_BYTES;
+            frame = next?;
         }
     }
 

@@ -20,10 +20,10 @@ const IDLE_FOR: Duration = Duration::from_secs(300);
 
 pub(crate) async fn serve(site: &Site, Channel { peer: key, stream }: Channel) {
     let mut link = Link { env: site.member().env.clone(), peer: String::new(), stream };
-    let mut within = REPLY_WITHIN;
+    let (mut within, mut opened) = (REPLY_WITHIN, None);
     while let Ok(Frame::Message(body)) = link.receive(within).await {
         let reply = match serde_json::from_slice(&body) {
-            Ok(request) => Box::pin(answer(site, key, &mut link, request)).await,
+            Ok(request) => Box::pin(answer(site, key, &mut link, request, &mut opened)).await,
             Err(_) => invalid("this release does not know the request", "upgrade it"),
         };
         // A cluster that is no peer gets one request.
@@ -38,7 +38,13 @@ fn json(value: impl Serialize) -> Value {
     serde_json::to_value(value).expect("replies can be encoded")
 }
 
-async fn answer(site: &Site, key: Fingerprint, link: &mut Link, request: Request) -> Result<Value> {
+async fn answer(
+    site: &Site,
+    key: Fingerprint,
+    link: &mut Link,
+    request: Request,
+    opened: &mut scan::Opened,
+) -> Result<Value> {
     let member = site.member();
     let view = member.newest_view().await?;
     let peer = Peer::all(&view).find(|(_, peer)| peer.key == Some(key)).map(|(name, _)| name);
@@ -58,7 +64,7 @@ async fn answer(site: &Site, key: Fingerprint, link: &mut Link, request: Request
         }
         Request::Read(read) => {
             let (_, group) = find(read.group)?;
-            scan::send(site, &view, &group, read, link).await.map(json)
+            scan::send(site, &view, &group, read, link, opened).await.map(json)
         }
         Request::HandOver { group: id, point } => {
             let handed = update(

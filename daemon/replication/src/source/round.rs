@@ -2,16 +2,21 @@
 
 use crate::groups::{Selected, select};
 use crate::protocol::{Offer, OfferedVolume};
-use crate::records::{Group, Guest, Named, Point, PointId, Role, volume_name};
+use crate::records::{Fault, Group, Guest, Named, Point, PointId, Role, volume_name};
 use crate::site::Site;
 use crate::store::{name_pins, update};
 use crate::{Result, invalid, overtaken, refused};
 use futures::future::try_join_all;
 use raft_meta::{MetaState, PinId};
 use std::collections::BTreeSet;
-use xsan_api::command;
+use std::time::Duration;
+use xsan_api::{ApiError, command};
+use xsan_cluster::ClusterError;
 use xsan_serving::snapshots::until_named;
 use xsan_types::{ErrorKind, VolumeId};
+
+/// After the cleaner has moved the data of a large volume, a comparison can take longer than any request may. A new point does not.
+const COMPARE_FOR: Duration = Duration::from_secs(25);
 
 pub(super) async fn confirm(site: &Site, name: &str, id: u64, has: &[PointId]) -> Result<Group> {
     let confirmed = update(site.member(), name, |view, group, _| {
@@ -39,9 +44,24 @@ pub(super) async fn run(site: &Site, name: &str, id: u64, epoch: u64, has: &[Poi
         point.current_millis.abs_diff(began_millis) < u64::from(group.settings.every_seconds) * 500
     });
     if group.offer().is_none() && !(is_recent && group.role == Role::Primary) {
-        group = until_named(|| advance(site, name, &group, began_millis)).await?;
+        let advanced = until_named(|| advance(site, name, &group, began_millis)).await.map_err(ApiError::from);
+        if let Err(error) = &advanced {
+            record_fault(site, name, &group, ClusterError::from(error.clone()).into()).await;
+        }
+        group = advanced?;
     }
     describe(&site.member().view(), name, &group, began_millis)
+}
+
+/// Records why no point was cut, unless another request has succeeded meanwhile.
+async fn record_fault(site: &Site, name: &str, before: &Group, fault: Fault) {
+    let recorded = update(site.member(), name, |_, group, _| {
+        if (group.id, group.role, &group.points) == (before.id, before.role, &before.points) {
+            group.fault = Some(fault.clone());
+        }
+        Ok(())
+    });
+    let _ = recorded.await;
 }
 
 /// Makes the newest point equal to the volumes: by cutting a new one, or by finding that it still is.
@@ -77,6 +97,7 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
             return Err(overtaken());
         }
         selected.apply(&member.env, view, name, group, batch)?;
+        group.fault = None;
         let newest = match &pins {
             None => group.points.iter_mut().find(|point| Some(point.id) == before.common),
             Some(pins) => {
@@ -104,7 +125,8 @@ async fn is_unchanged(site: &Site, view: &MetaState, point: &Point, volumes: &BT
     let snapshot = point.name(view);
     let names = volumes.iter().filter_map(|volume| volume_name(view, *volume));
     let answers = try_join_all(names.map(|name| site.serving.is_unchanged(name, &snapshot)).collect::<Vec<_>>());
-    Ok(answers.await?.into_iter().all(|is_unchanged| is_unchanged))
+    let answers = site.member().env.timeout(COMPARE_FOR, answers).await.transpose()?;
+    Ok(answers.is_some_and(|answers| answers.into_iter().all(|is_unchanged| is_unchanged)))
 }
 
 fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> Result<Offer> {

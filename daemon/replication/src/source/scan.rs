@@ -8,7 +8,7 @@ use crate::site::Site;
 use crate::{Result, invalid, overtaken};
 use futures::{StreamExt, TryStreamExt, stream};
 use lsm_block::{Piece, Snapshot};
-use raft_meta::MetaState;
+use raft_meta::{MetaState, PinId};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,25 +16,39 @@ use xsan_types::BLOCK_BYTES;
 
 /// Then the peer must ask again, so that it is checked again.
 const READ_FOR: Duration = Duration::from_secs(10);
-/// One lookup covers at most so many blocks and runs, so that chunks keep coming. The window grows while it finds no data.
+/// The blocks of a read's first lookup. It is small, because only the first chunk may take longer than [`READ_FOR`].
+const FIRST_WINDOW: u64 = 1 << 14;
+/// Later lookups double up to these sizes: after a chunk with data, and after one without.
 const WINDOW_BLOCKS: (u64, u64) = (1 << 20, 1 << 25);
 /// Holes in the data add runs later, at most one per block.
 const RUNS_MAX: usize = CHUNK_RUNS / 2;
 const CHUNKS_AHEAD: usize = 4;
 const READS_PER_CHUNK: usize = 16;
 
-pub(super) async fn send(site: &Site, view: &MetaState, group: &Group, read: Read, link: &mut Link) -> Result<()> {
-    let open = async |point| {
-        let point = group.point(Some(point)).filter(|_| !group.role.is_replica()).ok_or_else(overtaken)?;
-        let volume = point.pins.get(&read.volume).ok_or_else(overtaken)?.volume;
-        site.serving
-            .volumes()
-            .read_snapshot(volume, point.snapshot(view, read.volume, volume).ok_or_else(overtaken)?)
-            .await
+/// The snapshot of a connection's last read. Opening it reads its live list, which has millions of lines at 16 TiB.
+pub(super) type Opened = Option<(PinId, Arc<Snapshot>)>;
+
+pub(super) async fn send(
+    site: &Site,
+    view: &MetaState,
+    group: &Group,
+    read: Read,
+    link: &mut Link,
+    opened: &mut Opened,
+) -> Result<()> {
+    let find = |point| {
+        let point = group.point(Some(point)).filter(|_| !group.role.is_replica())?;
+        let pin = *point.pins.get(&read.volume)?;
+        Some((pin, point.snapshot(view, read.volume, pin.volume)?))
     };
-    let snapshot = open(read.point).await?;
-    let base = match read.base {
-        Some(base) => Some(open(base).await?),
+    let (volumes, (pin, name)) = (site.serving.volumes(), find(read.point).ok_or_else(overtaken)?);
+    let snapshot = match opened.take().filter(|(known, _)| *known == pin) {
+        Some((_, snapshot)) => snapshot,
+        None => volumes.read_snapshot(pin.volume, name).await?,
+    };
+    *opened = Some((pin, Arc::clone(&snapshot)));
+    let base = match read.base.map(|base| find(base).ok_or_else(overtaken)).transpose()? {
+        Some((pin, name)) => Some(volumes.open_snapshot_with(pin.volume, name, false).await?),
         None => None,
     };
     if !read.offset.is_multiple_of(BLOCK_BYTES) || read.offset >= snapshot.size() {
@@ -45,14 +59,14 @@ pub(super) async fn send(site: &Site, view: &MetaState, group: &Group, read: Rea
         base,
         at: read.offset / BLOCK_BYTES,
         pending: VecDeque::new(),
-        window: WINDOW_BLOCKS.0,
+        window: FIRST_WINDOW,
     };
     let plans = stream::try_unfold(scan, |mut scan| async move { Ok(scan.next().await?.map(|plan| (plan, scan))) });
     let chunks =
         plans.map_ok(move |(first, runs)| fetch(Arc::clone(&snapshot), first, runs)).try_buffered(CHUNKS_AHEAD);
     let (mut chunks, env, mut sent) = (chunks.boxed(), &site.member().env, 0);
-    let began = env.now();
-    while let Some(chunk) = chunks.try_next().await? {
+    let (began, mut next) = (env.now(), chunks.try_next().await?);
+    while let Some(chunk) = next {
         let bytes = chunk.encode();
         link.send_chunk(&bytes).await?;
         sent += bytes.len() as u64;
@@ -60,9 +74,8 @@ pub(super) async fn send(site: &Site, view: &MetaState, group: &Group, read: Rea
             let due = began.after(Duration::from_secs_f64(sent as f64 / limit.max(LIMIT_MIN) as f64));
             env.sleep(due.since(env.now())).await;
         }
-        if env.now().since(began) >= READ_FOR {
-            break;
-        }
+        let left = began.after(READ_FOR).since(env.now());
+        next = if left.is_zero() { None } else { env.timeout(left, chunks.try_next()).await.unwrap_or(Ok(None))? };
     }
     Ok(())
 }
@@ -93,6 +106,7 @@ impl Scan {
         }
         if self.pending.is_empty() {
             self.pending = self.compare(left.min(self.window)).await?;
+            self.window *= 2;
         }
         let (mut runs, mut room) = (Vec::new(), CHUNK_BLOCKS);
         while room > 0
@@ -118,7 +132,7 @@ impl Scan {
             self.at += run.blocks();
             runs.push(run);
         }
-        self.window = if room == CHUNK_BLOCKS { (self.window * 2).min(WINDOW_BLOCKS.1) } else { WINDOW_BLOCKS.0 };
+        self.window = self.window.min(if room == CHUNK_BLOCKS { WINDOW_BLOCKS.1 } else { WINDOW_BLOCKS.0 });
         Ok(Some((first, runs)))
     }
 

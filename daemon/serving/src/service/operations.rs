@@ -261,7 +261,7 @@ impl Serving {
     /// As [`Serving::is_unchanged`], for a volume of this process.
     #[doc(hidden)]
     pub async fn is_unchanged_here(&self, attached: &Attached, snapshot: &str) -> bool {
-        let Ok(snapshot) = self.volumes().read_snapshot(attached.id, snapshot).await else { return false };
+        let Ok(snapshot) = self.volumes().open_snapshot_with(attached.id, snapshot, false).await else { return false };
         // The inquiry confirms that no newer owner has acknowledged a write (P8).
         snapshot.is_current(&attached.volume).await && attached.volume.allocation(0, BLOCK_BYTES, 1).await.is_ok()
     }

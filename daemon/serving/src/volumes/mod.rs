@@ -452,11 +452,22 @@ impl VolumeManager {
     /// # Errors
     /// It does not exist or cannot be read.
     pub async fn read_snapshot(&self, volume: VolumeId, name: &str) -> Result<Arc<lsm_block::Snapshot>, ClusterError> {
+        self.open_snapshot_with(volume, name, true).await
+    }
+
+    /// See [`lsm_block::Snapshot::open_with`].
+    #[doc(hidden)]
+    pub async fn open_snapshot_with(
+        &self,
+        volume: VolumeId,
+        name: &str,
+        is_readable: bool,
+    ) -> Result<Arc<lsm_block::Snapshot>, ClusterError> {
         let view = self.view();
         let record = view.volume(volume).ok_or_else(|| ClusterError::NoVolume(volume.to_string()))?;
         let (pin, pinned) = view.snapshot_named(volume, name).ok_or(MetaError::NoSnapshot)?;
         self.check_may_serve(volume).await?;
-        Ok(lsm_block::Snapshot::open(self.config_of(record)?, pin, pinned.size).await?)
+        Ok(lsm_block::Snapshot::open_with(self.config_of(record)?, pin, pinned.size, is_readable).await?)
     }
 
     /// Restores a volume without clients to the content and size of a pinned checkpoint, and detaches it.

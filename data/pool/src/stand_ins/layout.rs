@@ -88,7 +88,8 @@ impl Layout {
             let mut candidates: Vec<&Arc<Link>> =
                 view.links().iter().filter(is_usable).filter(|link| !refused.contains(&link.device)).collect();
             let seed = u64::from(self.pg.index) << 8 | u64::from(hole.0);
-            candidates.sort_by_key(|link| hash(seed, link.device.0 as u64));
+            let zone = view.position(self.pg, hole.0.into()).and_then(|position| position.zone);
+            candidates.sort_by_key(|link| (link.zone != zone, hash(seed, link.device.0 as u64)));
             if let Some(spare) = candidates.iter().copied().find(|&link| taken.insert(&*link.domain)) {
                 planned.push((hole, Arc::clone(spare)));
                 continue;

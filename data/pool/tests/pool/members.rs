@@ -39,6 +39,20 @@ async fn sets_have_one_member_more_than_may_be_lost_and_are_spread_over_all_devi
 }
 
 #[tokio::test]
+async fn a_zone_has_no_more_members_than_copies() {
+    let mut cluster = Cluster::new(Scheme::replica(4).unwrap(), 3);
+    cluster.update(|view| {
+        view.zones = (0..7).map(|number| (device(number), usize::from(number >= 2))).collect();
+        view.copies_per_zone = 2;
+    });
+    for volume in (0..100).map(VolumeId) {
+        let set = cluster.pool.plan_set(volume, &[]).unwrap();
+        assert!(set.len() == 4 && set.contains(&device(0)) && set.contains(&device(1)), "{set:?}");
+        assert_eq!(cluster.pool.plan_set(volume, &[device(0), device(1)]).unwrap().len(), 2);
+    }
+}
+
+#[tokio::test]
 async fn no_two_members_share_a_failure_domain_and_none_is_one_to_avoid() {
     let mut cluster = Cluster::new(rs42(), 2);
     cluster.update(|view| {

@@ -38,8 +38,21 @@ impl Snapshot {
     /// # Errors
     /// It cannot be read: it is gone, or too few nodes answer for `io_timeout`.
     pub async fn open(config: VolumeConfig, pinned: CheckpointRef, size: u64) -> Result<Arc<Self>, VolumeError> {
-        let reader = SegmentReader::for_checkpoint(&config);
-        let index = with_retries(&config, || config.open_index(pinned.segment.volume, pinned)).await?;
+        Self::open_with(config, pinned, size, true).await
+    }
+
+    /// One that is not readable can only be compared. It lacks the live list, so its cost does not depend on its data.
+    #[doc(hidden)]
+    pub async fn open_with(
+        config: VolumeConfig,
+        pinned: CheckpointRef,
+        size: u64,
+        is_readable: bool,
+    ) -> Result<Arc<Self>, VolumeError> {
+        let (reader, VolumeConfig { store, cache, .. }) = (SegmentReader::for_checkpoint(&config), &config);
+        let open =
+            || Index::open_with(pinned.segment.volume, Arc::clone(store), Arc::clone(cache), pinned, is_readable);
+        let index = with_retries(&config, open).await?;
         let cipher = config.cipher(index.is_encrypted());
         Ok(Arc::new(Self { config, reader, index, cipher, size }))
     }

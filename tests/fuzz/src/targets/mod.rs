@@ -29,6 +29,7 @@ pub mod record;
 pub mod recovery;
 pub mod settings;
 pub mod shard_header;
+pub mod sites;
 pub mod smart;
 pub mod superblock;
 pub mod wire_client;
@@ -44,6 +45,7 @@ pub const ALL: &[Target] = &[
     nbd_client::TARGET,
     admin_site::TARGET,
     join::TARGET,
+    sites::FRAMES,
     wire_frames::TARGET,
     wire_server::TARGET,
     wire_client::TARGET,
@@ -73,6 +75,8 @@ pub const ALL: &[Target] = &[
     access::TARGET,
     keys::FILE,
     keys::RECORDS,
+    sites::RECORDS,
+    sites::INVITATION,
     admin_api::TARGET,
     words::TARGET,
 ];

@@ -3,6 +3,7 @@
 mod access;
 mod copies;
 mod io;
+mod replication;
 mod snapshots;
 mod volumes;
 
@@ -50,6 +51,7 @@ pub const STEPS: &[Step] = &[
     step("restore-newest", 1, copies::restore_newest),
     step("jobs", 2, copies::with_jobs),
     step("export-import", 1, copies::export_and_import),
+    step("replicate", 2, replication::replicate),
     step("read-only-client", 2, access::read_only_client),
 ];
 

@@ -1,10 +1,14 @@
 //! Two clusters replicate a group, while their daemons are killed and their link is cut, also during failovers
 //! (docs/design/replication.md). Every recovery point must be a state that the group has had.
 
+mod steps;
+
+pub use steps::simulate_site_step;
+
 use super::LIMITS;
 use super::beyond::recovery::recover_as;
 use super::fleet::{Fleet, HOSTS};
-use crate::executor::Dice;
+use crate::executor::{Dice, Executor};
 use crate::run::{Failure, Options, Report, run_one};
 use raft_meta::{Authority, Command};
 use serde::de::DeserializeOwned;
@@ -35,6 +39,8 @@ struct Sites {
     history: Mutex<(BTreeSet<Image>, u64)>,
     /// The snapshots that were verified, by site and name.
     verified: Mutex<BTreeSet<(usize, String)>>,
+    /// Counts the frames between the sites.
+    frames: steps::Counter,
 }
 
 /// Runs `options.faults` events.
@@ -44,23 +50,21 @@ struct Sites {
 pub fn simulate_sites(seed: u64, options: Options) -> Result<Report, Box<Failure>> {
     run_one(seed, options.print, LIMITS, |executor| async move {
         let mut dice = Dice::new(seed);
-        let fleets = [Fleet::site(&executor, &mut dice, 0).await, Fleet::site(&executor, &mut dice, 1).await];
-        let sites = Sites { fleets, history: Mutex::new(([[[0; BLOCKS]; 2]].into(), 0)), verified: Mutex::default() };
-        Box::pin(sites.pair(dice.chance(300))).await;
+        let sites = Box::pin(Sites::paired(&executor, &mut dice)).await;
         let (mut primary, mut image) = (0, [[0; BLOCKS]; 2]);
         for event in 0..options.faults {
             let faults = Dice::new(dice.word());
             let kind = (seed.wrapping_add(event)) % 3;
             sites.during_faults(faults, Box::pin(sites.happen(kind, &mut primary, &mut image, &mut dice))).await;
             Box::pin(sites.catch_up(primary, &image)).await;
-            if event > 0 && dice.chance(250) {
-                Box::pin(sites.recover(dice.below(2) as usize)).await;
+            if event > 0 && dice.chance(400) {
+                let recovered = sites.recover(dice.below(2) as usize, Duration::from_millis(dice.below(2_000)));
+                futures::join!(Box::pin(recovered), Box::pin(sites.write(primary, &mut image, &mut dice)));
                 Box::pin(sites.write(primary, &mut image, &mut dice)).await;
                 Box::pin(sites.catch_up(primary, &image)).await;
             }
         }
-        let writes = lock(&sites.history).1;
-        Report { writes, reads: lock(&sites.verified).len() as u64, ..sites.fleets[0].report() }
+        sites.report()
     })
 }
 
@@ -74,6 +78,19 @@ fn new_authority(fleet: &Fleet) -> Authority {
 }
 
 impl Sites {
+    async fn paired(executor: &Executor, dice: &mut Dice) -> Self {
+        let fleets = [Fleet::site(executor, dice, 0).await, Fleet::site(executor, dice, 1).await];
+        let history = Mutex::new(([[[0; BLOCKS]; 2]].into(), 0));
+        let sites = Self { fleets, history, verified: Mutex::default(), frames: steps::Counter::default() };
+        Box::pin(sites.pair(dice.chance(300))).await;
+        sites
+    }
+
+    fn report(&self) -> Report {
+        let writes = lock(&self.history).1;
+        Report { writes, reads: lock(&self.verified).len() as u64, ..self.fleets[0].report() }
+    }
+
     fn note(&self, event: &str) {
         self.fleets[0].executor.note(|| event.to_owned());
     }
@@ -122,15 +139,17 @@ impl Sites {
             fleet.command(Command::SetAuthority(new_authority(fleet))).await;
             for (machine, address) in fleet.machines().into_iter().zip(addresses(site)) {
                 let listener = self.fleets[1 - site].cables.listen(&address);
+                let frames = self.frames.clone();
                 drop(fleet.env.spawn("site port", async move {
                     while let Ok(stream) = listener.accept().await {
                         let Some(daemon) = machine.daemon() else { continue };
+                        let frames = frames.clone();
                         drop(daemon.env.clone().spawn("site handshake", async move {
                             let Some(key) = daemon.host.sites().key() else { return };
                             key.accept(&daemon.env, stream)
                                 .await
                                 .into_iter()
-                                .for_each(|it| daemon.host.sites().serve(it));
+                                .for_each(|it| daemon.host.sites().serve(frames.watch(it)));
                         }));
                     }
                 }));
@@ -159,12 +178,11 @@ impl Sites {
         self.call::<Value>(1, "POST /v1/replication/peers", accept).await;
     }
 
-    /// All system disks of a site are lost while its guests are idle, and it is recovered from its data disks.
-    async fn recover(&self, site: usize) {
+    /// All system disks of a site are lost after a while, and it is recovered from its data disks.
+    async fn recover(&self, site: usize, after: Duration) {
         let fleet = &self.fleets[site];
+        fleet.env.sleep(after).await;
         self.note(&format!("{} is recovered from its disks", NAMES[site]));
-        // Until the disks have the metadata of the last point.
-        fleet.env.sleep(Duration::from_secs(30)).await;
         let authority = new_authority(fleet);
         for machine in fleet.machines() {
             machine.kill(&fleet.executor);
@@ -218,7 +236,11 @@ impl Sites {
 
     /// Writes to the volumes in turns, so that a point shows whether they were cut at one instant.
     async fn write(&self, site: usize, image: &mut Image, dice: &mut Dice) {
-        for _ in 0..dice.between(4, 30) {
+        self.write_blocks(site, image, dice.between(4, 30), dice).await;
+    }
+
+    async fn write_blocks(&self, site: usize, image: &mut Image, count: u64, dice: &mut Dice) {
+        for _ in 0..count {
             let (number, block, is_trim) =
                 (lock(&self.history).1 + 1, dice.below(BLOCKS as u64) as usize, dice.chance(150));
             let volume = (number % 2) as usize;
@@ -273,34 +295,45 @@ impl Sites {
         self.write(old, image, dice).await;
         match kind {
             0 => return self.write(old, image, dice).await,
-            1 => {
-                self.note("a planned failover");
-                self.call::<Value>(old, &format!("POST {GROUP}/demote"), json!({})).await;
-                if self.promote(new, false).await != *image {
-                    self.fail("a planned failover has lost a write".to_owned());
-                }
-            }
+            1 => self.fail_over_as_planned(old, image).await,
             _ => {
-                self.note("a forced failover");
-                let mut diverged = std::mem::replace(image, self.promote(new, true).await);
-                if !lock(&self.history).0.contains(image) {
-                    self.fail("a forced failover gives a state that the group never had".to_owned());
-                }
+                let mut diverged = std::mem::replace(image, self.force(new).await);
                 self.write(new, image, dice).await;
                 self.write(old, &mut diverged, dice).await;
-                let has_two = |group: &ReplicationInfo| group.peer_role == Some(ReplicationRole::Primary);
-                let before = self.group_until(old, "the report of two primaries", has_two).await.diverged;
-                self.call::<Value>(old, &format!("POST {GROUP}/demote"), json!({})).await;
-                let after =
-                    self.group_until(old, "the snapshot of what diverged", |it| it.diverged.len() > before.len()).await;
-                let kept = after.diverged.iter().find(|it| !before.contains(it)).and_then(|it| it.split_once('@'));
-                if self.until("a read", || self.read(old, kept.map(|(_, name)| name))).await != diverged {
-                    self.fail("writes that diverged are lost".to_owned());
-                }
+                self.follow_again(old, &diverged).await;
             }
         }
         *primary = new;
         self.write(new, image, dice).await;
+    }
+
+    async fn fail_over_as_planned(&self, old: usize, image: &Image) {
+        self.note("a planned failover");
+        self.call::<Value>(old, &format!("POST {GROUP}/demote"), json!({})).await;
+        if self.promote(1 - old, false).await != *image {
+            self.fail("a planned failover has lost a write".to_owned());
+        }
+    }
+
+    async fn force(&self, site: usize) -> Image {
+        self.note("a forced failover");
+        let image = self.promote(site, true).await;
+        if !lock(&self.history).0.contains(&image) {
+            self.fail("a forced failover gives a state that the group never had".to_owned());
+        }
+        image
+    }
+
+    /// Demotes the former primary after a forced failover.
+    async fn follow_again(&self, old: usize, diverged: &Image) {
+        let has_two = |group: &ReplicationInfo| group.peer_role == Some(ReplicationRole::Primary);
+        let before = self.group_until(old, "the report of two primaries", has_two).await.diverged;
+        self.call::<Value>(old, &format!("POST {GROUP}/demote"), json!({})).await;
+        let after = self.group_until(old, "the snapshot of what diverged", |it| it.diverged.len() > before.len()).await;
+        let kept = after.diverged.iter().find(|it| !before.contains(it)).and_then(|it| it.split_once('@'));
+        if self.until("a read", || self.read(old, kept.map(|(_, name)| name))).await != *diverged {
+            self.fail("writes that diverged are lost".to_owned());
+        }
     }
 
     /// Waits until the replica has `image`, and verifies all points of both sites.
