@@ -5,7 +5,7 @@
 CARGO_TOOLS=(deny==0.20.2 nextest==0.9.148)
 # What checks the web console. These versions run on Node.js 18, which Debian 12 and Ubuntu 24.04 have.
 WEB_TOOLS=(axe-core@4.14.1 eslint@9.39.1 typescript@5.9.3)
-PYTHON_TOOLS=(openapi-python-client==0.29.1 ruff==0.17.8 mypy==2.5.0)
+PYTHON_TOOLS=(openapi-python-client==0.29.1 ruff==0.17.8 mypy==2.5.0 'moto[s3]==5.2.1' flask==3.1.3 flask-cors==6.0.2)
 PLAYWRIGHT=playwright-core@1.56.1
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Where cargo puts what it builds.

@@ -82,6 +82,34 @@ pub enum Error {
     /// The definition of a guest is larger than the format allows.
     #[error("the guest's definition is larger than 8 MiB")]
     GuestTooLarge,
+    /// The place is a directory, or its bucket has no Object Lock.
+    #[error("this location has no Object Lock{}", .0.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]
+    #[doc(hidden)]
+    NoObjectLock(Option<StoreError>),
+    /// Locks cannot be renewed without a period.
+    #[error("the repository has no lock period")]
+    #[doc(hidden)]
+    NoLockPolicy,
+    /// The policy is damaged, or belongs to an earlier repository at this place.
+    #[error("no version of {} is readable, so the lock period is unknown", crate::format::lock::POLICY)]
+    #[doc(hidden)]
+    LockPolicyUnreadable,
+    /// No lock is set then, because it could not be shortened.
+    #[error("the clocks of this host and the server differ by more than 15 minutes")]
+    #[doc(hidden)]
+    ClocksDiffer,
+    /// The server has accepted the lock of this object, but does not report it.
+    #[error("the server does not report the lock that was set on {0}")]
+    #[doc(hidden)]
+    LockUnconfirmed(String),
+    /// An object that is to be locked is missing.
+    #[error("an object that it needs is missing")]
+    #[doc(hidden)]
+    NeedsMissing,
+    /// The backup exists, and can be restored.
+    #[error("backup {0} is complete, but not locked: {1}")]
+    #[doc(hidden)]
+    NotLocked(BackupId, Box<Error>),
     /// A read is too long, or ends behind the volume.
     #[error("cannot read {} blocks at {} of the backup: the range is too long or beyond its end", .0.count, .0.start)]
     #[doc(hidden)]
@@ -97,7 +125,10 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Self::Store(error) => error.kind,
-            Self::Damaged { .. } | Self::BaseDamaged { .. } => ErrorKind::Corrupt,
+            Self::Damaged { .. } | Self::BaseDamaged { .. } | Self::LockPolicyUnreadable | Self::NeedsMissing => {
+                ErrorKind::Corrupt
+            }
+            Self::NotLocked(_, cause) => cause.kind(),
             Self::NoRepository | Self::HeadMissing | Self::Unknown(_) | Self::BaseGone(_) => ErrorKind::NotFound,
             Self::PruneRuns | Self::GivenUp(_) | Self::ListingIncomplete(_) | Self::KeptMissing(_) => {
                 ErrorKind::Unavailable
@@ -109,6 +140,10 @@ impl Error {
             | Self::KeyUnused
             | Self::BaseOther(_)
             | Self::GuestTooLarge
+            | Self::NoObjectLock(_)
+            | Self::NoLockPolicy
+            | Self::ClocksDiffer
+            | Self::LockUnconfirmed(_)
             | Self::ReadRange(_)
             | Self::SourceRange(_)
             | Self::SourceShape => ErrorKind::Invalid,

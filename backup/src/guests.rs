@@ -23,7 +23,8 @@ impl Repository {
     /// The record is too large, or the store fails.
     pub async fn add_guest(&self, backup: &GuestBackup) -> Result<(), Error> {
         let object = guest::encode(&self.key, backup, self.salt()).ok_or(Error::GuestTooLarge)?;
-        Ok(self.objects.put(name::guest(backup.id), object).await?)
+        self.objects.put(name::guest(backup.id), object).await?;
+        self.lock_guest(backup.id).await
     }
 
     /// All guest records. Call this before [`Repository::list`]: a disk that the list then lacks was deleted.

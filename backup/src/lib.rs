@@ -3,7 +3,7 @@
 //!
 //! [`Place`] says where, [`Repository`] does everything: [`Repository::back_up`] from a [`Source`],
 //! [`Repository::restore`] to a [`Target`], [`Repository::verify`], [`Repository::prune`]. Reading order: `volume`,
-//! `repository`, `listing`, `create`, `view`, `restore`, `reader`, `verify`, `marks`, `owners`, `prune`, `guests`; below them, without I/O, `needed`, `order`, `plan`, `index` and `format`.
+//! `repository`, `listing`, `create`, `view`, `restore`, `reader`, `verify`, `marks`, `owners`, `prune`, `guests`, `locks`; below them, without I/O, `needed`, `order`, `plan`, `index` and `format`.
 #![forbid(unsafe_code)]
 
 mod create;
@@ -13,6 +13,7 @@ mod guests;
 mod index;
 mod inventory;
 mod listing;
+mod locks;
 mod marks;
 mod needed;
 mod order;
@@ -45,3 +46,9 @@ pub use restore::Restored;
 pub use verify::{DamagedBackup, DamagedObject, Depth, Report};
 pub use volume::{OnProgress, Progress, Source, Target};
 pub use xsan_objects::{Background, Listed, Objects, Place, PlaceError, Remote, S3Settings, StoreError};
+#[doc(hidden)]
+pub use {
+    format::lock::LockPolicy,
+    locks::{LockSettings, Locks, Reduction, as_of, deleted_at, lockable},
+    xsan_objects::{Lock, LockMode},
+};

@@ -1,5 +1,6 @@
 //! Which objects roots and drafts need. No I/O.
 
+use crate::format::lock::RECEIPTS;
 use crate::format::name::{self, BackupId};
 use crate::format::record::{Record, Run};
 use crate::index::needs::PackSet;
@@ -40,7 +41,7 @@ impl Needed {
     }
 
     pub fn has(&self, name: &str) -> bool {
-        if let Some(id) = name::parse_completed(name) {
+        if let Some(id) = name::parse_completed(name).or_else(|| name::parse_id(name, RECEIPTS)) {
             return self.backups.contains(&id);
         }
         if let Some((sender, pack, _)) = name::parse_pack(name) {

@@ -176,7 +176,8 @@ impl Repository {
         let now = self.only_prune(mark).await?;
         // In this order: what is listed first is younger than its draft, and a draft goes after its root is there.
         let mut listed = self.data().await?;
-        let damage_marks = self.objects.list(name::DAMAGED.into()).await?;
+        let mut marks = self.objects.list(name::DAMAGED.into()).await?;
+        marks.extend(self.receipts().await?);
         let Unrecorded { missing, deleted } = self.unrecorded(&listed).await?;
         if let Some(&id) = missing.iter().find(|id| !backups.contains(id)) {
             let damaged = Error::Damaged { name: name::root(id), fault: Fault::Missing };
@@ -190,7 +191,7 @@ impl Repository {
         let records = self.all_records(&listed, kept).await?;
         self.update_marks(&listed, &records).await?;
         let Records { needed, unfinished, complete, tombstones, .. } = records;
-        listed.extend(damage_marks);
+        listed.extend(marks);
         listed.retain(|object| !needed.has(&object.name));
         let unfinished = unfinished.iter().filter(|draft| !is_overtaken(draft, &complete)).count();
         Ok(Decided { unneeded: listed, tombstones, pruned: Pruned { given_up, unfinished, ..Pruned::default() } })

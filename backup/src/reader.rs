@@ -1,6 +1,6 @@
 //! Random access to a backup (docs/design/object-storage.md#reading-at-random).
 
-mod cache;
+pub(crate) mod cache;
 mod extents;
 mod pieces;
 

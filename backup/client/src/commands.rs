@@ -18,6 +18,11 @@ impl Commands {
         Self { place: place.to_string(), key_file: key_file.map(|path| path.display().to_string()) }
     }
 
+    /// The same commands for another place.
+    pub(crate) fn at(&self, place: &impl ToString) -> Self {
+        Self { place: place.to_string(), key_file: self.key_file.clone() }
+    }
+
     fn with_key(&self, command: CommandLine) -> CommandLine {
         command.options("key-file", &self.key_file)
     }
@@ -38,6 +43,13 @@ impl Commands {
     #[must_use]
     pub fn prune(&self) -> String {
         self.with_key(command!("backup prune {}", self.place)).to_string()
+    }
+
+    /// Shows the locks. Options may be appended.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn lock(&self) -> String {
+        self.with_key(command!("backup lock {}", self.place)).to_string()
     }
 
     /// Backs up a volume.

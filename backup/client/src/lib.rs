@@ -9,6 +9,7 @@ mod create;
 mod definition;
 pub mod freeze;
 mod guest;
+mod locks;
 mod maps;
 mod observer;
 mod os;
@@ -25,6 +26,8 @@ pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
 pub use guest::{Freeze, Guest, GuestOptions, GuestVolume, back_up_guest, snapshot_guest};
+#[doc(hidden)]
+pub use locks::{lock_mode, lock_policy};
 pub use observer::Observer;
 pub use prune::{Filter, Prune, PruneOptions, Retain};
 pub use restore::Restore;

@@ -1,8 +1,10 @@
 //! Opens a repository, and adds advice to its errors.
 
 use crate::{Commands, Error, error};
+use chrono::{DateTime, SecondsFormat};
 use std::path::Path;
 use std::sync::Arc;
+use xsan_api::text::time_of;
 use xsan_backup::Error as RepositoryError;
 use xsan_backup::{List, Objects, Place, Repository, UserKey};
 use xsan_env::{Env, input, quote};
@@ -11,14 +13,43 @@ use xsan_types::ErrorKind;
 /// Any file can serve as a key, so this is larger than the limit for other small files.
 const KEY_FILE_BYTES_MAX: u64 = 64 << 20;
 const CREATE_KEY: &str = "create a key: head -c 32 /dev/urandom | base64 >";
+const LOCK_PERMISSIONS: &str = "give the credentials s3:ListBucketVersions, s3:GetObjectVersion, s3:GetObjectRetention and \
+                                s3:PutObjectRetention, and run the command again";
+/// Follows the prefix of a bucket, and precedes a time.
+const AS_OF: &str = "?as-of=";
 
 /// Parses a location. A directory becomes absolute, so that it has the same name wherever the command runs.
 pub fn parse_place(text: &str) -> Result<Place, String> {
+    if let Some((location, time)) = text.split_once(AS_OF) {
+        let Place::S3 { bucket, prefix } = parse_place(location)? else {
+            return Err("only a bucket with versioning can be read as of an earlier time".into());
+        };
+        let time = parse_time(time).ok_or("as-of needs a time with a zone, such as 2026-01-31T23:59:00Z")?;
+        return Ok(with_time(bucket, &prefix, time));
+    }
     let place = text.parse::<Place>().map_err(|error| error.to_string())?;
     let Place::Directory(path) = place else { return Ok(place) };
     let path = std::path::absolute(path).map_err(|error| error.to_string())?;
     // This removes a trailing slash.
     Ok(Place::Directory(path.components().collect()))
+}
+
+/// Milliseconds since 1970.
+fn parse_time(text: &str) -> Option<u64> {
+    DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok()
+}
+
+/// The time stays a part of the prefix until [`Location::connect`], so that messages and named repositories keep it.
+fn with_time(bucket: String, prefix: &str, millis: u64) -> Place {
+    let time = i64::try_from(millis).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
+    Place::S3 { bucket, prefix: format!("{prefix}{AS_OF}{}", time.to_rfc3339_opts(SecondsFormat::Secs, true)) }
+}
+
+/// A place without its time, and that time, if it has one.
+fn split_time(place: &Place) -> Option<(Place, u64)> {
+    let Place::S3 { bucket, prefix } = place else { return None };
+    let (prefix, time) = prefix.split_once(AS_OF)?;
+    Some((Place::S3 { bucket: bucket.clone(), prefix: prefix.to_owned() }, parse_time(time)?))
 }
 
 /// Reads a key file. This call blocks.
@@ -57,7 +88,12 @@ impl Location {
     /// Prepares access to a place. Credentials come from the environment.
     pub async fn connect(env: Env, place: Place, key: Option<UserKey>) -> Result<Self, Error> {
         let commands = Commands::new(&place, None);
-        let objects = place.open(&env).await.map_err(|cause| describe(&place, &commands, &cause.into()))?;
+        let (plain, time) = split_time(&place).unzip();
+        let opened = plain.as_ref().unwrap_or(&place).open(&env).await;
+        let mut objects = opened.map_err(|cause| describe(&place, &commands, &cause.into()))?;
+        if let Some((versions, time)) = objects.versions().zip(time) {
+            objects = xsan_backup::as_of(versions, time);
+        }
         Ok(Self::with_objects(env, place, objects, key))
     }
 
@@ -86,7 +122,28 @@ impl Location {
 
     /// Opens the repository, which must exist.
     pub async fn open(&self) -> Result<Store, Error> {
-        self.find().await?.ok_or_else(|| describe(&self.place, &self.commands, &RepositoryError::NoRepository))
+        let opened = Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await;
+        if let (Err(RepositoryError::NoRepository | RepositoryError::HeadMissing), Place::S3 { bucket, prefix }) =
+            (&opened, &self.place)
+            && let Ok(Some(at)) = xsan_backup::deleted_at(&*self.objects).await
+        {
+            let text = format!(
+                "{}: the repository was deleted at {}, but the bucket has older versions",
+                self.place,
+                time_of(at)
+            );
+            let list = self.commands.at(&with_time(bucket.clone(), prefix, at.saturating_sub(1000))).list();
+            let next = format!("read it as of a time before the deletion began, for example with `{list}`");
+            return Err(error(ErrorKind::NotFound, text, &next));
+        }
+        self.store(opened)
+    }
+
+    /// Fails unless the place is a bucket with Object Lock.
+    #[doc(hidden)]
+    pub async fn check_can_lock(&self) -> Result<(), Error> {
+        let versions = xsan_backup::lockable(&*self.objects).await;
+        versions.map(drop).map_err(|cause| describe(&self.place, &self.commands, &cause))
     }
 
     /// Opens the repository if it exists.
@@ -145,6 +202,22 @@ fn next_step(place: &Place, commands: &Commands, cause: &RepositoryError) -> Str
     use RepositoryError as E;
     match cause {
         E::Place(cause) => cause.advice().unwrap_or_default(),
+        E::NoRepository | E::HeadMissing if split_time(place).is_some() => {
+            "check the location, and choose a time after a backup ended and before the deletion began".into()
+        }
+        E::Store(_) | E::NoObjectLock(_) if split_time(place).is_some() && cause.kind() == ErrorKind::Invalid => {
+            "as-of only reads, and needs a bucket with versioning and the permissions s3:ListBucketVersions and s3:GetObjectVersion".into()
+        }
+        E::NotLocked(_, cause) => match &**cause {
+            E::Store(cause) if cause.kind == ErrorKind::Invalid => LOCK_PERMISSIONS.into(),
+            cause => next_step(place, commands, cause),
+        },
+        E::NoObjectLock(_) => {
+            "use an S3 bucket with Object Lock enabled, and credentials with s3:GetBucketObjectLockConfiguration".into()
+        }
+        E::LockUnconfirmed(_) => LOCK_PERMISSIONS.into(),
+        E::NoLockPolicy | E::LockPolicyUnreadable => format!("set it with `{} --period DURATION`", commands.lock()),
+        E::ClocksDiffer => "correct the clock that is wrong, and run the command again".into(),
         E::NoRepository => {
             format!("check the location and that it is mounted; `{}` creates a repository", commands.create("VOLUME"))
         }
@@ -164,7 +237,7 @@ fn next_step(place: &Place, commands: &Commands, cause: &RepositoryError) -> Str
                 .into()
         }
         E::Unknown(_) => format!("list the backups with `{}`", commands.list()),
-        E::Damaged { .. } => format!("`{}` shows which backups are affected", commands.verify()),
+        E::Damaged { .. } | E::NeedsMissing => format!("`{}` shows which backups are affected", commands.verify()),
         E::Source(_) | E::Target(_) => "check the cluster with `xsan health`".into(),
         E::GivenUp(_) | E::KeptMissing(_) => "run the command again".into(),
         _ if cause.is_archived() => {

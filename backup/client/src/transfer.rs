@@ -46,6 +46,7 @@ impl<'a> Transfer<'a> {
         observer: &'a Observer,
     ) -> Result<Self, Error> {
         let (cluster, list) = (cluster_id(&status)?, store.list().await?);
+        store.lock_warnings().await.iter().for_each(|warning| observer.notice(&format!("warning: {warning}")));
         Ok(Self { client, store, observer, cluster, status, list })
     }
 
@@ -70,6 +71,9 @@ impl<'a> Transfer<'a> {
 
     pub async fn back_up(&mut self, snapshot: &SnapshotInfo, whole: bool) -> Result<Backup, Error> {
         if !whole && let Some(backup) = self.existing(snapshot).await? {
+            // An earlier run may have failed to lock it.
+            let locked = self.store.repository.lock_backup(backup.id, &self.observer.progress()).await;
+            locked.map_err(|cause| self.store.error(&cause))?;
             let SnapshotInfo { volume, name, .. } = snapshot;
             self.observer.notice(&format!("snapshot {volume}@{name} already has a backup; nothing was sent"));
             return Ok(backup);

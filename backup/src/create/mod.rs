@@ -46,6 +46,11 @@ impl Repository {
         new: NewBackup,
         on_progress: OnProgress,
     ) -> Result<Backup, Error> {
+        let backup = self.store(source, new, Arc::clone(&on_progress)).await?;
+        self.lock_backup(backup.id, &on_progress).await.map(|()| backup)
+    }
+
+    async fn store(&self, source: Arc<dyn Source>, new: NewBackup, on_progress: OnProgress) -> Result<Backup, Error> {
         let blocks = source.bytes() / BLOCK_BYTES;
         let is_whole = source.bytes().is_multiple_of(BLOCK_BYTES) && blocks <= LBA_END;
         let longest = new.name.len().max(new.snapshot.len()).max(self.label.as_ref().map_or(0, String::len));

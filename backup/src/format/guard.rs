@@ -32,6 +32,8 @@ pub enum Kind {
     Draft,
     /// Record of a guest's backup.
     Guest,
+    /// The lock policy, or the receipt of a locked backup.
+    Lock,
 }
 
 impl Kind {
@@ -42,6 +44,7 @@ impl Kind {
             Self::Root => *b"XBRT",
             Self::Draft => *b"XBDR",
             Self::Guest => *b"XBGU",
+            Self::Lock => *b"XBLK",
         }
     }
 }

@@ -5,6 +5,7 @@ pub mod guard;
 pub mod guest;
 pub mod head;
 pub mod key_text;
+pub mod lock;
 pub mod name;
 pub mod pack;
 pub mod part;

@@ -125,6 +125,12 @@ pub fn pack_stem(id: BackupId, number: u32) -> String {
     format!("{PACKS}{id}/{number:08x}")
 }
 
+/// What the names of 256 packs or parts begin with, from the name of one of them without a size.
+pub fn shelf(mut stem: String) -> String {
+    stem.truncate(stem.len() - 2);
+    stem
+}
+
 /// Name of a pack.
 pub fn pack(id: BackupId, number: u32, bytes: u64) -> String {
     format!("{}-{bytes:x}", pack_stem(id, number))

@@ -15,10 +15,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 use xsan_types::BLOCK_BYTES;
 
-/// Packs whose sizes are cached together.
-const SHELF_PACKS: u32 = 500;
-/// One page of a listing.
-const LISTED_AT_ONCE: usize = 1000;
+/// Packs whose sizes are listed and cached together: those of one [`name::shelf`].
+const SHELF_PACKS: u32 = 256;
 
 /// Blocks of a read that lie one behind the other in one piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,7 +70,7 @@ impl Pieces {
         Self {
             repository: repository.clone(),
             senders,
-            shelves: cache::new(4, 1024, |shelf| shelf.len() * 24),
+            shelves: cache::new(4, 512, |shelf| shelf.len() * 24),
             tables: cache::new(4, 1024, |table| 1024 + table.pieces() * 16),
             pieces: cache::new(44, 352, Vec::capacity),
         }
@@ -179,9 +177,9 @@ impl Pieces {
     /// Lists one shelf, and caches the others that the answer contains.
     async fn list(&self, (sender, shelf): (u32, u32)) -> Result<Arc<Shelf>, Error> {
         let id = self.senders.id(sender);
-        let after = name::pack_stem(id, shelf * SHELF_PACKS);
+        let start = name::shelf(name::pack_stem(id, shelf * SHELF_PACKS));
         let mut shelves = BTreeMap::<u32, Shelf>::new();
-        for object in self.repository.objects.list_after(name::packs(id), after, LISTED_AT_ONCE).await? {
+        for object in self.repository.objects.list_starting_with(name::packs(id), start).await? {
             // A completion mark has the name of an empty pack.
             if let Some((_, number, bytes @ 1..)) = name::parse_pack(&object.name) {
                 shelves.entry(number / SHELF_PACKS).or_default().insert(number, bytes);

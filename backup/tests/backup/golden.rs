@@ -47,7 +47,7 @@ impl Runtime for Repeated {
     }
 }
 
-fn repeated() -> Env {
+pub fn repeated() -> Env {
     let machine = OsRuntime::new(tokio::runtime::Handle::current()).unwrap();
     Env::new(Arc::new(Repeated { machine, drawn: AtomicU64::new(1) }))
 }
@@ -80,10 +80,10 @@ async fn write(user: Option<UserKey>) -> Arc<dyn Objects> {
     objects
 }
 
-/// All objects in one file: length and bytes of each name and content.
-async fn to_file(objects: &Arc<dyn Objects>) -> Vec<u8> {
+/// All objects of backups, and `more`, in one file: length and bytes of each name and content.
+pub async fn to_file(objects: &Arc<dyn Objects>, more: &[String]) -> Vec<u8> {
     let mut file = Vec::new();
-    for name in std::iter::once("xsan-backups".to_owned()).chain(names(objects).await) {
+    for name in std::iter::once("xsan-backups".to_owned()).chain(names(objects).await).chain(more.to_vec()) {
         let content = objects.get(name.clone(), None, u64::MAX).await.unwrap().unwrap();
         for bytes in [name.as_bytes(), &content] {
             file.extend((bytes.len() as u32).to_le_bytes());
@@ -93,8 +93,7 @@ async fn to_file(objects: &Arc<dyn Objects>) -> Vec<u8> {
     file
 }
 
-async fn from_file(mut file: &[u8]) -> Arc<dyn Objects> {
-    let objects = memory();
+pub async fn from_file(objects: Arc<dyn Objects>, mut file: &[u8]) -> Arc<dyn Objects> {
     let mut next = || {
         let (length, rest) = file.split_first_chunk()?;
         let (bytes, rest) = rest.split_at(u32::from_le_bytes(*length) as usize);
@@ -108,7 +107,7 @@ async fn from_file(mut file: &[u8]) -> Arc<dyn Objects> {
 }
 
 /// The content of a golden file. `now` is what this release writes.
-fn stored(file: &str, now: &[u8]) -> Vec<u8> {
+pub fn stored(file: &str, now: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
     if std::env::var_os("XSAN_GOLDEN").is_some_and(|wish| wish == "write") {
         std::fs::write(&path, now).unwrap();
@@ -117,9 +116,9 @@ fn stored(file: &str, now: &[u8]) -> Vec<u8> {
 }
 
 async fn golden(file: &str, user: Option<UserKey>) {
-    let now = to_file(&write(user.clone()).await).await;
+    let now = to_file(&write(user.clone()).await, &[]).await;
     let bytes = stored(file, &now);
-    let objects = from_file(&bytes).await;
+    let objects = from_file(memory(), &bytes).await;
     let repository = Repository::open(repeated(), objects.clone(), user).await.unwrap();
     let backups = repository.list().await.unwrap().backups;
     assert_eq!(backups.len(), 2);
@@ -162,12 +161,12 @@ async fn a_guest_record_and_a_label_of_version_1_are_read_and_still_written_alik
         skipped: vec!["vdb".into()],
     };
     repository.add_guest(&guest).await.unwrap();
-    let now = to_file(&objects).await;
+    let now = to_file(&objects, &[]).await;
     let bytes = stored("guest-v1.bin", &now);
     assert!(bytes == now, "the layout of version 1 has changed: make it version 2");
     assert!(!bytes.windows(8).any(|window| window == b"<domain>"), "the definition is encrypted");
 
-    let objects = from_file(&bytes).await;
+    let objects = from_file(memory(), &bytes).await;
     let repository = Repository::open(repeated(), objects.clone(), user).await.unwrap();
     repository.prune(&[], Duration::ZERO).await.unwrap();
     assert_eq!(repository.list().await.unwrap().backups[0].label.as_deref(), Some("nightly"));

@@ -10,6 +10,7 @@ mod damage;
 mod faults;
 mod golden;
 mod keys;
+mod locks;
 mod marks;
 mod misleading;
 mod races;

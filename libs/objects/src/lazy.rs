@@ -56,13 +56,8 @@ impl Objects for Lazy {
         Box::pin(async move { self.opened().await?.list(prefix).await })
     }
 
-    fn list_after(
-        &self,
-        prefix: String,
-        after: String,
-        count: usize,
-    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
-        Box::pin(async move { self.opened().await?.list_after(prefix, after, count).await })
+    fn list_starting_with(&self, prefix: String, start: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+        Box::pin(async move { self.opened().await?.list_starting_with(prefix, start).await })
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {

@@ -10,13 +10,17 @@ mod place;
 mod progress;
 mod remote;
 mod s3;
+mod versions;
 
 pub use compat::{Connector, S3Settings};
 pub use os::Background;
 pub use place::{Place, PlaceError};
 pub use remote::Remote;
+#[doc(hidden)]
+pub use versions::{Inspected, Lock, LockMode, Version, Versions};
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_env::runtime::BoxFuture;
 use xsan_types::ErrorKind;
@@ -103,14 +107,9 @@ pub trait Objects: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>>;
     /// All objects below a prefix, which ends with a slash.
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>>;
-    /// The objects below a prefix whose names sort after `after`: at least the first `count`, and possibly others.
+    /// The objects below a prefix whose names extend `start`, which includes the prefix, and possibly others.
     #[doc(hidden)]
-    fn list_after(
-        &self,
-        prefix: String,
-        _after: String,
-        _count: usize,
-    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+    fn list_starting_with(&self, prefix: String, _start: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
         self.list(prefix)
     }
     /// Deletes objects; fine when there are none.
@@ -130,6 +129,11 @@ pub trait Objects: Send + Sync + 'static {
     /// Denies other local users access to the existing objects below a prefix. New objects are always private.
     fn make_private(&self, _prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async { Ok(()) })
+    }
+    /// The versions and locks of the objects, if the store is a bucket. Its server may still lack them.
+    #[doc(hidden)]
+    fn versions(&self) -> Option<Arc<dyn Versions>> {
+        None
     }
     /// Whether a delete has shown that the store keeps deleted objects, as buckets with versioning or Object Lock do.
     /// Deleting then frees no space.

@@ -5,7 +5,7 @@ use crate::{Listed, Objects, StoreError};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{Error, GetOptions, GetRange, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+use object_store::{Error, GetOptions, GetRange, ObjectMeta, ObjectStore, PutMode, PutPayload};
 use std::collections::BTreeMap;
 use std::future::{Future, ready};
 use std::io;
@@ -101,7 +101,7 @@ impl Remote {
         Ok(found.into_iter().map(|(name, (bytes, written_at))| Listed { name, bytes, written_at }).collect())
     }
 
-    async fn attempt<T, F: Future<Output = Result<T, Error>>>(
+    pub(crate) async fn attempt<T, F: Future<Output = Result<T, Error>>>(
         &self,
         action: &'static str,
         name: &str,
@@ -131,15 +131,36 @@ impl Remote {
         unreachable!("the last try returns")
     }
 
-    async fn read(&self, name: &str, range: Option<Range<u64>>, bytes_max: u64) -> Result<Vec<u8>, Error> {
+    /// As [`Objects::get`], for the version with this ID or else the current one.
+    pub(crate) async fn get_version(
+        &self,
+        name: &str,
+        id: Option<&str>,
+        range: Option<Range<u64>>,
+        bytes_max: u64,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        match self.attempt("read", name, || self.read(name, id, range.clone(), bytes_max)).await {
+            Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    async fn read(
+        &self,
+        name: &str,
+        id: Option<&str>,
+        range: Option<Range<u64>>,
+        bytes_max: u64,
+    ) -> Result<Vec<u8>, Error> {
         let path = Path::from(name);
-        let options = GetOptions { range: range.clone().map(GetRange::Bounded), ..GetOptions::default() };
+        let whole = GetOptions { version: id.map(str::to_owned), ..GetOptions::default() };
+        let options = GetOptions { range: range.clone().map(GetRange::Bounded), ..whole.clone() };
         let result = match self.store.get_opts(&path, options).await {
             Ok(result) => result,
             Err(error) if may_be_of_range(&error) && range.is_some() => {
                 // Asking again does not help then: the object is cut short.
                 let is_behind = |bytes| range.is_some_and(|range| range.start >= bytes);
-                let size = self.store.head(&path).await.map(|meta| meta.size);
+                let size = self.store.get_opts(&path, GetOptions { head: true, ..whole }).await.map(|it| it.meta.size);
                 return if size.is_ok_and(is_behind) { Ok(Vec::new()) } else { Err(error) };
             }
             Err(error) => return Err(error),
@@ -189,12 +210,7 @@ impl Objects for Remote {
         range: Option<Range<u64>>,
         bytes_max: u64,
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
-        Box::pin(async move {
-            match self.attempt("read", &name, || self.read(&name, range.clone(), bytes_max)).await {
-                Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
-                result => result.map(Some),
-            }
-        })
+        Box::pin(async move { self.get_version(&name, None, range, bytes_max).await })
     }
 
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
@@ -204,22 +220,18 @@ impl Objects for Remote {
         })
     }
 
-    fn list_after(
-        &self,
-        prefix: String,
-        after: String,
-        count: usize,
-    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+    fn list_starting_with(&self, prefix: String, start: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
         // Only S3 lists in order.
         if self.s3.is_none() {
             return self.list(prefix);
         }
         Box::pin(async move {
-            let (path, after) = (Path::from(prefix.as_str()), Path::from(after.as_str()));
+            let (path, after) = (Path::from(prefix.as_str()), Path::from(start.as_str()));
             let request = || {
                 // Some servers ignore the offset.
-                let objects = self.store.list_with_offset(Some(&path), &after);
-                self.collect(objects.try_filter(|meta| ready(meta.location > after)).take(count).boxed())
+                let objects =
+                    self.store.list_with_offset(Some(&path), &after).try_filter(|it| ready(it.location > after));
+                self.collect(objects.try_take_while(|it| ready(Ok(it.location.as_ref().starts_with(&start)))).boxed())
             };
             self.attempt("list", &prefix, request).await
         })

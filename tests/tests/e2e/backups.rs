@@ -14,7 +14,7 @@ const NO_SPACE: i32 = 6;
 const CORRUPT: i32 = 9;
 
 /// A directory for backups beside the cluster, which goes with it.
-fn place(cluster: &Cluster) -> String {
+pub fn place(cluster: &Cluster) -> String {
     let folder = cluster.dir().with_extension("backups");
     std::fs::create_dir_all(&folder).expect("a folder");
     folder.display().to_string()
@@ -26,7 +26,7 @@ pub fn noise(bytes: usize) -> Vec<u8> {
 }
 
 /// All packs that are there as a whole; others have a `#` in their names. Completion marks are omitted.
-fn packs(place: &str) -> Vec<PathBuf> {
+pub fn packs(place: &str) -> Vec<PathBuf> {
     let below = |folder: PathBuf| std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let packs = below(PathBuf::from(place).join("packs")).flat_map(below);
     packs.filter(|pack| !pack.to_string_lossy().contains('#') && !pack.ends_with("ffffffff-0")).collect()

@@ -33,6 +33,11 @@ async fn keep_promises(objects: &dyn Objects) {
     let writes = stream::iter(names.clone()).map(|name| objects.put(name, vec![1]));
     writes.buffer_unordered(16).for_each(async |written| written.unwrap()).await;
     assert_eq!(objects.list("many/".into()).await.unwrap().len(), MANY);
+    let some = objects.list_starting_with("many/".into(), "many/10".into()).await.unwrap();
+    assert_eq!(
+        some.iter().filter(|object| object.name.starts_with("many/10") && object.name != "many/10").count(),
+        110
+    );
     objects.delete([names, vec!["never/there".into()]].concat()).await.unwrap();
     assert_eq!(objects.list("many/".into()).await.unwrap(), []);
     assert_eq!(objects.list("a/".into()).await.unwrap().len(), 2);

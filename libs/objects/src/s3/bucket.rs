@@ -1,6 +1,6 @@
 //! A bucket whose requests run on other threads: signatures, checksums and TLS process every byte of an object.
 
-use crate::{Background, Listed, Objects, Remote, StoreError};
+use crate::{Background, Listed, Objects, Remote, StoreError, Versions};
 use std::ops::Range;
 use std::sync::Arc;
 use xsan_env::Env;
@@ -10,6 +10,7 @@ pub(crate) struct Bucket {
     /// Where the requests run.
     pub env: Env,
     pub remote: Arc<Remote>,
+    pub versions: Arc<dyn Versions>,
 }
 
 impl Objects for Bucket {
@@ -38,19 +39,18 @@ impl Objects for Bucket {
         Box::pin(Background::run(&self.env, async move { remote.list(prefix).await }))
     }
 
-    fn list_after(
-        &self,
-        prefix: String,
-        after: String,
-        count: usize,
-    ) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
+    fn list_starting_with(&self, prefix: String, start: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
         let remote = Arc::clone(&self.remote);
-        Box::pin(Background::run(&self.env, async move { remote.list_after(prefix, after, count).await }))
+        Box::pin(Background::run(&self.env, async move { remote.list_starting_with(prefix, start).await }))
     }
 
     fn delete(&self, names: Vec<String>) -> BoxFuture<'_, Result<(), StoreError>> {
         let remote = Arc::clone(&self.remote);
         Box::pin(Background::run(&self.env, async move { remote.delete(names).await }))
+    }
+
+    fn versions(&self) -> Option<Arc<dyn Versions>> {
+        Some(Arc::clone(&self.versions))
     }
 
     fn keeps_deleted(&self) -> bool {

@@ -15,6 +15,8 @@ pub(crate) enum BadListing {
     Repeated,
     #[error("the listing does not end")]
     Endless,
+    #[error("the server does not support this request")]
+    Unsupported,
 }
 
 impl BadListing {

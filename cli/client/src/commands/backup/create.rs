@@ -9,6 +9,7 @@ use crate::commands::{Failure, Output, output};
 use clap::Args;
 use serde::Serialize;
 use xsan_api::client::Client;
+use xsan_backup::Locks;
 use xsan_backup_client::{Backup, CreateOptions, Place, short_id};
 use xsan_types::format_bytes;
 
@@ -56,7 +57,7 @@ pub(super) async fn create(client: &Client, args: CreateArgs, output: Output) ->
         Ok(xsan_backup_client::create(client, &location, &options, &observer).await?)
     };
     let backups = unless_interrupted(progress.during(creating)).await?;
-    let mut infos = backups.iter().map(BackupInfo::of);
+    let mut infos = backups.iter().map(|backup| BackupInfo::of(backup, &Locks::new()));
     let created = Created { first: infos.next().unwrap_or_default(), with: infos.collect() };
     output::show(output, &created, || print(&backups, &to.place));
     Ok(())

@@ -6,8 +6,9 @@ use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use xsan_api::text::time_of;
-use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List};
-use xsan_backup_client::{Catalog, Commands, series, short_id};
+use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List, Lock, LockMode, Locks};
+use xsan_backup_client::{Catalog, Commands, lock_mode, series, short_id};
+use xsan_env::OsRuntime;
 use xsan_types::format_bytes;
 
 #[derive(Debug, Args)]
@@ -38,10 +39,37 @@ pub(super) struct BackupInfo {
     volume_encrypted: Option<bool>,
     /// Why it cannot be restored as it was.
     damage: Option<String>,
+    #[serde(flatten)]
+    lock: LockInfo,
+}
+
+/// The weakest lock of all that a backup needs, as last checked. It may have expired.
+#[derive(Default, Serialize)]
+struct LockInfo {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locked_until_millis: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lock_mode: Option<&'static str>,
+}
+
+impl LockInfo {
+    fn of(lock: Option<&Lock>) -> Self {
+        Self { locked_until_millis: lock.map(|it| it.until), lock_mode: lock.map(|it| lock_mode(it.mode)) }
+    }
+}
+
+/// The text form of the same.
+fn locked_until(lock: Option<&Lock>) -> String {
+    match lock {
+        None => "not locked".to_owned(),
+        Some(lock) if lock.until <= OsRuntime::current().wall_millis() => format!("{} (expired)", time_of(lock.until)),
+        Some(lock) if lock.mode == LockMode::Governance => format!("{} (governance)", time_of(lock.until)),
+        Some(lock) => time_of(lock.until),
+    }
 }
 
 impl BackupInfo {
-    pub fn of(backup: &Backup) -> Self {
+    pub fn of(backup: &Backup, locks: &Locks) -> Self {
         Self {
             id: backup.id.to_string(),
             volume: Some(backup.name.clone()),
@@ -53,6 +81,7 @@ impl BackupInfo {
             sent_bytes: Some(backup.sent_bytes),
             volume_encrypted: backup.provenance.was_encrypted,
             damage: None,
+            lock: LockInfo::of(locks.get(&backup.id)),
         }
     }
 }
@@ -69,6 +98,8 @@ pub(super) struct GuestInfo {
     /// The disks that are not in the backup.
     skipped: Vec<String>,
     damage: Option<String>,
+    #[serde(flatten)]
+    lock: LockInfo,
 }
 
 #[derive(Serialize)]
@@ -94,6 +125,7 @@ impl GuestInfo {
             disks: guest.disks.iter().map(disk).collect(),
             skipped: guest.skipped.clone(),
             damage: None,
+            lock: LockInfo::default(),
         }
     }
 }
@@ -109,27 +141,30 @@ pub(super) fn consistency(guest: &GuestBackup) -> &'static str {
 pub(super) async fn list(args: ListArgs, output: Output) -> Result<(), Failure> {
     let (store, mut catalog) = read(&args.place, &args.key).await?;
     catalog.add_missing(&store).await?;
+    store.lock_warnings().await.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+    let locks = store.repository.locks(&catalog.guests.backups).await.map_err(|cause| store.error(&cause))?;
+    let shown = Some(&locks).filter(|locks| !locks.is_empty());
     let has_guests = !catalog.guests.backups.is_empty() || !catalog.guests.damaged.is_empty();
     if args.guests {
-        let text = || if has_guests { print_guests(&catalog) } else { output::put("no backups of guests") };
-        output::show(output, &guest_infos(&catalog), text);
+        let text = || if has_guests { print_guests(&catalog, shown) } else { output::put("no backups of guests") };
+        output::show(output, &guest_infos(&catalog, &locks), text);
         return Ok(());
     }
-    output::show(output, &infos(&catalog.list), || {
-        print(&catalog.list, &store.commands);
+    output::show(output, &infos(&catalog.list, &locks), || {
+        print(&catalog.list, shown, &store.commands);
         if has_guests {
             output::put("");
-            print_guests(&catalog);
+            print_guests(&catalog, shown);
         }
     });
     Ok(())
 }
 
-fn print(list: &List, commands: &Commands) {
+fn print(list: &List, locks: Option<&Locks>, commands: &Commands) {
     if list.backups.is_empty() && list.damaged.is_empty() {
         return output::put("no backups");
     }
-    table(list, &list.backups);
+    table(list, locks, &list.backups);
     if !list.marked.is_empty() {
         output::put(&format!("`{}` shows what is damaged and what to do", commands.verify()));
     }
@@ -138,14 +173,14 @@ fn print(list: &List, commands: &Commands) {
     }
 }
 
-fn print_guests(catalog: &Catalog) {
-    guest_table(catalog, &catalog.guests.backups);
+fn print_guests(catalog: &Catalog, locks: Option<&Locks>) {
+    guest_table(catalog, locks, &catalog.guests.backups);
     for (id, fault) in &catalog.guests.damaged {
         output::put(&format!("guest backup {id} is unreadable: {fault}"));
     }
 }
 
-fn infos(list: &List) -> Vec<BackupInfo> {
+pub(super) fn infos(list: &List, locks: &Locks) -> Vec<BackupInfo> {
     let damaged = list.damaged.iter().map(|(id, fault)| BackupInfo {
         id: id.to_string(),
         damage: Some(fault.to_string()),
@@ -154,12 +189,12 @@ fn infos(list: &List) -> Vec<BackupInfo> {
     let backup = |backup: &Backup| {
         let is_damaged = list.marked.contains_key(&backup.id);
         let damage = is_damaged.then(|| "`xsan backup verify` found missing data".to_owned());
-        BackupInfo { damage, ..BackupInfo::of(backup) }
+        BackupInfo { damage, ..BackupInfo::of(backup, locks) }
     };
     list.backups.iter().map(backup).chain(damaged).collect()
 }
 
-fn guest_infos(catalog: &Catalog) -> Vec<GuestInfo> {
+fn guest_infos(catalog: &Catalog, locks: &Locks) -> Vec<GuestInfo> {
     let damaged = catalog.guests.damaged.iter().map(|(id, fault)| GuestInfo {
         id: id.to_string(),
         damage: Some(fault.to_string()),
@@ -167,7 +202,7 @@ fn guest_infos(catalog: &Catalog) -> Vec<GuestInfo> {
     });
     let guest = |guest: &GuestBackup| {
         let damage = (!catalog.is_intact(guest)).then(|| "the backup of a disk is missing or damaged".to_owned());
-        GuestInfo { damage, ..GuestInfo::of(guest) }
+        GuestInfo { damage, lock: LockInfo::of(locks.get(&guest.id)), ..GuestInfo::of(guest) }
     };
     catalog.guests.backups.iter().map(guest).chain(damaged).collect()
 }
@@ -175,8 +210,8 @@ fn guest_infos(catalog: &Catalog) -> Vec<GuestInfo> {
 /// A column: its heading, whether it is shown, and its cells.
 type Column = (&'static str, bool, fn(&List, &Backup) -> String);
 
-/// Prints some backups of a list.
-pub(super) fn table<'a>(list: &List, backups: impl IntoIterator<Item = &'a Backup>) {
+/// Prints some backups of a list. `locks` adds a column.
+pub(super) fn table<'a>(list: &List, locks: Option<&Locks>, backups: impl IntoIterator<Item = &'a Backup>) {
     let columns: [Column; 9] = [
         ("backup", true, |_, backup| short_id(backup.id)),
         ("volume", true, |_, backup| backup.name.clone()),
@@ -195,15 +230,22 @@ pub(super) fn table<'a>(list: &List, backups: impl IntoIterator<Item = &'a Backu
         }),
     ];
     let columns: Vec<Column> = columns.into_iter().filter(|(_, is_shown, _)| *is_shown).collect();
-    let header: Vec<&str> = columns.iter().map(|(heading, ..)| *heading).collect();
+    let header: Vec<&str> = columns.iter().map(|(heading, ..)| *heading).chain(locks.map(|_| "locked until")).collect();
     let is_number = |&column: &usize| ["size", "sent"].contains(&header[column]);
     let numbers: Vec<usize> = (0..header.len()).filter(is_number).collect();
-    let row = |backup| columns.iter().map(|(.., cell)| cell(list, backup)).collect();
+    let row = |backup: &Backup| {
+        let lock = locks.map(|locks| locked_until(locks.get(&backup.id)));
+        columns.iter().map(|(.., cell)| cell(list, backup)).chain(lock).collect()
+    };
     output::table(&header, &numbers, backups.into_iter().map(row).collect());
 }
 
 /// Prints some backups of guests.
-pub(super) fn guest_table<'a>(catalog: &Catalog, guests: impl IntoIterator<Item = &'a GuestBackup>) {
+pub(super) fn guest_table<'a>(
+    catalog: &Catalog,
+    locks: Option<&Locks>,
+    guests: impl IntoIterator<Item = &'a GuestBackup>,
+) {
     let disk = |disk: &GuestDisk| {
         let state = match catalog.disk(disk) {
             None => " (missing)",
@@ -215,9 +257,13 @@ pub(super) fn guest_table<'a>(catalog: &Catalog, guests: impl IntoIterator<Item 
     let row = |guest: &GuestBackup| {
         let skipped = guest.skipped.iter().map(|target| format!("{target}: not included"));
         let disks = guest.disks.iter().map(disk).chain(skipped).collect::<Vec<_>>().join(", ");
-        vec![short_id(guest.id), guest.name.clone(), time_of(guest.made_at), consistency(guest).to_owned(), disks]
+        let cells =
+            [short_id(guest.id), guest.name.clone(), time_of(guest.made_at), consistency(guest).to_owned(), disks];
+        cells.into_iter().chain(locks.map(|locks| locked_until(locks.get(&guest.id)))).collect()
     };
-    output::table(&["backup", "guest", "created", "consistency", "disks"], &[], guests.into_iter().map(row).collect());
+    let header =
+        ["backup", "guest", "created", "consistency", "disks"].into_iter().chain(locks.map(|_| "locked until"));
+    output::table(&Vec::from_iter(header), &[], guests.into_iter().map(row).collect());
 }
 
 /// Whether two backups with the same volume name differ in `property`.

@@ -5,9 +5,11 @@
 mod create;
 mod guest;
 mod list;
+mod lock;
 mod place;
 mod prune;
 mod restore;
+mod serve;
 mod verify;
 
 pub(super) use guest::{GuestCommand, run_guest};
@@ -41,6 +43,18 @@ For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, or use an A
   xsan backup restore vm1 vm1-again --from /mnt/nas/xsan          # the newest backup of vm1
   xsan backup restore 3f9c2a10 vm1-monday --from /mnt/nas/xsan    # the backup with this ID")]
     Restore(restore::RestoreArgs),
+    /// Serve a backup over NBD without restoring it, for example to get one file back. Needs no cluster.
+    #[command(after_help = "Examples:
+  xsan backup serve vm1 --from /mnt/nas/xsan --socket vm1.sock              # the newest backup of vm1, read-only
+  xsan backup serve 3f9c2a10 --from /mnt/nas/xsan --listen 10809 --overlay  # writable, for a test boot")]
+    Serve(serve::ServeArgs),
+    /// Show or set how long the backups in a bucket with Object Lock cannot be deleted.
+    #[command(after_help = "Examples:
+  xsan backup lock s3://bucket/xsan --period 30d    # all later backups, also those of schedules
+  xsan backup lock s3://bucket/xsan                 # until when each backup is safe
+
+To read a repository that someone has deleted or pruned, append a time: 's3://bucket/xsan?as-of=2026-01-31T23:59:00Z'")]
+    Lock(lock::LockArgs),
     /// Print the libvirt definition in the backup of a guest, as it was stored.
     ///
     /// `xsan virt restore` restores the disks too, and adapts the definition to them.
@@ -76,6 +90,8 @@ pub async fn run(
         BackupCommand::Verify(args) => Some((&mut args.place, &mut args.key)),
         BackupCommand::Restore(args) => Some((&mut args.from.place, &mut args.from.key)),
         BackupCommand::Definition(args) => Some((&mut args.place, &mut args.key)),
+        BackupCommand::Serve(args) => Some((&mut args.place, &mut args.key)),
+        BackupCommand::Lock(args) => Some((&mut args.place, &mut args.key)),
         BackupCommand::Prune(args) => Some((&mut args.place, &mut args.key)),
         BackupCommand::Repository(_) | BackupCommand::Schedule(_) => None,
     };
@@ -88,6 +104,8 @@ pub async fn run(
         BackupCommand::Verify(args) => verify::verify(client.ok(), args, output).await,
         BackupCommand::Restore(args) => restore::restore(&client?, args, output).await,
         BackupCommand::Definition(args) => guest::definition(args, output).await,
+        BackupCommand::Serve(args) => serve::serve(args, output).await,
+        BackupCommand::Lock(args) => lock::lock(args, output).await,
         BackupCommand::Prune(args) => prune::prune(args, retention, output).await,
         BackupCommand::Repository(command) => super::repository::run(&client?, command, output).await,
         BackupCommand::Schedule(command) => super::backup_schedule::run(&client?, command, output).await,

@@ -74,10 +74,10 @@ pub(super) async fn prune(args: PruneArgs, retention: Retention, output: Output)
     }
     if !prune.backups.is_empty() || !prune.guests.is_empty() {
         if !args.yes && output == Output::Text {
-            table(list, list.backups.iter().filter(|backup| prune.backups.contains(&backup.id)));
+            table(list, None, list.backups.iter().filter(|backup| prune.backups.contains(&backup.id)));
             if !prune.guests.is_empty() {
                 let guests = prune.catalog.guests.backups.iter();
-                guest_table(&prune.catalog, guests.filter(|guest| prune.guests.contains(&guest.id)));
+                guest_table(&prune.catalog, None, guests.filter(|guest| prune.guests.contains(&guest.id)));
             }
         }
         let lost = if list.damaged.is_empty() { "" } else { ", including the unreadable ones" };
