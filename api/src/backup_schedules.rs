@@ -28,10 +28,42 @@ pub struct SetBackupSchedule {
     pub key_file: Option<String>,
     /// Names of the nodes that may run it; empty for all.
     pub nodes: Option<Vec<String>>,
-    /// Name of a libvirt guest to freeze, and whose definition is stored; empty for none. Its volumes are added to the schedule.
+    /// Name or number of a guest to freeze, and whose definition is stored; empty for none. Its volumes are added to the schedule.
     pub guest: Option<String>,
     /// Whether the guest is frozen for the snapshots.
     pub freeze: Option<FreezeMode>,
+    /// Back up every guest of every host, including future ones, instead of `volumes` and `guest`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub all_guests: Option<bool>,
+    /// The guests that `all_guests` omits. They replace the previous list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub excluded_guests: Option<Vec<String>>,
+    /// The interval at which its backups are verified; 0 for never. A new schedule uses one week.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verify_every_seconds: Option<u32>,
+    /// How much a verification reads. A new schedule uses `quick`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verify_depth: Option<VerifyDepth>,
+}
+
+/// How much a verification reads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum VerifyDepth {
+    /// The indexes, and the size and first byte of every other object.
+    #[default]
+    Quick,
+    /// Every byte.
+    Full,
+}
+
+impl std::fmt::Display for VerifyDepth {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(match self {
+            Self::Quick => "quick",
+            Self::Full => "full",
+        })
+    }
 }
 
 /// Whether the file systems of a running guest are frozen for its snapshots.
@@ -97,7 +129,7 @@ pub struct BackupScheduleInfo {
     pub nodes: Vec<String>,
     /// The guest whose definition is stored.
     pub guest: Option<String>,
-    /// Whether that guest is frozen.
+    /// Whether its guests are frozen.
     pub freeze: Option<FreezeMode>,
     /// When the next attempt is due, in milliseconds since 1970; absent while one runs or if none can ever start.
     pub next_millis: Option<u64>,
@@ -113,6 +145,70 @@ pub struct BackupScheduleInfo {
     pub last_failure: Option<BackupRun>,
     /// Consecutive attempts that reported an error.
     pub failures: u32,
+    /// It backs up every guest of every host.
+    #[serde(default)]
+    pub all_guests: bool,
+    /// The guests that it omits.
+    #[serde(default)]
+    pub excluded_guests: Vec<String>,
+    /// With `all_guests`, the guests that its runs have found.
+    #[serde(default)]
+    pub guests: Vec<ScheduledGuestInfo>,
+    /// Absent if its backups are not verified.
+    pub verification: Option<VerificationInfo>,
+}
+
+/// A guest of a schedule that has all of them.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ScheduledGuestInfo {
+    /// Its name in libvirt, or its number in Proxmox VE.
+    pub name: String,
+    /// The node on which it was last found.
+    pub node: String,
+    /// The volumes that are backed up. Without any, the guest has no backup.
+    pub volumes: Vec<String>,
+    /// The start of the last attempt that stored it, in milliseconds since 1970.
+    pub last_success_millis: Option<u64>,
+    /// What failed in its last backup.
+    pub error: Option<String>,
+    /// It shares a volume with another guest, and waits for the next attempt, which follows at once.
+    pub waits: bool,
+    /// What its backups lack, such as disks that are not volumes of this cluster.
+    pub omissions: Vec<String>,
+}
+
+/// The regular verification of a schedule's backups.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct VerificationInfo {
+    /// The interval.
+    pub every_seconds: u32,
+    /// How much it reads.
+    pub depth: VerifyDepth,
+    /// When it next starts, in milliseconds since 1970; absent while it runs, or until there is a backup.
+    pub next_millis: Option<u64>,
+    /// If it is late, the seconds since it was due.
+    pub late_seconds: Option<u64>,
+    /// The attempt in progress.
+    pub running: Option<BackupRun>,
+    /// The last verification that was completed.
+    pub last_result: Option<VerificationResult>,
+    /// The last attempt, if it has ended without a result.
+    pub last_failure: Option<BackupRun>,
+}
+
+/// What a verification has found.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct VerificationResult {
+    /// The number of the attempt that completed it.
+    pub attempt: u64,
+    /// When it started, in milliseconds since 1970.
+    pub started_millis: u64,
+    /// How much it has read.
+    pub depth: VerifyDepth,
+    /// The number of backups of volumes that it has checked.
+    pub backups: u64,
+    /// The number of damaged backups. It includes unreadable ones, whose schedule is unknown.
+    pub damaged: u64,
 }
 
 /// A volume of a schedule that is not backed up.

@@ -37,6 +37,16 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/backup-schedules.md",
     },
     HealthCode {
+        code: "BACKUP_GUEST_SKIPPED",
+        severities: &["warning", "info"],
+        stalls: false,
+        meaning: "A schedule for all guests has found a guest without a volume of this cluster (warning), or one whose \
+             backups lack a disk or its firmware state (info).",
+        action: "Move the disks to this cluster, or back them up by other means. Omit a guest with \
+             `xsan backup schedule set NAME --exclude GUEST`.",
+        page: "use/backup-schedules.md",
+    },
+    HealthCode {
         code: "BACKUP_LATE",
         severities: &["warning"],
         stalls: false,
@@ -56,9 +66,26 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "BACKUP_UNENCRYPTED",
         severities: &["warning"],
         stalls: false,
-        meaning: "A backup schedule without a key file backs up an encrypted volume.",
+        meaning: "A backup schedule without a key file backs up an encrypted volume, or the TPM of a guest.",
         action: "Use a new, encrypted repository: `xsan backup schedule set NAME --to PLACE --key-file FILE`.",
         page: "use/encryption.md",
+    },
+    HealthCode {
+        code: "BACKUP_VERIFY_FAILED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The verification of a schedule's backups has found damage, or could not be completed.",
+        action: "`xsan backup verify PLACE` shows the damage and how to remove it. Then run \
+             `xsan backup schedule verify NAME --wait`.",
+        page: "use/backup-schedules.md",
+    },
+    HealthCode {
+        code: "BACKUP_VERIFY_LATE",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The verification of a schedule's backups is overdue by more than a quarter of its interval.",
+        action: "See `xsan job list`. If it takes that long, choose a longer `--verify-every`, or `--verify-depth quick`.",
+        page: "use/backup-schedules.md",
     },
     HealthCode {
         code: "BACKUP_VOLUME_SKIPPED",

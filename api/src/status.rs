@@ -167,7 +167,7 @@ impl MoveStatus {
 #[serde(default)]
 pub struct JobStatus {
     /// `move`, `rebuild` (of offline devices), `change-pool`, `flatten`, `recall` (from the cold tier), `encrypt`,
-    /// `check` (for missing shards), `repair`, `scrub`, `clean`, `backup`, `restore` or `replicate`.
+    /// `check` (for missing shards), `repair`, `scrub`, `clean`, `backup`, `verify`, `restore` or `replicate`.
     pub job: String,
     /// What it works on.
     pub subject: String,

@@ -80,7 +80,7 @@ pub enum Error {
     #[error("the backup format does not support the size or name of this volume")]
     SourceShape,
     /// The definition of a guest is larger than the format allows.
-    #[error("the guest's definition is larger than 8 MiB")]
+    #[error("the guest's definition or files are larger than 8 MiB")]
     GuestTooLarge,
     /// The place is a directory, or its bucket has no Object Lock.
     #[error("this location has no Object Lock{}", .0.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]

@@ -3,7 +3,7 @@
 
 use crate::error::Error;
 use crate::format::Fault;
-use crate::format::guest::{self, GUEST_BYTES_MAX, GuestBackup};
+use crate::format::guest::{self, GUEST_BYTES_MAX, GuestBackup, GuestFile};
 use crate::format::name::{self, BackupId};
 use crate::repository::{self, Repository};
 
@@ -27,6 +27,29 @@ impl Repository {
         self.lock_guest(backup.id).await
     }
 
+    /// Stores the files of a guest record, which must be added afterwards.
+    ///
+    /// # Errors
+    /// They are too large, or the store fails.
+    #[doc(hidden)]
+    pub async fn add_guest_files(&self, id: BackupId, files: &[GuestFile]) -> Result<(), Error> {
+        let object = guest::encode_files(&self.key, id, files, self.salt()).ok_or(Error::GuestTooLarge)?;
+        Ok(self.objects.put(name::guest_files(id), object).await?)
+    }
+
+    /// The files of a guest record, or why they cannot be read.
+    ///
+    /// # Errors
+    /// Those of the store.
+    #[doc(hidden)]
+    pub async fn guest_files(&self, backup: &GuestBackup) -> Result<Result<Vec<GuestFile>, Fault>, Error> {
+        if !backup.has_files {
+            return Ok(Ok(Vec::new()));
+        }
+        let parse = |object| guest::read_files(&self.key, backup.id, object);
+        repository::read(&*self.objects, name::guest_files(backup.id), None, GUEST_BYTES_MAX, parse).await
+    }
+
     /// All guest records. Call this before [`Repository::list`]: a disk that the list then lacks was deleted.
     ///
     /// # Errors
@@ -48,11 +71,12 @@ impl Repository {
         Ok(guests)
     }
 
-    /// Deletes guest records, but not the backups of their disks.
+    /// Deletes guest records and their files, but not the backups of their disks.
     ///
     /// # Errors
     /// Those of the store.
     pub async fn remove_guests(&self, ids: &[BackupId]) -> Result<(), Error> {
-        self.delete(ids.iter().copied().map(name::guest).collect()).await
+        self.delete(ids.iter().copied().map(name::guest).collect()).await?;
+        self.delete(ids.iter().copied().map(name::guest_files).collect()).await
     }
 }

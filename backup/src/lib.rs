@@ -32,6 +32,8 @@ pub use create::NewBackup;
 pub use error::Error;
 pub use format::Fault;
 pub use format::guest::{Consistency, GuestBackup, GuestDisk};
+#[doc(hidden)]
+pub use format::guest::{GUEST_FILE_BYTES_MAX, GuestFile, Platform};
 pub use format::head::UserKey;
 pub use format::name::BackupId;
 pub use format::record::{Backup, Provenance};

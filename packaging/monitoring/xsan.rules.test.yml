@@ -74,6 +74,8 @@ tests:
       - { series: 'xsan_health_problems{code="CERTIFICATE_EXPIRING",severity="warning"}', values: 1x20 }
       - { series: 'xsan_health_problems{code="CERTIFICATE_INVALID",severity="warning"}', values: 1x20 }
       - { series: 'xsan_health_problems{code="BACKUP_NO_NODE",severity="warning"}', values: 1x20 }
+      - { series: 'xsan_health_problems{code="BACKUP_GUEST_SKIPPED",severity="info"}', values: 1x20 }
+      - { series: 'xsan_health_problems{code="BACKUP_VERIFY_LATE",severity="warning"}', values: 1x20 }
       - { series: 'xsan_health_problems{code="CLOCK_SKEW",severity="warning"}', values: 1x20 }
     promql_expr_test:
       - expr: count by (alertname, code) (ALERTS{alertstate="firing"})
@@ -92,6 +94,7 @@ tests:
           - { labels: '{alertname="XsanCertificateFailing",code="CERTIFICATE_EXPIRING"}', value: 1 }
           - { labels: '{alertname="XsanCertificateFailing",code="CERTIFICATE_INVALID"}', value: 1 }
           - { labels: '{alertname="XsanBackupFailing",code="BACKUP_NO_NODE"}', value: 1 }
+          - { labels: '{alertname="XsanBackupUnverified",code="BACKUP_VERIFY_LATE"}', value: 1 }
           - { labels: '{alertname="XsanClockSkew",code="CLOCK_SKEW"}', value: 1 }
   - name: too little space for a rebuild is reported only for a pool with a reserve
     interval: 1m

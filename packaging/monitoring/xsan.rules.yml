@@ -88,12 +88,20 @@ groups:
           summary: "An HTTPS certificate is unusable or expires soon. `xsan health` names the node and the file."
 
       - alert: XsanBackupFailing
-        expr: sum by (code) (xsan_health_problems{code=~"BACKUP_FAILED|BACKUP_LATE|BACKUP_NO_NODE|BACKUP_VOLUME_SKIPPED"}) > 0
+        expr: sum by (code) (xsan_health_problems{code=~"BACKUP_FAILED|BACKUP_GUEST_SKIPPED|BACKUP_LATE|BACKUP_NO_NODE|BACKUP_VOLUME_SKIPPED",severity!="info"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "A scheduled backup has failed, is late, cannot run, or skips a volume. `xsan health` names the schedule and the cause."
+          summary: "A scheduled backup has failed, is late, cannot run, or skips a volume or guest. `xsan health` names the schedule and the cause."
+
+      - alert: XsanBackupUnverified
+        expr: sum by (code) (xsan_health_problems{code=~"BACKUP_VERIFY_FAILED|BACKUP_VERIFY_LATE"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The verification of scheduled backups has found damage, has failed or is late. `xsan health` names the schedule and the cause."
 
       - alert: XsanJobFailed
         expr: sum by (code) (xsan_health_problems{code="JOB_FAILED",severity="warning"}) > 0

@@ -174,6 +174,7 @@ impl MetaState {
                 let removed = self.backup_schedules.remove(name).ok_or(MetaError::NoBackupSchedule)?;
                 self.remove_time_zone(ScheduleId::Backups(removed.id));
                 let name = format!("{:08x}", removed.id);
+                self.remove_prefixed(Table::BackupTasks, &name);
                 self.records.remove(&RecordKey { volume: None, table: Table::BackupGuests, name });
                 self.requeue_tombstones(removed.settings.volumes);
             }

@@ -107,6 +107,9 @@ pub const HISTORY_SINCE: u16 = 25;
 /// The feature version of conditional claims and of the admission counter.
 #[doc(hidden)]
 pub const OWNERSHIP_SINCE: u16 = 25;
+/// The feature version of scheduled verifications, and of schedules for all guests.
+#[doc(hidden)]
+pub const BACKUP_TASKS_SINCE: u16 = 25;
 /// Every node accepts compressed appends.
 #[doc(hidden)]
 pub const COMPRESSED_APPENDS_SINCE: u16 = 25;

@@ -89,6 +89,8 @@ pub enum Table {
     Notifications,
     /// Peers, replication groups and their members.
     Replication,
+    /// The verification of each backup schedule, and the guests of one that has all of them.
+    BackupTasks,
 }
 
 impl Table {
@@ -347,6 +349,15 @@ impl MetaState {
         let grants = |volume| RecordKey { volume: Some(volume), table: Table::Grants, name: String::new() };
         if self.records.contains_key(&grants(parent)) {
             self.records.insert(grants(clone), vec![0]);
+        }
+    }
+
+    /// Removes the records of the cluster whose names begin with `prefix`.
+    pub(crate) fn remove_prefixed(&mut self, table: Table, prefix: &str) {
+        let keys = self.records.range(RecordKey { volume: None, table, name: prefix.to_owned() }..).map(|(key, _)| key);
+        let keys = keys.take_while(|key| key.volume.is_none() && key.table == table && key.name.starts_with(prefix));
+        for key in keys.cloned().collect::<Vec<_>>() {
+            self.records.remove(&key);
         }
     }
 

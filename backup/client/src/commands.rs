@@ -67,9 +67,7 @@ impl Commands {
     /// Restores the backup of a guest.
     #[must_use]
     pub fn restore_guest(&self, id: &str) -> String {
-        self.with_key(CommandLine::new("virt restore").argument(id).option("from", &self.place))
-            .option("xml", "guest.xml")
-            .to_string()
+        self.with_key(CommandLine::new("virt restore").argument(id).option("from", &self.place)).to_string()
     }
 
     /// Prints the definition in the backup of a guest.

@@ -5,7 +5,7 @@
 //! die, the daemon finds the holder's [`FreezeRecord`] and thaws it.
 
 pub use crate::os::FreezeRecord;
-use crate::{Error, error, os};
+use crate::{Error, error, hypervisor, os};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -14,9 +14,8 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
-use xsan_env::{Env, quote};
+use xsan_env::Env;
 use xsan_types::ErrorKind::{Internal, Unavailable};
-use xsan_virt::libvirt::{Libvirt, connect};
 
 /// How long the snapshots may take while the guest is frozen.
 pub(crate) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,14 +67,12 @@ fn report(report: &Report) {
 
 /// Returns the last report.
 async fn freeze_and_thaw(env: &Env, domain: &str, stop: impl Future<Output = ()>) -> Report {
-    let failure = match async { connect().await?.freeze(domain).await }.await {
-        Ok(0) => return Report::NotFrozen("its guest agent found no file system to freeze".into()),
-        Ok(_) => None,
-        Err(cause) => match refusal(&cause.to_string(), domain) {
-            Some(reason) => return Report::NotFrozen(reason),
-            // Some file systems may be frozen.
-            None => Some(cause),
-        },
+    let failure = match hypervisor::of_this_host().freeze(domain).await {
+        Ok(Ok(0)) => return Report::NotFrozen("its guest agent found no file system to freeze".into()),
+        Ok(Ok(_)) => None,
+        Ok(Err(reason)) => return Report::NotFrozen(reason),
+        // Some file systems may be frozen.
+        Err(cause) => Some(cause),
     };
     let is_requested = failure.is_none() && {
         report(&Report::Frozen);
@@ -94,34 +91,16 @@ async fn freeze_and_thaw(env: &Env, domain: &str, stop: impl Future<Output = ()>
     }
 }
 
-/// The reason, if libvirt's error shows that no freeze has started. The guest must not be thawed then: another program may
-/// have frozen it.
-fn refusal(message: &str, domain: &str) -> Option<String> {
-    let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
-    if has(&["agent is not configured"]) {
-        Some("it has no guest agent; add the channel org.qemu.guest_agent.0 to its definition, and install qemu-guest-agent in it".into())
-    } else if has(&["agent is not connected"]) {
-        Some("its guest agent is not running; install and start qemu-guest-agent in it".into())
-    } else if has(&["has been disabled", "frozen state", "is not allowed"]) {
-        let thaw = format!("virsh domfsthaw {}", quote::shell(domain));
-        Some(format!(
-            "it is already frozen, or its agent forbids freezing; if no other backup is running, run `{thaw}`"
-        ))
-    } else {
-        None
-    }
-}
-
 /// Tries once to thaw a guest. Returns the number of file systems that were still frozen.
 pub async fn try_thaw(domain: &str) -> Result<u32, Error> {
-    let has_stopped = |cause: &Error| {
-        let texts = ["domain is not running", "failed to get domain", "Domain not found"];
-        texts.iter().any(|text| cause.to_string().contains(text))
-    };
-    match async { connect().await?.thaw(domain).await }.await {
-        Err(cause) if has_stopped(&cause) => Ok(0),
-        result => result,
-    }
+    hypervisor::of_this_host().thaw(domain).await
+}
+
+/// The command with which an administrator thaws a guest of this host.
+#[must_use]
+#[doc(hidden)]
+pub fn thaw_command(domain: &str) -> String {
+    hypervisor::of_this_host().thaw_command(domain)
 }
 
 /// As [`try_thaw`], with retries.
@@ -226,7 +205,7 @@ impl Freezer {
     }
 
     fn still_frozen(&self, cause: &str) -> Error {
-        let next = format!("thaw it with `virsh domfsthaw {}`", quote::shell(&self.domain));
+        let next = format!("thaw it with `{}`", thaw_command(&self.domain));
         error(Unavailable, format!("guest {} may still be frozen: {cause}", self.domain), &next)
     }
 }

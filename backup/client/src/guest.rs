@@ -1,17 +1,22 @@
-//! Backs up a libvirt guest: all its volumes from one instant, and its definition.
+//! Backs up a guest: all its volumes from one instant, its definition, and the files that its host has for it.
 
 use crate::create::{Run, check_can_snapshot};
 use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
-use crate::{Error, Location, Observer, Store, definition, error};
+use crate::hypervisor::{self, State};
+use crate::{Error, Location, Observer, Store, error};
 use serde::{Deserialize, Serialize};
 use xsan_api::client::Client;
 use xsan_api::{ApiError, ClusterStatus, command};
-use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk};
+use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk, GuestFile, Platform};
 use xsan_env::{Env, quote};
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 use xsan_types::{ClusterId, VolumeId};
-use xsan_virt::guests::{self, MisnamedDisk, misnamed_in, volumes_in};
-use xsan_virt::libvirt::{Libvirt, State, connect};
+use xsan_virt::guests::MisnamedDisk;
+
+/// The names of a guest's files (docs/format/backup.md#files-of-a-guest).
+pub(crate) const NVRAM: &str = "nvram";
+pub(crate) const TPM_PREFIX: &str = "tpm/";
+pub(crate) const FIREWALL: &str = "firewall";
 
 /// Whether a running guest's file systems are frozen for the snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,13 +41,13 @@ pub struct GuestOptions {
 }
 
 /// A guest of this host. Sent between hosts as JSON: fields are added, never changed.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Guest {
     /// Its name.
     pub name: String,
-    /// libvirt's domain XML, including passwords.
+    /// libvirt's domain XML or Proxmox's configuration, including passwords.
     pub definition: String,
-    /// Its disks that are volumes of this cluster; at least one.
+    /// Its disks that are volumes of this cluster.
     pub volumes: Vec<GuestVolume>,
     /// The target devices of its other disks, except removable media.
     pub skipped: Vec<String>,
@@ -53,6 +58,45 @@ pub struct Guest {
     pub is_active: bool,
     /// It is paused.
     pub is_paused: bool,
+    /// It is a guest of Proxmox VE.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub is_proxmox: bool,
+    /// The operation for which Proxmox VE has locked it.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub lock: Option<String>,
+    /// Its backups have the state of a TPM.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub has_tpm: bool,
+    /// What no backup can contain, besides the skipped disks.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub unsupported: Vec<String>,
+    /// What its host stores for it, if that was asked for.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub files: Vec<HostFile>,
+    /// The files that could not be read, and why.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub unread: Vec<String>,
+}
+
+/// A [`GuestFile`], as it is sent between hosts.
+#[derive(Clone, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct HostFile {
+    pub(crate) name: String,
+    pub(crate) size: u64,
+    pub(crate) content: Vec<u8>,
+}
+
+impl std::fmt::Debug for HostFile {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str(&self.name)
+    }
 }
 
 /// A disk of a [`Guest`].
@@ -67,23 +111,22 @@ pub struct GuestVolume {
 }
 
 impl Guest {
-    /// Asks libvirt, and warns of what a backup cannot contain.
+    pub(crate) fn new(platform: Platform, name: String, definition: String) -> Self {
+        Self { name, definition, is_proxmox: platform == Platform::Proxmox, ..Self::default() }
+    }
+
+    /// Asks the hypervisor, and warns of what a backup cannot contain. It fails if the guest has no volume.
     pub async fn read(status: &ClusterStatus, domain: &str, observer: &Observer) -> Result<Self, Error> {
-        let libvirt = connect().await?;
-        let definition = libvirt.full_definition(domain).await?;
-        let current = volumes_in(&libvirt.definition(domain, false).await?, status)?;
-        let state = libvirt.state(domain).await?;
-        let Disks { volumes, skipped } = Disks::of(volumes_in(&definition, status)?, current);
-        let (name, files) = definition::describe(&definition)?;
-        if volumes.is_empty() {
-            let text = format!("no disk of guest {name} is a volume of this cluster");
-            return Err(error(Invalid, text, "`xsan virt list` shows the volumes of this host's guests"));
+        let guest = hypervisor::of_this_host().describe(status, domain, false).await?;
+        let name = &guest.name;
+        if guest.volumes.is_empty() {
+            let text = format!("guest {name} cannot be backed up: {}", guest.omissions().join(", "));
+            return Err(error(Invalid, text, "`xsan virt list` shows the volumes of this host's libvirt guests"));
         }
-        let misnamed = misnamed_in(&definition, status)?;
-        for target in &skipped {
-            observer.notice(&match misnamed.iter().find(|disk| disk.target == *target) {
+        for target in &guest.skipped {
+            observer.notice(&match guest.misnamed.iter().find(|disk| disk.target == *target) {
                 Some(disk) => {
-                    let (fault, advice) = explain(&name, disk);
+                    let (fault, advice) = guest.explain(disk);
                     format!("warning: {fault}; {advice}")
                 }
                 None => format!(
@@ -91,20 +134,58 @@ impl Guest {
                 ),
             });
         }
-        for file in files {
-            observer.notice(&format!(
-                "warning: guest {name} has {file}, which libvirt stores on this host; copy that separately"
-            ));
+        guest.unsupported.iter().for_each(|text| observer.notice(&format!("warning: guest {name}: {text}")));
+        Ok(guest)
+    }
+
+    /// As [`Self::read`], without warnings, and also for a guest without volumes. `with_files`: with its [`Self::files`].
+    #[doc(hidden)]
+    pub async fn describe(status: &ClusterStatus, domain: &str, with_files: bool) -> Result<Self, Error> {
+        hypervisor::of_this_host().describe(status, domain, with_files).await
+    }
+
+    /// What no backup of it can contain.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn omissions(&self) -> Vec<String> {
+        let disks = self.skipped.iter().map(|target| format!("disk {target} is not a volume of this cluster"));
+        let omissions = Vec::from_iter(disks.chain(self.unsupported.iter().cloned()));
+        if omissions.is_empty() && self.volumes.is_empty() {
+            vec!["it has no disk to back up".into()]
+        } else {
+            omissions
         }
-        Ok(Self {
-            name,
-            definition,
-            volumes,
-            skipped,
-            misnamed,
-            is_active: state.is_active(),
-            is_paused: state.is_paused(),
-        })
+    }
+
+    /// Fails while Proxmox VE changes the guest: its disks and its configuration may not match then.
+    #[doc(hidden)]
+    pub fn check_unlocked(&self) -> Result<(), ApiError> {
+        let Some(lock) = &self.lock else { return Ok(()) };
+        let advice = format!("wait for that task; if none is running, run `qm unlock {}`", quote::shell(&self.name));
+        Err(ApiError::new(Unavailable, format!("Proxmox has locked guest {} ({lock})", self.name), &advice))
+    }
+
+    /// Fails unless snapshots that were created since `before` was read are those of this guest's disks.
+    #[doc(hidden)]
+    pub fn check_unchanged(&self, before: &Self) -> Result<(), ApiError> {
+        self.check_unlocked()?;
+        let disks = |guest: &Self| Vec::from_iter(guest.volumes.iter().map(|it| (it.target.clone(), it.id)));
+        if disks(self) == disks(before) {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            Unavailable,
+            format!("the disks of guest {} changed during its snapshots", self.name),
+            "try again",
+        ))
+    }
+
+    /// Why some of its files are not in its backup.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn file_fault(&self) -> Option<ApiError> {
+        let text = format!("the backup of guest {} lacks {}", self.name, self.unread.join(", and "));
+        (!self.unread.is_empty()).then(|| ApiError::new(Invalid, text, "check that file on the guest's host"))
     }
 
     /// What renaming or deleting a volume has done to a backup of `volumes`: a disk is missing, or has another one's data.
@@ -113,8 +194,7 @@ impl Guest {
         // A volume that was replaced on purpose has left the schedule.
         let is_displaced =
             |disk: &MisnamedDisk| disk.original.as_ref().is_some_and(|(id, _)| volumes.contains(&VolumeId(*id)));
-        let (fault, advice) =
-            explain(&self.name, self.misnamed.iter().find(|disk| disk.is_missing || is_displaced(disk))?);
+        let (fault, advice) = self.explain(self.misnamed.iter().find(|disk| disk.is_missing || is_displaced(disk))?);
         Some(ApiError::new(Invalid, fault, &advice))
     }
 
@@ -135,6 +215,8 @@ impl Guest {
             definition: self.definition.clone(),
             disks: Vec::new(),
             skipped: self.skipped.clone(),
+            platform: if self.is_proxmox { Platform::Proxmox } else { Platform::Libvirt },
+            has_files: !self.files.is_empty(),
         };
         for volume in &self.volumes {
             let target = volume.target.clone();
@@ -143,30 +225,42 @@ impl Guest {
                 None => guest.skipped.push(target),
             }
         }
+        if guest.has_files {
+            let files =
+                self.files.iter().cloned().map(|HostFile { name, size, content }| GuestFile { name, size, content });
+            store.repository.add_guest_files(guest.id, &Vec::from_iter(files)).await.map_err(|it| store.error(&it))?;
+        }
         store.repository.add_guest(&guest).await.map_err(|cause| store.error(&cause))?;
         Ok(guest)
     }
+
+    /// The fault of a disk, and its remedy.
+    fn explain(&self, MisnamedDisk { target, name, is_missing, original }: &MisnamedDisk) -> (String, String) {
+        let (guest, edit) = (&self.name, if self.is_proxmox { "qm set" } else { "virsh edit" });
+        let (disk, edit) = (format!("disk {target} of guest {guest}"), format!("`{edit} {}`", quote::shell(guest)));
+        match original {
+            Some((_, renamed)) if *is_missing => (
+                format!("{disk} is not in the guest's backup: its volume {name} was renamed to {renamed}"),
+                format!("run `{}`, or correct the disk with {edit}", command!("volume rename {} {}", renamed, name)),
+            ),
+            Some((_, renamed)) => (
+                format!(
+                    "{disk} was defined for the volume that is now named {renamed}, and another one has its name {name}"
+                ),
+                format!("restore the names of the volumes, or correct the disk's source and serial number with {edit}"),
+            ),
+            None => (
+                format!("{disk} is not in the guest's backup: its volume {name} was renamed or deleted"),
+                format!("see `xsan volume list` and `xsan volume trash`, or correct the disk with {edit}"),
+            ),
+        }
+    }
 }
 
-/// The fault of a disk, and its remedy.
-fn explain(guest: &str, MisnamedDisk { target, name, is_missing, original }: &MisnamedDisk) -> (String, String) {
-    let (disk, edit) = (format!("disk {target} of guest {guest}"), format!("`virsh edit {}`", quote::shell(guest)));
-    match original {
-        Some((_, renamed)) if *is_missing => (
-            format!("{disk} is not in the guest's backup: its volume {name} was renamed to {renamed}"),
-            format!("run `{}`, or correct the disk with {edit}", command!("volume rename {} {}", renamed, name)),
-        ),
-        Some((_, renamed)) => (
-            format!(
-                "{disk} was defined for the volume that is now named {renamed}, and another one has its name {name}"
-            ),
-            format!("restore the names of the volumes, or correct the disk's source and serial number with {edit}"),
-        ),
-        None => (
-            format!("{disk} is not in the guest's backup: its volume {name} was renamed or deleted"),
-            format!("see `xsan volume list` and `xsan volume trash`, or correct the disk with {edit}"),
-        ),
-    }
+/// The names of this host's guests; `None` if it has no hypervisor.
+#[doc(hidden)]
+pub async fn list_guests() -> Result<Option<Vec<String>>, Error> {
+    hypervisor::of_this_host().guests().await
 }
 
 /// Returns the guest's backup and those of its volumes. If it is cancelled, call [`Freezer::thaw`].
@@ -180,13 +274,24 @@ pub async fn back_up_guest(
     let status = client.status().await?;
     let guest = Guest::read(&status, &options.domain, observer).await?;
     let names: Vec<String> = guest.volumes.iter().map(|volume| volume.name.clone()).collect();
+    guest.check_unlocked()?;
     check_can_snapshot(client, &status, &names).await?;
     if options.freeze == Freeze::Required && guest.is_paused {
         return Err(freeze_required(format!("guest {} was not frozen: it is paused", options.domain)));
     }
-    let mut run = Run::begin(client, location, status, &names, observer).await?;
+    let mut run = Run::begin(client, location, status.clone(), &names, observer).await?;
+    if guest.has_tpm && !run.transfer.store.is_encrypted {
+        observer.notice(&format!(
+            "warning: the backup of guest {} has the keys in its TPM, but {} is not encrypted; use a new repository with --key-file",
+            guest.name, location.place
+        ));
+    }
     run.complete_interrupted().await?;
     let (snapshot, consistency) = snapshot_guest(&location.env, options, freezer, observer, run.snapshot()).await?;
+    // Its files must be from the time of the snapshots.
+    let (before, guest) = (guest, Guest::describe(&status, &options.domain, true).await?);
+    guest.check_unchanged(&before)?;
+    guest.file_fault().iter().for_each(|fault| observer.notice(&format!("warning: {}", fault.message)));
     let backups = run.finish(&snapshot, options.whole).await?;
     Ok((guest.store(&run.transfer.store, run.transfer.cluster, &backups, consistency).await?, backups))
 }
@@ -203,16 +308,15 @@ pub async fn snapshot_guest<T>(
     observer: &Observer,
     snapshot: impl Future<Output = Result<T, Error>> + Send,
 ) -> Result<(T, Consistency), Error> {
-    let (libvirt, domain) = (connect().await?, options.domain.as_str());
-    let state = libvirt.state(domain).await?;
+    let (hypervisor, domain) = (hypervisor::of_this_host(), options.domain.as_str());
+    let state = hypervisor.state(domain).await?;
     if !state.is_active() {
         let created = snapshot.await?;
-        let has_started = libvirt.state(domain).await?.is_active();
+        let has_started = hypervisor.state(domain).await?.is_active();
         if has_started {
             observer.notice(&format!("warning: guest {domain} has started meanwhile; this backup is crash-consistent"));
         }
-        // A saved guest has its memory, and its unwritten data, in a file.
-        let is_clean = !has_started && !["saved", "crashed", "destroyed"].iter().any(|reason| state.0.contains(reason));
+        let is_clean = !has_started && state != State::Interrupted;
         return Ok((created, if is_clean { Consistency::ShutOff } else { Consistency::Crash }));
     }
     let not_frozen = |reason: &str| {
@@ -226,7 +330,7 @@ pub async fn snapshot_guest<T>(
     if options.freeze == Freeze::Never {
         return Ok((snapshot.await?, Consistency::Crash));
     }
-    let obstacle = if state.is_paused() { Some("it is paused".into()) } else { freezer.freeze().await? };
+    let obstacle = if state == State::Paused { Some("it is paused".into()) } else { freezer.freeze().await? };
     if let Some(reason) = obstacle {
         let consistency = not_frozen(&reason)?;
         return Ok((snapshot.await?, consistency));
@@ -234,9 +338,9 @@ pub async fn snapshot_guest<T>(
     let created = env.timeout(SNAPSHOT_TIMEOUT, snapshot).await;
     let held = freezer.thaw().await?;
     // A freeze migrates with its guest.
-    if !held && has_left(&libvirt.state(domain).await) {
+    if !held && has_left(&hypervisor.state(domain).await) {
         let text = format!("guest {domain} has left this host during its freeze, and may still be frozen");
-        let next = format!("if it has migrated, run `virsh domfsthaw {}` on its new host", quote::shell(domain));
+        let next = format!("if it has migrated, run `{}` on its new host", hypervisor.thaw_command(domain));
         return Err(error(Unavailable, text, &next));
     }
     let created = created.ok_or_else(|| {
@@ -251,39 +355,7 @@ pub async fn snapshot_guest<T>(
 
 fn has_left(state: &Result<State, Error>) -> bool {
     match state {
-        Ok(state) => !state.is_active() && state.0.contains("migrated"),
+        Ok(state) => *state == State::Migrated,
         Err(cause) => matches!(cause, Error::Refused(cause) if cause.kind == xsan_api::kind_name(NotFound)),
-    }
-}
-
-/// The disks of a guest.
-#[derive(Default)]
-struct Disks {
-    volumes: Vec<GuestVolume>,
-    skipped: Vec<String>,
-}
-
-impl Disks {
-    /// Combines the disks of the persistent definition with those that only the running guest has.
-    fn of(persistent: Vec<guests::GuestDisk>, mut current: Vec<guests::GuestDisk>) -> Self {
-        let id = |disk: &guests::GuestDisk| disk.volume.as_ref().map(|volume| volume.id);
-        current.retain(|disk| !persistent.iter().any(|other| other.target == disk.target && id(other) == id(disk)));
-        for disk in &mut current {
-            // A restore must not put it in the place of the persistent disk.
-            if persistent.iter().any(|other| other.target == disk.target) {
-                disk.target.push_str("-live");
-            }
-        }
-        let mut disks = Self::default();
-        for disk in persistent.into_iter().chain(current) {
-            match disk.volume {
-                Some(volume) => {
-                    disks.volumes.push(GuestVolume { target: disk.target, name: volume.name, id: VolumeId(volume.id) })
-                }
-                None if disk.is_removable => {}
-                None => disks.skipped.push(disk.target),
-            }
-        }
-        disks
     }
 }

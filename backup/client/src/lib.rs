@@ -9,6 +9,8 @@ mod create;
 mod definition;
 pub mod freeze;
 mod guest;
+mod guest_restore;
+mod hypervisor;
 mod locks;
 mod maps;
 mod observer;
@@ -21,11 +23,16 @@ mod snapshots;
 mod source;
 mod store;
 mod transfer;
+mod verify;
 
 pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
 pub use guest::{Freeze, Guest, GuestOptions, GuestVolume, back_up_guest, snapshot_guest};
+#[doc(hidden)]
+pub use guest::{HostFile, list_guests};
+#[doc(hidden)]
+pub use guest_restore::{GuestRestore, GuestRestoreOptions};
 #[doc(hidden)]
 pub use locks::{lock_mode, lock_policy};
 pub use observer::Observer;
@@ -34,7 +41,11 @@ pub use restore::Restore;
 pub use schedules::run_schedules;
 pub use select::{Catalog, schedule_name, series, short_id};
 pub use store::{Location, Store, parse_place, read_key};
+#[doc(hidden)]
+pub use transfer::back_up_listed;
 pub use transfer::back_up_snapshots;
+#[doc(hidden)]
+pub use verify::{count_damaged, damaged_files, verify_remaining};
 pub use xsan_backup::{Backup, BackupId, Place, Progress, UserKey};
 
 /// Failures of the repository are reported in the same form as the daemon's refusals (docs/errors.md).

@@ -286,6 +286,8 @@ pub(crate) mod tests {
             definition: String::new(),
             disks: disks.iter().map(disk).collect(),
             skipped: Vec::new(),
+            platform: xsan_backup::Platform::Libvirt,
+            has_files: false,
         }
     }
 

@@ -23,6 +23,23 @@ pub async fn back_up_snapshots(
     transfer.back_up_all(snapshots, false).await
 }
 
+/// As [`back_up_snapshots`], with an earlier listing of the repository, to which it adds the new backup.
+#[doc(hidden)]
+pub async fn back_up_listed(
+    client: &Client,
+    store: &Store,
+    list: &mut List,
+    snapshot: &SnapshotInfo,
+    observer: &Observer,
+) -> Result<Backup, Error> {
+    let (status, store) = (client.status().await?, store.clone());
+    let own = List { backups: list.backups.clone(), damaged: Vec::new(), marked: list.marked.clone() };
+    let mut transfer = Transfer { client, store, observer, cluster: cluster_id(&status)?, status, list: own };
+    let backup = transfer.back_up(snapshot, false).await?;
+    list.backups = transfer.list.backups;
+    Ok(backup)
+}
+
 pub(crate) fn cluster_id(status: &ClusterStatus) -> Result<ClusterId, Error> {
     status.cluster.parse().map_err(|_| error(ErrorKind::Internal, "the daemon reported an invalid cluster ID", ""))
 }

@@ -34,6 +34,8 @@ pub enum Kind {
     Guest,
     /// The lock policy, or the receipt of a locked backup.
     Lock,
+    /// Files of a guest's backup.
+    GuestFiles,
 }
 
 impl Kind {
@@ -45,6 +47,7 @@ impl Kind {
             Self::Draft => *b"XBDR",
             Self::Guest => *b"XBGU",
             Self::Lock => *b"XBLK",
+            Self::GuestFiles => *b"XBGF",
         }
     }
 }

@@ -19,9 +19,11 @@ pub const PRUNES: &str = "prunes/";
 pub const DAMAGED: &str = "damaged/";
 /// Guest records.
 pub const GUESTS: &str = "guests/";
+/// The files of guests. They are read only by their names.
+pub const GUEST_FILES: &str = "guest-files/";
 /// Deletion marks.
 pub const DELETED: &str = "deleted/";
-/// All of these.
+/// Those that are listed.
 pub const PREFIXES: [&str; 8] = [PACKS, INDEX, DRAFTS, BACKUPS, PRUNES, DAMAGED, GUESTS, DELETED];
 
 /// A backup's identity: random, drawn by the process that makes it, never used twice. Written as 32 hex digits.
@@ -61,6 +63,11 @@ pub fn draft(id: BackupId) -> String {
 /// Name of a guest record.
 pub fn guest(id: BackupId) -> String {
     format!("{GUESTS}{id}")
+}
+
+/// Name of the files that belong to a guest record.
+pub fn guest_files(id: BackupId) -> String {
+    format!("{GUEST_FILES}{id}")
 }
 
 /// Name of a prune's mark.

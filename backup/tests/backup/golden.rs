@@ -10,7 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use xsan_backup::{BackupId, Consistency, Fault, GuestBackup, GuestDisk, Objects, Repository, UserKey};
+use xsan_backup::{
+    BackupId, Consistency, Fault, GuestBackup, GuestDisk, GuestFile, Objects, Platform, Repository, UserKey,
+};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, OsRuntime, Runtime, TaskHandle};
 
@@ -159,6 +161,8 @@ async fn a_guest_record_and_a_label_of_version_1_are_read_and_still_written_alik
         definition: "<domain><name>web1</name></domain>".into(),
         disks: vec![GuestDisk { target: "vda".into(), volume: "vm1".into(), backup: backup.id }],
         skipped: vec!["vdb".into()],
+        platform: Platform::Libvirt,
+        has_files: false,
     };
     repository.add_guest(&guest).await.unwrap();
     let now = to_file(&objects, &[]).await;
@@ -177,4 +181,36 @@ async fn a_guest_record_and_a_label_of_version_1_are_read_and_still_written_alik
     record[40] ^= 1;
     objects.put(name, record).await.unwrap();
     assert_eq!(repository.guests().await.unwrap().damaged, [(guest.id, Fault::Content)]);
+}
+
+#[tokio::test]
+async fn the_files_of_a_guest_are_read_still_written_alike_and_deleted_with_their_record() {
+    let (objects, user) = (memory(), UserKey::new(b"a key"));
+    let repository = Repository::create(repeated(), objects.clone(), user.clone()).await.unwrap();
+    let guest = GuestBackup {
+        id: BackupId(0xfeed),
+        cluster: xsan_types::ClusterId(1),
+        made_at: 2,
+        consistency: Consistency::ShutOff,
+        name: "100".into(),
+        definition: "memory: 512\n".into(),
+        disks: Vec::new(),
+        skipped: vec!["scsi1".into()],
+        platform: Platform::Proxmox,
+        has_files: true,
+    };
+    let files = vec![GuestFile { name: "firewall".into(), size: 20, content: b"[OPTIONS]".to_vec() }];
+    repository.add_guest_files(guest.id, &files).await.unwrap();
+    repository.add_guest(&guest).await.unwrap();
+    let now = to_file(&objects).await;
+    let bytes = stored("guest-files-v1.bin", &now);
+    assert!(bytes == now, "the layout of version 1 has changed: make it version 2");
+
+    let objects = from_file(&bytes).await;
+    let repository = Repository::open(repeated(), objects.clone(), user).await.unwrap();
+    repository.prune(&[], Duration::ZERO).await.unwrap();
+    assert_eq!(repository.guests().await.unwrap().backups, std::slice::from_ref(&guest));
+    assert_eq!(repository.guest_files(&guest).await.unwrap(), Ok(files));
+    repository.remove_guests(&[guest.id]).await.unwrap();
+    assert_eq!(repository.guest_files(&guest).await.unwrap(), Err(Fault::Missing));
 }

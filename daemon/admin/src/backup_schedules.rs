@@ -10,6 +10,7 @@ use axum::extract::Query;
 use raft_meta::MetaState;
 use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Caller, Done, Role, SetBackupSchedule};
 use xsan_cluster::ClusterError;
+use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_scheduler::Scheduler;
 use xsan_types::VolumeId;
 
@@ -22,12 +23,14 @@ pub(super) fn routes() -> Routes {
         .guarded(Guard::Caller)
         // Every run prunes, so repeated runs would replace all older backups.
         .post("/v1/backup-schedules/{name}/run", Role::Admin, "Run a backup schedule now", run)
+        // A full verification reads the entire repository, which can cost money.
+        .post("/v1/backup-schedules/{name}/verify", Role::Admin, "Verify the backups of a schedule now", verify)
 }
 
 /// A backup opens its snapshots by name, so volumes that swap names at that moment could get each other's data.
 pub(super) fn check_rename(caller: &Caller, view: &MetaState, volume: VolumeId) -> Result<(), Refusal> {
     let is_read =
-        view.backup_schedules.values().any(|it| it.running.is_some() && it.settings.volumes.contains(&volume));
+        view.backup_schedules.values().any(|it| it.running.is_some() && scheduled_volumes(view, it).contains(&volume));
     let role = if is_read || jobs::running(view).any(|(_, job)| job.work.backs_up(volume)) {
         Role::Admin
     } else {
@@ -60,6 +63,11 @@ async fn set(admin: Admin, Path(name): Path<String>, Json(body): Json<SetBackupS
 async fn run(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> {
     commit::begin(&*admin.cluster).await?;
     Ok(Json(scheduler(&admin)?.request_run(&name).await?))
+}
+
+async fn verify(admin: Admin, Path(name): Path<String>) -> Answer<BackupRequested> {
+    commit::begin(&*admin.cluster).await?;
+    Ok(Json(scheduler(&admin)?.request_verification(&name).await?))
 }
 
 async fn remove(admin: Admin, Path(name): Path<String>) -> Answer<Done> {

@@ -258,6 +258,15 @@ impl Told {
         let help = "Time since a late backup was due; 0 if it is not late.";
         gauge("xsan_backup_late_seconds", help, schedule.late_seconds.unwrap_or(0));
         gauge("xsan_backup_failures", "Consecutive failed attempts of the schedule.", schedule.failures.into());
+        let failed = schedule.guests.iter().filter(|guest| guest.error.is_some()).count();
+        gauge("xsan_backup_failed_guests", "Guests of the schedule whose last backup had an error.", failed as u64);
+        let Some(verification) = &schedule.verification else { return };
+        let (started, damaged) = verification.last_result.as_ref().map_or((0, 0), |it| (it.started_millis, it.damaged));
+        let help = "Start of the schedule's last complete verification, in seconds since 1970; 0 if there is none.";
+        gauge("xsan_backup_last_verification_timestamp_seconds", help, started / 1000);
+        gauge("xsan_backup_damaged", "Damaged backups that the schedule's last verification has found.", damaged);
+        let help = "Time since a late verification was due; 0 if it is not late.";
+        gauge("xsan_backup_verification_late_seconds", help, verification.late_seconds.unwrap_or(0));
     }
 
     fn jobs(&mut self, jobs: &[JobStatus]) {

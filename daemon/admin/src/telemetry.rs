@@ -15,6 +15,7 @@ use xsan_api::{
     Caller, Explanation, FailureDomain, Feasibility, History, HistoryRange, LibvirtDisk, NodeStatus, Outlook, Overview,
     PoolStatus, Role, Schemes, TrashedVolume, VolumeActivity, VolumeBackups,
 };
+use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::{ClusterError, Facts};
 use xsan_env::blocking::Queue;
 use xsan_telemetry::snapshot::Snapshot;
@@ -230,7 +231,7 @@ async fn backups(admin: Admin, Path(name): Path<String>) -> Answer<VolumeBackups
         let (telemetry, mut found) = (telemetry(&admin)?, VolumeBackups::default());
         let Some(scheduler) = admin.cluster.scheduler() else { return invalid("this process does not run backups") };
         let schedules: Vec<_> =
-            view.backup_schedules.values().filter(|it| it.settings.volumes.contains(&volume)).collect();
+            view.backup_schedules.values().filter(|it| scheduled_volumes(&view, it).contains(&volume)).collect();
         for schedule in schedules {
             match &*telemetry.backups(schedule, scheduler.list(&schedule.settings)).await {
                 Ok(backups) => found.backups.extend(backups.get(&volume).into_iter().flatten().cloned()),

@@ -6,10 +6,10 @@ use serde_json::{Map, Value};
 pub const WITHHELD: &str = "(withheld)";
 
 /// The fields whose text is recorded, besides options. A new field is withheld until it is listed.
-const PUBLIC_FIELDS: &str = "ack address class client clients code default devices failure_domain freeze guest id \
+const PUBLIC_FIELDS: &str = "ack address class client clients code default devices excluded_guests failure_domain freeze guest id \
                              interface journal_class kind name network \
                              node nodes on_full operation path peer place point policy pool replaces role scheme security snapshot source \
-                             subject time_zone to unprotected_writes user volume volumes without";
+                             subject time_zone to unprotected_writes user verify_depth volume volumes without";
 /// How join tokens, invitations and API tokens begin. Users may paste them where a name belongs.
 const TOKEN_PREFIXES: [&str; 3] = ["xsan1-", "xsan-site1-", xsan_api::API_TOKEN_PREFIX];
 /// Every token is longer than a name can be, so a caller cannot name an object such that it is withheld.

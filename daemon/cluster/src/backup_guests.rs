@@ -7,7 +7,7 @@ use xsan_api::FreezeMode;
 /// The guest of a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduledGuest {
-    /// Its name in libvirt.
+    /// Its name in libvirt, or its number in Proxmox VE.
     pub domain: String,
     /// Whether it is frozen for the snapshots.
     pub freeze: FreezeMode,

@@ -5,6 +5,8 @@
 pub mod announce;
 pub mod backup_guests;
 #[doc(hidden)]
+pub mod backup_tasks;
+#[doc(hidden)]
 pub mod budget;
 pub mod capacity;
 pub mod changes;

@@ -47,6 +47,7 @@ pub enum Operation {
     SnapshotGuest = 45,
     RecordedTime = 46,
     Contacts = 47,
+    ListGuests = 48,
     IoHistory = 60,
     Audit = 59,
     ObjectHistory = 61,

@@ -1,21 +1,22 @@
 //! One attempt to run a schedule. An older attempt may still be running on a partitioned host (docs/design/object-storage.md#schedules).
 
-use crate::guests;
+use crate::guests::{self, Found};
+use crate::meter::Meter;
 use crate::pins::{Group, of_cluster};
 use crate::runner::{Damage, Destination, Repository, Runner, Snapshots};
 use raft_meta::{BackupSchedule, Command, MetaState, Name, Volume};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{ApiError, FreezeMode, command, kind_name};
 use xsan_backup::Consistency;
+use xsan_backup_client::Guest;
 use xsan_cluster::Member;
 use xsan_cluster::backup_guests::ScheduledGuest;
-use xsan_cluster::report::BackupProgress;
+use xsan_cluster::backup_tasks::{AllGuests, scheduled_volumes};
 use xsan_cluster::zone::Zone;
 use xsan_control::backups::retention::{Retention, label, series};
 use xsan_control::backups::{snapshots, volumes};
-use xsan_env::{Env, Moment};
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
@@ -27,42 +28,6 @@ const PRUNE_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 /// Tries while another prune runs, and the longest pause between them.
 const PRUNE_TRIES: usize = 12;
 const PRUNE_PAUSE_MILLIS: u64 = 10_000;
-
-/// The progress of the transfer that an attempt is performing.
-pub(crate) struct Meter {
-    env: Env,
-    reading: Mutex<Reading>,
-}
-
-#[derive(Clone, Copy)]
-struct Reading {
-    began: Moment,
-    changed: Moment,
-    done_bytes: u64,
-    total_bytes: u64,
-}
-
-impl Reading {
-    fn new(now: Moment) -> Self {
-        Self { began: now, changed: now, done_bytes: 0, total_bytes: 0 }
-    }
-}
-
-impl Meter {
-    pub(crate) fn new(env: &Env) -> Self {
-        Self { env: env.clone(), reading: Mutex::new(Reading::new(env.now())) }
-    }
-
-    fn with<T>(&self, access: impl FnOnce(&mut Reading) -> T) -> T {
-        access(&mut self.reading.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    pub(crate) fn report(&self, schedule: u32, attempt: u64) -> BackupProgress {
-        let Reading { began, done_bytes, total_bytes, .. } = self.with(|reading| *reading);
-        let millis = u64::try_from(self.env.now().since(began).as_millis()).unwrap_or(u64::MAX);
-        BackupProgress { schedule, attempt, done_bytes, total_bytes, millis }
-    }
-}
 
 /// What an attempt records.
 pub(crate) struct Outcome {
@@ -76,6 +41,16 @@ impl Outcome {
     }
 }
 
+/// The result of storing the volumes of a guest.
+pub(crate) struct StoredGuest {
+    pub sent_bytes: u64,
+    /// The guest, if its record was stored too.
+    pub guest: Option<Guest>,
+    /// What is missing from its backup.
+    pub fault: Option<ApiError>,
+}
+
+#[derive(Clone)]
 pub(crate) struct Attempt {
     pub serving: Arc<Serving>,
     pub runner: Arc<dyn Runner>,
@@ -85,12 +60,36 @@ pub(crate) struct Attempt {
     pub meter: Arc<Meter>,
 }
 
-fn describe(error: &ApiError) -> String {
+pub(crate) fn describe(error: &ApiError) -> String {
     error.next_step.as_ref().map_or_else(|| error.message.clone(), |advice| format!("{} ({advice})", error.message))
 }
 
+pub(crate) fn timed_out(schedule: &BackupSchedule, limit: Duration) -> ApiError {
+    let text = format!("no progress with {} for {}", schedule.settings.place, in_words(limit.as_secs()));
+    ApiError::new(ErrorKind::Unavailable, text, "check that the repository is reachable and the volumes are available")
+}
+
+/// Opens the repository of a schedule.
+pub(crate) async fn open(
+    member: &Member,
+    runner: &dyn Runner,
+    name: &Name,
+    schedule: &BackupSchedule,
+) -> Result<Box<dyn Repository>, ApiError> {
+    let settings = &schedule.settings;
+    let destination = Destination::of(settings);
+    let opened = member.env.timeout(OPEN_TIMEOUT, runner.open(&destination, false)).await;
+    let repository = opened.ok_or_else(|| timed_out(schedule, OPEN_TIMEOUT))??;
+    if repository.id() != settings.repository {
+        let text = format!("{} contains a different repository than when the schedule was set", settings.place);
+        let accept = command!("backup schedule set {} --to {}", name, settings.place);
+        return Err(ApiError::new(ErrorKind::Invalid, text, &format!("check the mount, or accept it with `{accept}`")));
+    }
+    Ok(repository)
+}
+
 impl Attempt {
-    fn member(&self) -> &Member {
+    pub(crate) fn member(&self) -> &Member {
         self.serving.member()
     }
 
@@ -100,18 +99,26 @@ impl Attempt {
             Ok(repository) => repository,
             Err(error) => return Outcome::failed(describe(&error)),
         };
-        match self.back_up(&*repository).await {
-            Ok((sent_bytes, of_guest)) => {
-                let error = self.prune(&*repository, true).await.err().map(|error| describe(&error));
+        self.conclude(&*repository, self.back_up(&*repository).await).await
+    }
+
+    /// Applies the retention. `stored` has the bytes sent, and what is missing from the backups of guests.
+    pub(crate) async fn conclude(
+        &self,
+        repository: &dyn Repository,
+        stored: Result<(u64, Option<String>), ApiError>,
+    ) -> Outcome {
+        match stored {
+            Ok((sent_bytes, of_guests)) => {
+                let error = self.prune(repository, true).await.err().map(|error| describe(&error));
                 let error = error.map(|text| format!("the backup is complete, but old ones were not deleted: {text}"));
-                let of_guest = of_guest.map(|error| format!("the volumes were backed up, but {}", describe(&error)));
-                let error = self.damage(&*repository).await.or(of_guest).or(error);
-                Outcome { sent_bytes: Some(sent_bytes), error }
+                let errors = self.damage(repository).await.into_iter().chain(of_guests).chain(error);
+                Outcome { sent_bytes: Some(sent_bytes), error: errors.reduce(|all, next| format!("{all}; {next}")) }
             }
             Err(error) => {
                 // Otherwise a shorter retention could not free a full repository.
                 if error.kind != kind_name(ErrorKind::Unavailable)
-                    && let Err(error) = self.prune(&*repository, false).await
+                    && let Err(error) = self.prune(repository, false).await
                 {
                     tracing::info!(schedule = %self.name, error = error.message, "cannot delete old backups");
                 }
@@ -135,7 +142,19 @@ impl Attempt {
     }
 
     /// Returns the bytes sent, and what is missing from the backup of the guest.
-    async fn back_up(&self, repository: &dyn Repository) -> Result<(u64, Option<ApiError>), ApiError> {
+    async fn back_up(&self, repository: &dyn Repository) -> Result<(u64, Option<String>), ApiError> {
+        let sent_bytes = self.complete_interrupted(repository).await?;
+        let view = self.member().view();
+        let group = self.own_group(&view)?;
+        let (bytes, of_guest) = match ScheduledGuest::of(&view, self.schedule.id).map_err(of_cluster)? {
+            Some(guest) => self.back_up_guest(repository, &guest, &group).await?,
+            None => (self.back_up_volumes(repository, &group).await?, None),
+        };
+        Ok((sent_bytes + bytes, of_guest.map(|error| format!("the volumes were backed up, but {}", describe(&error)))))
+    }
+
+    /// Stores the snapshots that an earlier attempt has left, and returns the bytes sent.
+    pub(crate) async fn complete_interrupted(&self, repository: &dyn Repository) -> Result<u64, ApiError> {
         let mut sent_bytes = 0;
         let view = self.member().newest_view().await.map_err(of_cluster)?;
         if let Some(earlier) = snapshots::interrupted(&view, &self.schedule, self.number) {
@@ -150,13 +169,7 @@ impl Attempt {
                 Err(error) => return Err(error),
             }
         }
-        let view = self.member().view();
-        let group = self.own_group(&view)?;
-        let (bytes, of_guest) = match ScheduledGuest::of(&view, self.schedule.id).map_err(of_cluster)? {
-            Some(guest) => self.back_up_guest(repository, &guest, &group).await?,
-            None => (self.back_up_volumes(repository, &group).await?, None),
-        };
-        Ok((sent_bytes + bytes, of_guest))
+        Ok(sent_bytes)
     }
 
     async fn back_up_volumes(&self, repository: &dyn Repository, group: &Group) -> Result<u64, ApiError> {
@@ -170,40 +183,60 @@ impl Attempt {
         scheduled: &ScheduledGuest,
         group: &Group,
     ) -> Result<(u64, Option<ApiError>), ApiError> {
-        let found = match guests::find(self.member(), &*self.runner, &scheduled.domain, &group.volumes).await {
+        let found = guests::find(self.member(), &*self.runner, &scheduled.domain, &group.volumes).await;
+        let found = match found.and_then(|found| found.guest.check_unlocked().map(|()| found)) {
             Ok(found) => found,
             Err(error) if scheduled.freeze == FreezeMode::Required => return Err(error),
             Err(error) => return Ok((self.back_up_volumes(repository, group).await?, Some(error))),
         };
-        let (consistency, not_frozen) = match found.snapshot(&self.serving, &*self.runner, scheduled, group).await {
-            Ok(Some(consistency)) => (consistency, None),
-            Ok(None) => {
-                let error = guests::runs_elsewhere(&scheduled.domain);
-                if scheduled.freeze == FreezeMode::Required {
-                    return Err(error);
-                }
-                return Ok((self.store(repository, self.number, group).await?, Some(error)));
-            }
-            Err(error) if scheduled.freeze == FreezeMode::Required => return Err(error),
-            // A guest whose agent hangs must not stop the backups of its volumes.
-            Err(error) => {
-                if group.volume_names(&*self.member().newest_view().await.map_err(of_cluster)?).is_err() {
-                    group.create(&self.serving).await?;
-                }
-                (Consistency::Crash, Some(error))
-            }
-        };
-        let sent_bytes = self.store(repository, self.number, group).await?;
-        let label = label(&series(&self.name, &self.schedule), self.number);
-        let adding = self.member().env.timeout(STALL_TIMEOUT, repository.add_guest(&label, &found.guest, consistency));
-        adding.await.ok_or_else(|| self.timed_out(STALL_TIMEOUT))??;
+        let StoredGuest { sent_bytes, fault, .. } = self.store_guest(repository, scheduled, &found, group).await?;
         // The schedule does not follow the guest's disks by itself: they are found by names, which an operator can change.
         let omitted = found.guest.volumes.iter().find(|volume| !group.volumes.contains(&volume.id)).map(|volume| {
             let text = format!("volume {} of guest {} is not in the schedule", volume.name, scheduled.domain);
             let command = command!("backup schedule set {} --guest {}", self.name, scheduled.domain);
             ApiError::new(ErrorKind::Invalid, text, &format!("add it with `{command}`"))
         });
-        Ok((sent_bytes, not_frozen.or_else(|| found.guest.naming_fault(&group.volumes)).or(omitted)))
+        Ok((sent_bytes, fault.or(omitted)))
+    }
+
+    /// Has the guest's host create the snapshots, and stores them together with the guest's record.
+    pub(crate) async fn store_guest(
+        &self,
+        repository: &dyn Repository,
+        scheduled: &ScheduledGuest,
+        found: &Found,
+        group: &Group,
+    ) -> Result<StoredGuest, ApiError> {
+        let is_required = scheduled.freeze == FreezeMode::Required;
+        let (consistency, not_frozen) = match found.snapshot(&self.serving, &*self.runner, scheduled, group).await {
+            Ok(consistency) => (consistency.ok_or_else(|| guests::runs_elsewhere(&scheduled.domain)), None),
+            Err(error) if is_required => return Err(error),
+            // A guest whose agent hangs must not stop the backups of its volumes.
+            Err(error) => {
+                if group.volume_names(&*self.member().newest_view().await.map_err(of_cluster)?).is_err() {
+                    group.create(&self.serving).await?;
+                }
+                (Ok(Consistency::Crash), Some(error))
+            }
+        };
+        let (guest, unread) = match found.read_again(self.member(), &*self.runner).await {
+            Ok(guest) => (guest, None),
+            Err(error) => (found.guest.clone(), Some(error)),
+        };
+        let consistency = match consistency.and_then(|it| guest.check_unchanged(&found.guest).map(|()| it)) {
+            Ok(consistency) => consistency,
+            Err(error) if is_required => return Err(error),
+            Err(error) => {
+                let sent_bytes = self.store(repository, self.number, group).await?;
+                return Ok(StoredGuest { sent_bytes, guest: None, fault: Some(error) });
+            }
+        };
+        let sent_bytes = self.store(repository, self.number, group).await?;
+        let label = label(&series(&self.name, &self.schedule), self.number);
+        let adding = self.member().env.timeout(STALL_TIMEOUT, repository.add_guest(&label, &guest, consistency));
+        adding.await.ok_or_else(|| self.timed_out(STALL_TIMEOUT))??;
+        let fault = not_frozen.or(unread).or_else(|| guest.naming_fault(&group.volumes)).or_else(|| guest.file_fault());
+        Ok(StoredGuest { sent_bytes, guest: Some(guest), fault })
     }
 
     fn group(&self, number: u64, volumes: &[&Volume]) -> Group {
@@ -211,7 +244,7 @@ impl Attempt {
     }
 
     /// The snapshots to create. One that exists has data of an unknown time, and must not displace an older backup.
-    fn own_group(&self, view: &MetaState) -> Result<Group, ApiError> {
+    pub(crate) fn own_group(&self, view: &MetaState) -> Result<Group, ApiError> {
         let group = self.group(self.number, &volumes(view, &self.schedule));
         let Some(volume) = snapshots::volumes_with(view, &self.schedule, self.number).pop() else { return Ok(group) };
         let text = format!("snapshot {}@{} existed before this attempt", volume.name, group.name);
@@ -222,55 +255,33 @@ impl Attempt {
         Err(ApiError::new(ErrorKind::Exists, text, &advice))
     }
 
+    /// Whether it has neither ended nor been replaced.
+    pub(crate) fn is_current(&self, view: &MetaState) -> bool {
+        let current = view.backup_schedules.get(&self.name).filter(|it| it.id == self.schedule.id);
+        current.and_then(|it| it.running).is_some_and(|it| it.number == self.number)
+    }
+
     /// The time by which locks have expired.
     fn now_millis(&self) -> u64 {
         self.member().time().confirmed_millis
     }
 
     fn timed_out(&self, limit: Duration) -> ApiError {
-        let text = format!("no progress with {} for {}", self.schedule.settings.place, in_words(limit.as_secs()));
-        ApiError::new(
-            ErrorKind::Unavailable,
-            text,
-            "check that the repository is reachable and the volumes are available",
-        )
+        timed_out(&self.schedule, limit)
     }
 
-    async fn open(&self) -> Result<Box<dyn Repository>, ApiError> {
-        let settings = &self.schedule.settings;
-        let destination = Destination::of(settings);
-        let opened = self.member().env.timeout(OPEN_TIMEOUT, self.runner.open(&destination, false)).await;
-        let repository = opened.ok_or_else(|| self.timed_out(OPEN_TIMEOUT))??;
-        if repository.id() != settings.repository {
-            let text = format!("{} contains a different repository than when the schedule was set", settings.place);
-            let advice = format!(
-                "check the mount, or accept it with `{}`",
-                command!("backup schedule set {} --to {}", self.name, settings.place)
-            );
-            return Err(ApiError::new(ErrorKind::Invalid, text, &advice));
-        }
-        Ok(repository)
+    pub(crate) async fn open(&self) -> Result<Box<dyn Repository>, ApiError> {
+        open(self.member(), &*self.runner, &self.name, &self.schedule).await
     }
 
     /// Stores the snapshots of an attempt, and deletes those that they supersede.
     async fn store(&self, repository: &dyn Repository, number: u64, group: &Group) -> Result<u64, ApiError> {
-        let (env, meter) = (&self.member().env, Arc::clone(&self.meter));
         // Another host may have created them.
         let volumes = group.volume_names(&*self.member().newest_view().await.map_err(of_cluster)?)?;
         let label = label(&series(&self.name, &self.schedule), number);
         let group = Snapshots { name: group.name.clone(), volumes, label };
-        meter.with(|reading| *reading = Reading::new(env.now()));
-        let on_progress = Arc::new(move |done_bytes, total_bytes| {
-            meter.with(|reading| *reading = Reading { changed: meter.env.now(), done_bytes, total_bytes, ..*reading });
-        });
-        let mut storing = repository.store(&group, on_progress);
-        let sent_bytes = loop {
-            let stalled = env.now().since(self.meter.with(|reading| reading.changed));
-            let left = STALL_TIMEOUT.checked_sub(stalled).filter(|left| !left.is_zero());
-            if let Some(stored) = env.timeout(left.ok_or_else(|| self.timed_out(STALL_TIMEOUT))?, &mut storing).await {
-                break stored?;
-            }
-        };
+        let stored = self.meter.measure(STALL_TIMEOUT, |on_progress| repository.store(&group, on_progress)).await;
+        let sent_bytes = stored.ok_or_else(|| self.timed_out(STALL_TIMEOUT))??;
         self.delete(snapshots::superseded(&self.member().view(), &self.schedule, number, self.now_millis())).await;
         Ok(sent_bytes)
     }
@@ -291,19 +302,23 @@ impl Attempt {
         for _ in 0..PRUNE_TRIES {
             // The retention may have been extended while this host was cut off.
             let view = self.member().newest_view().await.map_err(of_cluster)?;
-            let current = view.backup_schedules.get(&self.name).filter(|it| it.id == self.schedule.id);
-            if current.and_then(|it| it.running).is_none_or(|it| it.number != self.number) {
+            if !self.is_current(&view) {
                 return Ok(());
             }
+            // Guests succeed in different attempts, and their records show in which.
+            let is_per_guest = AllGuests::of(&view, self.schedule.id).is_some();
+            let mut schedule = self.schedule.clone();
+            schedule.settings.volumes = scheduled_volumes(&view, &self.schedule);
             let retention = Retention {
                 series: series(&self.name, &self.schedule),
                 rule,
                 zone: Zone::of_backups(&view, self.schedule.id),
                 time: self.member().time(),
-                volumes: volumes(&view, &self.schedule).iter().map(|volume| volume.id).collect(),
-                previous: self.schedule.success.map(|success| success.attempt.number),
+                volumes: volumes(&view, &schedule).iter().map(|volume| volume.id).collect(),
+                previous: schedule.success.filter(|_| !is_per_guest).map(|success| success.attempt.number),
                 current: self.number,
                 is_complete,
+                is_per_guest,
             };
             if env
                 .timeout(PRUNE_TIMEOUT, repository.prune(&retention))

@@ -1,11 +1,11 @@
-//! While this process leads, starts the attempts that are due and deletes the snapshots that no schedule needs.
+//! While this process leads, starts the attempts and verifications that are due and deletes the snapshots that no schedule needs.
 
 use raft_meta::Consensus;
 use raft_meta::format::BACKUP_SCHEDULES_SINCE;
 use std::time::Duration;
 use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::snapshots::Orphans;
-use xsan_control::backups::{Step, next_step};
+use xsan_control::backups::{Step, next_step, verification};
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
@@ -13,12 +13,15 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 async fn advance(member: &Member, orphans: &mut Orphans) -> Result<Option<Duration>, ClusterError> {
     while member.leads() && member.view().version() >= BACKUP_SCHEDULES_SINCE {
         let time = member.recorded_time().await?;
-        let view = member.view();
-        let command = match next_step(&view, time.millis, member.own().is_none()) {
+        let (view, one_process) = (member.view(), member.own().is_none());
+        let command = match next_step(&view, time.millis, one_process) {
             Step::Propose(command) => command.into(),
-            Step::Wait(wait) => match orphans.next(&view, time.confirmed_millis) {
-                Some(command) => command,
-                None => return Ok(wait),
+            Step::Wait(wait) => match verification::next_step(&view, time.millis, one_process) {
+                verification::Step::Propose(records) => records.into(),
+                verification::Step::Wait(other) => match orphans.next(&view, time.confirmed_millis) {
+                    Some(command) => command,
+                    None => return Ok(wait.into_iter().chain(other).min()),
+                },
             },
         };
         member.propose(command).await?;

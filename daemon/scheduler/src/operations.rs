@@ -1,11 +1,12 @@
 //! The scheduler of a process, and the operations that the admin API offers.
 
 use crate::check::{Check, CheckBackup};
-use crate::guests::{self, FindGuest, GuestState, SnapshotGuest};
+use crate::guests::{self, FindGuest, GuestState, ListGuests, SnapshotGuest};
 use crate::leader;
 use crate::runner::{Destination, Runner};
+use crate::verifier::Verifier;
 use crate::worker::Worker;
-use raft_meta::format::{BACKUP_SCHEDULES_SINCE, CLOCKS_SINCE};
+use raft_meta::format::{BACKUP_SCHEDULES_SINCE, BACKUP_TASKS_SINCE, CLOCKS_SINCE};
 use raft_meta::{
     BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, NewSchedule, Node, ScheduleId, Transaction,
 };
@@ -13,14 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup};
+use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup, command};
 use xsan_backup_client::Guest;
 use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::backup_tasks::{AllGuests, Verification};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::{BackupProgress, FrozenGuest};
 use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member};
-use xsan_control::backups::{settings, status};
+use xsan_control::backups::{settings, status, verification};
 use xsan_env::runtime::TaskHandle;
 use xsan_serving::Serving;
 use xsan_types::{ErrorKind, NodeId, VolumeId};
@@ -33,6 +35,7 @@ pub struct Scheduler {
     pub(crate) member: Member,
     serving: Arc<Serving>,
     worker: Arc<Worker>,
+    verifier: Arc<Verifier>,
     runner: OnceLock<Arc<dyn Runner>>,
     /// See [`Self::start`].
     runs_attempts: AtomicBool,
@@ -56,6 +59,7 @@ impl Scheduler {
     pub fn new(serving: &Arc<Serving>) -> Self {
         let (member, worker) = (serving.member().clone(), Worker::new(serving));
         Self {
+            verifier: Verifier::new(&member),
             member,
             serving: Arc::clone(serving),
             worker,
@@ -64,12 +68,13 @@ impl Scheduler {
         }
     }
 
-    /// Starts to create the jobs that are due, and to thaw guests. The job runner runs them with [`Self::run_attempt`].
+    /// Starts to create the jobs that are due, to verify backups and to thaw guests. The job runner runs them with [`Self::run_attempt`].
     #[doc(hidden)]
     pub fn start_schedules(&self, runner: Arc<dyn Runner>) -> TaskHandle {
         let (member, runner) = (self.member.clone(), Arc::clone(self.runner.get_or_init(|| runner)));
+        let verifications = Arc::clone(&self.verifier).run_assigned(Arc::clone(&runner));
         self.member.env.spawn("backup schedules", async move {
-            futures::future::join(leader::run(member), runner.thaw_guests()).await;
+            futures::future::join3(leader::run(member), verifications, runner.thaw_guests()).await;
         })
     }
 
@@ -104,6 +109,12 @@ impl Scheduler {
         Some(request.perform(&**self.runner.get()?).await)
     }
 
+    /// As [`Scheduler::serve`].
+    #[doc(hidden)]
+    pub async fn list_guests(&self, _: ListGuests) -> Option<Result<Option<Vec<String>>, ApiError>> {
+        Some(self.runner.get()?.list_guests().await)
+    }
+
     /// Asks all hosts for a guest. Unless `volumes` is empty, it must have one of them.
     ///
     /// # Errors
@@ -126,7 +137,7 @@ impl Scheduler {
     /// The progress of the attempts that this process runs.
     #[must_use]
     pub fn progress(&self) -> Vec<BackupProgress> {
-        self.worker.progress()
+        self.worker.progress().into_iter().chain(self.verifier.progress()).collect()
     }
 
     /// The guests of this host that backups may have left frozen.
@@ -160,8 +171,15 @@ impl Scheduler {
         // Otherwise an unmounted share would be replaced by an empty repository.
         let may_create = request.place.is_some();
         request.place = request.place.as_deref().map(crate::system::normalize).transpose()?;
+        let all_guests = self.merge_all_guests(&view, old, &mut request).await?;
         let (guest, disks) = self.merge_guest(&view, old, &mut request).await?;
         let now_millis = self.member.time().millis;
+        let (mut verify_every, verify_depth) = (request.verify_every_seconds, request.verify_depth);
+        if verification::merge(None, verify_every, verify_depth, now_millis)?.is_some() {
+            self.member.check_all_know(BACKUP_TASKS_SINCE).await?;
+        } else if old.is_none() && view.version() >= BACKUP_TASKS_SINCE {
+            verify_every.get_or_insert(verification::DEFAULT_EVERY_SECONDS);
+        }
         let new_zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
         if new_zone.as_ref().and_then(Zone::name).is_some() {
             // The check of the repository below may create it, so a refusal must come first.
@@ -183,6 +201,13 @@ impl Scheduler {
         if let Some(zone) = new_zone {
             records.set_time_zone(&view, ScheduleId::Backups(id), zone.name());
         }
+        // Running attempts change these records, and the check may have taken long.
+        let current = self.member.newest_view().await?;
+        let verification = verification::merge(Verification::of(&current, id), verify_every, verify_depth, now_millis)?;
+        let verification = verification.map(|it| if is_moved { verification::restarted(&it, now_millis) } else { it });
+        Verification::set(&current, &mut records, id, verification.as_ref());
+        let retry = AllGuests::of(&current, id).and_then(|all| all.retry);
+        AllGuests::set(&current, &mut records, id, all_guests.map(|all| AllGuests { retry, ..all }).as_ref());
         // A command that changes nothing must not cancel a running attempt.
         let is_unchanged = records.is_empty()
             && ScheduledGuest::of(&view, id).is_ok_and(|known| known == guest)
@@ -203,6 +228,41 @@ impl Scheduler {
         let view = self.member.view();
         let schedule = status::info(&view, &name, find(&view, name.as_str())?.1, self.member.time().millis);
         Ok(BackupScheduleSet { schedule, unchecked_nodes })
+    }
+
+    /// Whether a schedule has all guests after a request. If so, the request is changed to remove its volumes and its guest.
+    async fn merge_all_guests(
+        &self,
+        view: &MetaState,
+        old: Option<&BackupSchedule>,
+        request: &mut SetBackupSchedule,
+    ) -> Result<Option<AllGuests>, ClusterError> {
+        let invalid = |text: &str| Err(ClusterError::Invalid(text.to_owned()));
+        let known = old.and_then(|old| AllGuests::of(view, old.id));
+        let has_own = request.volumes.is_some() || request.guest.as_ref().is_some_and(|guest| !guest.is_empty());
+        if !request.all_guests.unwrap_or(known.is_some() && !has_own) {
+            return match &request.excluded_guests {
+                Some(_) => invalid("--exclude applies only to a schedule that has all guests (--all-guests)"),
+                None => Ok(None),
+            };
+        }
+        if has_own {
+            return invalid("a schedule that has all guests cannot have volumes or a guest of its own");
+        }
+        self.member.check_all_know(BACKUP_TASKS_SINCE).await?;
+        if known.is_none() {
+            guests::list(&self.member, &**self.runner()?).await?;
+        }
+        let mut all = known.unwrap_or_default();
+        all.freeze = request.freeze.take().unwrap_or(all.freeze);
+        if let Some(excluded) = request.excluded_guests.take() {
+            if excluded.iter().any(|name| name.is_empty() || name.contains(char::is_control)) {
+                return invalid("the name of an excluded guest is empty, or has a control character");
+            }
+            all.excluded = excluded.into_iter().collect();
+        }
+        (request.all_guests, request.volumes, request.guest) = (Some(true), Some(Vec::new()), Some(String::new()));
+        Ok(Some(all))
     }
 
     /// The guest of a schedule after a request, and its volumes if the request names it. A new schedule needs no other volumes.
@@ -229,9 +289,11 @@ impl Scheduler {
             }
         };
         if domain.is_none() && request.freeze.is_some() {
-            return Err(ClusterError::Invalid("--freeze applies only to a schedule that has a guest (--guest)".into()));
+            return Err(ClusterError::Invalid(
+                "--freeze applies only to a schedule that has guests (--guest or --all-guests)".into(),
+            ));
         }
-        if old.is_none() {
+        if old.is_none_or(|old| old.settings.volumes.is_empty()) {
             request.volumes.get_or_insert_default().extend(volumes.iter().map(|volume| volume.name.clone()));
         }
         Ok((domain.map(|domain| ScheduledGuest { domain, freeze }), volumes.iter().map(|volume| volume.id).collect()))
@@ -312,7 +374,7 @@ impl Scheduler {
         if let Some(running) = xsan_control::backups::live_attempt(&view, schedule) {
             return Ok(BackupRequested { attempt: running.number, already_running: true });
         }
-        if xsan_control::backups::volumes(&view, schedule).is_empty() {
+        if !xsan_control::backups::has_work(&view, schedule) {
             return Err(unavailable(
                 "all volumes of the schedule are deleted, incomplete or replicas",
                 "see `xsan health`",
@@ -323,6 +385,36 @@ impl Scheduler {
         }
         self.member.propose(BackupCommand::Request { name: known.clone() }.into()).await?;
         Ok(BackupRequested { attempt: find(&self.member.view(), name)?.1.requested, already_running: false })
+    }
+
+    /// Requests a verification of a schedule's backups, unless one is in progress.
+    ///
+    /// # Errors
+    /// The schedule does not exist, has no backup or no node, or is not verified.
+    #[doc(hidden)]
+    pub async fn request_verification(&self, name: &str) -> Result<BackupRequested, ClusterError> {
+        let invalid = |message, next_step| ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step };
+        let requested = self.member.transact(|view, records| {
+            let schedule = find(view, name)?.1;
+            let Some(mut verification) = Verification::of(view, schedule.id) else {
+                let advice = format!("run `{}` first", command!("backup schedule set {} --verify-every 1w", name));
+                return Err(invalid(format!("the verification of schedule {name} is off"), advice));
+            };
+            if schedule.success.is_none() {
+                let advice = format!("run `{}` first", command!("backup schedule run {} --wait", name));
+                return Err(invalid(format!("schedule {name} has no backup yet"), advice));
+            }
+            if status::has_no_node(view, schedule) {
+                return Err(unavailable("all nodes of the schedule were removed", &status::node_advice(name)));
+            }
+            if let Some(running) = verification.running {
+                return Ok(BackupRequested { attempt: running.number, already_running: true });
+            }
+            verification.is_requested = true;
+            Verification::set(view, records, schedule.id, Some(&verification));
+            Ok(BackupRequested { attempt: verification.attempts.saturating_add(1), already_running: false })
+        });
+        requested.await
     }
 
     /// Removes a schedule. The leader deletes its snapshots; its backups stay.

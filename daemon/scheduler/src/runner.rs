@@ -3,14 +3,14 @@
 use raft_meta::BackupSettings;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-use xsan_api::{ApiError, SnapshotInfo};
+use xsan_api::{ApiError, SnapshotInfo, VerifyDepth};
 use xsan_backup::{Consistency, List, Objects};
 use xsan_backup_client::Guest;
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::report::FrozenGuest;
 use xsan_control::backups::retention::Retention;
 use xsan_env::runtime::BoxFuture;
-use xsan_types::ErrorKind;
+use xsan_types::{ErrorKind, VolumeId};
 
 /// An operation on a repository. Dropping it cancels the operation.
 pub type Pending<'a, T> = BoxFuture<'a, Result<T, ApiError>>;
@@ -53,12 +53,26 @@ pub struct Damage {
     pub verify: String,
 }
 
+/// The backups of one volume that were verified.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct Verified {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Their number.
+    pub backups: u64,
+}
+
 fn without_guests<'a, T: Send + 'a>() -> Pending<'a, T> {
     Box::pin(std::future::ready(Err(ApiError::new(ErrorKind::NotFound, "this process knows no guests", ""))))
 }
 
 fn without_jobs<'a, T: Send + 'a>() -> Pending<'a, T> {
-    Box::pin(std::future::ready(Err(ApiError::new(ErrorKind::Invalid, "this repository supports only schedules", ""))))
+    Box::pin(std::future::ready(Err(ApiError::new(
+        ErrorKind::Invalid,
+        "this repository supports only scheduled backups",
+        "",
+    ))))
 }
 
 /// Gives this host access to repositories, and to its guests.
@@ -70,6 +84,16 @@ pub trait Runner: Send + Sync + 'static {
     /// Reads the definition of a guest of this host.
     fn find_guest<'a>(&'a self, _domain: &'a str) -> Pending<'a, Guest> {
         without_guests()
+    }
+    /// As [`Runner::find_guest`], also for a guest without volumes. `with_files`: with its UEFI variables and TPM state.
+    #[doc(hidden)]
+    fn describe_guest<'a>(&'a self, domain: &'a str, _with_files: bool) -> Pending<'a, Guest> {
+        self.find_guest(domain)
+    }
+    /// The names of this host's guests; `None` if it has no hypervisor.
+    #[doc(hidden)]
+    fn list_guests(&self) -> Pending<'_, Option<Vec<String>>> {
+        Box::pin(std::future::ready(Ok(None)))
     }
     /// Runs `snapshot` while a guest of this host is frozen, as far as its schedule asks for that.
     fn while_frozen<'a>(&'a self, _guest: &'a ScheduledGuest, _snapshot: Pending<'a, ()>) -> Pending<'a, Consistency> {
@@ -99,6 +123,22 @@ pub trait Repository: Send + Sync {
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool>;
     /// The backups of a series that a verification has marked as damaged.
     fn damage<'a>(&'a self, series: &'a str) -> Pending<'a, Option<Damage>>;
+    /// Verifies the backups that a series has of its first volume from `first` on, and marks the damaged ones.
+    #[doc(hidden)]
+    fn verify<'a>(
+        &'a self,
+        _series: &'a str,
+        _first: VolumeId,
+        _depth: VerifyDepth,
+        _on_progress: OnProgress,
+    ) -> Pending<'a, Option<Verified>> {
+        without_jobs()
+    }
+    /// Counts the damaged backups of a series, and the unreadable ones, which may belong to it.
+    #[doc(hidden)]
+    fn count_damaged<'a>(&'a self, _series: &'a str) -> Pending<'a, u64> {
+        without_jobs()
+    }
     /// Backs up one snapshot outside any schedule, unless it already has such a backup. Returns the ID of the backup.
     fn back_up(&self, _snapshot: SnapshotInfo, _on_progress: OnProgress) -> Pending<'_, String> {
         without_jobs()

@@ -1,29 +1,33 @@
 //! Runs backups with this host's mounts, credentials and key files. It reads snapshots through the daemon's own sockets.
 
-use crate::runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+use crate::runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots, Verified};
 use crate::thaws::Thawer;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::sync::Semaphore;
+use std::time::Duration;
+use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, FreezeMode, SnapshotInfo};
-use xsan_backup::{Background, BackupId, Consistency, List, Objects, Place, Progress};
+use xsan_api::{ApiError, FreezeMode, SnapshotInfo, VerifyDepth};
+use xsan_backup::{Background, Backup, BackupId, Consistency, Depth, List, Objects, Place, Progress};
 use xsan_backup_client::freeze::Freezer;
 use xsan_backup_client::{
-    Freeze, Guest, GuestOptions, Location, Observer, Prune, PruneOptions, Restore, Store, back_up_snapshots,
-    parse_place, read_key, series, snapshot_guest,
+    Freeze, Guest, GuestOptions, Location, Observer, Prune, PruneOptions, Restore, Store, back_up_listed,
+    back_up_snapshots, count_damaged, list_guests, parse_place, read_key, series, snapshot_guest, verify_remaining,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::report::FrozenGuest;
-use xsan_control::backups::retention::{Retention, Stored};
+use xsan_control::backups::retention::{Retention, Stored, StoredGuest};
 use xsan_env::runtime::BoxFuture;
-use xsan_env::{Env, quote};
-use xsan_types::{ClusterId, ErrorKind};
+use xsan_env::{Env, Moment, quote};
+use xsan_types::{ClusterId, ErrorKind, VolumeId};
 
 /// Most threads that read key files. A read from a hung mount keeps its thread.
 const KEY_READS_MAX: usize = 4;
+
+/// How long an attempt uses one listing of the repository. A listing reads every root, which is too slow for each volume.
+const LISTING_MAX_AGE: Duration = Duration::from_secs(600);
 
 /// Runs the transfers and prunes, which copy, hash and decrypt too much for the worker that serves guests.
 static BACKUPS: Background = Background::new("xsan-backup");
@@ -116,7 +120,8 @@ impl Runner for SystemRunner {
             };
             let env = BACKUPS.env(&self.env);
             let client = Client::new(env.clone(), self.admin_socket.clone());
-            Ok(Box::new(Open { env, client, cluster: self.cluster, store }) as Box<dyn Repository>)
+            Ok(Box::new(Open { env, client, cluster: self.cluster, store, listing: Arc::default() })
+                as Box<dyn Repository>)
         })
     }
 
@@ -125,6 +130,17 @@ impl Runner for SystemRunner {
             let status = Client::new(self.env.clone(), self.admin_socket.clone()).status().await.map_err(convert)?;
             Guest::read(&status, domain, &logger()).await.map_err(convert)
         })
+    }
+
+    fn describe_guest<'a>(&'a self, domain: &'a str, with_files: bool) -> Pending<'a, Guest> {
+        Box::pin(async move {
+            let status = Client::new(self.env.clone(), self.admin_socket.clone()).status().await.map_err(convert)?;
+            Guest::describe(&status, domain, with_files).await.map_err(convert)
+        })
+    }
+
+    fn list_guests(&self) -> Pending<'_, Option<Vec<String>>> {
+        Box::pin(async move { list_guests().await.map_err(convert) })
     }
 
     fn while_frozen<'a>(&'a self, guest: &'a ScheduledGuest, snapshot: Pending<'a, ()>) -> Pending<'a, Consistency> {
@@ -159,9 +175,25 @@ struct Open {
     client: Client,
     cluster: ClusterId,
     store: Store,
+    listing: Arc<Mutex<Listing>>,
+}
+
+/// The backups in the repository at some time, and those that the attempt has stored since.
+#[derive(Default)]
+struct Listing {
+    read_at: Option<Moment>,
+    list: List,
 }
 
 impl Open {
+    async fn listing(&self) -> Result<MutexGuard<'_, Listing>, ApiError> {
+        let mut listing = self.listing.lock().await;
+        if listing.read_at.is_none_or(|time| self.env.now().since(time) > LISTING_MAX_AGE) {
+            *listing = Listing { list: self.store.list().await.map_err(convert)?, read_at: Some(self.env.now()) };
+        }
+        Ok(listing)
+    }
+
     /// One lookup for all volumes, so that no rename can make the backup read one twice and another not at all.
     async fn find(&self, snapshots: &Snapshots) -> Result<Vec<SnapshotInfo>, ApiError> {
         let mut found: Vec<SnapshotInfo> = self.client.get("/v1/snapshots").await.map_err(convert)?;
@@ -192,12 +224,13 @@ impl Repository for Open {
                     done_bytes.store(earlier.saturating_add(done), Ordering::Relaxed);
                     on_progress(earlier.saturating_add(done), earlier.saturating_add(total));
                 }));
-                let stored = back_up_snapshots(&this.client, &store, std::slice::from_ref(&snapshot), &observer).await;
-                let backups = stored.map_err(|error| {
+                let stored =
+                    back_up_listed(&this.client, &store, &mut this.listing().await?.list, &snapshot, &observer).await;
+                let backup = stored.map_err(|error| {
                     let error = convert(error);
                     ApiError { message: format!("volume {}: {}", snapshot.volume, error.message), ..error }
                 })?;
-                sent_bytes += backups.iter().map(|backup| backup.sent_bytes).sum::<u64>();
+                sent_bytes += backup.sent_bytes;
             }
             Ok(sent_bytes)
         }))
@@ -225,8 +258,8 @@ impl Repository for Open {
     fn add_guest<'a>(&'a self, label: &'a str, guest: &'a Guest, consistency: Consistency) -> Pending<'a, ()> {
         let (this, label, guest) = (self.clone(), label.to_owned(), guest.clone());
         Box::pin(Background::run(&self.env, async move {
-            let mut backups = this.store.list().await.map_err(convert)?.backups;
-            backups.retain(|backup| backup.cluster == this.cluster && backup.label.as_ref() == Some(&label));
+            let is_own = |backup: &&Backup| backup.cluster == this.cluster && backup.label.as_ref() == Some(&label);
+            let backups: Vec<Backup> = this.listing().await?.list.backups.iter().filter(is_own).cloned().collect();
             guest.store(&this.store, this.cluster, &backups, consistency).await.map(drop).map_err(convert)
         }))
     }
@@ -239,6 +272,32 @@ impl Repository for Open {
             let backups = marked.filter(|backup| series(backup) == Some(&name)).count();
             Ok((backups > 0).then(|| Damage { backups, verify: store.commands.verify() }))
         }))
+    }
+
+    fn verify<'a>(
+        &'a self,
+        name: &'a str,
+        first: VolumeId,
+        depth: VerifyDepth,
+        on_progress: OnProgress,
+    ) -> Pending<'a, Option<Verified>> {
+        let (this, name) = (self.clone(), name.to_owned());
+        Box::pin(Background::run(&self.env, async move {
+            let is_left = |it: &&Backup| it.cluster == this.cluster && series(it) == Some(&name) && it.volume >= first;
+            let left =
+                Vec::from_iter(this.listing().await?.list.backups.iter().filter(is_left).map(|it| (it.volume, it.id)));
+            let Some(&(volume, _)) = left.iter().min() else { return Ok(None) };
+            let ids = left.iter().filter(|(other, _)| *other == volume).map(|(_, id)| *id).collect();
+            let depth = if depth == VerifyDepth::Full { Depth::Full } else { Depth::Quick };
+            let report = verify_remaining(&this.store, depth, Some(ids), &meter(on_progress)).await.map_err(convert)?;
+            this.store.repository.remember(depth, &report).await.map_err(|error| convert(this.store.error(&error)))?;
+            Ok(Some(Verified { volume, backups: report.backups as u64 }))
+        }))
+    }
+
+    fn count_damaged<'a>(&'a self, name: &'a str) -> Pending<'a, u64> {
+        let (store, name) = (self.store.clone(), name.to_owned());
+        Box::pin(Background::run(&self.env, async move { count_damaged(&store, &name).await.map_err(convert) }))
     }
 
     fn list(&self) -> Option<Pending<'_, List>> {
@@ -260,7 +319,12 @@ impl Repository for Open {
                 made_at: backup.made_at,
                 is_intact: !list.marked.contains_key(&backup.id),
             });
-            let outdated = retention.outdated(&own.collect::<Vec<_>>());
+            let guests = prune.catalog.guests.backups.iter().filter(|guest| guest.cluster == this.cluster);
+            let guests = guests.map(|guest| StoredGuest {
+                name: guest.name.clone(),
+                disks: guest.disks.iter().map(|disk| disk.backup.0).collect(),
+            });
+            let outdated = retention.outdated_with(&Vec::from_iter(own), &Vec::from_iter(guests));
             prune.add(outdated.into_iter().map(BackupId).collect());
             match prune.run(&this.store).await {
                 Ok(_) => Ok(true),

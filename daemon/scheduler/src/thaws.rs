@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_backup_client::freeze::{FreezeRecord, try_thaw};
+use xsan_backup_client::freeze::{FreezeRecord, thaw_command, try_thaw};
 use xsan_cluster::report::FrozenGuest;
 use xsan_env::Env;
 
@@ -75,7 +75,7 @@ impl Thawer {
         let result = match self.env.timeout(SLOW_AFTER, &mut call).await {
             Some(result) => result,
             None => {
-                self.report(record, "libvirt or the guest agent does not respond".to_owned());
+                self.report(record, "the hypervisor or the guest agent does not respond".to_owned());
                 call.await
             }
         };
@@ -87,7 +87,8 @@ impl Thawer {
     }
 
     fn report(&self, record: &FreezeRecord, cause: String) {
-        let guest = FrozenGuest { domain: record.domain.clone(), cause, record: record.path.display().to_string() };
+        let (domain, thaw) = (record.domain.clone(), Some(thaw_command(&record.domain)));
+        let guest = FrozenGuest { domain, cause, record: record.path.display().to_string(), thaw };
         if self.failed().insert(record.path.clone(), guest.clone()).is_none() {
             tracing::warn!(guest = guest.domain, cause = guest.cause, "cannot thaw a guest; will retry");
         }

@@ -1,6 +1,8 @@
 //! The work of a scheduled job: one attempt, its progress, and the record of its outcome. The job runner decides when it runs.
 
-use crate::attempt::{Attempt, Meter, Outcome};
+use crate::all_guests;
+use crate::attempt::{Attempt, Outcome};
+use crate::meter::Meter;
 use crate::runner::Runner;
 use futures::FutureExt;
 use raft_meta::{BackupCommand, Consensus, MetaState};
@@ -9,6 +11,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use xsan_cluster::Member;
+use xsan_cluster::backup_tasks::AllGuests;
 use xsan_cluster::report::BackupProgress;
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
@@ -44,7 +47,7 @@ impl Worker {
     }
 
     pub(crate) fn progress(&self) -> Vec<BackupProgress> {
-        self.meters().iter().filter_map(|(key, meter)| Some(meter.upgrade()?.report(key.0, key.1))).collect()
+        self.meters().iter().filter_map(|(key, meter)| Some(meter.upgrade()?.report(key.0, key.1, false))).collect()
     }
 
     /// Does nothing if the attempt has ended or was replaced.
@@ -69,13 +72,20 @@ impl Worker {
     }
 }
 
+async fn work(attempt: &Attempt) -> Outcome {
+    match AllGuests::of(&attempt.member().view(), attempt.schedule.id) {
+        Some(all) => Box::pin(all_guests::run(attempt, all)).await,
+        None => attempt.run().await,
+    }
+}
+
 async fn run_and_record(attempt: Attempt, is_inherited: bool) {
     let member = attempt.serving.member();
     let began = member.env.now();
     let Outcome { sent_bytes, error } = match is_inherited {
         // The backup may have caused the restart, so it is not repeated without the backoff.
         true => Outcome::failed("the daemon restarted during the backup".into()),
-        false => AssertUnwindSafe(attempt.run())
+        false => AssertUnwindSafe(work(&attempt))
             .catch_unwind()
             .await
             .unwrap_or_else(|_| Outcome::failed("an internal error occurred; see the daemon's log".into())),

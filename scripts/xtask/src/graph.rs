@@ -45,7 +45,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-virt", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     ("xsan-mapper", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     ("xsan-proxmox", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api", "xsan-mapper"]),
-    ("xsan-backup-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt"]),
+    (
+        "xsan-backup-client",
+        &["xsan-types", "xsan-env", "xsan-gateway", "xsan-backup", "xsan-api", "xsan-virt", "xsan-proxmox"],
+    ),
     ("xsan-bench-client", &["xsan-types", "xsan-env", "xsan-gateway", "xsan-api"]),
     // The client commands. They come before every crate of the daemon, so they cannot reach one.
     ("xsan-terminal", &CLIENTS),

@@ -40,6 +40,50 @@ fn health_reports_the_damage_that_a_verification_finds_until_the_backup_is_delet
 }
 
 #[test]
+fn a_schedule_verifies_its_backups_and_the_advice_for_damage_works() {
+    let cluster = Cluster::started();
+    let place = cluster.dir().with_extension("nas").display().to_string();
+    std::fs::create_dir(&place).expect("a directory");
+    let image = format!("{place}.raw");
+    std::fs::write(&image, noise(MIB)).expect("an image");
+    cluster.ok(&["volume", "import", &image, "vm1"]);
+    cluster.create_volume("vm2", "8MiB");
+    let set = cluster.ok(&[arguments("backup schedule set db vm1 vm2 --every 1d --to"), vec![&place]].concat());
+    assert_eq!(set["schedule"]["verification"]["every_seconds"], 7 * 86_400, "{set}");
+    let show = || cluster.ok(&arguments("backup schedule show db"));
+    eventually(60, "the first backup", || expect(!show()["last_success"].is_null(), &show()));
+    let verify = || cluster.run(&arguments("backup schedule verify db --wait"));
+    let found = |done: xsan_tests::Outcome| (done.code, done.json()["damaged"].as_u64());
+
+    let listed = cluster.ok(&["backup", "list", &place]);
+    let backup = listed.as_array().expect("a list").iter().find(|backup| backup["volume"] == "vm1").expect("a backup");
+    let id = backup["id"].as_str().expect("an ID");
+    let packs = std::fs::read_dir(format!("{place}/packs/{id}")).expect("its packs").flatten();
+    let pack = packs.map(|entry| entry.path()).min().expect("a pack");
+    let mut bytes = std::fs::read(&pack).expect("a pack");
+    bytes[MIB / 2] ^= 1;
+    std::fs::write(&pack, bytes).expect("damage");
+    assert_eq!(found(verify()), (0, Some(0)), "a quick verification does not read the data");
+    assert_eq!(show()["verification"]["last_result"]["backups"], 2);
+    cluster.ok(&arguments("backup schedule set db --verify-depth full"));
+    assert_eq!(found(verify()), (3, Some(1)));
+    let health = || cluster.run(&["health"]).stdout;
+    let advice = format!("`xsan backup verify {place} --full` shows");
+    assert!(health().contains("BACKUP_VERIFY_FAILED") && health().contains(&advice), "{}", health());
+    eventually(60, "a new backup replaces it", || expect(show()["last_success"]["attempt"] == 2, &show()));
+    cluster.ok(&["backup", "prune", &place, id, "--yes"]);
+    assert_eq!(found(verify()), (0, Some(0)));
+    assert!(!health().contains("BACKUP_VERIFY"), "{}", health());
+
+    std::fs::rename(&place, format!("{place}.unmounted")).expect("a rename");
+    assert_ne!(verify().code, 0);
+    assert!(health().contains("the verification of backup schedule db failed"), "{}", health());
+    std::fs::rename(format!("{place}.unmounted"), &place).expect("a rename");
+    cluster.ok(&arguments("backup schedule set db --verify-every never"));
+    assert!(!health().contains("BACKUP_VERIFY") && verify().stderr.contains("is off"));
+}
+
+#[test]
 fn a_schedule_prunes_only_its_own_backups_and_reports_a_missing_repository() {
     let cluster = Cluster::started();
     let place = cluster.dir().with_extension("nas").display().to_string();

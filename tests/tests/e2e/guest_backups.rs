@@ -364,7 +364,7 @@ esac
         std::fs::remove_file(folder(&hosts, 2).join("hold")).expect("a file");
         restart(&mut hosts, 2);
         wait_for_log(&hosts, 2, "freeze\nthaw\n");
-        reports(&hosts, "the volumes were backed up, but the daemon or libvirt did not respond");
+        reports(&hosts, "the volumes were backed up, but the daemon or the hypervisor did not respond");
         eventually(120, "n2 is up", || match hosts.state(1, 2) {
             state if state == "up" => Ok(()),
             state => Err(state),

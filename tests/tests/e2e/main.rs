@@ -13,6 +13,7 @@
 mod absence;
 mod access;
 mod addresses;
+mod all_guests;
 mod attachments;
 mod audit;
 mod automation;

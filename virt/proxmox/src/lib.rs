@@ -4,6 +4,8 @@
 //! This crate is a client of the daemon, and prints nothing.
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod guests;
 mod monitor;
 mod names;
 mod os;

@@ -30,6 +30,11 @@ impl Monitor {
         }
     }
 
+    /// Whether the guest's processors run.
+    pub(crate) async fn is_running(&mut self) -> io::Result<bool> {
+        Ok(self.execute("query-status", json!({})).await?["running"] == true)
+    }
+
     /// The block nodes that are connected to this NBD export.
     pub(crate) async fn nodes_of(&mut self, export: &str) -> io::Result<Vec<String>> {
         let nodes = self.execute("query-named-block-nodes", json!({ "flat": true })).await?;

@@ -10,6 +10,9 @@ const SNAPSHOT_PREFIX: &str = "pve.";
 /// The snapshot that holds a template. Names that users choose in Proxmox begin with a letter.
 pub(crate) const TEMPLATE_SNAPSHOT: &str = "__base__";
 
+/// The label that has the owner ID of a volume's storage (docs/format/proxmox.md).
+pub(crate) const OWNER_LABEL: &str = "proxmox/owner";
+
 /// A disk of a guest: `vm-100-disk-0`, or `base-100-disk-0` in a template. A linked clone may begin with its template and `/`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Disk {

@@ -73,3 +73,60 @@ impl Installation {
         Ok(disks)
     }
 }
+
+/// The configuration of the guests, as one host sees it.
+#[derive(Clone)]
+pub(crate) struct GuestFiles {
+    /// Usually `/etc/pve`.
+    pub dir: PathBuf,
+}
+
+/// The folders of virtual machines and of containers.
+pub(crate) const MACHINES: &str = "qemu-server";
+pub(crate) const CONTAINERS: &str = "lxc";
+
+impl GuestFiles {
+    pub(crate) fn is_installed(&self) -> bool {
+        self.dir.is_dir()
+    }
+
+    /// The guests of this host. It fails while the cluster file system is not mounted, which must not look like no guests.
+    pub(crate) fn numbers(&self) -> Result<Vec<u32>, ApiError> {
+        let machines = self.dir.join(MACHINES);
+        fs::metadata(&machines).map_err(|error| failed(&machines, &error))?;
+        let files = [entries(&machines)?, entries(&self.dir.join(CONTAINERS))?].concat();
+        Ok(files.iter().filter_map(|path| path.file_name()?.to_str()?.strip_suffix(".conf")?.parse().ok()).collect())
+    }
+
+    pub(crate) fn read(&self, name: &str) -> Result<Option<String>, ApiError> {
+        let path = self.dir.join(name);
+        Ok(if_present(&path, fs::read(&path))?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
+    }
+
+    /// Whether any host has a guest with this number.
+    pub(crate) fn is_taken(&self, number: u32) -> Result<bool, ApiError> {
+        let hosts = entries(&self.dir.join("nodes"))?.into_iter().chain([self.dir.clone()]);
+        let mut files =
+            hosts.flat_map(|host| [MACHINES, CONTAINERS].map(|it| host.join(format!("{it}/{number}.conf"))));
+        Ok(files.any(|path| path.exists()))
+    }
+
+    /// Fails if the file exists. For a guest, Proxmox also refuses it if another host has its number.
+    pub(crate) fn create(&self, name: &str, content: &[u8]) -> Result<(), ApiError> {
+        let path = self.dir.join(name);
+        let write = || {
+            path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            File::create_new(&path)?.write_all(content)
+        };
+        write().map_err(|error| failed(&path, &error))
+    }
+
+    pub(crate) fn replace(&self, name: &str, text: &str) -> Result<(), ApiError> {
+        let (path, new) = (self.dir.join(name), self.dir.join(format!("{name}.tmp.{}", std::process::id())));
+        fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(|error| failed(&path, &error))
+    }
+
+    pub(crate) fn remove(&self, name: &str) {
+        let _ = fs::remove_file(self.dir.join(name));
+    }
+}

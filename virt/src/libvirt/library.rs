@@ -40,11 +40,26 @@ impl Drop for Connection {
 
 /// Connects to the same daemon as `virsh` would.
 pub async fn connect() -> Result<impl Libvirt, Error> {
-    open(std::env::var("VIRSH_DEFAULT_CONNECT_URI").ok().filter(|uri| !uri.is_empty())).await
+    open(default_uri()).await
+}
+
+fn default_uri() -> Option<String> {
+    std::env::var("VIRSH_DEFAULT_CONNECT_URI").ok().filter(|uri| !uri.is_empty())
+}
+
+/// Defines a guest, without starting it.
+#[doc(hidden)]
+pub async fn define(xml: &str) -> Result<(), Error> {
+    let xml = xml.to_owned();
+    call(&connection(default_uri()).await?, move |connect| Domain::define_xml(connect, &xml).map(drop)).await
 }
 
 /// Connects to `uri`, or to libvirt's default.
 pub async fn open(uri: Option<String>) -> Result<impl Libvirt, Error> {
+    connection(uri).await
+}
+
+async fn connection(uri: Option<String>) -> Result<Arc<Connection>, Error> {
     // Otherwise the library also prints each error.
     virt::error::clear_error_callback();
     events::start_loop();

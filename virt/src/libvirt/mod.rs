@@ -14,6 +14,13 @@ pub use library::{connect, open};
 #[cfg(not(feature = "libvirt"))]
 pub use virsh::connect;
 
+#[cfg(feature = "libvirt")]
+#[doc(hidden)]
+pub use library::define;
+#[cfg(not(feature = "libvirt"))]
+#[doc(hidden)]
+pub use virsh::define;
+
 use crate::error::{Error, error};
 use futures::stream::BoxStream;
 use xsan_types::ErrorKind::{NotFound, Unavailable};
@@ -24,7 +31,7 @@ pub trait Libvirt {
     /// The versions of the daemon and its hypervisor.
     async fn versions(&self) -> Result<Versions, Error>;
     /// The names of all guests.
-    async fn domains(&self) -> Result<Vec<String>, Error>;
+    fn domains(&self) -> impl Future<Output = Result<Vec<String>, Error>> + Send;
     /// Whether the guest runs, and why.
     fn state(&self, domain: &str) -> impl Future<Output = Result<State, Error>> + Send;
     /// The current domain XML or, if `inactive`, the one for the guest's next start.
@@ -32,7 +39,7 @@ pub trait Libvirt {
     /// The domain XML for the guest's next start, including secrets such as the VNC password.
     fn full_definition(&self, domain: &str) -> impl Future<Output = Result<String, Error>> + Send;
     /// Freezes the guest's file systems through its agent, and returns their number.
-    async fn freeze(&self, domain: &str) -> Result<u32, Error>;
+    fn freeze(&self, domain: &str) -> impl Future<Output = Result<u32, Error>> + Send;
     /// Thaws the guest's file systems, and returns their number.
     fn thaw(&self, domain: &str) -> impl Future<Output = Result<u32, Error>> + Send;
     /// Adds the device that `xml` defines.

@@ -16,6 +16,12 @@ pub async fn connect() -> Result<impl Libvirt, Error> {
     Ok(Virsh)
 }
 
+/// Defines a guest, without starting it.
+#[doc(hidden)]
+pub async fn define(xml: &str) -> Result<(), Error> {
+    run(&["define", "--file", "/dev/stdin"], xml).await.map(drop)
+}
+
 impl Libvirt for Virsh {
     async fn versions(&self) -> Result<Versions, Error> {
         let output = run(&["version", "--daemon"], "").await?;

@@ -2,9 +2,11 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "see the module's description")]
 
 mod freezes;
+mod host_files;
 mod lock;
 
 pub use freezes::FreezeRecord;
+pub(crate) use host_files::{LibvirtFiles, NewFile, root};
 pub(crate) use lock::BackupLock;
 
 use std::io;

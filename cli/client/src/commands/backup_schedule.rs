@@ -1,16 +1,16 @@
 //! `xsan backup schedule`: backups that the cluster runs (docs/use/backup-schedules.md).
 
-use super::arguments::{count, name, seconds};
+use super::arguments::{count, name, seconds, seconds_or_never};
 use super::output::{self, line};
 use super::{Failure, Output, refused};
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::text::{in_words, time_of};
+use xsan_api::text::{counted, in_words, time_of};
 use xsan_api::{
-    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, SetBackupSchedule, command,
-    route,
+    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, ScheduledGuestInfo,
+    SetBackupSchedule, VerificationInfo, VerificationResult, VerifyDepth, command, route,
 };
 use xsan_backup_client::Commands;
 use xsan_env::os;
@@ -29,8 +29,9 @@ pub enum ScheduleCommand {
   xsan backup schedule set nightly vm1 --to /mnt/nas/xsan --every 1d --at 02:00 --daily 7 --weekly 8
   xsan backup schedule set db db-data db-log --to s3://bucket/xsan --every 1h --keep 48 --key-file /etc/xsan/backup.key
   xsan backup schedule set web --guest web1 --to /mnt/nas/xsan --every 1d --keep 14
-  xsan backup schedule set nightly --weekly 12")]
-    Set(SetArgs),
+  xsan backup schedule set guests --all-guests --exclude scratch --to /mnt/nas/xsan --every 1d --daily 7
+  xsan backup schedule set nightly --weekly 12 --verify-every 4w --verify-depth full")]
+    Set(Box<SetArgs>),
     /// List schedules.
     List,
     /// Show a schedule and the results of its last runs.
@@ -45,6 +46,15 @@ pub enum ScheduleCommand {
         #[arg(value_parser = name)]
         name: String,
         /// Wait for the backup, and fail if it does.
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Verify the backups of a schedule now, unless that is in progress.
+    Verify {
+        /// Schedule name.
+        #[arg(value_parser = name)]
+        name: String,
+        /// Wait for the result, and fail if a backup is damaged.
         #[arg(long)]
         wait: bool,
     },
@@ -100,16 +110,37 @@ pub struct SetArgs {
     /// Run backups on any node. This is the default.
     #[arg(long, conflicts_with = "nodes")]
     all_nodes: bool,
-    /// Freeze this libvirt guest for the snapshots, and store its definition. Its volumes are added to the schedule.
+    /// Freeze this guest for the snapshots, and store its definition. Its volumes are added to the schedule.
     #[arg(long, value_parser = NonEmptyStringValueParser::new(), value_name = "GUEST")]
     guest: Option<String>,
     /// Back up only the volumes from now on.
     #[arg(long, conflicts_with_all = ["guest", "freeze"])]
     no_guest: bool,
+    /// Back up every guest of every host, including future ones, instead of a list of volumes.
+    #[arg(long, conflicts_with_all = ["volumes", "guest", "no_guest"])]
+    all_guests: bool,
+    /// Omit this guest from --all-guests. Repeat the option for each; they replace the previous list.
+    #[arg(long = "exclude", value_parser = NonEmptyStringValueParser::new(), value_name = "GUEST")]
+    excluded: Vec<String>,
+    /// Omit no guest from --all-guests.
+    #[arg(long, conflicts_with = "excluded")]
+    exclude_none: bool,
     /// Whether to freeze the guest. With `if-possible`, the default, a guest that cannot be frozen gets a crash-consistent
     /// backup; with `required`, the backup fails.
     #[arg(long, value_parser = freeze_mode(), value_name = "MODE")]
     freeze: Option<FreezeMode>,
+    /// Interval between verifications of the schedule's backups, or `never`. Default for a new schedule: 1w.
+    #[arg(long, value_parser = seconds_or_never, value_name = "TIME")]
+    verify_every: Option<u32>,
+    /// With `quick`, the default, a verification reads the indexes and checks that all data is present. With `full`, it
+    /// reads every byte.
+    #[arg(long, value_parser = verify_depth(), value_name = "DEPTH")]
+    verify_depth: Option<VerifyDepth>,
+}
+
+fn verify_depth() -> impl TypedValueParser<Value = VerifyDepth> {
+    PossibleValuesParser::new(["quick", "full"])
+        .map(|text| if text == "full" { VerifyDepth::Full } else { VerifyDepth::Quick })
 }
 
 fn freeze_mode() -> impl TypedValueParser<Value = FreezeMode> {
@@ -137,13 +168,14 @@ fn time_of_day(text: &str) -> Result<u32, String> {
 
 pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Output) -> Result<(), Failure> {
     match command {
-        ScheduleCommand::Set(args) => set(client, args, output).await?,
+        ScheduleCommand::Set(args) => set(client, *args, output).await?,
         ScheduleCommand::List => {
             let header = ["schedule", "volumes", "repository", "every", "last backup started", "state"];
             output::list(output, &list(client).await?, "no backup schedules", &header, &[], |info| {
                 let last = info.last_success.as_ref().map_or_else(|| "never".into(), |it| time_of(it.started_millis));
                 let every = output::duration(info.every_seconds.into());
-                vec![info.name.clone(), info.volumes.join(", "), info.place.clone(), every, last, state(info)]
+                let volumes = if info.all_guests { "those of all guests".into() } else { info.volumes.join(", ") };
+                vec![info.name.clone(), volumes, info.place.clone(), every, last, state(info)]
             });
         }
         ScheduleCommand::Show { name } => {
@@ -166,6 +198,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
                 output::done(output, &requested, &format!("schedule {name} {state}; follow it with `xsan job watch`"));
             }
         }
+        ScheduleCommand::Verify { name, wait } => verify(client, &name, wait, output).await?,
         ScheduleCommand::Remove { name } => {
             let done: Done = client.delete(&route!("/v1/backup-schedules/{}", name), &Done {}).await?;
             output::done(output, &done, &format!("backup schedule {name} removed; its backups stay in the repository"));
@@ -178,6 +211,11 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     if args.guest.is_some() || args.freeze.is_some() {
         client.require_field("SetBackupSchedule", "guest").await?;
     }
+    let excluded_guests = Some(args.excluded).filter(|guests| args.exclude_none || !guests.is_empty());
+    if args.all_guests || excluded_guests.is_some() || args.verify_every.is_some() || args.verify_depth.is_some() {
+        client.require_field("SetBackupSchedule", "all_guests").await?;
+    }
+    let adds_guests = args.all_guests || args.guest.is_some();
     let reset = args.keep_all.then_some(0);
     let (location, named_key) = match args.place {
         None => (None, None),
@@ -201,6 +239,10 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         nodes: Some(args.nodes).filter(|nodes| args.all_nodes || !nodes.is_empty()),
         guest: args.guest.or(args.no_guest.then(String::new)),
         freeze: args.freeze,
+        all_guests: args.all_guests.then_some(true),
+        excluded_guests,
+        verify_every_seconds: args.verify_every,
+        verify_depth: args.verify_depth,
     };
     let old = list(client).await?.into_iter().find(|info| info.name == args.name);
     let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
@@ -213,6 +255,12 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     super::retention::check_time_zone(request.time_zone.as_deref(), set.schedule.time_zone.as_deref())?;
     output::show(output, &set, || show(&set.schedule));
     super::warnings::warn_of(client, "BACKUP_UNENCRYPTED", &args.name).await;
+    if adds_guests && set.schedule.key_file.is_none() {
+        output::remark(
+            "warning: the backups of guests have their passwords and the keys in their TPMs, and are not encrypted; \
+             use a new repository with --key-file",
+        );
+    }
     if !set.unchecked_nodes.is_empty() {
         let (nodes, name) = (set.unchecked_nodes.join(", "), args.name);
         output::remark(&format!(
@@ -246,10 +294,11 @@ async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun
         if let Some(BackupRun { node, error: Some(error), .. }) = info.last_failure.filter(|it| it.attempt >= attempt) {
             return Err(refused("unavailable", format!("schedule {name} failed on node {node}: {error}"), &advice));
         }
-        if let Some(success) = info.last_success.filter(|it| it.attempt >= attempt) {
+        let is_complete = !info.guests.iter().any(|guest| guest.waits);
+        if let Some(success) = info.last_success.filter(|it| is_complete && it.attempt >= attempt) {
             return Ok(success);
         }
-        if info.volumes.is_empty() {
+        if info.volumes.is_empty() && !info.all_guests {
             return Err(refused("unavailable", format!("schedule {name} has no volume left"), "see `xsan health`"));
         }
         if let Some(reason) = info.waits_for.as_ref().filter(|_| info.next_millis.is_none()) {
@@ -263,6 +312,44 @@ async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun
     }
 }
 
+async fn verify(client: &Client, name: &str, wait: bool, output: Output) -> Result<(), Failure> {
+    client.require_field("SetBackupSchedule", "verify_depth").await?;
+    let requested: BackupRequested = client.post(&route!("/v1/backup-schedules/{}/verify", name), &Done {}).await?;
+    if !wait {
+        let state = if requested.already_running { "is running" } else { "will run now" };
+        let text = format!("the verification of schedule {name} {state}; follow it with `xsan job watch`");
+        output::done(output, &requested, &text);
+        return Ok(());
+    }
+    loop {
+        let info = find(client, name).await?;
+        let off = || refused("unavailable", format!("the verification of schedule {name} was turned off"), "");
+        let VerificationInfo { last_result, last_failure, .. } = info.verification.ok_or_else(off)?;
+        if let Some(result) = last_result.filter(|it| it.attempt >= requested.attempt) {
+            output::done(output, &result, &format!("schedule {name}: {}", verdict(&result)));
+            if result.damaged == 0 {
+                return Ok(());
+            }
+            let commands = Commands::new(&info.place, info.key_file.as_ref().map(AsRef::as_ref));
+            output::remark(&format!("`{}` shows the damage and how to remove it", commands.verify()));
+            return Err(Failure::Unhealthy);
+        }
+        if let Some(BackupRun { node, error: Some(error), .. }) =
+            last_failure.filter(|it| it.attempt >= requested.attempt)
+        {
+            let advice = format!("the cluster will try again; see `{}`", command!("backup schedule show {}", name));
+            return Err(refused("unavailable", format!("the verification failed on node {node}: {error}"), &advice));
+        }
+        os::OsRuntime::current().sleep(POLL_EVERY).await;
+    }
+}
+
+fn verdict(result: &VerificationResult) -> String {
+    let (time, checked) = (time_of(result.started_millis), counted(result.backups, "backup"));
+    let found = if result.damaged == 0 { "no damage".to_owned() } else { counted(result.damaged, "damaged backup") };
+    format!("the {} verification of {checked} at {time} found {found}", result.depth)
+}
+
 fn state(info: &BackupScheduleInfo) -> String {
     let activity = match (&info.running, &info.waits_for, info.next_millis) {
         (Some(run), ..) => format!("running on {}", run.node),
@@ -271,7 +358,13 @@ fn state(info: &BackupScheduleInfo) -> String {
         _ => "no volume to back up".to_owned(),
     };
     let late = info.late_seconds.map_or_else(String::new, |late| format!("{} late; ", in_words(late)));
-    format!("{late}{}{activity}", if info.last_failure.is_some() { "failed; " } else { "" })
+    let unverified = match &info.verification {
+        Some(it) if it.last_result.as_ref().is_some_and(|result| result.damaged > 0) => "damaged backups; ",
+        Some(it) if it.last_failure.is_some() => "verification failed; ",
+        Some(it) if it.late_seconds.is_some() => "verification late; ",
+        _ => "",
+    };
+    format!("{unverified}{late}{}{activity}", if info.last_failure.is_some() { "failed; " } else { "" })
 }
 
 fn summary(run: &BackupRun) -> String {
@@ -283,15 +376,20 @@ fn summary(run: &BackupRun) -> String {
 
 fn show(info: &BackupScheduleInfo) {
     line!("schedule      {}", info.name);
-    line!("volumes       {}", info.volumes.join(", "));
+    if !info.all_guests {
+        line!("volumes       {}", info.volumes.join(", "));
+    }
     info.skipped.iter().for_each(|volume| line!("skipped       {} ({})", volume.name, volume.reason));
-    if let Some(guest) = &info.guest {
-        let frozen = match info.freeze.unwrap_or_default() {
-            FreezeMode::IfPossible => "frozen if possible",
-            FreezeMode::Required => "must be frozen",
-            FreezeMode::Never => "not frozen",
-        };
-        line!("guest         {guest} ({frozen})");
+    let frozen = match info.freeze.unwrap_or_default() {
+        FreezeMode::IfPossible => "frozen if possible",
+        FreezeMode::Required => "must be frozen",
+        FreezeMode::Never => "not frozen",
+    };
+    info.guest.iter().for_each(|guest| line!("guest         {guest} ({frozen})"));
+    match info.excluded_guests.join(", ") {
+        _ if !info.all_guests => {}
+        excluded if excluded.is_empty() => line!("guests        all ({frozen})"),
+        excluded => line!("guests        all except {excluded} ({frozen})"),
     }
     line!("repository    {} (labels {}#…)", info.place, info.label);
     line!("key file      {}", info.key_file.as_deref().unwrap_or("none; backups are not encrypted"));
@@ -308,9 +406,44 @@ fn show(info: &BackupScheduleInfo) {
     line!("state         {}", state(info));
     line!("last backup   {}", info.last_success.as_ref().map_or_else(|| "never".to_owned(), summary));
     if info.last_success.is_some() {
-        let commands = Commands::new(&info.place, info.key_file.as_ref().map(AsRef::as_ref));
         line!("              `xsan backup list` shows the time of its snapshot, which follows the start");
-        line!("integrity     not checked by the schedule; run `{}`", commands.verify());
     }
     info.last_failure.iter().for_each(|failure| line!("last failure  {}", summary(failure)));
+    match &info.verification {
+        Some(verification) => show_verification(verification),
+        None => line!(
+            "verification  off; `{}` turns it on",
+            command!("backup schedule set {} --verify-every 1w", info.name)
+        ),
+    }
+    if !info.guests.is_empty() {
+        output::put("");
+        output::table(
+            &["guest", "node", "volumes", "last backup", "remarks"],
+            &[],
+            info.guests.iter().map(guest_row).collect(),
+        );
+    }
+}
+
+fn show_verification(verification: &VerificationInfo) {
+    let activity = match (&verification.running, verification.next_millis) {
+        (Some(run), _) => format!("running on {}", run.node),
+        (_, Some(next)) => format!("next at {}", time_of(next)),
+        _ => "no backup to verify yet".to_owned(),
+    };
+    let late = verification.late_seconds.map_or_else(String::new, |late| format!("{} late; ", in_words(late)));
+    let every = output::duration(verification.every_seconds.into());
+    line!("verification  {}, every {every}; {late}{activity}", verification.depth);
+    line!("integrity     {}", verification.last_result.as_ref().map_or_else(|| "not verified yet".to_owned(), verdict));
+    verification
+        .last_failure
+        .iter()
+        .for_each(|failure| line!("              the last attempt failed: {}", summary(failure)));
+}
+
+fn guest_row(guest: &ScheduledGuestInfo) -> Vec<String> {
+    let last = guest.last_success_millis.map_or_else(|| "never".to_owned(), time_of);
+    let remarks = Vec::from_iter(guest.error.iter().chain(&guest.omissions).map(String::as_str)).join("; ");
+    vec![guest.name.clone(), guest.node.clone(), guest.volumes.join(", "), last, remarks]
 }

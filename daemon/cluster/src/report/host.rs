@@ -110,12 +110,15 @@ pub enum CertificateState {
 /// A guest that a backup has frozen, and whose thaw has failed (docs/design/object-storage.md#guests).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FrozenGuest {
-    /// Its name in libvirt.
+    /// Its name in libvirt, or its number in Proxmox VE.
     pub domain: String,
     /// Why the last thaw has failed.
     pub cause: String,
     /// The file that records the freeze.
     pub record: String,
+    /// The command that thaws it. Older releases know only libvirt, and do not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub thaw: Option<String>,
 }
 
 /// The progress of a scheduled backup that a host runs (docs/design/management.md#scheduled-backups).
@@ -131,4 +134,7 @@ pub struct BackupProgress {
     pub total_bytes: u64,
     /// The time since the transfer began.
     pub millis: u64,
+    /// It is an attempt of the schedule's verification.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_verification: bool,
 }

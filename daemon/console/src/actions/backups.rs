@@ -6,7 +6,7 @@ use super::selection::Selection;
 use super::volumes::NAME_HINT;
 use crate::context::Context;
 use crate::fields::{self, invalid};
-use crate::view::form::{Input, checkbox, choice, select_name};
+use crate::view::form::{Input, checkbox, choice, select, select_name};
 use crate::view::layout::Section;
 use crate::view::widgets::{Tone, callout};
 use crate::view::words;
@@ -15,7 +15,7 @@ use xsan_api::client::ClientError;
 use xsan_api::text::exact_duration;
 use xsan_api::{
     ApiError, BackupInfo, BackupScheduleInfo, CreateBackup, CreateRepository, Done, RestoreBackup, Role,
-    SetBackupSchedule, route,
+    SetBackupSchedule, VerifyDepth, route,
 };
 
 pub(crate) const ADD_REPOSITORY: Action =
@@ -34,6 +34,8 @@ pub(crate) const CHANGE_SCHEDULE: Action =
     Action::new("change-schedule", "Change schedule", Role::Admin, Section::Backups, |cx| Box::pin(set_schedule(cx)));
 pub(crate) const RUN_SCHEDULE: Action =
     Action::new("run-schedule", "Run now", Role::Admin, Section::Backups, |cx| Box::pin(run_schedule(cx)));
+pub(crate) const VERIFY_SCHEDULE: Action =
+    Action::new("verify-schedule", "Verify now", Role::Admin, Section::Backups, |cx| Box::pin(verify_schedule(cx)));
 pub(crate) const DELETE_SCHEDULE: Action =
     Action::new("delete-schedule", "Delete schedule", Role::Admin, Section::Backups, |cx| {
         Box::pin(delete_schedule(cx))
@@ -188,8 +190,25 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
     let (place, key_file) =
         repository.map(|it| (it.place.unwrap_or_default(), it.key_file.unwrap_or_default())).unzip();
     let name = old.map_or(input.text("name"), |old| &old.name);
-    let listed = old.map(|old| old.volumes.join(", ")).unwrap_or_default();
-    let volumes = input.or("volumes", &listed).to_owned();
+    let had_all_guests = old.is_some_and(|old| old.all_guests);
+    let all_guests = input.or("scope", if had_all_guests { "guests" } else { "volumes" }) == "guests";
+    let listed = old.filter(|_| !had_all_guests).map(|old| old.volumes.join(", ")).unwrap_or_default();
+    let volumes = if all_guests { String::new() } else { input.or("volumes", &listed).to_owned() };
+    let were_excluded = old.map(|old| old.excluded_guests.join(", ")).unwrap_or_default();
+    let excluded = input.or("exclude", &were_excluded).to_owned();
+    let excluded_guests: Option<Vec<String>> = (all_guests && excluded != were_excluded)
+        .then(|| excluded.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect());
+    // What is unchanged is not sent, so the form also works in a cluster that cannot verify yet.
+    let (was_every, was_depth) = match old.map(|old| old.verification.as_ref()) {
+        None => ("1w".to_owned(), VerifyDepth::Quick),
+        Some(None) => ("never".to_owned(), VerifyDepth::Quick),
+        Some(Some(it)) => (exact_duration(it.every_seconds.into()), it.depth),
+    };
+    let verify_every = input.or("verify-every", &was_every).to_owned();
+    let is_full = input.or("verify-depth", &was_depth.to_string()) == "full";
+    let depth = if is_full { VerifyDepth::Full } else { VerifyDepth::Quick };
+    let verify_depth = Some(depth).filter(|depth| *depth != was_depth && verify_every != "never");
+    let new_verify_every = Some(verify_every.clone()).filter(|every| *every != was_every);
     let every =
         input.or("every", &old.map_or("1d".to_owned(), |old| exact_duration(old.every_seconds.into()))).to_owned();
     let at_hint = match old.and_then(|old| old.at_seconds) {
@@ -203,7 +222,9 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
     );
     let form = html! {
         @if old.is_none() { (Input::required("name", "Name", NAME_HINT).render(input)) }
-        (Input::required("volumes", "Volumes", "Their names, separated by commas. They are backed up from one instant.").or(&volumes).render(input))
+        (select("scope", "Back up", if all_guests { "guests" } else { "volumes" }, &[("volumes", "These volumes"), ("guests", "All guests, including future ones")]))
+        (Input::optional("volumes", "Volumes", "Their names, separated by commas. They are backed up from one instant. Not used for all guests.").or(&volumes).render(input))
+        (Input::optional("exclude", "Guests to omit", "Their names or numbers, separated by commas. Used only for all guests.").or(&excluded).render(input))
         (control)
         div.columns {
             (Input::required("every", "Interval", "For example 1h, 1d or 1w.").or(&every).render(input))
@@ -211,10 +232,19 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         }
         (retention.form())
         p.muted { "Each run deletes the schedule's older backups beyond these numbers. If all three are 0, it deletes none." }
+        div.columns {
+            (Input::required("verify-every", "Time between verifications", "For example 1w, or never.").or(&verify_every).render(input))
+            (select("verify-depth", "Verification", &depth.to_string(), &[("quick", "Quick: all data is present"), ("full", "Full: read every byte")]))
+        }
     };
     let command =
         fields::items(&volumes).fold(Command::new("backup schedule set").input(name, "NAME"), Command::argument);
+    let command = excluded_guests.iter().flatten().fold(command, |command, guest| command.option("exclude", guest));
     let command = command
+        .flag("all-guests", all_guests)
+        .flag("exclude-none", excluded_guests.as_ref().is_some_and(Vec::is_empty))
+        .option("verify-every", new_verify_every.as_deref().unwrap_or_default())
+        .option("verify-depth", &verify_depth.map(|depth| depth.to_string()).unwrap_or_default())
         .option("to", place.as_deref().unwrap_or_default())
         .option("key-file", key_file.as_deref().unwrap_or_default())
         .flag("no-key-file", old.is_some() && key_file.as_deref() == Some(""))
@@ -228,7 +258,15 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         let [keep, daily, weekly] = retention.counts()?;
         let request = SetBackupSchedule {
             // An unchanged list keeps the volumes that are in the trash.
-            volumes: (volumes != listed).then(|| fields::items(&volumes).map(str::to_owned).collect()),
+            volumes: (!all_guests && (had_all_guests || volumes != listed))
+                .then(|| fields::items(&volumes).map(str::to_owned).collect()),
+            all_guests: all_guests.then_some(true),
+            excluded_guests,
+            verify_every_seconds: match new_verify_every.as_deref() {
+                Some("never") => Some(0),
+                every => every.map(|every| fields::seconds("time between verifications", every)).transpose()?,
+            },
+            verify_depth,
             every_seconds: Some(fields::seconds("interval", &every)?),
             at_seconds: input.optional("at").as_deref().map(time_of_day).transpose()?,
             time_zone: retention.time_zone(),
@@ -257,6 +295,16 @@ async fn run_schedule(cx: &Context) -> Planned<'_> {
             Ok(format!("a run of schedule {name} is requested"))
         },
     ))
+}
+
+async fn verify_schedule(cx: &Context) -> Planned<'_> {
+    let name = &selected(cx)?.name;
+    let form = html! { p { "A full verification reads all data of the schedule's backups from the repository." } };
+    let command = Command::new("backup schedule verify").argument(name);
+    Ok(Plan::new(format!("Verify the backups of {name}"), form, command, BACKUPS, async move {
+        let _: Done = cx.client.post(&route!("/v1/backup-schedules/{}/verify", name), &Done {}).await?;
+        Ok(format!("a verification of schedule {name} is requested"))
+    }))
 }
 
 async fn delete_schedule(cx: &Context) -> Planned<'_> {

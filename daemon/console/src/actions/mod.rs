@@ -89,6 +89,7 @@ const ALL: &[Action] = &[
     backups::CREATE_SCHEDULE,
     backups::CHANGE_SCHEDULE,
     backups::RUN_SCHEDULE,
+    backups::VERIFY_SCHEDULE,
     backups::DELETE_SCHEDULE,
     jobs::SCRUB,
     jobs::PAUSE,

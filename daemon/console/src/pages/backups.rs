@@ -10,10 +10,12 @@ use std::cmp::Reverse;
 use std::time::Duration;
 use xsan_api::client::ClientError;
 use xsan_api::text::{exact_duration, names};
-use xsan_api::{BackupInfo, RepositoryInfo, route};
+use xsan_api::{BackupInfo, BackupScheduleInfo, RepositoryInfo, VerificationInfo, route};
 
 /// A slow repository must not make the page stale. A later refresh shows its backups.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The guests with an error or an omission that the row of a schedule names.
+const GUESTS_SHOWN: usize = 10;
 
 pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
     let all = cx.repositories().await?;
@@ -84,7 +86,7 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
         @for one in &cx.status.backup_schedules { tr data-key=(one.name) {
             @let subject = &[("id", one.name.as_str())];
             th scope="row" { (one.name) }
-            td { (names(&one.volumes.iter().map(String::as_str).collect::<Vec<_>>())) }
+            td { @if one.all_guests { (guests(one)) } @else { (names(&one.volumes.iter().map(String::as_str).collect::<Vec<_>>())) } }
             td { @match repositories.iter().find(|it| it.place.as_ref() == Some(&one.place)) {
                 Some(repository) => a href=(route!("/backups/{}", repository.name)) { (repository.name) },
                 None => {
@@ -101,14 +103,47 @@ fn schedules(cx: &Context, repositories: &[RepositoryInfo]) -> Markup {
                 @match &one.last_success { Some(run) => (words::relative(run.started_millis, cx.now_millis)), None => "never" }
                 @if one.running.is_some() { " " (badge((Tone::Busy, "Running"))) } @else if one.failures > 0 { " " (badge((Tone::Warning, "Failing"))) }
             }
+            td { @match &one.verification { Some(it) => (verification(cx, it)), None => "off" } }
             td.actions {
                 (actions::RUN_SCHEDULE.in_row(cx, "Run now", subject))
+                @if one.verification.is_some() && one.last_success.is_some() { (actions::VERIFY_SCHEDULE.in_row(cx, "Verify now", subject)) }
                 (actions::CHANGE_SCHEDULE.in_row(cx, "Change", subject))
                 (actions::DELETE_SCHEDULE.in_row(cx, "Delete", subject))
             }
         } }
     };
-    table("Schedules", &with_actions(&["Name", "Volumes", "Repository", "Interval", "Last success"]), rows)
+    table(
+        "Schedules",
+        &with_actions(&["Name", "Volumes", "Repository", "Interval", "Last success", "Last verification"]),
+        rows,
+    )
+}
+
+fn guests(schedule: &BackupScheduleInfo) -> Markup {
+    let stored = schedule.guests.iter().filter(|guest| guest.last_success_millis.is_some()).count();
+    let remarked = schedule.guests.iter().filter(|guest| guest.error.is_some() || !guest.omissions.is_empty());
+    html! {
+        "All guests (" (stored) " with a backup)"
+        @if !schedule.excluded_guests.is_empty() { p.muted.small { "except " (schedule.excluded_guests.join(", ")) } }
+        @for guest in remarked.take(GUESTS_SHOWN) {
+            p.muted.small { (guest.name) ": " (guest.error.clone().unwrap_or_else(|| guest.omissions.join(", "))) }
+        }
+    }
+}
+
+fn verification(cx: &Context, verification: &VerificationInfo) -> Markup {
+    let state = match verification {
+        VerificationInfo { last_result: Some(result), .. } if result.damaged > 0 => Some((Tone::Warning, "Damage")),
+        VerificationInfo { running: Some(_), .. } => Some((Tone::Busy, "Running")),
+        VerificationInfo { last_failure: Some(_), .. } => Some((Tone::Warning, "Failing")),
+        VerificationInfo { late_seconds: Some(_), .. } => Some((Tone::Warning, "Late")),
+        _ => None,
+    };
+    html! {
+        @match &verification.last_result { Some(result) => (words::relative(result.started_millis, cx.now_millis)), None => "never" }
+        @if let Some(state) = state { " " (badge(state)) }
+        p.muted.small { (verification.depth) ", every " (exact_duration(verification.every_seconds.into())) }
+    }
 }
 
 pub(super) async fn repository(cx: &Context, name: &str) -> Result<Page, ClientError> {

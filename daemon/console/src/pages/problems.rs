@@ -139,7 +139,10 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         "VOLUME_INCOMPLETE" => volumes::DELETE.in_row(cx, "Delete volume", &first("volume", ObjectKind::Volume)?),
         "VOLUME_LOST" | "COLD_DATA_LOST" => html! { a.button.small href="/backups" { "Restore a backup" } },
         "BACKUP_FAILED" | "BACKUP_LATE" => backups::RUN_SCHEDULE.in_row(cx, "Run now", &id),
-        "BACKUP_UNENCRYPTED" | "BACKUP_VOLUME_SKIPPED" => backups::CHANGE_SCHEDULE.in_row(cx, "Change schedule", &id),
+        "BACKUP_VERIFY_FAILED" | "BACKUP_VERIFY_LATE" => backups::VERIFY_SCHEDULE.in_row(cx, "Verify now", &id),
+        "BACKUP_GUEST_SKIPPED" | "BACKUP_UNENCRYPTED" | "BACKUP_VOLUME_SKIPPED" => {
+            backups::CHANGE_SCHEDULE.in_row(cx, "Change schedule", &id)
+        }
         "JOB_FAILED" => jobs::DISMISS.in_row(cx, "Dismiss", &id),
         "JOB_PAUSED" => jobs::RESUME.in_row(cx, "Resume", &id),
         "COLD_SCRUB_INCOMPLETE" => jobs::SCRUB.in_row(cx, "Start scrub", &[]),

@@ -1,15 +1,20 @@
 //! Backup schedules (docs/design/management.md#scheduled-backups): when a run is due, which node runs it,
 //! and which snapshots it uses and deletes.
 
+#[doc(hidden)]
+pub mod guests;
 pub mod retention;
 pub mod settings;
 pub mod snapshots;
 pub mod status;
 #[cfg(test)]
 mod tests;
+#[doc(hidden)]
+pub mod verification;
 
-use raft_meta::{BackupAttempt, BackupCommand, BackupSchedule, MetaState, NodeState, Volume};
+use raft_meta::{BackupAttempt, BackupCommand, BackupFailure, BackupSchedule, MetaState, NodeState, Volume};
 use std::time::Duration;
+use xsan_cluster::backup_tasks::AllGuests;
 use xsan_cluster::clock::FUTURE_MILLIS_MAX;
 use xsan_cluster::maps::answers;
 use xsan_cluster::zone::Zone;
@@ -76,33 +81,72 @@ fn start_millis(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) ->
     }
     let is_requested = schedule.requested > schedule.success.map_or(0, |success| success.attempt.number);
     let due = if is_requested { now_millis } else { due_millis(view, schedule, now_millis) };
-    let retry = schedule.failure.as_ref().and_then(|failure| {
-        let limit = RETRY_SECONDS_MAX.min(schedule.settings.rule.every_seconds.into());
-        let delay = (RETRY_SECONDS << failure.count.saturating_sub(1).min(16)).min(limit);
-        let ended = failure.attempt.started_millis.saturating_add(u64::from(failure.seconds) * 1000);
-        (ended <= now_millis.saturating_add(FUTURE_MILLIS_MAX)).then(|| ended.saturating_add(delay * 1000))
-    });
-    due.max(retry.unwrap_or(0))
+    let Some(last) = schedule.success else { return due.max(failure_retry_millis(schedule, now_millis)) };
+    // An attempt that has stored some guests is a success, and the others are retried before the next run is due.
+    let every = schedule.settings.rule.every_seconds;
+    let of_guests = AllGuests::of(view, schedule.id).and_then(|all| all.retry);
+    let of_guests = of_guests.map(|count| retry_millis(last.attempt, last.seconds, count, every, now_millis));
+    due.min(of_guests.unwrap_or(due)).max(failure_retry_millis(schedule, now_millis))
+}
+
+fn failure_retry_millis(schedule: &BackupSchedule, now_millis: u64) -> u64 {
+    after_failure(schedule.failure.as_ref(), schedule.settings.rule.every_seconds, now_millis)
+}
+
+/// The earliest start after a failure; 0 if there is none.
+fn after_failure(failure: Option<&BackupFailure>, every_seconds: u32, now_millis: u64) -> u64 {
+    failure.map_or(0, |it| retry_millis(it.attempt, it.seconds, it.count, every_seconds, now_millis))
+}
+
+/// The earliest start after an attempt that took `seconds`, and `failures` in a row.
+fn retry_millis(attempt: BackupAttempt, seconds: u32, failures: u32, every_seconds: u32, now_millis: u64) -> u64 {
+    let ended = attempt.started_millis.saturating_add(u64::from(seconds) * 1000);
+    if failures == 0 || ended > now_millis.saturating_add(FUTURE_MILLIS_MAX) {
+        return 0;
+    }
+    let delay = (RETRY_SECONDS << (failures - 1).min(16)).min(RETRY_SECONDS_MAX).min(every_seconds.into());
+    ended.saturating_add(delay * 1000)
+}
+
+/// The seconds since `due_millis`, if that is too long for this interval.
+fn overdue_seconds(due_millis: u64, every_seconds: u32, now_millis: u64) -> Option<u64> {
+    let overdue = now_millis.saturating_sub(due_millis) / 1000;
+    (overdue > LATE_SECONDS + u64::from(every_seconds) / 4).then_some(overdue)
+}
+
+/// Whether a schedule has anything to back up.
+#[must_use]
+#[doc(hidden)]
+pub fn has_work(view: &MetaState, schedule: &BackupSchedule) -> bool {
+    let is_usable = |volume: &VolumeId| skip_reason(view, *volume).is_none();
+    schedule.settings.volumes.iter().any(is_usable) || AllGuests::of(view, schedule.id).is_some()
 }
 
 /// The seconds since a late backup was due; `None` if it is not late.
 fn late_seconds(view: &MetaState, schedule: &BackupSchedule, now_millis: u64) -> Option<u64> {
-    let overdue = now_millis.saturating_sub(due_millis(view, schedule, now_millis)) / 1000;
-    (overdue > LATE_SECONDS + u64::from(schedule.settings.rule.every_seconds) / 4).then_some(overdue)
+    overdue_seconds(due_millis(view, schedule, now_millis), schedule.settings.rule.every_seconds, now_millis)
+}
+
+fn is_live(view: &MetaState, attempt: &BackupAttempt) -> bool {
+    view.node(attempt.node).is_some_and(|node| answers(node.state))
+}
+
+/// The online nodes that may run a schedule.
+fn usable_nodes(view: &MetaState, schedule: &BackupSchedule) -> Vec<NodeId> {
+    let allowed = &schedule.settings.nodes;
+    let online = view.data_nodes().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
+    online.map(|node| node.id).filter(|node| allowed.is_empty() || allowed.contains(node)).collect()
 }
 
 /// The attempt in progress, unless its node is down or removed.
 #[must_use]
 pub fn live_attempt(view: &MetaState, schedule: &BackupSchedule) -> Option<BackupAttempt> {
-    schedule.running.filter(|attempt| view.node(attempt.node).is_some_and(|node| answers(node.state)))
+    schedule.running.filter(|attempt| is_live(view, attempt))
 }
 
 /// The node for the next attempt, or why there is none. With `one_process`, all nodes share the limits of one.
 fn choose_node(view: &MetaState, schedule: &BackupSchedule, one_process: bool) -> Result<NodeId, NoNode> {
-    let allowed = &schedule.settings.nodes;
-    let online = view.data_nodes().filter(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
-    let mut nodes: Vec<NodeId> =
-        online.map(|node| node.id).filter(|node| allowed.is_empty() || allowed.contains(node)).collect();
+    let mut nodes = usable_nodes(view, schedule);
     let turn = u64::from(schedule.id).wrapping_add(schedule.attempts).checked_rem(nodes.len() as u64);
     nodes.rotate_left(turn.and_then(|turn| usize::try_from(turn).ok()).ok_or(NoNode::Offline)?);
     let load = |node: NodeId| {
@@ -136,8 +180,7 @@ pub fn next_step(view: &MetaState, now_millis: u64, one_process: bool) -> Step {
         let error = Some("the node went down during the backup".to_owned());
         return Step::Propose(BackupCommand::Finish { id, number: attempt.number, seconds, sent_bytes: None, error });
     }
-    let is_usable = |volume: &VolumeId| skip_reason(view, *volume).is_none();
-    let is_idle = |it: &&BackupSchedule| it.running.is_none() && it.settings.volumes.iter().any(is_usable);
+    let is_idle = |it: &&BackupSchedule| it.running.is_none() && has_work(view, it);
     let mut idle: Vec<&BackupSchedule> = view.backup_schedules.values().filter(is_idle).collect();
     // The longest since its last attempt goes first, so schedules that fail or run often cannot starve the others.
     idle.sort_by_key(|it| {

@@ -34,6 +34,16 @@ pub struct Stored {
     pub is_intact: bool,
 }
 
+/// A backup of a guest of this cluster in the repository.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct StoredGuest {
+    /// The guest's name.
+    pub name: String,
+    /// The IDs of the backups of its disks.
+    pub disks: Vec<u128>,
+}
+
 /// The retention that an attempt applies.
 #[derive(Clone, Debug)]
 pub struct Retention {
@@ -53,6 +63,8 @@ pub struct Retention {
     pub current: u64,
     /// Whether this attempt has stored all its volumes.
     pub is_complete: bool,
+    /// Whether the rule also applies to each guest, as in a schedule for all guests.
+    pub is_per_guest: bool,
 }
 
 impl Retention {
@@ -61,15 +73,47 @@ impl Retention {
     pub fn outdated(&self, backups: &[Stored]) -> Vec<u128> {
         let mut volumes: BTreeMap<VolumeId, Vec<(u64, &Stored)>> = BTreeMap::new();
         for backup in backups.iter().filter(|backup| self.volumes.contains(&backup.volume)) {
-            let number = backup
-                .label
-                .as_ref()
-                .and_then(|label| label.strip_prefix(&self.series)?.strip_prefix('#')?.parse().ok());
-            if let Some(number) = number.filter(|number| *number <= self.current) {
+            if let Some(number) = self.number(backup) {
                 volumes.entry(backup.volume).or_default().push((number, backup));
             }
         }
         volumes.into_values().flat_map(|backups| self.of_volume(backups)).collect()
+    }
+
+    /// As [`Self::outdated`], without the disks of the backups of guests that stay. The volumes of a guest have further backups
+    /// if its attempts fail, or another guest shares them, and those must not displace its history.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn outdated_with(&self, backups: &[Stored], guests: &[StoredGuest]) -> Vec<u128> {
+        let by_id: BTreeMap<u128, &Stored> = backups.iter().map(|backup| (backup.id, backup)).collect();
+        // A backup of a guest counts as one of a volume, with its position as the ID.
+        let mut histories: BTreeMap<&str, Vec<(u64, Stored)>> = BTreeMap::new();
+        let (mut newest, mut kept) = (BTreeMap::new(), BTreeSet::new());
+        for (id, guest) in (0..).zip(guests).filter(|_| self.is_per_guest) {
+            let disks: Vec<&Stored> = guest.disks.iter().filter_map(|id| by_id.get(id).copied()).collect();
+            let Some((number, first)) = disks.first().and_then(|it| Some((self.number(it)?, *it))) else { continue };
+            let is_intact = disks.len() == guest.disks.len() && disks.iter().all(|disk| disk.is_intact);
+            histories.entry(&guest.name).or_default().push((number, Stored { id, is_intact, ..first.clone() }));
+            // A new guest may have taken the name or number of a deleted one.
+            for disk in disks.iter().filter(|_| is_intact) {
+                let known = newest.entry((&guest.name, disk.volume)).or_insert((number, id));
+                *known = (number, id).max(*known);
+            }
+        }
+        kept.extend(newest.into_values().map(|(_, id)| id));
+        for history in histories.values() {
+            let outdated = self.of_volume(history.iter().map(|(number, backup)| (*number, backup)).collect());
+            kept.extend(history.iter().map(|(_, backup)| backup.id).filter(|id| !outdated.contains(id)));
+        }
+        let kept = (0..).zip(guests).filter(|(id, _)| kept.contains(id));
+        let needed: BTreeSet<u128> = kept.flat_map(|(_, guest)| guest.disks.iter().copied()).collect();
+        self.outdated(backups).into_iter().filter(|id| !needed.contains(id)).collect()
+    }
+
+    /// The attempt of this schedule that has created a backup, unless it is a later one.
+    fn number(&self, backup: &Stored) -> Option<u64> {
+        let number = backup.label.as_ref()?.strip_prefix(&self.series)?.strip_prefix('#')?.parse().ok()?;
+        (number <= self.current).then_some(number)
     }
 
     fn of_volume(&self, mut backups: Vec<(u64, &Stored)>) -> Vec<u128> {
@@ -103,11 +147,24 @@ mod tests {
         Stored { id: number.into(), volume: VolumeId(1), label, made_at: 100 - number, is_intact: true }
     }
 
-    fn outdated(previous: u64, current: u64, is_complete: bool, backups: &[Stored]) -> Vec<u128> {
+    fn retention(previous: Option<u64>, current: u64, is_complete: bool) -> Retention {
         let (rule, volumes) = (Schedule { every_seconds: 60, keep: 2, daily: 0, weekly: 0 }, [VolumeId(1)].into());
         let (zone, time) = (Zone::default(), ClusterTime::of_clock(100));
-        Retention { series: "s".into(), rule, zone, time, volumes, previous: Some(previous), current, is_complete }
-            .outdated(backups)
+        Retention { series: "s".into(), rule, zone, time, volumes, previous, current, is_complete, is_per_guest: true }
+    }
+
+    fn outdated(previous: u64, current: u64, is_complete: bool, backups: &[Stored]) -> Vec<u128> {
+        retention(Some(previous), current, is_complete).outdated(backups)
+    }
+
+    #[test]
+    fn each_guest_keeps_its_history_and_the_last_backup_of_its_former_volumes() {
+        let guest = |name: &str, disks: &[u128]| StoredGuest { name: name.into(), disks: disks.to_vec() };
+        let mut backups = [1, 2, 3, 4, 5, 6, 7, 8].map(backup).to_vec();
+        backups.push(Stored { id: 11, volume: VolumeId(2), ..backup(1) });
+        // Backups 7 and 8 are of attempts that stored no guest.
+        let guests = [guest("a", &[1, 11]), guest("a", &[2]), guest("a", &[3]), guest("b", &[4]), guest("a", &[5])];
+        assert_eq!(retention(None, 8, true).outdated_with(&backups, &guests), [6, 2]);
     }
 
     #[test]

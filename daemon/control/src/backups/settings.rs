@@ -29,7 +29,7 @@ pub fn merge(
     request: SetBackupSchedule,
     now_millis: u64,
 ) -> Result<BackupSettings, ClusterError> {
-    let now = now_millis / 1000;
+    let (now, needs_volumes) = (now_millis / 1000, request.all_guests != Some(true));
     let seconds = |time: u64| u32::try_from(time).unwrap_or(u32::MAX);
     let mut settings = old.cloned().unwrap_or_else(|| BackupSettings {
         volumes: [].into(),
@@ -64,8 +64,11 @@ pub fn merge(
     rule.weekly = request.weekly.unwrap_or(rule.weekly);
     // Any retention keeps the newest backup.
     rule.keep = request.keep.unwrap_or(rule.keep).max(u32::from(rule.daily > 0 || rule.weekly > 0));
-    if settings.volumes.is_empty() || settings.place.is_empty() || (old.is_none() && request.every_seconds.is_none()) {
-        return invalid("a backup schedule needs at least one volume, a repository (--to) and an interval (--every)");
+    let lacks_volumes = needs_volumes && settings.volumes.is_empty();
+    if lacks_volumes || settings.place.is_empty() || (old.is_none() && request.every_seconds.is_none()) {
+        return invalid(
+            "a backup schedule needs at least one volume or guest, a repository (--to) and an interval (--every)",
+        );
     }
     if settings.rule.every_seconds < EVERY_SECONDS_MIN {
         return invalid("the interval of a backup schedule must be at least one minute");

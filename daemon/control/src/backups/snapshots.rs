@@ -2,6 +2,7 @@
 
 use raft_meta::{BackupSchedule, Command, MetaState, Name, Snapshot, Volume};
 use std::collections::BTreeSet;
+use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::changes::Cursor;
 use xsan_types::VolumeId;
 
@@ -84,22 +85,42 @@ fn delete_where(
 pub struct Orphans {
     cursor: Cursor,
     volumes: BTreeSet<VolumeId>,
+    /// The IDs of schedules, each with its volumes. That of all guests is expensive to read at every change of a volume.
+    used: BTreeSet<(u32, VolumeId)>,
 }
 
 impl Orphans {
     /// Deletes one such snapshot.
     pub fn next(&mut self, view: &MetaState, now_millis: u64) -> Option<Command> {
-        let changed = self.cursor.advance(view);
-        self.volumes.extend(changed.unwrap_or_else(|| view.live_volumes().map(|volume| volume.id).collect()));
-        self.volumes.retain(|volume| view.volume(*volume).is_some() && unused(view, *volume).next().is_some());
+        match self.cursor.advance(view) {
+            Some(changed) => self.volumes.extend(changed),
+            None => {
+                self.volumes.extend(view.live_volumes().map(|volume| volume.id));
+                self.used.clear();
+            }
+        }
+        self.keep_candidates(view);
+        if self.volumes.is_empty() {
+            return None;
+        }
+        // Only current knowledge deletes a snapshot: a schedule may have found a new guest.
+        let of_schedule = |it: &BackupSchedule| scheduled_volumes(view, it).into_iter().zip(std::iter::repeat(it.id));
+        self.used = view.backup_schedules.values().flat_map(of_schedule).map(|(volume, id)| (id, volume)).collect();
+        self.keep_candidates(view);
         self.volumes
             .iter()
-            .find_map(|id| unused(view, *id).find_map(|snapshot| delete(view, *id, snapshot, now_millis)))
+            .find_map(|id| unused(view, &self.used, *id).find_map(|snapshot| delete(view, *id, snapshot, now_millis)))
+    }
+
+    fn keep_candidates(&mut self, view: &MetaState) {
+        self.volumes.retain(|id| view.volume(*id).is_some() && unused(view, &self.used, *id).next().is_some());
     }
 }
 
-fn unused(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
-    let is_used =
-        move |id| view.backup_schedules.values().any(|it| it.id == id && it.settings.volumes.contains(&volume));
-    of_volume(view, volume).filter(move |(id, ..)| !is_used(*id)).map(|(.., snapshot)| snapshot)
+fn unused<'a>(
+    view: &'a MetaState,
+    used: &'a BTreeSet<(u32, VolumeId)>,
+    volume: VolumeId,
+) -> impl Iterator<Item = &'a Snapshot> {
+    of_volume(view, volume).filter(move |(id, ..)| !used.contains(&(*id, volume))).map(|(.., snapshot)| snapshot)
 }

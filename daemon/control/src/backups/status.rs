@@ -1,17 +1,19 @@
 //! What users see of backup schedules: their status, jobs, health problems and events.
 
-use super::{NoNode, choose_node, late_seconds, live_attempt, retention, skip_reason, start_millis, volumes};
+use super::{NoNode, choose_node, has_work, late_seconds, live_attempt, retention, skip_reason, start_millis};
+use super::{guests, verification};
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
 use xsan_api::{BackupRun, BackupScheduleInfo, CommandLine, JobStatus, ObjectKind, Problem, SkippedVolume, command};
 use xsan_cluster::backup_guests::ScheduledGuest;
+use xsan_cluster::backup_tasks::{AllGuests, scheduled_volumes};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
 use xsan_types::format_bytes;
 
 const NODES_REMOVED: &str = "all of its nodes were removed";
 
-fn run(view: &MetaState, attempt: BackupAttempt) -> BackupRun {
+pub(super) fn run(view: &MetaState, attempt: BackupAttempt) -> BackupRun {
     let BackupAttempt { number, node, started_millis } = attempt;
     BackupRun { attempt: number, node: node_name(view, node), started_millis, ..BackupRun::default() }
 }
@@ -36,15 +38,16 @@ pub fn node_advice(name: &str) -> String {
 #[must_use]
 pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis: u64) -> BackupScheduleInfo {
     let settings = &schedule.settings;
-    let volumes: Vec<String> = volumes(view, schedule).iter().map(|volume| volume.name.to_string()).collect();
+    let usable = scheduled_volumes(view, schedule).into_iter().filter(|id| skip_reason(view, *id).is_none());
+    let volumes: Vec<String> = usable.filter_map(|id| Some(view.volume(id)?.name.to_string())).collect();
+    let (all_guests, has_work) = (AllGuests::of(view, schedule.id), has_work(view, schedule));
     let skipped = settings.volumes.iter().filter_map(|id| {
         let reason = skip_reason(view, *id)?.to_owned();
         Some(SkippedVolume { name: view.volumes.get(id)?.name.to_string(), reason })
     });
     let running = live_attempt(view, schedule);
     let (no_node, guest) = (has_no_node(view, schedule), ScheduledGuest::of(view, schedule.id).ok().flatten());
-    let next_millis =
-        (running.is_none() && !volumes.is_empty() && !no_node).then(|| start_millis(view, schedule, now_millis));
+    let next_millis = (running.is_none() && has_work && !no_node).then(|| start_millis(view, schedule, now_millis));
     // Busy nodes may be free by the time it is due.
     let waits_for = next_millis.and_then(|next| {
         choose_node(view, schedule, false).err().filter(|reason| next <= now_millis || *reason == NoNode::Offline)
@@ -63,10 +66,10 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         weekly: settings.rule.weekly,
         nodes: settings.nodes.iter().map(|node| node_name(view, *node)).collect(),
         next_millis,
-        freeze: guest.as_ref().map(|guest| guest.freeze),
+        freeze: guest.as_ref().map(|guest| guest.freeze).or(all_guests.as_ref().map(|all| all.freeze)),
         guest: guest.map(|guest| guest.domain),
         waits_for: no_node.then_some(NODES_REMOVED).or(waits_for.map(NoNode::in_text)).map(str::to_owned),
-        late_seconds: late_seconds(view, schedule, now_millis).filter(|_| !volumes.is_empty()),
+        late_seconds: late_seconds(view, schedule, now_millis).filter(|_| has_work),
         running: running.map(|attempt| run(view, attempt)),
         last_success: schedule.success.map(|it| BackupRun {
             seconds: Some(it.seconds),
@@ -79,6 +82,10 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
             ..run(view, it.attempt)
         }),
         failures: schedule.failure.as_ref().map_or(0, |failure| failure.count),
+        all_guests: all_guests.is_some(),
+        excluded_guests: all_guests.into_iter().flat_map(|all| all.excluded).collect(),
+        guests: guests::infos(view, schedule),
+        verification: verification::info(view, schedule, now_millis),
         volumes,
     }
 }
@@ -91,27 +98,41 @@ pub fn infos(view: &MetaState, now_millis: u64) -> Vec<BackupScheduleInfo> {
 
 /// A job for each schedule that runs or is due. One that waits for a retry is a health problem instead.
 pub fn jobs<'a>(facts: &'a Facts, infos: &'a [BackupScheduleInfo], now_millis: u64) -> impl Iterator<Item = JobStatus> {
-    infos.iter().filter_map(move |info| {
-        let job =
-            JobStatus { job: "backup".into(), subject: format!("schedule {}", info.name), ..JobStatus::default() };
-        let Some(running) = &info.running else {
-            let reason = Some(info.waits_for.clone().unwrap_or_else(|| "about to start".to_owned()));
-            return (info.next_millis? <= now_millis).then(|| JobStatus { state: "waits".into(), reason, ..job });
-        };
-        let id = facts.view.backup_schedules.get(info.name.as_str())?.id;
-        let mut reported = facts.reports().flat_map(|report| &report.backups);
-        let progress = reported.find(|it| (it.schedule, it.attempt) == (id, running.attempt) && it.total_bytes > 0);
-        let rate =
-            progress.and_then(|it| it.done_bytes.saturating_mul(1000).checked_div(it.millis)).filter(|it| *it > 0);
-        Some(JobStatus {
-            state: "runs".into(),
-            reason: Some(format!("on node {}", running.node)),
-            done_bytes: progress.map(|it| it.done_bytes),
-            total_bytes: progress.map(|it| it.total_bytes),
-            rate,
-            eta_seconds: progress.zip(rate).map(|(it, rate)| it.total_bytes.saturating_sub(it.done_bytes) / rate),
-            ..job
-        })
+    infos
+        .iter()
+        .flat_map(move |info| [job(facts, info, now_millis), verification::job(facts, info, now_millis)])
+        .flatten()
+}
+
+fn job(facts: &Facts, info: &BackupScheduleInfo, now_millis: u64) -> Option<JobStatus> {
+    let job = JobStatus { job: "backup".into(), subject: format!("schedule {}", info.name), ..JobStatus::default() };
+    let Some(running) = &info.running else {
+        let reason = Some(info.waits_for.clone().unwrap_or_else(|| "about to start".to_owned()));
+        return (info.next_millis? <= now_millis).then(|| JobStatus { state: "waits".into(), reason, ..job });
+    };
+    transfer(facts, info, running, false, job)
+}
+
+/// Adds the progress of a running attempt to its job.
+pub(super) fn transfer(
+    facts: &Facts,
+    info: &BackupScheduleInfo,
+    running: &BackupRun,
+    is_verification: bool,
+    job: JobStatus,
+) -> Option<JobStatus> {
+    let key = (facts.view.backup_schedules.get(info.name.as_str())?.id, running.attempt, is_verification);
+    let mut reported = facts.reports().flat_map(|report| &report.backups);
+    let progress = reported.find(|it| (it.schedule, it.attempt, it.is_verification) == key && it.total_bytes > 0);
+    let rate = progress.and_then(|it| it.done_bytes.saturating_mul(1000).checked_div(it.millis)).filter(|it| *it > 0);
+    Some(JobStatus {
+        state: "runs".into(),
+        reason: Some(format!("on node {}", running.node)),
+        done_bytes: progress.map(|it| it.done_bytes),
+        total_bytes: progress.map(|it| it.total_bytes),
+        rate,
+        eta_seconds: progress.zip(rate).map(|(it, rate)| it.total_bytes.saturating_sub(it.done_bytes) / rate),
+        ..job
     })
 }
 
@@ -121,7 +142,10 @@ pub fn problems(view: &MetaState, now_millis: u64) -> Vec<Problem> {
     let infos = infos(view, now_millis);
     infos
         .iter()
-        .flat_map(|info| [skipped(view, info), no_node(view, info), failed(info), late(info, now_millis)])
+        .flat_map(|info| {
+            let of_backups = [skipped(view, info), no_node(view, info), failed(info), late(info, now_millis)];
+            of_backups.into_iter().chain([guests::skipped(info), verification::failed(info), verification::late(info)])
+        })
         .flatten()
         .collect()
 }
@@ -163,7 +187,13 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
     let message =
         format!("backup schedule {name} failed on node {}{repeated}: {}", failure.node, failure.error.as_ref()?);
     let next = info.next_millis.map_or_else(String::new, |next| format!("; the next attempt is at {}", time_of(next)));
+    let failed_guests = || info.guests.iter().filter(|guest| guest.error.is_some());
     let others = match info.volumes.len() {
+        _ if failed_guests().next().is_some() => {
+            let exclude = guests::exclusion(info, failed_guests().map(|guest| guest.name.as_str()));
+            format!("; to back up only the other guests, run `{exclude}`")
+        }
+        _ if info.all_guests => String::new(),
         ..2 => String::new(),
         _ => format!(
             "; if one volume is the cause, list only the others with `{}`",
@@ -177,7 +207,9 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
             format!("correct the cause, then run `{}`{others}{next}", command!("backup schedule run {} --wait", name))
         }
     };
-    Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice).about(ObjectKind::Volume, &info.volumes))
+    let of_guests = Vec::from_iter(failed_guests().flat_map(|guest| guest.volumes.clone()));
+    let volumes = if failed_guests().next().is_some() { &of_guests } else { &info.volumes };
+    Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice).about(ObjectKind::Volume, volumes))
 }
 
 fn waiting_advice(info: &BackupScheduleInfo, reason: &str) -> String {

@@ -70,6 +70,39 @@ fn a_schedule_shows_its_time_of_day_and_that_its_retention_is_paused() {
 }
 
 #[test]
+fn a_verification_is_due_after_its_interval_resumes_on_another_node_and_delays_no_backup() {
+    use xsan_cluster::backup_tasks::Verification;
+    let mut world = World::new();
+    world.daily(1, "/nas", None);
+    let (mut records, set) = (raft_meta::Transaction::default(), verification::merge(None, Some(86_400), None, NOON));
+    Verification::set(&world.0, &mut records, 1, set.unwrap().as_ref());
+    world.apply(records);
+    let step = |world: &mut World, now| {
+        while let verification::Step::Propose(records) = verification::next_step(&world.0, now, false) {
+            world.apply(records);
+        }
+        Verification::of(&world.0, 1).unwrap()
+    };
+    let due = NOON + 24 * HOUR;
+    assert_eq!(step(&mut world, due).running, None, "there is no backup");
+    world.start(NOON).unwrap();
+    world.finish(true);
+    assert_eq!(step(&mut world, due - 1).running, None);
+    let first = step(&mut world, due);
+    assert!(world.start(due).is_some());
+    world.finish(true);
+    let node = first.running.unwrap().node;
+    world.apply(Command::SetNodeState { node, state: NodeState::Down });
+    assert_eq!(step(&mut world, due + HOUR).running, None);
+    assert_eq!(world.codes(due + HOUR), ["BACKUP_VERIFY_FAILED"]);
+    let second = step(&mut world, due + HOUR + 10_000);
+    assert!(second.running.unwrap().node != node && second.pass == first.pass);
+    assert_eq!(world.codes(due + 7 * HOUR), ["BACKUP_VERIFY_FAILED", "BACKUP_VERIFY_LATE"]);
+    world.apply(BackupCommand::Remove { name: "s1".parse().unwrap() });
+    assert_eq!(Verification::of(&world.0, 1), None);
+}
+
+#[test]
 fn a_schedule_runs_at_its_time_of_day_and_once_after_an_outage() {
     let mut world = World::new();
     assert_eq!(next_step(&world.0, NOON, false), Step::Wait(None), "nothing polls without a schedule");

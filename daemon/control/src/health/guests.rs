@@ -13,12 +13,12 @@ pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
     problems
 }
 
-fn frozen(node: &str, FrozenGuest { domain, cause, record }: &FrozenGuest) -> Problem {
+fn frozen(node: &str, FrozenGuest { domain, cause, record, thaw }: &FrozenGuest) -> Problem {
     let message = format!("guest {domain} on node {node} may still be frozen by a backup; the thaw fails: {cause}");
+    let thaw = thaw.clone().unwrap_or_else(|| format!("virsh domfsthaw {}", quote::shell(domain)));
     let advice = format!(
-        "the node keeps trying; check libvirt and the guest agent, and run `virsh domfsthaw {}` on {node}; if the guest \
+        "the node keeps trying; check the hypervisor and the guest agent, and run `{thaw}` on {node}; if the guest \
          was restarted or is not frozen, run `rm {}` there",
-        quote::shell(domain),
         quote::shell(record)
     );
     Problem::new("GUEST_FROZEN", "warning", domain, message, advice).about(ObjectKind::Node, [node])

@@ -4,6 +4,7 @@ use raft_meta::options::{POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Name, Volume};
 use xsan_api::text::names;
 use xsan_api::{ObjectKind, Problem, SUPPLY_KEY, command};
+use xsan_cluster::backup_tasks::{GuestRun, scheduled_volumes};
 use xsan_cluster::maps::answers;
 
 /// Nothing is reported while no volume is encrypted.
@@ -49,11 +50,14 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
 fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
     let plain = view.backup_schedules.iter().filter(|(_, schedule)| schedule.settings.key_file.is_none());
     plain.filter_map(|(name, schedule)| {
-        let encrypted = schedule.settings.volumes.iter().filter(|id| view.encrypts(**id));
-        let encrypted: Vec<&Volume> = encrypted.filter_map(|id| view.volume(*id)).collect();
-        let volumes: Vec<&str> = encrypted.iter().map(|volume| volume.name.as_str()).collect();
-        let message =
-            format!("backup schedule {name} stores unencrypted backups of encrypted data: {}", names(&volumes));
+        let encrypted = scheduled_volumes(view, schedule).into_iter().filter(|id| view.encrypts(*id));
+        let encrypted: Vec<&Volume> = encrypted.filter_map(|id| view.volume(id)).collect();
+        let with_tpm = GuestRun::all(view, schedule.id).into_iter().filter(|guest| guest.has_tpm);
+        let tpms: Vec<String> = with_tpm.map(|guest| format!("the TPM of guest {}", guest.name)).collect();
+        let volumes = encrypted.iter().map(|volume| volume.name.as_str());
+        let volumes: Vec<&str> = volumes.chain(tpms.iter().map(String::as_str)).collect();
+        let kind = if encrypted.is_empty() { "secret" } else { "encrypted" };
+        let message = format!("backup schedule {name} stores unencrypted backups of {kind} data: {}", names(&volumes));
         let advice = format!(
             "use a new, encrypted repository: `{}`",
             command!("backup schedule set {} --to PLACE --key-file FILE", name)

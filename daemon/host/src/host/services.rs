@@ -41,6 +41,7 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.serve(request).await });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.find_guest(request).await });
+    handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.list_guests(request).await });
     handlers.on(&host, |host, _, request| async move { host.upgrade()?.scheduler.snapshot_guest(request).await });
     handlers.on(&host, |host, _, request: xsan_telemetry::IoHistory| async move {
         Some(host.upgrade()?.telemetry.serve(&request))

@@ -7,15 +7,16 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_api::{ApiError, BackupScheduleSet, Done, SetBackupSchedule};
+use xsan_api::{ApiError, BackupScheduleSet, Done, SetBackupSchedule, VerifyDepth};
+use xsan_cluster::backup_tasks::Verification;
 use xsan_control::backups::retention::{Retention, Stored};
 use xsan_control::backups::snapshots;
 use xsan_env::runtime::BoxFuture;
 use xsan_host::Cluster;
 use xsan_host::admin::status::cluster_status;
 use xsan_objects::{Listed, Objects, StoreError};
-use xsan_scheduler::{Destination, OnProgress, Pending, Repository, Runner, Snapshots};
-use xsan_types::ErrorKind;
+use xsan_scheduler::{Destination, OnProgress, Pending, Repository, Runner, Snapshots, Verified};
+use xsan_types::{ErrorKind, VolumeId};
 
 const SHARED: &str = "/nas";
 const KEEP: u32 = 2;
@@ -143,6 +144,28 @@ impl Repository for Mounts {
         Box::pin(async { Ok(None) })
     }
 
+    fn verify<'a>(
+        &'a self,
+        _: &'a str,
+        first: VolumeId,
+        _: VerifyDepth,
+        _: OnProgress,
+    ) -> Pending<'a, Option<Verified>> {
+        Box::pin(async move {
+            self.daemon.env.sleep(TRANSFER).await;
+            let volumes = Vec::from_iter(self.shared.contents().backups.iter().map(|backup| backup.volume));
+            Ok(volumes
+                .into_iter()
+                .filter(|volume| *volume >= first)
+                .min()
+                .map(|volume| Verified { volume, backups: 1 }))
+        })
+    }
+
+    fn count_damaged<'a>(&'a self, _: &'a str) -> Pending<'a, u64> {
+        Box::pin(async { Ok(0) })
+    }
+
     fn prune<'a>(&'a self, retention: &'a Retention) -> Pending<'a, bool> {
         Box::pin(async move {
             let outdated = retention.outdated(&self.shared.contents().backups);
@@ -193,6 +216,7 @@ pub(super) async fn schedule(fleet: &Fleet) {
     let daemon = fleet.any().expect("a daemon runs");
     let volumes = Some(fleet.seats().iter().map(|seat| seat.volume.name.clone()).collect());
     let request = SetBackupSchedule { volumes, every_seconds: Some(60), keep: Some(KEEP), ..Default::default() };
+    let request = SetBackupSchedule { verify_every_seconds: Some(60), ..request };
     for place in ["/local", SHARED] {
         let request = SetBackupSchedule { place: Some(place.into()), ..request.clone() };
         let set: Result<BackupScheduleSet, _> = daemon.call("POST /v1/backup-schedules/all", &request).await;
@@ -230,6 +254,11 @@ pub(super) async fn check(fleet: &Fleet) {
     );
     share.contents().hangs = false;
     next_success(fleet, "backups do not resume with the repository").await;
+    let verification = || Verification::of(&fleet.view(), newest(fleet).id).expect("the schedule is verified");
+    let started = verification().attempts;
+    let verdict = || verification().result.filter(|result| result.attempt > started);
+    until(fleet, "the verification does not resume", || std::future::ready(verdict().is_some())).await;
+    assert_eq!(verdict().map(|it| it.backups), Some(fleet.seats().len() as u64), "a pass checks each volume once");
     let removed = fleet.any().expect("a daemon runs").call("DELETE /v1/backup-schedules/all", &Done {}).await;
     let Done {} = removed.expect("the schedule is removed");
     until(fleet, "snapshots of a removed schedule are left", || std::future::ready(most_snapshots() == 0)).await;

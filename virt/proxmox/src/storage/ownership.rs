@@ -1,14 +1,12 @@
 //! Which volumes a storage owns (docs/design/ownership.md#proxmox-ve).
 
 use super::{STATUS_TIMEOUT, Storage};
-use crate::names::{Disk, invalid};
+use crate::names::{Disk, OWNER_LABEL as LABEL, invalid};
 use crate::os::Installation;
 use std::collections::BTreeSet;
 use xsan_api::{ApiError, ChangeLabels, Labels, UpgradeStatus, VolumeSummary, command, route};
 use xsan_env::quote;
 
-/// See docs/format/proxmox.md.
-const LABEL: &str = "proxmox/owner";
 /// The feature version that introduced labels.
 const LABELS_SINCE: u16 = 24;
 

@@ -5,10 +5,10 @@ use super::list::{GuestInfo, consistency};
 use super::observer;
 use super::place::{KeyArgs, PlaceArg, locate, read, resolve};
 use super::restore::{Origin, restore_all};
-use crate::commands::arguments::name;
 use crate::commands::image::unless_interrupted;
 use crate::commands::{Failure, Output, output, refused};
 use crate::signals::Signals;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::Write;
@@ -16,24 +16,30 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
+use xsan_backup::{GuestBackup, GuestDisk};
 use xsan_backup_client::freeze::{self, FreezeRecord, Freezer};
-use xsan_backup_client::{Freeze, GuestOptions, adapt_definition, back_up_guest, short_id};
-use xsan_env::{os, quote};
+use xsan_backup_client::{
+    Backup, Catalog, Freeze, GuestOptions, GuestRestore, GuestRestoreOptions, Store, back_up_guest, short_id,
+};
+use xsan_env::os;
 
 /// A thaw can wait for the guest's disks, and so for the daemon, which restarts only after `thaw-abandoned` has ended.
 const THAW_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Subcommand)]
 pub enum GuestCommand {
-    /// Back up all volumes of a guest from one instant, together with its definition.
+    /// Back up all volumes of a guest from one instant, together with its definition, UEFI variables and TPM state.
     ///
     /// The guest's file systems are frozen while the snapshots are created. That requires the QEMU guest agent.
     #[command(after_help = "Example: xsan virt backup web1 --to /mnt/nas/xsan")]
     Backup(BackupArgs),
-    /// Restore the disks of a guest to new volumes, and write a definition that uses them.
-    #[command(after_help = "Example:
-  xsan virt restore web1 --from /mnt/nas/xsan --xml web1.xml
-  virsh define web1.xml")]
+    /// Restore a guest of libvirt or Proxmox VE, and define it on this host.
+    ///
+    /// Its disks become new volumes. No guest, volume or file is replaced, and the guest is not started.
+    #[command(after_help = "Examples:
+  xsan virt restore web1 --from /mnt/nas/xsan
+  xsan virt restore web1 --from /mnt/nas/xsan --name web1-test
+  xsan virt restore 100 --from /mnt/nas/xsan --vmid 105")]
     Restore(RestoreArgs),
     /// Freeze a guest until standard input closes. Backups of guests run this command.
     #[command(hide = true)]
@@ -45,7 +51,7 @@ pub enum GuestCommand {
 
 #[derive(Debug, Args)]
 pub struct BackupArgs {
-    /// The name of the guest (libvirt domain).
+    /// The name of a libvirt guest, or the number of a guest of Proxmox VE.
     domain: String,
     #[command(flatten)]
     pub(super) to: Destination,
@@ -61,12 +67,18 @@ pub struct BackupArgs {
 pub struct RestoreArgs {
     /// The ID of a guest's backup, or the name of a guest for its newest backup.
     backup: String,
-    /// The file to create for the guest's definition.
+    /// Restore a copy with this name, or with this number in Proxmox VE. It gets a new UUID, MAC addresses and volume names.
+    #[arg(long, visible_alias = "vmid", value_parser = NonEmptyStringValueParser::new())]
+    name: Option<String>,
+    /// Only write the definition of a libvirt guest to this new file. Its UEFI variables and TPM state are not restored.
     #[arg(long, value_name = "FILE")]
-    xml: PathBuf,
-    /// Append this to the names of the volumes, for example `-restored`. By default, they keep their names.
+    xml: Option<PathBuf>,
+    /// Append this to the names of the volumes, for example `-restored`. By default, only those of a copy change.
     #[arg(long, allow_hyphen_values = true)]
     suffix: Option<String>,
+    /// The Proxmox storage for all disks. Default: their former storages.
+    #[arg(long)]
+    storage: Option<String>,
     #[command(flatten)]
     pub(super) from: Origin,
 }
@@ -161,69 +173,102 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
     Ok(())
 }
 
-async fn restore(client: &Client, args: RestoreArgs, output: Output) -> Result<(), Failure> {
+async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Result<(), Failure> {
     let (store, catalog) = read(&args.from.place, &args.from.key).await?;
     let (guest, status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
-    if guest.name == args.backup
-        && let Some(warning) = catalog.warning_of_newer(&store).await
-    {
-        output::remark(&warning);
+    let (id, backups) = (short_id(guest.id), disk_backups(&store, &catalog, guest)?);
+    if guest.name == args.backup {
+        let of_disks = backups.iter().filter_map(|backup| catalog.warning(backup));
+        catalog.warning_of_newer(&store).await.into_iter().chain(of_disks).for_each(|warning| output::remark(&warning));
     }
-    let (id, mut backups, mut disks) = (short_id(guest.id), Vec::new(), Vec::new());
-    for disk in &guest.disks {
-        let volume = format!("{}{}", disk.volume, args.suffix.as_deref().unwrap_or_default());
-        let volume = name(&volume).map_err(|why| Failure::Usage(format!("volume {volume:?}: {why}"), None))?;
-        if status.volume(&volume).is_ok() {
-            let next = "delete or rename it, or restore under other names with --suffix=-restored";
-            return Err(refused("exists", format!("volume {volume} already exists"), next));
-        }
-        let Some(backup) = catalog.disk(disk) else {
-            let text = format!("backup {id} is incomplete: the backup of disk {} is missing", disk.target);
-            let (list, restore) = (store.commands.list(), store.commands.restore("ID"));
-            let next = format!("choose another backup from `{list}`, or restore the other disks with `{restore}`");
-            return Err(refused("not_found", text, &next));
-        };
-        if let Some(warning) = catalog.warning(backup).filter(|_| guest.name == args.backup) {
-            output::remark(&warning);
-        }
-        disks.push((disk.target.as_str(), volume.clone()));
-        // A volume can be attached twice.
-        if !backups.iter().any(|(_, other)| *other == volume) {
-            backups.push((backup, volume));
-        }
-    }
-    let file = create_beside(&args.xml)?;
-    restore_all(client, &store, &backups, &args.from).await?;
-    let written = async {
-        let xml = adapt_definition(client, &guest.definition, &disks, &observer().1).await?;
-        let written = file.as_file().write_all(xml.as_bytes());
-        let written = written.and_then(|()| file.persist_noclobber(&args.xml).map_err(|error| error.error));
-        written.map_err(Failure::io(format!("cannot write {}", args.xml.display())))
+    let options = GuestRestoreOptions {
+        name: args.name,
+        suffix: args.suffix,
+        storage: args.storage,
+        is_definition_only: args.xml.is_some(),
+        skip_damaged: args.from.skip_damaged,
     };
-    written.await.map_err(|error| {
-        let definition = store.commands.definition(&id);
-        error.and(&format!("the volumes are restored, and `{definition}` prints the stored definition"))
-    })?;
-    for target in &guest.skipped {
-        output::remark(&format!(
-            "warning: disk {target} is not in the backup; restore it separately, or remove it from the definition"
-        ));
+    let mut new = GuestRestore::plan(&store, &status, guest, &options).await?;
+    if args.from.new.pool.is_none() && args.from.new.policy.is_none() {
+        args.from.new.pool = new.pool()?;
     }
-    let volumes: Vec<&str> = backups.iter().map(|(_, volume)| volume.as_str()).collect();
-    let text = format!(
-        "backup {id} of guest {}, created {}, restored to {}\nto create the guest, or replace its definition: virsh define {}",
-        guest.name,
-        time_of(guest.made_at),
-        volumes.join(", "),
-        quote::shell(&args.xml)
-    );
-    let xml = args.xml.display().to_string();
+    let file = args.xml.as_deref().map(create_beside).transpose()?;
+    let volumes = restore_disks(client, &store, &backups, &new.volumes, &args.from).await?;
+    let definition = new.definition(client, &observer().1).await.map_err(|error| {
+        let definition = store.commands.definition(&id);
+        Failure::from(error).and(&format!("the volumes are restored, and `{definition}` prints the stored definition"))
+    })?;
+    let (defined, next) = match file.zip(args.xml.as_deref()) {
+        Some((file, path)) => {
+            let written = file.as_file().write_all(definition.as_bytes());
+            let written = written.and_then(|()| file.persist_noclobber(path).map(drop).map_err(|error| error.error));
+            let next = format!("to create the guest, or replace its definition: {}", new.define_command(path));
+            (written.map_err(Failure::io(format!("cannot write {}", path.display()))), next)
+        }
+        None => {
+            let defined = new.define(client, &definition).await.map_err(Failure::from);
+            (defined, format!("guest {} is defined; to start it: {}", new.name, new.start_command()))
+        }
+    };
+    defined.map_err(|error| error.and(&keep_definition(&new, &definition)))?;
+    new.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
+    let (made, list) = (time_of(guest.made_at), volumes.join(", "));
+    let text = format!("backup {id} of guest {}, created {made}, restored to {list}\n{next}", guest.name);
+    let (id, xml) = (guest.id.to_string(), args.xml.as_ref().map(|path| path.display().to_string()));
     output::done(
         output,
-        &json!({ "id": guest.id.to_string(), "guest": guest.name, "volumes": volumes, "xml": xml }),
+        &json!({ "id": id, "guest": guest.name, "name": new.name, "volumes": volumes, "xml": xml }),
         &text,
     );
     Ok(())
+}
+
+/// The backup of each disk.
+fn disk_backups<'a>(store: &Store, catalog: &'a Catalog, guest: &GuestBackup) -> Result<Vec<&'a Backup>, Failure> {
+    let missing = |disk: &GuestDisk| {
+        let text =
+            format!("backup {} is incomplete: the backup of disk {} is missing", short_id(guest.id), disk.target);
+        let (list, restore) = (store.commands.list(), store.commands.restore("ID"));
+        refused(
+            "not_found",
+            text,
+            &format!("choose another backup from `{list}`, or restore the other disks with `{restore}`"),
+        )
+    };
+    guest.disks.iter().map(|disk| catalog.disk(disk).ok_or_else(|| missing(disk))).collect()
+}
+
+/// Restores the disks of a guest to these volumes, and returns the names of the new volumes.
+async fn restore_disks(
+    client: &Client,
+    store: &Store,
+    backups: &[&Backup],
+    volumes: &[String],
+    from: &Origin,
+) -> Result<Vec<String>, Failure> {
+    let mut distinct: Vec<(&Backup, String)> = Vec::new();
+    for (backup, volume) in backups.iter().zip(volumes) {
+        // A volume can be attached twice. If two volumes get one name, the creation of the second fails.
+        if !distinct.iter().any(|(other, name)| other.id == backup.id && name == volume) {
+            distinct.push((backup, volume.clone()));
+        }
+    }
+    restore_all(client, store, &distinct, from).await?;
+    Ok(distinct.into_iter().map(|(_, volume)| volume).collect())
+}
+
+/// Saves a definition that was refused, so that the volumes need not be restored again. Returns the advice.
+fn keep_definition(new: &GuestRestore, definition: &str) -> String {
+    let saved = tempfile::Builder::new().prefix("xsan-guest-").tempfile().and_then(|mut file| {
+        file.write_all(definition.as_bytes())?;
+        file.keep().map_err(|error| error.error)
+    });
+    match saved {
+        Ok((_, path)) => {
+            format!("the volumes are restored; correct the cause or the file, and run `{}`", new.define_command(&path))
+        }
+        Err(_) => "the volumes are restored, and `xsan backup definition` prints the stored definition".to_owned(),
+    }
 }
 
 /// A temporary file that can become `path`. It is private, because a definition may contain passwords.

@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use xsan_api::text::time_of;
-use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List, Lock, LockMode, Locks};
+use xsan_backup::{Backup, Consistency, GuestBackup, GuestDisk, List, Lock, LockMode, Locks, Platform};
 use xsan_backup_client::{Catalog, Commands, lock_mode, series, short_id};
 use xsan_env::OsRuntime;
 use xsan_types::format_bytes;
@@ -97,6 +97,10 @@ pub(super) struct GuestInfo {
     disks: Vec<DiskInfo>,
     /// The disks that are not in the backup.
     skipped: Vec<String>,
+    /// `libvirt` or `proxmox`.
+    platform: Option<&'static str>,
+    /// It has UEFI variables, TPM state or firewall rules from the guest's host.
+    has_host_files: bool,
     damage: Option<String>,
     #[serde(flatten)]
     lock: LockInfo,
@@ -124,6 +128,8 @@ impl GuestInfo {
             consistency: Some(consistency(guest)),
             disks: guest.disks.iter().map(disk).collect(),
             skipped: guest.skipped.clone(),
+            platform: Some(if guest.platform == Platform::Proxmox { "proxmox" } else { "libvirt" }),
+            has_host_files: guest.has_files,
             damage: None,
             lock: LockInfo::default(),
         }

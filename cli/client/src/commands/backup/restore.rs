@@ -29,10 +29,10 @@ pub(super) struct Origin {
     #[arg(long = "from", value_name = "PLACE")]
     pub(super) place: PlaceArg,
     #[command(flatten)]
-    new: NewVolume,
+    pub(super) new: NewVolume,
     /// Skip damaged data. The skipped ranges read as zeroes.
     #[arg(long)]
-    skip_damaged: bool,
+    pub(super) skip_damaged: bool,
     /// Permit restoring the backup of an encrypted volume to a volume that is not encrypted.
     #[arg(long)]
     allow_plain: bool,

@@ -11,7 +11,7 @@ use xsan_api::client::Client;
 use xsan_api::command;
 use xsan_api::text::counted;
 use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Report};
-use xsan_backup_client::{Catalog, Commands, run_schedules, schedule_name};
+use xsan_backup_client::{Catalog, Commands, damaged_files, run_schedules, schedule_name, verify_remaining};
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
@@ -70,7 +70,7 @@ struct DamagedGuest {
 }
 
 pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Output) -> Result<(), Failure> {
-    let (store, catalog) = read(&args.place, &args.key).await?;
+    let (store, mut catalog) = read(&args.place, &args.key).await?;
     let (mut volumes, mut guests) = (BTreeSet::new(), Vec::new());
     for named in &args.backups {
         let guest = catalog.guest(named).ok();
@@ -86,14 +86,23 @@ pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Out
     let is_all = args.backups.is_empty();
     let depth = if args.full { Depth::Full } else { Depth::Quick };
     let (progress, observer) = observer();
-    let report = progress.during(store.repository.verify(depth, (!is_all).then_some(volumes), observer.progress()));
-    let report = report.await.map_err(|error| store.error(&error))?;
+    let report = progress.during(verify_remaining(&store, depth, (!is_all).then_some(volumes), &observer)).await?;
     if let Err(error) = store.repository.remember(depth, &report).await {
         let text = "cannot record the result in the repository, so `create` and `prune` will not use it";
         output::remark(&format!("warning: {text}: {error}"));
     }
     let mut found = found(&report, &catalog.list, depth);
-    found.damaged_guests = damaged_guests(&catalog, &report, |id| is_all || guests.contains(&id));
+    let is_wanted = |id| is_all || guests.contains(&id);
+    // A disk that was listed and is not in the report has been pruned, together with its guest's backup.
+    let reported = BTreeSet::from_iter(report.sound.iter().copied().chain(report.damaged.iter().map(|it| it.id)));
+    let pruned = BTreeSet::from_iter(catalog.list.backups.iter().map(|it| it.id).filter(|id| !reported.contains(id)));
+    catalog.guests.backups.retain(|it| is_wanted(it.id) && it.disks.iter().all(|disk| !pruned.contains(&disk.backup)));
+    found.damaged_guests = damaged_guests(&catalog, &report, is_wanted);
+    for (id, fault) in damaged_files(&store, &Vec::from_iter(&catalog.guests.backups)).await? {
+        let guest = catalog.guests.backups.iter().find(|guest| guest.id == id).map(|guest| guest.name.clone());
+        let damage = format!("its UEFI variables, TPM state or firewall rules are damaged: {fault}");
+        found.damaged_guests.push(DamagedGuest { id: id.to_string(), guest, damage });
+    }
     if let Some(client) = client {
         let damaged = catalog.list.backups.iter().filter(|it| report.damaged.iter().any(|one| one.id == it.id));
         found.schedules_started = run_schedules(&client, damaged).await;
@@ -144,7 +153,7 @@ fn damaged_guests(catalog: &Catalog, report: &Report, is_wanted: impl Fn(BackupI
     let unreadable = catalog.guests.damaged.iter().filter(|(id, _)| is_wanted(*id));
     let unreadable =
         unreadable.map(|(id, fault)| DamagedGuest { id: id.to_string(), guest: None, damage: fault.to_string() });
-    catalog.guests.backups.iter().filter(|guest| is_wanted(guest.id)).filter_map(incomplete).chain(unreadable).collect()
+    catalog.guests.backups.iter().filter_map(incomplete).chain(unreadable).collect()
 }
 
 fn print(found: &Found, commands: &Commands, is_full: bool) {

@@ -60,10 +60,10 @@ pub struct ImportArgs {
 pub(super) struct NewVolume {
     /// Pool for the new volume, unless its policy selects one. Default: as for `xsan volume create`.
     #[arg(long)]
-    pool: Option<String>,
+    pub(super) pool: Option<String>,
     /// Storage policy for the new volume, for example one that enables compression. Default: the pool's policy.
     #[arg(long, value_parser = name)]
-    policy: Option<String>,
+    pub(super) policy: Option<String>,
 }
 
 impl From<NewVolume> for image::NewVolume {

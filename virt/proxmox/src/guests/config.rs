@@ -1,0 +1,294 @@
+//! The configuration files of guests and storages. No I/O.
+
+use crate::names::Disk;
+use std::collections::BTreeMap;
+
+const BUSES: [&str; 6] = ["ide", "sata", "scsi", "virtio", "efidisk", "tpmstate"];
+/// Settings that refer to what a backup does not have, or to an operation on the original.
+const NOT_RESTORED: [&str; 9] = [
+    "lock",
+    "parent",
+    "snapstate",
+    "template",
+    "unused",
+    "vmstate",
+    "runningcpu",
+    "runningmachine",
+    "running-nets-host-mtu",
+];
+
+/// The current configuration of a guest, without its snapshots and pending changes.
+#[derive(Clone, Debug)]
+pub struct Config(String);
+
+/// A disk of a guest.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Drive<'a> {
+    /// Such as `scsi0`.
+    pub key: &'a str,
+    /// `STORAGE:DISK`, or a path.
+    pub source: &'a str,
+    /// It has `backup=0`.
+    pub is_excluded: bool,
+}
+
+/// A storage of the type `xsan`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StorageEntry {
+    /// Its ID.
+    pub id: String,
+    /// Begins the names of its volumes.
+    pub prefix: String,
+    /// The pool of new volumes.
+    pub pool: Option<String>,
+    /// The admin socket of its daemon.
+    pub socket: String,
+}
+
+fn setting(line: &str) -> Option<(&str, &str)> {
+    line.split_once(':').filter(|_| !line.starts_with('#')).map(|(key, value)| (key, value.trim()))
+}
+
+fn without_number(key: &str) -> &str {
+    key.trim_end_matches(|character: char| character.is_ascii_digit())
+}
+
+fn is_drive(key: &str) -> bool {
+    BUSES.contains(&without_number(key)) && without_number(key) != key
+}
+
+/// The value of a property that has one of these names. The empty name is that of the property whose name may be omitted.
+fn property<'a>(value: &'a str, names: &[&str]) -> Option<&'a str> {
+    let mut properties = value.split(',').map(|part| part.split_once('=').unwrap_or(("", part)));
+    properties.find(|(name, _)| names.contains(name)).map(|(_, value)| value)
+}
+
+fn is_off(value: &str) -> bool {
+    ["0", "no", "off", "false"].iter().any(|word| value.eq_ignore_ascii_case(word))
+}
+
+const SOURCE: [&str; 3] = ["", "file", "volume"];
+
+impl Config {
+    /// Takes the first section of a file.
+    #[must_use]
+    pub fn parse(text: &str) -> Self {
+        Self(text.lines().take_while(|line| !line.starts_with('[')).flat_map(|line| [line, "\n"]).collect())
+    }
+
+    /// As it is stored in a backup.
+    #[must_use]
+    pub fn text(&self) -> &str {
+        &self.0
+    }
+
+    /// The value of a setting.
+    #[must_use]
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.0.lines().filter_map(setting).find(|(other, _)| *other == key).map(|(_, value)| value)
+    }
+
+    /// Its disks, including those of the UEFI variables and the TPM, but no CD-ROMs.
+    pub fn drives(&self) -> impl Iterator<Item = Drive<'_>> {
+        let drives = self.0.lines().filter_map(setting).filter(|(key, _)| is_drive(key));
+        drives.filter(|(_, value)| property(value, &["media"]) != Some("cdrom")).map(|(key, value)| Drive {
+            key,
+            source: property(value, &SOURCE).unwrap_or_default(),
+            is_excluded: property(value, &["backup"]).is_some_and(is_off),
+        })
+    }
+
+    /// Why its settings do not allow a freeze.
+    pub(super) fn freeze_obstacle(&self) -> Option<&'static str> {
+        let agent = self.get("agent").unwrap_or_default();
+        if property(agent, &["", "enabled"]).is_none_or(|value| value.is_empty() || is_off(value)) {
+            return Some("it has no guest agent; enable the agent in its options, and install qemu-guest-agent in it");
+        }
+        let freezes = property(agent, &["freeze-fs", "freeze-fs-on-backup", "guest-fsfreeze"]);
+        freezes.is_some_and(is_off).then_some("the options of its guest agent turn freezing off")
+    }
+
+    /// The configuration of a restored guest. `sources` has the new disk of each restored drive, and the other drives become
+    /// comments. A copy gets its own UUID and MAC addresses.
+    pub(super) fn restored(
+        &self,
+        number: u32,
+        sources: &BTreeMap<String, String>,
+        is_copy: bool,
+        mut random: impl FnMut() -> u128,
+    ) -> String {
+        let mut text = String::new();
+        for line in self.0.lines() {
+            let Some((key, value)) = setting(line) else {
+                text.extend([line, "\n"]);
+                continue;
+            };
+            let value = match without_number(key) {
+                kind if NOT_RESTORED.contains(&kind) => continue,
+                _ if is_drive(key) => match sources.get(key).cloned().or_else(|| medium(value, number)) {
+                    Some(source) => with_source(value, &source),
+                    None => {
+                        text.extend(["#", line, "\n"]);
+                        continue;
+                    }
+                },
+                // This is how the guest learns that it was restored.
+                "vmgenid" if value != "0" => uuid(random()),
+                "smbios" if is_copy => map_properties(value, |name, _| (name == "uuid").then(|| uuid(random()))),
+                "net" if is_copy => map_properties(value, |_, value| new_mac(value, random())),
+                _ => value.to_owned(),
+            };
+            text.extend([key, ": ", &value, "\n"]);
+        }
+        text
+    }
+}
+
+/// The source of a CD-ROM. Proxmox generates a missing cloud-init disk when the guest starts.
+fn medium(value: &str, number: u32) -> Option<String> {
+    let source = property(value, &SOURCE).filter(|_| property(value, &["media"]) == Some("cdrom"))?;
+    let cloud_init = source.split_once(':').zip(source.rsplit_once("-cloudinit"));
+    Some(match cloud_init.filter(|(_, (_, format))| ["", ".raw", ".qcow2", ".vmdk"].contains(format)) {
+        Some(((storage, disk), (_, format))) => {
+            let folder = if disk.contains('/') { format!("{number}/") } else { String::new() };
+            format!("{storage}:{folder}vm-{number}-cloudinit{format}")
+        }
+        None => source.to_owned(),
+    })
+}
+
+fn with_source(value: &str, source: &str) -> String {
+    map_properties(value, |name, _| SOURCE.contains(&name).then(|| source.to_owned()))
+}
+
+/// Replaces the values for which `new` returns one.
+fn map_properties(value: &str, mut new: impl FnMut(&str, &str) -> Option<String>) -> String {
+    let parts = value.split(',').map(|part| match part.split_once('=') {
+        Some((name, value)) => new(name, value).map_or_else(|| part.to_owned(), |value| format!("{name}={value}")),
+        None => new("", part).unwrap_or_else(|| part.to_owned()),
+    });
+    Vec::from_iter(parts).join(",")
+}
+
+/// Another address with the same prefix, if `old` is a MAC address.
+fn new_mac(old: &str, random: u128) -> Option<String> {
+    let is_byte = |part: &&str| part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let bytes = Vec::from_iter(old.split(':'));
+    let [a, b, c, ..] = random.to_le_bytes();
+    (bytes.len() == 6 && bytes.iter().all(is_byte)).then(|| format!("{}:{a:02X}:{b:02X}:{c:02X}", bytes[..3].join(":")))
+}
+
+/// A UUID of version 4.
+#[must_use]
+pub fn uuid(random: u128) -> String {
+    let hex = format!("{:032x}", random & !(0xf << 76 | 0x3 << 62) | 0x4 << 76 | 0x2 << 62);
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+}
+
+impl Drive<'_> {
+    /// Its storage and its disk there.
+    pub(super) fn disk(&self) -> Option<(&str, Disk)> {
+        let (storage, disk) = self.source.split_once(':')?;
+        Some((storage, disk.parse().ok()?))
+    }
+
+    /// Its volume, if it is on one of these storages.
+    #[must_use]
+    pub fn volume(&self, storages: &[StorageEntry]) -> Option<String> {
+        let (storage, disk) = self.disk()?;
+        disk.volume(&storages.iter().find(|it| it.id == storage)?.prefix).ok()
+    }
+}
+
+/// The storages of the type `xsan` in `storage.cfg`.
+pub(super) fn storages(text: &str) -> Vec<StorageEntry> {
+    let (mut storages, mut is_own) = (Vec::new(), false);
+    for line in text.lines().filter(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#')) {
+        if !line.starts_with(char::is_whitespace) {
+            let id = line.strip_prefix("xsan:").map(|id| id.trim().to_owned());
+            is_own = id.is_some();
+            let socket = "/var/lib/xsan/admin.sock".to_owned();
+            storages.extend(id.map(|id| StorageEntry { prefix: id.clone(), id, pool: None, socket }));
+        } else if let (true, Some(entry), Some((option, value))) =
+            (is_own, storages.last_mut(), line.trim().split_once(char::is_whitespace))
+        {
+            match option {
+                "xsan-prefix" => value.trim().clone_into(&mut entry.prefix),
+                "xsan-socket" => value.trim().clone_into(&mut entry.socket),
+                "pool" => entry.pool = Some(value.trim().to_owned()),
+                _ => {}
+            }
+        }
+    }
+    storages
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GUEST: &str = "\
+#note: scsi9
+efidisk0: tank:base-9-disk-0/vm-100-disk-0,size=528K
+ide0: local:100/vm-100-cloudinit.qcow2,media=cdrom
+ide2: local:iso/a.iso,media=cdrom
+net0: virtio=BC:24:11:AA:BB:CC,bridge=vmbr0
+parent: old
+scsi0: discard=on,file=tank:vm-100-disk-1
+scsi1: tank:vm-100-disk-2,backup=no
+scsihw: virtio-scsi-single
+smbios1: uuid=1,family=x
+unused0: tank:vm-100-disk-3
+virtio0: /dev/sdb
+vmgenid: 1
+
+[old]
+scsi5: tank:vm-100-disk-5
+";
+
+    #[test]
+    fn the_disks_of_a_guest_are_those_of_its_current_configuration() {
+        let storages = storages("dir: local\n\tpool no\n\nxsan: tank\n\txsan-prefix t\n\nrbd: ceph\n\tpool no\n");
+        assert_eq!((storages.len(), &storages[0].pool), (1, &None));
+        let config = Config::parse(GUEST);
+        let found = Vec::from_iter(config.drives().map(|it| (it.key, it.volume(&storages), it.is_excluded)));
+        let volume = |number| Some(format!("t.vm-100-disk-{number}"));
+        let expected = [
+            ("efidisk0", volume(0), false),
+            ("scsi0", volume(1), false),
+            ("scsi1", volume(2), true),
+            ("virtio0", None, false),
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_guest_is_frozen_only_if_its_options_allow_it() {
+        let allows = |agent| Config::parse(&format!("agent: {agent}\n")).freeze_obstacle().is_none();
+        assert_eq!(
+            ["1", "enabled=1,type=isa", "0", "1,freeze-fs-on-backup=0", "type=isa"].map(allows),
+            [true, true, false, false, false]
+        );
+    }
+
+    #[test]
+    fn a_copy_shares_nothing_with_its_original() {
+        let sources =
+            [("efidisk0", "s:vm-7-disk-0"), ("scsi0", "s:vm-7-disk-1")].map(|(key, it)| (key.into(), it.into()));
+        let expected = "\
+#note: scsi9
+efidisk0: s:vm-7-disk-0,size=528K
+ide0: local:7/vm-7-cloudinit.qcow2,media=cdrom
+ide2: local:iso/a.iso,media=cdrom
+net0: virtio=BC:24:11:01:00:00,bridge=vmbr0
+scsi0: discard=on,file=s:vm-7-disk-1
+#scsi1: tank:vm-100-disk-2,backup=no
+scsihw: virtio-scsi-single
+smbios1: uuid=00000000-0000-4000-8000-000000000001,family=x
+#virtio0: /dev/sdb
+vmgenid: 00000000-0000-4000-8000-000000000001
+
+";
+        assert_eq!(Config::parse(GUEST).restored(7, &sources.into(), true, || 1), expected);
+    }
+}
