@@ -294,8 +294,8 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "JOB_PAUSED",
         severities: &["notice"],
         stalls: false,
-        meaning: "An administrator has paused rebalancing or scrubbing.",
-        action: "Run `xsan job resume moves` or `xsan job resume scrub`.",
+        meaning: "An administrator has paused rebalancing, scrubbing, or the copies of instant restores and imports.",
+        action: "Run `xsan job resume moves`, `xsan job resume scrub` or `xsan job resume fetch`.",
         page: "operate/rebuild.md",
     },
     HealthCode {
@@ -710,6 +710,25 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "operate/upgrade.md",
     },
     HealthCode {
+        code: "VOLUME_FETCHING",
+        severities: &["notice"],
+        stalls: false,
+        meaning: "After an instant restore or import, some data of the volume is still only in its source. The volume can be \
+                  used, but not snapshotted or backed up.",
+        action: "Keep the source available and unchanged until the job has ended.",
+        page: "use/instant.md",
+    },
+    HealthCode {
+        code: "VOLUME_FETCH_WAITS",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "The copy of a volume's source does not proceed, or the source is not protected from pruning. While the source \
+                  cannot be read, reads of blocks that were not copied wait or fail.",
+        action: "Correct the cause. If the source has moved, run `xsan volume source set`; if it is lost, \
+                 `xsan volume source give-up NAME`.",
+        page: "use/instant.md",
+    },
+    HealthCode {
         code: "VOLUME_IMPORTING",
         severities: &["info"],
         stalls: false,
@@ -845,6 +864,7 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
     ("DEVICE_FAILED", "disk failed"),
     ("DEVICE_MISSING", "disk missing"),
     ("VOLUME_UNSERVED", "not served"),
+    ("VOLUME_FETCH_WAITS", "copy waiting"),
     ("POSITIONS_MISSING", "degraded"),
     ("JOURNAL_SHORT", "degraded"),
     ("FAILURE_DOMAIN_SHARED", "degraded"),
@@ -860,5 +880,6 @@ pub(crate) const LABELS: &[(&str, &str)] = &[
     ("POSITIONS_UNCHECKED", "not checked"),
     ("MOVE_WAITS", "move waiting"),
     ("SMART_WARNING", "SMART warning"),
+    ("VOLUME_FETCHING", "being copied"),
     ("VOLUME_IMPORTING", "being written"),
 ];

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub enum JobKind {
     /// Backs up a volume.
     Backup,
-    /// Restores a backup to a new volume.
+    /// Restores a backup to a new volume, or copies the source of an instant import.
     Restore,
     /// Makes a clone independent.
     Flatten,

@@ -73,6 +73,9 @@ pub struct RestoreBackup {
     /// Encrypt it even if the original was not encrypted.
     #[serde(default)]
     pub encrypt: bool,
+    /// Make it usable at once. It reads from the backup until the job has copied all data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub instant: bool,
     /// Its labels and its description.
     #[serde(flatten)]
     pub labels: crate::Labels,

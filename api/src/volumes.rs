@@ -110,6 +110,9 @@ pub struct VolumeInfo {
     /// Another site is its primary, so it refuses clients.
     #[serde(default)]
     pub is_replica: bool,
+    /// Where some of its data still is, after an instant restore or import.
+    #[serde(default)]
+    pub source: Option<crate::SourceInfo>,
     /// The names of the nodes that `redundancy` refers to: those to be repaired if it is `mending`, those with damaged shards if
     /// `damaged`, the offline ones if `waiting`, and the offline or else the full ones if `lacking`.
     #[serde(default)]

@@ -10,6 +10,7 @@ mod create;
 mod error;
 mod format;
 mod guests;
+mod holds;
 mod index;
 mod inventory;
 mod listing;

@@ -193,7 +193,9 @@ impl Repository {
         let Records { needed, unfinished, complete, tombstones, .. } = records;
         listed.extend(marks);
         listed.retain(|object| !needed.has(&object.name));
-        let unfinished = unfinished.iter().filter(|draft| !is_overtaken(draft, &complete)).count();
+        let unfinished =
+            unfinished.iter().filter(|it| it.volume != crate::holds::HOLDER && !is_overtaken(it, &complete));
+        let unfinished = unfinished.count();
         Ok(Decided { unneeded: listed, tombstones, pruned: Pruned { given_up, unfinished, ..Pruned::default() } })
     }
 

@@ -8,7 +8,7 @@ use self::extents::Extents;
 use self::pieces::{Pieces, Slice};
 use crate::error::Error;
 use crate::format::name::BackupId;
-use crate::format::record::Backup;
+use crate::format::record::{Backup, Record};
 use crate::index::{Place, Senders};
 use crate::repository::Repository;
 use std::ops::ControlFlow;
@@ -35,15 +35,19 @@ impl Repository {
     /// When it does not exist, its root is damaged, or the store fails.
     #[doc(hidden)]
     pub async fn reader(&self, id: BackupId) -> Result<Reader, Error> {
-        let (record, mut senders) = (self.backup(id).await?, Senders::default());
-        let extents = Extents::new(self, record.runs, &mut senders);
-        Ok(Reader(Arc::new(Open { backup: record.backup, extents, pieces: Pieces::new(self, senders) })))
+        Ok(Reader::new(self, self.backup(id).await?))
     }
 }
 
 impl Reader {
     /// The longest read: 8 MiB.
     pub const BLOCKS_MAX: u64 = 2048;
+
+    pub(crate) fn new(repository: &Repository, record: Record) -> Self {
+        let mut senders = Senders::default();
+        let extents = Extents::new(repository, record.runs, &mut senders);
+        Self(Arc::new(Open { backup: record.backup, extents, pieces: Pieces::new(repository, senders) }))
+    }
 
     /// What the backup is of.
     #[must_use]

@@ -87,6 +87,19 @@ pub enum VolumeError {
         /// Where.
         offset: u64,
     },
+    /// Blocks are unfetched, and the volume's source has not supplied them (P14).
+    #[error("the source of the volume cannot be read: {reason}")]
+    #[doc(hidden)]
+    Source {
+        /// Why not.
+        reason: String,
+        /// Whether waiting may help.
+        may_return: bool,
+    },
+    /// The operation needs a volume without unfetched blocks.
+    #[error("the volume is still being copied from its source")]
+    #[doc(hidden)]
+    Unfetched,
 }
 
 impl VolumeError {
@@ -94,7 +107,9 @@ impl VolumeError {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Invalid => ErrorKind::Invalid,
+            Self::Invalid | Self::Unfetched => ErrorKind::Invalid,
+            Self::Source { may_return: true, .. } => ErrorKind::Unavailable,
+            Self::Source { may_return: false, .. } => ErrorKind::Corrupt,
             Self::NoSpace | Self::QuotaReached => ErrorKind::NoSpace,
             Self::TimedOut | Self::Written | Self::ReplicaGone { .. } | Self::MissingKey { .. } => {
                 ErrorKind::Unavailable

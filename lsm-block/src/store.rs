@@ -685,6 +685,12 @@ pub trait Registers: Send + Sync + 'static {
         Box::pin(async { Outage::default() })
     }
 
+    /// The blocks that are unfetched in a volume that has no checkpoint yet (P14); 0 if it has no source.
+    #[doc(hidden)]
+    fn source_blocks(&self, _volume: VolumeId) -> u64 {
+        0
+    }
+
     /// The keys of encrypted volumes. See [`VolumeConfig::with_keys`](crate::VolumeConfig::with_keys).
     fn keys(&self) -> Option<Arc<dyn Keys>> {
         None

@@ -20,6 +20,8 @@ pub enum Job {
     Moves,
     /// Shards that are read again.
     Scrub,
+    /// The copies of instant restores and imports.
+    Fetch,
 }
 
 impl fmt::Display for Job {
@@ -27,6 +29,7 @@ impl fmt::Display for Job {
         f.write_str(match self {
             Self::Moves => "moves",
             Self::Scrub => "scrub",
+            Self::Fetch => "fetch",
         })
     }
 }

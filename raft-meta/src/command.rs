@@ -390,6 +390,7 @@ impl Command {
         match self {
             Self::ShareVolume { .. } => SHARED_SINCE,
             Self::SetOnFull { .. } | Self::SetQuota { .. } => LIMITS_SINCE,
+            Self::PauseJob { job: Job::Fetch, .. } => crate::format::HISTORY_SINCE,
             Self::SetRebuildAfter { .. }
             | Self::SetAside { .. }
             | Self::SetMaintenance { .. }

@@ -91,6 +91,8 @@ pub enum Table {
     Replication,
     /// The verification of each backup schedule, and the guests of one that has all of them.
     BackupTasks,
+    /// The sources of volumes that are still being copied.
+    Sources,
 }
 
 impl Table {

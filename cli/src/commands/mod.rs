@@ -315,7 +315,7 @@ fn local_resource(command: &Command) -> Option<&'static str> {
         Command::Bench(_)
         | Command::Proxmox(_)
         | Command::Volume(VolumeCommand::Cluster(
-            volume::VolumeCommand::Import(_) | volume::VolumeCommand::Export(_),
+            volume::VolumeCommand::Import(_) | volume::VolumeCommand::Source(_) | volume::VolumeCommand::Export(_),
         ))
         | Command::Backup(backup::BackupCommand::Create(_) | backup::BackupCommand::Restore(_)) => Some("NBD socket"),
         Command::Policy(policy::PolicyCommand::Reservable(args)) if args.measure => Some("NBD socket"),

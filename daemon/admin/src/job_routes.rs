@@ -57,7 +57,7 @@ fn parts(view: &MetaState, status: &ClusterStatus, work: &Work) -> Vec<JobStatus
         jobs.cloned().collect()
     };
     match work {
-        Work::Backup { .. } | Work::Restore { .. } => Vec::new(),
+        Work::Backup { .. } | Work::Restore { .. } | Work::Fetch { .. } => Vec::new(),
         Work::Scrub { .. } => listed("scrub", None),
         Work::Scheduled { schedule, .. } => {
             let name = view.backup_schedules.iter().find(|(_, it)| it.id == *schedule).map(|(name, _)| name);
@@ -94,7 +94,7 @@ fn obstacle(status: &ClusterStatus, job: &Job) -> Option<String> {
 
 async fn describe(admin: &Admin, view: &MetaState, caller: &Caller, id: &str, job: &Job) -> JobInfo {
     let mut info = job.info(view, id);
-    if job.verdict.is_none() && job.work.repository().is_none() {
+    if job.verdict.is_none() && !job.work.has_progress() {
         let parts = parts(view, &telemetry::snapshot(admin).await.overview.status, &job.work);
         info.done_bytes = parts.iter().filter_map(|it| it.done_bytes).reduce(u64::saturating_add);
         info.total_bytes =

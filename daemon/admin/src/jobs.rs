@@ -58,6 +58,10 @@ pub(crate) enum Work {
     Scrub {
         previous_ends: BTreeMap<NodeId, Option<u64>>,
     },
+    /// Copies the source whose record has the ID of this job. `hold` tells it from other such work.
+    Fetch {
+        hold: u128,
+    },
     /// An attempt of a backup schedule. Its record is the schedule itself, which hosts of all releases can read.
     #[serde(skip)]
     Scheduled {
@@ -70,7 +74,7 @@ impl Work {
     fn kind(&self) -> JobKind {
         match self {
             Self::Backup { .. } | Self::Scheduled { .. } => JobKind::Backup,
-            Self::Restore { .. } => JobKind::Restore,
+            Self::Restore { .. } | Self::Fetch { .. } => JobKind::Restore,
             Self::Flatten { .. } => JobKind::Flatten,
             Self::Move { .. } => JobKind::Move,
             Self::Drain { .. } => JobKind::Drain,
@@ -87,6 +91,11 @@ impl Work {
         }
     }
 
+    /// Whether the job records its own progress.
+    pub fn has_progress(&self) -> bool {
+        matches!(self, Self::Backup { .. } | Self::Restore { .. } | Self::Fetch { .. })
+    }
+
     pub fn backs_up(&self, id: VolumeId) -> bool {
         matches!(self, Self::Backup { volume, .. } if *volume == id)
     }
@@ -98,7 +107,8 @@ impl Work {
             Self::Move { volume, from, .. } => return HomeCommand::Change { volume, pool: from }.into(),
             Self::Drain { node } => view.devices_of(node).map(|device| device.id).collect(),
             Self::RemoveDevice { device } => vec![device],
-            Self::Backup { .. } | Self::Restore { .. } | Self::Scrub { .. } | Self::Scheduled { .. } => Vec::new(),
+            Self::Backup { .. } | Self::Restore { .. } | Self::Fetch { .. } => Vec::new(),
+            Self::Scrub { .. } | Self::Scheduled { .. } => Vec::new(),
         };
         let usable = devices.into_iter().filter(|device| !view.is_given_up(*device));
         usable.map(|device| Command::SetDeviceState { device, state: DeviceState::In }).collect::<Batch>().into()
@@ -109,6 +119,9 @@ impl Work {
         match self {
             Self::Scrub { .. } => Some("a scrub cannot be canceled; `xsan job pause scrub` pauses it"),
             Self::Scheduled { .. } => Some("a scheduled backup ends early only if its schedule is changed or removed"),
+            Self::Fetch { .. } => Some(
+                "the volume needs this job; it ends when the volume is purged, or with `xsan volume source give-up NAME`",
+            ),
             Self::RemoveDevice { device } if view.is_given_up(*device) => Some("the device is marked as lost"),
             _ => None,
         }

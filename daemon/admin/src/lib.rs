@@ -46,6 +46,8 @@ pub mod salvage;
 pub mod server;
 mod shutdown;
 pub mod snapshots;
+mod source_status;
+mod sources;
 pub mod status;
 pub mod telemetry;
 mod tenants;

@@ -187,7 +187,7 @@ async fn guest(admin: Admin, Path(name): Path<String>) -> Answer<ReplicatedGuest
     Ok(Json(groups::guest(&admin.cluster.view(), &name)?))
 }
 
-fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
+pub(crate) fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {
     let known = Known::new(&facts.view, facts.reports());
     let limits: BTreeMap<_, _> = limits_in_use(&facts.view).map(|(pool, limit)| (pool.id, limit.free_bytes)).collect();
     let space = |pool: &raft_meta::Pool| {

@@ -16,8 +16,8 @@ use raft_meta::{Creation, Incomplete, MetaState, NEW_VOLUME, Name, NewObject};
 use xsan_access::defaults::Content;
 use xsan_api::text::name_of_time;
 use xsan_api::{
-    ApiError, BackupInfo, Caller, CreateBackup, CreateRepository, Done, JobInfo, RepositoryInfo, RestoreBackup, Role,
-    command,
+    ApiError, BackupInfo, Caller, CreateBackup, CreateImport, CreateRepository, Done, JobInfo, RepositoryInfo,
+    RestoreBackup, Role, SourceLocation, command,
 };
 use xsan_cluster::ClusterError;
 use xsan_scheduler::NamedRepository;
@@ -192,6 +192,7 @@ async fn back_up(
     let started = transact(cluster, |view, records| {
         let repository = find(view, &caller, &request.repository)?;
         incomplete::refuse(view, volume, &name)?;
+        xsan_cluster::sources::refuse(view, volume)?;
         if view.encrypts(volume) && repository.key_file.is_none() {
             let message = format!("volume {name} is encrypted, but repository {} is not", request.repository);
             return Err(ApiError::new(ErrorKind::Invalid, message, "use a repository that has a key file").into());
@@ -230,6 +231,13 @@ async fn restore(
     // Only the tenant's own listing shows that a backup of a deleted volume is its own.
     if source.is_none() && caller.tenant.is_none() {
         tenants::check_name(&view, &caller, name.as_str(), Some(""))?;
+    }
+    if request.instant {
+        let NamedRepository { place, key_file, .. } = find(&view, &caller, &repository)?;
+        let RestoreBackup { name, pool, policy, encrypt, labels, .. } = request;
+        let source = SourceLocation::Backup { place, key_file, id: backup.id };
+        let request = CreateImport { name, source, size: None, pool, policy, encrypt, allow_plain: false };
+        return crate::sources::create(admin, caller, request, labels).await;
     }
     let pool = provision::pool(&view, &caller, request.pool.as_deref(), None)?;
     let (policy, size) =

@@ -122,6 +122,7 @@ fn routes() -> Routes {
         .merge(snapshots::routes::routes())
         .merge(salvage::routes())
         .merge(incomplete::routes())
+        .merge(crate::sources::routes())
         .merge(policies::routes())
         .merge(options::routes())
         .merge(metrics::routes())

@@ -64,6 +64,7 @@ fn compute(facts: &Facts, events: &[Event], now_millis: u64, nbd: &[String]) -> 
     let mut status = status::cluster_status(&Observation { facts, events, now_millis, nbd, nbd_socket });
     crate::job_status::add_to(&mut status, facts);
     let mut problems = crate::job_status::failures(&facts.view);
+    problems.extend(crate::source_status::add_to(&mut status, &facts.view));
     problems.extend(xsan_notify::settings::problems(&facts.view));
     problems.extend(xsan_access::health::warnings(&facts.view));
     problems.extend(xsan_replication::status::add_to(&mut status, &facts.view, now_millis));

@@ -24,6 +24,10 @@ pub(crate) fn volume(caller: &Caller, volume: &mut VolumeInfo) {
     if let Some(mark) = volume.incomplete.as_mut().filter(|_| caller.role == Role::Viewer || caller.tenant.is_some()) {
         mark.token = 0;
     }
+    if let Some(source) = volume.source.as_mut().filter(|_| caller.tenant.is_some()) {
+        (source.location, source.node) = (None, None);
+        text(caller, &mut source.waits_for);
+    }
     volume.borrowed_from.retain(|name| caller.sees(name));
     condition(caller, &mut volume.condition);
     let texts = [&mut volume.reason, &mut volume.suspect, &mut volume.encryption.waits_for];

@@ -39,6 +39,8 @@ pub mod rpc;
 pub mod schedule;
 #[doc(hidden)]
 pub mod shutdown;
+#[doc(hidden)]
+pub mod sources;
 pub mod ticks;
 mod unsealed;
 pub mod upgrade;

@@ -65,6 +65,8 @@ pub enum Operation {
     IsUnchanged = 73,
     Departure = 80,
     Shutdown = 81,
+    CopySource = 90,
+    ReadSource = 91,
 }
 
 /// The body of a request to another host.

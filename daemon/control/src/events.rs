@@ -252,10 +252,13 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         };
         told.push(("maintenance", node.name.to_string(), text));
     }
-    for job in [Job::Moves, Job::Scrub].into_iter().filter(|job| before.is_paused(*job) != now.is_paused(*job)) {
+    for job in
+        [Job::Moves, Job::Scrub, Job::Fetch].into_iter().filter(|job| before.is_paused(*job) != now.is_paused(*job))
+    {
         let work = match job {
             Job::Moves => "rebalancing",
             Job::Scrub => "scrubbing",
+            Job::Fetch => "the copying of sources",
         };
         let text = format!("{work} was {}", if now.is_paused(job) { "paused" } else { "resumed" });
         told.push(("job", job.to_string(), text));

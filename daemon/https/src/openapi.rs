@@ -125,7 +125,7 @@ fn operation(rule: &Rule, types: Types, generator: &mut SchemaGenerator) -> Valu
 fn path_schema(rule: &Rule, parameter: &str) -> Value {
     match parameter {
         "scope" => json!({ "type": "string", "enum": ["volume", "pool", "policy"] }),
-        "job" if rule.method == "PATCH" => json!({ "type": "string", "enum": ["moves", "scrub"] }),
+        "job" if rule.method == "PATCH" => json!({ "type": "string", "enum": ["moves", "scrub", "fetch"] }),
         "number" => json!({ "type": "string", "pattern": "^[0-9]{1,20}$" }),
         "name" | "snapshot" => json!({
             "type": "string", "pattern": format!("{}|^id:[v0-9@]+$", xsan_api::NAME_PATTERN),

@@ -9,6 +9,7 @@
 //! | `pins`, `guests` | creates the snapshots of an attempt, with the guest frozen |
 //! | `all_guests` | the attempt of a schedule that has all guests |
 //! | `verifier` | verifies the backups of schedules |
+//! | `sources` | opens the sources of instant restores and imports |
 //! | `thaws` | thaws the guests of interrupted backups |
 //! | `runner`, `system` | the interface to repositories, and its implementation outside the simulator |
 #![forbid(unsafe_code)]
@@ -23,6 +24,7 @@ mod named;
 mod operations;
 mod pins;
 mod runner;
+mod sources;
 mod system;
 mod thaws;
 mod verifier;
@@ -37,4 +39,6 @@ pub use operations::Scheduler;
 #[doc(hidden)]
 pub use runner::Verified;
 pub use runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
+#[doc(hidden)]
+pub use sources::Inspected;
 pub use system::SystemRunner;

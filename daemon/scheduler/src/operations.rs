@@ -73,6 +73,7 @@ impl Scheduler {
     pub fn start_schedules(&self, runner: Arc<dyn Runner>) -> TaskHandle {
         let (member, runner) = (self.member.clone(), Arc::clone(self.runner.get_or_init(|| runner)));
         let verifications = Arc::clone(&self.verifier).run_assigned(Arc::clone(&runner));
+        self.serving.sources().open_with(crate::sources::opener(&member.env, &runner));
         self.member.env.spawn("backup schedules", async move {
             futures::future::join3(leader::run(member), verifications, runner.thaw_guests()).await;
         })

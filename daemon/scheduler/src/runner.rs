@@ -147,6 +147,11 @@ pub trait Repository: Send + Sync {
     fn restore(&self, _backup: &str, _volume: (String, u64), _on_progress: OnProgress) -> Pending<'_, ()> {
         without_jobs()
     }
+    /// Its objects, and what runs the work on them; `None` if it has none.
+    #[doc(hidden)]
+    fn as_store(&self) -> Option<(xsan_env::Env, xsan_backup_client::Store)> {
+        None
+    }
     /// All its backups; `None` if it cannot list them.
     fn list(&self) -> Option<Pending<'_, List>> {
         None

@@ -300,6 +300,10 @@ impl Repository for Open {
         Box::pin(Background::run(&self.env, async move { count_damaged(&store, &name).await.map_err(convert) }))
     }
 
+    fn as_store(&self) -> Option<(Env, Store)> {
+        Some((self.env.clone(), self.store.clone()))
+    }
+
     fn list(&self) -> Option<Pending<'_, List>> {
         let store = self.store.clone();
         Some(Box::pin(Background::run(&self.env, async move {

@@ -53,6 +53,8 @@ mod remote;
 mod routine;
 mod service;
 pub mod snapshots;
+#[doc(hidden)]
+pub mod sources;
 pub mod standby;
 pub mod volumes;
 

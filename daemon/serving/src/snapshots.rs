@@ -113,6 +113,7 @@ pub(crate) async fn follow_with(env: Env, clock: Clock, volumes: VolumeManager, 
             }
             let is_skipped =
                 attached.is_for_repair() || view.incomplete(attached.id).is_some() || view.is_replica(attached.id);
+            let is_skipped = is_skipped || xsan_cluster::sources::job_of(&view, attached.id).is_some();
             if let Some(schedule) = view.schedules.get(&attached.id).filter(|_| !is_skipped) {
                 let due = run_schedule(&env, &clock, &volumes, &attached, *schedule, &meta);
                 next = next.into_iter().chain([now.after(due)]).min();

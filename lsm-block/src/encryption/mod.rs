@@ -112,6 +112,10 @@ impl Registers for WithKeys {
         self.registers.outage(volume, members)
     }
 
+    fn source_blocks(&self, volume: VolumeId) -> u64 {
+        self.registers.source_blocks(volume)
+    }
+
     fn keys(&self) -> Option<Arc<dyn Keys>> {
         Some(Arc::clone(&self.keys))
     }

@@ -263,7 +263,7 @@ impl<'a, 'b> Merger<'a, 'b> {
             self.pass(&item).await?;
             if item.data {
                 self.counts.enter(item.place.number);
-            } else if !zeroes {
+            } else if !zeroes && item.is_zeroed() {
                 continue;
             }
             entries += 1;
@@ -332,9 +332,9 @@ impl<'a, 'b> Merger<'a, 'b> {
         })
     }
 
-    /// Lays the overlay over `base`: the result has data only.
+    /// Lays the overlay over `base`: the result has no zeroed ranges.
     pub async fn merge_base(&mut self, base: &Tree) -> Result<Option<Tree>, IndexError> {
-        if base.blocks == 0 && base.level == 0 {
+        if base.blocks == 0 && base.first == LBA_MAX - 1 {
             let tree = self.write_run(false).await?;
             self.free(&base.page);
             return Ok(tree);
@@ -492,8 +492,8 @@ impl<'a, 'b> Merger<'a, 'b> {
         rows: &mut Vec<LeafRow>,
         packer: &mut Packer<LEAF_COLUMNS>,
     ) -> Result<bool, IndexError> {
-        if self.writer.is_run {
-            return self.merge_leaf_of_run(page, end, rows, packer).await;
+        if self.writer.is_run || (0..page.rows()).any(|row| page.value(ZEROES, row) > 0) {
+            return self.merge_leaf_with_ranges(page, end, rows, packer).await;
         }
         let mut next = 0;
         let mut changed = false;
@@ -532,8 +532,8 @@ impl<'a, 'b> Merger<'a, 'b> {
         Ok(changed)
     }
 
-    /// The same for a leaf whose zeroed ranges the overlay may split.
-    async fn merge_leaf_of_run(
+    /// The same for a leaf whose zeroed or unfetched ranges the overlay may split.
+    async fn merge_leaf_with_ranges(
         &mut self,
         page: &Arc<Page>,
         end: u64,
@@ -560,7 +560,9 @@ impl<'a, 'b> Merger<'a, 'b> {
             if item.data {
                 self.counts.enter(item.place.number);
             }
-            rows.push(item.row());
+            if item.data || self.writer.is_run {
+                rows.push(item.row());
+            }
             (changed, self.added_entries) = (true, self.added_entries + 1);
             if rows.len() >= ROWS_MAX {
                 self.pack_leaf_rows(rows, packer).await?;

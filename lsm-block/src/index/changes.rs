@@ -145,7 +145,7 @@ struct Leaf {
 fn version_of(found: &Found) -> Option<xsan_types::Version> {
     match found {
         Found::Data { version, .. } => Some(*version),
-        Found::Hole => None,
+        Found::Hole | Found::Unfetched => None,
     }
 }
 

@@ -249,12 +249,13 @@ impl Index {
         }
         let (kept, dead): (Vec<_>, Vec<_>) = segments.into_values().partition(|one| is_needed(one) || one.held > 0);
         let (holds, has_ages, has_packs) = (list.tally.held > 0, list.tally.aged > 0, list.tally.packed > 0);
-        let (is_encrypted, clean_from) = {
-            let segments = &self.state().segments;
-            (segments.is_encrypted, segments.next_clean_from(&list, border))
+        let (is_encrypted, clean_from, unfetched) = {
+            let State { segments, frozen_unfetched, .. } = &*self.state();
+            let unfetched = frozen_unfetched.as_ref().unwrap_or(&roots.root.unfetched).clone();
+            (segments.is_encrypted, segments.next_clean_from(&list, border), unfetched)
         };
         let root = Root { border, horizon, segments: kept, trees, live, corrections, ..Root::default() };
-        let root = Root { holds, has_ages, has_packs, is_encrypted, clean_from, ..root };
+        let root = Root { holds, has_ages, has_packs, is_encrypted, clean_from, unfetched, ..root };
         let root = Root { origins: self.origins_of(&root, &origins), ..root };
         let replaced = std::mem::take(&mut writer.replaced);
         let (root, at) = write_root(root, writer).await?;
@@ -306,8 +307,9 @@ impl Index {
         let cursor = DeltaCursor::new(frozen, &stale).await;
         if erased || trees.is_empty() {
             // Nothing below is left: no page of it need be read.
-            let mut merger =
-                Merger::new(pages, roots, writer, Overlay::new(cursor, Vec::new()), BTreeSet::new(), page_bytes_max);
+            let unfetched = if roots.at.is_none() { self.unfetched_bounds() } else { 0..0 };
+            let overlay = Overlay::new(cursor, Vec::new()).over_unfetched(unfetched);
+            let mut merger = Merger::new(pages, roots, writer, overlay, BTreeSet::new(), page_bytes_max);
             let tree = merger.write_run(false).await?;
             let freed = if erased { self.all_tree_bytes(roots) } else { BTreeMap::new() };
             let mut counts = merger.counts.finish();

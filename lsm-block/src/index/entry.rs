@@ -73,6 +73,9 @@ pub enum Found {
         /// Version of the guest write.
         version: Version,
     },
+    /// Never changed, and still in the volume's source (P14).
+    #[doc(hidden)]
+    Unfetched,
 }
 
 /// What a listed segment holds.

@@ -7,6 +7,7 @@ use super::entry::{LBA_MAX, NUMBER_MAX, POSITIONS_MAX, PageError};
 use super::origins::{ORIGINS_MAX, Origin, Origins};
 use super::packed::Packed;
 use crate::segment::tags::Protection;
+use std::ops::Range;
 use xsan_types::bytes::{u16_at, u32_at, u64_at};
 use xsan_types::name::SEGMENT_NAME_BYTES;
 use xsan_types::{Crc32c, Generation, SEGMENT_BYTES_MAX, SegmentName, Sequence, Version, VolumeId, crc32c};
@@ -71,6 +72,9 @@ pub const CRC: usize = 4;
 pub const GENERATION: usize = 5;
 /// Column of a leaf.
 pub const SEQUENCE: usize = 6;
+
+/// The position of a row without data whose blocks are unfetched, not zeroed.
+pub const UNFETCHED: u32 = 1;
 
 const MAGIC_AT: usize = 0;
 const VERSION_AT: usize = MAGIC_AT + 4;
@@ -541,7 +545,7 @@ pub struct Root {
     pub horizon: Version,
     /// All index segments, by number.
     pub segments: Vec<IndexSegment>,
-    /// Newest first; the last is the base, which has no zero entries.
+    /// Newest first; the last is the base, which has no zeroed ranges. Only it has unfetched ones.
     pub trees: Vec<Tree>,
     /// The live list of data segments, by number.
     pub live: Vec<LivePage>,
@@ -559,6 +563,8 @@ pub struct Root {
     pub is_encrypted: bool,
     /// Index segments from this number on have no checksum of a plain block. 0: any of them may.
     pub clean_from: u64,
+    /// No block outside of these is unfetched; `0..0` if none is.
+    pub unfetched: Range<u64>,
 }
 
 const ROOT_COMPRESSION_AT: usize = 6;
@@ -574,12 +580,14 @@ const ROOT_SEGMENTS_AT: usize = 64;
 const ROOT_TREES_AT: usize = 68;
 const ROOT_LIVE_AT: usize = 72;
 /// Counts of tables that no release has written.
-const ROOT_UNUSED_AT: std::ops::Range<usize> = 76..88;
+const ROOT_UNUSED_AT: Range<usize> = 76..88;
 const ROOT_ORIGINS_AT: usize = 88;
 const ROOT_CLEAN_FROM_AT: usize = 92;
 /// Releases before feature version 25 refuse a root in which this count is not zero.
 const ROOT_CORRECTIONS_AT: usize = 100;
-const ROOT_RESERVED_AT: std::ops::Range<usize> = 104..124;
+/// They also refuse one that has these bounds.
+const ROOT_UNFETCHED_AT: usize = 104;
+const ROOT_RESERVED_AT: Range<usize> = 120..124;
 const ROOT_CRC_AT: usize = 124;
 /// Flag: segments are kept for pins, or are another volume's. Releases without snapshots refuse such a root.
 const FLAG_PINS: u64 = 1;
@@ -661,6 +669,8 @@ impl Root {
             | (u64::from(self.has_packs) * FLAG_PACKS)
             | (u64::from(self.is_encrypted) * FLAG_ENCRYPTED);
         put(&mut out, ROOT_CLEAN_FROM_AT, &self.clean_from.to_le_bytes());
+        put(&mut out, ROOT_UNFETCHED_AT, &self.unfetched.start.to_le_bytes());
+        put(&mut out, ROOT_UNFETCHED_AT + 8, &self.unfetched.end.to_le_bytes());
         put(&mut out, ROOT_FLAGS_AT, &flags.to_le_bytes());
         for segment in &self.segments {
             out.extend_from_slice(&segment.name.to_bytes());
@@ -745,6 +755,7 @@ impl Root {
         let border = u64_of(ROOT_BORDER_AT)?;
         let mut root =
             Self { border, horizon, holds, has_ages, has_packs, is_encrypted, clean_from, ..Self::default() };
+        root.unfetched = u64_of(ROOT_UNFETCHED_AT)?..u64_of(ROOT_UNFETCHED_AT + 8)?;
         let mut at_byte = ROOT_HEADER_BYTES;
         for _ in 0..segments {
             root.segments.push(index_segment_at(bytes, at_byte).ok_or(PageError::Length)?);
@@ -781,6 +792,7 @@ impl Root {
             && self.origins.is_sorted_by(|a, b| a.last < b.last)
             && (self.holds || self.origins.is_empty())
             && self.border <= NUMBER_MAX
+            && (self.unfetched == (0..0) || !self.unfetched.is_empty() && self.unfetched.end < LBA_MAX)
             && self.segments.iter().all(fits)
             && self.segments.last().is_none_or(|last| last.name.number <= NUMBER_MAX)
             && self.segments.is_sorted_by(|a, b| a.name.number < b.name.number)

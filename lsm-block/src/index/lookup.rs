@@ -5,8 +5,10 @@
 
 use super::delta::Delta;
 use super::entry::{Found, IndexError, Place, StatusRun};
-use super::format::{CRC, NUMBER, POSITION, Page, ZEROES};
+use super::format::{CRC, NUMBER, POSITION, Page, UNFETCHED, ZEROES};
 use super::pages::{Held, Missing, Pages, Roots, first_row};
+use super::unfetched::RANGES_MAX;
+use std::ops::Range;
 use std::sync::Arc;
 use xsan_types::{BlockRange, Crc32c, Version};
 
@@ -143,8 +145,9 @@ struct Stretch {
     start: u64,
     end: u64,
     page: Arc<Page>,
-    /// Rows of data, one block each from `start`; `None`: zeroes.
+    /// Rows of data, one block each from `start`; `None`: there is none.
     row: Option<usize>,
+    is_unfetched: bool,
 }
 
 impl<'a> Sweep<'a> {
@@ -217,6 +220,9 @@ impl<'a> Sweep<'a> {
                 Ok(None) => return Ok(Ok(())),
                 Err(missing) => return Ok(Err(missing)),
             };
+            if stretch.is_unfetched {
+                out[(stretch.start - start) as usize..(stretch.end - start) as usize].fill(Found::Unfetched);
+            }
             let Some(first) = stretch.row else { continue };
             for (row, lba) in (first..).zip(stretch.start..stretch.end) {
                 let (page, at) = (&stretch.page, (lba - start) as usize);
@@ -226,7 +232,7 @@ impl<'a> Sweep<'a> {
     }
 
     /// Gives up the blocks that wait for a missing page, which covers those before `page_end`. Returns them.
-    pub fn skip(&mut self, page_end: u64) -> std::ops::Range<u64> {
+    pub fn skip(&mut self, page_end: u64) -> Range<u64> {
         let (index, start, end) = self.stack.pop().expect("a range waits for the page");
         let until = page_end.clamp(start + 1, end);
         if until < end {
@@ -240,11 +246,27 @@ impl<'a> Sweep<'a> {
         self.stack.last().map_or(0, |&(_, _, end)| end)
     }
 
+    /// Adds the unfetched ranges, until there are [`RANGES_MAX`].
+    pub fn unfetched(&mut self, ranges: &mut Vec<Range<u64>>, held: &Held) -> Result<Result<(), Missing>, IndexError> {
+        while ranges.len() < RANGES_MAX {
+            match (self.next(held)?, ranges.last_mut()) {
+                (Ok(Some(stretch)), _) if !stretch.is_unfetched => {}
+                (Ok(Some(stretch)), Some(last)) if last.end == stretch.start => last.end = stretch.end,
+                (Ok(Some(stretch)), _) => ranges.push(stretch.start..stretch.end),
+                (Ok(None), _) => break,
+                (Err(missing), _) => return Ok(Err(missing)),
+            }
+        }
+        Ok(Ok(()))
+    }
+
     /// Adds the stretches to a map of runs.
     pub fn runs(&mut self, runs: &mut Runs, held: &Held) -> Result<Result<(), Missing>, IndexError> {
         while !runs.is_full() {
             match self.next(held)? {
-                Ok(Some(stretch)) => runs.add(stretch.start, stretch.end, stretch.row.is_none()),
+                Ok(Some(stretch)) => {
+                    runs.add(stretch.start, stretch.end, stretch.row.is_none() && !stretch.is_unfetched);
+                }
                 Ok(None) => return Ok(Ok(())),
                 Err(missing) => return Ok(Err(missing)),
             }
@@ -253,16 +275,17 @@ impl<'a> Sweep<'a> {
     }
 }
 
-/// The first entries of a leaf inside `start..end`: blocks of data without a gap, or one zeroed range.
+/// The first entries of a leaf inside `start..end`: blocks of data without a gap, or one range without data.
 fn first_in(page: Arc<Page>, start: u64, end: u64) -> Option<Stretch> {
     let row = first_row(page.columns(), start, end)?;
     let (lba, zeroes) = (page.value(0, row), page.value(ZEROES, row));
     if zeroes > 0 {
-        return Some(Stretch { start: lba.max(start), end: (lba + zeroes).min(end), page, row: None });
+        let is_unfetched = page.value(POSITION, row) == u64::from(UNFETCHED);
+        return Some(Stretch { start: lba.max(start), end: (lba + zeroes).min(end), page, row: None, is_unfetched });
     }
     let follows = |&(next, block): &(usize, u64)| page.value(0, next) == block && page.value(ZEROES, next) == 0;
     let more = (row + 1..page.rows()).zip(lba + 1..end).take_while(follows).count();
-    Some(Stretch { start: lba, end: lba + 1 + more as u64, page, row: Some(row) })
+    Some(Stretch { start: lba, end: lba + 1 + more as u64, page, row: Some(row), is_unfetched: false })
 }
 
 /// Runs of an allocation map, built in order of blocks.

@@ -12,7 +12,7 @@
 //!
 //! Reading order: [`entry`], [`delta`], [`pins`], [`origins`], [`segments`], [`mod@format`], [`pages`], [`lookup`], [`overlay`],
 //! [`build`], [`plan`], [`checkpoint`], [`rollback`], [`changes`], [`cold`], [`damage`], [`rewrite`], [`packs`], [`needed`], [`usage`],
-//! [`scan`], [`space`], [`plain`], [`live_plan`], [`live_pages`].
+//! [`scan`], [`space`], [`plain`], [`live_plan`], [`live_pages`], [`unfetched`].
 
 mod build;
 mod cache;
@@ -47,6 +47,7 @@ mod segments;
 mod sorted;
 mod space;
 mod tally;
+mod unfetched;
 mod unwanted;
 mod usage;
 mod writer;
@@ -87,6 +88,7 @@ use pins::Pins;
 use scan::{Hiding, Scanned};
 use segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use usage::Usage;
@@ -125,6 +127,10 @@ struct State {
     active: Delta,
     /// Changes that the checkpoint being made takes in. Unchanged while a build holds it too.
     frozen: Option<Arc<Delta>>,
+    /// No block outside of these is unfetched.
+    unfetched: Range<u64>,
+    /// The same as of the frozen delta.
+    frozen_unfetched: Option<Range<u64>>,
     /// The installed checkpoint.
     roots: Arc<Roots>,
     segments: Segments,
@@ -159,6 +165,8 @@ impl State {
         Self {
             active: Delta::new(roots.horizon()),
             frozen: None,
+            unfetched: roots.root.unfetched.clone(),
+            frozen_unfetched: None,
             scanned: Scanned::new(&roots),
             policy: Policy::default(),
             roots: Arc::new(roots),
@@ -619,6 +627,7 @@ impl Index {
         let horizon = state.active.newest.max(state.active.horizon);
         let frozen = std::mem::replace(&mut state.active, Delta::new(horizon));
         state.frozen = Some(Arc::new(frozen));
+        state.frozen_unfetched = Some(state.unfetched.clone());
         state.segments.freeze();
     }
 
@@ -685,6 +694,7 @@ impl Index {
         let delta = state.frozen.take().as_deref().map(Hiding::of_delta).unwrap_or_default();
         state.scanned.install(delta, &roots);
         state.roots = roots;
+        state.frozen_unfetched = None;
         state.replaced = replaced;
         state.expects_pin = false;
         state.add_up_changes();
@@ -693,7 +703,7 @@ impl Index {
     /// The build failed, or the checkpoint will not be registered: the frozen delta goes back under the newer one.
     pub fn abandon(&self) {
         let mut state = self.state();
-        state.built = None;
+        (state.built, state.frozen_unfetched) = (None, None);
         if let Some(frozen) = state.frozen.take() {
             let frozen = Arc::into_inner(frozen).expect("no build runs while its checkpoint is abandoned");
             state.active.merge_beneath(frozen);

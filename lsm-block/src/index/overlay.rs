@@ -4,24 +4,27 @@
 use super::build::Counts;
 use super::delta::Delta;
 use super::entry::{IndexError, Place};
-use super::format::{CRC, Child, GENERATION, LBA, LeafRow, NUMBER, POSITION, Page, PageRef, SEQUENCE, Tree, ZEROES};
+use super::format::{
+    CRC, Child, GENERATION, LBA, LeafRow, NUMBER, POSITION, Page, PageRef, SEQUENCE, Tree, UNFETCHED, ZEROES,
+};
 use super::pages::{Pages, Roots};
 use super::sorted::Sorted;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use xsan_types::{Generation, Sequence, Version};
 
 /// Pages of a run read at once.
 const READ_AHEAD: usize = 32;
 
-/// An entry of a tree: one block of data, or zeroed blocks.
+/// An entry of a tree: one block of data, or blocks that are zeroed or unfetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Item {
     pub start: u64,
     pub end: u64,
     pub data: bool,
-    /// Of a zeroed range: the segment of its record; position and CRC are 0.
+    /// Of a zeroed range: the segment of its record; position and CRC are 0. See also [`UNFETCHED`].
     pub place: Place,
     pub version: Version,
 }
@@ -39,6 +42,10 @@ impl Item {
             },
             version: Version { generation: Generation(row[GENERATION]), sequence: Sequence(row[SEQUENCE]) },
         }
+    }
+
+    pub fn is_zeroed(&self) -> bool {
+        !self.data && self.place.position != UNFETCHED
     }
 
     pub fn row(&self) -> LeafRow {
@@ -183,6 +190,8 @@ impl TreeCursor {
 enum Source {
     Delta(DeltaCursor),
     Tree(TreeCursor),
+    /// It has no further item.
+    Ended,
 }
 
 struct Head {
@@ -197,6 +206,7 @@ impl Head {
             self.item = match &mut self.source {
                 Source::Delta(cursor) => cursor.next(),
                 Source::Tree(cursor) => cursor.next().await?,
+                Source::Ended => None,
             };
             self.ended = self.item.is_none();
         }
@@ -220,6 +230,14 @@ impl Overlay {
     pub fn new(delta: DeltaCursor, runs: Vec<TreeCursor>) -> Self {
         let sources = std::iter::once(Source::Delta(delta)).chain(runs.into_iter().map(Source::Tree));
         Self::of(sources)
+    }
+
+    /// Lays it over blocks that are unfetched.
+    pub fn over_unfetched(mut self, Range { start, end }: Range<u64>) -> Self {
+        let place = Place { number: 0, position: UNFETCHED, crc: xsan_types::Crc32c(0) };
+        let item = (start < end).then_some(Item { start, end, data: false, place, version: Version::default() });
+        self.heads.push(Head { source: Source::Ended, item, ended: true });
+        self
     }
 
     /// The entries of one tree.
@@ -296,7 +314,7 @@ impl Overlay {
     pub fn visited(self) -> Vec<PageRef> {
         let cursors = self.heads.into_iter().filter_map(|head| match head.source {
             Source::Tree(cursor) => Some(cursor.visited),
-            Source::Delta(_) => None,
+            Source::Delta(_) | Source::Ended => None,
         });
         cursors.flatten().collect()
     }

@@ -33,6 +33,7 @@ struct State {
     planned: BTreeMap<u64, RegisterFault>,
     down: bool,
     suspects: BTreeMap<VolumeId, String>,
+    source_blocks: BTreeMap<VolumeId, u64>,
 }
 
 /// The registers; cheap to clone, all clones are the same.
@@ -75,6 +76,12 @@ impl MemoryRegisters {
         let mut state = self.state();
         let register = &mut state.volumes.get_mut(&volume).expect("just made").register;
         (register.generation, register.checkpoint) = (checkpoint.segment.generation, Some(checkpoint));
+    }
+
+    /// Gives a volume that was never opened a source of so many blocks.
+    #[doc(hidden)]
+    pub fn set_source(&self, volume: VolumeId, blocks: u64) {
+        self.state().source_blocks.insert(volume, blocks);
     }
 
     /// The register now.
@@ -221,6 +228,10 @@ fn check_checkpoint(volume: VolumeId, register: &Register, next: &CheckpointRef)
 }
 
 impl Registers for MemoryRegisters {
+    fn source_blocks(&self, volume: VolumeId) -> u64 {
+        self.state().source_blocks.get(&volume).copied().unwrap_or(0)
+    }
+
     fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
         let mut state = self.state();
         if state.down {

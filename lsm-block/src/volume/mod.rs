@@ -14,6 +14,7 @@
 //! | [`tier`] | the cold tier | `Tiering` |
 //! | [`snapshot`] | snapshots | `Pins`, `Barrier` |
 //! | [`resize`], [`register`] | the size; writes to the register (P2) | `Resizer`, `RegisterClient` |
+//! | [`source`] | unfetched blocks and fills (P14) | |
 //! | [`salvage`] | copy what is left of a damaged volume | |
 
 mod checkpoint;
@@ -31,6 +32,7 @@ pub mod salvage;
 mod segments;
 mod shared;
 mod snapshot;
+mod source;
 mod tier;
 mod write;
 
@@ -57,6 +59,7 @@ pub use segments::memory::SegmentMemory;
 pub use shared::{FREEING_SPACE, Health, Piece, STRANDED, VolumeCounters, VolumeStatus, Waits};
 pub use snapshot::Snapshot;
 pub use snapshot::barrier::Hold;
+pub use source::SourceReader;
 pub use tier::scrub::ColdSegments;
 
 /// When a write is acknowledged.
@@ -621,6 +624,9 @@ impl Volume {
         &self,
         operation: impl FnOnce(oneshot::Sender<CheckpointRef>) -> Operation,
     ) -> Outcome<CheckpointRef> {
+        if !self.unfetched_bounds().is_empty() {
+            return Box::pin(async { Err(VolumeError::Unfetched) });
+        }
         let (pinned, answer) = oneshot::channel();
         let done = self.shared.submit(operation(pinned));
         Box::pin(async move {

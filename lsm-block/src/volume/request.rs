@@ -5,7 +5,7 @@ use crate::error::VolumeError;
 use crate::index::Upkeep;
 use tokio::sync::oneshot;
 use xsan_env::{Buf, Moment};
-use xsan_types::CheckpointRef;
+use xsan_types::{CheckpointRef, Version};
 
 /// Completes a request.
 pub(super) struct Done {
@@ -14,12 +14,14 @@ pub(super) struct Done {
     pub since: Moment,
     /// The request is a change that waits only for stable media.
     pub is_change: bool,
+    /// The request is a fill, whose blocks were unfetched under this horizon. That also applies to what is left of it after a split.
+    pub fills_under: Option<Version>,
 }
 
 impl Done {
     pub(super) fn new(since: Moment) -> (Self, oneshot::Receiver<Result<(), VolumeError>>) {
         let (outcome, answer) = oneshot::channel();
-        (Self { outcome, since, is_change: false }, answer)
+        (Self { outcome, since, is_change: false, fills_under: None }, answer)
     }
 
     /// Sends the outcome, if the caller still waits.

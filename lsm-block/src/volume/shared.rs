@@ -399,6 +399,7 @@ pub(super) struct Shared {
     pub activity: std::sync::OnceLock<Arc<AtomicBool>>,
     /// See [`super::Volume::ask_for_space_with`].
     pub has_ample_space: std::sync::OnceLock<super::SpaceQuery>,
+    pub source: std::sync::OnceLock<super::SourceReader>,
     /// See [`VolumeStatus::is_flat`].
     pub is_flat: watch::Sender<bool>,
     /// Why nothing is copied though something is to be.
@@ -479,6 +480,7 @@ impl Shared {
             asked: Mutex::default(),
             activity: std::sync::OnceLock::new(),
             has_ample_space: std::sync::OnceLock::new(),
+            source: std::sync::OnceLock::new(),
             losses,
             store: config.store,
         })
@@ -555,7 +557,17 @@ impl Shared {
 
     /// Queues a request for the owner task.
     pub(super) fn submit(self: &Arc<Self>, operation: Operation) -> Outcome<()> {
-        let (done, outcome) = Done::new(self.env.now());
+        self.submit_if(operation, None)
+    }
+
+    /// The same for a request that may be a [fill](Done::fills_under).
+    pub(super) fn submit_if(
+        self: &Arc<Self>,
+        operation: Operation,
+        fills_under: Option<xsan_types::Version>,
+    ) -> Outcome<()> {
+        let (mut done, outcome) = Done::new(self.env.now());
+        done.fills_under = fills_under;
         let mut queue = self.queue.lock().expect("queue lock");
         // Otherwise `done` is dropped, which gives the final error.
         if !queue.closed {

@@ -35,6 +35,7 @@ mod silence;
 mod silent_loss;
 mod slow_register;
 mod snapshots;
+mod sources;
 mod space;
 mod stall;
 mod workers;

@@ -46,6 +46,7 @@ mod hosts;
 mod idle;
 mod images;
 mod installation;
+mod instant;
 mod late_disks;
 mod limits;
 mod linear;

@@ -116,6 +116,9 @@ impl Stored {
                 let volume = format!("from-{id}");
                 self.ok(&[&["backup", "restore", &id, &volume, "--from", &place][..], &key].concat());
                 self.compare(&volume, &expected).await;
+                let volume = format!("instant-{id}");
+                self.ok(&[&["backup", "restore", &id, &volume, "--from", &place, "--instant"][..], &key].concat());
+                self.compare(&volume, &expected).await;
             }
         }
     }

@@ -12,6 +12,7 @@ mod export;
 mod format;
 mod import;
 mod input;
+mod origin;
 mod ovf;
 mod part;
 mod partitions;
@@ -29,6 +30,8 @@ pub use self::destination::{Destination, accept};
 pub use self::export::{Export, ExportOptions, Exported};
 pub use self::format::Format;
 pub use self::import::{Event, Import, ImportOptions, Observer};
+#[doc(hidden)]
+pub use self::origin::Origin;
 pub use self::volume::{NewVolume, connect, of_volume, open};
 
 use crate::error::{Error, error};

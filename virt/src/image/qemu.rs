@@ -147,14 +147,31 @@ async fn check(image: &Image) -> Result<(), Error> {
     }
 }
 
+/// What `qemu-img info` says of an image and its backing files.
+async fn chain_of(image: &Path, format: Format) -> Result<Vec<Value>, Error> {
+    let info = qemu_img(&["info", "--output=json", "--backing-chain"], image, format).output().await;
+    let info = info.map_err(|error| missing("qemu-img", &error))?;
+    serde_json::from_slice(&info.stdout).map_err(|_| refusal(&String::from_utf8_lossy(&info.stderr)))
+}
+
+/// The backing files, data files and extents of an image.
+pub(super) async fn other_files(image: &Image) -> Result<Vec<PathBuf>, Error> {
+    let mut files = Vec::new();
+    for (depth, layer) in chain_of(&image.source, image.format).await?.iter().enumerate() {
+        let details = &layer["format-specific"]["data"];
+        let extents = details["extents"].as_array().into_iter().flatten().map(|extent| &extent["filename"]);
+        let names = (depth > 0).then(|| &layer["filename"]).into_iter().chain([&details["data-file"]]).chain(extents);
+        // Other names are those of the image itself, or of no file.
+        files.extend(names.filter_map(Value::as_str).filter(|name| name.starts_with('/')).map(PathBuf::from));
+    }
+    Ok(files)
+}
+
 /// Checks that all data lies within the image's files. `qemu-img check` does not, or allows a last cluster to be incomplete.
 async fn check_lengths(Image { name, source: image, format, length, .. }: &Image) -> Result<(), Error> {
     let format = *format;
     let not_started = |error| missing("qemu-img", &error);
-    let info = qemu_img(&["info", "--output=json", "--backing-chain"], image, format).output().await;
-    let info = info.map_err(not_started)?;
-    let chain = serde_json::from_slice::<Vec<Value>>(&info.stdout);
-    let chain = chain.map_err(|_| refusal(&String::from_utf8_lossy(&info.stderr)))?;
+    let chain = chain_of(image, format).await?;
     let mut map = qemu_img(&["map", "--output=json"], image, format);
     let mut map = map.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().map_err(not_started)?;
     let mut lines = map.stdout.take().map(|stdout| BufReader::new(stdout).lines());

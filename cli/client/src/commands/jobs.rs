@@ -20,18 +20,18 @@ pub enum JobCommand {
     List,
     /// Print the job list every second until all jobs have finished.
     Watch,
-    /// Pause rebalancing or scrubbing.
+    /// Pause rebalancing, scrubbing, or the copies of instant restores and imports.
     ///
     /// Repair of missing shards continues.
     Pause {
         /// `moves`: rebalancing between devices; no new rebuild starts, but a running one continues. `scrub`:
-        /// scrubbing.
+        /// scrubbing. `fetch`: those copies.
         #[arg(value_parser = job_name())]
         job: Job,
     },
-    /// Resume rebalancing or scrubbing.
+    /// Resume rebalancing, scrubbing, or the copies of instant restores and imports.
     Resume {
-        /// `moves`: rebalancing and rebuilds. `scrub`: scrubbing.
+        /// `moves`: rebalancing and rebuilds. `scrub`: scrubbing. `fetch`: those copies.
         #[arg(value_parser = job_name())]
         job: Job,
     },
@@ -50,7 +50,11 @@ pub enum ScrubCommand {
 }
 
 fn job_name() -> impl TypedValueParser<Value = Job> {
-    PossibleValuesParser::new(["moves", "scrub"]).map(|text| if text == "moves" { Job::Moves } else { Job::Scrub })
+    PossibleValuesParser::new(["moves", "scrub", "fetch"]).map(|text| match text.as_str() {
+        "moves" => Job::Moves,
+        "scrub" => Job::Scrub,
+        _ => Job::Fetch,
+    })
 }
 
 pub async fn job(client: &Client, command: JobCommand, output: Output) -> Result<(), Failure> {

@@ -39,6 +39,7 @@ mod salvage;
 #[doc(hidden)]
 pub mod shutdown;
 pub mod snapshot;
+mod sources;
 pub mod status;
 mod summary;
 pub mod tenant;

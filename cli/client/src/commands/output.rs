@@ -577,6 +577,11 @@ pub(super) fn volume(volume: &VolumeInfo) {
     if let Some(reason) = volume.reason.as_ref().or(message.filter(|_| volume.incomplete.is_none())) {
         line!("            {reason}");
     }
+    if let Some(source) = &volume.source {
+        let (done, total) = (format_bytes(source.done_bytes), format_bytes(source.total_bytes));
+        let location = source.location.as_deref().unwrap_or("a backup");
+        line!("source      {location}; {done} of {total} copied by job {}", source.job);
+    }
     if let Some(node) = &volume.node {
         line!("served by   {node}");
     }

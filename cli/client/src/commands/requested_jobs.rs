@@ -43,6 +43,9 @@ pub enum RequestedCommand {
         /// Encrypt the volume even if the original was not encrypted.
         #[arg(long)]
         encrypt: bool,
+        /// Make the volume usable at once. It reads from the backup until the job has ended.
+        #[arg(long)]
+        instant: bool,
         /// Return when the job has started.
         #[arg(long)]
         no_wait: bool,
@@ -81,8 +84,8 @@ pub(super) async fn run(client: &Client, command: RequestedCommand, output: Outp
                 no_wait,
             )
         }
-        RequestedCommand::Restore { backup, name, from, pool, policy, encrypt, no_wait } => {
-            let request = RestoreBackup { name, pool, policy, encrypt, ..RestoreBackup::default() };
+        RequestedCommand::Restore { backup, name, from, pool, policy, encrypt, instant, no_wait } => {
+            let request = RestoreBackup { name, pool, policy, encrypt, instant, ..RestoreBackup::default() };
             (client.post(&route!("/v1/repositories/{}/backups/{}/restore", from, backup), &request).await?, no_wait)
         }
         RequestedCommand::Wait { id } => (client.get(&route!("/v1/jobs/{}", id)).await?, false),

@@ -100,6 +100,9 @@ The volume is not served to guests until the import has finished.")]
         #[arg(value_parser = name)]
         name: String,
     },
+    /// Move or give up the source of a volume that is still being restored or imported with `--instant`.
+    #[command(subcommand)]
+    Source(super::sources::SourceCommand),
     /// Serve a volume whose import, restore or salvage did not finish. Some of its data is missing.
     Accept {
         /// Volume name.
@@ -455,6 +458,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             output::done(output, &volume, &told);
         }
         VolumeCommand::Accept { name } => image::accept(client, &name, output).await?,
+        VolumeCommand::Source(command) => super::sources::run(client, command, output).await?,
         VolumeCommand::Import(args) => image::import(client, args, output).await?,
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
         VolumeCommand::Find { labels } => super::labels::find(client, &labels, output).await?,

@@ -1,6 +1,7 @@
 //! The job runner: runs the requested and the scheduled jobs of this node, and takes over those of nodes that are down
 //! (docs/design/management.md#jobs).
 
+mod fetching;
 mod following;
 mod transfers;
 
@@ -10,7 +11,7 @@ use crate::handler::Admin;
 use crate::jobs::{self, Job, Verdict, Work};
 use crate::{idempotency, job_status};
 use futures::FutureExt;
-use raft_meta::{Batch, MetaError, MetaState, NodeState};
+use raft_meta::{Batch, MetaError, MetaState, NodeState, Transaction};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,6 +120,8 @@ impl Assignment {
                 Some(scheduler) => scheduler.run_attempt(schedule, attempt).await,
                 None => Ok(()),
             },
+            (Duty::Run, Work::Fetch { .. }) => fetching::run(self).await,
+            (Duty::CleanUp, Work::Fetch { .. }) => fetching::clean_up(self).await,
             (Duty::Run, _) if is_transfer => transfers::run(self).await,
             (Duty::Run, _) => following::run(self).await,
             (Duty::CleanUp, _) if is_transfer => transfers::clean_up(self).await,
@@ -128,10 +131,18 @@ impl Assignment {
 
     /// Changes the job, together with other commands, if this node still has the duty.
     async fn update(&self, change: impl Fn(&MetaState, &mut Job, &mut Batch)) -> Result<(), ClusterError> {
+        self.update_with(|view, job, _, batch| change(view, job, batch)).await
+    }
+
+    /// The same together with other records.
+    async fn update_with(
+        &self,
+        change: impl Fn(&MetaState, &mut Job, &mut Transaction, &mut Batch),
+    ) -> Result<(), ClusterError> {
         let updated = transact_batch(&*self.admin.cluster, |view, records, batch| {
             let job = jobs::find(view, &self.id).filter(|job| duty(&self.admin, view, job) == Some(self.duty));
             let mut job = job.ok_or(MetaError::Outdated)?;
-            change(view, &mut job, batch);
+            change(view, &mut job, records, batch);
             job.put(view, records, &self.id);
             Ok(())
         });

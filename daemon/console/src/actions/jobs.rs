@@ -39,6 +39,7 @@ async fn pause(cx: &Context, paused: bool) -> Planned<'_> {
             "rebalancing",
             "No data is rebalanced and no new rebuild starts until you resume it. Running rebuilds and repairs continue.",
         ),
+        "fetch" => ("instant copies", "Their volumes keep depending on their sources until you resume them."),
         _ => ("scrubbing", "Damage on the disks is found only by reads until you resume it."),
     };
     let (title, verb) = if paused { ("Pause", "pause") } else { ("Resume", "resume") };

@@ -35,7 +35,8 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
         (volumes::SET_POLICY.button(cx, subject))
         @if volume.snapshots > 0 { (snapshots::CLONE.button(cx, subject)) }
         (volumes::DELETE.button(cx, subject))
-        @if volume.incomplete.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is incomplete"), subject)) } @else {
+        @if volume.incomplete.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is incomplete"), subject)) }
+        @else if volume.source.is_some() { (snapshots::CREATE.unless(cx, Some("The volume is still being copied"), subject)) } @else {
             (actions::backups::BACK_UP.button(cx, subject))
             (snapshots::CREATE.primary(cx, subject))
         }
@@ -97,6 +98,11 @@ fn details(cx: &Context, volume: &VolumeInfo, summary: &VolumeSummary, activity:
         ("Encryption", html! { (words::prose(&volume.encryption.to_string())) }),
         ("Clients", clients(volume, activity)),
     ];
+    if let Some(source) = &volume.source {
+        let (done, total) = (format_bytes(source.done_bytes), format_bytes(source.total_bytes));
+        let location = source.location.as_deref().unwrap_or("a backup");
+        all.push(("Source", html! { (location) p.muted.small { (done) " of " (total) " copied" } }));
+    }
     if let percent @ 1.. = volume.space_reservation_percent {
         let bytes = format_bytes(volume.space_reservation_bytes);
         all.push(("Reserved space", html! { (bytes) " (" (percent) " % of its size)" }));

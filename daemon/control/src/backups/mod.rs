@@ -52,6 +52,7 @@ fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
         None => Some("deleted"),
         Some(_) if view.is_trashed(volume) => Some("in the trash"),
         Some(_) if view.is_replica(volume) => Some("a replica"),
+        Some(_) if xsan_cluster::sources::job_of(view, volume).is_some() => Some("still being copied from its source"),
         Some(_) => view.incomplete(volume).map(|_| "incomplete"),
     }
 }

@@ -415,6 +415,7 @@ impl Found {
             let text = match job {
                 Job::Moves => "rebalancing is paused: no new data move or rebuild starts; a running rebuild continues",
                 Job::Scrub => "scrubbing is paused: damage is found only when the data is read",
+                Job::Fetch => "instant restores and imports are paused: their volumes keep depending on their sources",
             };
             self.add(
                 "JOB_PAUSED",

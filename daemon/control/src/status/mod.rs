@@ -77,7 +77,8 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let filling: Vec<Filling<'_>> =
         view.pools.values().zip(&rooms).map(|(pool, room)| filling(facts, pool, room, &usage)).collect();
     let moves = priority::add_to(facts, move_statuses(facts, &known, &survival));
-    let paused: Vec<Job> = [Job::Moves, Job::Scrub].into_iter().filter(|job| facts.view.is_paused(*job)).collect();
+    let paused: Vec<Job> =
+        [Job::Moves, Job::Scrub, Job::Fetch].into_iter().filter(|job| facts.view.is_paused(*job)).collect();
     let kept_out: Vec<(&str, &KeptOut)> = facts
         .reports()
         .flat_map(|report| &report.kept_out)

@@ -223,6 +223,7 @@ pub(super) fn volume_infos(
             schedule_time_zone: view.time_zone(raft_meta::ScheduleId::Snapshots(volume.id)),
             snapshot_late_seconds: told
                 .filter(|_| view.incomplete(volume.id).is_none() && !view.is_replica(volume.id))
+                .filter(|_| xsan_cluster::sources::job_of(view, volume.id).is_none())
                 .and_then(|_| {
                     let snapshots: Vec<_> =
                         view.snapshots_of(volume.id).map(|(_, _, snapshot)| snapshot.clone()).collect();
@@ -232,6 +233,8 @@ pub(super) fn volume_infos(
             held: view.is_held(volume.id),
             incomplete: super::incomplete::incomplete_info(facts, volume.id),
             is_replica: view.is_replica(volume.id),
+            // The jobs add it.
+            source: None,
             quota_bytes: view.quota(volume.id),
             space_reservation_percent: view.space_reservation(volume.id),
             space_reservation_bytes: view.reserved_bytes(volume.id),

@@ -1,4 +1,4 @@
-//! Keeps requests that wait for a cold tier from delaying others.
+//! Keeps requests that wait for a cold tier or a source from delaying others.
 
 use super::{Outcome, VolumeExport};
 use crate::qos::InFlight;
@@ -16,7 +16,7 @@ const STALLED_AFTER: Duration = Duration::from_millis(250);
 
 /// Waits for a read. A stalled one stops counting as in flight, because reservations would throttle other requests for it.
 pub(crate) async fn read<T>(attached: &Attached, mut read: BoxFuture<'static, T>, mut in_flight: InFlight) -> T {
-    if !attached.may_read_cold_data() {
+    if !attached.may_read_external_data() {
         return read.await;
     }
     in_flight.ignore_latency();
@@ -40,7 +40,7 @@ impl VolumeExport {
         change: impl FnOnce() -> BoxFuture<'static, Result<(), VolumeError>> + Send + 'static,
     ) -> Outcome<()> {
         let partial = [offset, offset + length].map(|edge| (edge % BLOCK_BYTES != 0).then_some(edge / BLOCK_BYTES));
-        if partial == [None, None] || !self.attached.may_read_cold_data() {
+        if partial == [None, None] || !self.attached.may_read_external_data() {
             return self.logged(operation, change());
         }
         let (attached, client_left) = (Arc::clone(&self.attached), Arc::clone(&self.client_left));
@@ -48,11 +48,16 @@ impl VolumeExport {
         let mut reads = futures::future::join_all(reads);
         let change = self.logged(operation, Box::pin(async move { change().await }));
         Box::pin(async move {
-            // The change reports the errors of these reads.
-            while attached.env.timeout(STALLED_AFTER, &mut reads).await.is_none() {
-                if client_left.load(Ordering::Relaxed) {
-                    return Err(ExportError::Moved);
+            let reads = loop {
+                match attached.env.timeout(STALLED_AFTER, &mut reads).await {
+                    Some(reads) => break reads,
+                    None if client_left.load(Ordering::Relaxed) => return Err(ExportError::Moved),
+                    None => {}
                 }
+            };
+            // The change reports the other errors of these reads. For a source it would wait again, and delay a handover.
+            if let Some(Err(error)) = reads.iter().find(|read| matches!(read, Err(VolumeError::Source { .. }))) {
+                return Err(super::export_error(&attached, error));
             }
             change.await
         })

@@ -173,7 +173,7 @@ impl Export for VolumeExport {
     }
 
     fn reads_may_stall(&self) -> bool {
-        self.attached.may_read_cold_data()
+        self.attached.may_read_external_data()
     }
 
     fn writes_may_stall(&self) -> bool {

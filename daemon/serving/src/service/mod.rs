@@ -15,6 +15,7 @@ use crate::ownership::{Demand, NEWEST_FOR, Ownership};
 use crate::pools::{self, Pools};
 use crate::read_only::ReadOnlyExport;
 use crate::snapshots;
+use crate::sources::Sources;
 use crate::standby::Standby;
 use crate::volumes::{Attached, VolumeManager};
 use raft_meta::MetaState;
@@ -39,6 +40,7 @@ pub struct Serving {
     addresses: Arc<ServiceAddresses>,
     standby: Arc<Standby>,
     keys: Arc<Keyring>,
+    sources: Arc<Sources>,
     paused: PausedVolumes,
     group_queues: GroupQueues,
     announcer: Arc<Announcer>,
@@ -66,6 +68,9 @@ impl Serving {
         let keys = Keyring::new(member);
         volumes.set_keyring(&keys);
         volumes.set_node(member.own());
+        let sources = Sources::new(member);
+        let connected = Arc::clone(&sources);
+        volumes.on_attach(Box::new(move |attached| connected.connect(attached)));
         let attachments = Attachments::new(member);
         let ownership = Arc::new(Ownership::new(member.clone(), volumes, Arc::clone(&attachments)));
         Arc::new(Self {
@@ -74,6 +79,7 @@ impl Serving {
             addresses: ServiceAddresses::new(&ownership, addresses),
             standby: Standby::new(&ownership),
             keys,
+            sources,
             paused: PausedVolumes::default(),
             group_queues: GroupQueues::default(),
             announcer: Arc::default(),
@@ -99,6 +105,7 @@ impl Serving {
             env.spawn("pools", pools::follow(Arc::clone(&self.pools), Arc::clone(consensus))),
             env.spawn("attachments", Arc::clone(&self.attachments).maintain()),
             env.spawn("keys", Arc::clone(&self.keys).follow()),
+            env.spawn("sources", Arc::clone(&self.sources).close_unneeded()),
             env.spawn("cold scrub", crate::cold_scrub::run(self.member().clone(), self.volumes().clone())),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
             env.spawn("snapshots", snapshots),
@@ -125,6 +132,13 @@ impl Serving {
     #[must_use]
     pub fn keys(&self) -> &Arc<Keyring> {
         &self.keys
+    }
+
+    /// The sources of volumes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn sources(&self) -> &Sources {
+        &self.sources
     }
 
     /// The pools.

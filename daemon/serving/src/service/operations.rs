@@ -13,6 +13,7 @@ use crate::protocol::{
     Serve, SnapshotSpace, moved,
 };
 use crate::routine::{self, follow, unless_waiting};
+use crate::sources::{CopySource, FetchState};
 use crate::volumes::Attached;
 use crate::{group_snapshot, rebuild, remote};
 use raft_meta::PinId;
@@ -73,6 +74,10 @@ impl Serving {
         handlers.on(self, |this, _, IsUnchanged { volume, snapshot }| async move {
             Some(this.is_unchanged_here(&*this.ownership.open_for_peer(volume).await?, &snapshot).await)
         });
+        handlers.on(self, |this, _, CopySource { volume, is_paused }| async move {
+            Some(this.sources.copy(&this.ownership.open_for_peer(volume).await?, is_paused).await)
+        });
+        self.sources.register(handlers);
         handlers.on(self, |this, _, Lost { volume }| async move {
             KnownLoss::of(&this.member().env, &*this.ownership.open_for_peer(volume).await?).await.ok()
         });
@@ -201,8 +206,28 @@ impl Serving {
         newest.into()
     }
 
+    /// Has the owner of a volume copy its source for a few more seconds, or pause.
+    #[doc(hidden)]
+    pub async fn copy_source(&self, volume: VolumeId, is_paused: bool) -> Result<FetchState, ClusterError> {
+        let attempt = || async {
+            match self.ownership.remote_owner(&*self.member().newest_view().await?, volume) {
+                None => Ok(self.sources.copy(&self.open_for_routine(volume).await?, is_paused).await),
+                Some(owner) => self.call(volume, owner, CopySource { volume, is_paused }, INSPECT_FOR).await,
+            }
+        };
+        follow(&self.member().env, attempt).await
+    }
+
+    /// The engine refuses too, but cannot give advice.
+    fn refuse_sources<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Result<(), ClusterError> {
+        let view = self.member().view();
+        let mut volumes = names.into_iter().filter_map(|name| view.volume_named(name));
+        volumes.try_for_each(|volume| xsan_cluster::sources::refuse(&view, volume.id))
+    }
+
     /// Creates a snapshot that has no name yet.
     pub async fn pin(&self, name: &str) -> Result<PinId, ClusterError> {
+        self.refuse_sources([name])?;
         let env = &self.member().env;
         let attempt = || async {
             let (volume, owner) = self.ownership.locate(name).await?;
@@ -223,6 +248,7 @@ impl Serving {
 
     /// As [`Serving::pin`], for several volumes at one instant.
     pub async fn pin_group(&self, names: &[String]) -> Result<Vec<PinId>, ClusterError> {
+        self.refuse_sources(names.iter().map(String::as_str))?;
         let _turns = self.group_queues.enter(names).await;
         follow(&self.member().env, || group_snapshot::coordinate(&self.ownership, names)).await
     }

@@ -172,9 +172,9 @@ impl Attached {
         view.volume(self.id).map_or_else(|| vec![self.pool()], |volume| view.pools_of(volume).collect())
     }
 
-    /// Whether some of its data, or of the data that it shares with a parent, may be in a cold tier.
-    pub(crate) fn may_read_cold_data(&self) -> bool {
-        super::may_read_cold_data(&self.meta.view(), self.id)
+    /// Whether some of its data, or of the data that it shares with a parent, may be in a cold tier or a source.
+    pub(crate) fn may_read_external_data(&self) -> bool {
+        super::may_read_cold_data(&self.meta.view(), self.id) || self.volume.needs_source()
     }
 
     /// Whether several clients may write to it at a time.

@@ -4,7 +4,7 @@
 //! quota is recounted before a write is refused. Overwrites, trims and reads are never delayed for long.
 
 use super::{Attached, space};
-use lsm_block::VolumeError;
+use lsm_block::{Piece, VolumeError};
 use raft_meta::OnFull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -111,7 +111,8 @@ pub async fn write(
     };
     let mut waits = None;
     loop {
-        let outcome = space::write(&attached, offset, &data, fua, || must_end(&attached, &client_left)).await;
+        let write = || attached.volume.write(offset, data.clone(), fua);
+        let outcome = space::write(&attached, offset, &data, write, || must_end(&attached, &client_left)).await;
         let lacks_key = matches!(outcome, Err(VolumeError::MissingKey { .. }));
         let lacks_space = matches!(outcome, Err(VolumeError::NoSpace)) && attached.on_full() == OnFull::Wait;
         if !(lacks_key || lacks_space) || must_end(&attached, &client_left) {
@@ -129,6 +130,28 @@ pub async fn write(
             attached.wait_for_key().await;
         } else if attached.env.timeout(RETRY_AFTER, attached.volume.stopped()).await.is_some() {
             return Err(VolumeError::Closed);
+        }
+    }
+}
+
+/// Stores whole blocks of the volume's source where they are unfetched. Blocks of zeroes take no space.
+pub(crate) async fn fill(attached: &Attached, first: u64, data: &Buf) -> Result<(), VolumeError> {
+    const BLOCK: usize = BLOCK_BYTES as usize;
+    let are_zeroes: Vec<bool> = data.chunks(BLOCK).map(|block| *block == [0; BLOCK]).collect();
+    let fill = || {
+        let (mut at, mut fills) = (0, Vec::new());
+        for run in are_zeroes.chunk_by(PartialEq::eq) {
+            let bytes = at * BLOCK..(at + run.len()) * BLOCK;
+            let content = if run[0] { Piece::Hole(bytes.len() as u64) } else { Piece::Data(data.slice(bytes)) };
+            fills.push(attached.volume.fill(first + at as u64, content));
+            at += run.len();
+        }
+        async { futures::future::try_join_all(fills).await.map(drop) }
+    };
+    loop {
+        match space::write(attached, first * BLOCK_BYTES, data, fill, || attached.limits.waiting.0.is_closed()).await {
+            Err(VolumeError::MissingKey { .. }) if !attached.is_cluster_key_missing() => attached.wait_for_key().await,
+            outcome => return outcome,
         }
     }
 }

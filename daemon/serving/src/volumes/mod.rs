@@ -138,7 +138,11 @@ struct Inner {
     node: OnceLock<Option<xsan_types::NodeId>>,
     witness: OnceLock<Arc<crate::power_cut::Witness>>,
     keys: OnceLock<Arc<dyn Keys>>,
+    on_attach: OnceLock<OnAttach>,
 }
+
+/// Prepares a volume before any client can use it.
+type OnAttach = Box<dyn Fn(&Arc<Attached>) + Send + Sync>;
 
 /// The attached volumes of this process; cheap to clone.
 #[derive(Clone)]
@@ -190,6 +194,7 @@ impl VolumeManager {
             node: OnceLock::new(),
             witness: OnceLock::new(),
             keys: OnceLock::new(),
+            on_attach: OnceLock::new(),
         }))
     }
 
@@ -201,6 +206,11 @@ impl VolumeManager {
     /// Replaces the keys in the metadata, for a simulation that has no cluster key. Only the first call has an effect.
     pub fn set_keys(&self, keys: Arc<dyn Keys>) {
         let _ = self.0.keys.set(keys);
+    }
+
+    /// Only the first call has an effect.
+    pub(crate) fn on_attach(&self, prepare: OnAttach) {
+        self.0.on_attach.get_or_init(|| prepare);
     }
 
     /// Names the node that this process is. Only the first call has an effect.
@@ -369,6 +379,7 @@ impl VolumeManager {
         if !for_repair && let Err(error) = self.require_key(&attached).await {
             return self.hand_over(&attached).await.and(Err(error));
         }
+        self.0.on_attach.get().inspect(|prepare| prepare(&attached));
         lock(&self.0.attached).insert(record.id, Arc::clone(&attached));
         // Its settings may have changed during the takeover.
         self.follow_one(&attached, &self.view());

@@ -61,6 +61,11 @@ impl Registers for MetaRegisters {
         self.meta.view().volume(volume)?.register().checkpoint
     }
 
+    fn source_blocks(&self, volume: VolumeId) -> u64 {
+        // The volume was found in this view or an older one, and is created together with that record.
+        xsan_cluster::sources::initial_blocks(&self.meta.view(), volume)
+    }
+
     fn change(
         &self,
         volume: VolumeId,

@@ -174,15 +174,14 @@ pub(super) fn ample_space_query(manager: &Inner, id: VolumeId, store: &Arc<HomeS
     })
 }
 
-/// Writes unless needed data fills the pool. It stops waiting once `must_end` is true.
-pub(super) async fn write(
+/// Runs the `write` of this data unless needed data fills the pool. It stops waiting once `must_end` is true.
+pub(super) async fn write<F: Future<Output = Result<(), VolumeError>>>(
     attached: &Attached,
     offset: u64,
     data: &Buf,
-    fua: bool,
+    write: impl Fn() -> F + Copy,
     must_end: impl Fn() -> bool,
 ) -> Result<(), VolumeError> {
-    let write = || attached.volume.write(offset, data.clone(), fua);
     let end = offset.checked_add(data.len() as u64).filter(|end| *end <= attached.volume.size());
     let Some((pool, end)) = attached.budgets.of(attached.pool()).zip(end) else { return write().await };
     let touched_bytes = (end.div_ceil(BLOCK_BYTES) - offset / BLOCK_BYTES) * BLOCK_BYTES;

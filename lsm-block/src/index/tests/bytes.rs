@@ -60,6 +60,7 @@ fn root() -> Root {
         has_packs: false,
         is_encrypted: false,
         clean_from: 0,
+        unfetched: 0..0,
     }
 }
 
@@ -103,6 +104,7 @@ fn written() -> BTreeMap<String, Vec<u8>> {
         ("root with ages", root_with_ages().encode(AT)),
         ("root with packs", Root { has_packs: true, ..root() }.encode(AT)),
         ("root with encryption", root_with_encryption().encode(AT)),
+        ("root with a source", Root { unfetched: 7..1 << 32, ..root() }.encode(AT)),
     ];
     pages.into_iter().map(|(kind, bytes)| (kind.to_owned(), bytes)).collect()
 }

@@ -113,11 +113,12 @@ async fn read_and_renew(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<
     }
 }
 
-/// The content of one block and its version (`None`: a hole, returned as zeroes).
+/// The content of one block and its version (`None`: a hole, returned as zeroes, or an unfetched block).
 pub(super) async fn read_block(shared: &Arc<Shared>, lba: Lba) -> Result<(Option<Version>, Buf), VolumeError> {
     let (found, pieces) = read_range(shared, BlockRange { start: lba, count: 1 }).await?;
     match (found.first(), pieces.into_iter().next()) {
         (Some(Found::Data { version, .. }), Some(Piece::Data(data))) => Ok((Some(*version), data)),
+        (Some(Found::Unfetched), Some(Piece::Data(data))) => Ok((None, data)),
         _ => Ok((None, shared.buffers.get_zeroed(BLOCK_BYTES as usize).freeze())),
     }
 }
@@ -139,9 +140,19 @@ async fn read_range(shared: &Arc<Shared>, range: BlockRange) -> Result<(Vec<Foun
         // A flattened clone needs its parent's key until this is released.
         let token = shared.read_token();
         let tried = try_planned(shared, range, &mut found, &read, WantedBy::Guest, planned).await;
-        let _token = matches!(tried, Ok(Some(_))).then_some(token);
+        let token = matches!(tried, Ok(Some(_))).then_some(token);
         match tried {
-            Ok(Some(fetched)) => return decrypt(shared, range.start, found, fetched).await,
+            Ok(Some(fetched)) => {
+                let (looked_up, pieces) = decrypt(shared, range.start, found, fetched).await?;
+                if !looked_up.contains(&Found::Unfetched) {
+                    return Ok((looked_up, pieces));
+                }
+                drop(token);
+                match Box::pin(super::source::complete(shared, range, &looked_up, pieces)).await? {
+                    Some(pieces) => return Ok((looked_up, pieces)),
+                    None => found = looked_up,
+                }
+            }
             Ok(None) => xsan_env::yield_now().await,
             Err(error) if waits(&error) => {
                 if shared.env.now() >= deadline && !waits_for_long(&error) {
@@ -233,12 +244,12 @@ pub(super) fn waits_for_long(error: &VolumeError) -> bool {
     matches!(error, VolumeError::Store(StoreError::Bucket { .. }))
 }
 
-/// Groups blocks into runs; `None` if a segment is neither open nor listed (it moved: look again).
+/// Groups blocks into runs, with unfetched ones as holes; `None` if a segment is neither open nor listed (it moved: look again).
 pub(super) fn plan(index: &Index, open: &BTreeMap<u64, OpenSegment>, found: &[Found]) -> Option<Vec<Run>> {
     let mut runs: Vec<Run> = Vec::new();
     for block in found {
         let place = match block {
-            Found::Hole => {
+            Found::Hole | Found::Unfetched => {
                 match runs.last_mut() {
                     Some(Run::Hole(blocks)) => *blocks += 1,
                     _ => runs.push(Run::Hole(1)),

@@ -109,7 +109,7 @@ impl Fetched {
                     *blocks = cipher.decrypt(index.owner(place.number), lba, &tags[at..end], std::mem::take(blocks))?;
                     at = end;
                 }
-                (Piece::Data(_), Found::Hole) => unreachable!("a hole has no data"),
+                (Piece::Data(_), Found::Hole | Found::Unfetched) => unreachable!("a hole has no data"),
             }
         }
         Ok(pieces)

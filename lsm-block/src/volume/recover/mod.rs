@@ -67,6 +67,7 @@ pub(super) async fn take_over(config: &VolumeConfig, told: WaitReason) -> Result
     let mut recovery = Recovery::begin(config, told).await?;
     let read = async {
         let (journal, found) = recovery.collect().await?;
+        let found = recovery.expect_source() || found;
         let checkpoint = match found {
             true => Some(recovery.checkpoint(None).await?),
             false => recovery.register.checkpoint,
@@ -157,6 +158,16 @@ impl<'a> Recovery<'a> {
             suspicion: None,
             whole_journal: None,
         })
+    }
+
+    /// Prepares the first checkpoint of a volume that has a source (P14). Returns whether this is one.
+    fn expect_source(&self) -> bool {
+        let blocks = self.config.registers.source_blocks(self.config.id).min(LBA_MAX - 1);
+        let is_first = self.register.checkpoint.is_none() && blocks > 0;
+        if is_first {
+            self.index.expect_source(blocks);
+        }
+        is_first
     }
 
     /// Footers or a record were read, or a segment was sealed. Repeated work does not count, or a takeover might never end.

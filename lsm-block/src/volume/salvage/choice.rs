@@ -68,6 +68,7 @@ pub(super) fn choose(
         }
         match checkpoint.found[(lba - checkpoint.start) as usize] {
             Some(Found::Hole) => return Choice { lba, data: None, duplicate: None, is_confirmed },
+            Some(Found::Unfetched) => return Choice { lba, data: None, duplicate: None, is_confirmed: false },
             Some(Found::Data { place, version }) => {
                 let duplicate = newest.filter(|(change, _)| change.version == version).and_then(spot_of);
                 return Choice { lba, data: Some(Spot { checkpoint: Some(at), place }), duplicate, is_confirmed };

@@ -74,6 +74,7 @@ impl Writer {
             *requests_left = requests_left.saturating_sub(1);
             let is_outside = |offset: u64, length| !beyond_end && offset.saturating_add(length) > self.shared.size();
             match request.operation {
+                _ if self.is_outdated_fill(&request, extents) => request.done.send(Err(VolumeError::Written)),
                 _ if self.lacks_key_for(&request.operation) => {
                     request.done.send(Err(VolumeError::MissingKey { volume: self.shared.id }))
                 }

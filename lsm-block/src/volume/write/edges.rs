@@ -18,7 +18,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, Lba, Version};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// What a block held when it was read from the store. `version` is `None` for a hole.
+/// What a block held when it was read from the store. `version` is `None` for a hole or an unfetched block.
 pub struct Base {
     lba: Lba,
     version: Option<Version>,
@@ -96,9 +96,13 @@ impl Writer {
         if !self.shared.index.try_lookup(BlockRange { start: lba, count: 1 }, &mut found) {
             return Old::Unknown;
         }
-        let Some(Found::Data { place, version }) = found.first() else { return Old::Known(None) };
-        let base = bases.iter().find(|base| (base.lba, base.version) == (lba, Some(*version)));
-        let data = base.map(|base| base.data.clone()).or_else(|| self.open_plaintext(lba, place));
+        let base = |version| bases.iter().find(|it| (it.lba, it.version) == (lba, version)).map(|it| it.data.clone());
+        let data = match found.first() {
+            Some(Found::Data { place, version }) => base(Some(*version)).or_else(|| self.open_plaintext(lba, place)),
+            // It was unfetched when the base was read too, because no block returns to that state.
+            Some(Found::Unfetched) => base(None),
+            _ => return Old::Known(None),
+        };
         data.map_or(Old::Unknown, |data| Old::Known(Some(data)))
     }
 

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`gather`], [`path_selector`] | choose between bands and the journal |
 //! | [`ciphertext`] | encrypt large writes on other workers |
-//! | [`batch`], [`edges`], [`extents`] | split requests into block-aligned extents |
+//! | [`batch`], [`edges`], [`extents`], [`fills`] | split requests into block-aligned extents |
 //! | [`lifetime`] | separate the extents that will soon be overwritten |
 //! | [`records`], [`journal`], [`rows`] | lay the extents out in segments, and send them (P4, P9) |
 //! | [`row_flush`], [`flush`], [`commits`] | make them durable |
@@ -19,6 +19,7 @@ mod commits;
 mod edges;
 mod evacuation;
 mod extents;
+mod fills;
 mod flush;
 mod gather;
 mod journal;

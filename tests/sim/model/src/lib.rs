@@ -9,7 +9,6 @@ pub mod delays;
 mod fingerprint;
 pub mod history;
 pub mod holders;
-pub mod holds;
 pub mod moves;
 pub mod observer;
 pub mod ownership;

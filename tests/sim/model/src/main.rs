@@ -10,7 +10,6 @@ use xsan_model::check::{Outcome, Report, Walks, search, walk};
 use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
-use xsan_model::holds::Holds;
 use xsan_model::moves::Moves;
 use xsan_model::observer::Observer;
 use xsan_model::ownership::Ownership;
@@ -81,7 +80,6 @@ fn main() -> ExitCode {
         Unsealed::NAME => run::<Unsealed>(&request),
         Tier::NAME => run::<Tier>(&request),
         Sources::NAME => run::<Sources>(&request),
-        Holds::NAME => run::<Holds>(&request),
         "help" | "--help" | "-h" => {
             help();
             Ok(true)
@@ -147,7 +145,6 @@ fn help() {
     help_for::<Unsealed>();
     help_for::<Tier>();
     help_for::<Sources>();
-    help_for::<Holds>();
 }
 
 fn help_for<M: Ruled>() {

@@ -14,7 +14,7 @@ pub(super) struct KeyArgs {
     /// File with the encryption key. The first backup determines whether a repository is encrypted. Without the key,
     /// encrypted backups cannot be restored.
     #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
+    pub(super) key_file: Option<PathBuf>,
 }
 
 /// A location, or the name of a repository until it is [resolved](resolve).

@@ -4,11 +4,11 @@ use super::observer;
 use super::place::{KeyArgs, PlaceArg, read};
 use crate::commands::arguments::name;
 use crate::commands::image::{NewVolume, unless_interrupted};
-use crate::commands::{Failure, Output, output, warnings};
+use crate::commands::{Failure, Output, output, sources, warnings};
 use clap::Args;
-use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
+use xsan_api::{ClusterStatus, CreateImport, SourceLocation};
 use xsan_backup_client::{Backup, Restore, Store, short_id};
 
 #[derive(Debug, Args)]
@@ -33,6 +33,10 @@ pub(super) struct Origin {
     /// Skip damaged data. The skipped ranges read as zeroes.
     #[arg(long)]
     pub(super) skip_damaged: bool,
+    /// Make each volume usable at once. The daemons read the backup until a job has copied it, so they need the credentials
+    /// and the key file.
+    #[arg(long, conflicts_with = "skip_damaged")]
+    pub(super) instant: bool,
     /// Permit restoring the backup of an encrypted volume to a volume that is not encrypted.
     #[arg(long)]
     allow_plain: bool,
@@ -50,7 +54,8 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) 
     restore_all(client, &store, &[(backup, args.volume.clone())], &args.from).await?;
     let volume = warnings::find_and_warn(client, &args.volume).await?;
     let (id, of, made, uri) = (short_id(backup.id), &backup.name, time_of(backup.made_at), &volume.uri);
-    let text = format!("volume {} restored from backup {id} of {of}, created {made}: {uri}", volume.name);
+    let state = if volume.source.is_some() { "is ready, and is being restored" } else { "restored" };
+    let text = format!("volume {} {state} from backup {id} of {of}, created {made}: {uri}", volume.name);
     output::done(output, &volume, &text);
     Ok(())
 }
@@ -62,6 +67,9 @@ pub(super) async fn restore_all(
     backups: &[(&Backup, String)],
     from: &Origin,
 ) -> Result<(), Failure> {
+    if from.instant {
+        return restore_instantly(client, store, backups, from).await;
+    }
     let (mut restores, (progress, observer)) = (Vec::new(), observer());
     let mut result = async {
         for (backup, name) in backups {
@@ -82,6 +90,34 @@ pub(super) async fn restore_all(
     for restore in restores {
         if let Err(error) = result {
             result = Err(error.and(&restore.undo().await));
+        }
+    }
+    result
+}
+
+async fn restore_instantly(
+    client: &Client,
+    store: &Store,
+    backups: &[(&Backup, String)],
+    from: &Origin,
+) -> Result<(), Failure> {
+    let key_file = from.key.key_file.as_deref().map(sources::absolute).transpose()?;
+    let mut created = Vec::new();
+    let mut result = async {
+        for (backup, name) in backups {
+            let (place, key_file, id) = (store.place.to_string(), key_file.clone(), backup.id.to_string());
+            let xsan_virt::image::NewVolume { pool, policy } = from.new.clone().into();
+            let (name, source) = (name.clone(), SourceLocation::Backup { place, key_file, id });
+            let allow_plain = from.allow_plain;
+            let request = CreateImport { name, source, size: None, pool, policy, encrypt: false, allow_plain };
+            created.push(sources::create(client, &request).await?);
+        }
+        if from.allow_plain { Ok(()) } else { refuse_plain_copies(&client.status().await?, backups) }
+    }
+    .await;
+    for volume in created {
+        if let Err(error) = result {
+            result = Err(error.and(&sources::undo(client, &volume).await));
         }
     }
     result

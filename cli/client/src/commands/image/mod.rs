@@ -8,20 +8,21 @@ pub(super) use self::progress::Progress;
 pub(super) use xsan_virt::image::{Disk, of_volume, open};
 
 use super::arguments::{count, name, size, snapshot_name};
-use super::{Failure, Output, output, refused, warnings};
+use super::{Failure, Output, output, refused, sources, warnings};
 use crate::signals::Signals;
 use clap::Args;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use xsan_api::client::Client;
-use xsan_api::{Done, VolumeInfo};
+use xsan_api::{CreateImport, Done, VolumeInfo};
 use xsan_types::format_bytes;
 use xsan_virt::image::{self, Event, Export, ExportOptions, Format, Import, ImportOptions};
 
 #[derive(Debug, Args)]
 pub struct ImportArgs {
     /// Image, block device, OVA or OVF file, or `-` for standard input. It may be compressed with gzip, xz, zstd, bzip2 or lz4.
+    /// With --instant, it may be an NBD URI.
     image: PathBuf,
     /// Name of the volume to create. Further disks of an appliance go to VOLUME-disk2, VOLUME-disk3 and so on.
     #[arg(value_parser = name)]
@@ -34,6 +35,9 @@ pub struct ImportArgs {
     /// Import into an existing, empty volume, for example one created with a quota or a service address. A volume that an interrupted import has left incomplete is emptied first.
     #[arg(long, conflicts_with_all = ["size", "pool", "policy"])]
     existing: bool,
+    /// Make the volume usable at once. The daemon reads the source in place until a job has copied it.
+    #[arg(long, conflicts_with_all = ["existing", "disk", "skip_checksums", "temp_dir"])]
+    instant: bool,
     /// Image format. Default: detected from the content.
     #[arg(long, value_enum)]
     format: Option<Format>,
@@ -110,6 +114,7 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
         size,
         new,
         existing,
+        instant,
         format,
         trusted,
         disk,
@@ -117,6 +122,18 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
         ignore_snapshots,
         temp_dir,
     } = args;
+    if instant {
+        let (source, NewVolume { pool, policy }) =
+            (sources::image_location(&image, format, trusted, ignore_snapshots)?, new);
+        let request = CreateImport { name: volume, source, size, pool, policy, encrypt: false, allow_plain: false };
+        return sources::create_and_show(client, &request, output).await;
+    }
+    if sources::nbd_uri(&image).is_some() && !image.exists() {
+        return Err(Failure::Usage(
+            "an NBD export can only be imported in place".into(),
+            Some("pass --instant".into()),
+        ));
+    }
     let new = (!existing).then(|| new.into());
     let options =
         ImportOptions { image, format, trusted, volume, size, new, disk, skip_checksums, ignore_snapshots, temp_dir };

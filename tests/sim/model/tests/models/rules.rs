@@ -7,7 +7,6 @@ use xsan_model::check::search;
 use xsan_model::delays::Delays;
 use xsan_model::history::History;
 use xsan_model::holders::Holders;
-use xsan_model::holds::Holds;
 use xsan_model::moves::Moves;
 use xsan_model::observer::Observer;
 use xsan_model::ownership::Ownership;
@@ -155,16 +154,6 @@ fn sources_keep_their_promises_when_failures_combine() {
         let report = search(&model, STATES_MAX);
         assert!(report.is_clean(), "{words}: {report:?}");
     }
-}
-
-#[test]
-fn every_rule_of_holds_is_needed() {
-    every_rule_is_needed::<Holds>();
-}
-
-#[test]
-fn found_a_prune_whose_mark_was_taken_for_dead_misses_a_hold() {
-    assert!(search(&Holds::build(&["slow"], Rules::all()).unwrap(), STATES_MAX).story().is_some());
 }
 
 #[test]

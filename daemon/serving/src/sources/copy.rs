@@ -1,0 +1,224 @@
+//! Copies the unfetched blocks of a volume (docs/design/sources.md#the-copy).
+
+use super::FetchState;
+use super::link::{Link, REOPEN_AFTER};
+use super::pace::{BLOCKS_MIN, Pace, READS};
+use crate::lock;
+use crate::volumes::{Attached, capacity};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use lsm_block::{Piece, VolumeError};
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use xsan_api::{SourceError, SourceFault};
+use xsan_env::{Buf, Moment};
+use xsan_types::{BLOCK_BYTES, format_bytes};
+
+/// The windows that are being read or stored.
+const WINDOWS: usize = 2 * READS;
+/// Guests count as readers of the source for so long after a read.
+const SHARED_FOR: Duration = Duration::from_secs(2);
+/// Up to so many unreadable blocks are tried again in the smallest pieces: 256 MiB.
+const EXAMINED_BLOCKS_MAX: u64 = 1 << 16;
+/// The longest pause before unreadable blocks are tried again.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
+
+/// What outlasts one run of the copy.
+pub(super) struct Progress {
+    state: Mutex<FetchState>,
+    /// When a guest last read the source.
+    guest_at: Mutex<Option<Moment>>,
+}
+
+impl Progress {
+    pub fn new(left_bytes: u64) -> Self {
+        Self { state: Mutex::new(FetchState { left_bytes, ..FetchState::default() }), guest_at: Mutex::default() }
+    }
+
+    pub fn state(&self) -> FetchState {
+        lock(&self.state).clone()
+    }
+
+    pub fn note_guest(&self, now: Moment) {
+        *lock(&self.guest_at) = Some(now);
+    }
+}
+
+/// What ends a pass, as a text for people.
+struct Obstacle(String);
+
+impl From<SourceError> for Obstacle {
+    fn from(error: SourceError) -> Self {
+        Self(format!("the source cannot be read: {}", error.error.message))
+    }
+}
+
+impl From<VolumeError> for Obstacle {
+    fn from(error: VolumeError) -> Self {
+        Self(format!("the volume cannot store the data: {error}"))
+    }
+}
+
+/// Blocks that are copied together.
+struct Window {
+    blocks: Range<u64>,
+    is_hole: bool,
+}
+
+/// What a pass has not been able to read, in order.
+#[derive(Default)]
+struct Damage {
+    ranges: Vec<Range<u64>>,
+    /// Of all ranges.
+    blocks: u64,
+    reason: String,
+}
+
+impl Damage {
+    fn add(&mut self, blocks: Range<u64>, reason: String) {
+        (self.blocks, self.reason) = (self.blocks + blocks.end - blocks.start, reason);
+        match self.ranges.last_mut() {
+            Some(last) if last.end == blocks.start => last.end = blocks.end,
+            _ => self.ranges.push(blocks),
+        }
+    }
+
+    fn describe(&self) -> Option<String> {
+        let bytes = format_bytes(self.blocks * BLOCK_BYTES);
+        (self.blocks > 0).then(|| format!("up to {bytes} of the source cannot be read: {}", self.reason))
+    }
+}
+
+pub(super) struct Copy {
+    attached: Arc<Attached>,
+    link: Arc<Link>,
+    progress: Arc<Progress>,
+    pace: Mutex<Pace>,
+    reads: Semaphore,
+}
+
+impl Copy {
+    pub fn new(attached: Arc<Attached>, link: Arc<Link>, progress: Arc<Progress>) -> Self {
+        Self { attached, link, progress, pace: Mutex::new(Pace::new(Duration::ZERO)), reads: Semaphore::new(READS) }
+    }
+
+    /// Ends when the volume no longer needs its source.
+    pub async fn run(self) {
+        while let Err(Obstacle(reason)) = self.copy_all().await {
+            lock(&self.progress.state).obstacle = Some(reason);
+            self.attached.env.sleep(REOPEN_AFTER).await;
+        }
+        *lock(&self.progress.state) = FetchState { is_done: true, ..FetchState::default() };
+    }
+
+    async fn copy_all(&self) -> Result<(), Obstacle> {
+        let (env, volume) = (&self.attached.env, &self.attached.volume);
+        // Guests may have overwritten all that is left of a lost source.
+        volume.narrow_unfetched(volume.unfetched_bounds().start.saturating_add(1)).await?;
+        let bounds = volume.unfetched_bounds();
+        if let Err(error) = self.measure_round_trip().await {
+            volume.narrow_unfetched(bounds.end).await?;
+            if !volume.unfetched_bounds().is_empty() {
+                return Err(error.into());
+            }
+        }
+        let (mut wanted, mut pause) = (vec![volume.unfetched_bounds()], Duration::ZERO);
+        let mut is_thorough = false;
+        while !wanted.is_empty() {
+            env.sleep(pause).await;
+            let damage = self.pass(&wanted, is_thorough).await?;
+            pause = if is_thorough || damage.blocks > EXAMINED_BLOCKS_MAX {
+                (pause * 2).clamp(REOPEN_AFTER, RETRY_AFTER_MAX)
+            } else {
+                Duration::ZERO
+            };
+            (is_thorough, wanted) = (damage.blocks <= EXAMINED_BLOCKS_MAX, damage.ranges);
+        }
+        volume.narrow_unfetched(bounds.end).await?;
+        // The link remembers a change. No other failure matters any more.
+        let _ = self.link.check().await;
+        Ok(volume.release_source().await?)
+    }
+
+    async fn measure_round_trip(&self) -> Result<(), SourceError> {
+        let (env, mut round_trip) = (&self.attached.env, Duration::MAX);
+        // The first one opens the source.
+        for _ in 0..3 {
+            let began = env.now();
+            self.link.check().await?;
+            round_trip = round_trip.min(env.now().since(began));
+        }
+        *lock(&self.pace) = Pace::new(round_trip);
+        Ok(())
+    }
+
+    /// Copies these ranges, outside of which all blocks are fetched. `is_thorough` reads in the smallest pieces.
+    async fn pass(&self, ranges: &[Range<u64>], is_thorough: bool) -> Result<Damage, Obstacle> {
+        let (mut left, mut damage) = (ranges.iter().map(|it| it.end - it.start).sum::<u64>(), Damage::default());
+        for range in ranges {
+            let windows = stream::try_unfold((range.start, 0..0), |(at, data)| async move {
+                self.next_window(at..range.end, data, is_thorough).await
+            });
+            let mut copies = windows.map_ok(|window| self.copy(window).boxed()).try_buffered(WINDOWS).boxed();
+            while let Some((blocks, failure)) = copies.try_next().await? {
+                left -= blocks.end - blocks.start;
+                match failure {
+                    Some(error) => damage.add(blocks, error.error.message),
+                    // Behind unreadable blocks, each attempt would look up all that was copied since.
+                    None if damage.blocks == 0 => self.attached.volume.narrow_unfetched(blocks.end).await?,
+                    None => {}
+                }
+                let mut state = lock(&self.progress.state);
+                state.left_bytes = (left + damage.blocks) * BLOCK_BYTES;
+                if !is_thorough || damage.blocks > 0 {
+                    state.obstacle = damage.describe();
+                }
+            }
+        }
+        Ok(damage)
+    }
+
+    /// The first window of `rest`, and the state for the next one. `data` is the last known range with data.
+    async fn next_window(
+        &self,
+        rest: Range<u64>,
+        mut data: Range<u64>,
+        is_thorough: bool,
+    ) -> Result<Option<(Window, (u64, Range<u64>))>, Obstacle> {
+        if rest.is_empty() {
+            return Ok(None);
+        }
+        let size = if is_thorough { BLOCKS_MIN } else { lock(&self.pace).blocks() };
+        if data.end <= rest.start {
+            data = self.link.next_data(rest.start, size).await?;
+        }
+        let is_hole = rest.start < data.start;
+        let end = if is_hole { data.start } else { rest.start + size }.min(rest.end);
+        Ok(Some((Window { blocks: rest.start..end, is_hole }, (end, data))))
+    }
+
+    /// Returns the blocks of the window, and the error if the source is damaged there.
+    async fn copy(&self, Window { blocks, is_hole }: Window) -> Result<(Range<u64>, Option<SourceError>), Obstacle> {
+        let Attached { volume, env, .. } = &*self.attached;
+        if is_hole {
+            volume.fill(blocks.start, Piece::Hole((blocks.end - blocks.start) * BLOCK_BYTES)).await?;
+            return Ok((blocks, None));
+        }
+        let unfetched = volume.unfetched(blocks.clone()).await?;
+        let Some((first, last)) = unfetched.first().zip(unfetched.last()) else { return Ok((blocks, None)) };
+        let data = {
+            let _turn = self.reads.acquire().await;
+            let began = env.now();
+            let bytes = match self.link.read(first.start..last.end).await {
+                Err(error) if error.fault == SourceFault::Damaged => return Ok((blocks, Some(error))),
+                bytes => bytes?,
+            };
+            let is_shared = lock(&self.progress.guest_at).is_some_and(|at| env.now().since(at) < SHARED_FOR);
+            lock(&self.pace).note(blocks.end - blocks.start, env.now().since(began), is_shared);
+            Buf::copied(&bytes)
+        };
+        capacity::fill(&self.attached, first.start, &data).await?;
+        Ok((blocks, None))
+    }
+}

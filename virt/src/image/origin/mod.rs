@@ -1,0 +1,169 @@
+//! An image or an NBD export that is read at random, as the source of a volume (docs/design/sources.md#sources).
+
+mod connection;
+mod files;
+
+use self::connection::Connection;
+use self::files::{Files, Opened};
+use futures::future::try_join_all;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::time::Duration;
+use xsan_api::SourceFault::{Changed, Unreachable, Unusable};
+use xsan_api::{ApiError, SourceError, SourceIdentity, SourceLocation};
+use xsan_env::{Env, Moment};
+use xsan_types::{BLOCK_BYTES, ErrorKind, crc32c};
+
+/// The blocks whose checksums identify the content.
+const SAMPLES: u64 = 16;
+/// How often they are compared while the source is being read.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+
+enum Disk {
+    File(files::Raw),
+    Nbd(Connection),
+}
+
+/// An open image or NBD export. All ranges are in blocks, and the last block is padded with zeroes.
+pub struct Origin {
+    env: Env,
+    disk: Disk,
+    /// None for an NBD export.
+    files: Files,
+    identity: SourceIdentity,
+    checked_at: Mutex<Moment>,
+}
+
+impl Origin {
+    /// Opens it for the first time, with all checks of an import. If `original` is given, this must be a copy of that.
+    ///
+    /// # Errors
+    /// It cannot be read, is refused, or has other content.
+    pub async fn inspect(
+        env: &Env,
+        location: &SourceLocation,
+        original: Option<&SourceIdentity>,
+    ) -> Result<SourceIdentity, ApiError> {
+        let mut this = Self::connect(env, location, true).await?;
+        let Some(original) = original else {
+            this.identity.samples = this.choose_samples().await.map_err(|failure| failure.error)?;
+            return Ok(this.identity);
+        };
+        this.identity.samples.clone_from(&original.samples);
+        if this.identity.bytes == original.bytes && this.has_samples().await.map_err(|failure| failure.error)? {
+            return Ok(this.identity);
+        }
+        let message = format!("{location} differs from the source that the volume was created with");
+        Err(ApiError::new(ErrorKind::Invalid, message, "name an unchanged copy of that source"))
+    }
+
+    /// Opens it again.
+    ///
+    /// # Errors
+    /// It cannot be read, or has changed.
+    pub async fn open(env: &Env, location: &SourceLocation, identity: &SourceIdentity) -> Result<Self, SourceError> {
+        let mut this = Self::connect(env, location, false).await.map_err(|error| Unreachable.of(error))?;
+        this.identity.samples.clone_from(&identity.samples);
+        if this.identity != *identity || !this.has_samples().await? {
+            return Err(Unusable.because(format!("{location} has changed since the import began")));
+        }
+        Ok(this)
+    }
+
+    async fn connect(env: &Env, location: &SourceLocation, is_first: bool) -> Result<Self, ApiError> {
+        let (disk, files) = match location {
+            SourceLocation::Nbd { uri } => (Disk::Nbd(Connection::to(env, uri).await?), Files::default()),
+            _ => match files::open(env, location, is_first).await? {
+                (Opened::Raw(raw), files) => (Disk::File(raw), files),
+                (Opened::Served(disk, process), files) => (Disk::Nbd(Connection::new(env, *disk, process)), files),
+            },
+        };
+        let bytes = match &disk {
+            Disk::File(raw) => raw.bytes(),
+            Disk::Nbd(connection) => connection.bytes(),
+        };
+        let identity = SourceIdentity { bytes, samples: Vec::new(), files: files.stamps().to_vec() };
+        Ok(Self { env: env.clone(), disk, files, identity, checked_at: Mutex::new(env.now()) })
+    }
+
+    fn blocks(&self) -> u64 {
+        self.identity.bytes.div_ceil(BLOCK_BYTES)
+    }
+
+    async fn sample(&self, block: u64) -> Result<(u64, u32), SourceError> {
+        Ok((block, crc32c(&self.read_unchecked(block..block + 1).await?).0))
+    }
+
+    /// Blocks that are spread over the disk, with data where possible.
+    async fn choose_samples(&self) -> Result<Vec<(u64, u32)>, SourceError> {
+        let sample = |from: u64| async move {
+            let start = self.next_data(from).await?.start;
+            self.sample(if start < self.blocks() { start } else { from }).await
+        };
+        let step = self.blocks().div_ceil(SAMPLES).max(1);
+        try_join_all((0..self.blocks()).step_by(step as usize).map(sample)).await
+    }
+
+    async fn has_samples(&self) -> Result<bool, SourceError> {
+        let samples = &self.identity.samples;
+        Ok(try_join_all(samples.iter().map(|(block, _)| self.sample(*block))).await? == *samples)
+    }
+
+    async fn read_unchecked(&self, blocks: Range<u64>) -> Result<Vec<u8>, SourceError> {
+        let bytes = blocks.start * BLOCK_BYTES..self.identity.bytes.min(blocks.end * BLOCK_BYTES);
+        let mut data = match &self.disk {
+            Disk::File(raw) => raw.read(bytes).await?,
+            Disk::Nbd(connection) => connection.read(bytes).await?,
+        };
+        data.resize(((blocks.end - blocks.start) * BLOCK_BYTES) as usize, 0);
+        Ok(data)
+    }
+
+    /// Returns `result` if the source is still unchanged after it.
+    async fn confirm<T>(&self, result: Result<T, SourceError>) -> Result<T, SourceError> {
+        self.files.check(&self.env).await?;
+        let (value, now) = (result?, self.env.now());
+        let is_due = self.checked_at.lock().is_ok_and(|mut at| {
+            let is_due = now.since(*at) >= CHECK_EVERY;
+            *at = if is_due { now } else { *at };
+            is_due
+        });
+        if is_due {
+            self.check().await?;
+        }
+        Ok(value)
+    }
+
+    /// Reads blocks that are in the source.
+    ///
+    /// # Errors
+    /// It cannot be read, or has changed.
+    pub async fn read(&self, blocks: Range<u64>) -> Result<Vec<u8>, SourceError> {
+        self.confirm(self.read_unchecked(blocks).await).await
+    }
+
+    /// The next range that may have data. The blocks from `from` to its start are zeroes.
+    ///
+    /// # Errors
+    /// It cannot be read, or has changed.
+    pub async fn next_data(&self, from: u64) -> Result<Range<u64>, SourceError> {
+        let found = match &self.disk {
+            Disk::File(raw) => raw.next_data(from * BLOCK_BYTES).await,
+            Disk::Nbd(connection) => connection.next_data(from * BLOCK_BYTES).await,
+        };
+        let Range { start, end } = self.confirm(found).await?;
+        // A block that is a hole only in part is read.
+        let start = if start < self.identity.bytes { start / BLOCK_BYTES } else { self.blocks() };
+        Ok(start..end.div_ceil(BLOCK_BYTES).max(start))
+    }
+
+    /// Compares the samples.
+    ///
+    /// # Errors
+    /// It cannot be read, or has changed.
+    pub async fn check(&self) -> Result<(), SourceError> {
+        let has_samples = self.has_samples().await;
+        self.files.check(&self.env).await?;
+        has_samples?.then_some(()).ok_or_else(|| Changed.because("its content has changed while it was being read"))
+    }
+}
