@@ -1,4 +1,4 @@
-//! Backup schedules (docs/design/object-storage.md#schedules).
+//! Backup schedules (docs/design/guest-backups.md#schedules).
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -24,7 +24,7 @@ impl Repository {
     pub async fn add_guest(&self, backup: &GuestBackup) -> Result<(), Error> {
         let object = guest::encode(&self.key, backup, self.salt()).ok_or(Error::GuestTooLarge)?;
         self.objects.put(name::guest(backup.id), object).await?;
-        self.lock_guest(backup.id).await
+        self.lock_guest(backup).await
     }
 
     /// Stores the files of a guest record, which must be added afterwards.

@@ -1,4 +1,4 @@
-//! Sets a schedule together with the records that belong to it: its time zone and its guest (docs/design/object-storage.md#guests).
+//! Sets a schedule together with the records that belong to it: its time zone and its guest (docs/design/guest-backups.md#guests).
 
 use crate::backups::{BackupCommand, BackupSettings};
 use crate::command::{Command, Outcome};

@@ -5,16 +5,13 @@ mod seaweedfs;
 use crate::cluster::{Outcome, outcome};
 use crate::proxy::Proxy;
 use crate::{Cluster, tools};
-use serde_json::Value;
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use xsan_launcher::garage::{self, BUCKET, command};
 
-const BUCKET: &str = "backups";
-const REGION: &str = "garage";
 /// A start takes less than a second on an idle machine.
 const READY_WITHIN: Duration = Duration::from_secs(60);
 /// Somebody else may take the port that was found free.
@@ -27,8 +24,7 @@ pub struct S3Server {
     program: PathBuf,
     dir: PathBuf,
     child: Child,
-    access_key: String,
-    secret_key: String,
+    key: [&'static str; 2],
 }
 
 impl S3Server {
@@ -39,9 +35,7 @@ impl S3Server {
     #[must_use]
     pub fn start() -> Option<Self> {
         let Some(program) = std::env::var_os("XSAN_SEAWEEDFS") else { return Self::start_garage() };
-        let mut server = Self::launch(program.into(), seaweedfs::run);
-        (server.access_key, server.secret_key) = (seaweedfs::ACCESS_KEY.into(), seaweedfs::SECRET_KEY.into());
-        Some(server)
+        Some(Self::launch(program.into(), seaweedfs::run, [seaweedfs::ACCESS_KEY, seaweedfs::SECRET_KEY]))
     }
 
     /// As [`Self::start`], for a test that needs the quotas of Garage.
@@ -51,12 +45,13 @@ impl S3Server {
             tools::skipped("no Garage, so nothing is tried against an S3 server: scripts/test says how to install it");
             return None;
         };
-        let mut server = Self::launch(program, run);
-        server.make_bucket();
+        let server = Self::launch(program, run, garage::KEY);
+        let created = garage::create_bucket(&server.program, &server.dir);
+        created.unwrap_or_else(|error| panic!("{error}\n{}", log(&server.dir)));
         Some(server)
     }
 
-    fn launch(program: PathBuf, run: fn(&Path, &Path) -> Option<Child>) -> Self {
+    fn launch(program: PathBuf, run: fn(&Path, &Path) -> Option<Child>, key: [&'static str; 2]) -> Self {
         let base = std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let dir = base.join(format!("xsan-s3-{}-{number}", std::process::id()));
@@ -65,20 +60,7 @@ impl S3Server {
         std::fs::create_dir(&dir).expect("a directory for the server");
         let child = (0..STARTS).find_map(|_| run(&program, &dir));
         let child = child.unwrap_or_else(|| panic!("the S3 server does not start:\n{}", log(&dir)));
-        Self { program, dir, child, access_key: String::new(), secret_key: String::new() }
-    }
-
-    fn make_bucket(&mut self) {
-        let node = self.garage(&["node", "id", "-q"]);
-        let node = node.split('@').next().expect("an identity");
-        self.garage(&["layout", "assign", "-z", "here", "-c", "10G", node]);
-        self.garage(&["layout", "apply", "--version", "1"]);
-        self.garage(&["bucket", "create", BUCKET]);
-        let key: Value =
-            serde_json::from_str(&self.garage(&["json-api", "CreateKey", r#"{"name":"test"}"#])).expect("JSON");
-        let text = |name: &str| key[name].as_str().expect("a text").to_owned();
-        (self.access_key, self.secret_key) = (text("accessKeyId"), text("secretAccessKey"));
-        self.garage(&["bucket", "allow", "--read", "--write", BUCKET, "--key", &self.access_key]);
+        Self { program, dir, child, key }
     }
 
     /// Runs a command of Garage's own command line; what it printed.
@@ -111,17 +93,7 @@ impl S3Server {
     /// What the environment must say to reach it through `proxy`.
     #[must_use]
     pub fn variables(&self, proxy: &Proxy) -> [(&'static str, String); 8] {
-        [
-            ("AWS_ENDPOINT_URL_S3", proxy.url()),
-            ("AWS_REGION", REGION.to_owned()),
-            ("AWS_ACCESS_KEY_ID", self.access_key.clone()),
-            ("AWS_SECRET_ACCESS_KEY", self.secret_key.clone()),
-            ("AWS_SESSION_TOKEN", String::new()),
-            // The developer's own profiles and proxies must not apply.
-            ("AWS_CONFIG_FILE", "/dev/null".to_owned()),
-            ("AWS_PROFILE", "default".to_owned()),
-            ("no_proxy", "*".to_owned()),
-        ]
+        garage::variables(proxy.url(), self.key)
     }
 
     /// Restarts all hosts with settings for this server, and returns their file.
@@ -168,16 +140,9 @@ fn log(dir: &Path) -> String {
     std::fs::read_to_string(dir.join("log")).unwrap_or_default()
 }
 
-fn command(program: &Path, dir: &Path) -> Command {
-    let mut command = Command::new(program);
-    command.arg("--config").arg(dir.join("garage.toml"));
-    command
-}
-
 /// Starts the process and waits until it answers; `None` if it ended.
 fn run(program: &Path, dir: &Path) -> Option<Child> {
-    let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
-    std::fs::write(dir.join("garage.toml"), settings(dir, &free.to_string())).expect("its settings");
+    garage::configure(dir, &socket(dir).display().to_string()).expect("its settings");
     spawn(command(program, dir).arg("server"), dir, || outcome(command(program, dir).arg("status")).code == 0)
 }
 
@@ -197,26 +162,4 @@ fn spawn(server: &mut Command, dir: &Path, mut is_ready: impl FnMut() -> bool) -
         std::thread::sleep(Duration::from_millis(50));
     }
     Some(child)
-}
-
-/// Clients reach it by a socket in its directory; its port is for its own command line.
-fn settings(dir: &Path, address: &str) -> String {
-    let (root, socket) = (dir.display(), socket(dir));
-    let secret = "5a".repeat(32);
-    format!(
-        r#"
-metadata_dir = "{root}/meta"
-data_dir = "{root}/data"
-db_engine = "sqlite"
-replication_factor = 1
-rpc_bind_addr = "{address}"
-rpc_public_addr = "{address}"
-rpc_secret = "{secret}"
-[s3_api]
-s3_region = "{REGION}"
-root_domain = ".localhost"
-api_bind_addr = "{}"
-"#,
-        socket.display()
-    )
 }

@@ -1,4 +1,4 @@
-//! Replaces damaged backups of schedules (docs/design/object-storage.md#schedules).
+//! Replaces damaged backups of schedules (docs/design/guest-backups.md#schedules).
 
 use crate::series;
 use xsan_api::client::Client;

@@ -53,6 +53,10 @@ pub async fn lockable(objects: &dyn Objects) -> Result<Arc<dyn Versions>, Error>
     Ok(versions)
 }
 
+fn objects_of(guest: &GuestBackup) -> impl Iterator<Item = String> {
+    guest.has_files.then(|| name::guest_files(guest.id)).into_iter().chain([name::guest(guest.id)])
+}
+
 impl Repository {
     /// `None` if the repository does not lock.
     async fn terms(&self) -> Result<Option<Terms>, Error> {
@@ -139,13 +143,16 @@ impl Repository {
         Ok(None)
     }
 
-    /// Locks a guest record at least as long as its disks, which are locked already.
-    pub(crate) async fn lock_guest(&self, id: BackupId) -> Result<(), Error> {
+    /// Locks a guest record and its files at least as long as its disks, which are locked already.
+    pub(crate) async fn lock_guest(&self, guest: &GuestBackup) -> Result<(), Error> {
         let locking = async {
             let Some(terms) = self.terms().await? else { return Ok(()) };
-            Pass::locking(&terms, terms.renewed).named(name::guest(id)).await?.map(drop).ok_or(Error::NeedsMissing)
+            for name in objects_of(guest) {
+                Pass::locking(&terms, terms.renewed).named(name).await?.ok_or(Error::NeedsMissing)?;
+            }
+            Ok(())
         };
-        locking.await.map_err(|cause| Error::NotLocked(id, Box::new(cause)))
+        locking.await.map_err(|cause| Error::NotLocked(guest.id, Box::new(cause)))
     }
 
     /// Inspects every object of all backups, and corrects their receipts. With `renew`, it first locks them as if they
@@ -162,6 +169,7 @@ impl Repository {
             pass = Pass::locking(terms, terms.renewed);
             pass.confirmed(terms.policy.clone()).await?;
             for id in self.ids(name::GUESTS).await? {
+                pass.named(name::guest_files(id)).await?;
                 pass.named(name::guest(id)).await?;
             }
         }
@@ -177,7 +185,7 @@ impl Repository {
         Ok(())
     }
 
-    /// Until when each backup is safe, as last checked: one request for each backup and for each of `guests`. A lock may have expired.
+    /// Until when each backup is safe, as last checked: one request for each backup, and up to two for each of `guests`. A lock may have expired.
     ///
     /// # Errors
     /// Those of the store.
@@ -186,17 +194,19 @@ impl Repository {
         let Some(versions) = self.objects.versions() else { return Ok(Locks::new()) };
         let receipts = read_unlisted(self.ids(RECEIPTS).await?, |id| self.receipt(id)).await?;
         let mut locks: Locks = receipts.into_iter().filter_map(|(id, lock)| Some((id, lock.ok()??))).collect();
-        let of_disks = |guest: &GuestBackup| {
-            let disks: Option<Vec<Lock>> = guest.disks.iter().map(|disk| locks.get(&disk.backup).copied()).collect();
-            Some((guest.id, disks?.into_iter().reduce(Lock::weakest)?))
+        let of_guest = async |guest: &GuestBackup| {
+            let mut all = Vec::from_iter(guest.disks.iter().map(|disk| locks.get(&disk.backup).copied()));
+            for name in objects_of(guest).filter(|_| !all.contains(&None)).collect::<Vec<_>>() {
+                all.push(versions.inspect(name, None).await?.lock);
+            }
+            let weakest = all.into_iter().reduce(|one, other| Some(one?.weakest(other?))).flatten();
+            Ok::<_, Error>(weakest.map(|lock| (guest.id, lock)))
         };
-        let guests: Vec<(BackupId, Lock)> = guests.iter().filter_map(of_disks).collect();
+        let mut of_guests = Vec::new();
         for guests in guests.chunks(repository::SMALL_AT_ONCE) {
-            let records = try_join_all(guests.iter().map(|(id, _)| versions.inspect(name::guest(*id), None))).await?;
-            locks.extend(
-                guests.iter().zip(records).filter_map(|(&(id, disks), it)| Some((id, it.lock?.weakest(disks)))),
-            );
+            of_guests.extend(try_join_all(guests.iter().map(&of_guest)).await?);
         }
+        locks.extend(of_guests.into_iter().flatten());
         Ok(locks)
     }
 

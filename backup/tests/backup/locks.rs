@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_backup::{
-    BackupId, Consistency, Error, GuestBackup, GuestDisk, Listed, Lock, LockMode, LockPolicy, Objects, Repository,
-    StoreError, UserKey, as_of,
+    BackupId, Consistency, Error, GuestBackup, GuestDisk, GuestFile, Listed, Lock, LockMode, LockPolicy, Objects,
+    Platform, Repository, StoreError, UserKey, as_of,
 };
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, OsRuntime, Runtime, TaskHandle};
@@ -215,7 +215,11 @@ async fn every_backup_outlasts_its_period_with_old_packs_and_prunes_and_most_nee
     let disks = vec![GuestDisk { target: "vda".into(), volume: "vm1".into(), backup: last.backup.id }];
     let (name, definition, skipped) = Default::default();
     let (cluster, consistency) = (last.backup.cluster, Consistency::Crash);
-    let guest = GuestBackup { id: BackupId(9), cluster, made_at: 0, consistency, name, definition, disks, skipped };
+    let (id, platform, has_files) = (BackupId(9), Platform::Libvirt, true);
+    let guest =
+        GuestBackup { id, cluster, made_at: 0, consistency, name, definition, disks, skipped, platform, has_files };
+    let files = vec![GuestFile { name: "nvram".into(), size: 1, content: vec![1] }];
+    repository.add_guest_files(id, &files).await.unwrap();
     repository.add_guest(&guest).await.unwrap();
     let locks = repository.locks(std::slice::from_ref(&guest)).await.unwrap();
     assert_eq!(locks[&guest.id], locks[&last.backup.id]);
@@ -227,6 +231,7 @@ async fn every_backup_outlasts_its_period_with_old_packs_and_prunes_and_most_nee
         assert_restores(&earlier, &kept[day as usize], "as of then").await;
         assert_reads(&earlier, &kept[day as usize], &mut Random::new(day), "as of then").await;
         assert_eq!(earlier.guests().await.unwrap().backups.len(), usize::from(day == 50));
+        assert_eq!(earlier.guest_files(&guest).await.unwrap().ok(), (day == 50).then(|| files.clone()));
         assert!(matches!(earlier.prune(&[], Duration::MAX).await, Err(Error::Store(_))));
     }
 }

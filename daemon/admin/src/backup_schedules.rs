@@ -1,4 +1,4 @@
-//! Requests about backup schedules (docs/design/object-storage.md#schedules).
+//! Requests about backup schedules (docs/design/guest-backups.md#schedules).
 
 use super::handler::{Admin, Answer, Refusal, Routes, detached, done, found, require};
 use crate::guards::{Guard, GuardedRoutes};

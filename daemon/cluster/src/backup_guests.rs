@@ -1,4 +1,4 @@
-//! The guests that backup schedules freeze and describe (docs/design/object-storage.md#guests). The format is in docs/format/backup.md.
+//! The guests that backup schedules freeze and describe (docs/design/guest-backups.md#guests). The format is in docs/format/backup.md.
 
 use raft_meta::{MetaError, MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};

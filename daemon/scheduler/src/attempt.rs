@@ -1,4 +1,4 @@
-//! One attempt to run a schedule. An older attempt may still be running on a partitioned host (docs/design/object-storage.md#schedules).
+//! One attempt to run a schedule. An older attempt may still be running on a partitioned host (docs/design/guest-backups.md#schedules).
 
 use crate::guests::{self, Found};
 use crate::meter::Meter;

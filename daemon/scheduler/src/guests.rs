@@ -1,4 +1,4 @@
-//! Finds the guest of a schedule, and has its host freeze it for the snapshots (docs/design/object-storage.md#guests).
+//! Finds the guest of a schedule, and has its host freeze it for the snapshots (docs/design/guest-backups.md#guests).
 
 use crate::pins::{Group, of_cluster};
 use crate::runner::Runner;

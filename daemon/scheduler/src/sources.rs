@@ -172,7 +172,8 @@ impl Scheduler {
             return Ok(Inspected { location, identity, backup: Some(backup) });
         }
         let (env, original) = (IMAGES.env(&self.member.env), original.map(|it| it.identity.clone()));
-        let inspect = move |env: Env, location| async move { Origin::inspect(&env, &location, original.as_ref()).await };
+        let inspect =
+            move |env: Env, location| async move { Origin::inspect(&env, &location, original.as_ref()).await };
         let inspecting = Background::run(&env, inspect(env.clone(), location.clone()));
         // The check of a large image takes as long as it needs.
         let is_image = matches!(location, SourceLocation::Image { .. });

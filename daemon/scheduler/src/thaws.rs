@@ -1,4 +1,4 @@
-//! Thaws the guests of this host that a backup has frozen and could not thaw (docs/design/object-storage.md#guests).
+//! Thaws the guests of this host that a backup has frozen and could not thaw (docs/design/guest-backups.md#guests).
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;

@@ -6,6 +6,7 @@
 
 mod daemons;
 mod dev;
+pub mod garage;
 pub mod process;
 
 pub use daemons::{Daemons, Invitation};

@@ -185,6 +185,11 @@ fn a_mapped_device_outlasts_outages_and_never_writes_after_its_fence() {
 }
 
 #[test]
+fn a_volume_that_is_being_restored_survives_the_faults_of_daemons() {
+    daemons(1, 3, "sources");
+}
+
+#[test]
 fn a_backup_schedule_survives_the_faults_of_daemons() {
     daemons(3, 4, "snapshots,workers");
 }

@@ -37,6 +37,8 @@ pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
         .filter(|problem| problem["code"] != "REBUILD_SPACE_LOW")
         // True after a host has failed during a scrub. The steps check the results of their own jobs.
         .filter(|problem| problem["code"] != "JOB_FAILED")
+        // True while a client has paused the copies. Its step waits for their end.
+        .filter(|problem| problem["code"] != "VOLUME_FETCH_WAITS")
         .cloned()
         .collect())
 }

@@ -107,7 +107,7 @@ pub enum CertificateState {
     Loaded(Vec<(u64, u64)>),
 }
 
-/// A guest that a backup has frozen, and whose thaw has failed (docs/design/object-storage.md#guests).
+/// A guest that a backup has frozen, and whose thaw has failed (docs/design/guest-backups.md#guests).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FrozenGuest {
     /// Its name in libvirt, or its number in Proxmox VE.

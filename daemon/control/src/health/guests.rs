@@ -1,4 +1,4 @@
-//! Guests that a backup may have left frozen (docs/design/object-storage.md#guests).
+//! Guests that a backup may have left frozen (docs/design/guest-backups.md#guests).
 
 use xsan_api::{ObjectKind, Problem};
 use xsan_cluster::report::{Facts, FrozenGuest};

@@ -332,6 +332,7 @@ impl World {
         for (lba, found) in (range.start.0..).zip(&found) {
             let version = match found {
                 Found::Hole => None,
+                Found::Unfetched => panic!("block {lba} is unfetched without a source"),
                 Found::Data { place, version } => {
                     let change = Change::Data { lba: Lba(lba), version: *version, place: *place };
                     let there = self.log.get(&place.number).is_some_and(|changes| changes.contains(&change));

@@ -12,7 +12,7 @@ fn blocks(index: &Index) -> BTreeMap<u64, (Version, Place)> {
     now(index.lookup(ALL, &mut found)).expect("a look-up");
     let data = |(lba, found)| match found {
         Found::Data { version, place } => Some((lba, (version, place))),
-        Found::Hole => None,
+        Found::Hole | Found::Unfetched => None,
     };
     (0..).zip(found).filter_map(data).collect()
 }

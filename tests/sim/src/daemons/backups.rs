@@ -2,6 +2,7 @@
 
 use super::fleet::Fleet;
 use super::machine::Daemon;
+use super::sources::{self, Archive};
 use raft_meta::{BackupSchedule, MetaState};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -73,11 +74,13 @@ struct Mounts {
     daemon: Daemon,
     shared: Arc<Share>,
     local: Arc<Share>,
+    archive: Arc<Archive>,
 }
 
 /// Starts the scheduler of a daemon.
-pub(super) fn start(daemon: &Daemon, shared: &Arc<Share>) {
-    let mounts = Mounts { daemon: daemon.clone(), shared: Arc::clone(shared), local: Arc::default() };
+pub(super) fn start(daemon: &Daemon, fleet: &Fleet) {
+    let (shared, archive) = (fleet.share.clone().unwrap_or_default(), Arc::clone(&fleet.archive));
+    let mounts = Mounts { daemon: daemon.clone(), shared, local: Arc::default(), archive };
     drop(daemon.host.scheduler().expect("a host has one").start_schedules(Arc::new(mounts)));
 }
 
@@ -89,6 +92,9 @@ impl Runner for Mounts {
 
     fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>> {
         Box::pin(async move {
+            if destination.place == sources::PLACE {
+                return self.archive.open(&self.daemon.env).await;
+            }
             assert_eq!(destination.place, SHARED, "a repository is opened in a directory that is not shared");
             while self.shared.contents().hangs {
                 self.daemon.env.sleep(LOOK_EVERY).await;

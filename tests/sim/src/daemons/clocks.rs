@@ -70,6 +70,9 @@ pub(super) async fn checked_status(fleet: &Fleet, daemon: &Daemon) -> ClusterSta
     let mut status = cluster_status(&*daemon.host, &[]).await;
     let skewed: Vec<String> =
         status.problems.extract_if(.., |it| it.code == "CLOCK_SKEW").map(|it| it.subject).collect();
+    // The run itself pauses the copies.
+    let is_paused = daemon.host.view().is_paused(raft_meta::Job::Fetch);
+    status.problems.retain(|it| !is_paused || it.code != "VOLUME_FETCH_WAITS");
     xsan_control::status::apply_problems(&mut status);
     let machines = fleet.machines();
     let clocks = Vec::from_iter(machines.iter().filter_map(|it| Some((it.daemon()?.env.wall_millis(), it.name()))));

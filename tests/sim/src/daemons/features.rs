@@ -42,15 +42,17 @@ pub enum Feature {
     Workers,
     /// Some guests belong to a tenant, and read in bursts.
     Tenants,
+    /// Volumes are still being restored.
+    Sources,
 }
 
 use Feature::{
-    Automation, Beyond, Classes, Compress, Encrypt, Homes, Mapped, Passing, Rebuilds, Reserve, Snapshots, Space,
-    Stalls, Tenants, Witness, Workers,
+    Automation, Beyond, Classes, Compress, Encrypt, Homes, Mapped, Passing, Rebuilds, Reserve, Snapshots, Sources,
+    Space, Stalls, Tenants, Witness, Workers,
 };
 
 /// Each feature is drawn so many times in a thousand, in this order.
-const CHANCES: [(Feature, u64); 16] = [
+const CHANCES: [(Feature, u64); 17] = [
     (Beyond, 0),
     (Space, 65),
     (Reserve, 65),
@@ -67,6 +69,7 @@ const CHANCES: [(Feature, u64); 16] = [
     (Homes, 250),
     (Workers, 333),
     (Tenants, 250),
+    (Sources, 200),
 ];
 
 impl Feature {

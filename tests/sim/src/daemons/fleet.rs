@@ -7,8 +7,10 @@ use super::hardware::Rack;
 use super::machine::{Daemon, Machine, Role, SystemImage};
 use super::network::Cables;
 use super::notifications::Inbox;
+use super::sources::Archive;
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Owner, WORLD};
+use crate::model::Model;
 use crate::run::{Options, Report};
 use crate::shape::{Shape, VolumeShape};
 use crate::volume::TestVolume;
@@ -29,7 +31,7 @@ pub(super) const POOL: &str = "pool";
 /// The pool with three replicas.
 pub(super) const COPIES: &str = "copies";
 pub(super) const HOSTS: u64 = 4;
-const VOLUMES: u64 = 3;
+pub(super) const VOLUMES: u64 = 3;
 const VOLUME_BYTES: u64 = 1 << 20;
 /// A cluster of hosts that all answer is ready within it.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -65,6 +67,7 @@ pub(super) struct Fleet {
     pub is_upgraded: bool,
     /// The directory for backups, if the daemons run schedules.
     pub share: Option<Arc<Share>>,
+    pub archive: Arc<Archive>,
     pub inbox: Arc<Inbox>,
     pub clocks: WallClocks,
     /// Unless it is zero, guests pause for up to this time with an even distribution, and also flush.
@@ -275,6 +278,7 @@ impl Fleet {
         Self {
             executor: executor.clone(),
             cables: Cables::new(&env, Dice::new(dice.word())),
+            archive: Archive::new(&env),
             env,
             canary: options.canary,
             tally: Tally::default(),
@@ -478,8 +482,8 @@ impl Fleet {
             Ok(()) => self.executor.note(|| format!("the daemon of {} runs", machine.name())),
             Err(error) => self.executor.fail(error),
         }
-        if let Some((daemon, share)) = machine.daemon().zip(self.share.as_ref()) {
-            backups::start(&daemon, share);
+        if let Some(daemon) = machine.daemon().filter(|_| self.share.is_some() || self.archive.is_used()) {
+            backups::start(&daemon, self);
         }
         if let Some(daemon) = machine.daemon() {
             let notifier = xsan_host::Cluster::notifier(&*daemon.host);
@@ -545,18 +549,22 @@ impl Fleet {
         lock(&self.seats).push(Seat::taken(self, clone, home));
     }
 
-    pub(super) async fn seat_guest(self: &Arc<Self>, number: u64) {
+    pub(super) fn guest_name(&self, number: u64) -> String {
         let is_tenant = number % 2 == 1 && self.view().has_tenants();
-        let name = if is_tenant { format!("{TENANT}_vm{number}") } else { format!("vm{number}") };
-        let id = self.make_volume(&name, VOLUME_BYTES).await;
-        let shape = VolumeShape {
-            pool: 0,
-            bytes: VOLUME_BYTES,
-            ack: AckPolicy::Replicated,
-            guests: 1,
-            transport: Transport::Unix,
-        };
-        let volume = Arc::new(TestVolume::new(id, name, shape, false));
+        if is_tenant { format!("{TENANT}_vm{number}") } else { format!("vm{number}") }
+    }
+
+    pub(super) async fn seat_guest(self: &Arc<Self>, number: u64) {
+        let id = self.make_volume(&self.guest_name(number), VOLUME_BYTES).await;
+        self.seat(number, id, Model::new(VOLUME_BYTES, false));
+    }
+
+    /// Starts the guest of a volume with this content.
+    pub(super) fn seat(self: &Arc<Self>, number: u64, id: VolumeId, model: Model) {
+        let (bytes, ack) = (model.bytes(), AckPolicy::Replicated);
+        let shape = VolumeShape { pool: 0, bytes, ack, guests: 1, transport: Transport::Unix };
+        let volume = Arc::new(TestVolume::new(id, self.guest_name(number), shape, false));
+        *volume.model() = model;
         let machines = self.hosts();
         let home = Arc::clone(&machines[number as usize % machines.len()]);
         lock(&self.seats).push(Seat::taken(self, volume, home));

@@ -16,6 +16,7 @@ use std::time::Duration;
 use xsan_env::net::Stream;
 use xsan_env::runtime::TaskHandle;
 use xsan_gateway::client::{Client, ClientError, Connect};
+use xsan_gateway::nbd::proto::command;
 
 /// Longest pause between two requests.
 const PAUSE_US: u64 = 400_000;
@@ -186,7 +187,9 @@ impl Guest {
                 None if self.dice.chance(400) => self.read(client).await?,
                 None => {
                     let (offset, length) = self.place();
-                    let ticket = self.volume.model().begin(offset, length, false);
+                    // Zeroes must hide the content of a source.
+                    let is_zeroing = self.fleet.archive.is_used() && self.dice.chance(300);
+                    let ticket = self.volume.model().begin(offset, length, is_zeroing);
                     self.write(client, offset, length, ticket).await?;
                 }
             }
@@ -223,7 +226,10 @@ impl Guest {
         ticket: Ticket,
     ) -> Result<(), ClientError> {
         self.unanswered = Some((offset, length, ticket));
-        client.write(offset, &content(offset, length, ticket.stamp), 0).await?;
+        match ticket.stamp {
+            0 => client.command(command::WRITE_ZEROES, offset, length, 0).await?,
+            stamp => client.write(offset, &content(offset, length, stamp), 0).await?,
+        }
         self.unanswered = None;
         Tally::count(&self.fleet.tally.writes);
         self.judge(self.volume.model().acknowledge(ticket, false));

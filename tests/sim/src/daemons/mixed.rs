@@ -9,7 +9,7 @@ use super::fleet::{Fleet, Layout};
 use super::healing::Healing;
 use super::machine::Role;
 use super::story::Story;
-use super::{automation, backups, clocks, devices, passing, reserve, space, witness};
+use super::{automation, backups, clocks, devices, passing, reserve, sources, space, witness};
 use crate::executor::{Dice, Executor};
 use crate::run::{Options, Report};
 use std::sync::Arc;
@@ -45,7 +45,11 @@ pub(super) async fn run(executor: &Executor, seed: u64, options: Options, featur
         Box::pin(reserve::run(story, seed, options.faults)).await;
         return fleet.report();
     }
-    fleet.seat_guests().await;
+    if has(Feature::Sources) {
+        Box::pin(sources::seat_guests(&mut story)).await;
+    } else {
+        fleet.seat_guests().await;
+    }
     let mut classes = has(Feature::Classes).then(|| ClassChanges::begin(&fleet));
     // The closing scenarios need a host that has had data from the start.
     let founder = story.host();
@@ -111,7 +115,14 @@ async fn accompanied_faults(story: &mut Story, features: Features, classes: Opti
     let (fleet, mut dice) = (Arc::clone(&story.fleet), Dice::new(story.dice.word()));
     let program_dice = Dice::new(dice.word());
     let faults = async {
+        let restore = features.has(Feature::Sources).then(|| story.fork());
         let faults = Box::pin(inject(story, features, classes, faults));
+        let faults = async {
+            match restore {
+                Some(story) => Box::pin(sources::during(story, faults)).await,
+                None => faults.await,
+            }
+        };
         if features.has(Feature::Automation) {
             automation::during(&fleet, program_dice, faults).await
         } else {

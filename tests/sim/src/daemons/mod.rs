@@ -33,6 +33,7 @@ mod passing;
 mod reserve;
 mod scale;
 mod sites;
+mod sources;
 mod space;
 mod stalls;
 mod story;

@@ -63,7 +63,7 @@ async fn segments_in_use(index: &Index, size: u64) -> Result<BTreeSet<u64>, Inde
     index.lookup(BlockRange::between(0, size / BLOCK_BYTES), &mut found).await?;
     let stored = found.into_iter().filter_map(|found| match found {
         Found::Data { place, .. } => Some(index.locate(place.number)?.stored.name.number),
-        Found::Hole => None,
+        Found::Hole | Found::Unfetched => None,
     });
     Ok(stored.collect())
 }
@@ -81,7 +81,7 @@ async fn needed_bytes(config: &VolumeConfig, volume: &Volume, size: u64) -> Resu
         hidden += index.live_blocks().saturating_sub(data) * BLOCK_BYTES;
         places.extend(found.into_iter().filter_map(|found| match found {
             Found::Data { place, .. } => Some(place),
-            Found::Hole => None,
+            Found::Hole | Found::Unfetched => None,
         }));
     }
     Ok((places.len() as u64 * BLOCK_BYTES + hidden, has_runs))

@@ -9,7 +9,7 @@ use xsan_benches::cluster::items;
 use xsan_benches::process::Result;
 
 /// The place of one of the client's two repositories, with its options.
-fn repository(client: &Client<'_>, is_secret: bool) -> Result<String> {
+pub fn repository(client: &Client<'_>, is_secret: bool) -> Result<String> {
     let place = client.world.dir.join(format!("backups-{}{}", client.name, if is_secret { "-encrypted" } else { "" }));
     std::fs::create_dir_all(&place)?;
     if !is_secret {
@@ -20,7 +20,7 @@ fn repository(client: &Client<'_>, is_secret: bool) -> Result<String> {
     Ok(format!("{} --key-file {}", word(&place), word(&key)))
 }
 
-fn pool_for(client: &mut Client<'_>, image: &Image) -> &'static str {
+pub fn pool_for(client: &mut Client<'_>, image: &Image) -> &'static str {
     let pool = client.random.pick(&POOLS);
     if image.is_secret { "safe" } else { pool }
 }
@@ -39,7 +39,7 @@ pub fn backup(client: &mut Client<'_>) -> Result<()> {
     back_up(client, &source, image)
 }
 
-fn back_up(client: &mut Client<'_>, source: &str, image: Image) -> Result<()> {
+pub fn back_up(client: &mut Client<'_>, source: &str, image: Image) -> Result<()> {
     let words = format!("backup create {source} --to {}", repository(client, image.is_secret)?);
     let id = client.xsan(words).run()?.json()["id"].as_str().ok_or("a backup has no ID")?.to_owned();
     // A snapshot that has a backup gets no second one.

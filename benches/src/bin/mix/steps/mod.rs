@@ -2,6 +2,7 @@
 
 mod access;
 mod copies;
+mod instant;
 mod io;
 mod replication;
 mod snapshots;
@@ -51,6 +52,8 @@ pub const STEPS: &[Step] = &[
     step("restore-newest", 1, copies::restore_newest),
     step("jobs", 2, copies::with_jobs),
     step("export-import", 1, copies::export_and_import),
+    step("instant-restore", 2, instant::restore),
+    step("instant-import", 1, instant::import),
     step("replicate", 2, replication::replicate),
     step("read-only-client", 2, access::read_only_client),
 ];
