@@ -1,15 +1,11 @@
-//! Backs up a guest: all its volumes from one instant, its definition, and the files that its host has for it.
+//! A guest as its hypervisor describes it: its volumes, its definition, and the files that its host has for it.
 
-use crate::create::{Run, check_can_snapshot};
-use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
-use crate::hypervisor::{self, State};
-use crate::{Error, Location, Observer, Store, error};
+use crate::{Error, Store};
 use serde::{Deserialize, Serialize};
-use xsan_api::client::Client;
-use xsan_api::{ApiError, ClusterStatus, command};
+use xsan_api::{ApiError, command};
 use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk, GuestFile, Platform};
-use xsan_env::{Env, quote};
-use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
+use xsan_env::quote;
+use xsan_types::ErrorKind::{Invalid, Unavailable};
 use xsan_types::{ClusterId, VolumeId};
 use xsan_virt::guests::MisnamedDisk;
 
@@ -17,28 +13,6 @@ use xsan_virt::guests::MisnamedDisk;
 pub(crate) const NVRAM: &str = "nvram";
 pub(crate) const TPM_PREFIX: &str = "tpm/";
 pub(crate) const FIREWALL: &str = "firewall";
-
-/// Whether a running guest's file systems are frozen for the snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Freeze {
-    /// If that is impossible, the backup is crash-consistent, with a warning.
-    IfPossible,
-    /// If that is impossible, the backup fails.
-    Required,
-    /// The backup is crash-consistent.
-    Never,
-}
-
-/// What to back up.
-#[derive(Clone, Debug)]
-pub struct GuestOptions {
-    /// The guest's name, ID or UUID.
-    pub domain: String,
-    /// Whether to freeze it.
-    pub freeze: Freeze,
-    /// Create full backups, which do not depend on earlier ones.
-    pub whole: bool,
-}
 
 /// A guest of this host. Sent between hosts as JSON: fields are added, never changed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -113,35 +87,6 @@ pub struct GuestVolume {
 impl Guest {
     pub(crate) fn new(platform: Platform, name: String, definition: String) -> Self {
         Self { name, definition, is_proxmox: platform == Platform::Proxmox, ..Self::default() }
-    }
-
-    /// Asks the hypervisor, and warns of what a backup cannot contain. It fails if the guest has no volume.
-    pub async fn read(status: &ClusterStatus, domain: &str, observer: &Observer) -> Result<Self, Error> {
-        let guest = hypervisor::of_this_host().describe(status, domain, false).await?;
-        let name = &guest.name;
-        if guest.volumes.is_empty() {
-            let text = format!("guest {name} cannot be backed up: {}", guest.omissions().join(", "));
-            return Err(error(Invalid, text, "`xsan virt list` shows the volumes of this host's libvirt guests"));
-        }
-        for target in &guest.skipped {
-            observer.notice(&match guest.misnamed.iter().find(|disk| disk.target == *target) {
-                Some(disk) => {
-                    let (fault, advice) = guest.explain(disk);
-                    format!("warning: {fault}; {advice}")
-                }
-                None => format!(
-                    "warning: disk {target} of guest {name} is not a volume of this cluster and is not backed up"
-                ),
-            });
-        }
-        guest.unsupported.iter().for_each(|text| observer.notice(&format!("warning: guest {name}: {text}")));
-        Ok(guest)
-    }
-
-    /// As [`Self::read`], without warnings, and also for a guest without volumes. `with_files`: with its [`Self::files`].
-    #[doc(hidden)]
-    pub async fn describe(status: &ClusterStatus, domain: &str, with_files: bool) -> Result<Self, Error> {
-        hypervisor::of_this_host().describe(status, domain, with_files).await
     }
 
     /// What no backup of it can contain.
@@ -235,7 +180,10 @@ impl Guest {
     }
 
     /// The fault of a disk, and its remedy.
-    fn explain(&self, MisnamedDisk { target, name, is_missing, original }: &MisnamedDisk) -> (String, String) {
+    pub(crate) fn explain(
+        &self,
+        MisnamedDisk { target, name, is_missing, original }: &MisnamedDisk,
+    ) -> (String, String) {
         let (guest, edit) = (&self.name, if self.is_proxmox { "qm set" } else { "virsh edit" });
         let (disk, edit) = (format!("disk {target} of guest {guest}"), format!("`{edit} {}`", quote::shell(guest)));
         match original {
@@ -254,108 +202,5 @@ impl Guest {
                 format!("see `xsan volume list` and `xsan volume trash`, or correct the disk with {edit}"),
             ),
         }
-    }
-}
-
-/// The names of this host's guests; `None` if it has no hypervisor.
-#[doc(hidden)]
-pub async fn list_guests() -> Result<Option<Vec<String>>, Error> {
-    hypervisor::of_this_host().guests().await
-}
-
-/// Returns the guest's backup and those of its volumes. If it is cancelled, call [`Freezer::thaw`].
-pub async fn back_up_guest(
-    client: &Client,
-    location: &Location,
-    options: &GuestOptions,
-    freezer: &mut Freezer,
-    observer: &Observer,
-) -> Result<(GuestBackup, Vec<Backup>), Error> {
-    let status = client.status().await?;
-    let guest = Guest::read(&status, &options.domain, observer).await?;
-    let names: Vec<String> = guest.volumes.iter().map(|volume| volume.name.clone()).collect();
-    guest.check_unlocked()?;
-    check_can_snapshot(client, &status, &names).await?;
-    if options.freeze == Freeze::Required && guest.is_paused {
-        return Err(freeze_required(format!("guest {} was not frozen: it is paused", options.domain)));
-    }
-    let mut run = Run::begin(client, location, status.clone(), &names, observer).await?;
-    if guest.has_tpm && !run.transfer.store.is_encrypted {
-        observer.notice(&format!(
-            "warning: the backup of guest {} has the keys in its TPM, but {} is not encrypted; use a new repository with --key-file",
-            guest.name, location.place
-        ));
-    }
-    run.complete_interrupted().await?;
-    let (snapshot, consistency) = snapshot_guest(&location.env, options, freezer, observer, run.snapshot()).await?;
-    // Its files must be from the time of the snapshots.
-    let (before, guest) = (guest, Guest::describe(&status, &options.domain, true).await?);
-    guest.check_unchanged(&before)?;
-    guest.file_fault().iter().for_each(|fault| observer.notice(&format!("warning: {}", fault.message)));
-    let backups = run.finish(&snapshot, options.whole).await?;
-    Ok((guest.store(&run.transfer.store, run.transfer.cluster, &backups, consistency).await?, backups))
-}
-
-fn freeze_required(text: String) -> Error {
-    error(Unavailable, text, "correct that, or do not require the freeze; the backup is then crash-consistent")
-}
-
-/// Runs `snapshot`, with the guest frozen if possible. Call [`Freezer::thaw`] afterwards, also if it fails or is cancelled.
-pub async fn snapshot_guest<T>(
-    env: &Env,
-    options: &GuestOptions,
-    freezer: &mut Freezer,
-    observer: &Observer,
-    snapshot: impl Future<Output = Result<T, Error>> + Send,
-) -> Result<(T, Consistency), Error> {
-    let (hypervisor, domain) = (hypervisor::of_this_host(), options.domain.as_str());
-    let state = hypervisor.state(domain).await?;
-    if !state.is_active() {
-        let created = snapshot.await?;
-        let has_started = hypervisor.state(domain).await?.is_active();
-        if has_started {
-            observer.notice(&format!("warning: guest {domain} has started meanwhile; this backup is crash-consistent"));
-        }
-        let is_clean = !has_started && state != State::Interrupted;
-        return Ok((created, if is_clean { Consistency::ShutOff } else { Consistency::Crash }));
-    }
-    let not_frozen = |reason: &str| {
-        let text = format!("guest {domain} was not frozen: {reason}");
-        if options.freeze == Freeze::Required {
-            return Err(freeze_required(text));
-        }
-        observer.notice(&format!("warning: {text}; this backup is crash-consistent, as after a power failure"));
-        Ok(Consistency::Crash)
-    };
-    if options.freeze == Freeze::Never {
-        return Ok((snapshot.await?, Consistency::Crash));
-    }
-    let obstacle = if state == State::Paused { Some("it is paused".into()) } else { freezer.freeze().await? };
-    if let Some(reason) = obstacle {
-        let consistency = not_frozen(&reason)?;
-        return Ok((snapshot.await?, consistency));
-    }
-    let created = env.timeout(SNAPSHOT_TIMEOUT, snapshot).await;
-    let held = freezer.thaw().await?;
-    // A freeze migrates with its guest.
-    if !held && has_left(&hypervisor.state(domain).await) {
-        let text = format!("guest {domain} has left this host during its freeze, and may still be frozen");
-        let next = format!("if it has migrated, run `{}` on its new host", hypervisor.thaw_command(domain));
-        return Err(error(Unavailable, text, &next));
-    }
-    let created = created.ok_or_else(|| {
-        let (seconds, guest) = (SNAPSHOT_TIMEOUT.as_secs(), quote::shell(domain));
-        let text = format!("the cluster did not create the snapshots within {seconds} s; guest {guest} was thawed");
-        error(Unavailable, text, "check `xsan health`, and run the command again")
-    })??;
-    let consistency =
-        if held { Consistency::Frozen } else { not_frozen("it was thawed before the snapshots were complete")? };
-    Ok((created, consistency))
-}
-
-fn has_left(state: &Result<State, Error>) -> bool {
-    match state {
-        Ok(state) => *state == State::Migrated,
-        Err(cause) => matches!(cause, Error::Refused(cause) if cause.kind == xsan_api::kind_name(NotFound)),
     }
 }

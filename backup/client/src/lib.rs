@@ -9,6 +9,7 @@ mod create;
 mod definition;
 pub mod freeze;
 mod guest;
+mod guest_backup;
 mod guest_restore;
 mod hypervisor;
 mod locks;
@@ -28,9 +29,12 @@ mod verify;
 pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
-pub use guest::{Freeze, Guest, GuestOptions, GuestVolume, back_up_guest, snapshot_guest};
 #[doc(hidden)]
-pub use guest::{HostFile, list_guests};
+pub use guest::HostFile;
+pub use guest::{Guest, GuestVolume};
+#[doc(hidden)]
+pub use guest_backup::list_guests;
+pub use guest_backup::{Freeze, GuestOptions, back_up_guest, snapshot_guest};
 #[doc(hidden)]
 pub use guest_restore::{GuestRestore, GuestRestoreOptions};
 #[doc(hidden)]

@@ -202,7 +202,7 @@ async fn the_files_of_a_guest_are_read_still_written_alike_and_deleted_with_thei
     let files = vec![GuestFile { name: "firewall".into(), size: 20, content: b"[OPTIONS]".to_vec() }];
     repository.add_guest_files(guest.id, &files).await.unwrap();
     repository.add_guest(&guest).await.unwrap();
-    let now = to_file(&objects, &[]).await;
+    let now = to_file(&objects, &[format!("guest-files/{}", guest.id)]).await;
     let bytes = stored("guest-files-v1.bin", &now);
     assert!(bytes == now, "the layout of version 1 has changed: make it version 2");
 

@@ -8,22 +8,27 @@ use xsan_cluster::maps::node_name;
 use xsan_cluster::sources::{Source, job_of};
 use xsan_types::{VolumeId, format_bytes};
 
+/// The source of a volume, if it has one.
+pub(crate) fn describe(view: &MetaState, volume: VolumeId) -> Option<(SourceInfo, SourceLocation)> {
+    let id = job_of(view, volume)?;
+    let (source, job) = (Source::of_job(view, &id)?, jobs::find(view, &id).map(|job| job.info(view, &id)));
+    let info = SourceInfo {
+        location: Some(source.location.to_string()),
+        node: source.node.filter(|_| !source.is_shared()).map(|node| node_name(view, node)),
+        done_bytes: job.as_ref().and_then(|job| job.done_bytes).unwrap_or(0),
+        total_bytes: source.identity.bytes,
+        eta_seconds: job.as_ref().and_then(|job| job.eta_seconds),
+        waits_for: job.and_then(|job| job.waits_for),
+        job: id,
+    };
+    Some((info, source.location))
+}
+
 /// Describes the sources and their jobs, and returns a problem for each.
 pub(crate) fn add_to(status: &mut ClusterStatus, view: &MetaState) -> Vec<Problem> {
     let mut problems = Vec::new();
     for volume in &mut status.volumes {
-        let Some(id) = job_of(view, VolumeId(volume.id)) else { continue };
-        let Some(source) = Source::of_job(view, &id) else { continue };
-        let job = jobs::find(view, &id).map(|job| job.info(view, &id));
-        let info = SourceInfo {
-            location: Some(source.location.to_string()),
-            node: source.node.filter(|_| !source.is_shared()).map(|node| node_name(view, node)),
-            done_bytes: job.as_ref().and_then(|job| job.done_bytes).unwrap_or(0),
-            total_bytes: source.identity.bytes,
-            eta_seconds: job.as_ref().and_then(|job| job.eta_seconds),
-            waits_for: job.and_then(|job| job.waits_for),
-            job: id,
-        };
+        let Some((info, location)) = describe(view, VolumeId(volume.id)) else { continue };
         status.jobs.push(JobStatus {
             job: "restore".to_owned(),
             subject: format!("volume {} (job {})", volume.name, info.job),
@@ -34,7 +39,7 @@ pub(crate) fn add_to(status: &mut ClusterStatus, view: &MetaState) -> Vec<Proble
             eta_seconds: info.eta_seconds,
             reason: info.waits_for.clone(),
         });
-        problems.push(Problem { job: Some(info.job.clone()), ..problem(&volume.name, &source.location, &info) });
+        problems.push(Problem { job: Some(info.job.clone()), ..problem(&volume.name, &location, &info) });
         volume.source = Some(info);
     }
     problems

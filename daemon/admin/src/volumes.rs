@@ -86,7 +86,11 @@ async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -
     let seems_full = room.is_some_and(|room| room.taken_percent() >= MAY_BE_FULL_PERCENT)
         || found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == "POOL_FULL");
     let mut found = if seems_full { details(&admin.cluster.facts().await) } else { found };
-    found.iter_mut().for_each(|found| crate::visibility::volume_details(&caller, found));
+    if let Some(found) = &mut found {
+        found.volume.source =
+            crate::source_status::describe(&facts.view, VolumeId(found.volume.id)).map(|(info, _)| info);
+        crate::visibility::volume_details(&caller, found);
+    }
     Ok(Json(found))
 }
 

@@ -113,6 +113,8 @@ mod tests {
         }
         records.put(&view, Some(VolumeId(8)), "", &CopiedBy(text("j")));
         let bytes = raft_meta::format::encode_command(&records.into());
-        assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), "GOLDEN");
+        let golden = "010033040023016a00011500022f7001022f6b016201010201030401050607010023016a00011401022f6901016601000101020103\
+                      0401050607010023016a00010e020175010102010304010506070101082300000102016a";
+        assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
     }
 }

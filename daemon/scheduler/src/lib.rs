@@ -9,7 +9,7 @@
 //! | `pins`, `guests` | creates the snapshots of an attempt, with the guest frozen |
 //! | `all_guests` | the attempt of a schedule that has all guests |
 //! | `verifier` | verifies the backups of schedules |
-//! | `sources` | opens the sources of instant restores and imports |
+//! | `sources`, `inspection` | open and check the sources of instant restores and imports |
 //! | `thaws` | thaws the guests of interrupted backups |
 //! | `runner`, `system` | the interface to repositories, and its implementation outside the simulator |
 #![forbid(unsafe_code)]
@@ -18,6 +18,7 @@ mod all_guests;
 mod attempt;
 mod check;
 mod guests;
+mod inspection;
 mod leader;
 mod meter;
 mod named;
@@ -34,11 +35,11 @@ pub use check::CheckBackup;
 #[doc(hidden)]
 pub use guests::ListGuests;
 pub use guests::{FindGuest, GuestState, SnapshotGuest};
+#[doc(hidden)]
+pub use inspection::Inspected;
 pub use named::NamedRepository;
 pub use operations::Scheduler;
 #[doc(hidden)]
 pub use runner::Verified;
 pub use runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
-#[doc(hidden)]
-pub use sources::Inspected;
 pub use system::SystemRunner;

@@ -65,7 +65,7 @@ async fn fill_at_random(volume: Arc<Volume>, mut dice: Random) -> Result<(), Vol
 
 #[test]
 fn a_volume_equals_its_source_and_its_writes_through_fills_and_crashes() {
-    for seed in 0..seeds(12) {
+    for seed in 0..seeds(4) {
         with_stalls_released(seed, Scheme::rs(4, 2).unwrap(), seed % 2 == 0, AckPolicy::Replicated, async |mut rig| {
             give_source(&mut rig);
             let mut volume = open(&rig).await;

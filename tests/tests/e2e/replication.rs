@@ -244,7 +244,7 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
     eventually(90, "the transfer resumes", || has(&changed));
 
     // The primary itself says why it cuts no point.
-    ok(&east, "replication set db --label app=other");
+    ok(&east, "volume label vm --remove app");
     has_error(&west, "the group has no volumes");
     assert_eq!(has_error(&east, "no volumes")["error"], "the group has no volumes");
 }

@@ -55,7 +55,8 @@ async fn a_stretched_cluster_keeps_every_write_when_a_room_is_lost() {
     let Ok(mut hosts) = hosts.map_err(|reason| skipped(&format!("no network namespaces here: {reason}"))) else {
         return;
     };
-    for (replicas, text) in [(3, "--replicas 2 --failure-domain zone"), (6, "3 hosts with devices in zone b")] {
+    for (replicas, text) in [(3, "--replicas 2 --failure-domain zone"), (6, "each zone has one for each of its copies")]
+    {
         let refused = run(&hosts, 1, &format!("pool create --replicas {replicas} --failure-domain zone")).stderr;
         assert!(refused.contains(text) && !refused.contains("--ec"), "{refused}");
     }

@@ -132,14 +132,15 @@ pub(super) async fn run(client: &Client, command: SourceCommand, output: Output)
             let done: Done = client.patch(&route!("/v1/volumes/{}/source", name), &MoveSource { source }).await?;
             output::done(output, &done, &format!("volume {name} now reads its source at the new location"));
         }
-        SourceCommand::GiveUp { name, accept_data_loss } => {
+        SourceCommand::GiveUp { name, mut accept_data_loss } => {
             if let Some(source) = client.volume(&name).await?.source.filter(|_| !accept_data_loss) {
                 let left = format_bytes(source.total_bytes.saturating_sub(source.done_bytes));
                 consent::accept_data_loss(&format!(
                     "up to {left} of volume {name} was not copied, and would become zeroes"
                 ))?;
+                accept_data_loss = true;
             }
-            let request = GiveUpSource { accept_data_loss: true };
+            let request = GiveUpSource { accept_data_loss };
             let done: Done = client.delete(&route!("/v1/volumes/{}/source", name), &request).await?;
             let text =
                 format!("what volume {name} had not copied is now zeroes; it is marked as suspect, so check its data");

@@ -25,7 +25,7 @@ use xsan_types::{BLOCK_BYTES, BlockRange, ClusterId, ErrorKind, Lba, VolumeId};
 
 pub(super) const PLACE: &str = "/archive";
 /// Guests touch only a part of it during the faults.
-const VOLUME_BYTES: u64 = 6 << 20;
+const VOLUME_BYTES: u64 = 4 << 20;
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const BYTES_PER_SECOND: f64 = 1e6;
 const NOTICED_WITHIN: Duration = Duration::from_secs(60);

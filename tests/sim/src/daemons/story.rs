@@ -248,7 +248,9 @@ impl Story {
         self.note(|| format!("{name} is moved to {} and to {}", one.name(), other.name()));
         let (Some(one), Some(other)) = (one.daemon(), other.daemon()) else { return "" };
         let moved = futures::join!(one.host.attach(name), other.host.attach(name));
-        self.note(|| format!("both moves have ended: {:?}, {:?}", moved.0.map(drop), moved.1.map(drop)));
+        // A note is made under the executor's lock, which dropping a volume needs too.
+        let moved = (moved.0.map(drop), moved.1.map(drop));
+        self.note(|| format!("both moves have ended: {moved:?}"));
         "after a volume was moved to two hosts at once"
     }
 
