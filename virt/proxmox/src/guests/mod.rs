@@ -9,7 +9,7 @@ pub use config::{Config, Drive, StorageEntry, uuid};
 pub use restore::NewGuest;
 
 use crate::monitor::Monitor;
-use crate::os::{CONTAINERS, GuestFiles, MACHINES};
+use crate::os::{CONTAINERS, GuestFiles, MACHINES, is_same_file};
 use agent::Agent;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -110,8 +110,8 @@ impl Host {
     /// The storages that use the daemon whose directory is `node_dir`.
     pub async fn storages(&self, node_dir: &Path) -> Result<Vec<StorageEntry>, ApiError> {
         let mut storages = config::storages(&self.read("storage.cfg".into()).await?.unwrap_or_default());
-        let own = node_dir.join("admin.sock").canonicalize().ok();
-        storages.retain(|storage| own.is_some() && Path::new(&storage.socket).canonicalize().ok() == own);
+        let own = node_dir.join("admin.sock");
+        storages.retain(|storage| is_same_file(Path::new(&storage.socket), &own));
         Ok(storages)
     }
 

@@ -81,7 +81,9 @@ async fn relay(mut disk: Disk, mut calls: mpsc::Receiver<Call>) -> Result<(), Cl
             None if waiting.is_empty() => return Ok(()),
             None => {
                 let (cookie, reply) = disk.wait_any().await?;
-                waiting.remove(&cookie).map(|waiter| waiter.send(reply));
+                if let Some(waiter) = waiting.remove(&cookie) {
+                    drop(waiter.send(reply));
+                }
             }
         }
     }
