@@ -54,6 +54,10 @@ impl Repository {
     /// Those of [`Repository::open`].
     pub async fn create(env: Env, objects: Arc<dyn Objects>, user: Option<UserKey>) -> Result<Self, Error> {
         if objects.get(name::HEAD.into(), None, HEAD_BYTES as u64).await?.is_none() {
+            // A new repository would hide that a locked one was deleted, and could not read its policy.
+            if crate::locks::had_policy(&*objects).await? {
+                return Err(Error::HeadMissing);
+            }
             let (id, salt, secret) = (env.random_u128(), env.random_u128(), random(&env));
             let user = user.clone();
             let (head, key) = env.blocking(move || Head::make(id, salt, secret, user.as_ref())).await;

@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::linux::net::TcpStreamExt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -85,6 +86,8 @@ fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<Link>) -> io::Resul
     thread::spawn(move || {
         let mut chunk = vec![0; CHUNK_BYTES];
         while let Ok(bytes @ 1..) = from.read(&mut chunk) {
+            // Otherwise a server that uses Nagle's algorithm would wait 40 ms for the relay.
+            let _ = from.set_quickack(true);
             let sent_at = link.carry(bytes);
             if sender.send((sent_at + link.round_trip / 2, chunk[..bytes].to_vec())).is_err() {
                 return;

@@ -122,19 +122,29 @@ impl Location {
 
     /// Opens the repository, which must exist.
     pub async fn open(&self) -> Result<Store, Error> {
-        let opened = Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await;
-        if let (Err(RepositoryError::NoRepository | RepositoryError::HeadMissing), Place::S3 { bucket, prefix }) =
-            (&opened, &self.place)
-            && let Ok(Some(at)) = xsan_backup::deleted_at(&*self.objects).await
+        self.store_unless_deleted(Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await)
+            .await
+    }
+
+    /// Says how to read the repository, if it is hidden by delete markers.
+    #[doc(hidden)]
+    pub async fn deletion(&self) -> Option<Error> {
+        let Place::S3 { bucket, prefix } = &self.place else { return None };
+        let at = xsan_backup::deleted_at(&*self.objects).await.ok()??;
+        let text =
+            format!("{}: the repository was deleted at {}, but the bucket has older versions", self.place, time_of(at));
+        let list = self.commands.at(&with_time(bucket.clone(), prefix, at.saturating_sub(1000))).list();
+        let next = format!(
+            "read it as of a time before the deletion began, for example with `{list}`; send new backups to another prefix"
+        );
+        Some(error(ErrorKind::NotFound, text, &next))
+    }
+
+    async fn store_unless_deleted(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
+        if matches!(opened, Err(RepositoryError::NoRepository | RepositoryError::HeadMissing))
+            && let Some(deletion) = self.deletion().await
         {
-            let text = format!(
-                "{}: the repository was deleted at {}, but the bucket has older versions",
-                self.place,
-                time_of(at)
-            );
-            let list = self.commands.at(&with_time(bucket.clone(), prefix, at.saturating_sub(1000))).list();
-            let next = format!("read it as of a time before the deletion began, for example with `{list}`");
-            return Err(error(ErrorKind::NotFound, text, &next));
+            return Err(deletion);
         }
         self.store(opened)
     }
@@ -150,7 +160,7 @@ impl Location {
     pub async fn find(&self) -> Result<Option<Store>, Error> {
         match Repository::open(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await {
             Err(RepositoryError::NoRepository) => Ok(None),
-            opened => self.store(opened).map(Some),
+            opened => self.store_unless_deleted(opened).await.map(Some),
         }
     }
 
@@ -160,7 +170,10 @@ impl Location {
             let blank = || error(ErrorKind::Invalid, "the key file contains no text", &format!("{CREATE_KEY} FILE"));
             return self.find().await?.ok_or_else(blank);
         }
-        self.store(Repository::create(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await)
+        self.store_unless_deleted(
+            Repository::create(self.env.clone(), Arc::clone(&self.objects), self.key.clone()).await,
+        )
+        .await
     }
 
     fn store(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {

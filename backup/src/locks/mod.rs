@@ -5,6 +5,7 @@ mod pass;
 mod policy;
 
 pub use as_of::{as_of, deleted_at};
+pub(crate) use policy::had_policy;
 pub use policy::{LockSettings, Reduction};
 
 use self::pass::{Needs, Pass};

@@ -3,7 +3,7 @@
 use crate::error::Error;
 use crate::format::lock::{self, LOCK_BYTES_MAX, LockPolicy, POLICY};
 use crate::repository::Repository;
-use xsan_objects::{StoreError, Version, Versions};
+use xsan_objects::{Objects, StoreError, Version, Versions};
 use xsan_types::ErrorKind;
 
 /// How a repository is locked.
@@ -32,6 +32,13 @@ pub(super) fn supported<T>(result: Result<T, StoreError>) -> Result<Result<T, St
         Err(error) if error.kind != ErrorKind::Invalid => Err(error.into()),
         result => Ok(result),
     }
+}
+
+/// Whether a place has any version of a policy, even behind a delete marker.
+pub(crate) async fn had_policy(objects: &dyn Objects) -> Result<bool, Error> {
+    let Some(versions) = objects.versions() else { return Ok(false) };
+    let listed = supported(versions.list(POLICY.into()).await)?.unwrap_or_default();
+    Ok(listed.iter().any(|version| version.name == POLICY && version.bytes.is_some()))
 }
 
 impl Repository {

@@ -120,14 +120,16 @@ impl Sites {
         self.west.restart_all(libc::SIGTERM)?;
         let pids = [self.east.pids(), self.west.pids()].concat();
         let sample = || pids.iter().map(|pid| (MEMORY.measure)(*pid, "".as_ref())).collect::<Result<Vec<_>>>();
-        let (before, mut growth) = (sample()?, [0_f64; 2]);
+        let (mut least, mut growth) = (sample()?, [0_f64; 2]);
         retry(30, || self.east.xsan(0, &format!("replication create {name} --to west --volume {name} --every 1d")))?;
         std::thread::scope(|scope| -> Result<()> {
             let age = || number(&self.west.xsan(0, &format!("replication show {name}"))?, "age_seconds");
             let arrival = scope.spawn(move || retry(300, age).map(drop).map_err(|error| error.to_string()));
             while !arrival.is_finished() {
-                for (at, (now, before)) in sample()?.into_iter().zip(&before).enumerate() {
-                    growth[at / HOSTS] = growth[at / HOSTS].max(now - before);
+                for (at, (now, least)) in sample()?.into_iter().zip(&mut least).enumerate() {
+                    // A daemon returns the memory of its start only later.
+                    *least = least.min(now);
+                    growth[at / HOSTS] = growth[at / HOSTS].max(now - *least);
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -168,6 +170,7 @@ impl Sites {
         let Self { east, west, link } = self;
         east.xsan(0, "volume create v --size 1GiB")?;
         write(east, LARGE, 0..48, 48 * MIB)?;
+        link.take_traffic();
         east.xsan(0, "replication create g --to west --volume v --every 1s")?;
         catch_up(west, "g")?;
         row("Use of the link, first copy", link_use(link.take_traffic(), 48 * MIB));

@@ -120,7 +120,7 @@ impl Work {
             Self::Scrub { .. } => Some("a scrub cannot be canceled; `xsan job pause scrub` pauses it"),
             Self::Scheduled { .. } => Some("a scheduled backup ends early only if its schedule is changed or removed"),
             Self::Fetch { .. } => Some(
-                "the volume needs this job; it ends when the volume is purged, or with `xsan volume source give-up NAME`",
+                "the volume needs this job: it ends when the volume is purged or its source is given up; `xsan job pause fetch` pauses it",
             ),
             Self::RemoveDevice { device } if view.is_given_up(*device) => Some("the device is marked as lost"),
             _ => None,

@@ -60,7 +60,7 @@ fn problem(name: &str, location: &SourceLocation, info: &SourceInfo) -> Problem 
         _ => command!("volume source set {} IMAGE-OR-URI", name),
     };
     let advice = format!(
-        "correct the cause, and the copy continues; if the source has moved, run `{relocate}` on a host that can read it; \
+        "correct the cause, and the copy continues; to use an unchanged copy of the source, run `{relocate}` on a host that can read it; \
          if it is lost, `{}` makes the rest zeroes",
         command!("volume source give-up {}", name)
     );

@@ -13,7 +13,8 @@ use raft_meta::options::{Changes, ENCRYPT};
 use raft_meta::{Command, Creation, MetaState, NEW_VOLUME, NewObject, SafeguardCommand};
 use xsan_access::defaults::Content;
 use xsan_api::{
-    ApiError, Caller, CreateImport, Done, ErrorCode, GiveUpSource, JobInfo, Labels, MoveSource, Role, command,
+    ApiError, Caller, CreateImport, Done, ErrorCode, GiveUpSource, JobInfo, Labels, MoveSource, Role, SourceLocation,
+    command,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::sources::{CopiedBy, Source, job_of};
@@ -107,6 +108,15 @@ async fn relocate(admin: Admin, Path(name): Path<String>, Json(request): Json<Mo
     let (_, job, original) = find(&view, &name)?;
     let Inspected { location, identity, .. } =
         scheduler(&admin)?.inspect_source(request.source, Some(&original)).await?;
+    let path =
+        |it: &SourceLocation| if let SourceLocation::Image { path, .. } = it { Some(path.clone()) } else { None };
+    let is_same = original.node == cluster.own_node() && path(&location) == path(&original.location);
+    // The samples can miss a change that its modification time has revealed.
+    if is_same && identity.files != original.identity.files {
+        let message = format!("{location} has changed since the import began");
+        let next_step = "name an unchanged copy; if this file has its former content again, rename it first";
+        return Err(ApiError::new(ErrorKind::Invalid, message, next_step).into());
+    }
     let moved = Source { location, identity, node: cluster.own_node(), ..original };
     let changed = transact(cluster, |view, records| {
         match Source::of_job(view, &job) {

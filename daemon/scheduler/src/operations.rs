@@ -17,7 +17,7 @@ use std::time::Duration;
 use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup, command};
 use xsan_backup_client::Guest;
 use xsan_cluster::backup_guests::ScheduledGuest;
-use xsan_cluster::backup_tasks::{AllGuests, Verification};
+use xsan_cluster::backup_tasks::{AllGuests, GuestRun, Verification};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::{BackupProgress, FrozenGuest};
 use xsan_cluster::zone::Zone;
@@ -208,6 +208,11 @@ impl Scheduler {
         let verification = verification.map(|it| if is_moved { verification::restarted(&it, now_millis) } else { it });
         Verification::set(&current, &mut records, id, verification.as_ref());
         let retry = AllGuests::of(&current, id).and_then(|all| all.retry);
+        let is_kept = |run: &GuestRun| all_guests.as_ref().is_some_and(|all| !all.excluded.contains(&run.name));
+        // The new repository has no backup of any guest.
+        for run in GuestRun::all(&current, id).into_iter().filter(|run| is_moved && is_kept(run)) {
+            GuestRun { success: None, ..run }.put(&current, &mut records, id);
+        }
         AllGuests::set(&current, &mut records, id, all_guests.map(|all| AllGuests { retry, ..all }).as_ref());
         // A command that changes nothing must not cancel a running attempt.
         let is_unchanged = records.is_empty()

@@ -111,6 +111,9 @@ impl Runner for SystemRunner {
                 Some(store) => store,
                 None if may_create => location.create().await.map_err(convert)?,
                 None => {
+                    if let Some(deletion) = location.deletion().await {
+                        return Err(convert(deletion));
+                    }
                     let text = format!("there is no repository at {}", destination.place);
                     let place = quote::shell(&destination.place);
                     let advice =

@@ -119,8 +119,10 @@ async fn a_locked_backup_is_restored_after_everything_that_can_be_deleted_was() 
     kinds.dedup();
     assert_eq!(kinds, ["backups", "index", "packs", "xsan-backups", "xsan-lock"], "no draft or mark is locked");
     store.delete(refused).await.expect("delete markers");
-    let Outcome { code, stderr, .. } = run(&["backup", "list", PLACE]);
-    assert!(code != 0 && stderr.contains("was deleted at") && stderr.contains("?as-of="), "{stderr}");
+    for command in [&["backup", "create", "vm1", "--to", PLACE][..], &["backup", "list", PLACE]] {
+        let Outcome { code, stderr, .. } = run(command);
+        assert!(code != 0 && stderr.contains("was deleted at") && stderr.contains("?as-of="), "{stderr}");
+    }
 
     assert_eq!(ok(&["backup", "list", &earlier]).json()[0]["id"], id);
     ok(&["backup", "restore", "vm1", "again", "--from", &earlier]);

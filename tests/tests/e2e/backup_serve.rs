@@ -103,6 +103,8 @@ async fn a_backup_is_served_without_a_cluster_and_an_overlay_takes_writes_that_v
             _ => assert!(client.read(at as u64, length as u64).await.expect("a read") == range, "{length} at {at}"),
         }
     }
+    served.connect().await.write(0, &[1], 0).await.expect("a second writer");
+    changed[0] = 1;
     assert!(copied(&served) == changed);
     served.kill();
     assert_eq!(std::fs::read_dir(&temporary).expect("the folder").count(), 0);

@@ -192,6 +192,10 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
             }
             if wait {
                 let run = wait_for(client, &name, requested.attempt).await?;
+                let infos = list(client).await.unwrap_or_default();
+                for skipped in infos.iter().filter(|info| info.name == name).flat_map(|info| &info.skipped) {
+                    output::remark(&format!("warning: volume {} is skipped: it is {}", skipped.name, skipped.reason));
+                }
                 output::done(output, &run, &format!("schedule {name} stored a backup: {}", summary(&run)));
             } else {
                 let state = if requested.already_running { "is running" } else { "will run now" };

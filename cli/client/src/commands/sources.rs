@@ -129,7 +129,13 @@ pub(super) async fn run(client: &Client, command: SourceCommand, output: Output)
                 },
                 None => image_location(&image.unwrap_or_default(), format, trusted, ignore_snapshots)?,
             };
+            let is_sampled = !matches!(source, SourceLocation::Backup { .. });
             let done: Done = client.patch(&route!("/v1/volumes/{}/source", name), &MoveSource { source }).await?;
+            if is_sampled {
+                output::remark(
+                    "warning: only its size and some samples were compared; any other difference gets into the volume",
+                );
+            }
             output::done(output, &done, &format!("volume {name} now reads its source at the new location"));
         }
         SourceCommand::GiveUp { name, mut accept_data_loss } => {

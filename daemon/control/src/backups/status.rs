@@ -164,7 +164,12 @@ fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
         [] => format!("remove the schedule with `{}`", command!("backup schedule remove {}", name)),
         _ => format!("run `{}`", wanted.iter().fold(command!("backup schedule set {}", name), CommandLine::argument)),
     };
+    let job_of = |it: &SkippedVolume| xsan_cluster::sources::job_of(view, view.volume_named(&it.name)?.id);
+    let jobs = info.skipped.iter().map(job_of).collect::<Option<Vec<_>>>().unwrap_or_default();
     let advice = match replicas.is_empty() {
+        _ if !jobs.is_empty() => {
+            format!("they are backed up again when their copy has ended; see `{}`", command!("job wait {}", jobs[0]))
+        }
         true => format!("restore or complete those volumes, or {command}; their existing backups are kept"),
         false => {
             format!("back replicas up at their primary; here, {command}, or wait until this site is the primary again")
@@ -188,8 +193,9 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
         format!("backup schedule {name} failed on node {}{repeated}: {}", failure.node, failure.error.as_ref()?);
     let next = info.next_millis.map_or_else(String::new, |next| format!("; the next attempt is at {}", time_of(next)));
     let failed_guests = || info.guests.iter().filter(|guest| guest.error.is_some());
+    let with_volumes = info.guests.iter().filter(|guest| guest.error.is_some() || !guest.volumes.is_empty()).count();
     let others = match info.volumes.len() {
-        _ if failed_guests().next().is_some() => {
+        _ if failed_guests().next().is_some() && failed_guests().count() < with_volumes => {
             let exclude = guests::exclusion(info, failed_guests().map(|guest| guest.name.as_str()));
             format!("; to back up only the other guests, run `{exclude}`")
         }

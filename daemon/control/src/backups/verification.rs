@@ -189,10 +189,12 @@ pub(super) fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
         Some(VerificationResult { started_millis, depth, damaged, .. }) => {
             let (time, damaged) = (time_of(*started_millis), counted(*damaged, "damaged backup"));
             let show = command!("backup verify {}", info.place).options("key-file", &info.key_file);
+            // Only a run ends the report of the damage in `BACKUP_FAILED`.
+            let run = command!("backup schedule run {} --wait", name);
             let show = show.flag("full", *depth == VerifyDepth::Full);
             (
                 format!("the verification of backup schedule {name} at {time} has found {damaged}"),
-                format!("`{show}` shows the damage and how to remove it; then run `{again}`"),
+                format!("`{show}` shows the damage and how to remove it; then run `{run}` and `{again}`"),
             )
         }
         None => {

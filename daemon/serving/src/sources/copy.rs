@@ -16,9 +16,9 @@ use xsan_env::{Buf, Moment};
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 /// The windows that are being read or stored.
-const WINDOWS: usize = 2 * READS;
-/// Guests count as readers of the source for so long after a read.
-const SHARED_FOR: Duration = Duration::from_secs(2);
+const WINDOWS: usize = 2 * READS as usize;
+/// Guests count as readers of the source for so long after a read, and after the volume was opened.
+const SHARED_FOR: Duration = Duration::from_secs(30);
 /// Up to so many unreadable blocks are tried again in the smallest pieces: 256 MiB.
 const EXAMINED_BLOCKS_MAX: u64 = 1 << 16;
 /// The longest pause before unreadable blocks are tried again.
@@ -28,12 +28,12 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 pub(super) struct Progress {
     state: Mutex<FetchState>,
     /// When a guest last read the source.
-    guest_at: Mutex<Option<Moment>>,
+    guest_at: Mutex<Moment>,
 }
 
 impl Progress {
-    pub fn new(left_bytes: u64) -> Self {
-        Self { state: Mutex::new(FetchState { left_bytes, ..FetchState::default() }), guest_at: Mutex::default() }
+    pub fn new(left_bytes: u64, now: Moment) -> Self {
+        Self { state: Mutex::new(FetchState { left_bytes, ..FetchState::default() }), guest_at: Mutex::new(now) }
     }
 
     pub fn state(&self) -> FetchState {
@@ -41,7 +41,7 @@ impl Progress {
     }
 
     pub fn note_guest(&self, now: Moment) {
-        *lock(&self.guest_at) = Some(now);
+        *lock(&self.guest_at) = now;
     }
 }
 
@@ -100,7 +100,13 @@ pub(super) struct Copy {
 
 impl Copy {
     pub fn new(attached: Arc<Attached>, link: Arc<Link>, progress: Arc<Progress>) -> Self {
-        Self { attached, link, progress, pace: Mutex::new(Pace::new(Duration::ZERO)), reads: Semaphore::new(READS) }
+        Self {
+            attached,
+            link,
+            progress,
+            pace: Mutex::new(Pace::new(Duration::ZERO)),
+            reads: Semaphore::new(READS as usize),
+        }
     }
 
     /// Ends when the volume no longer needs its source.
@@ -208,13 +214,14 @@ impl Copy {
         let unfetched = volume.unfetched(blocks.clone()).await?;
         let Some((first, last)) = unfetched.first().zip(unfetched.last()) else { return Ok((blocks, None)) };
         let data = {
-            let _turn = self.reads.acquire().await;
+            let turns = if lock(&self.pace).is_probing() { READS } else { 1 };
+            let _turn = self.reads.acquire_many(turns).await;
             let began = env.now();
             let bytes = match self.link.read(first.start..last.end).await {
                 Err(error) if error.fault == SourceFault::Damaged => return Ok((blocks, Some(error))),
                 bytes => bytes?,
             };
-            let is_shared = lock(&self.progress.guest_at).is_some_and(|at| env.now().since(at) < SHARED_FOR);
+            let is_shared = env.now().since(*lock(&self.progress.guest_at)) < SHARED_FOR;
             lock(&self.pace).note(blocks.end - blocks.start, env.now().since(began), is_shared);
             Buf::copied(&bytes)
         };

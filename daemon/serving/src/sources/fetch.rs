@@ -58,7 +58,7 @@ impl Fetch {
         let this = Arc::new(Self {
             sources,
             attached: Arc::downgrade(attached),
-            progress: Arc::new(copy::Progress::new((bounds.end - bounds.start) * BLOCK_BYTES)),
+            progress: Arc::new(copy::Progress::new((bounds.end - bounds.start) * BLOCK_BYTES, attached.env.now())),
             task: Mutex::default(),
             is_paused: Mutex::default(),
             storing: Arc::new(Semaphore::new(STORING_BLOCKS_MAX)),
@@ -70,6 +70,11 @@ impl Fetch {
 
     pub fn is_of(&self, attached: &Arc<Attached>) -> bool {
         std::ptr::eq(self.attached.as_ptr(), Arc::as_ptr(attached))
+    }
+
+    /// The volume keeps this until it is detached, but must not keep the source open.
+    pub fn close(&self) {
+        drop(lock(&self.task).take());
     }
 
     fn link(&self, attached: &Attached) -> Result<Arc<Link>, SourceError> {

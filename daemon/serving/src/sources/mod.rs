@@ -123,7 +123,8 @@ impl Sources {
         while applied.changed().await.is_ok() {
             let view = self.member.view();
             lock(&self.links).retain(|job, link| Source::of_job(&view, job).as_ref() == Some(&link.source));
-            lock(&self.fetches).retain(|volume, _| job_of(&view, *volume).is_some());
+            let ended = Vec::from_iter(lock(&self.fetches).extract_if(.., |it, _| job_of(&view, *it).is_none()));
+            ended.into_iter().for_each(|(_, fetch)| fetch.close());
         }
     }
 }

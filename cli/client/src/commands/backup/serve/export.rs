@@ -168,6 +168,11 @@ impl Export for Served {
         self.disk.reader.backup().id.to_string()
     }
 
+    /// A test boot may follow a journal replay whose client is still connected.
+    fn is_shared(&self) -> bool {
+        true
+    }
+
     fn info(&self) -> ExportInfo {
         let backup = self.disk.reader.backup();
         ExportInfo {
