@@ -148,6 +148,9 @@ async fn open(location: &Location, earlier: Option<&SnapshotInfo>, observer: &Ob
             Ok(store)
         }
         (None, Some(SnapshotInfo { volume, name, .. })) => {
+            if let Some(deletion) = location.deletion().await {
+                return Err(deletion);
+            }
             let text = format!(
                 "the repository at {place} had backups but is now missing; check the location and that it is mounted"
             );

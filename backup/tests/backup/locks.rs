@@ -290,8 +290,8 @@ async fn the_policy_survives_deletes_and_overwrites_and_its_reduction_is_reporte
 
     repository.set_lock_policy(Some(MONTH)).await.unwrap();
     bucket.delete_everything();
-    let anew = back_up(&bucket.repository().await, &first.volume, 9, None).await;
-    assert!(matches!(anew, Err(Error::NotLocked(_, cause)) if matches!(*cause, Error::LockPolicyUnreadable)));
+    let anew = Repository::create(bucket.env(), Arc::new(bucket.clone()), None).await;
+    assert!(matches!(anew, Err(Error::HeadMissing)), "a new repository would hide the deletion");
 }
 
 #[tokio::test]

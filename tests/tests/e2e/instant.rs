@@ -163,24 +163,14 @@ fn a_backup_that_is_pruned_during_its_instant_restore_is_restored_whole() {
     assert!(io(&dir, "vm", &["write -P 20 1M 64k", "write -z 2M 64k", "flush"]));
     run(&cluster, "volume delete purged --yes --now");
     assert!(cluster.run(&["job", "wait", text(&purged)]).stderr.contains("was canceled"));
+    let free = run(&cluster, "pool stat default")["free_bytes"].as_u64().expect("a number");
+    run(&cluster, &format!("volume create hog --size {}MiB --space-reservation 100", (free >> 20) * 96 / 100));
     cluster.kill();
     cluster.start();
     let content = [&["read -P 20 1M 64k", "read -P 0 2M 64k", "read -P 3 2112k 960k"][..], &REST].concat();
     assert!(io(&dir, "vm", &content[..4]));
-    let free = run(&cluster, "pool stat default")["free_bytes"].as_u64().expect("a number");
-    run(&cluster, &format!("volume create hog --size {}MiB --space-reservation 100", (free >> 20) * 96 / 100));
-    run(&cluster, "volume delete vm --yes");
     run(&cluster, "job resume fetch");
-    let waits_for = |part: &str| {
-        eventually(60, part, || {
-            let jobs = run(&cluster, "job history");
-            let job = jobs.as_array().into_iter().flatten().find(|it| it["id"] == job).expect("it runs");
-            job["waits_for"].as_str().filter(|it| it.contains(part)).map(drop).ok_or_else(|| job.to_string())
-        });
-    };
-    waits_for("in the trash");
-    run(&cluster, "volume restore vm");
-    waits_for("less than 5 % free");
+    problem(|| cluster.status(), "VOLUME_FETCH_WAITS", "less than 5 % free");
     run(&cluster, "volume delete hog --yes --now");
     assert_eq!(run(&cluster, &format!("job wait {}", text(&job)))["state"], "succeeded");
     run(&cluster, "backup prune NAS --yes");

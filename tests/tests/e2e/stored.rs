@@ -1,5 +1,6 @@
 //! Clusters that the releases have created, and that `scripts/store-clusters` has stored in `tests/releases`, open with all their data.
 
+use crate::backup_serve::Served;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -119,6 +120,10 @@ impl Stored {
                 let volume = format!("instant-{id}");
                 self.ok(&[&["backup", "restore", &id, &volume, "--from", &place, "--instant"][..], &key].concat());
                 self.compare(&volume, &expected).await;
+                let socket = format!("{place}.{id:.8}");
+                let served = Served::start(&[&[&id, "--from", &place, "--socket", &socket][..], &key].concat(), &[]);
+                let size = expected.len() as u64;
+                assert!(served.connect().await.read(0, size).await.expect("a read") == expected, "backup {id}");
             }
         }
     }

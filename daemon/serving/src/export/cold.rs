@@ -57,6 +57,7 @@ impl VolumeExport {
             };
             // The change reports the other errors of these reads. For a source it would wait again, and delay a handover.
             if let Some(Err(error)) = reads.iter().find(|read| matches!(read, Err(VolumeError::Source { .. }))) {
+                tracing::warn!(operation, %error, "request failed");
                 return Err(super::export_error(&attached, error));
             }
             change.await

@@ -120,14 +120,16 @@ impl Copy {
 
     async fn copy_all(&self) -> Result<(), Obstacle> {
         let (env, volume) = (&self.attached.env, &self.attached.volume);
-        // Guests may have overwritten all that is left of a lost source.
-        volume.narrow_unfetched(volume.unfetched_bounds().start.saturating_add(1)).await?;
+        // An earlier owner may have copied more than its checkpoint says, and guests may have overwritten the rest of a lost source.
+        volume.narrow_unfetched(volume.unfetched_bounds().end).await?;
         let bounds = volume.unfetched_bounds();
-        if let Err(error) = self.measure_round_trip().await {
-            volume.narrow_unfetched(bounds.end).await?;
-            if !volume.unfetched_bounds().is_empty() {
-                return Err(error.into());
-            }
+        let left_bytes = (bounds.end - bounds.start) * BLOCK_BYTES;
+        let known = lock(&self.progress.state).left_bytes;
+        lock(&self.progress.state).left_bytes = known.min(left_bytes);
+        if let Err(error) = self.measure_round_trip().await
+            && !bounds.is_empty()
+        {
+            return Err(error.into());
         }
         let (mut wanted, mut pause) = (vec![volume.unfetched_bounds()], Duration::ZERO);
         let mut is_thorough = false;

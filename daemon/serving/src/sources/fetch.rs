@@ -17,8 +17,8 @@ use xsan_types::BLOCK_BYTES;
 
 /// The copy ends so long after the last request of its job.
 const COPY_FOR: Duration = Duration::from_secs(10);
-/// How long a read tries an unreachable source. The gateway then repeats it, unless its client has a time limit.
-const RETRY_FOR: Duration = Duration::from_secs(10);
+/// How long a read tries an unreachable source, as it does offline data. The gateway then repeats it, unless its client has a time limit.
+const RETRY_FOR: Duration = Duration::from_secs(60);
 /// The blocks of guests' reads that may wait to be stored: 16 MiB. Further ones are left to the copy.
 const STORING_BLOCKS_MAX: usize = 4096;
 

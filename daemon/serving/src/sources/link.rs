@@ -65,7 +65,7 @@ impl Link {
             // Only that host may have the key or the mount, so only its failure can be final.
             Err(own) => match remote.check().await {
                 Ok(()) => Ok(remote),
-                Err(other) if other.fault == SourceFault::Unreachable => {
+                Err(other) if other.fault == SourceFault::Unreachable && other.error.message != own.error.message => {
                     Err(SourceFault::Unreachable.because(format!("{}; {}", own.error.message, other.error.message)))
                 }
                 Err(other) => Err(other),

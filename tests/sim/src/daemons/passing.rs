@@ -132,7 +132,11 @@ impl Passing {
 
     async fn round(&mut self) {
         if self.story.dice.chance(300) && self.fleet.seats().len() < SEATS_MAX {
-            self.fleet.seat_clone(&self.story.seat(), self.story.host()).await;
+            let (seat, home) = (self.story.seat(), self.story.host());
+            // A volume with a source has no snapshots.
+            if xsan_cluster::sources::job_of(&self.fleet.view(), seat.volume.id).is_none() {
+                self.fleet.seat_clone(&seat, home).await;
+            }
         }
         self.fleet.env.sleep(self.story.some_time()).await;
         let machine = self.story.machine();
