@@ -18,7 +18,7 @@ const REQUEST_BYTES_MAX: usize = 4000;
 #[derive(Default)]
 pub struct Link {
     round_trip: Duration,
-    /// Of both directions together.
+    /// In each direction.
     bytes_per_second: Option<f64>,
     traffic: Mutex<Traffic>,
 }
@@ -30,7 +30,8 @@ pub struct Traffic {
     pub bytes: u64,
     /// When it began and ceased to carry more than requests.
     pub busy: Option<(Instant, Instant)>,
-    free_at: Option<Instant>,
+    /// Towards the servers, and back.
+    free_at: [Option<Instant>; 2],
 }
 
 impl Link {
@@ -46,11 +47,11 @@ impl Link {
     }
 
     /// Returns when these bytes have left the sender.
-    fn carry(&self, bytes: usize) -> Instant {
+    fn carry(&self, bytes: usize, direction: usize) -> Instant {
         let (mut traffic, now) = (self.traffic.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
         let takes = self.bytes_per_second.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate));
-        let sent_at = traffic.free_at.map_or(now, |free_at| free_at.max(now)) + takes;
-        (traffic.bytes, traffic.free_at) = (traffic.bytes + bytes as u64, Some(sent_at));
+        let sent_at = traffic.free_at[direction].map_or(now, |free_at| free_at.max(now)) + takes;
+        (traffic.bytes, traffic.free_at[direction]) = (traffic.bytes + bytes as u64, Some(sent_at));
         if bytes > REQUEST_BYTES_MAX {
             traffic.busy = Some((traffic.busy.map_or(now, |(began, _)| began), sent_at));
         }
@@ -63,8 +64,8 @@ impl Link {
         let address = listener.local_addr()?.to_string();
         let relay = move |client: TcpStream| -> io::Result<()> {
             let server = TcpStream::connect(&target)?;
-            forward(client.try_clone()?, server.try_clone()?, Arc::clone(&link))?;
-            forward(server, client, Arc::clone(&link))
+            forward(client.try_clone()?, server.try_clone()?, Arc::clone(&link), 0)?;
+            forward(server, client, Arc::clone(&link), 1)
         };
         // After an error the client sees its connection end.
         thread::spawn(move || listener.incoming().flatten().for_each(|client| drop(relay(client))));
@@ -80,7 +81,7 @@ pub fn start(target: &str, round_trip: Duration) -> io::Result<String> {
     Arc::new(Link { round_trip, ..Link::default() }).relay(target)
 }
 
-fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<Link>) -> io::Result<()> {
+fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<Link>, direction: usize) -> io::Result<()> {
     to.set_nodelay(true)?;
     let (sender, chunks) = std::sync::mpsc::sync_channel(CHUNKS_MAX);
     thread::spawn(move || {
@@ -88,7 +89,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, link: Arc<Link>) -> io::Resul
         while let Ok(bytes @ 1..) = from.read(&mut chunk) {
             // Otherwise a server that uses Nagle's algorithm would wait 40 ms for the relay.
             let _ = from.set_quickack(true);
-            let sent_at = link.carry(bytes);
+            let sent_at = link.carry(bytes, direction);
             if sender.send((sent_at + link.round_trip / 2, chunk[..bytes].to_vec())).is_err() {
                 return;
             }

@@ -191,6 +191,10 @@ impl Sites {
         recover_as(fleet, authority).await;
         self.group_until(1 - site, "the report of another key", |group| group.peer_role.is_none()).await;
         self.invite().await;
+        // The copy of the metadata may have been outdated. The checks of the data still apply afterwards.
+        for volume in fleet.status().await.volumes.iter().filter(|volume| volume.suspect.is_some()) {
+            self.call::<Value>(site, &format!("DELETE /v1/volumes/{}/suspect", volume.name), json!({})).await;
+        }
         self.until("the repair after a recovery", || self.is_whole(site)).await;
     }
 
