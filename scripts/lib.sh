@@ -3,10 +3,11 @@
 
 # Programs for cargo, packed by Astral.
 CARGO_TOOLS=(deny==0.20.2 nextest==0.9.148)
-# What checks the web console. These versions run on Node.js 18, which Debian 12 and Ubuntu 24.04 have.
-WEB_TOOLS=(axe-core@4.14.1 eslint@9.39.1 typescript@5.9.3)
-PYTHON_TOOLS=(openapi-python-client==0.29.1 ruff==0.17.8 mypy==2.5.0 'moto[s3]==5.2.1' flask==3.1.3 flask-cors==6.0.2)
-PLAYWRIGHT=playwright-core@1.56.1
+# What checks the web console.
+NODE_VERSION=26
+WEB_TOOLS=(axe-core@4.14.2 eslint@10.17.0 typescript@7.1.2)
+PYTHON_TOOLS=(openapi-python-client==0.29.1 ruff==0.17.8 mypy==2.5.0 'moto[s3]==5.2.7' flask==3.1.3 flask-cors==6.1.0)
+PLAYWRIGHT=playwright-core@1.66.1
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 # Where cargo puts what it builds.
 BUILT=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -155,29 +156,43 @@ with_seaweedfs() {
   XSAN_SEAWEEDFS=$weed "$@"
 }
 
+has_recent_node() { node -e "process.exit(parseInt(process.versions.node) < $NODE_VERSION ? 1 : 0)" 2>/dev/null; }
+
+# install_node FOLDER: Debian's and Ubuntu's Node.js are too old, so it comes from conda-forge or from nodejs.org.
+install_node() {
+  local site=https://nodejs.org/dist/latest-v$NODE_VERSION.x machine=${HOSTTYPE/x86_64/x64} line
+  say "installing Node.js $NODE_VERSION (into $1)"
+  rm -rf "$1"
+  if command -v micromamba >/dev/null; then
+    micromamba create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "nodejs=$NODE_VERSION" </dev/null >/dev/null &&
+      return 0
+  fi
+  ensure_packages curl:curl /etc/ssl/certs/ca-certificates.crt:ca-certificates /usr/share/doc/libatomic1:libatomic1
+  line=$(curl -sSfL "$site/SHASUMS256.txt" | grep -- "-linux-${machine/aarch64/arm64}.tar.gz$") || return 1
+  mkdir -p "$1"
+  (cd "$1" && curl -sSfLO "$site/${line##* }" && sha256sum --check --quiet <<<"$line" &&
+    tar --extract --strip-components 1 --file "${line##* }" && rm "${line##* }")
+}
+
 # ensure_web_tools: axe-core, ESLint and tsc, below the target folder. Sets XSAN_AXE, and adds the programs to PATH.
 ensure_web_tools() {
   local dir=$BUILT/web
   PATH=$dir/node_modules/.bin:$dir/node/bin:$PATH
+  if ! has_recent_node; then
+    install_node "$dir/node" || true
+    hash -r
+  fi
   if [[ $(cat "$dir/installed" 2>/dev/null) != "${WEB_TOOLS[*]}" ]]; then
-    ensure_packages node:nodejs npm:npm
-    if ! has_recent_node && command -v micromamba >/dev/null; then
-      say "installing Node.js (micromamba, into $dir/node)"
-      micromamba create --quiet --yes --prefix "$dir/node" --override-channels --channel conda-forge nodejs </dev/null >/dev/null || true
-      hash -r
-    fi
     say "installing ${WEB_TOOLS[*]} (npm, into $dir)"
     mkdir -p "$dir"
     if ! has_recent_node || ! npm install --prefix "$dir" --silent --ignore-scripts --no-audit --no-fund --save-exact "${WEB_TOOLS[@]}" </dev/null; then
-      skip_or_die "the tools that check the web console could not be installed" "They need Node.js 18 or later, and npm."
+      skip_or_die "the tools that check the web console could not be installed" "They need Node.js $NODE_VERSION or later, and npm."
       return 0
     fi
     printf '%s' "${WEB_TOOLS[*]}" >"$dir/installed"
   fi
   export XSAN_AXE=$dir/node_modules/axe-core/axe.min.js
 }
-
-has_recent_node() { node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null; }
 
 # find_browser: sets XSAN_BROWSER to a Chromium that is not a snap. A snap cannot write to the tests' folders.
 find_browser() {

@@ -6,7 +6,6 @@ pub mod commands;
 mod version;
 
 /// Parses the command line and runs the command.
-#[must_use]
 pub fn run() -> std::process::ExitCode {
     xsan_cluster::version::set(version::VERSION);
     commands::run()

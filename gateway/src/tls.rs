@@ -93,6 +93,7 @@ pub fn server_config(
     key: &[u8],
     client_ca: Option<&[u8]>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = parse_certificates(certificates, "certificate")?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|source| TlsError::Pem { what: "private key", source })?;
@@ -121,6 +122,7 @@ pub fn gate_config(
     certificates: Arc<dyn ResolvesServerCert>,
     client_ca: CertificateDer<'static>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(client_ca)?;

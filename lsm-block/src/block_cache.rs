@@ -66,8 +66,8 @@ impl BlockCache {
         if self.blocks_max == 0 {
             return;
         }
-        for (position, block) in (position..).zip(bytes.chunks_exact(BLOCK)) {
-            self.blocks.insert((segment, position), block.into());
+        for (position, block) in (position..).zip(bytes.as_chunks::<BLOCK>().0) {
+            self.blocks.insert((segment, position), block[..].into());
         }
     }
 }

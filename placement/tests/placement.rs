@@ -393,7 +393,7 @@ fn a_host_that_moves_into_the_domain_of_another_gives_up_the_clash() {
 }
 
 fn checksum(table: &PgTable) -> u32 {
-    xsan_types::crc32c(&postcard::to_allocvec(&table.positions).unwrap()).0
+    xsan_types::crc32c(&postcard::to_vec(&table.positions).unwrap()).0
 }
 
 /// Hosts with unlike disks. Those of the hosts in `out` take no data.

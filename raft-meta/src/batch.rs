@@ -32,7 +32,7 @@ struct Step(Command);
 
 impl From<Step> for Vec<u8> {
     fn from(Step(command): Step) -> Self {
-        postcard::to_allocvec(&command).expect("every command can be encoded")
+        postcard::to_vec(&command).expect("every command can be encoded")
     }
 }
 

@@ -171,7 +171,9 @@ pub(crate) fn seal(bytes: &mut [u8], crc_at: usize) {
 /// A command in its envelope.
 #[must_use]
 pub fn encode_command(command: &Command) -> Vec<u8> {
-    postcard::to_extend(command, COMMAND_VERSION.to_le_bytes().to_vec()).expect("every command can be encoded")
+    let mut bytes = COMMAND_VERSION.to_le_bytes().to_vec();
+    postcard::to_extend(command, &mut bytes).expect("every command can be encoded");
+    bytes
 }
 
 /// Checksum of a command's content: tells a repeat from another command under the same token.

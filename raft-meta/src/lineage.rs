@@ -282,7 +282,7 @@ mod tests {
     fn the_bytes_of_version_1_are_stable() {
         let (mut state, lineage) = after(&[1, 1, 300, 300, 300]);
         let bytes = [0, 2, 1, 1, 1, 0xab, 2, 1, 2];
-        assert_eq!(postcard::to_allocvec(&lineage).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&lineage).unwrap(), bytes);
         assert_eq!(postcard::from_bytes(&bytes), Ok(lineage));
         state.note_take(VolumeId(1), Generation(7));
         state.note_take(VolumeId(1), Generation(8));

@@ -324,12 +324,12 @@ mod tests {
             OwnershipCommand::Standby { volume, client: client(2, "k") },
             OwnershipCommand::Expect { volume, admissions: 5, is_unused: true },
         ];
-        let bytes = commands.map(|command| postcard::to_allocvec(&Command::from(command)).unwrap());
+        let bytes = commands.map(|command| postcard::to_vec(&Command::from(command)).unwrap());
         assert_eq!(bytes, [&[58, 0, 7, 2, 3, 1, 1, 2][..], &[58, 1, 7, 1, 2, 1, b'k'], &[58, 2, 7, 5, 1]]);
         let clients = BTreeMap::from([(client(2, "k"), Admission { number: 4, is_standby: true })]);
-        let admissions = postcard::to_allocvec(&(Admissions::TABLE, Admissions { counter: 5, clients })).unwrap();
+        let admissions = postcard::to_vec(&(Admissions::TABLE, Admissions { counter: 5, clients })).unwrap();
         assert_eq!(admissions, b"\x1f\x05\x01\x01\x02\x01k\x04\x01");
-        let fenced = postcard::to_allocvec(&(Fenced::TABLE, Fenced(vec!["b:1:2:3".into()]))).unwrap();
+        let fenced = postcard::to_vec(&(Fenced::TABLE, Fenced(vec!["b:1:2:3".into()]))).unwrap();
         assert_eq!(fenced, b"\x0f\x01\x07b:1:2:3");
     }
 
@@ -338,6 +338,6 @@ mod tests {
         let key = |number: usize| format!("{number:0ATTACHMENT_TEXT_MAX$}");
         let fenced = (0..300).chain([100]).fold(Fenced::default(), |fenced, number| fenced.with(&[key(number)]));
         assert_eq!((fenced.0.len(), &fenced.0[0], fenced.0.last()), (ATTACHMENTS_MAX, &key(44), Some(&key(100))));
-        assert!(postcard::to_allocvec(&fenced).unwrap().len() <= RECORD_BYTES_MAX);
+        assert!(postcard::to_vec(&fenced).unwrap().len() <= RECORD_BYTES_MAX);
     }
 }

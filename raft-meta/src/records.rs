@@ -239,7 +239,7 @@ fn key<R: Record>(volume: Option<VolumeId>, name: &str) -> RecordKey {
 }
 
 fn encode<R: Record>(value: &R) -> Vec<u8> {
-    postcard::to_allocvec(value).expect("every record can be encoded")
+    postcard::to_vec(value).expect("every record can be encoded")
 }
 
 fn decode<R: Record>(bytes: &[u8]) -> Result<R, MetaError> {

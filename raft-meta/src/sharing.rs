@@ -146,13 +146,11 @@ impl<K: Ord, V> SharedMap<K, V> {
     }
 
     /// All keys, in order.
-    #[must_use]
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> + ExactSizeIterator {
         self.entries.keys()
     }
 
     /// All values, ordered by key.
-    #[must_use]
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &V> + ExactSizeIterator {
         self.entries.values()
     }

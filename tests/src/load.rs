@@ -113,8 +113,7 @@ impl Writer {
         let align = if trim || self.random.chance(60) { 4096 } else { SECTOR };
         let (offset, length) = self.place(align);
         // In one step, or two writers could take the last bytes twice and wrap the budget around.
-        let _ =
-            self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some(left.saturating_sub(length)));
+        let _ = self.budget.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| Some(left.saturating_sub(length)));
         let ticket = self.ledger.lock().expect("ledger").begin(offset, length, zeroes);
         let cookie = if zeroes {
             let command = if trim { command::TRIM } else { command::WRITE_ZEROES };

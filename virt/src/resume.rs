@@ -5,7 +5,6 @@ use crate::libvirt::{Libvirt, connect};
 use crate::{guests, monitor};
 use futures::StreamExt;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_env::os;
@@ -42,7 +41,7 @@ pub async fn once(client: &Client, on_resumed: impl Fn(&String)) -> Result<(), E
 }
 
 /// Resumes guests whenever they are paused. `on_error` is called once for each outage of libvirt or the daemon.
-pub async fn follow(client: &Client, on_resumed: impl Fn(&String), on_error: impl Fn(Error)) -> Infallible {
+pub async fn follow(client: &Client, on_resumed: impl Fn(&String), on_error: impl Fn(Error)) -> ! {
     let mut is_failing = false;
     loop {
         if let Err(error) = follow_events(client, &on_resumed, &mut is_failing).await

@@ -57,6 +57,7 @@ impl Client {
         if roots.is_empty() {
             return Err(invalid("the CA file contains no PEM certificate", "`xsan api-token ca` prints the cluster's"));
         }
+        #[expect(deprecated, reason = "ring needs no second library of ciphers")]
         let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| ApiError::new(ErrorKind::Internal, error.to_string(), ""))?

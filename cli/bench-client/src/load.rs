@@ -5,7 +5,6 @@ use crate::report::Measurement;
 use crate::workload::{MIB, Pattern};
 use crate::{Error, error, progress};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -27,7 +26,7 @@ pub(crate) struct Content(Arc<Vec<u8>>);
 impl Content {
     pub fn new(seed: u64) -> Self {
         let mut bytes = vec![0; CONTENT_BYTES as usize];
-        for (word, number) in bytes.chunks_exact_mut(8).zip(0..) {
+        for (word, number) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(0..) {
             word.copy_from_slice(&mix(seed ^ number).to_le_bytes());
         }
         Self(Arc::new(bytes))
@@ -126,7 +125,7 @@ impl Phase {
         let finished: Vec<(Disk, Counted)> = tokio::select! {
             biased;
             finished = futures::TryStreamExt::try_collect(tasks) => finished?,
-            never = self.show_progress(step) => match never {},
+            never = self.show_progress(step) => never,
         };
         let (time, mut all) = (self.env.now().since(self.began), Counted::default());
         for (disk, counted) in finished {
@@ -138,7 +137,7 @@ impl Phase {
         Ok(kinds.filter_map(|((name, bytes), latencies)| Measurement::of(name, bytes, latencies, time)).collect())
     }
 
-    async fn show_progress(&self, step: &str) -> Infallible {
+    async fn show_progress(&self, step: &str) -> ! {
         loop {
             self.env.sleep(PROGRESS_INTERVAL).await;
             let (elapsed, bytes) = (self.env.now().since(self.began), self.bytes.load(Relaxed));

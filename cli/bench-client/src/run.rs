@@ -8,7 +8,6 @@ use crate::volumes::{Volumes, remove_leftovers};
 use crate::workload::{MIB, Pattern, Shape, Workload};
 use crate::{Error, error};
 use clap::ValueEnum;
-use std::convert::Infallible;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, exact_duration};
@@ -207,7 +206,7 @@ async fn select_pool<'a>(
 }
 
 /// Ends only if the pool runs short of space, or cannot be checked.
-async fn watch_space(client: &Client, env: &Env, pool: &str) -> Result<Infallible, Error> {
+async fn watch_space(client: &Client, env: &Env, pool: &str) -> Result<!, Error> {
     loop {
         env.sleep(CHECK_INTERVAL).await;
         space::check_spare(pool, &client.status().await?.pool(pool)?.room)?;

@@ -3,7 +3,7 @@
 use crate::stale;
 use clap::ValueEnum;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
-use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, TableComponent};
+use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, LineStyle, Table};
 use serde::Serialize;
 use std::io::{ErrorKind, Write};
 use xsan_api::ApiError;
@@ -133,8 +133,7 @@ pub(crate) fn narrow_table(header: &[&str], numbers: &[usize], rows: Vec<Vec<Str
 
 fn new_table(header: &[&str], numbers: &[usize], rows: Vec<Vec<String>>) -> Table {
     let mut table = Table::new();
-    table.load_preset(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
-    table.remove_style(TableComponent::HorizontalLines).remove_style(TableComponent::MiddleIntersections);
+    table.load_style(UTF8_HORIZONTAL_ONLY.row_separator(LineStyle::none())).set_header(header.to_vec());
     for row in rows {
         table.add_row(row);
     }

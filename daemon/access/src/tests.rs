@@ -179,6 +179,7 @@ fn a_client_is_neither_a_node_nor_a_server_and_a_node_is_no_client() {
         roots.add(ca.clone()).unwrap();
         Arc::new(roots)
     };
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let (provider, now) =
         (Arc::new(rustls::crypto::ring::default_provider()), UnixTime::since_unix_epoch(Duration::from_secs(1 << 30)));
     let chain = [nbd_ca.clone(), cluster_ca.clone()];
@@ -211,7 +212,7 @@ fn networks_match_by_prefix_and_ambiguous_ones_are_refused() {
 #[test]
 fn records_keep_their_bytes() {
     fn check<R: Record + PartialEq + std::fmt::Debug>(record: &R, bytes: &[u8]) {
-        assert_eq!(postcard::to_allocvec(record).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(record).unwrap(), bytes);
         assert_eq!(&postcard::from_bytes::<R>(bytes).unwrap(), record);
     }
     check(&Settings { deny_by_default: true }, &[1]);

@@ -7,7 +7,6 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use raft_meta::{MetaError, MetaState, Name, Pool, Volume};
-use std::convert::Infallible;
 use std::sync::Arc;
 use xsan_api::{ApiError, Caller, Done, Role};
 use xsan_cluster::error::ClusterError;
@@ -76,9 +75,9 @@ impl Argument for Admin {}
 
 /// Lets a handler take `admin: Admin` as an argument.
 impl FromRequestParts<Self> for Admin {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(_: &mut Parts, admin: &Self) -> Result<Self, Infallible> {
+    async fn from_request_parts(_: &mut Parts, admin: &Self) -> Result<Self, !> {
         Ok(admin.clone())
     }
 }

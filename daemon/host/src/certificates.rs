@@ -110,7 +110,7 @@ mod tests {
         let (mut state, mut transaction) = (MetaState::new(ClusterId(1), false), Transaction::default());
         let mut known = Generations::of(&state, "123456789", NodeId(7)).expect("absent");
         (known.minimum, known.requested, known.rotated_millis) = (2, 3, 1000);
-        assert_eq!(postcard::to_allocvec(&known).expect("encoded"), [0x83, 0xa5, 0x9a, 0x98, 0x0e, 2, 3, 0xe8, 7]);
+        assert_eq!(postcard::to_vec(&known).expect("encoded"), [0x83, 0xa5, 0x9a, 0x98, 0x0e, 2, 3, 0xe8, 7]);
         known.put(&state, &mut transaction, NodeId(7));
         state.apply(&transaction.into()).expect("applied");
         assert_eq!(Generations::of(&state, "123456789", NodeId(7)).expect("stored"), known);

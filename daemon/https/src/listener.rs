@@ -22,7 +22,6 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -284,7 +283,7 @@ impl Shared {
         let (shared, state) = (Arc::clone(self), state.clone());
         let service = service_fn(move |request| {
             let (shared, state) = (Arc::clone(&shared), state.clone());
-            async move { Ok::<_, Infallible>(shared.respond(request, origin, uid, &state).await) }
+            async move { Ok::<_, !>(shared.respond(request, origin, uid, &state).await) }
         });
         let connection = http1::Builder::new()
             .max_buf_size(self.limits.head_bytes_max)

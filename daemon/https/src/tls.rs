@@ -175,6 +175,7 @@ fn server_config(pem: &Pem) -> Result<ServerConfig, Box<dyn Error>> {
     let chain = CertificateDer::pem_slice_iter(pem.certificate.as_bytes()).collect::<Result<_, _>>()?;
     // The parser's message could quote the key.
     let key = PrivateKeyDer::from_pem_slice(pem.key.as_bytes()).map_err(|_| "no unencrypted private key was found")?;
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let mut config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()

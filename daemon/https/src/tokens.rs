@@ -246,7 +246,7 @@ mod tests {
     #[test]
     fn a_record_has_the_documented_bytes() {
         let bytes = [&[7; 32][..], b"\x01\x05uid 0\x01\xac\x02\x00"].concat();
-        assert_eq!(postcard::to_allocvec(&golden()).expect("encoded"), bytes);
-        assert_eq!(postcard::to_allocvec(&[Role::Viewer, Role::Operator, Role::Admin]).expect("encoded"), [0, 1, 2]);
+        assert_eq!(postcard::to_vec(&golden()).expect("encoded"), bytes);
+        assert_eq!(postcard::to_vec(&[Role::Viewer, Role::Operator, Role::Admin]).expect("encoded"), [0, 1, 2]);
     }
 }

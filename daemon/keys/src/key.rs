@@ -55,7 +55,7 @@ impl FromStr for KeyId {
 fn from_hex<const N: usize>(text: &[u8]) -> Option<Zeroizing<[u8; N]>> {
     let mut bytes = Zeroizing::new([0; N]);
     let digit = |byte: u8| char::from(byte).to_digit(16);
-    for (byte, pair) in bytes.iter_mut().zip(text.chunks_exact(2)) {
+    for (byte, pair) in bytes.iter_mut().zip(text.as_chunks::<2>().0) {
         *byte = (digit(pair[0])? << 4 | digit(pair[1])?) as u8;
     }
     (text.len() == 2 * N).then_some(bytes)
@@ -187,7 +187,7 @@ mod tests {
         let key = ClusterKey::parse_all(KEY.as_bytes()).unwrap().remove(0);
         let bytes = *from_hex::<68>(WRAPPED.as_bytes()).unwrap();
         let wrapped: WrappedKey = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!(postcard::to_allocvec(&wrapped).unwrap(), bytes);
+        assert_eq!(postcard::to_vec(&wrapped).unwrap(), bytes);
         assert_eq!((wrapped.cluster_key, WRAPPED[..16].parse()), (key.id(), Ok(key.id())));
         assert_eq!(*key.unwrap(&wrapped, ClusterId(1), VolumeId(2)).unwrap().0, [0x42; KEY_BYTES]);
 

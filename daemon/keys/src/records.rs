@@ -70,10 +70,10 @@ mod tests {
     fn the_records_have_their_documented_bytes() {
         let id = |text: &str| text.parse::<KeyId>().unwrap();
         let keys = KeysInUse { current: id("0102030405060708"), retiring: [id("0909090909090909")].into() };
-        assert_eq!(postcard::to_allocvec(&keys).unwrap(), [1, 2, 3, 4, 5, 6, 7, 8, 1, 9, 9, 9, 9, 9, 9, 9, 9]);
-        assert_eq!(postcard::to_allocvec(&MissingKey("no".into())).unwrap(), b"\x02no");
-        assert_eq!(postcard::to_allocvec(&[Conversion::Running, Conversion::Complete]).unwrap(), [0, 1]);
+        assert_eq!(postcard::to_vec(&keys).unwrap(), [1, 2, 3, 4, 5, 6, 7, 8, 1, 9, 9, 9, 9, 9, 9, 9, 9]);
+        assert_eq!(postcard::to_vec(&MissingKey("no".into())).unwrap(), b"\x02no");
+        assert_eq!(postcard::to_vec(&[Conversion::Running, Conversion::Complete]).unwrap(), [0, 1]);
         let tables = [KeysInUse::TABLE, WrappedKey::TABLE, Conversion::TABLE, MissingKey::TABLE];
-        assert_eq!(postcard::to_allocvec(&tables).unwrap(), [5, 6, 7, 8]);
+        assert_eq!(postcard::to_vec(&tables).unwrap(), [5, 6, 7, 8]);
     }
 }

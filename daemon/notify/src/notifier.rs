@@ -306,7 +306,7 @@ impl Notifier {
         let from = async |id: Option<NodeId>, node: String| {
             let origin = Origin { node: node.clone(), ..self.origin() };
             let message = Message::new(origin, "test", Change::Test, Description::test(name, &node));
-            let message = Some(&message).filter(|_| target.kind != NotificationKind::Heartbeat);
+            let message = (target.kind != NotificationKind::Heartbeat).then_some(&message);
             let result = match id {
                 Some(id) => self.send_from(id, name, message).await,
                 None => self.send(target, message).await,

@@ -261,7 +261,7 @@ fn invalid_targets_are_refused_without_quoting_their_secrets() {
 #[test]
 fn the_records_keep_their_bytes() {
     fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
-        postcard::to_allocvec(value).expect("encoded")
+        postcard::to_vec(value).expect("encoded")
     }
     let mail = Mail { port: 25, security: MailSecurity::None, user: None, from: "f".into(), to: vec!["t".into()] };
     let (kind, secret, mail) = (NotificationKind::Heartbeat, Some("s".into()), Some(mail));

@@ -32,6 +32,7 @@ impl Transport for Network {
     fn send<'a>(&'a self, target: &'a Target, message: Option<&'a Message>) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             // This fails only if a provider is installed already.
+            #[expect(deprecated, reason = "ring needs no second library of ciphers")]
             drop(rustls::crypto::ring::default_provider().install_default());
             let result = match target.mail.as_ref().zip(message) {
                 Some((mail, message)) => self.mail(target, mail, message).await,

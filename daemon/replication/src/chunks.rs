@@ -42,7 +42,7 @@ impl Chunk {
     pub fn encode(self) -> Vec<u8> {
         let compressed = Some(lz4_flex::block::compress(&self.data)).filter(|it| it.len() < self.data.len());
         let head = Head { runs: self.runs, is_compressed: compressed.is_some() };
-        let mut bytes = postcard::to_allocvec(&head).expect("runs can be encoded");
+        let mut bytes = postcard::to_vec(&head).expect("runs can be encoded");
         bytes.extend_from_slice(&compressed.unwrap_or(self.data));
         bytes
     }

@@ -75,7 +75,7 @@ pub fn invitation(text: &str) -> Result<String> {
 pub fn record(kind: u8, bytes: &[u8]) -> Option<String> {
     fn decode<R: Record + PartialEq + Debug>(bytes: &[u8]) -> Option<R> {
         let record = postcard::from_bytes::<R>(bytes).ok()?;
-        assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&record).expect("encoded")).as_ref(), Ok(&record));
+        assert_eq!(postcard::from_bytes(&postcard::to_vec(&record).expect("encoded")).as_ref(), Ok(&record));
         Some(record)
     }
     match kind % 3 {

@@ -22,7 +22,7 @@ pub(crate) fn hash_of(secret: &[u8; 16]) -> [u8; 32] {
 
 impl fmt::Display for Invitation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = postcard::to_allocvec(self).map_err(|_| fmt::Error)?;
+        let mut bytes = postcard::to_vec(self).map_err(|_| fmt::Error)?;
         bytes.extend(crc32c(&bytes).0.to_le_bytes());
         out.write_str(PREFIX)?;
         bytes.iter().try_for_each(|byte| write!(out, "{byte:02x}"))

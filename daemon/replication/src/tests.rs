@@ -32,10 +32,7 @@ fn ids(group: &Group) -> Vec<u64> {
 }
 
 fn hex(value: &impl serde::Serialize) -> String {
-    postcard::to_allocvec(value)
-        .expect("encoded")
-        .iter()
-        .fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
+    postcard::to_vec(value).expect("encoded").iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
 }
 
 #[test]

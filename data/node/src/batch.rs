@@ -42,7 +42,7 @@ impl Batch {
     /// One copy of the header, in whole sectors.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let payload = postcard::to_allocvec(&self.appends).unwrap_or_default();
+        let payload = postcard::to_vec(&self.appends).unwrap_or_default();
         let mut out = vec![0; FIXED_BYTES];
         out[..4].copy_from_slice(&MAGIC);
         out[4..6].copy_from_slice(&VERSION.to_le_bytes());

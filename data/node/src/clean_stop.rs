@@ -35,8 +35,8 @@ impl StopRecord {
 
     /// Empty if it lists no member.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let bytes = postcard::to_extend(self, PREFIX.to_vec());
-        bytes.ok().filter(|_| !self.0.is_empty()).unwrap_or_default()
+        let mut bytes = PREFIX.to_vec();
+        if !self.0.is_empty() && postcard::to_extend(self, &mut bytes).is_ok() { bytes } else { Vec::new() }
     }
 
     /// `None` for anything else, including a later version: the members then count as after a power loss.

@@ -102,7 +102,7 @@ impl Superblock {
     }
 
     pub(crate) fn encode_with(&self, has_mirror: bool) -> Vec<u8> {
-        let payload = postcard::to_allocvec(self).unwrap_or_default();
+        let payload = postcard::to_vec(self).unwrap_or_default();
         let mut out = vec![0; SUPERBLOCK_BYTES];
         out[..8].copy_from_slice(&SUPERBLOCK_MAGIC);
         out[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -235,7 +235,7 @@ impl ShardEntry {
     /// The header that makes the shard explain itself (the index can be rebuilt from headers).
     #[must_use]
     pub fn header(&self, device: DeviceId, shard: ShardId) -> Vec<u8> {
-        let payload = postcard::to_allocvec(&(device, shard, self)).unwrap_or_default();
+        let payload = postcard::to_vec(&(device, shard, self)).unwrap_or_default();
         let mut out = vec![0; SHARD_HEADER_BYTES];
         out[..4].copy_from_slice(&SHARD_MAGIC);
         out[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
@@ -293,7 +293,7 @@ impl Frame {
 
     /// The same with more bytes behind the records, which [`Frame::decode`] ignores.
     pub(crate) fn encode_with(&self, device: DeviceId, epoch: u64, sector: u32, trailer: &[u8]) -> Vec<u8> {
-        let mut payload = postcard::to_allocvec(&self.records).unwrap_or_default();
+        let mut payload = postcard::to_vec(&self.records).unwrap_or_default();
         payload.extend_from_slice(trailer);
         let length = (FRAME_HEADER_BYTES + payload.len()).next_multiple_of(sector as usize);
         let mut out = vec![0; length];

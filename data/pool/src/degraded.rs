@@ -203,7 +203,7 @@ pub(crate) fn first_set(k: usize) -> u64 {
 
 /// The next larger number with as many bits (Gosper); nothing when it has no more than `count` places.
 pub(crate) fn next_set(set: u64, count: usize) -> Option<u64> {
-    let lowest = set & set.wrapping_neg();
+    let lowest = set.isolate_lowest_one();
     let ripple = set.checked_add(lowest)?;
     let next = ripple | (((set ^ ripple) >> 2) / lowest);
     (count >= 64 || next >> count == 0).then_some(next)

@@ -235,13 +235,13 @@ impl HedgeBudget {
     /// Charges for a hedge that has only added load to busy devices.
     pub(crate) fn note_waste(&self) {
         let pay = |saved: i64| Some((saved - WASTED_HEDGE_PRICE).max(-WASTED_HEDGE_PRICE));
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay);
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, pay);
     }
 
     /// Takes the price of a hedge, if it is there.
     pub(crate) fn spend(&self) -> bool {
         let pay = |saved| (saved >= HEDGE_PRICE).then_some(saved - HEDGE_PRICE);
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }
 }
 

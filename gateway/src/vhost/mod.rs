@@ -52,7 +52,7 @@ mod tests {
             next in any::<u16>(),
         ) {
             let mut content = content;
-            for (entry, (address, bytes, flags, next)) in content.chunks_exact_mut(16).zip(chains) {
+            for (entry, (address, bytes, flags, next)) in content.as_chunks_mut::<16>().0.iter_mut().zip(chains) {
                 entry[..8].copy_from_slice(&address.to_le_bytes());
                 entry[8..12].copy_from_slice(&bytes.to_le_bytes());
                 entry[12..14].copy_from_slice(&flags.to_le_bytes());

@@ -103,7 +103,7 @@ impl Asked {
             kind @ (11 | 13) => {
                 let mut ranges = vec![0; (data as usize).min(RANGES_MAX * RANGE_BYTES)];
                 read(ram, &chain.asked, HEADER_BYTES as u64, &mut ranges)?;
-                let ranges: Vec<Range> = ranges.chunks_exact(RANGE_BYTES).map(range).collect();
+                let ranges: Vec<Range> = ranges.as_chunks::<RANGE_BYTES>().0.iter().map(|bytes| range(bytes)).collect();
                 match ranges.len() * RANGE_BYTES == data as usize && ranges.iter().all(is_inside) {
                     true if kind == 11 => Ok(Self::Trim(ranges)),
                     true => Ok(Self::Zero(ranges)),

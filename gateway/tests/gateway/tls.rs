@@ -47,6 +47,7 @@ fn connector(authority: &Authority, with_certificate: bool) -> TlsConnector {
         |pem: &str| rustls::pki_types::CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
     let mut roots = RootCertStore::empty();
     roots.add(certificate(&authority.ca)).expect("a root");
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("versions")

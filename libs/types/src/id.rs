@@ -33,31 +33,38 @@ macro_rules! number {
 
 number!(
     /// A volume's identity; never reused, a rename keeps it (P2).
-    VolumeId(u64), "v"
+    VolumeId(u64),
+    "v"
 );
 number!(
     /// Number of a volume's ownership: grows at every take-over and every start of an owner (P1).
-    Generation(u64), "g"
+    Generation(u64),
+    "g"
 );
 number!(
     /// Order of a guest write inside one generation (P1).
-    Sequence(u64), "s"
+    Sequence(u64),
+    "s"
 );
 number!(
     /// Version of the cluster map (nodes, devices, placement groups).
-    Epoch(u64), "e"
+    Epoch(u64),
+    "e"
 );
 number!(
     /// A storage role's process number: new at every start, carried by every journal message (P3). Never 0 on a live member.
-    Incarnation(u64), "i"
+    Incarnation(u64),
+    "i"
 );
 number!(
     /// A pool's identity, unique in the cluster.
-    PoolId(u32), "p"
+    PoolId(u32),
+    "p"
 );
 number!(
     /// A node's identity, unique in the cluster; users see its name ("n1").
-    NodeId(u32), "node"
+    NodeId(u32),
+    "node"
 );
 
 /// A 128-bit identity written as 32 hex digits.

@@ -417,6 +417,7 @@ pub(crate) fn server_name(cluster: ClusterId, node: NodeId) -> Option<ServerName
 
 /// AES-128 first: as safe here as AES-256, with ten rounds instead of fourteen for bytes that every guest write pays for.
 /// Without AES instructions, ChaCha20 is several times faster. The client's order decides.
+#[expect(deprecated, reason = "ring needs no second library of ciphers")]
 fn provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     let mut cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384];

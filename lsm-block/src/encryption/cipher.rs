@@ -209,7 +209,7 @@ impl Cipher {
             copy
         });
         let mut last: Option<(Salt, Arc<LessSafeKey>)> = None;
-        for ((lba, tag), block) in (first.0..).zip(tags).zip(blocks.chunks_exact_mut(BLOCK)) {
+        for ((lba, tag), block) in (first.0..).zip(tags).zip(blocks.as_chunks_mut::<BLOCK>().0) {
             let is_authentic = if tag.is_plain() {
                 allows_plain
             } else {

@@ -303,7 +303,7 @@ impl State {
     /// ascending order, and one in how many parts they are.
     pub(super) fn sample(&mut self, of: Sample) -> (Vec<RangeInclusive<u64>>, usize) {
         if self.is_list_short() {
-            return (vec![0..=u64::MAX], 1);
+            return (vec![RangeInclusive::new(0, u64::MAX)], 1);
         }
         let (border, count) = (self.roots.root.border, self.policy.slice_lines() / 2 / self.part_lines());
         let ledger = &mut self.usage.ledger;

@@ -100,7 +100,7 @@ pub fn compress(
         put(&mut pages, number * PAYLOAD, &table)?;
     }
     pages.truncate(end.div_ceil(PAYLOAD) * BLOCK);
-    for (number, page) in (0..).zip(pages.chunks_exact_mut(BLOCK)) {
+    for (number, page) in (0..).zip(pages.as_chunks_mut::<BLOCK>().0) {
         prove(segment, number, page);
     }
     Some(pages.freeze())
@@ -193,9 +193,9 @@ pub fn pages_of(places: &[Range<usize>]) -> Range<u32> {
 /// `Damaged`.
 pub fn decompress(pages: &[u8], places: &[Range<usize>], blocks: &mut [u8]) -> Result<(), CompressedError> {
     let first = pages_of(places).start as usize * PAYLOAD;
-    let payloads: Vec<&[u8]> = pages.chunks_exact(BLOCK).map(|page| &page[..PAYLOAD]).collect();
+    let payloads: Vec<&[u8]> = pages.as_chunks::<BLOCK>().0.iter().map(|page| &page[..PAYLOAD]).collect();
     let payload = payloads.concat();
-    for (place, block) in places.iter().zip(blocks.chunks_exact_mut(BLOCK)) {
+    for (place, block) in places.iter().zip(blocks.as_chunks_mut::<BLOCK>().0) {
         let stored = place.start.checked_sub(first).and_then(|from| payload.get(from..from + place.len()));
         match stored.ok_or(CompressedError::Damaged)? {
             plain if plain.len() == BLOCK => block.copy_from_slice(plain),

@@ -164,12 +164,12 @@ pub fn tag_page_bytes(positions: usize) -> usize {
 pub(super) fn encode_pages(segment: SegmentName, positions: u32, tags: &Tags) -> Vec<u8> {
     let mut pages = vec![0; tag_page_bytes(positions as usize)];
     let count = positions.div_ceil(PAGE_TAGS);
-    for (number, page) in (0..).zip(pages.chunks_exact_mut(PAGE)) {
+    for (number, page) in (0..).zip(pages.as_chunks_mut::<PAGE>().0) {
         page[..4].copy_from_slice(&FOOTER_MAGIC.to_le_bytes());
         page[4..6].copy_from_slice(&FOOTER_VERSION_TAGS.to_le_bytes());
         page[8..40].copy_from_slice(&segment.to_bytes());
         page[PAGE_COUNT_AT..][..4].copy_from_slice(&count.to_le_bytes());
-        for (position, slot) in (number * PAGE_TAGS..).zip(page[PAGE_HEADER..].chunks_exact_mut(TAG_BYTES)) {
+        for (position, slot) in (number * PAGE_TAGS..).zip(page[PAGE_HEADER..].as_chunks_mut::<TAG_BYTES>().0) {
             slot.copy_from_slice(&tags.get(position).0);
         }
         prove(segment, positions + number, page);

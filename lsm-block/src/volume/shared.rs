@@ -595,6 +595,7 @@ impl Shared {
     }
 
     /// Removes all waiting requests. The queue keeps its capacity.
+    #[expect(clippy::drain_collect, reason = "taking the queue would take its capacity")]
     pub(super) fn take_requests(&self) -> VecDeque<Request> {
         self.queue.lock().expect("queue lock").requests.drain(..).collect()
     }
@@ -663,7 +664,7 @@ impl Shared {
     pub(super) fn should_log_stalled_seal(&self) -> bool {
         let now = self.env.now();
         let is_due = |told| told == 0 || now.since(Moment(told)) >= LOG_INTERVAL;
-        self.told.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |told| is_due(told).then_some(now.0)).is_ok()
+        self.told.try_update(Ordering::Relaxed, Ordering::Relaxed, |told| is_due(told).then_some(now.0)).is_ok()
     }
 
     /// A write has found no space, or there is space again.

@@ -36,9 +36,9 @@ fn missing_bytes(version: u16) -> usize {
 /// Appends the state, without the fields that are newer than its feature version.
 pub(crate) fn put_state(mut bytes: Vec<u8>, state: &MetaState) -> Vec<u8> {
     if state.version >= OPTIONS_SINCE {
-        bytes = postcard::to_extend(&(state.version, &state.options), bytes).expect("options can be encoded");
+        postcard::to_extend(&(state.version, &state.options), &mut bytes).expect("options can be encoded");
     }
-    let mut bytes = postcard::to_extend(state, bytes).expect("every state can be encoded");
+    postcard::to_extend(state, &mut bytes).expect("every state can be encoded");
     bytes.truncate(bytes.len() - missing_bytes(state.version));
     bytes
 }

@@ -139,7 +139,7 @@ impl KnownHistory {
     fn encode(&self, terms: usize) -> Vec<u8> {
         let state = self.state();
         let (applied, lineage) = (state.digests.back().copied().unwrap_or_default(), state.lineage.recent(terms));
-        postcard::to_allocvec(&Statement { has_diverged: state.has_diverged, applied, lineage }).expect("only numbers")
+        postcard::to_vec(&Statement { has_diverged: state.has_diverged, applied, lineage }).expect("only numbers")
     }
 
     /// Adds what a peer has stated. Bytes that cannot be decoded prove nothing.
@@ -215,7 +215,7 @@ impl KnownHistory {
 
 fn followed_by(mut statement: Vec<u8>, unmet: &Unmet) -> Vec<u8> {
     if *unmet != Unmet::default() {
-        statement.extend(postcard::to_allocvec(unmet).expect("only numbers"));
+        statement.extend(postcard::to_vec(unmet).expect("only numbers"));
     }
     statement
 }

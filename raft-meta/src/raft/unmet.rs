@@ -67,6 +67,6 @@ mod tests {
     #[test]
     fn version_1_keeps_its_bytes() {
         let unmet = Unmet { confirmed_until: 5, ..start(3, 300) };
-        assert_eq!(postcard::to_allocvec(&unmet).expect("only numbers"), [1, 3, 0xac, 2, 5]);
+        assert_eq!(postcard::to_vec(&unmet).expect("only numbers"), [1, 3, 0xac, 2, 5]);
     }
 }

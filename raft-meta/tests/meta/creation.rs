@@ -50,7 +50,7 @@ fn the_command_has_its_documented_bytes() {
     let bytes = |object, tag| encode_command(&with_flag(object, tag).into());
     let object = [0, 1, 0x80, 0x80, 0x80, 0x80, 4, 0, 0, 0, 0];
     assert_eq!(bytes(volume(None), ENCRYPT), [&[1, 0, 53, 1, b'a'][..], &object, &[1, 13, 1, 1]].concat());
-    let scheme = postcard::to_allocvec(&"4+2".parse::<xsan_types::Scheme>().unwrap()).unwrap();
+    let scheme = postcard::to_vec(&"4+2".parse::<xsan_types::Scheme>().unwrap()).unwrap();
     assert_eq!(bytes(pool(), POOL_ENCRYPT), [&[1, 0, 53, 1, b'a', 1][..], &scheme, &[0, 0, 1, 14, 1, 1]].concat());
     assert_eq!(bytes(NewObject::Policy(Terms::new()), POLICY_ENCRYPT), [1, 0, 53, 1, b'a', 2, 0, 1, 15, 1, 1]);
 }

@@ -86,7 +86,7 @@ fn no_more_is_reserved_than_the_cluster_was_measured_to_keep() {
 /// Keeps so many writes under way.
 async fn flood(mut guest: Guest, bytes: usize, depth: usize) {
     let data = vec![7; bytes];
-    for sent in 1.. {
+    for sent in 1..=usize::MAX {
         guest.send(guest.write_request(0, &data, 0)).await.expect("sent");
         if sent >= depth {
             guest.wait_any().await.expect("an answer").1.succeeded().expect("a write");

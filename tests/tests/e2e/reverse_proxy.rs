@@ -14,6 +14,7 @@ fn failing_proxy(status: &'static str) -> (String, String, std::thread::JoinHand
     let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
     let key = PrivateKeyDer::from_pem_slice(issued.signing_key.serialize_pem().as_bytes()).expect("a key");
     let chain: Vec<CertificateDer<'static>> = vec![issued.cert.der().clone()];
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().expect("TLS").with_no_client_auth();
     let config = Arc::new(config.with_single_cert(chain, key).expect("a pair"));

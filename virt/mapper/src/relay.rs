@@ -3,7 +3,6 @@
 //! The kernel could reconnect too, but it resends a request only after its timer of 30 s.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -154,7 +153,7 @@ where
     tokio::select! {
         biased;
         is_flushed = serve => is_flushed,
-        never = relay.forward(first, connect) => match never {},
+        never = relay.forward(first, connect) => never,
         () = send_replies(to_kernel, answered) => false,
     }
 }
@@ -277,7 +276,7 @@ impl Relay<'_> {
         self.answered.notify_one();
     }
 
-    async fn forward<S, F>(&self, mut first: Option<S>, mut connect: impl FnMut() -> F) -> Infallible
+    async fn forward<S, F>(&self, mut first: Option<S>, mut connect: impl FnMut() -> F) -> !
     where
         S: AsyncRead + AsyncWrite,
         F: Future<Output = Result<S, Obstacle>>,
@@ -312,7 +311,7 @@ impl Relay<'_> {
         }
     }
 
-    async fn send_requests(&self, daemon: impl AsyncWrite + Unpin) -> io::Result<Infallible> {
+    async fn send_requests(&self, daemon: impl AsyncWrite + Unpin) -> io::Result<!> {
         let (mut daemon, mut from) = (BufWriter::with_capacity(BUFFER_BYTES, daemon), 0);
         loop {
             if self.queue().pending.range(from..).next().is_none() {
@@ -325,7 +324,7 @@ impl Relay<'_> {
         }
     }
 
-    async fn receive_replies(&self, daemon: impl AsyncRead + Unpin) -> io::Result<Infallible> {
+    async fn receive_replies(&self, daemon: impl AsyncRead + Unpin) -> io::Result<!> {
         let mut daemon = BufReader::with_capacity(BUFFER_BYTES, daemon);
         loop {
             let (magic, errno, number) = (daemon.read_u32().await?, daemon.read_u32().await?, daemon.read_u64().await?);

@@ -77,6 +77,7 @@ fn tls_connector(dir: &Path) -> Result<TlsConnector, ApiError> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates(&authority));
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|error| invalid(&error))?;
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_root_certificates(roots).with_client_auth_cert(certificates(&certificate), key));

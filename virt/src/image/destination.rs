@@ -4,7 +4,6 @@ use super::copy::{Disk, Piece, REQUESTS};
 use super::source::{WHOLE_DISK, mapped};
 use super::volume::{NewVolume, check_key, of_volume, open, settled, with_clients};
 use crate::error::{Error, error};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_api::client::Client;
@@ -201,7 +200,7 @@ impl Destination {
     }
 
     /// Reconnects whenever a connection ends, so that the operation is reported as running while it does other work.
-    pub async fn stay_connected(all: &mut [Self]) -> Infallible {
+    pub async fn stay_connected(all: &mut [Self]) -> ! {
         futures::future::join_all(all.iter_mut().map(Self::reconnect_forever)).await;
         std::future::pending().await
     }

@@ -132,7 +132,7 @@ impl Import {
                     tokio::select! {
                         biased;
                         done = copying => done?,
-                        never = Destination::stay_connected(copied) => match never {},
+                        never = Destination::stay_connected(copied) => never,
                     }
                     copied.extend(current.take());
                 }

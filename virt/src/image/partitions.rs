@@ -83,12 +83,13 @@ struct Partition {
 fn mbr(head: &[u8]) -> Vec<Partition> {
     let table = head.get(446..510).filter(|_| has(head, 510, b"\x55\xaa")).unwrap_or_default();
     // The boot sector of a file system has the same signature, and code in place of the table.
-    if table.chunks_exact(16).any(|entry| entry[0] & 0x7f != 0) {
+    if table.as_chunks::<16>().0.iter().any(|entry| entry[0] & 0x7f != 0) {
         return Vec::new();
     }
-    let partition =
-        |entry: &[u8]| Some(Partition { kind: entry[4], start: little(entry, 8, 4)?, length: little(entry, 12, 4)? });
-    table.chunks_exact(16).filter(|entry| entry[4] != 0).filter_map(partition).collect()
+    let partition = |entry: &[u8; 16]| {
+        Some(Partition { kind: entry[4], start: little(entry, 8, 4)?, length: little(entry, 12, 4)? })
+    };
+    table.as_chunks::<16>().0.iter().filter(|entry| entry[4] != 0).filter_map(partition).collect()
 }
 
 /// The backup table at the end of the disk is not required: images are often cut after their last partition on purpose.

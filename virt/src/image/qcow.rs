@@ -28,7 +28,7 @@ pub(super) fn compressed_end(image: &Part, format: Format) -> Option<u64> {
     let has_subclusters = is_qcow2 && field(4, 4) >= 3 && field(72, 8) & 16 != 0;
     let l1 = read(field(40, 8), l1_entries.saturating_mul(8).min(L1_BYTES_MAX))?;
     let tables: BTreeSet<u64> =
-        l1.chunks_exact(8).map(|entry| number(entry) & mask).filter(|offset| *offset != 0).collect();
+        l1.as_chunks::<8>().0.iter().map(|entry| number(entry) & mask).filter(|offset| *offset != 0).collect();
     let end = |entry: u64| {
         let low = |value: u64, count: u64| value & ((1 << count) - 1);
         match is_qcow2 {

@@ -30,7 +30,7 @@ pub(super) fn parent(image: &Part) -> Option<String> {
         text(little(entry, 0, 4)?, little(entry, 8, 2)?).filter(|key| key.ends_with("_path"))?;
         text(little(entry, 4, 4)?, little(entry, 10, 2)?)
     };
-    locator.get(20..)?.chunks_exact(12).take(little(&locator, 18, 2)? as usize).find_map(path)
+    locator.get(20..)?.as_chunks::<12>().0.iter().take(little(&locator, 18, 2)? as usize).find_map(|entry| path(entry))
 }
 
 fn item(image: &Part, id: u64) -> Option<Vec<u8>> {
@@ -42,5 +42,11 @@ fn item(image: &Part, id: u64) -> Option<Vec<u8>> {
 }
 
 fn entry(table: &[u8], count: u64, id: u64) -> Option<&[u8]> {
-    table.chunks_exact(32).take(count as usize).find(|entry| little(entry, 0, 4) == Some(id))
+    table
+        .as_chunks::<32>()
+        .0
+        .iter()
+        .take(count as usize)
+        .map(|entry| &entry[..])
+        .find(|entry| little(entry, 0, 4) == Some(id))
 }

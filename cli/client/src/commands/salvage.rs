@@ -6,7 +6,6 @@ use super::output::{self, line};
 use super::{Failure, Output, lost, refused};
 use clap::Args;
 use serde::Serialize;
-use std::convert::Infallible;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{
@@ -105,12 +104,12 @@ async fn copy(client: &Client, source: &str, target: &str) -> Result<Salvaged, F
     tokio::select! {
         biased;
         salvaged = client.post(&path, &request) => Ok(salvaged?),
-        never = show_progress(&client, &path) => match never {},
+        never = show_progress(&client, &path) => never,
     }
 }
 
 /// Each phase has a rate and a time left of its own.
-async fn show_progress(client: &Client, path: &str) -> Infallible {
+async fn show_progress(client: &Client, path: &str) -> ! {
     let mut phase = String::new();
     loop {
         let progress = Progress::new(0);

@@ -219,7 +219,7 @@ async fn resume(client: Client, follow: bool, output: Output) -> Result<(), Fail
     tokio::select! {
         biased;
         () = signals.wait() => Ok(()),
-        never = resume::follow(&client, print, report) => match never {},
+        never = resume::follow(&client, print, report) => never,
     }
 }
 

@@ -6,7 +6,6 @@ use crate::jobs::{Progress, Verdict};
 use crate::replication::tight_pools;
 use crate::sources::mark_suspect;
 use raft_meta::{Job, MetaState};
-use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::watch;
 use xsan_api::command;
@@ -37,14 +36,14 @@ pub(super) async fn run(task: &Assignment) -> Result<(), ClusterError> {
     };
     tokio::select! {
         biased;
-        never = keep_hold(task, &hold) => match never {},
-        never = watch_space(task, volume, &is_full) => match never {},
+        never = keep_hold(task, &hold) => never,
+        never = watch_space(task, volume, &is_full) => never,
         result = copy(task, volume, &hold, &is_full) => result,
     }
 }
 
 /// `failure` says why the source has no hold.
-async fn keep_hold(task: &Assignment, failure: &watch::Sender<Option<String>>) -> Infallible {
+async fn keep_hold(task: &Assignment, failure: &watch::Sender<Option<String>>) -> ! {
     let (cluster, mut held) = (&*task.admin.cluster, None::<(Source, Moment)>);
     loop {
         let (source, now) = (Source::of_job(&cluster.view(), &task.id), cluster.env().now());
@@ -64,7 +63,7 @@ async fn keep_hold(task: &Assignment, failure: &watch::Sender<Option<String>>) -
 }
 
 /// `is_full` says why the copy must pause.
-async fn watch_space(task: &Assignment, volume: VolumeId, is_full: &watch::Sender<Option<String>>) -> Infallible {
+async fn watch_space(task: &Assignment, volume: VolumeId, is_full: &watch::Sender<Option<String>>) -> ! {
     let cluster = &*task.admin.cluster;
     loop {
         let (mut reason, view) = (None, cluster.view());

@@ -7,7 +7,6 @@ use crate::jobs::{self, Progress, Verdict, Work, restore_target};
 use crate::repositories::snapshot_prefix;
 use crate::snapshots::{self, Wanted, Which};
 use raft_meta::{IncompleteCommand, Volume};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -29,13 +28,13 @@ fn gone(what: &str) -> ApiError {
 pub(super) async fn run(task: &Assignment) -> Result<(), ClusterError> {
     tokio::select! {
         biased;
-        never = announce(task) => match never {},
+        never = announce(task) => never,
         result = attempt(task) => result,
     }
 }
 
 /// Keeps health from reporting a restore as abandoned while it is queued or between attempts.
-async fn announce(task: &Assignment) -> Infallible {
+async fn announce(task: &Assignment) -> ! {
     let cluster = &*task.admin.cluster;
     while let (Work::Restore { token, .. }, Some(serving)) = (&task.job.work, cluster.serving()) {
         serving.expect_writer(*token, None);
@@ -58,7 +57,7 @@ async fn attempt(task: &Assignment) -> Result<(), ClusterError> {
         false => tokio::select! {
             biased;
             result = Box::pin(transfer(task, on_progress)) => result,
-            never = report(task, &progress) => match never {},
+            never = report(task, &progress) => never,
         },
     };
     drop(slot);
@@ -104,7 +103,7 @@ async fn succeed(task: &Assignment, backup: Option<String>, total_bytes: u64) ->
     ended.await
 }
 
-async fn report(task: &Assignment, progress: &watch::Receiver<(u64, u64)>) -> Infallible {
+async fn report(task: &Assignment, progress: &watch::Receiver<(u64, u64)>) -> ! {
     let env = task.admin.cluster.env();
     let (began, mut last) = (env.now(), None);
     loop {

@@ -75,7 +75,6 @@ impl Links {
     }
 
     /// A connection to an address outside the cluster.
-    #[must_use]
     #[doc(hidden)]
     pub fn connect_to(&self, address: String) -> BoxFuture<'static, io::Result<Stream>> {
         self.network.connect(address)

@@ -172,7 +172,7 @@ fn a_loss_does_not_lower_the_limit_until_a_second_reserve_fits() {
 #[test]
 fn the_record_has_a_fixed_encoding() {
     let limit = Limit { limit_bytes: 300, free_bytes: 5, fill_percent: 72 };
-    assert_eq!(postcard::to_allocvec(&limit).expect("encoded"), [0xac, 0x02, 5, 72]);
+    assert_eq!(postcard::to_vec(&limit).expect("encoded"), [0xac, 0x02, 5, 72]);
 }
 
 #[test]

@@ -5,7 +5,6 @@
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 use xsan_cluster::connectivity::Resolved;
@@ -60,7 +59,7 @@ pub(super) fn no_answer(within: Duration) -> String {
 }
 
 /// Answers calls until it is dropped. Members may connect meanwhile to reach a node that had this address; they are disconnected.
-pub(super) async fn answer(env: &Env, listener: &Listener, nonce: Nonce) -> Infallible {
+pub(super) async fn answer(env: &Env, listener: &Listener, nonce: Nonce) -> ! {
     let mut calls = FuturesUnordered::new();
     loop {
         tokio::select! {

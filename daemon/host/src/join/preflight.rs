@@ -146,7 +146,7 @@ async fn answering<T>(env: &Env, listener: &Listener, nonce: Nonce, calls: impl 
     tokio::select! {
         biased;
         done = calls => done,
-        never = callback::answer(env, listener, nonce) => match never {},
+        never = callback::answer(env, listener, nonce) => never,
     }
 }
 

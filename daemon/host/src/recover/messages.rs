@@ -84,7 +84,7 @@ pub(super) enum Decision {
 }
 
 pub(super) fn encode(message: &impl Serialize) -> Vec<u8> {
-    postcard::to_allocvec(message).expect("every message can be encoded")
+    postcard::to_vec(message).expect("every message can be encoded")
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use xsan_types::ClusterId;
 
 const REQUEST: &str = "GET /v1/a HTTP/1.1\r\n";
 
-async fn handler(_: axum::Extension<Caller>) -> Result<Json<Done>, Infallible> {
+async fn handler(_: axum::Extension<Caller>) -> Result<Json<Done>, !> {
     Ok(Json(Done {}))
 }
 

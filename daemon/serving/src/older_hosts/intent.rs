@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn the_record_has_its_specified_bytes() {
         assert_eq!(
-            postcard::to_allocvec(&(RevokedBy::TABLE, RevokedBy::AnyClient, RevokedBy::Writers)).expect("bytes"),
+            postcard::to_vec(&(RevokedBy::TABLE, RevokedBy::AnyClient, RevokedBy::Writers)).expect("bytes"),
             [27, 0, 1]
         );
     }

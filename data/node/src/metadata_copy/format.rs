@@ -37,7 +37,7 @@ impl Header {
     /// Encodes the block. The header has at most [`EXTENTS_MAX`] extents.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let payload = postcard::to_allocvec(self).unwrap_or_default();
+        let payload = postcard::to_vec(self).unwrap_or_default();
         let length = (payload.len() as u32).to_le_bytes();
         let mut block = [&HEADER_MAGIC[..], &VERSION.to_le_bytes(), &[0; 2], &length, &payload].concat();
         block.resize(BLOCK_BYTES as usize - 4, 0);

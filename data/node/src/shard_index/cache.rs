@@ -209,7 +209,7 @@ impl Locations {
 
     fn push(&mut self, slot: Slot, limit: usize) {
         let charge = |total: usize| Some(total + slot.memory()).filter(|total| *total <= limit);
-        if self.memory.bytes.fetch_update(Relaxed, Relaxed, charge).is_ok() {
+        if self.memory.bytes.try_update(Relaxed, Relaxed, charge).is_ok() {
             self.bytes += slot.memory();
             self.partitions[partition_of(slot.shard())].push(slot);
         }

@@ -161,7 +161,7 @@ impl ShardIndex for FjallIndex {
     }
 
     fn put(&self, shard: ShardId, entry: &ShardEntry) -> IndexResult<()> {
-        let value = postcard::to_allocvec(entry).map_err(|_| IndexError::Damaged)?;
+        let value = postcard::to_vec(entry).map_err(|_| IndexError::Damaged)?;
         insert(&self.shards, &key_of(shard), &value)
     }
 
@@ -220,7 +220,7 @@ impl ShardIndex for FjallIndex {
     }
 
     fn set_log_position(&self, LogPosition { epoch, frames }: LogPosition) -> IndexResult<()> {
-        let mut value = postcard::to_allocvec(&(epoch, frames)).map_err(|_| IndexError::Damaged)?;
+        let mut value = postcard::to_vec(&(epoch, frames)).map_err(|_| IndexError::Damaged)?;
         value.resize(LOG_VALUE_BYTES, 0);
         insert(&self.marks, LOG.as_bytes(), &value)
     }

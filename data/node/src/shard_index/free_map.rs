@@ -37,7 +37,8 @@ impl FreeMap {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_extend(self, vec![VERSION]).expect("numbers can be encoded");
+        let mut bytes = vec![VERSION];
+        postcard::to_extend(self, &mut bytes).expect("numbers can be encoded");
         bytes.extend(xxh3_64(&bytes).to_le_bytes());
         bytes
     }

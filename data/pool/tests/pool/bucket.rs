@@ -26,7 +26,7 @@ struct Server {
 
 impl Server {
     fn happens(count: &AtomicU64) -> bool {
-        count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        count.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     fn answer<T: Send + 'static>(&self, answer: T) -> Answer<T> {

@@ -64,8 +64,8 @@ async fn what_is_nowhere_is_told_apart_from_what_may_return_while_positions_move
     for is_left in [false, true] {
         let (mut cluster, width) = (Cluster::to_move(scheme), scheme.width());
         cluster.seal(segment(1), &body).await.unwrap();
-        for index in 0..3 {
-            cluster.nodes[index].state().shards.remove(&shard(segment(1), index));
+        for (index, node) in cluster.nodes[..3].iter().enumerate() {
+            node.state().shards.remove(&shard(segment(1), index));
         }
         cluster.begin_move();
         cluster.nodes[..width].iter().for_each(|node| node.state().is_left = is_left);

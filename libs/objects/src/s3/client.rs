@@ -48,6 +48,7 @@ impl Client {
         uses_tls: bool,
     ) -> io::Result<Self> {
         // This fails only if a provider is installed already.
+        #[expect(deprecated, reason = "ring needs no second library of ciphers")]
         drop(rustls::crypto::ring::default_provider().install_default());
         let mut builder = reqwest::Client::builder()
             .user_agent(concat!("xsan/", env!("CARGO_PKG_VERSION")))

@@ -231,7 +231,7 @@ impl Settings {
         // The matcher knows no ports and no `*.domain`, and does not apply `*` to addresses.
         let entries = entries.map(|entry| entry.strip_suffix(&port).unwrap_or(entry).trim_start_matches("*."));
         let entries: Vec<&str> = entries.collect();
-        let matcher = Matcher::builder().all("proxy").no(entries.join(",")).build();
+        let matcher = Matcher::builder().all("proxy").no(entries.join(",")).build_lossy();
         entries.contains(&"*") || endpoint.as_str().parse().is_ok_and(|uri| matcher.intercept(&uri).is_none())
     }
 

@@ -67,6 +67,7 @@ impl Server {
 #[tokio::test]
 async fn https_goes_through_the_proxy_and_trusts_only_the_ca_bundle() {
     let [own, other] = [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+    #[expect(deprecated, reason = "ring needs no second library of ciphers")]
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()

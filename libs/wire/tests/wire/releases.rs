@@ -145,6 +145,7 @@ fn a_server_of_version_1_gets_payload_crcs_under_tls() {
     run(|env| async move {
         let ca = Ca::new(CLUSTER).expect("a CA");
         let (chain, key) = credentials(&ca, SERVER);
+        #[expect(deprecated, reason = "as the releases did")]
         let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).expect("usable");
         let (acceptor, spawner) = (TlsAcceptor::from(Arc::new(config)), env.clone());
         let connect: Arc<dyn Connect> = Arc::new(move || -> BoxFuture<'static, std::io::Result<Stream>> {
@@ -168,6 +169,7 @@ fn answers_under_tls_have_a_payload_crc_only_in_version_1() {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(ca.certificate_pem().as_bytes()).expect("PEM")).expect("a CA");
         let (chain, key) = credentials(&ca, CLIENT);
+        #[expect(deprecated, reason = "as the releases did")]
         let config = ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key);
         let connector = TlsConnector::from(Arc::new(config.expect("usable")));
         let name = ServerName::try_from(format!("n{}.{CLUSTER}.xsan.internal", SERVER.0)).expect("a name");

@@ -639,7 +639,7 @@ impl Cleaner {
         (self.survivors, self.members, self.is_partial, self.stage) = (Vec::new(), Vec::new(), false, Stage::Idle);
         (self.prefetched, self.failure, self.has_paced_pass) = (None, None, false);
         self.pass += 1;
-        self.judge_sample(&volume.cx.shared, Some(copied_bytes).filter(|_| is_complete && !victims.is_empty()));
+        self.judge_sample(&volume.cx.shared, (is_complete && !victims.is_empty()).then_some(copied_bytes));
         let has_rewritten = victims.is_empty() && copied_bytes > 0;
         self.regions.clear();
         if victims.is_empty() {

@@ -46,8 +46,8 @@ async fn add_members(
 ) -> Result<(), VolumeError> {
     // No guest data lies at unused positions. Those at the end of a row segment hold zeroes.
     let pages = footer.entries.last().filter(|entry| entry.kind == EntryKind::Unused).map_or(0, |entry| entry.count);
-    for position in footer.crcs.len() - pages as usize..footer.crcs.len() {
-        let map = MapRef { position: position as u32, crc: footer.crcs[position] };
+    for (position, &crc) in footer.crcs.iter().enumerate().skip(footer.crcs.len() - pages as usize) {
+        let map = MapRef { position: position as u32, crc };
         let Some(page) = reader.blocks(Stored::sealed(&sealed), map.position, vec![map.crc]).await? else { continue };
         let Ok(maps) = decode_maps(&page, |_| true) else { break };
         found.extend(maps.iter().map(|member| (member.number, (sealed, protection, map))));

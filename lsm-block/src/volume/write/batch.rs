@@ -248,7 +248,10 @@ impl Writer {
 
     pub(super) fn suits_rows(&self, data: &[u8]) -> bool {
         // Rows are stored as they come: only what goes through the journal is compressed at its seal.
-        let is_to_shrink = || self.shared.compresses() && shrinks(data.chunks_exact(BLOCK).step_by(TRIED_EVERY));
+        let is_to_shrink = || {
+            self.shared.compresses()
+                && shrinks(data.as_chunks::<BLOCK>().0.iter().step_by(TRIED_EVERY).map(|block| &block[..]))
+        };
         data.len() / BLOCK >= LARGE_BLOCKS && !is_to_shrink()
     }
 }

@@ -37,7 +37,7 @@ fn sample(dice: &mut Dice) -> Vec<u8> {
 }
 
 fn encode(record: &impl Record) -> Vec<u8> {
-    postcard::to_allocvec(record).expect("encoded")
+    postcard::to_vec(record).expect("encoded")
 }
 
 fn decode<R: Record + PartialEq + Debug>(bytes: &[u8], check: impl FnOnce(&R)) -> Outcome {

@@ -76,7 +76,7 @@ fn run_frame(bytes: &[u8]) -> Outcome {
 
 fn invitation(dice: &mut Dice) -> Vec<u8> {
     let fields = ([1_u8; 32], [2_u8; 16], vec!["h1:7400"; dice.roll(3)], [0_u8; 4]);
-    let mut bytes = postcard::to_allocvec(&fields).expect("encoded");
+    let mut bytes = postcard::to_vec(&fields).expect("encoded");
     repair_invitation(&mut bytes);
     bytes
 }

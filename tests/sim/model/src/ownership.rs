@@ -230,12 +230,12 @@ impl Ownership {
                 if let Some(generation) = owner.open.filter(|_| !is_busy) {
                     next.close(other);
                     next.hosts[other].phase = Phase::Releasing { generation };
-                    next.successor = Some(host).filter(|_| generation == view.generation);
+                    next.successor = (generation == view.generation).then_some(host);
                 }
                 "may have the volume"
             }
             Phase::Releasing { generation } => {
-                let successor = Some((other, generation)).filter(|_| self.hold(OwnershipRule::NameSuccessor));
+                let successor = self.hold(OwnershipRule::NameSuccessor).then_some((other, generation));
                 if next.metadata.owner.is_none_or(|(_, recorded)| recorded <= generation) {
                     next.metadata.owner = successor;
                 }

@@ -78,7 +78,7 @@ impl Disk {
     fn content(&self, stamp: u64) -> Vec<u8> {
         let mut bytes = vec![0; PIECE_BYTES as usize];
         for (at, word) in
-            (0..).zip(bytes.chunks_exact_mut(8)).filter(|(at, _)| self.number != COMPRESSED || at % 512 < 128)
+            (0..).zip(bytes.as_chunks_mut::<8>().0).filter(|(at, _)| self.number != COMPRESSED || at % 512 < 128)
         {
             word.copy_from_slice(&first_word(stamp.wrapping_add(at)).to_le_bytes());
         }

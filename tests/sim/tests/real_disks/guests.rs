@@ -46,8 +46,7 @@ impl Guest {
                 18..=19 => self.volume.checkpoint().await?,
                 _ => self.change().await?,
             }
-            if self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) == Ok(1)
-                && crash
+            if self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) == Ok(1) && crash
             {
                 self.volume.abandon();
             }

@@ -1,6 +1,5 @@
 //! How far long work is: on a terminal, and nowhere else.
 
-use std::convert::Infallible;
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -43,14 +42,14 @@ impl Progress {
     pub async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
-            never = self.tell() => match never {},
+            never = self.tell() => never,
             done = work => done,
         }
     }
 
-    async fn tell(&self) -> Infallible {
+    async fn tell(&self) -> ! {
         if !std::io::stderr().is_terminal() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         let env = os::OsRuntime::current();
         let (mut began, mut last) = (env.now(), 0);

@@ -283,7 +283,7 @@ impl Table<'_> {
         }
         // With another seed, or the daemons would draw the same identifiers again when they restart.
         let image = simulate(!seed, *print, |executor| Image::create(executor, layout))?;
-        self.store.save(&name, &postcard::to_allocvec(&image).expect("an image can be encoded"));
+        self.store.save(&name, &postcard::to_vec(&image).expect("an image can be encoded"));
         Ok(image)
     }
 
