@@ -588,6 +588,12 @@ pub trait SegmentStore: Send + Sync + 'static {
         false
     }
 
+    /// The devices of the witness.
+    #[doc(hidden)]
+    fn witness_devices(&self) -> Vec<DeviceId> {
+        Vec::new()
+    }
+
     /// Whether only one failure domain and the witness are online (docs/design/hosts.md#the-witness).
     fn relies_on_witness(&self) -> bool {
         false

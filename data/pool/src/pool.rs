@@ -646,6 +646,10 @@ impl SegmentStore for Pool {
         self.shared.view().witness.is_some()
     }
 
+    fn witness_devices(&self) -> Vec<DeviceId> {
+        self.shared.view().links().iter().filter(|link| link.is_witness()).map(|link| link.device).collect()
+    }
+
     fn relies_on_witness(&self) -> bool {
         self.shared.view().relies_on_witness
     }

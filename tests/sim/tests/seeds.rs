@@ -157,6 +157,11 @@ fn a_slow_link_to_the_witness_costs_one_copy_of_the_journal_and_none_in_a_planne
 }
 
 #[test]
+fn the_next_check_deletes_what_a_former_owner_has_left_on_the_witness() {
+    xsan_sim::daemons::simulate_late_stand_in(1).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn guests_pause_no_longer_with_a_witness_than_with_a_third_host() {
     let measure =
         |witness| xsan_sim::daemons::simulate_pauses(1, witness).unwrap_or_else(|failure| panic!("{failure}"));

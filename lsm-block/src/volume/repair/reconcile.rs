@@ -154,7 +154,9 @@ impl Reconciler {
         // Segments that are sealed from now on may be listed incompletely, which proves nothing.
         let own = own_segments(&volume.cx.shared);
         self.held = own.iter().map(|name| (name.number, 0)).collect();
-        let undecided = std::mem::take(&mut self.undecided_on);
+        let mut undecided = std::mem::take(&mut self.undecided_on);
+        // A former owner may have written a stand-in since the last run, and the witness has no space to keep it for a week.
+        undecided.extend(store.witness_devices());
         let is_periodic = env.now().since(self.completed_at) >= tuning.reconcile_every;
         // Stand-ins can be on any device, and a drained device passes them on.
         self.scope = if must_be_complete || is_periodic || store.has_stand_ins() {

@@ -35,7 +35,7 @@ pub(super) struct Contents<'a> {
     pub segments: &'a [SegmentName],
     /// The positions that it knows to be missing.
     pub missing: &'a BTreeSet<(PgId, ShardIndex)>,
-    /// Devices that have listed names which no checkpoint had decided.
+    /// Devices that have listed names which no checkpoint had decided, and those of the witness.
     pub undecided: &'a BTreeSet<DeviceId>,
 }
 

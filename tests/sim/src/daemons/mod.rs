@@ -55,7 +55,7 @@ pub use sites::{simulate_site_step, simulate_sites};
 pub use stalls::simulate_stalled_disk;
 pub use traffic::{Count, Purpose};
 pub use upgrade::simulate_hold;
-pub use witness::{Pauses, simulate_pauses, simulate_slow_witness};
+pub use witness::{Pauses, simulate_late_stand_in, simulate_pauses, simulate_slow_witness};
 
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor, Limits};

@@ -13,7 +13,8 @@ use raft_meta::{Candidacy, NodeState};
 use serde_json::json;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use xsan_types::Scheme;
+use xsan_types::{Generation, PgId, Scheme, SegmentName, ShardIndex};
+use xsan_wire::node::{NodeApi, PutShard, Room};
 
 const ROLES: &[Role] = &[Role::Host, Role::Host, Role::Witness];
 /// More than the witness can keep.
@@ -269,6 +270,40 @@ async fn longest_of_all(story: &Story) -> Duration {
     let running = story.fleet.hosts().into_iter().filter(|host| host.daemon().is_some());
     let guests: Vec<_> = running.map(|host| async move { story.longest_write(&host, &host.name()).await }).collect();
     futures::future::join_all(guests).await.into_iter().max().unwrap_or_default()
+}
+
+/// A stand-in of a former owner arrives after the new owner's first check. Checks that the next partial one deletes it.
+///
+/// # Errors
+/// As [`super::simulate_daemons`].
+pub fn simulate_late_stand_in(seed: u64) -> Result<(), Box<Failure>> {
+    let run = run_one(seed, false, LIMITS, move |executor| async move {
+        let story = with_two_replicas(&executor, Dice::new(seed), Options::default(), ROLES).await;
+        let (fleet, witness) = (&story.fleet, story.witness());
+        let volume = fleet.make_volume("vm", 1 << 20).await;
+        let owner = fleet.hosts()[0].daemon().expect("it runs");
+        let _guest = owner.open("vm").await.expect("it opens");
+        fleet.env.sleep(SETTLED_WITHIN).await;
+
+        let pg = PgId { pool: fleet.view().volumes[&volume].pool, index: 0 };
+        let segment = SegmentName { volume, generation: Generation(0), number: 1 << 20, pg };
+        let data = xsan_env::Buf::copied(&[1; 4096]);
+        let request = PutShard {
+            device: witness.device(),
+            shard: lsm_block::store::stand_ins::id_of(segment, ShardIndex(1)),
+            epoch: fleet.view().epoch,
+            hash: *blake3::hash(&data).as_bytes(),
+            data: vec![data],
+            room: Room::Reserve,
+        };
+        witness.daemon().expect("it runs").host.node().put_shard(request).await.expect("it is stored");
+        // A new map that changes no device.
+        let scheme = Scheme::replica(2).expect("a scheme");
+        xsan_host::create_pool(&*owner.host, "other", scheme, None, None).await.expect("two hosts are up");
+        story.witness_is_idle().await;
+        fleet.report()
+    });
+    run.map(drop)
 }
 
 /// A journal with so much guest data takes longer to cross the slow link than the deadline of a call.
