@@ -11,8 +11,8 @@ pub(super) const READS: u32 = 4;
 pub(super) const BLOCKS_MIN: u64 = 32;
 /// The first reads run alone, to find the latency of the idle source.
 const PROBES: usize = 5;
-/// While guests read the source, the latency is this multiple of the idle one. From 4/3 on, the reads fill a link.
-const SHARED_FACTOR: f64 = 1.4;
+/// While guests read the source, the latency is this multiple of the idle one. From 4/3 on, evenly spaced reads fill a link; real ones bunch.
+const SHARED_FACTOR: f64 = 1.7;
 /// The least latency that is aimed at: while guests read the source, and while they do not.
 const SHARED_MIN: Duration = Duration::from_millis(10);
 const ALONE_MIN: Duration = Duration::from_millis(250);
@@ -81,7 +81,7 @@ mod tests {
                 let (used, latency) = (sending(&pace) * f64::from(READS) / latency(&pace), latency(&pace));
                 assert!(used > 0.95, "{used} of the link is used");
                 assert!(
-                    if is_shared { latency < 2.0 * delay } else { latency > 0.1 },
+                    if is_shared { latency < 2.2 * delay } else { latency > 0.1 },
                     "{latency} s, shared: {is_shared}"
                 );
             }
