@@ -91,11 +91,16 @@ pub fn broken_program() -> PathBuf {
     built("XSAN_CANARY_BIN", "xsan-canary")
 }
 
-/// The program that `variable` names, or `name` in the folder above that of the tests.
+/// The folder of the programs that were built with this test, such as `target/debug`.
+#[must_use]
+pub fn programs_dir() -> PathBuf {
+    let own = std::env::current_exe().expect("this program has a path");
+    own.ancestors().find(|dir| dir.join("build").is_dir()).unwrap_or(&own).to_owned()
+}
+
+/// The program that `variable` names, or `name` in [`programs_dir`].
 fn built(variable: &str, name: &str) -> PathBuf {
-    let beside =
-        || std::env::current_exe().expect("this program has a path").ancestors().nth(2).expect("a folder").join(name);
-    let path = std::env::var_os(variable).map_or_else(beside, PathBuf::from);
+    let path = std::env::var_os(variable).map_or_else(|| programs_dir().join(name), PathBuf::from);
     let how = "build it with `cargo build --workspace --all-targets`";
     assert!(path.is_file(), "{} is no program: {how}, or name one with {variable}", path.display());
     path

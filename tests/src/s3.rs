@@ -2,7 +2,7 @@
 
 mod seaweedfs;
 
-use crate::cluster::{Outcome, outcome};
+use crate::cluster::{Outcome, outcome, programs_dir};
 use crate::proxy::Proxy;
 use crate::{Cluster, tools};
 use std::fs::File;
@@ -128,7 +128,7 @@ impl Drop for S3Server {
 
 /// `XSAN_GARAGE`, or where `scripts/test` installs it: beside the folder of the programs under test.
 fn program() -> Option<PathBuf> {
-    let installed = || Some(std::env::current_exe().ok()?.ancestors().nth(3)?.join("garage/bin/garage"));
+    let installed = || Some(programs_dir().parent()?.join("garage/bin/garage"));
     std::env::var_os("XSAN_GARAGE").map(PathBuf::from).or_else(installed).filter(|path| path.is_file())
 }
 

@@ -64,7 +64,7 @@ fn grant(state: &mut MetaState, grantee: Grantee, read_only: bool) {
 }
 
 fn public_key() -> String {
-    KeyPair::generate().unwrap().public_key_pem()
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().public_key_pem()
 }
 
 fn create_client(state: &mut MetaState, id: u64) -> IssuedCertificate {
@@ -170,7 +170,9 @@ fn a_client_is_neither_a_node_nor_a_server_and_a_node_is_no_client() {
     let issued = create_client(&mut state, 1);
     let stored = state.hosts.authority.clone().unwrap();
     let ca = Ca::from_pem(CLUSTER, &stored.key, &stored.certificate).unwrap();
-    let node = der(&ca.issue(NodeId(1), KeyPair::generate().unwrap().public_key_raw()).unwrap());
+    let node = der(&ca
+        .issue(NodeId(1), KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().public_key_raw())
+        .unwrap());
     let (cluster_ca, client) = (der(&stored.certificate), der(&issued.certificate));
     // Not the copy that the client got: every host derives its own.
     let nbd_ca = Authority::of(&state).unwrap().certificate.der().clone();

@@ -166,7 +166,7 @@ fn issue(cluster: ClusterId, ca_key: &str, names: &[String]) -> Result<Pem, Box<
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = params.signed_by(&key, &Issuer::new(authority, KeyPair::from_pem(ca_key)?))?;
     Ok(Pem { certificate: certificate.pem(), key: key.serialize_pem() })
 }

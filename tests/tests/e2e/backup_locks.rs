@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Child, Stdio};
-use xsan_tests::cluster::outcome;
+use xsan_tests::cluster::{outcome, programs_dir};
 use xsan_tests::{Cluster, Outcome, S3Server, eventually, tools};
 
 const MIB: usize = 1 << 20;
@@ -22,7 +22,7 @@ struct Moto {
 impl Moto {
     /// Runs the one that `scripts/test` has installed, or else the one on the path.
     fn start() -> Option<Self> {
-        let installed = std::env::current_exe().ok()?.ancestors().nth(3)?.join("python/bin/moto_server");
+        let installed = programs_dir().parent()?.join("python/bin/moto_server");
         let program = installed.to_str().filter(|_| installed.is_file()).unwrap_or("moto_server");
         if !tools::installed(&[program]) {
             return None;
