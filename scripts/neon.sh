@@ -10,4 +10,5 @@ cd "$(dirname "$0")/.."
 export RUSTC="${RUSTC:-/usr/bin/rustc}" CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-target/neon}"
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64-static -L /usr/aarch64-linux-gnu"
-exec cargo run -p xsan-erasure --example kernels --target aarch64-unknown-linux-gnu
+# That compiler is older than the workspace requires; this crate needs only Rust 1.89.
+exec cargo run --ignore-rust-version -p xsan-erasure --example kernels --target aarch64-unknown-linux-gnu

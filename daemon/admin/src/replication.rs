@@ -6,6 +6,7 @@ use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Routes, done};
 use crate::paths::Path;
 use crate::provision::NewVolume;
+use crate::status::device_facts;
 use axum::Json;
 use raft_meta::{Batch, Creation, MetaState, NewObject};
 use std::collections::BTreeMap;
@@ -214,8 +215,7 @@ pub(crate) async fn protect_space(cluster: &dyn Cluster) {
         if !cluster.leads() {
             continue;
         }
-        // The garbage of volumes only adds free space, so they are examined only if the disks are nearly full.
-        let (mut tight, mut held) = (tight_pools(&cluster.facts_of(&|_| None).await), BTreeMap::new());
+        let (mut tight, mut held) = (tight_pools(&device_facts(cluster).await), BTreeMap::new());
         if !tight.is_empty() {
             let facts = cluster.facts().await;
             tight = tight_pools(&facts);

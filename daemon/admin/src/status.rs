@@ -34,6 +34,13 @@ pub async fn cluster_status(cluster: &dyn Cluster, nbd: &[String]) -> ClusterSta
     of_facts(cluster, &cluster.facts().await, nbd).await
 }
 
+/// The reports of devices without those of volumes, for a cheap bound on free space: garbage only adds to it. The view is whole,
+/// because reservations and the limits of pools depend on its volumes.
+pub(crate) async fn device_facts(cluster: &dyn Cluster) -> Facts {
+    let facts = cluster.facts_of(&|_| None).await;
+    Facts { view: cluster.view(), ..facts }
+}
+
 pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &Facts, nbd: &[String]) -> ClusterStatus {
     let (events, now_millis) = dated_events(cluster).await;
     add_local(cluster, compute(facts, &events, now_millis, nbd), facts, nbd)

@@ -87,8 +87,7 @@ async fn is_short_of_room(admin: &Admin, name: &str) -> bool {
             of_limits.fold(percent(&Room::of(&facts.view, &known, pool)), u64::max) >= SHORT_PERCENT
         })
     };
-    // The garbage of volumes only adds free space, so they are examined only if the disks are nearly full.
-    is_short(admin.cluster.facts_of(&|_| None).await, Room::taken_percent)
+    is_short(crate::status::device_facts(&*admin.cluster).await, Room::taken_percent)
         && is_short(admin.cluster.facts().await, |room| room.budget.least_percent())
 }
 

@@ -150,7 +150,16 @@ fn a_flattened_clone_reads_nothing_of_its_parent_any_more() {
 /// A guest that writes a number to one volume, and when that is acknowledged to the other one.
 #[test]
 fn volumes_that_are_snapshotted_together_are_of_one_instant() {
-    with_stalls_released(3, Scheme::rs(4, 2).unwrap(), true, AckPolicy::Replicated, async |rig| {
+    // In real time, a busy machine would outlast the hold.
+    in_jumping_time(async |env| {
+        let rig = Rig::new(&env, 3, Scheme::rs(4, 2).unwrap(), true, AckPolicy::Replicated);
+        let (store, clock) = (rig.store.clone(), env.clone());
+        let _releasing = env.spawn("release stalls", async move {
+            loop {
+                clock.sleep(Duration::from_millis(8)).await;
+                store.release();
+            }
+        });
         let id = VolumeId(2);
         rig.registers.create(id, SIZE);
         let first = rig.open().await;

@@ -169,8 +169,8 @@ fn a_backup_that_is_pruned_during_its_instant_restore_is_restored_whole() {
     cluster.start();
     let content = [&["read -P 20 1M 64k", "read -P 0 2M 64k", "read -P 3 2112k 960k"][..], &REST].concat();
     assert!(io(&dir, "vm", &content[..4]));
-    run(&cluster, "job resume fetch");
     problem(|| cluster.status(), "VOLUME_FETCH_WAITS", "less than 5 % free");
+    run(&cluster, "job resume fetch");
     run(&cluster, "volume delete hog --yes --now");
     assert_eq!(run(&cluster, &format!("job wait {}", text(&job)))["state"], "succeeded");
     run(&cluster, "backup prune NAS --yes");

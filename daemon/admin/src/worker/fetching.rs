@@ -5,6 +5,7 @@ use crate::backup_schedules::scheduler;
 use crate::jobs::{Progress, Verdict};
 use crate::replication::tight_pools;
 use crate::sources::mark_suspect;
+use crate::status::device_facts;
 use raft_meta::{Job, MetaState};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -69,9 +70,9 @@ async fn watch_space(task: &Assignment, volume: VolumeId, is_full: &watch::Sende
         let (mut reason, view) = (None, cluster.view());
         if let Some(pool) = view.volume(volume).and_then(|it| view.pools.get(&it.pool)) {
             let is_low = |facts| tight_pools(&facts).get(&pool.id).is_some_and(|it| it.is_below(FREE_PERCENT_MIN));
-            // A reservation has its own space. Garbage only adds free space, so volumes are examined only on full disks.
+            // A reservation has its own space.
             if view.reserved_bytes(volume) < view.volume(volume).map_or(0, |it| it.register().size)
-                && is_low(cluster.facts_of(&|_| None).await)
+                && is_low(device_facts(cluster).await)
                 && is_low(cluster.facts().await)
             {
                 reason =
@@ -109,10 +110,10 @@ async fn copy(
         let view = cluster.view();
         let Some((source, _)) = Source::of_job(&view, &task.id).zip(job_of(&view, volume)) else { return Ok(()) };
         let paused = || format!("the copy is paused until `{}`", command!("job resume {}", Job::Fetch));
-        let pause = view
-            .is_paused(Job::Fetch)
-            .then(paused)
-            .or_else(|| is_full.borrow().clone())
+        let pause = is_full
+            .borrow()
+            .clone()
+            .or_else(|| view.is_paused(Job::Fetch).then(paused))
             .filter(|_| !source.is_given_up);
         let state = match view.is_trashed(volume) {
             true => Err("the volume is in the trash".to_owned()),

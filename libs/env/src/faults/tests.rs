@@ -197,7 +197,11 @@ async fn appended_bytes_go_with_power_until_they_are_synced_and_cut_ones_come_ba
     assert_eq!(content(), "flushed");
     tell("keep", "any");
     let mut seen = std::collections::BTreeSet::new();
-    for boot in 4..40 {
+    // The outcomes are random, and a rare one may need more boots.
+    for boot in 4..1000 {
+        if boot >= 40 && seen.len() >= 4 {
+            break;
+        }
         let mut file = open(start(&format!("{boot:x}0"))).await;
         file.truncate(0).await.expect("cut");
         file.append(b"ab".to_vec()).await.expect("appended");
