@@ -12,7 +12,7 @@ pub(super) const BLOCKS_MIN: u64 = 32;
 /// The first reads run alone, to find the latency of the idle source.
 const PROBES: usize = 5;
 /// While guests read the source, the latency is this multiple of the idle one. From 4/3 on, evenly spaced reads fill a link; real ones bunch.
-const SHARED_FACTOR: f64 = 1.7;
+const SHARED_FACTOR: f64 = 1.55;
 /// The least latency that is aimed at: while guests read the source, and while they do not.
 const SHARED_MIN: Duration = Duration::from_millis(10);
 const ALONE_MIN: Duration = Duration::from_millis(250);
