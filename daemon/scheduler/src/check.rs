@@ -12,6 +12,7 @@ use xsan_types::{ErrorKind, NodeId};
 /// How long a host may take for one step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(70);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Asks a host to perform one step of the check. The response to its last step is the repository's identity.
 #[derive(Serialize, Deserialize)]
@@ -115,7 +116,14 @@ impl Check<'_> {
             return request.perform(&self.member.env, self.runner).await;
         }
         let silent = || ApiError::new(ErrorKind::Unavailable, "the daemon did not respond", "try again");
-        self.member.call(node, &request, CALL_TIMEOUT).await.unwrap_or_else(|| Err(silent()))
+        let (env, call) = (&self.member.env, || self.member.call(node, &request, CALL_TIMEOUT));
+        let (began, mut response) = (env.now(), call().await);
+        // Deriving the key can make a busy host so slow that its connection is replaced. Every step can be repeated.
+        if response.is_none() && env.now().since(began) < CALL_TIMEOUT {
+            env.sleep(RETRY_AFTER).await;
+            response = call().await;
+        }
+        response.unwrap_or_else(|| Err(silent()))
     }
 
     fn refusal(&self, nodes: &[NodeId], error: ApiError) -> ClusterError {
