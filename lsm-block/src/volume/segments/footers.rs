@@ -5,7 +5,7 @@ use crate::error::VolumeError;
 use crate::index::{Change, Place};
 use crate::segment::tags::Tags;
 use crate::segment::{Entry, EntryKind, Footer, FooterEntry, FooterError, RecordHeader};
-use crate::store::SegmentRead;
+use crate::store::{SegmentRead, WantedBy};
 use crate::volume::shared::Shared;
 use std::sync::Arc;
 use xsan_env::Buf;
@@ -134,11 +134,21 @@ pub async fn read_footer(
     sealed: &SealedSegment,
     tier: Tier,
 ) -> Result<(Footer, Tags, Buf), VolumeError> {
+    read_footer_for(WantedBy::Engine, decompressor, sealed, tier).await
+}
+
+/// As [`read_footer`], on behalf of `wanted_by`.
+pub async fn read_footer_for(
+    wanted_by: WantedBy,
+    decompressor: &Arc<Decompressor>,
+    sealed: &SealedSegment,
+    tier: Tier,
+) -> Result<(Footer, Tags, Buf), VolumeError> {
     let wrong = |error| VolumeError::Footer { segment: sealed.name, error };
     let length = u32::try_from(sealed.bytes.saturating_sub(sealed.footer_offset));
     let length = length.map_err(|_| wrong(FooterError::Damaged))?;
     let read = SegmentRead::metadata(sealed.name, sealed.bytes, sealed.footer_offset, length, sealed.footer_crc);
-    let read = SegmentRead { may_be_cold: tier != Tier::Devices, is_cold: tier == Tier::Cold, ..read };
+    let read = SegmentRead { may_be_cold: tier != Tier::Devices, is_cold: tier == Tier::Cold, wanted_by, ..read };
     let bytes = match sealed.is_compressed() {
         true => decompressor.read_rest(&read).await?,
         false => decompressor.read(read, false).await?,
