@@ -81,7 +81,7 @@ mod tests {
                 let (used, latency) = (sending(&pace) * f64::from(READS) / latency(&pace), latency(&pace));
                 assert!(used > 0.95, "{used} of the link is used");
                 assert!(
-                    if is_shared { latency < 2.2 * delay } else { latency > 0.1 },
+                    if is_shared { latency < 2.0 * delay } else { latency > 0.1 },
                     "{latency} s, shared: {is_shared}"
                 );
             }
