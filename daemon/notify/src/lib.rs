@@ -9,6 +9,7 @@
 //! | `notifier`, `outbox` | the task and the queue of each target |
 //! | `transport` | SMTP and HTTP |
 #![forbid(unsafe_code)]
+#![doc(hidden)]
 
 mod message;
 mod notifier;

@@ -10,6 +10,7 @@
 //! | `source`, `replica` | the two ends of a round |
 //! | `decoders` | what the fuzzer calls |
 #![forbid(unsafe_code)]
+#![doc(hidden)]
 
 mod chunks;
 #[doc(hidden)]

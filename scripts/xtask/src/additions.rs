@@ -43,15 +43,17 @@ fn add_members<'a>(
     let items = |ids: &'a Value| ids.as_array().into_iter().flatten().map(|id| &merged["index"][id.to_string()]);
     let inner = &parent["inner"];
     let blocks = ["struct", "enum"].into_iter().flat_map(|kind| items(&inner[kind]["impls"]));
-    let inherent = blocks.map(|block| &block["inner"]["impl"]).filter(|block| block["trait"].is_null());
-    let members = items(&inner["module"]["items"]).chain(inherent.flat_map(|block| items(&block["items"])));
-    for member in members.filter(|member| member["visibility"] == "public").chain(items(&inner["trait"]["items"])) {
+    let inherent = blocks.filter(|block| block["inner"]["impl"]["trait"].is_null());
+    let methods = inherent.flat_map(|block| items(&block["inner"]["impl"]["items"]).map(move |member| (block, member)));
+    let own = |kind: &str| items(&inner[kind]["items"]).map(move |member| (parent, member));
+    let public = own("module").chain(methods).filter(|(_, member)| member["visibility"] == "public");
+    for (holder, member) in public.chain(own("trait")) {
         let import = &member["inner"]["use"];
         let (item, name) = match import.is_null() {
             true => (member, &member["name"]),
             false => (&merged["index"][import["id"].to_string()], &import["name"]),
         };
-        let is_hidden = is_hidden || member["hidden"] == true || item["hidden"] == true;
+        let is_hidden = is_hidden || [holder, member, item].iter().any(|it| it["hidden"] == true);
         if import["is_glob"] == true {
             add_members(merged, item, path, is_hidden, found);
         } else if let Some(name) = name.as_str().filter(|_| item["crate_id"] == 0) {
@@ -108,8 +110,10 @@ mod tests {
     fn a_new_public_item_is_found_unless_it_is_hidden_or_listed() {
         let old = ("old", "public", false);
         let methods = [old, ("new", "public", false), ("own", "crate", false), ("internal", "public", true)];
-        let (release, current) = (workspace(&[old]), workspace(&methods));
+        let (release, mut current) = (workspace(&[old]), workspace(&methods));
         assert_eq!(Vec::from_iter(additions(&release, &current, "a::T::ne")), ["a.rs:5: a::T::new"]);
         assert!(additions(&release, &current, "a::T").is_empty());
+        current["index"]["3"]["hidden"] = true.into();
+        assert!(additions(&release, &current, "").is_empty(), "a hidden block hides its methods");
     }
 }

@@ -30,6 +30,7 @@ pub mod output;
 pub mod policy;
 pub mod pool;
 pub mod proxmox;
+#[doc(hidden)]
 pub mod replication;
 mod repository;
 mod requested_jobs;
