@@ -2,6 +2,7 @@
 
 use crate::disk_errors::ErrorLog;
 use crate::lock;
+use crate::stalls::Progress;
 use raft_meta::detector::Options;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use xsan_cluster::report::{DiskErrors, SlowDisk, Slowness};
 use xsan_cluster::ticks::until_next;
 use xsan_env::{BufPool, Disk, Env, Moment};
 use xsan_node::format::{SUPERBLOCK_OFFSETS, Superblock};
-use xsan_node::{Node, NodeCounters};
+use xsan_node::{DiskRequests, Node, NodeCounters};
 use xsan_types::DeviceId;
 
 /// How often, and how much: the block that holds the superblock.
@@ -24,10 +25,13 @@ const HUNG_AFTER_PERIODS: u32 = 5;
 /// The same for one whose shard index does not end a call. The first period only notices the call.
 const INDEX_HUNG_AFTER_PERIODS: u32 = HUNG_AFTER_PERIODS - 1;
 
+/// The same for one that completes other kinds of requests, for example reads but no write. A busy disk may take seconds for a flush.
+const KIND_HUNG_AFTER_PERIODS: u32 = 20;
+
 /// How often a log without a mirror is checked for space.
 const MIRROR_EVERY: Duration = Duration::from_secs(60);
 
-/// A busy disk may take seconds for a flush. Guests wait without a limit for one that hangs.
+/// A write or flush that is pending for so long marks the host down, even if others complete.
 pub(crate) const WRITE_HANGS_AFTER: Duration = Duration::from_secs(20);
 
 /// Throughput is judged over intervals of this length.
@@ -73,6 +77,23 @@ impl Throughput {
     /// The average latency, if the disk is slow.
     fn slow_latency(&self) -> Option<Duration> {
         (self.slow_intervals >= SLOW_INTERVALS_MIN).then_some(self.latency)
+    }
+}
+
+/// For how many periods a disk has completed none of its pending reads, writes and flushes. Pure.
+#[derive(Default)]
+struct StuckKinds {
+    requests: DiskRequests,
+    periods: [u32; 3],
+}
+
+impl StuckKinds {
+    /// Takes in a sample, and returns whether some kind hangs.
+    fn observe(&mut self, requests: DiskRequests) -> bool {
+        let Progress { is_stuck, .. } = Progress::between(&std::mem::replace(&mut self.requests, requests), &requests);
+        self.periods =
+            std::array::from_fn(|kind| if is_stuck[kind] { self.periods[kind].saturating_add(1) } else { 0 });
+        self.periods.iter().any(|periods| *periods >= KIND_HUNG_AFTER_PERIODS)
     }
 }
 
@@ -168,20 +189,20 @@ impl DiskProbe {
 }
 
 /// Runs beside a probe, and never completes. It counts periods instead of time, so a pause of the process is only one of them.
-async fn watch_for_hang(env: &Env, node: &Node, device: DeviceId) {
+async fn watch_for_hang(env: &Env, node: &Node, device: DeviceId, is_hung: bool) {
     let (mut completed, mut silent) = (node.completed_requests(device), 0);
     loop {
         env.sleep(PROBE_EVERY).await;
         let before = std::mem::replace(&mut completed, node.completed_requests(device));
         silent = if before == completed { silent + 1 } else { 0 };
-        node.set_hung(device, silent >= HUNG_AFTER_PERIODS);
+        node.set_hung(device, is_hung || silent >= HUNG_AFTER_PERIODS);
     }
 }
 
 /// Probes until it is aborted. A round begins only after the previous one has ended, so that no requests pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     let (mut has_failed_flush, mut mirrored) = (false, probe.env.now());
-    let (mut index_call, mut index_periods) = (None, 0);
+    let (mut index_call, mut index_periods, mut stuck) = (None, 0, StuckKinds::default());
     loop {
         // The index is on the system disk, and no shard can be stored without it.
         let earlier = std::mem::replace(&mut index_call, node.oldest_index_call(device));
@@ -189,14 +210,15 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
         if PROBE_EVERY * index_periods >= WRITE_HANGS_AFTER {
             node.fail_index(device);
         }
+        let is_hung = stuck.observe(node.disk_requests_of(device)) || index_periods >= INDEX_HUNG_AFTER_PERIODS;
         let was_unreadable = node.is_unreadable(device);
         probe.note(Some(probe.env.now()));
         // Together, so that both reads share the wake-ups of the disk's worker and of this thread.
         let check_superblock = async { node.set_unreadable(device, !probe.finds_superblock().await) };
         tokio::select! {
             biased;
-            _ = futures::future::join(check_superblock, node.check_stamp(device)) => node.set_hung(device, index_periods >= INDEX_HUNG_AFTER_PERIODS),
-            () = watch_for_hang(&probe.env, &node, device) => {}
+            _ = futures::future::join(check_superblock, node.check_stamp(device)) => node.set_hung(device, is_hung),
+            () = watch_for_hang(&probe.env, &node, device, is_hung) => {}
         }
         match (was_unreadable, node.is_unreadable(device)) {
             // It may have lost its cache. A flush either saves that, or fails and makes the disk refuse all writes (P4).

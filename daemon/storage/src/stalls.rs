@@ -30,14 +30,14 @@ const FORGET_AFTER: u32 = 600 * SAMPLES_PER_SECOND;
 
 /// What a disk has done between two samples.
 #[derive(Clone, Copy, Default)]
-struct Progress {
+pub(crate) struct Progress {
     has_completed: bool,
     /// Requests of some kind were pending at both, and none of that kind was completed.
-    is_stuck: [bool; 3],
+    pub is_stuck: [bool; 3],
 }
 
 impl Progress {
-    fn between(before: &DiskRequests, now: &DiskRequests) -> Self {
+    pub fn between(before: &DiskRequests, now: &DiskRequests) -> Self {
         let has_completed = |kind: usize| now[kind].completed != before[kind].completed;
         let is_stuck = |kind: usize| before[kind].pending > 0 && now[kind].pending > 0 && !has_completed(kind);
         Self { has_completed: (0..now.len()).any(has_completed), is_stuck: std::array::from_fn(is_stuck) }

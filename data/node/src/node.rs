@@ -427,10 +427,17 @@ impl Node {
         self.all().iter().map(|device| (device.id, device.activity.requests())).collect()
     }
 
+    /// The same for one device.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disk_requests_of(&self, id: DeviceId) -> DiskRequests {
+        self.device(id).map(|device| device.activity.requests()).unwrap_or_default()
+    }
+
     /// How many requests the disk of a device has answered.
     #[must_use]
     pub fn completed_requests(&self, id: DeviceId) -> u64 {
-        self.device(id).map_or(0, |device| device.activity.requests().iter().map(|kind| kind.completed).sum())
+        self.disk_requests_of(id).iter().map(|kind| kind.completed).sum()
     }
 
     /// Starts a small read on a disk, unless the last one is pending. It shows in [`Node::disk_requests`].
@@ -466,7 +473,7 @@ impl Node {
         before
     }
 
-    /// Ends and refuses the calls to a disk that has completed nothing for seconds, also if no other disk works. Unlike a stalled one,
+    /// Ends and refuses the calls to a disk whose requests hang, also if no other disk works. Unlike a stalled one,
     /// it stays in the reports, so that its host is marked down.
     #[doc(hidden)]
     pub fn set_hung(&self, id: DeviceId, is_hung: bool) {

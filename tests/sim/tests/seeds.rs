@@ -438,6 +438,7 @@ mod liveness {
     fn guests_run_and_start_while_a_host_or_a_disk_does_not_respond() {
         holds("witness/frozen:1", 10);
         holds("three/hung:2", 10);
+        holds("three/thin:2", 15);
     }
 
     #[test]

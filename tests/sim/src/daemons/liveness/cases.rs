@@ -59,6 +59,8 @@ pub(super) enum HostFault {
 pub(super) enum DiskFault {
     Dead,
     Hung,
+    /// Its writes hang, and its reads do not, as on a thin disk without backing space.
+    Thin,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -91,7 +93,7 @@ fn faults(machines: usize) -> Vec<Fault> {
     let mut faults = Vec::new();
     for one in 0..machines {
         faults.extend([HostFault::Killed, HostFault::Frozen, HostFault::Isolated].map(|it| Fault::Host(it, one)));
-        faults.extend([DiskFault::Dead, DiskFault::Hung].map(|it| Fault::Disk(it, one)));
+        faults.extend([DiskFault::Dead, DiskFault::Hung, DiskFault::Thin].map(|it| Fault::Disk(it, one)));
         faults.extend([SystemFault::Full, SystemFault::AllFails, SystemFault::Hangs].map(|it| Fault::System(it, one)));
         for other in (0..machines).filter(|other| *other != one) {
             let link = |fault| Fault::Link(fault, one, other);

@@ -29,12 +29,16 @@ pub const LASTING: Duration = Duration::from_secs(12 * 60);
 const BOUNDS: Longest = Longest { pause: Duration::from_secs(2), start: Duration::from_secs(6) };
 /// A host waits longer for its only disk than for one of several: all of them may have paused, as on a shared store.
 const HUNG_DISK_BOUNDS: Longest = Longest { pause: Duration::from_millis(3500), start: BOUNDS.start };
+/// A disk that still serves reads may only be busy.
+const THIN_DISK_BOUNDS: Longest = Longest { pause: Duration::from_secs(12), start: Duration::from_secs(13) };
 
 /// New guests start at these times after the fault, and at the end.
 const STARTS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(8), Duration::from_secs(70)];
 /// Guests slow down after this time, because their requests cost most of the CPU time.
 const BUSY_FOR: Duration = Duration::from_secs(6);
 const BUSY_PAUSE_US: u64 = 100_000;
+/// At this pace, a guest soon waits for its seals if they hang.
+const HASTY_PAUSE_US: u64 = 4_000;
 const CALM_PAUSE_US: u64 = 1_000_000;
 /// The longest phase of a flapping link. It exceeds the time after which a link is used again.
 const FLAP_MS: u64 = 8_000;
@@ -103,7 +107,11 @@ async fn outlast(story: &mut Story, fault: Fault, lasts: Duration) -> Longest {
     let refuge = &working[story.dice.below(working.len() as u64) as usize];
 
     let mut longest = Longest::default();
-    let bounds = if matches!(fault, Fault::Disk(DiskFault::Hung, _)) { HUNG_DISK_BOUNDS } else { BOUNDS };
+    let bounds = match fault {
+        Fault::Disk(DiskFault::Hung, _) => HUNG_DISK_BOUNDS,
+        Fault::Disk(DiskFault::Thin, _) => THIN_DISK_BOUNDS,
+        _ => BOUNDS,
+    };
     let starts = join(restart(&fleet, displaced, refuge), start_guests(&fleet, &working, lasts, bounds.start));
     let watch = async {
         let calm_at = fleet.executor.elapsed() + BUSY_FOR;
@@ -149,6 +157,10 @@ fn inject(story: &mut Story, fault: Fault) -> Option<Arc<Machine>> {
         }
         Fault::Disk(DiskFault::Dead, at) => machines[at].storage.set_dead(true),
         Fault::Disk(DiskFault::Hung, at) => machines[at].storage.hang(Operation::Any),
+        Fault::Disk(DiskFault::Thin, at) => {
+            fleet.steady_pause_us.store(HASTY_PAUSE_US, Ordering::Relaxed);
+            machines[at].storage.hang(Operation::Write);
+        }
         Fault::System(fault, at) => machines[at].chassis().system_disk.set_fault(Some(fault)),
         Fault::Link(fault, one, other) => {
             let ends = [one, other].map(|at| machines[at].address());
