@@ -80,20 +80,27 @@ impl Throughput {
     }
 }
 
-/// For how many periods a disk has completed none of its pending reads, writes and flushes. Pure.
+/// Finds a disk whose writes or flushes hang, although it serves reads. It counts periods of the probe. Pure.
 #[derive(Default)]
-struct StuckKinds {
+struct WriteWatch {
     requests: DiskRequests,
-    periods: [u32; 3],
+    /// For how long it has completed none of the pending requests of each kind.
+    stuck: [u32; 3],
+    /// When the oldest unanswered write began, and for how long it has been the oldest.
+    oldest: Option<(Moment, u32)>,
 }
 
-impl StuckKinds {
-    /// Takes in a sample, and returns whether some kind hangs.
-    fn observe(&mut self, requests: DiskRequests) -> bool {
+impl WriteWatch {
+    /// Takes in a sample, and returns whether the disk must refuse calls. That needs an `unanswered` write, which goes on to mark
+    /// the host down; otherwise nothing would report the disk.
+    fn observe(&mut self, requests: DiskRequests, unanswered: Option<Moment>) -> bool {
         let Progress { is_stuck, .. } = Progress::between(&std::mem::replace(&mut self.requests, requests), &requests);
-        self.periods =
-            std::array::from_fn(|kind| if is_stuck[kind] { self.periods[kind].saturating_add(1) } else { 0 });
-        self.periods.iter().any(|periods| *periods >= KIND_HUNG_AFTER_PERIODS)
+        self.stuck = std::array::from_fn(|kind| if is_stuck[kind] { self.stuck[kind].saturating_add(1) } else { 0 });
+        let same = self.oldest.filter(|(began, _)| Some(*began) == unanswered);
+        self.oldest = unanswered.map(|began| (began, same.map_or(0, |(_, periods)| periods.saturating_add(1))));
+        self.oldest.is_some_and(|(_, periods)| {
+            PROBE_EVERY * periods >= WRITE_HANGS_AFTER || self.stuck.iter().any(|it| *it >= KIND_HUNG_AFTER_PERIODS)
+        })
     }
 }
 
@@ -202,7 +209,7 @@ async fn watch_for_hang(env: &Env, node: &Node, device: DeviceId, is_hung: bool)
 /// Probes until it is aborted. A round begins only after the previous one has ended, so that no requests pile up on a disk that hangs.
 pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
     let (mut has_failed_flush, mut mirrored) = (false, probe.env.now());
-    let (mut index_call, mut index_periods, mut stuck) = (None, 0, StuckKinds::default());
+    let (mut index_call, mut index_periods, mut writes) = (None, 0, WriteWatch::default());
     loop {
         // The index is on the system disk, and no shard can be stored without it.
         let earlier = std::mem::replace(&mut index_call, node.oldest_index_call(device));
@@ -210,7 +217,8 @@ pub async fn run(probe: Arc<DiskProbe>, node: Arc<Node>, device: DeviceId) {
         if PROBE_EVERY * index_periods >= WRITE_HANGS_AFTER {
             node.fail_index(device);
         }
-        let is_hung = stuck.observe(node.disk_requests_of(device)) || index_periods >= INDEX_HUNG_AFTER_PERIODS;
+        let is_hung = writes.observe(node.disk_requests_of(device), node.oldest_unanswered_of(device))
+            || index_periods >= INDEX_HUNG_AFTER_PERIODS;
         let was_unreadable = node.is_unreadable(device);
         probe.note(Some(probe.env.now()));
         // Together, so that both reads share the wake-ups of the disk's worker and of this thread.
@@ -259,6 +267,26 @@ mod tests {
             throughput.observe(now, counters);
         }
         throughput.slow_latency().is_some()
+    }
+
+    /// The seconds until a disk with pending writes refuses calls. It completes so many in each period.
+    fn refuses_after(completes: u64, unanswered: impl Fn(u32) -> Option<Moment>) -> Option<u64> {
+        let (mut watch, mut requests) = (WriteWatch::default(), DiskRequests::default());
+        let refuses = |period: &u32| {
+            requests[0].completed += 1;
+            requests[1] = xsan_node::Requests { pending: 1, completed: requests[1].completed + completes };
+            watch.observe(requests, unanswered(*period))
+        };
+        (0..200).find(refuses).map(|period| (PROBE_EVERY * period).as_secs())
+    }
+
+    #[test]
+    fn a_disk_whose_writes_hang_refuses_calls_only_on_the_way_to_being_marked_down() {
+        let start = Moment::default();
+        assert_eq!(refuses_after(0, |_| Some(start)), Some(10));
+        assert_eq!(refuses_after(1, |_| Some(start)), Some(20), "other writes complete");
+        assert_eq!(refuses_after(0, |period| (period >= 60).then_some(start)), Some(30), "only an append hung before");
+        assert_eq!(refuses_after(1, |period| Some(start.after(PROBE_EVERY * (period / 30)))), None, "it is only slow");
     }
 
     #[test]
