@@ -243,6 +243,19 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
     ok(&west, "volume delete filler --yes --now");
     eventually(90, "the transfer resumes", || has(&changed));
 
+    // A reservation fills a pool without any data.
+    group_until(&west, "no error", |group| group["error"].is_null());
+    let pool = ok(&west, &format!("pool stat {}", ok(&west, "volume stat vm")["pool"].as_str().expect("a name")));
+    let mib = (pool["free_bytes"].as_u64().expect("a number") >> 20) * 97 / 100;
+    ok(&west, &format!("volume create reserved --size {mib}MiB --space-reservation 100"));
+    // A transfer may still pass before the next check of the space.
+    eventually(90, "the replica refuses a change", || {
+        io(&east, "vm", "write 0 4k")?;
+        let error = ok(&west, "replication show db")["error"].to_string();
+        error.contains("too full").then_some(()).ok_or(error)
+    });
+    ok(&west, "volume delete reserved --yes --now");
+
     // The primary itself says why it cuts no point.
     ok(&east, "volume label vm --remove app");
     has_error(&west, "the group has no volumes");
