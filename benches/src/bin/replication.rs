@@ -31,6 +31,9 @@ const BYTES_PER_SECOND: f64 = 100e6 / 8.0;
 struct Options {
     #[command(flatten)]
     testbed: Testbed,
+    /// Measure only the pause of a guest.
+    #[arg(long)]
+    only_pause: bool,
 }
 
 struct Sites {
@@ -140,30 +143,41 @@ impl Sites {
         Ok(())
     }
 
-    /// The median of the longest write of a light guest with two disks, in seconds in which `event` happens.
-    fn pause_ms(&self, event: impl Fn(u32) -> Result<()>) -> Result<f64> {
+    /// The longest write of a light guest in each of some seconds in which `event` happens. It writes to `span` of two disks.
+    fn longest_writes(&self, span: &str, event: impl Fn() -> Result<()>) -> Result<Vec<f64>> {
         let uris = ["p1", "p2"].map(|name| self.east.uri(0, name));
-        let second = |number| {
+        let load = format!("--rw=randwrite --bs=4k --size={span} --rate_iops=200 --time_based --runtime=1");
+        let second = |_| {
             std::thread::scope(|scope| -> Result<f64> {
-                let load = "--rw=randwrite --bs=4k --rate_iops=200 --time_based --runtime=1";
-                let guest = scope.spawn(|| fio(&uris, load).map_err(|error| error.to_string()));
+                let guest = scope.spawn(|| fio(&uris, &load).map_err(|error| error.to_string()));
                 std::thread::sleep(Duration::from_millis(600));
-                event(number)?;
+                event()?;
                 Ok(guest.join().map_err(|_| "a thread panicked")??.max_ms)
             })
         };
-        Ok(median(&(0..11).map(second).collect::<Result<Vec<_>>>()?))
+        (0..7).map(second).collect()
     }
 
+    /// A guest that overwrites the same few blocks is paused like any other, but its rounds transfer almost nothing.
     fn measure_pause(&self) -> Result<()> {
         let east = |words: &str| self.east.xsan(0, words).map(drop);
         ["p1", "p2"].iter().try_for_each(|name| east(&format!("volume create {name} --size 64MiB")))?;
-        let plain = self.pause_ms(|number| east(&format!("snapshot create p1 --with p2 --name s{number}")))?;
-        row("Longest write around a plain snapshot, ms", plain);
-        east("replication create p --to west --volume p1 --volume p2 --every 1s")?;
-        catch_up(&self.west, "p")?;
-        row("Longest write around a round, ms", self.pause_ms(|_| Ok(()))?);
-        east("replication set p --every 1d")
+        east("replication create p --to west --volume p1 --volume p2 --every 1d")?;
+        let snapshot = || east(&format!("snapshot create p1 --with p2 --name s{:.0}", now_millis()?));
+        for span in ["16k", "64m"] {
+            let (mut plain, mut rounds) = (Vec::new(), Vec::new());
+            for _ in 0..5 {
+                plain.extend(self.longest_writes(span, snapshot)?);
+                east("replication set p --every 1s")?;
+                catch_up(&self.west, "p")?;
+                rounds.extend(self.longest_writes(span, || Ok(()))?);
+                catch_up(&self.west, "p")?;
+                east("replication set p --every 1d")?;
+            }
+            row(&format!("Longest write to {span} around a plain snapshot, ms"), median(&plain));
+            row(&format!("Longest write to {span} around a round, ms"), median(&rounds));
+        }
+        Ok(())
     }
 
     fn measure(&self) -> Result<()> {
@@ -245,12 +259,15 @@ impl Sites {
 }
 
 fn main() -> ExitCode {
-    let Options { testbed } = Options::parse();
+    let Options { testbed, only_pause } = Options::parse();
     process::main(|| {
         let dir = Scratch::create(&testbed.dir, "replication")?;
         let disks = Device::create_blank(testbed.devices, &dir, 2 * HOSTS, 1536 * MIB)?;
         let mut sites = Sites::start(&testbed, &dir, &disks)?;
         println!("| Measurement | Result |\n|---|--:|");
+        if only_pause {
+            return sites.measure_pause();
+        }
         [24, 240].into_iter().try_for_each(|mib| sites.measure_memory(mib))?;
         sites.measure_pause()?;
         sites.measure()?;
