@@ -245,16 +245,19 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
 
     // A reservation fills a pool without any data.
     group_until(&west, "no error", |group| group["error"].is_null());
-    let pool = ok(&west, &format!("pool stat {}", ok(&west, "volume stat vm")["pool"].as_str().expect("a name")));
-    let mib = (pool["free_bytes"].as_u64().expect("a number") >> 20) * 97 / 100;
-    ok(&west, &format!("volume create reserved --size {mib}MiB --space-reservation 100"));
-    // A transfer may still pass before the next check of the space.
+    let (pool, mut count) = (ok(&west, "volume stat vm")["pool"].take(), 0);
+    // The space of the filler may still be returning, and a transfer may pass before the next check.
     eventually(90, "the replica refuses a change", || {
+        let free = ok(&west, &format!("pool stat {}", pool.as_str().expect("a name")))["free_bytes"].as_u64();
+        if let mib @ 8.. = free.expect("a number") >> 20 {
+            count += 1;
+            run(&west, &format!("volume create r{count} --size {}MiB --space-reservation 100", mib * 97 / 100));
+        }
         io(&east, "vm", "write 0 4k")?;
         let error = ok(&west, "replication show db")["error"].to_string();
         error.contains("too full").then_some(()).ok_or(error)
     });
-    ok(&west, "volume delete reserved --yes --now");
+    (1..=count).for_each(|number| drop(run(&west, &format!("volume delete r{number} --yes --now"))));
 
     // The primary itself says why it cuts no point.
     ok(&east, "volume label vm --remove app");
