@@ -7,7 +7,6 @@ use xsan_env::quote::shell;
 /// Builds a [`CommandLine`] from a template without the word `xsan`, and one value for each `{}`.
 ///
 /// Arguments come before options, so the word after an option is its value.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! command {
     ($template:literal $(, $value:expr)* $(,)?) => {
@@ -27,7 +26,6 @@ enum Word {
 
 /// A command of `xsan`. It is displayed as a shell reads it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct CommandLine(Vec<Word>);
 
 impl CommandLine {

@@ -100,7 +100,6 @@ pub struct EngineStatus {
 impl EngineStatus {
     /// What cleaning has cost since the volume was opened.
     #[must_use]
-    #[doc(hidden)]
     pub fn cleaning_in_text(&self) -> String {
         let [copied, written, hot] =
             [self.copied_bytes, self.write_bytes, self.hot_bytes].map(xsan_types::format_bytes);

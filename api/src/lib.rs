@@ -13,12 +13,10 @@ mod certificates;
 mod classes;
 pub mod client;
 mod command_line;
-mod compat;
 mod counters;
 mod error;
 mod events;
 pub mod health_codes;
-#[doc(hidden)]
 pub mod incidents;
 mod incomplete;
 mod jobs;
@@ -66,14 +64,12 @@ pub use keys::*;
 pub use labels::*;
 pub use losses::*;
 pub use nodes::*;
-#[doc(hidden)]
 pub use notifications::*;
 pub use objects::*;
 pub use options::*;
 pub use outages::*;
 pub use policies::*;
 pub use problems::*;
-#[doc(hidden)]
 pub use replication::*;
 pub use repositories::*;
 pub use requests::*;

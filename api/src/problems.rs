@@ -150,7 +150,6 @@ impl Problem {
 
     /// What to do first. It is all of the advice unless that begins with [`Problem::next_step`].
     #[must_use]
-    #[doc(hidden)]
     pub fn first_step(&self) -> &str {
         self.next_step.as_deref().filter(|step| self.advice.starts_with(step)).unwrap_or(&self.advice)
     }

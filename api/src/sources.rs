@@ -105,7 +105,6 @@ pub struct SourceInfo {
 
 /// What tells a source from a changed one. The metadata stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct SourceIdentity {
     /// Its size.
     pub bytes: u64,
@@ -117,7 +116,6 @@ pub struct SourceIdentity {
 
 /// What the failure of a source means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub enum SourceFault {
     /// It may return, so reads wait.
     Unreachable,
@@ -131,7 +129,6 @@ pub enum SourceFault {
 
 /// The failure of a source.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct SourceError {
     /// What it means.
     pub fault: SourceFault,

@@ -60,7 +60,6 @@ pub struct ClusterStatus {
 
 impl PoolStatus {
     /// `2 copies in each of the zones a, b`, if it has [zones](Self::zones).
-    #[doc(hidden)]
     #[must_use]
     pub fn zones_in_text(&self) -> Option<String> {
         let copies = self.scheme.width().checked_div(self.zones.len())?;

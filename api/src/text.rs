@@ -17,7 +17,6 @@ pub fn names(all: &[&str]) -> String {
 
 /// The text with its first letter in upper case.
 #[must_use]
-#[doc(hidden)]
 pub fn capitalized(text: &str) -> String {
     let mut characters = text.chars();
     characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
@@ -25,7 +24,6 @@ pub fn capitalized(text: &str) -> String {
 
 /// A message as a sentence. It may begin with a name, whose case matters.
 #[must_use]
-#[doc(hidden)]
 pub fn sentence(text: &str) -> String {
     let is_word = text.split(' ').next().is_some_and(|word| word.chars().all(|c| c.is_ascii_lowercase() || c == ':'));
     let period = if text.is_empty() || text.ends_with(['.', '?', '!']) { "" } else { "." };

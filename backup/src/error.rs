@@ -84,35 +84,27 @@ pub enum Error {
     GuestTooLarge,
     /// The place is a directory, or its bucket has no Object Lock.
     #[error("this location has no Object Lock{}", .0.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]
-    #[doc(hidden)]
     NoObjectLock(Option<StoreError>),
     /// Locks cannot be renewed without a period.
     #[error("the repository has no lock period")]
-    #[doc(hidden)]
     NoLockPolicy,
     /// The policy is damaged, or belongs to an earlier repository at this place.
     #[error("no version of {} is readable, so the lock period is unknown", crate::format::lock::POLICY)]
-    #[doc(hidden)]
     LockPolicyUnreadable,
     /// No lock is set then, because it could not be shortened.
     #[error("the clocks of this host and the server differ by more than 15 minutes")]
-    #[doc(hidden)]
     ClocksDiffer,
     /// The server has accepted the lock of this object, but does not report it.
     #[error("the server does not report the lock that was set on {0}")]
-    #[doc(hidden)]
     LockUnconfirmed(String),
     /// An object that is to be locked is missing.
     #[error("an object that it needs is missing")]
-    #[doc(hidden)]
     NeedsMissing,
     /// The backup exists, and can be restored.
     #[error("backup {0} is complete, but not locked: {1}")]
-    #[doc(hidden)]
     NotLocked(BackupId, Box<Error>),
     /// A read is too long, or ends behind the volume.
     #[error("cannot read {} blocks at {} of the backup: the range is too long or beyond its end", .0.count, .0.start)]
-    #[doc(hidden)]
     ReadRange(BlockRange),
     /// The volume could not be written.
     #[error("cannot write the volume: {0}")]

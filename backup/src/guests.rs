@@ -31,7 +31,6 @@ impl Repository {
     ///
     /// # Errors
     /// They are too large, or the store fails.
-    #[doc(hidden)]
     pub async fn add_guest_files(&self, id: BackupId, files: &[GuestFile]) -> Result<(), Error> {
         let object = guest::encode_files(&self.key, id, files, self.salt()).ok_or(Error::GuestTooLarge)?;
         Ok(self.objects.put(name::guest_files(id), object).await?)
@@ -41,7 +40,6 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    #[doc(hidden)]
     pub async fn guest_files(&self, backup: &GuestBackup) -> Result<Result<Vec<GuestFile>, Fault>, Error> {
         if !backup.has_files {
             return Ok(Ok(Vec::new()));

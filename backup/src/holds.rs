@@ -12,7 +12,6 @@ use xsan_types::VolumeId;
 /// The volume of a hold. No backup has it, so none overtakes or continues a hold.
 pub(crate) const HOLDER: VolumeId = VolumeId(u64::MAX);
 
-#[doc(hidden)]
 impl Repository {
     /// The record of a backup, or else its copy in the hold.
     async fn held_record(&self, id: BackupId, hold: BackupId) -> Result<Record, Error> {

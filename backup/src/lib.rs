@@ -33,7 +33,6 @@ pub use create::NewBackup;
 pub use error::Error;
 pub use format::Fault;
 pub use format::guest::{Consistency, GuestBackup, GuestDisk};
-#[doc(hidden)]
 pub use format::guest::{GUEST_FILE_BYTES_MAX, GuestFile, Platform};
 pub use format::head::UserKey;
 pub use format::name::BackupId;
@@ -42,14 +41,12 @@ pub use guests::Guests;
 pub use order::snapshot_number;
 pub use plan::Change;
 pub use prune::{GIVEN_UP_AFTER, Pruned};
-#[doc(hidden)]
 pub use reader::Reader;
 pub use repository::{List, Repository};
 pub use restore::Restored;
 pub use verify::{DamagedBackup, DamagedObject, Depth, Report};
 pub use volume::{OnProgress, Progress, Source, Target};
-pub use xsan_objects::{Background, Listed, Objects, Place, PlaceError, Remote, S3Settings, StoreError};
-#[doc(hidden)]
+pub use xsan_objects::{Background, Listed, Objects, Place, PlaceError, Remote, StoreError};
 pub use {
     format::lock::LockPolicy,
     locks::{LockSettings, Locks, Reduction, as_of, deleted_at, lockable},

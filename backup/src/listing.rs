@@ -20,7 +20,6 @@ impl Repository {
     /// The same repository, for decisions about deleting: a listing fails unless it is shown to reach its end. That takes the
     /// right to write.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_checked_listings(&self) -> Self {
         self.with_end_marks(self.env.random())
     }

@@ -32,7 +32,6 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    #[doc(hidden)]
     pub async fn missing(&self) -> Result<BTreeSet<BackupId>, Error> {
         Ok(self.unrecorded(&self.data().await?).await?.missing)
     }

@@ -103,7 +103,6 @@ impl Repository {
     ///
     /// # Errors
     /// As [`Repository::prune`], and [`Error::KeptMissing`].
-    #[doc(hidden)]
     pub async fn prune_keeping(
         &self,
         backups: &[BackupId],

@@ -33,7 +33,6 @@ impl Repository {
     ///
     /// # Errors
     /// When it does not exist, its root is damaged, or the store fails.
-    #[doc(hidden)]
     pub async fn reader(&self, id: BackupId) -> Result<Reader, Error> {
         Ok(Reader::new(self, self.backup(id).await?))
     }

@@ -115,7 +115,6 @@ pub trait Export: Send + Sync + 'static {
         false
     }
     /// Whether writes wait for space now. Slow ones then return their share too, and [`Self::turn`] must limit further ones.
-    #[doc(hidden)]
     fn writes_may_stall(&self) -> bool {
         false
     }
@@ -125,7 +124,6 @@ pub trait Export: Send + Sync + 'static {
         None
     }
     /// Precedes the first change of a connection. When it completes, this process serves the export.
-    #[doc(hidden)]
     fn prepare_change(&self) -> BoxFuture<'static, Result<(), ExportError>> {
         Box::pin(std::future::ready(Ok(())))
     }

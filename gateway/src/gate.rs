@@ -81,7 +81,6 @@ pub trait Pass: Send + Sync + 'static {
     /// The client has proved that it has the key of this certificate (DER), in a handshake with [`Pass::tls`].
     fn identify(&self, certificate: &[u8]);
     /// The name of the client that has identified itself.
-    #[doc(hidden)]
     fn client(&self) -> Option<&str> {
         None
     }

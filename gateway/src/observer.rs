@@ -6,14 +6,12 @@ use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
 
 /// In the address of a peer that an observer gets, this precedes the name of the client's certificate.
-#[doc(hidden)]
 pub const CERTIFICATE_SEPARATOR: &str = ",client=";
 
 /// Learns of every connection before it is served.
 pub trait Observer: Send + Sync + 'static {
     /// What a client that has permanently lost the export with this name gets instead of it, because clients take a refusal for an
     /// outage. Mapped devices are refused.
-    #[doc(hidden)]
     fn final_answer(&self, _name: &str, _peer: &Peer) -> Option<Arc<dyn Export>> {
         None
     }
@@ -46,7 +44,6 @@ pub trait Connection: Send + Sync + 'static {
     /// The connection has obtained the right to write (P12). May be called more than once.
     fn writes(&self);
     /// Precedes its first change, and is repeated until it returns true.
-    #[doc(hidden)]
     fn prepare_write(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ExportError>> {
         Box::pin(std::future::ready(Ok(true)))
     }

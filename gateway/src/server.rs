@@ -146,7 +146,6 @@ impl Server {
     }
 
     /// Gives each tenant a share of the connections and of the request memory. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn set_tenants(&self, owner_of: OwnerOf) {
         self.0.sessions.set_tenants(Tenants::new(owner_of, &self.0.admission, self.0.limits.gateway_bytes_max));
     }

@@ -89,7 +89,6 @@ pub enum VolumeError {
     },
     /// Blocks are unfetched, and the volume's source has not supplied them (P14).
     #[error("the source of the volume cannot be read: {reason}")]
-    #[doc(hidden)]
     Source {
         /// Why not.
         reason: String,
@@ -98,7 +97,6 @@ pub enum VolumeError {
     },
     /// The operation needs a volume without unfetched blocks.
     #[error("the volume is still being copied from its source")]
-    #[doc(hidden)]
     Unfetched,
 }
 

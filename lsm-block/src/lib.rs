@@ -5,7 +5,6 @@
 #![forbid(unsafe_code)]
 
 mod block_cache;
-mod compat;
 pub mod encryption;
 pub mod error;
 pub mod index;

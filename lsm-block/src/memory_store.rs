@@ -227,7 +227,6 @@ impl MemoryStore {
     }
 
     /// The disk of a device dies, but its node runs: it creates no member and returns no replica, and still answers a close.
-    #[doc(hidden)]
     pub fn fail_disk(&self, device: DeviceId) {
         self.state().dead_disks.insert(device);
     }
@@ -238,7 +237,6 @@ impl MemoryStore {
     }
 
     /// Announces that the host of a device is about to stop. That is no change of the map.
-    #[doc(hidden)]
     pub fn set_departing(&self, device: Option<DeviceId>) {
         self.state().departing = device;
     }
@@ -317,21 +315,18 @@ impl MemoryStore {
     }
 
     /// Beyond so many bytes even the reserve is full, and seals fail.
-    #[doc(hidden)]
     pub fn set_capacity(&self, bytes: usize) {
         self.0.faults.lock().expect("faults lock").capacity = Some(bytes);
     }
 
     /// Reads of sealed segments so far.
     #[must_use]
-    #[doc(hidden)]
     pub fn reads(&self) -> u64 {
         self.0.faults.lock().expect("faults lock").reads
     }
 
     /// The longest chain of delayed calls so far in which each began after the answer to the one before.
     #[must_use]
-    #[doc(hidden)]
     pub fn rounds(&self) -> u64 {
         self.0.faults.lock().expect("faults lock").rounds
     }

@@ -2,9 +2,6 @@
 
 pub mod stand_ins;
 
-#[doc(hidden)]
-pub use crate::compat::Turn;
-
 use crate::encryption::Keys;
 use crate::segment::Band;
 use stand_ins::StandIn;
@@ -219,7 +216,6 @@ pub struct Need {
 }
 
 /// Segments that should be copied to emptier devices.
-#[doc(hidden)]
 pub struct Move {
     /// The group of their copies.
     pub target: PgId,
@@ -372,19 +368,16 @@ pub trait SegmentStore: Send + Sync + 'static {
     }
 
     /// The same for a copy of the cleaner.
-    #[doc(hidden)]
     fn choose_copy_pg(&self, volume: VolumeId, number: u64) -> PgId {
         self.choose_pg(volume, number)
     }
 
     /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::need`].
-    #[doc(hidden)]
     fn plan_move(&self, _segments: &[(PgId, u64)], _count_max: usize) -> Option<Move> {
         None
     }
 
     /// The fraction of a group's positions that did not respond to the last [`Self::need`].
-    #[doc(hidden)]
     fn offline_part(&self, _pg: PgId) -> f64 {
         0.0
     }
@@ -461,7 +454,6 @@ pub trait SegmentStore: Send + Sync + 'static {
     }
 
     /// The same for a copy of the cleaner. It leaves space for sealing `unsealed_bytes`, as the checkpoint that frees its sources must.
-    #[doc(hidden)]
     fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _unsealed_bytes: u64) -> StoreResult<Holes> {
         self.seal_if_room(segment, body)
     }
@@ -472,7 +464,6 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()>;
 
     /// The same for undecided names that no manifest or root has or will have: failed copies and failed index builds (P7).
-    #[doc(hidden)]
     fn discard(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
         self.delete(segments)
     }
@@ -515,7 +506,6 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn is_avoided(&self, device: DeviceId) -> bool;
 
     /// Whether the host of a device is about to stop. It still takes shards, but [`Self::plan_set`] leaves it out if it can.
-    #[doc(hidden)]
     fn is_departing(&self, _device: DeviceId) -> bool {
         false
     }
@@ -589,7 +579,6 @@ pub trait SegmentStore: Send + Sync + 'static {
     }
 
     /// The devices of the witness.
-    #[doc(hidden)]
     fn witness_devices(&self) -> Vec<DeviceId> {
         Vec::new()
     }
@@ -605,7 +594,6 @@ pub trait SegmentStore: Send + Sync + 'static {
     }
 
     /// Whether [`Self::seal_if_room`] succeeds only with the stand-ins that a copy needs to replace its sources (P7).
-    #[doc(hidden)]
     fn protects_copies(&self) -> bool {
         false
     }
@@ -692,7 +680,6 @@ pub trait Registers: Send + Sync + 'static {
     }
 
     /// The blocks that are unfetched in a volume that has no checkpoint yet (P14); 0 if it has no source.
-    #[doc(hidden)]
     fn source_blocks(&self, _volume: VolumeId) -> u64 {
         0
     }

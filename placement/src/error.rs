@@ -55,7 +55,6 @@ pub enum PlacementError {
     #[error("the stored placement table is inconsistent")]
     Table,
     /// A zone has fewer hosts than the pool has copies there.
-    #[doc(hidden)]
     #[error("the pool needs {needed} hosts with devices in zone {zone}, but can use only {found}")]
     TooFewInZone {
         /// Which.

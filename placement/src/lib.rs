@@ -17,7 +17,6 @@ pub mod error;
 mod hash;
 pub mod holders;
 pub mod plan;
-#[doc(hidden)]
 pub mod redirect;
 pub mod table;
 mod targets;
@@ -30,7 +29,6 @@ pub use diff::{Diff, Move, diff};
 pub use error::PlacementError;
 pub use holders::{HOLDERS_MAX, Holders};
 pub use plan::{plan, plan_split};
-#[doc(hidden)]
 pub use redirect::{divert, redirect, turn_back};
 pub use table::{FormerPositions, PgTable, Position, Shape};
 pub use topology::{Device, DeviceState, FailureDomain, Topology};

@@ -131,7 +131,6 @@ impl Topology {
     }
 
     /// The same devices, for a pool that has equally many positions in each of these zones.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_zones(self, zones: Vec<String>) -> Self {
         Self { zones, ..self }

@@ -25,32 +25,26 @@ impl ClientId {
     pub const SNAPSHOT_SEPARATOR: char = '@';
 
     /// Begins the key of a client that may not write.
-    #[doc(hidden)]
     pub const READER_PREFIX: &str = "ro/";
     /// Separates the origin of a client that is not known as a process from its number.
-    #[doc(hidden)]
     pub const NUMBER_SEPARATOR: char = '#';
     /// Precedes the name of a client's certificate, in its origin and as an [identity](Self::identity).
-    #[doc(hidden)]
     pub const CERTIFICATE_PREFIX: &str = "client=";
 
     /// Whether it may not write.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_reader(&self) -> bool {
         self.key.starts_with(Self::READER_PREFIX)
     }
 
     /// Whether it is recognized exactly when it reconnects.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_process(&self) -> bool {
         !self.key.contains(Self::NUMBER_SEPARATOR)
     }
 
     /// What a fence records of it: its process or its certificate. `None` if it has neither, or may not write.
     #[must_use]
-    #[doc(hidden)]
     pub fn identity(&self) -> Option<&str> {
         match self.key.split_once(Self::NUMBER_SEPARATOR) {
             _ if self.is_reader() => None,

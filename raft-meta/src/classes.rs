@@ -41,7 +41,6 @@ pub enum ClassCommand {
         classes: Classes,
     },
     /// Creates a pool with equally many copies in each zone, on different hosts.
-    #[doc(hidden)]
     CreateInZones {
         /// Its name.
         name: Name,

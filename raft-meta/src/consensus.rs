@@ -93,7 +93,6 @@ impl RegisterClient {
 
     /// As [`RegisterClient::only_if`], with any steps. Those before the change must have no outcome.
     #[must_use]
-    #[doc(hidden)]
     pub fn between(self, before: Vec<Command>, after: Vec<Command>) -> Self {
         Self { before, after, ..self }
     }

@@ -79,7 +79,6 @@ pub enum NewObject {
         policy: Option<Name>,
     },
     /// A pool with equally many copies in each zone.
-    #[doc(hidden)]
     PoolInZones {
         /// Its redundancy.
         scheme: Scheme,

@@ -131,7 +131,6 @@ impl fmt::Display for Reason {
 impl Reason {
     /// The reason for which a node is down. The metadata stores it as text, so these texts are a format.
     #[must_use]
-    #[doc(hidden)]
     pub fn of_down(stored: &str) -> Option<Self> {
         let numbers: Vec<u64> = stored.split(' ').filter_map(|word| word.parse().ok()).collect();
         let candidates = match numbers[..] {

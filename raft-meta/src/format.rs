@@ -99,25 +99,18 @@ pub const WITNESS_SINCE: u16 = 24;
 /// The feature version from which a take that names a generation fences no newer owner (docs/design/ownership.md#owners).
 pub const CONDITIONAL_TAKE_SINCE: u16 = 23;
 /// The feature version of space reservations.
-#[doc(hidden)]
 pub const SPACE_SINCE: u16 = 25;
 /// The feature version from which the metadata records its terms.
-#[doc(hidden)]
 pub const HISTORY_SINCE: u16 = 25;
 /// The feature version of conditional claims and of the admission counter.
-#[doc(hidden)]
 pub const OWNERSHIP_SINCE: u16 = 25;
 /// The feature version of scheduled verifications, and of schedules for all guests.
-#[doc(hidden)]
 pub const BACKUP_TASKS_SINCE: u16 = 25;
 /// Every node accepts compressed appends.
-#[doc(hidden)]
 pub const COMPRESSED_APPENDS_SINCE: u16 = 25;
 /// The feature version of pools with several copies in each zone.
-#[doc(hidden)]
 pub const ZONES_SINCE: u16 = 25;
 /// Every leader answers the fetches of an observer.
-#[doc(hidden)]
 pub const FETCH_SINCE: u16 = 25;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.

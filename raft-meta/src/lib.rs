@@ -12,7 +12,6 @@
 
 pub mod absence;
 pub mod addresses;
-#[doc(hidden)]
 pub mod apply;
 pub mod attachments;
 pub mod backups;
@@ -39,7 +38,6 @@ mod migration;
 pub mod moves;
 pub mod name;
 pub mod options;
-#[doc(hidden)]
 pub mod ownership;
 pub mod policies;
 mod quotas;
@@ -48,7 +46,6 @@ pub mod receipts;
 pub mod records;
 pub mod recover;
 pub mod register;
-#[doc(hidden)]
 pub mod replicated;
 mod reservations;
 pub mod safeguards;

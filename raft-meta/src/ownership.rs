@@ -115,27 +115,23 @@ impl MetaState {
 
     /// The admission counter of a volume; `None` if the feature version has none.
     #[must_use]
-    #[doc(hidden)]
     pub fn admissions(&self, volume: VolumeId) -> Option<u64> {
         (self.version() >= OWNERSHIP_SINCE).then(|| self.admissions_of(volume).counter)
     }
 
     /// The recorded clients of a volume, without those of its snapshots.
-    #[doc(hidden)]
     pub fn clients_of(&self, volume: VolumeId) -> impl Iterator<Item = &ClientId> {
         let recorded = self.attachments.get(&volume).into_iter().flatten();
         recorded.map(|(client, _)| client).filter(|client| client.snapshot().is_none())
     }
 
     /// The writers that have opened a volume as the destination of a migration.
-    #[doc(hidden)]
     pub fn standby_clients(&self, volume: VolumeId) -> impl Iterator<Item = ClientId> + use<> {
         self.admissions_of(volume).clients.into_iter().filter(|(_, it)| it.is_standby).map(|(client, _)| client)
     }
 
     /// Whether `client` has opened a volume as the destination of a migration from `source`.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_destination(&self, volume: VolumeId, client: &ClientId, source: &ClientId) -> bool {
         let admitted = self.admissions_of(volume).clients;
         admitted.get(client).is_some_and(|it| it.is_destination_of(admitted.get(source)))
@@ -143,7 +139,6 @@ impl MetaState {
 
     /// The processes that lose a volume when `writer` writes to it, unless they are connected to its owner.
     #[must_use]
-    #[doc(hidden)]
     pub fn former_writers(&self, volume: VolumeId, writer: &ClientId, is_migrating: bool) -> Vec<&ClientId> {
         let admitted = self.admissions_of(volume).clients;
         let since = |client: &ClientId| self.attachments.get(&volume)?.get(client).map(|it| it.since_millis);
@@ -160,7 +155,6 @@ impl MetaState {
 
     /// Whether a volume meets the conditions of [`OwnershipCommand::Expect`].
     #[must_use]
-    #[doc(hidden)]
     pub fn is_as_expected(&self, volume: VolumeId, admissions: u64, is_unused: bool) -> bool {
         self.admissions_of(volume).counter == admissions && !(is_unused && self.clients_of(volume).next().is_some())
     }

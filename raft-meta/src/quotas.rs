@@ -62,7 +62,6 @@ impl MetaState {
     }
 
     /// The volumes whose names start with `prefix`, including those in the trash.
-    #[doc(hidden)]
     pub fn volumes_with_prefix<'a>(&'a self, prefix: &'a Name) -> impl Iterator<Item = &'a Volume> {
         let named = [&self.volume_names, &self.trash_names].into_iter().flat_map(|names| {
             names.range(prefix.clone()..).take_while(|(name, _)| name.as_str().starts_with(prefix.as_str()))

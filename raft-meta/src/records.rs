@@ -273,14 +273,12 @@ impl MetaState {
 
     /// The bytes of all records of a volume.
     #[must_use]
-    #[doc(hidden)]
     pub fn record_bytes(&self, volume: VolumeId) -> usize {
         self.records_of(volume).map(|(key, value)| key.name.len() + value.len()).sum()
     }
 
     /// The name of the tenant that owns the volume or the client with this name (docs/design/security.md#tenants).
     #[must_use]
-    #[doc(hidden)]
     pub fn tenant_of<'a>(&self, name: &'a str) -> Option<&'a str> {
         let (tenant, _) = name.split_once('_')?;
         let key = RecordKey { volume: None, table: Table::Tenants, name: tenant.to_owned() };
@@ -289,7 +287,6 @@ impl MetaState {
 
     /// Whether there is any tenant.
     #[must_use]
-    #[doc(hidden)]
     pub fn has_tenants(&self) -> bool {
         let first = RecordKey { volume: None, table: Table::Tenants, name: String::new() };
         self.records.range(first..).next().is_some_and(|(key, _)| key.volume.is_none() && key.table == Table::Tenants)
@@ -297,7 +294,6 @@ impl MetaState {
 
     /// Whether no tenant was created or deleted since `before`.
     #[must_use]
-    #[doc(hidden)]
     pub fn same_tenants(&self, before: &Self) -> bool {
         let mut changed = self.changed_records(before).filter(|key| key.table == Table::Tenants);
         changed.all(|key| self.records.contains_key(key) == before.records.contains_key(key))

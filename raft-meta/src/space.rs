@@ -7,7 +7,6 @@ use xsan_types::VolumeId;
 impl MetaState {
     /// The percentage of its size that a volume reserves: its own value, or else that of its policy. It is 0 in the trash.
     #[must_use]
-    #[doc(hidden)]
     pub fn space_reservation(&self, volume: VolumeId) -> u64 {
         let of_policy =
             || self.options.get(&(Target::Policy(self.policy_of(volume)?.0.clone()), POLICY_SPACE_RESERVATION));
@@ -17,7 +16,6 @@ impl MetaState {
 
     /// The space that is reserved for a volume and its snapshots, without redundancy. A running resize counts.
     #[must_use]
-    #[doc(hidden)]
     pub fn reserved_bytes(&self, volume: VolumeId) -> u64 {
         let found = self.volume(volume).filter(|_| self.space_reservation(volume) > 0);
         found.map_or(0, |found| self.reserved_bytes_at(volume, self.reserved_size(found)))
@@ -29,7 +27,6 @@ impl MetaState {
 
     /// Whether any volume or policy has a space reservation.
     #[must_use]
-    #[doc(hidden)]
     pub fn has_space_reservations(&self) -> bool {
         self.options
             .iter()

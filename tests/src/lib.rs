@@ -27,7 +27,6 @@ pub mod network;
 pub mod proxy;
 pub mod random;
 pub mod receiver;
-mod released;
 pub mod rounds;
 pub mod s3;
 pub mod tools;
@@ -49,3 +48,6 @@ pub use wait::{eventually, within};
 pub fn rounds(usual: u64) -> u64 {
     std::env::var("XSAN_TEST_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
+
+// The dependency only switches on the feature `canary`.
+use xsan_cli as _;

@@ -54,7 +54,6 @@ pub async fn prepare(domain_xml: &str) -> Result<Vec<String>, Error> {
 }
 
 /// Ends the standby that [`prepare`] has begun for a guest, if any, and returns the names of its volumes.
-#[doc(hidden)]
 pub async fn end(domain_xml: &str) -> Result<Vec<String>, Error> {
     let (exports, mut ended) = (Export::of_guest(domain_xml)?, Vec::new());
     let outcomes = join_all(exports.iter().map(Export::end_standby)).await;

@@ -47,7 +47,6 @@ impl Commands {
 
     /// Shows the locks. Options may be appended.
     #[must_use]
-    #[doc(hidden)]
     pub fn lock(&self) -> String {
         self.with_key(command!("backup lock {}", self.place)).to_string()
     }

@@ -98,7 +98,6 @@ pub async fn try_thaw(domain: &str) -> Result<u32, Error> {
 
 /// The command with which an administrator thaws a guest of this host.
 #[must_use]
-#[doc(hidden)]
 pub fn thaw_command(domain: &str) -> String {
     hypervisor::of_this_host().thaw_command(domain)
 }

@@ -34,33 +34,26 @@ pub struct Guest {
     pub is_paused: bool,
     /// It is a guest of Proxmox VE.
     #[serde(default)]
-    #[doc(hidden)]
     pub is_proxmox: bool,
     /// The operation for which Proxmox VE has locked it.
     #[serde(default)]
-    #[doc(hidden)]
     pub lock: Option<String>,
     /// Its backups have the state of a TPM.
     #[serde(default)]
-    #[doc(hidden)]
     pub has_tpm: bool,
     /// What no backup can contain, besides the skipped disks.
     #[serde(default)]
-    #[doc(hidden)]
     pub unsupported: Vec<String>,
     /// What its host stores for it, if that was asked for.
     #[serde(default)]
-    #[doc(hidden)]
     pub files: Vec<HostFile>,
     /// The files that could not be read, and why.
     #[serde(default)]
-    #[doc(hidden)]
     pub unread: Vec<String>,
 }
 
 /// A [`GuestFile`], as it is sent between hosts.
 #[derive(Clone, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct HostFile {
     pub(crate) name: String,
     pub(crate) size: u64,
@@ -91,7 +84,6 @@ impl Guest {
 
     /// What no backup of it can contain.
     #[must_use]
-    #[doc(hidden)]
     pub fn omissions(&self) -> Vec<String> {
         let disks = self.skipped.iter().map(|target| format!("disk {target} is not a volume of this cluster"));
         let omissions = Vec::from_iter(disks.chain(self.unsupported.iter().cloned()));
@@ -103,7 +95,6 @@ impl Guest {
     }
 
     /// Fails while Proxmox VE changes the guest: its disks and its configuration may not match then.
-    #[doc(hidden)]
     pub fn check_unlocked(&self) -> Result<(), ApiError> {
         let Some(lock) = &self.lock else { return Ok(()) };
         let advice = format!("wait for that task; if none is running, run `qm unlock {}`", quote::shell(&self.name));
@@ -111,7 +102,6 @@ impl Guest {
     }
 
     /// Fails unless snapshots that were created since `before` was read are those of this guest's disks.
-    #[doc(hidden)]
     pub fn check_unchanged(&self, before: &Self) -> Result<(), ApiError> {
         self.check_unlocked()?;
         let disks = |guest: &Self| Vec::from_iter(guest.volumes.iter().map(|it| (it.target.clone(), it.id)));
@@ -127,7 +117,6 @@ impl Guest {
 
     /// Why some of its files are not in its backup.
     #[must_use]
-    #[doc(hidden)]
     pub fn file_fault(&self) -> Option<ApiError> {
         let text = format!("the backup of guest {} lacks {}", self.name, self.unread.join(", and "));
         (!self.unread.is_empty()).then(|| ApiError::new(Invalid, text, "check that file on the guest's host"))

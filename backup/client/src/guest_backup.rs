@@ -58,14 +58,12 @@ impl Guest {
     }
 
     /// As [`Self::read`], without warnings, and also for a guest without volumes. `with_files`: with its [`Self::files`].
-    #[doc(hidden)]
     pub async fn describe(status: &ClusterStatus, domain: &str, with_files: bool) -> Result<Self, Error> {
         hypervisor::of_this_host().describe(status, domain, with_files).await
     }
 }
 
 /// The names of this host's guests; `None` if it has no hypervisor.
-#[doc(hidden)]
 pub async fn list_guests() -> Result<Option<Vec<String>>, Error> {
     hypervisor::of_this_host().guests().await
 }

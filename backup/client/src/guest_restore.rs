@@ -15,7 +15,6 @@ use xsan_virt::libvirt::{self, Libvirt};
 
 /// How a guest is restored.
 #[derive(Clone, Debug, Default)]
-#[doc(hidden)]
 pub struct GuestRestoreOptions {
     /// The name or number of a copy.
     pub name: Option<String>,
@@ -30,7 +29,6 @@ pub struct GuestRestoreOptions {
 }
 
 /// A restore whose names are known to be free. Dropping it releases the number of a Proxmox guest.
-#[doc(hidden)]
 pub struct GuestRestore {
     /// The name or number of the new guest.
     pub name: String,

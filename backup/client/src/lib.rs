@@ -29,15 +29,11 @@ mod verify;
 pub use commands::Commands;
 pub use create::{CreateOptions, create};
 pub use definition::adapt_definition;
-#[doc(hidden)]
 pub use guest::HostFile;
 pub use guest::{Guest, GuestVolume};
-#[doc(hidden)]
 pub use guest_backup::list_guests;
 pub use guest_backup::{Freeze, GuestOptions, back_up_guest, snapshot_guest};
-#[doc(hidden)]
 pub use guest_restore::{GuestRestore, GuestRestoreOptions};
-#[doc(hidden)]
 pub use locks::{lock_mode, lock_policy};
 pub use observer::Observer;
 pub use prune::{Filter, Prune, PruneOptions, Retain};
@@ -45,10 +41,8 @@ pub use restore::Restore;
 pub use schedules::run_schedules;
 pub use select::{Catalog, schedule_name, series, short_id};
 pub use store::{Location, Store, parse_place, read_key};
-#[doc(hidden)]
 pub use transfer::back_up_listed;
 pub use transfer::back_up_snapshots;
-#[doc(hidden)]
 pub use verify::{count_damaged, damaged_files, verify_remaining};
 pub use xsan_backup::{Backup, BackupId, Place, Progress, UserKey};
 

@@ -23,7 +23,6 @@ pub fn lock_policy(policy: Option<LockPolicy>) -> String {
 impl Store {
     /// What is wrong with these settings, as sentences with advice.
     #[must_use]
-    #[doc(hidden)]
     pub fn warnings_of(&self, settings: &LockSettings) -> Vec<String> {
         let (place, lock) = (&self.place, self.commands.lock());
         let reduced = settings.reduction.map(|reduction| {
@@ -44,7 +43,6 @@ impl Store {
     }
 
     /// The same for the current settings. A failure to read them is a warning too.
-    #[doc(hidden)]
     pub async fn lock_warnings(&self) -> Vec<String> {
         match self.repository.lock_settings().await {
             Ok(settings) => self.warnings_of(&settings),

@@ -47,7 +47,6 @@ impl Catalog {
     }
 
     /// Adds the backups whose root is missing, as unreadable ones. That lists all packs.
-    #[doc(hidden)]
     pub async fn add_missing(&mut self, store: &Store) -> Result<(), Error> {
         let mut missing = store.repository.missing().await.map_err(|cause| store.error(&cause))?;
         missing.retain(|id| self.id(&id.to_string()).is_err());
@@ -56,7 +55,6 @@ impl Catalog {
     }
 
     /// The warning for a backup that was selected as the newest, if one that cannot be read may be newer.
-    #[doc(hidden)]
     pub async fn warning_of_newer(&self, store: &Store) -> Option<String> {
         let mut ids = match store.repository.missing().await {
             Ok(missing) => missing,

@@ -99,7 +99,6 @@ impl Location {
 
     /// A place whose objects the caller provides.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_objects(env: Env, place: Place, objects: Arc<dyn Objects>, key: Option<UserKey>) -> Self {
         Self { commands: Commands::new(&place, None), env, place, objects, key }
     }
@@ -127,7 +126,6 @@ impl Location {
     }
 
     /// Says how to read the repository, if it is hidden by delete markers.
-    #[doc(hidden)]
     pub async fn deletion(&self) -> Option<Error> {
         let Place::S3 { bucket, prefix } = &self.place else { return None };
         let at = xsan_backup::deleted_at(&*self.objects).await.ok()??;
@@ -150,7 +148,6 @@ impl Location {
     }
 
     /// Fails unless the place is a bucket with Object Lock.
-    #[doc(hidden)]
     pub async fn check_can_lock(&self) -> Result<(), Error> {
         let versions = xsan_backup::lockable(&*self.objects).await;
         versions.map(drop).map_err(|cause| describe(&self.place, &self.commands, &cause))

@@ -24,7 +24,6 @@ pub async fn back_up_snapshots(
 }
 
 /// As [`back_up_snapshots`], with an earlier listing of the repository, to which it adds the new backup.
-#[doc(hidden)]
 pub async fn back_up_listed(
     client: &Client,
     store: &Store,

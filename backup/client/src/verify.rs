@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use xsan_backup::{BackupId, Depth, Fault, GuestBackup, Report};
 
 /// Verifies all backups, or `only` some. Those that a prune deletes meanwhile are left out of the report.
-#[doc(hidden)]
 pub async fn verify_remaining(
     store: &Store,
     depth: Depth,
@@ -37,7 +36,6 @@ pub async fn verify_remaining(
 }
 
 /// Reads the files of these backups of guests, and returns the faults of those that still exist.
-#[doc(hidden)]
 pub async fn damaged_files(store: &Store, guests: &[&GuestBackup]) -> Result<Vec<(BackupId, Fault)>, Error> {
     let mut damaged = Vec::new();
     for guest in guests {
@@ -52,7 +50,6 @@ pub async fn damaged_files(store: &Store, guests: &[&GuestBackup]) -> Result<Vec
 }
 
 /// Counts the backups of a series that are marked as damaged or have damaged files, and all that are unreadable.
-#[doc(hidden)]
 pub async fn count_damaged(store: &Store, name: &str) -> Result<u64, Error> {
     let (catalog, mut unreadable) = read_unreadable(store).await?;
     if !unreadable.is_empty() {

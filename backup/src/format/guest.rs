@@ -13,7 +13,6 @@ const CONTENT_BYTES_MAX: usize = 8 << 20;
 pub const GUEST_BYTES_MAX: u64 = 2 * CONTENT_BYTES_MAX as u64;
 
 /// The largest file of a guest. The UEFI variables of an ARM guest have this size, and are mostly zeroes.
-#[doc(hidden)]
 pub const GUEST_FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Properties of a record are stored among its skipped disks, because older releases refuse any further field.
@@ -22,7 +21,6 @@ const HAS_FILES: &str = ":host-files";
 
 /// What runs a guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum Platform {
     /// Its definition is domain XML.
     #[default]
@@ -33,7 +31,6 @@ pub enum Platform {
 
 /// A file of a guest on its host, such as its UEFI variables.
 #[derive(Clone, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct GuestFile {
     /// What it is. This is never used as a path.
     pub name: String,
@@ -91,10 +88,8 @@ pub struct GuestBackup {
     /// The target devices of its other disks, which are not in the backup.
     pub skipped: Vec<String>,
     /// What runs it.
-    #[doc(hidden)]
     pub platform: Platform,
     /// Whether it has files, which are a separate object so that listings need not read them.
-    #[doc(hidden)]
     pub has_files: bool,
 }
 

@@ -84,7 +84,6 @@ impl Repository {
     ///
     /// # Panics
     /// The period is not in [`LockPolicy::SECONDS`].
-    #[doc(hidden)]
     pub async fn set_lock_policy(&self, policy: Option<LockPolicy>) -> Result<(), Error> {
         assert!(policy.is_none_or(|policy| LockPolicy::SECONDS.contains(&policy.seconds)));
         // A policy that cannot be obeyed would fail every backup.
@@ -100,7 +99,6 @@ impl Repository {
     ///
     /// # Errors
     /// [`Error::NotLocked`], with the cause.
-    #[doc(hidden)]
     pub async fn lock_backup(&self, id: BackupId, on_progress: &OnProgress) -> Result<(), Error> {
         let locking = async {
             let Some(terms) = self.terms().await? else { return Ok(()) };
@@ -161,7 +159,6 @@ impl Repository {
     ///
     /// # Errors
     /// The place has no Object Lock, there is no policy to renew by, or the store fails.
-    #[doc(hidden)]
     pub async fn check_locks(&self, renew: bool, on_part: &(dyn Fn(f64) + Sync)) -> Result<(), Error> {
         let versions = lockable(&*self.objects).await?;
         let terms = if renew { Some(self.terms().await?.ok_or(Error::NoLockPolicy)?) } else { None };
@@ -190,7 +187,6 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    #[doc(hidden)]
     pub async fn locks(&self, guests: &[GuestBackup]) -> Result<Locks, Error> {
         let Some(versions) = self.objects.versions() else { return Ok(Locks::new()) };
         let receipts = read_unlisted(self.ids(RECEIPTS).await?, |id| self.receipt(id)).await?;

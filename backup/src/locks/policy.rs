@@ -64,7 +64,6 @@ impl Repository {
     ///
     /// # Errors
     /// The policy is unreadable, or the store fails.
-    #[doc(hidden)]
     pub async fn lock_settings(&self) -> Result<LockSettings, Error> {
         let Some(versions) = self.objects.versions() else { return Ok(LockSettings::default()) };
         let policies = self.policies(&*versions).await?;

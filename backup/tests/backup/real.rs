@@ -2,12 +2,12 @@
 
 use crate::support::{Kept, Volume, assert_restores, back_up, env, quiet};
 use std::time::Duration;
-use xsan_backup::{Depth, Error, Place, PlaceError, Repository, S3Settings, UserKey};
+use xsan_backup::{Depth, Error, Place, Repository, UserKey};
 use xsan_types::{ErrorKind, Random};
 
 /// Backups, a restore, a look and a prune at a place.
-async fn use_place(place: &Place, s3: impl Fn() -> Result<S3Settings, PlaceError>) {
-    let objects = place.objects(&env(), &s3).unwrap();
+async fn use_place(place: &Place) {
+    let objects = place.open(&env()).await.unwrap();
     let user = UserKey::new(b"a key");
     let repository = Repository::create(env(), objects, user.clone()).await.unwrap();
     let mut random = Random::new(1);
@@ -18,7 +18,7 @@ async fn use_place(place: &Place, s3: impl Fn() -> Result<S3Settings, PlaceError
         kept.push(back_up(&repository, &volume, snapshot, kept.last()).await.unwrap());
         (0..30).for_each(|_| volume.write(&mut random, 3));
     }
-    let repository = Repository::open(env(), place.objects(&env(), &s3).unwrap(), user).await.unwrap();
+    let repository = Repository::open(env(), place.open(&env()).await.unwrap(), user).await.unwrap();
     for kept in &kept {
         assert_restores(&repository, kept, "at a real place").await;
     }
@@ -37,23 +37,23 @@ async fn a_directory_holds_backups() {
     let path = std::env::temp_dir().join(format!("xsan-backup-{}", std::process::id()));
     std::fs::create_dir_all(&path).unwrap();
     let place: Place = path.to_str().unwrap().parse().unwrap();
-    use_place(&place, || unreachable!("a directory needs no credentials")).await;
+    use_place(&place).await;
     std::fs::remove_dir_all(&path).unwrap();
-    assert!(place.objects(&env(), || unreachable!()).is_err(), "a directory that does not exist");
+    assert!(place.open(&env()).await.is_err(), "a directory that does not exist");
 }
 
 #[tokio::test]
 async fn a_server_that_is_not_there_is_told_within_seconds() {
     // Nobody listens on port 1 of this machine.
-    let settings = S3Settings {
-        endpoint: Some("http://127.0.0.1:1".into()),
-        region: "r".into(),
-        access_key: "a".into(),
-        secret_key: "s".into(),
-        session_token: None,
-    };
+    let variables = [
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:1"),
+        ("AWS_REGION", "r"),
+        ("AWS_ACCESS_KEY_ID", "a"),
+        ("AWS_SECRET_ACCESS_KEY", "s"),
+    ]
+    .map(|(name, value)| (name.to_owned(), value.to_owned()));
     let place: Place = "s3://bucket/prefix".parse().unwrap();
-    let objects = place.objects(&env(), || Ok(settings)).unwrap();
+    let objects = place.open_with(&env(), variables.into()).await.unwrap();
     let opened = env().timeout(Duration::from_secs(30), Repository::open(env(), objects, None)).await;
     let Err(error) = opened.expect("an error comes soon") else { panic!("nobody answered") };
     assert_eq!(error.kind(), ErrorKind::Unavailable);
@@ -65,7 +65,7 @@ async fn a_prune_that_was_killed_is_not_waited_for_long() {
     let path = std::env::temp_dir().join(format!("xsan-prunes-{}", std::process::id()));
     std::fs::create_dir_all(path.join("prunes")).unwrap();
     let place = Place::Directory(path.clone());
-    let objects = place.objects(&env(), || unreachable!("a directory needs no credentials")).unwrap();
+    let objects = place.open(&env()).await.unwrap();
     let repository = Repository::create(env(), objects, None).await.unwrap();
     let mark = std::fs::File::create(path.join("prunes").join("5".repeat(32))).unwrap();
     let made = std::time::SystemTime::now();

@@ -32,7 +32,7 @@ pub(super) fn run(xsan: Command, command: GenerateCommand) -> Result<(), Failure
         GenerateCommand::Man { dir } => {
             man_pages(&xsan, &dir).map_err(Failure::io(format!("cannot write to {}", dir.display())))?;
         }
-        GenerateCommand::Openapi => output::put(&format!("{:#}", xsan_host::admin::server::openapi())),
+        GenerateCommand::Openapi => output::put(&format!("{:#}", xsan_admin::server::openapi())),
         GenerateCommand::Reference => {
             let mut blocks = vec![INTRODUCTION.trim_end().to_owned()];
             describe(&xsan, 0, &mut blocks);

@@ -6,6 +6,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_admin::Cluster;
+use xsan_admin::metrics;
+use xsan_admin::server::{Admin, CertificateSource, listen, serve};
 use xsan_cluster::error::ClusterError;
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::TaskHandle;
@@ -13,9 +16,6 @@ use xsan_env::{Env, allocator, workers};
 use xsan_gateway::server::Server;
 use xsan_gateway::tls::Tls;
 use xsan_gateway::uri;
-use xsan_host::Cluster;
-use xsan_host::admin::metrics;
-use xsan_host::admin::server::{Admin, CertificateSource, listen, serve};
 use xsan_scheduler::SystemRunner;
 
 /// How long clients have to finish at shutdown.
@@ -112,7 +112,7 @@ impl Sockets {
         }
         let runner = Arc::new(SystemRunner::new(env, cluster.view().cluster, admin_socket.clone()));
         let mut backups = Vec::from_iter(cluster.scheduler().map(|scheduler| scheduler.start_schedules(runner)));
-        backups.push(env.spawn("jobs", xsan_host::admin::worker::run(admin.clone())));
+        backups.push(env.spawn("jobs", xsan_admin::worker::run(admin.clone())));
         http.push(env.spawn("admin", serve(admin, listener)));
         Ok(Serving { http, _listening: listening, backups, admin_socket, urls, nbd })
     }

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
+use xsan_admin::Cluster;
 use xsan_env::descriptors::{self, Purpose};
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::{BoxFuture, TaskHandle};
 use xsan_gateway::server::Server;
 use xsan_gateway::{Export, ExportInfo, Exports, OpenError, Transport};
-use xsan_host::Cluster;
 use xsan_types::VolumeId;
 use xsan_virt::disk::{NAMES_FOLDER, VIRTIO_FOLDER, virtio_socket as socket};
 

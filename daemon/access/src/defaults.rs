@@ -81,7 +81,6 @@ pub fn apply(
 ///
 /// # Errors
 /// A record is damaged.
-#[doc(hidden)]
 pub fn apply_to(
     view: &MetaState,
     changes: &mut Transaction,

@@ -8,7 +8,6 @@ use xsan_api::text::{counted, names};
 
 /// The problems that need action.
 #[must_use]
-#[doc(hidden)]
 pub fn warnings(view: &MetaState) -> Option<Problem> {
     crate::boundary::problem(view)
 }

@@ -11,7 +11,6 @@
 #![forbid(unsafe_code)]
 
 mod authority;
-#[doc(hidden)]
 pub mod boundary;
 pub mod clients;
 pub mod defaults;

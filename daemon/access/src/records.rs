@@ -107,7 +107,6 @@ impl Grants {
 
 /// Whether a client needs a grant for a volume. A damaged record restricts it.
 #[must_use]
-#[doc(hidden)]
 pub fn is_restricted(view: &MetaState, volume: VolumeId) -> bool {
     !matches!(Grants::in_force(view, volume), Ok(None))
 }

@@ -110,7 +110,6 @@ impl Tenant {
 ///
 /// # Errors
 /// It does.
-#[doc(hidden)]
 pub fn check_metadata(quota: &Quota, before: &MetaState, after: &MetaState) -> Result<(), ClusterError> {
     let exceeded = |per_volume: u64, of_all: u64, of_volume: fn(&MetaState, VolumeId) -> usize| {
         let used = |view: &MetaState| -> usize {

@@ -62,17 +62,14 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
     /// What sends the notifications of this process; `None` in a test double.
-    #[doc(hidden)]
     fn notifier(&self) -> Option<&xsan_notify::Notifier> {
         None
     }
     /// What replicates in this process; `None` in a test double.
-    #[doc(hidden)]
     fn site(&self) -> Option<&xsan_replication::Site> {
         None
     }
     /// The queue of the requests whose transactions have conflicted; `None` in a test double.
-    #[doc(hidden)]
     fn conflict_queue(&self) -> Option<&tokio::sync::Mutex<()>> {
         None
     }
@@ -81,7 +78,6 @@ pub trait Cluster: Send + Sync + 'static {
         None
     }
     /// What stops this daemon in a shutdown of the cluster; `None` if it is no host.
-    #[doc(hidden)]
     fn shutdown_gate(&self) -> Option<&xsan_cluster::shutdown::Gate> {
         None
     }

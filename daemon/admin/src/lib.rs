@@ -57,3 +57,5 @@ mod upgrade;
 mod visibility;
 mod volumes;
 pub mod worker;
+
+pub use cluster::Cluster;

@@ -14,8 +14,6 @@ use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use xsan_api::client::{CONFIRM_HEADER, STALE_HEADER};
-#[doc(hidden)]
-pub use xsan_api::kind_name;
 use xsan_api::{ApiError, Caller, Role};
 use xsan_cluster::ClusterError;
 use xsan_env::net::{Listener, Stream};

@@ -47,7 +47,6 @@ pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &Facts, nbd: &[String
 }
 
 /// As [`cluster_status`], and whether there is a quorum. It is computed on another thread, so that a large cluster delays no heartbeats.
-#[doc(hidden)]
 pub async fn check(cluster: &dyn Cluster) -> (ClusterStatus, bool) {
     let (facts, (events, now_millis)) = (cluster.facts().await, dated_events(cluster).await);
     let computed = move || (compute(&facts, &events, now_millis, &[]), facts);

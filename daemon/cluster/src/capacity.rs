@@ -108,7 +108,6 @@ impl Room {
 
     /// What fits, garbage included, before its devices are full.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_headroom(&self) -> u64 {
         self.budget.limit_bytes + self.budget.limit_bytes / (HEADROOM_DIVISOR - 1)
     }

@@ -57,7 +57,6 @@ impl Events {
     }
 
     /// Adds events, and gives them their numbers and this time.
-    #[doc(hidden)]
     pub fn record(&self, at_millis: u64, happened: Vec<Event>) {
         if happened.is_empty() {
             return;

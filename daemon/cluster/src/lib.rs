@@ -4,47 +4,37 @@
 
 pub mod announce;
 pub mod backup_guests;
-#[doc(hidden)]
 pub mod backup_tasks;
-#[doc(hidden)]
 pub mod budget;
 pub mod capacity;
 pub mod changes;
 pub mod clock;
 pub mod cold;
 pub mod connectivity;
-#[doc(hidden)]
 pub mod duties;
 pub mod error;
 pub mod events;
 pub mod growth;
-#[doc(hidden)]
 pub mod labels;
 pub mod mapped;
 pub mod maps;
 pub mod member;
-#[doc(hidden)]
 pub mod older_texts;
 pub mod peers;
 pub mod rebuild;
 pub mod redundancy;
-#[doc(hidden)]
 pub mod replicas;
 pub mod report;
-#[doc(hidden)]
 pub mod reservations;
 pub mod reserve;
 mod revisions;
 pub mod rpc;
 pub mod schedule;
-#[doc(hidden)]
 pub mod shutdown;
-#[doc(hidden)]
 pub mod sources;
 pub mod ticks;
 mod unsealed;
 pub mod upgrade;
-#[doc(hidden)]
 pub mod usage;
 pub mod version;
 mod wait_cause;

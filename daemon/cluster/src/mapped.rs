@@ -26,7 +26,6 @@ pub fn description(view: &MetaState, volume: VolumeId, root: Option<u64>) -> Str
 
 /// Whether this is the attachment of a mapped device.
 #[must_use]
-#[doc(hidden)]
 pub fn is_device(attachment: &Attachment) -> bool {
     attachment.description.starts_with(DESCRIPTION_PREFIX)
 }
@@ -35,7 +34,6 @@ pub fn is_device(attachment: &Attachment) -> bool {
 #[must_use]
 // tidy-allow(banned-call): sysfs is in memory, and has no device of a simulated volume
 #[allow(clippy::disallowed_methods, reason = "sysfs")]
-#[doc(hidden)]
 pub fn is_in_kernel(view: &MetaState, volume: VolumeId) -> bool {
     let Some(prefix) = view.volume(volume).map(|volume| format!("xsan/{} ", volume.name)) else { return false };
     let disks = std::fs::read_dir("/sys/block").into_iter().flatten().flatten();
@@ -45,7 +43,6 @@ pub fn is_in_kernel(view: &MetaState, volume: VolumeId) -> bool {
 
 /// The address from which a client has connected over TCP.
 #[must_use]
-#[doc(hidden)]
 pub fn remote_host(client: &ClientId) -> Option<&str> {
     let origin = client.key.trim_start_matches(READER_PREFIX).strip_prefix("tcp/")?;
     origin.split([ClientId::SNAPSHOT_SEPARATOR, ClientId::NUMBER_SEPARATOR, ',']).next()

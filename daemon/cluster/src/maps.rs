@@ -49,7 +49,6 @@ impl Maps {
     }
 
     /// The incarnation under which this process last saw a device.
-    #[doc(hidden)]
     pub fn last_seen(&self, device: DeviceId) -> Option<Incarnation> {
         Some(self.statuses.lock().unwrap_or_else(PoisonError::into_inner).get(&device)?.incarnation)
     }

@@ -86,7 +86,6 @@ impl Member {
     ///
     /// # Errors
     /// `Halted`.
-    #[doc(hidden)]
     pub fn check_not_halted(&self) -> Result<(), ClusterError> {
         if self.group.known_history().has_diverged() { Err(ClusterError::Halted) } else { Ok(()) }
     }

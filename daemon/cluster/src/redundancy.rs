@@ -95,7 +95,6 @@ impl<'a> Known<'a> {
 
     /// Whether the devices free no old data, however full they are (docs/design/history.md).
     #[must_use]
-    #[doc(hidden)]
     pub fn frees_nothing(&self) -> bool {
         self.has_unmet
     }
@@ -274,7 +273,6 @@ impl<'a> Known<'a> {
 
     /// Whether an idle volume had no space for some stand-ins, or has given them up.
     #[must_use]
-    #[doc(hidden)]
     pub fn lacks_stand_ins(&self, volume: &Volume) -> bool {
         self.last_word(volume).is_some_and(|word| word.protection.unprotected > 0)
     }
@@ -295,7 +293,6 @@ impl<'a> Known<'a> {
 
     /// What a volume needs of its pool. For the report of an older release, that is an estimate.
     #[must_use]
-    #[doc(hidden)]
     pub fn account(&self, volume: &Volume) -> Option<Account> {
         let space = self.space(volume)?;
         let mut account = space.account.unwrap_or_else(|| {

@@ -52,7 +52,6 @@ impl Usage {
 
     /// The part that some volumes have in that.
     #[must_use]
-    #[doc(hidden)]
     pub fn of_volumes<'a>(view: &MetaState, known: &Known<'_>, volumes: impl Iterator<Item = &'a Volume>) -> Self {
         let mut usage = Self { is_complete: true, ..Self::default() };
         for volume in volumes {
@@ -108,14 +107,12 @@ impl Usage {
 
     /// The lower and the upper bound of that.
     #[must_use]
-    #[doc(hidden)]
     pub fn needed_bounds(&self, pool: &Pool) -> (u64, u64) {
         (self.guest_bytes(pool, Figure::Least), self.guest_bytes(pool, Figure::Most))
     }
 
     /// What is reserved and not written yet.
     #[must_use]
-    #[doc(hidden)]
     pub fn unfilled_bytes(&self, pool: &Pool) -> u64 {
         self.guest_bytes(pool, Figure::Unfilled)
     }

@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 /// Why requests of a volume wait or fail. Decisions use these, never the text of a reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[doc(hidden)]
 pub enum WaitCause {
     /// Its pool has no space for its writes.
     NoSpace,

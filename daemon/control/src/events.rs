@@ -161,7 +161,6 @@ pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
 
 /// The event for one of the [`differences`] that have led to `now`.
 #[must_use]
-#[doc(hidden)]
 pub fn event(now: &MetaState, (kind, subject, message): Happened) -> Event {
     let node = now.nodes.values().find(|node| node.name.as_str() == subject && node.state != NodeState::Removed);
     let change = node.filter(|_| kind == "node_state").map(|node| {

@@ -9,12 +9,10 @@ pub mod events;
 pub mod headroom;
 pub mod health;
 pub mod leadership;
-#[doc(hidden)]
 pub mod problem_events;
 pub mod rebalance;
 pub mod repair;
 pub mod schemes;
-#[doc(hidden)]
 pub mod space;
 pub mod status;
 pub mod survival;

@@ -158,7 +158,6 @@ impl RepairQueue {
 
     /// Whether a running volume has one of the places that are kept for waiting writes. It must leave other work, which can take hours.
     #[must_use]
-    #[doc(hidden)]
     pub fn only_reclaims(&self, id: VolumeId) -> bool {
         self.reclaiming.contains(&id)
     }
@@ -235,14 +234,12 @@ impl SilentNodes {
 
     /// Whether a silent node is about to lose volumes. [`Self::hear`] must come first.
     #[must_use]
-    #[doc(hidden)]
     pub fn gives_up_a_server(&self, now: Moment, view: &MetaState) -> bool {
         let silent = view.hosts.served.values().filter(|served| self.since.contains_key(&served.node));
         silent.filter_map(|served| view.node(served.node)).any(|node| !self.keeps_volume(now, node, true))
     }
 
     /// Restarts the time of the nodes that other hosts still reach. The reports must be new.
-    #[doc(hidden)]
     pub fn hear(&mut self, now: Moment, reports: &Reports) {
         let is_reached = |node: NodeId| reports.all().any(|report| report.links.reaches(node));
         self.since.iter_mut().filter(|(node, _)| is_reached(**node)).for_each(|(_, since)| *since = now);
@@ -290,7 +287,6 @@ pub fn candidates(
 
 /// As [`candidates`], and those that have garbage in a pool that is short of space.
 #[must_use]
-#[doc(hidden)]
 pub fn candidates_in(
     spaces: &Spaces,
     view: &MetaState,

@@ -7,14 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_audit::Stored;
 use xsan_cluster::ClusterError;
+use xsan_cluster::events::Events;
 use xsan_control::events::{differences, event, unreported_suspects};
 use xsan_env::Env;
-#[doc(hidden)]
-pub use {
-    xsan_api::Event,
-    xsan_cluster::events::{Events, News},
-    xsan_control::events::Watch,
-};
 
 /// Longer than an election takes.
 const LEADERLESS_FOR: Duration = Duration::from_secs(5);

@@ -19,7 +19,7 @@ use crate::parts::Parts;
 use crate::restart::{RestartCheck, Running};
 use crate::settings::Settings;
 use crate::settings::devices::SettingsFile;
-use crate::{Cluster, certificates, events, leader};
+use crate::{certificates, events, leader};
 use lsm_block::Tuning;
 use raft_meta::detector::Options;
 use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
@@ -27,6 +27,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
+use xsan_admin::Cluster;
 use xsan_admin::cluster::SelectVolume;
 use xsan_audit::{AuditLog, Logs, Stored};
 use xsan_cluster::connectivity::LinkProber;
@@ -462,7 +463,6 @@ impl Host {
 
     /// What serves the hosts of other clusters.
     #[must_use]
-    #[doc(hidden)]
     pub fn sites(&self) -> &dyn xsan_wire::site::SiteService {
         &*self.replicator
     }

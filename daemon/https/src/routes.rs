@@ -196,7 +196,6 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
 
     /// Changes the handler of the last route, for example to add a layer.
     #[must_use]
-    #[doc(hidden)]
     pub fn map_last(mut self, change: impl FnOnce(MethodRouter<S>) -> MethodRouter<S>) -> Self {
         let last = self.declared.pop();
         self.declared.extend(last.map(|(rule, types, route)| (rule, types, change(route))));

@@ -9,21 +9,18 @@
 //! | `notifier`, `outbox` | the task and the queue of each target |
 //! | `transport` | SMTP and HTTP |
 #![forbid(unsafe_code)]
-#![doc(hidden)]
 
 mod message;
 mod notifier;
 mod outbox;
 mod plan;
 mod records;
-#[doc(hidden)]
 pub mod settings;
 #[cfg(test)]
 mod tests;
 mod transport;
 mod watch;
 
-#[doc(hidden)]
 pub use {
     message::{Change, Message},
     notifier::{Deliver, Notified, Notifier},

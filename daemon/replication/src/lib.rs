@@ -10,10 +10,8 @@
 //! | `source`, `replica` | the two ends of a round |
 //! | `decoders` | what the fuzzer calls |
 #![forbid(unsafe_code)]
-#![doc(hidden)]
 
 mod chunks;
-#[doc(hidden)]
 pub mod decoders;
 pub mod groups;
 mod invitation;

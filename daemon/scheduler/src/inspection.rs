@@ -20,7 +20,6 @@ pub struct Inspected {
     pub backup: Option<Backup>,
 }
 
-#[doc(hidden)]
 impl Scheduler {
     async fn in_time<T>(&self, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
         let late = || ApiError::new(ErrorKind::Unavailable, "the source does not respond", "check it, and try again");

@@ -32,14 +32,11 @@ mod verifier;
 mod worker;
 
 pub use check::CheckBackup;
-#[doc(hidden)]
 pub use guests::ListGuests;
 pub use guests::{FindGuest, GuestState, SnapshotGuest};
-#[doc(hidden)]
 pub use inspection::Inspected;
 pub use named::NamedRepository;
 pub use operations::Scheduler;
-#[doc(hidden)]
 pub use runner::Verified;
 pub use runner::{Damage, Destination, OnProgress, Pending, Repository, Runner, Snapshots};
 pub use system::SystemRunner;

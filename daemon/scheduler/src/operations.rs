@@ -69,7 +69,6 @@ impl Scheduler {
     }
 
     /// Starts to create the jobs that are due, to verify backups and to thaw guests. The job runner runs them with [`Self::run_attempt`].
-    #[doc(hidden)]
     pub fn start_schedules(&self, runner: Arc<dyn Runner>) -> TaskHandle {
         let (member, runner) = (self.member.clone(), Arc::clone(self.runner.get_or_init(|| runner)));
         let verifications = Arc::clone(&self.verifier).run_assigned(Arc::clone(&runner));
@@ -91,7 +90,6 @@ impl Scheduler {
     ///
     /// # Errors
     /// The scheduler has not started.
-    #[doc(hidden)]
     pub async fn run_attempt(&self, schedule: u32, attempt: u64) -> Result<(), ClusterError> {
         let runner = Arc::clone(self.runner()?);
         if !self.runs_attempts.load(Ordering::Relaxed) {
@@ -111,7 +109,6 @@ impl Scheduler {
     }
 
     /// As [`Scheduler::serve`].
-    #[doc(hidden)]
     pub async fn list_guests(&self, _: ListGuests) -> Option<Result<Option<Vec<String>>, ApiError>> {
         Some(self.runner.get()?.list_guests().await)
     }
@@ -120,7 +117,6 @@ impl Scheduler {
     ///
     /// # Errors
     /// No host that responds has it.
-    #[doc(hidden)]
     pub async fn locate_guest(&self, domain: &str, volumes: &[VolumeId]) -> Result<Guest, ApiError> {
         let runner = self.runner.get().ok_or_else(|| unavailable("this host cannot ask libvirt yet", "try again"))?;
         Ok(crate::guests::find(&self.member, &**runner, domain, volumes).await?.guest)
@@ -397,7 +393,6 @@ impl Scheduler {
     ///
     /// # Errors
     /// The schedule does not exist, has no backup or no node, or is not verified.
-    #[doc(hidden)]
     pub async fn request_verification(&self, name: &str) -> Result<BackupRequested, ClusterError> {
         let invalid = |message, next_step| ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step };
         let requested = self.member.transact(|view, records| {

@@ -55,7 +55,6 @@ pub struct Damage {
 
 /// The backups of one volume that were verified.
 #[derive(Clone, Copy, Debug)]
-#[doc(hidden)]
 pub struct Verified {
     /// The volume.
     pub volume: VolumeId,
@@ -86,12 +85,10 @@ pub trait Runner: Send + Sync + 'static {
         without_guests()
     }
     /// As [`Runner::find_guest`], also for a guest without volumes. `with_files`: with its UEFI variables and TPM state.
-    #[doc(hidden)]
     fn describe_guest<'a>(&'a self, domain: &'a str, _with_files: bool) -> Pending<'a, Guest> {
         self.find_guest(domain)
     }
     /// The names of this host's guests; `None` if it has no hypervisor.
-    #[doc(hidden)]
     fn list_guests(&self) -> Pending<'_, Option<Vec<String>>> {
         Box::pin(std::future::ready(Ok(None)))
     }
@@ -124,7 +121,6 @@ pub trait Repository: Send + Sync {
     /// The backups of a series that a verification has marked as damaged.
     fn damage<'a>(&'a self, series: &'a str) -> Pending<'a, Option<Damage>>;
     /// Verifies the backups that a series has of its first volume from `first` on, and marks the damaged ones.
-    #[doc(hidden)]
     fn verify<'a>(
         &'a self,
         _series: &'a str,
@@ -135,7 +131,6 @@ pub trait Repository: Send + Sync {
         without_jobs()
     }
     /// Counts the damaged backups of a series, and the unreadable ones, which may belong to it.
-    #[doc(hidden)]
     fn count_damaged<'a>(&'a self, _series: &'a str) -> Pending<'a, u64> {
         without_jobs()
     }
@@ -148,7 +143,6 @@ pub trait Repository: Send + Sync {
         without_jobs()
     }
     /// Its objects, and what runs the work on them; `None` if it has none.
-    #[doc(hidden)]
     fn as_store(&self) -> Option<(xsan_env::Env, xsan_backup_client::Store)> {
         None
     }

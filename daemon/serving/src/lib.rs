@@ -30,14 +30,11 @@ pub mod addresses;
 mod attachments;
 pub mod cold_scrub;
 pub mod cold_tier;
-mod compat;
 pub mod data_loss;
-#[doc(hidden)]
 pub mod departure;
 pub mod export;
 mod fenced;
 pub mod group_snapshot;
-#[doc(hidden)]
 pub mod guard;
 mod incomplete;
 pub mod lease;
@@ -53,7 +50,6 @@ mod remote;
 mod routine;
 mod service;
 pub mod snapshots;
-#[doc(hidden)]
 pub mod sources;
 pub mod standby;
 pub mod volumes;

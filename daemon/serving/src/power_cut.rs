@@ -58,7 +58,6 @@ pub struct Witness {
 }
 
 /// The present incarnation of a device of this host.
-#[doc(hidden)]
 pub type IncarnationOf = Box<dyn Fn(DeviceId) -> Option<Incarnation> + Send + Sync>;
 
 /// The devices that still have their first incarnation. Any other may have restarted for another reason than the power loss.
@@ -74,7 +73,6 @@ impl Witness {
     }
 
     /// From now on, it does not vouch for a device that was reopened.
-    #[doc(hidden)]
     pub fn watch_devices(&self, incarnation_of: IncarnationOf) {
         self.incarnation_of.get_or_init(|| incarnation_of);
     }

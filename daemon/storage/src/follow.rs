@@ -65,7 +65,6 @@ impl Follower {
     }
 
     /// Lets moves reconstruct damaged shards through `pools`. Otherwise those stay behind, for their owners to rebuild.
-    #[doc(hidden)]
     pub fn repair_with(&self, pools: &(impl PoolAccess + Clone)) {
         self.backfill.pools.get_or_init(|| Box::new(pools.clone()));
     }

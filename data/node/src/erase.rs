@@ -17,7 +17,6 @@ impl Node {
     ///
     /// # Errors
     /// The disk is no device, or cannot be read or written.
-    #[doc(hidden)]
     pub async fn erase_generations(
         env: &Env,
         disk: &Arc<dyn Disk>,

@@ -20,7 +20,6 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 
 /// The part of a device whose error may pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum PassingFault {
     /// Its disk has failed a write or a flush.
     Disk,
@@ -30,7 +29,6 @@ pub enum PassingFault {
 
 /// What a [`DiskTest`] shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
 pub enum TestDepth {
     /// The disk accepts a write.
     Write,
@@ -40,7 +38,6 @@ pub enum TestDepth {
 
 /// Writes that change nothing on a failed device. Each must be flushed before the next.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct DiskTest {
     /// The block that identifies the disk, at one of [`STAMP_OFFSETS`].
     pub stamp: Buf,
@@ -96,7 +93,6 @@ impl Device {
 impl Node {
     /// The fault of a device that opening it again would clear, once its cause has passed.
     #[must_use]
-    #[doc(hidden)]
     pub fn passing_fault(&self, id: DeviceId) -> Option<PassingFault> {
         let device = self.device(id).ok()?;
         let Faults { disk, index, lasting } = &device.faults;
@@ -109,14 +105,12 @@ impl Node {
 
     /// See [`Node::set_unreadable`].
     #[must_use]
-    #[doc(hidden)]
     pub fn is_unreadable(&self, id: DeviceId) -> bool {
         self.device(id).is_ok_and(|device| device.unreadable.load(Ordering::Relaxed))
     }
 
     /// The incarnation of a device that is open. It changes when the device is reopened.
     #[must_use]
-    #[doc(hidden)]
     pub fn incarnation_of(&self, id: DeviceId) -> Option<Incarnation> {
         self.device(id).ok().map(|device| device.incarnation)
     }
@@ -125,7 +119,6 @@ impl Node {
     ///
     /// # Errors
     /// What it needs cannot be read, or another host has stamped the disk.
-    #[doc(hidden)]
     pub fn prepare_test(&self, id: DeviceId, depth: TestDepth) -> NodeResult<DiskTest> {
         let node = self.id();
         self.on(id, |device| {
@@ -145,7 +138,6 @@ impl Node {
     ///
     /// # Errors
     /// Those of the disk. After a failed flush, it refuses all writes (P4).
-    #[doc(hidden)]
     pub fn run_test(&self, id: DeviceId, test: DiskTest) -> NodeResult<()> {
         self.on(id, |device| {
             device.spawn_call(move |device| async move {
@@ -160,7 +152,6 @@ impl Node {
 
     /// Closes a device so that it can be opened again. Unless only its index has failed, the disk may have lost its cache, so its
     /// journal members then count as after a power loss.
-    #[doc(hidden)]
     pub async fn release_device(&self, id: DeviceId) {
         let Ok(device) = self.device(id) else { return };
         self.remove_device(id).await;

@@ -90,7 +90,6 @@ impl Superblock {
 
     /// Whether the bytes of a valid copy say that the active half has a [mirror](crate::mirror).
     #[must_use]
-    #[doc(hidden)]
     pub fn has_mirror(bytes: &[u8]) -> bool {
         bytes.get(10).is_some_and(|flags| flags & MIRRORED != 0)
     }

@@ -20,7 +20,6 @@ const BATCH_MAX: usize = 256;
 const PAGE_MAX: usize = 1024;
 
 /// Decides when a device keeps its garbage.
-#[doc(hidden)]
 pub trait GarbagePolicy: Send + Sync + 'static {
     /// Whether it is kept now.
     fn keeps(&self) -> bool;

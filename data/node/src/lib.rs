@@ -27,7 +27,6 @@ mod journal;
 mod kept_garbage;
 mod log;
 pub mod metadata_copy;
-#[doc(hidden)]
 pub mod mirror;
 pub mod node;
 pub mod places;
@@ -39,7 +38,6 @@ mod scheduler;
 pub mod shard_index;
 mod shards;
 mod sharing;
-#[doc(hidden)]
 pub mod signature;
 pub mod stamp;
 pub mod state;

@@ -332,7 +332,6 @@ impl Node {
     }
 
     /// Lets `policy` postpone all freeing of data, on present and future devices. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn set_garbage_policy(&self, policy: Arc<dyn GarbagePolicy>) {
         let policy = self.garbage_policy.get_or_init(|| policy);
         for device in self.all() {
@@ -342,7 +341,6 @@ impl Node {
 
     /// Whether that policy makes a device keep its garbage now.
     #[must_use]
-    #[doc(hidden)]
     pub fn keeps_garbage(&self, device: DeviceId) -> bool {
         self.device(device).is_ok_and(|device| device.keeps_garbage())
     }
@@ -369,7 +367,6 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::mend_log`].
-    #[doc(hidden)]
     pub fn restore_mirror(&self, device: DeviceId) -> NodeResult<()> {
         self.on(device, |device| device.restore_mirror())
     }
@@ -402,13 +399,11 @@ impl Node {
 
     /// When the oldest call of a device's shard index was made that is still running.
     #[must_use]
-    #[doc(hidden)]
     pub fn oldest_index_call(&self, device: DeviceId) -> Option<xsan_env::Moment> {
         self.device(device).ok()?.running_index_calls.oldest()
     }
 
     /// Fails a device because its shard index hangs, as if that could not be written.
-    #[doc(hidden)]
     pub fn fail_index(&self, id: DeviceId) {
         if self.device(id).is_ok_and(|device| !device.faults.index.swap(true, Ordering::Relaxed)) {
             tracing::error!(device = %id, "the shard index does not respond; the system disk may hang");
@@ -428,7 +423,6 @@ impl Node {
     }
 
     /// The same for one device.
-    #[doc(hidden)]
     #[must_use]
     pub fn disk_requests_of(&self, id: DeviceId) -> DiskRequests {
         self.device(id).map(|device| device.activity.requests()).unwrap_or_default()
@@ -475,7 +469,6 @@ impl Node {
 
     /// Ends and refuses the calls to a disk whose requests hang, also if no other disk works. Unlike a stalled one,
     /// it stays in the reports, so that its host is marked down.
-    #[doc(hidden)]
     pub fn set_hung(&self, id: DeviceId, is_hung: bool) {
         if self.device(id).is_ok_and(|device| device.activity.set_hung(is_hung) != is_hung) {
             tracing::info!(device = %id, is_hung, "the disk has stopped or resumed completing requests");

@@ -16,7 +16,6 @@ use xsan_types::{DeviceId, ErrorKind, NodeId, crc32c};
 use xsan_wire::node::{NodeError, NodeResult};
 
 /// Where the two copies lie.
-#[doc(hidden)]
 pub const STAMP_OFFSETS: [u64; 2] = [32 << 10, 96 << 10];
 const BLOCK_BYTES: usize = 4096;
 const MAGIC: [u8; 8] = *b"XSANSTMP";

@@ -32,7 +32,6 @@ pub trait Bucket: Send + Sync + 'static {
     ///
     /// # Errors
     /// That may be a passing fault, so the reader must ask again.
-    #[doc(hidden)]
     fn confirm_missing(&self, _segment: SegmentName) -> Result<(), String> {
         Ok(())
     }

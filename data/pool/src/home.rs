@@ -105,7 +105,6 @@ impl HomeStore {
     }
 
     /// As [`Pool::waive_stand_ins`]. If the pool is full, it also frees the volume's newest ones.
-    #[doc(hidden)]
     pub fn waive_stand_ins(&self) {
         let (home, ledger) = (self.at_home(), Arc::clone(&self.ledger));
         home.waive_stand_ins();

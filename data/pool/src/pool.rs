@@ -168,7 +168,6 @@ impl Pool {
     }
 
     /// While `may_be_needed` is true, the pool neither deletes nor uploads objects. Only the first call has an effect.
-    #[doc(hidden)]
     pub fn keep_objects_while(&self, may_be_needed: impl Fn() -> bool + Send + Sync + 'static) {
         self.shared.garbage.may_be_needed.get_or_init(|| Box::new(may_be_needed));
     }
@@ -181,20 +180,17 @@ impl Pool {
     /// Names the devices whose hosts are about to stop, and returns whether that is a change. The caller then tells the volumes:
     /// as a change of the map, it would make all of them check their shards.
     #[must_use]
-    #[doc(hidden)]
     pub fn set_departing(&self, devices: &BTreeSet<DeviceId>) -> bool {
         let mut departing = self.shared.departing.write().unwrap_or_else(PoisonError::into_inner);
         std::mem::replace(&mut *departing, devices.clone()) != *devices
     }
 
     /// Gives guests the space of stand-ins, unless the pool requires them, until the devices return or have plenty of space.
-    #[doc(hidden)]
     pub fn waive_stand_ins(&self) {
         self.shared.full.waives_stand_ins.store(true, Ordering::Relaxed);
     }
 
     /// Ends a waiver, so that segments get the stand-ins that they lack.
-    #[doc(hidden)]
     pub fn restore_stand_ins(&self) {
         if self.shared.full.waives_stand_ins.swap(false, Ordering::Relaxed) {
             tracing::info!(pool = %self.id(), "the data fits with stand-ins, so they are written again");

@@ -11,7 +11,6 @@ const STEP_BYTES: usize = 64 << 10;
 const BAD_BLOCKS_MAX: usize = 256;
 
 /// The readable part of a shard.
-#[doc(hidden)]
 pub struct Remains {
     /// All of its bytes, with zeroes in place of the unreadable ones.
     pub bytes: Vec<u8>,

@@ -72,10 +72,8 @@ pub struct PoolView {
     /// The devices in the zone of the pool's user.
     pub nearby: BTreeSet<DeviceId>,
     /// If the pool has several copies in each zone: the number of the zone of each device in one of them.
-    #[doc(hidden)]
     pub zones: BTreeMap<DeviceId, usize>,
     /// How many copies that is.
-    #[doc(hidden)]
     pub copies_per_zone: usize,
 }
 

@@ -6,7 +6,6 @@ use xsan_env::Moment;
 use xsan_types::SegmentName;
 
 /// How long the bucket must keep denying an object.
-#[doc(hidden)]
 pub const LOST_AFTER: Duration = Duration::from_secs(60);
 /// Denials that are further apart may be two separate faults. The cleaner retries every 30 s.
 const GAP_MAX: Duration = Duration::from_secs(45);

@@ -85,7 +85,6 @@ impl Purpose {
 
     /// It may keep the descriptors below this number.
     #[must_use]
-    #[doc(hidden)]
     pub fn limit(self) -> usize {
         let eighths = match self {
             Self::NewClient => 5,

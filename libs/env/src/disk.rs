@@ -41,7 +41,6 @@ pub trait Disk: Send + Sync + 'static {
         false
     }
     /// Has the operating system read the disk's signatures again. Best effort.
-    #[doc(hidden)]
     fn announce_change(&self) {}
     /// Fills `into` (its whole length) from `offset`.
     fn read(&self, offset: u64, into: BufMut) -> IoFuture<BufMut>;

@@ -57,7 +57,6 @@ pub use seeded::with_tokio_seed;
 pub use tokio::task::yield_now;
 
 /// Locks a mutex whose data stays valid if a holder panics.
-#[doc(hidden)]
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

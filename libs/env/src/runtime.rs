@@ -10,10 +10,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-// The path in earlier releases.
-#[doc(hidden)]
-pub use crate::yield_now;
-
 /// A boxed future that may move between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -43,7 +39,6 @@ pub trait Runtime: Send + Sync + 'static {
     /// Milliseconds since 1970 by the host's wall clock; for people only, never for decisions.
     fn wall_millis(&self) -> u64;
     /// Milliseconds by a clock that also runs while a virtual machine is suspended: the real-time clock, or else the wall clock.
-    #[doc(hidden)]
     fn hardware_millis(&self) -> u64 {
         self.wall_millis()
     }
@@ -150,7 +145,6 @@ impl Env {
 
     /// See [`Runtime::hardware_millis`].
     #[must_use]
-    #[doc(hidden)]
     pub fn hardware_millis(&self) -> u64 {
         self.0.hardware_millis()
     }
@@ -246,7 +240,6 @@ impl TaskHandle {
 }
 
 /// Ends a task when it is dropped.
-#[doc(hidden)]
 pub struct AbortOnDrop(pub TaskHandle);
 
 impl Drop for AbortOnDrop {

@@ -3,7 +3,6 @@
 //! [`Place`] says where and gives the [`Objects`] there.
 #![forbid(unsafe_code)]
 
-mod compat;
 mod lazy;
 mod os;
 mod place;
@@ -12,11 +11,9 @@ mod remote;
 mod s3;
 mod versions;
 
-pub use compat::{Connector, S3Settings};
 pub use os::Background;
 pub use place::{Place, PlaceError};
 pub use remote::Remote;
-#[doc(hidden)]
 pub use versions::{Inspected, Lock, LockMode, Version, Versions};
 
 use std::ops::Range;
@@ -48,7 +45,6 @@ impl StoreError {
 
     /// Whether the server has sent an incomplete or endless listing.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_bad_listing(&self) -> bool {
         remote::bad_listing(&*self.source).is_some()
     }
@@ -108,7 +104,6 @@ pub trait Objects: Send + Sync + 'static {
     /// All objects below a prefix, which ends with a slash.
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>>;
     /// The objects below a prefix whose names extend `start`, which includes the prefix, and possibly others.
-    #[doc(hidden)]
     fn list_starting_with(&self, prefix: String, _start: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
         self.list(prefix)
     }
@@ -118,20 +113,11 @@ pub trait Objects: Send + Sync + 'static {
     fn list_unfinished(&self, _prefix: String) -> BoxFuture<'_, Result<Vec<Unfinished>, StoreError>> {
         Box::pin(async { Ok(Vec::new()) })
     }
-    #[doc(hidden)]
-    fn remove_unfinished(&self, prefix: String) -> BoxFuture<'_, Result<u64, StoreError>> {
-        Box::pin(compat::remove_unfinished(self, prefix))
-    }
-    #[doc(hidden)]
-    fn remove_abandoned(&self, prefix: String) -> BoxFuture<'_, Result<Vec<String>, StoreError>> {
-        Box::pin(compat::remove_abandoned(self, prefix))
-    }
     /// Denies other local users access to the existing objects below a prefix. New objects are always private.
     fn make_private(&self, _prefix: String) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async { Ok(()) })
     }
     /// The versions and locks of the objects, if the store is a bucket. Its server may still lack them.
-    #[doc(hidden)]
     fn versions(&self) -> Option<Arc<dyn Versions>> {
         None
     }

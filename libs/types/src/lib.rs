@@ -14,7 +14,6 @@ pub mod quantity;
 pub mod random;
 pub mod register;
 pub mod scheme;
-#[doc(hidden)]
 pub mod share;
 pub mod units;
 

@@ -115,7 +115,6 @@ impl Endpoint {
     }
 
     /// Sets the greeter of all clones, unless they have one.
-    #[doc(hidden)]
     pub fn set_greeter(&self, greeter: impl Greeter) {
         self.greeter.get_or_init(|| Box::new(greeter));
     }

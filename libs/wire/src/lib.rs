@@ -27,7 +27,6 @@ pub mod remote;
 mod route;
 pub mod server;
 pub mod service;
-#[doc(hidden)]
 pub mod site;
 mod timer;
 mod transport;

@@ -93,13 +93,11 @@ impl Peer {
     }
 
     /// Lets guest connections be silent for as long as bulk connections. On a slow link, shards delay their packets and cause losses.
-    #[doc(hidden)]
     pub fn tolerate_congestion(&self) {
         self.route.may_be_congested.store(true, Ordering::Relaxed);
     }
 
     /// Compresses the journal records that are sent from now on. The peer must support that; release 0.2.0 does not.
-    #[doc(hidden)]
     pub fn compress_appends(&self) {
         self.route.compresses.store(true, Ordering::Relaxed);
     }
@@ -121,27 +119,23 @@ impl Peer {
     }
 
     /// Completes at the first [`Peer::end_backoff`] after this call.
-    #[doc(hidden)]
     pub fn backoff_ended(&self) -> impl Future<Output = ()> {
         self.backoff_ended.notified()
     }
 
     /// The node that new connections pass through; `None` if they are direct.
     #[must_use]
-    #[doc(hidden)]
     pub fn relay(&self) -> Option<NodeId> {
         self.route.relay().map(|relay| relay.node)
     }
 
     /// Changes the route. Existing connections follow when their requests are answered, or when they fall silent.
-    #[doc(hidden)]
     pub fn set_relay(&self, relay: Option<Relay>) {
         self.route.set(relay);
         self.links.iter().chain([&self.bypass]).for_each(Lanes::follow_route);
     }
 
     /// Waits until a connection has failed or was slow to be established since the last call. It wakes only one caller.
-    #[doc(hidden)]
     pub async fn trouble(&self) {
         self.route.trouble.notified().await;
     }

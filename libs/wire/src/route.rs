@@ -11,7 +11,6 @@ pub(crate) const TUNNEL: u16 = 1;
 
 /// A node that passes connections on.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct Relay {
     /// Which node it is.
     pub node: NodeId,

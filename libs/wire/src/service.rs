@@ -77,7 +77,6 @@ pub trait Service: Send + Sync + 'static {
 }
 
 /// Supplies a message that precedes all requests on a connection, and judges those of peers. Older releases ignore it.
-#[doc(hidden)]
 pub trait Greeter: Send + Sync + 'static {
     /// When it changes, the greeting is sent again before any later request. Called for every batch of requests.
     fn revision(&self) -> u64;
@@ -139,7 +138,6 @@ impl Services {
 
     /// Passes the hosts of other clusters to `service`; only on endpoints with TLS.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_sites(mut self, service: Arc<dyn SiteService>) -> Self {
         self.sites = Some(service);
         self
@@ -147,7 +145,6 @@ impl Services {
 
     /// Relays connections between other nodes. `connector` reaches the target of a tunnel directly.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_tunnels(mut self, connector: impl Fn(NodeId) -> Arc<dyn Connect> + Send + Sync + 'static) -> Self {
         self.tunnels = Some(Arc::new(connector));
         self

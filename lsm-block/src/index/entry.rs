@@ -74,7 +74,6 @@ pub enum Found {
         version: Version,
     },
     /// Never changed, and still in the volume's source (P14).
-    #[doc(hidden)]
     Unfetched,
 }
 

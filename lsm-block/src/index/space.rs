@@ -11,7 +11,6 @@ use xsan_types::{BLOCK_BYTES, BlockRange};
 
 /// What a volume needs of its pool, in stored bytes before redundancy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct SpaceUse {
     /// An upper bound on what the volume and its snapshots need, with footers and the index.
     pub needed_bytes: u64,

@@ -79,7 +79,6 @@ impl MemoryRegisters {
     }
 
     /// Gives a volume that was never opened a source of so many blocks.
-    #[doc(hidden)]
     pub fn set_source(&self, volume: VolumeId, blocks: u64) {
         self.state().source_blocks.insert(volume, blocks);
     }

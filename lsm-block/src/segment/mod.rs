@@ -2,7 +2,6 @@
 //! `docs/format/segment.md`.
 
 pub mod band;
-pub mod codec;
 pub mod compressed;
 pub mod footer;
 pub mod map;

@@ -20,7 +20,6 @@ impl Volume {
     ///
     /// # Errors
     /// The index or the table of a segment cannot be read.
-    #[doc(hidden)]
     pub async fn growth(&self, offset: u64, data: &[u8], compares_sizes: bool) -> Result<u64, VolumeError> {
         let (shared, first) = (&self.shared, offset / BLOCK_BYTES);
         let range = BlockRange::between(first, offset.saturating_add(data.len() as u64).div_ceil(BLOCK_BYTES));

@@ -191,7 +191,6 @@ impl VolumeConfig {
 }
 
 /// See [`Volume::ask_for_space_with`]. Checkpoints wait for the answer.
-#[doc(hidden)]
 pub type SpaceQuery = Box<dyn Fn() -> futures::future::BoxFuture<'static, bool> + Send + Sync>;
 
 /// A served volume. Operations start at the call, in the order of the calls; dropping a returned future does not undo it.
@@ -257,7 +256,6 @@ impl Volume {
     }
 
     /// Lets it defragment data that snapshots share, whenever `has_ample_space` says so.
-    #[doc(hidden)]
     pub fn ask_for_space_with(&self, has_ample_space: SpaceQuery) {
         self.shared.has_ample_space.get_or_init(|| has_ample_space);
     }
@@ -421,13 +419,11 @@ impl Volume {
 
     /// What it needs of its pool.
     #[must_use]
-    #[doc(hidden)]
     pub fn space_use(&self) -> SpaceUse {
         self.shared.space_use()
     }
 
     /// A write depends on the space of its garbage: it counts that in the background, and cleans as far as the pool needs it.
-    #[doc(hidden)]
     pub fn reclaim(&self) {
         self.shared.is_recount_requested.store(true, Ordering::Relaxed);
         self.shared.wake_cleaner();
@@ -518,7 +514,6 @@ impl Volume {
     }
 
     /// Uses the hot stream however full the pool is. For the simulator, whose devices are too small to be nearly full for long.
-    #[doc(hidden)]
     pub fn always_separate_lifetimes(&self) {
         self.shared.always_separates_lifetimes.store(true, Ordering::Relaxed);
     }
@@ -533,40 +528,34 @@ impl Volume {
     }
 
     /// Makes it seal segments at this size, but at least 1 MiB, and keep about a quarter of that in flight.
-    #[doc(hidden)]
     pub fn limit_unsealed(&self, bytes: u64) {
         self.shared.unsealed_bytes_max.store(bytes, Ordering::Relaxed);
     }
 
     /// The bytes of its open segments.
     #[must_use]
-    #[doc(hidden)]
     pub fn unsealed_bytes(&self) -> u64 {
         self.shared.open.size().1
     }
 
     /// Seals the segments that are open now, however small they are.
-    #[doc(hidden)]
     pub fn seal(&self) -> Outcome<()> {
         self.shared.submit(Operation::Seal)
     }
 
     /// Replaces the journal set in the background if a better one is possible, because [`SegmentStore::is_departing`] has changed.
-    #[doc(hidden)]
     pub fn review_set(&self) {
         drop(self.shared.submit(Operation::ReviewSet));
     }
 
     /// Whether the journal set has a member on a departing host, and will be replaced for that reason.
     #[must_use]
-    #[doc(hidden)]
     pub fn is_journal_moving(&self) -> bool {
         let set = Arc::clone(&self.shared.set.borrow());
         write::can_leave_departing(&self.shared, &set, &[])
     }
 
     /// Checkpoints may correct a long live list from now on, instead of rewriting it. Every host must have feature version 25.
-    #[doc(hidden)]
     pub fn allow_list_corrections(&self) {
         self.shared.index.allow_corrections();
     }

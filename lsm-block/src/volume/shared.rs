@@ -32,7 +32,6 @@ use xsan_types::{
 /// Pause between two lines of the log that say the same.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Why writes wait that were not refused yet.
-#[doc(hidden)]
 pub const FREEING_SPACE: &str = "its pool is full, and is being searched for garbage";
 /// Why a volume with stranded rows waits (docs/design/writes.md#limits). Older hosts recognize this text.
 pub const STRANDED: &str = "its newest writes cannot be read back";
@@ -59,7 +58,6 @@ pub enum Health {
 
 /// What requests wait for. Several causes can hold at once, although [`Health`] describes only one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[doc(hidden)]
 pub struct Waits {
     /// No device has space for a new journal member.
     pub lacks_journal_space: bool,

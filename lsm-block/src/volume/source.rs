@@ -17,7 +17,6 @@ use xsan_types::{BLOCK_BYTES, BlockRange};
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 
 /// Reads blocks of a volume's source. Its errors are [`VolumeError::Source`].
-#[doc(hidden)]
 pub type SourceReader = Box<dyn Fn(Range<u64>) -> BoxFuture<'static, Result<Buf, VolumeError>> + Send + Sync>;
 
 fn bytes_of(blocks: Range<u64>) -> Range<usize> {
@@ -105,7 +104,6 @@ async fn fill(shared: Arc<Shared>, first: u64, content: Piece) -> Result<(), Vol
 }
 
 /// All ranges are in blocks.
-#[doc(hidden)]
 impl Volume {
     /// Lets reads reach the source. Until then, those of unfetched blocks fail. Only the first call has an effect.
     pub fn set_source(&self, read: SourceReader) {

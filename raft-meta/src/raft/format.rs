@@ -16,10 +16,6 @@ use std::sync::Arc;
 use xsan_types::bytes::Reader;
 use xsan_types::{ClusterId, NodeId};
 
-// The name in earlier releases.
-#[doc(hidden)]
-pub use crate::format::SNAPSHOT_VERSION as RAFT_SNAPSHOT_VERSION;
-
 /// Name of the log in its directory.
 pub const RAFT_LOG_FILE: &str = "raft.log";
 /// Name of the snapshot in its directory.

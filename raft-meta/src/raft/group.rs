@@ -214,7 +214,6 @@ impl RaftGroup {
     ///
     /// # Errors
     /// As [`RaftGroup::open_or_replace`].
-    #[doc(hidden)]
     pub async fn open_guarded(
         env: &Env,
         directory: Arc<dyn Directory>,
@@ -281,14 +280,12 @@ impl RaftGroup {
 
     /// The committed history that this host knows of.
     #[must_use]
-    #[doc(hidden)]
     pub fn known_history(&self) -> &Arc<KnownHistory> {
         &self.shared.known
     }
 
     /// Adds the copy on a data disk to the known history. `authority` is the certificate of the cluster's CA: a copy with another
     /// one is from before or after a recovery.
-    #[doc(hidden)]
     pub fn compare_copy(&self, disk: DeviceId, position: Position, state: &MetaState, authority: &str) {
         let disk = format!("device {disk}");
         if state.fenced_replicas().any(|fenced| fenced == self.replica().0) {
@@ -299,7 +296,6 @@ impl RaftGroup {
     }
 
     /// Lets a guarded replica follow a leader, because its greeting names the hosts that it has not met.
-    #[doc(hidden)]
     pub fn allow_messages(&self) {
         self.shared.takes_messages.send_replace(true);
         self.shared.known.changed.notify_one();
@@ -307,13 +303,11 @@ impl RaftGroup {
 
     /// Returns when a guarded replica waits for [`RaftGroup::allow_messages`]: at its start, and when it has lapsed, that is, is a
     /// voter that has had no leader for 10 s or whose host was suspended.
-    #[doc(hidden)]
     pub async fn wait_until_silent(&self) {
         self.shared.takes_messages.subscribe().wait_for(|takes| !takes).await.ok();
     }
 
     /// Lets a guarded replica lead and vote, because the host has asked its disks and peers for their history.
-    #[doc(hidden)]
     pub fn allow_elections(&self) {
         self.shared.has_asked.store(true, Ordering::Release);
         self.shared.known.changed.notify_one();
@@ -321,7 +315,6 @@ impl RaftGroup {
 
     /// Whether another host may have a newer history, and need the data that this one calls garbage. Only for a guarded replica.
     #[must_use]
-    #[doc(hidden)]
     pub fn may_be_outdated(&self) -> bool {
         let Shared { has_asked, takes_messages, known, .. } = &*self.shared;
         let is_asking = !has_asked.load(Ordering::Acquire) || !*takes_messages.borrow();
@@ -330,7 +323,6 @@ impl RaftGroup {
 
     /// Whether the host was suspended, and the replica has not noticed that yet. It takes a system call.
     #[must_use]
-    #[doc(hidden)]
     pub fn was_just_suspended(&self, env: &Env) -> bool {
         let last = *self.shared.clocks.borrow();
         ClockReading::take(env).has_jumped_since(&last)

@@ -14,7 +14,6 @@ use tokio::sync::{Notify, watch};
 use xsan_types::{NodeId, crc32c};
 
 /// The file in a replica's directory with evidence that must survive a restart.
-#[doc(hidden)]
 pub const HISTORY_FILE: &str = "history";
 const MAGIC: &[u8] = b"XSANHIST\x01\0";
 /// The terms in a greeting. It fits one packet, so that it passes a link that drops large ones.
@@ -53,7 +52,6 @@ struct State {
 
 /// Shared by a replica and the connections of its host.
 #[derive(Default)]
-#[doc(hidden)]
 pub struct KnownHistory {
     state: Mutex<State>,
     revision: AtomicU64,

@@ -6,7 +6,6 @@ use xsan_types::NodeId;
 
 /// The hosts that a start has missed. It spreads with greetings. Bytes: docs/format/history.md.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[doc(hidden)]
 pub struct Unmet {
     /// Those that this host has not asked since.
     pub hosts: BTreeSet<NodeId>,

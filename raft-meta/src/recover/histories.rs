@@ -39,7 +39,6 @@ impl MetaState {
 
     /// For a disk with this stamp, the generation of each volume from which its contents belong to a discarded history.
     #[must_use]
-    #[doc(hidden)]
     pub fn discarded_generations(&self, device: DeviceId, stamp: u64) -> BTreeMap<VolumeId, Generation> {
         let Some(disk) = self.discarded_disk(device).filter(|disk| stamp < disk.stamp) else { return BTreeMap::new() };
         let reused = |id| self.record::<ReusedGeneration>(Some(id), &disk.recoveries.to_string()).ok().flatten();
@@ -49,7 +48,6 @@ impl MetaState {
 
 /// One of the histories among which the operator chooses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-#[doc(hidden)]
 pub struct History {
     /// The nodes that have it, the most recent first. A device stands for the disks that differ from their node's replica.
     pub nodes: Vec<String>,

@@ -133,7 +133,6 @@ pub fn plan(surveys: &[Survey], without: &[String], now_millis: u64) -> Result<P
 ///
 /// # Errors
 /// [`Refusal`].
-#[doc(hidden)]
 pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_millis: u64) -> Result<Plan, Refusal> {
     let histories = Histories::of(all);
     let choice = histories.as_ref().zip(keep).and_then(|(histories, node)| histories.keep(node));

@@ -96,14 +96,12 @@ impl Metadata {
 
     /// The same, as of a replica that cannot run.
     #[must_use]
-    #[doc(hidden)]
     pub fn without_vote(self) -> Self {
         Self { replica: None, ..self }
     }
 
     /// The newest metadata of a host, from its replica, the copies on its disks, and its [`HISTORY_FILE`](crate::raft::HISTORY_FILE).
     #[must_use]
-    #[doc(hidden)]
     pub fn of_host(replica: Option<Self>, copies: BTreeMap<DeviceId, Self>, history: Option<&[u8]>) -> Option<Self> {
         let own = replica.as_ref().or(copies.values().max_by_key(|copy| copy.rank()))?.committed.clone();
         let (copies, others): (BTreeMap<_, _>, _) =

@@ -70,7 +70,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("xsan-admin", &SERVICES),
     ("xsan-host", &DAEMON),
     ("xsan-cli", &WITH_COMMANDS),
-    ("xsan-cli-security", &["xsan-terminal", "xsan-cli"]),
     ("xsan-sim", &WITH_MAPPER),
     ("xsan-fuzz", &WITH_HOST),
     // Models of the protocol, not of the code: they must not be able to copy its mistakes.
@@ -136,8 +135,7 @@ const DAEMON: [&str; 30] = with(&SERVICES, &["xsan-admin"]);
 const WITH_HOST: [&str; 32] = with(&DAEMON, &["xsan-host", "xsan-bench-client"]);
 const WITH_MAPPER: [&str; 33] = with(&WITH_HOST, &["xsan-mapper"]);
 const WITH_COMMANDS: [&str; 33] = with(&WITH_HOST, &["xsan-terminal"]);
-const WITH_SIM: [&str; 38] =
-    with(&WITH_COMMANDS, &["xsan-mapper", "xsan-cli", "xsan-cli-security", "xsan-sim", "xsan-launcher"]);
+const WITH_SIM: [&str; 37] = with(&WITH_COMMANDS, &["xsan-mapper", "xsan-cli", "xsan-sim", "xsan-launcher"]);
 
 /// Crates at the top: nothing may depend on them. The simulator may serve `tests` and `benches`.
 const TOP: &[&str] = &["xsan-sim", "xsan-fuzz", "xsan-model", "xsan-tests", "xsan-benches", "xtask"];

@@ -1,4 +1,4 @@
-//! Finds the paths that a Rust file mentions, in `use` declarations and in code. Unit tests and `compat` modules are skipped.
+//! Finds the paths that a Rust file mentions, in `use` declarations and in code. Unit tests are skipped.
 
 use crate::scrub::{code_only, is_word};
 
@@ -117,7 +117,7 @@ pub fn scan(text: &str, mut module: Vec<String>) -> Scan {
                 let imported_as = is_import.then_some(name);
                 scan.mentions.push(Mention { module: module.clone(), segments, imported_as, is_reexport, line });
             }
-        } else if tokens.eat(&["#", "[", "cfg", "(", "test", ")", "]"]) || tokens.eat(&["mod", "compat"]) {
+        } else if tokens.eat(&["#", "[", "cfg", "(", "test", ")", "]"]) {
             tokens.skip_item();
         } else if tokens.eat(&["pub", "(", "in"]) {
             tokens.paths(Vec::new());

@@ -1,4 +1,4 @@
-//! The project's own chores: `cargo xtask verify | build | test | lint | doc | tidy | fix | sim | fuzz | merge-rustdoc | additions`.
+//! The project's own chores: `cargo xtask verify | build | test | lint | doc | tidy | fix | sim | fuzz`.
 //!
 //! One entry point, the same on a desk and in CI. `verify` and `tidy` never write to the tree; `fix` does.
 #![forbid(unsafe_code)]
@@ -8,14 +8,12 @@
     reason = "a tool for people: it runs on the real machine only, never in the simulator"
 )]
 
-mod additions;
 mod formats;
 mod fuzz;
 mod graph;
 mod imports;
 mod modules;
 mod rules;
-mod rustdoc;
 mod scrub;
 mod sim;
 mod tidy;
@@ -39,10 +37,6 @@ usage: cargo xtask COMMAND
   sim [OPTIONS]     hunts for seeds that break a promise, or tells the story of one (`sim --help`; also --hours H).
   fuzz [OPTIONS]    hunts for bytes that break a decoder, or runs those of a file (`fuzz --help`; tests/fuzz/README.md).
   fix               what can be repaired without thought: formatting and the hashes in format documents.
-  merge-rustdoc [--reveal] FILE...
-                    prints the rustdoc JSON of several crates as that of one, for scripts/check-api.
-  additions RELEASE CURRENT
-                    lists the new public items in two such files that are not meant for other programs.
 ";
 
 fn main() -> ExitCode {
@@ -59,9 +53,6 @@ fn main() -> ExitCode {
         ["fix"] => verify::fix(),
         ["sim", rest @ ..] => tree::root().and_then(|root| sim::sim(&root, rest)),
         ["fuzz", rest @ ..] => tree::root().and_then(|root| fuzz::fuzz(&root, rest)),
-        ["merge-rustdoc", "--reveal", files @ ..] => rustdoc::print_merged(files, true),
-        ["merge-rustdoc", files @ ..] => rustdoc::print_merged(files, false),
-        ["additions", release, current] => additions::check(release, current),
         ["help" | "--help" | "-h"] => {
             print!("{HELP}");
             Ok(())

@@ -57,7 +57,7 @@ fn check_crate(name: &str, files: &[File]) -> Vec<String> {
         let Some(Target::Module(to)) = code.resolve(&mention.module, &mention.segments, REEXPORTS_MAX) else {
             continue;
         };
-        if to != from && to != "compat" && is_dependency {
+        if to != from && is_dependency {
             graph.entry(from).or_default().entry(to).or_insert(place);
         }
     }
@@ -70,7 +70,7 @@ impl<'a> Crate<'a> {
         let module: Vec<String> =
             path.split('/').filter(|name| !["lib", "mod"].contains(name)).map(str::to_owned).collect();
         self.modules.insert(module.clone());
-        if module.iter().any(|name| name == "compat" || name == "tests" || name.ends_with("_tests")) {
+        if module.iter().any(|name| name == "tests" || name.ends_with("_tests")) {
             return;
         }
         let (top_level, scan) = (self.top_level(&module), scan(&file.text, module));
@@ -189,13 +189,12 @@ mod tests {
     }
 
     #[test]
-    fn tests_comments_and_compat_modules_form_no_cycle() {
+    fn tests_and_comments_form_no_cycle() {
         let cases = [
             ("daemon/host/src/b/c.rs", "// crate::a::A\nconst S: &str = \"crate::a::A\";"),
             ("daemon/host/src/b/c.rs", "#[cfg(test)]\nmod tests { fn f() {} use crate::a::A; }"),
             ("daemon/host/src/b/c.rs", "use super::a::A; use crate::{Root, Foreign}; pub(in crate::a) fn f() {}"),
             ("daemon/host/src/b/tests.rs", "use crate::a::A;"),
-            ("daemon/host/src/b/compat.rs", "use crate::a::A;"),
         ];
         for (path, text) in cases {
             assert_eq!(with("pub use a::A; pub use other::Foreign; pub struct Root;", path, text), [""; 0], "{text}");

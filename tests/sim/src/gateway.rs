@@ -11,7 +11,7 @@ use xsan_env::net::Stream;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{BufPool, Env};
 use xsan_gateway::{Export, ExportInfo, Exports, Limits, OpenError, Peer, Server, Tls, Transport};
-use xsan_host::VolumeManager;
+use xsan_serving::VolumeManager;
 use xsan_serving::export::VolumeExport;
 use xsan_serving::volumes::Attached;
 use xsan_types::VolumeId;
@@ -104,7 +104,7 @@ impl Gateway {
     pub fn forget(&self) {
         let gone = std::mem::take(&mut *self.served.volumes());
         for id in gone.keys() {
-            drop(self.manager.let_go(*id));
+            drop(self.manager.evict(*id));
         }
     }
 }

@@ -40,7 +40,7 @@ async fn visit(world: &World, gateway: &Gateway, volume: &TestVolume, dice: Opti
     }
     if !leaves_in_order {
         attached.volume.abandon();
-        drop(gateway.manager.let_go(volume.id));
+        drop(gateway.manager.evict(volume.id));
         return true;
     }
     let began = volume.model().flushing();

@@ -11,8 +11,8 @@ use xsan_cluster::events::News;
 use xsan_cluster::report::{Asked, NodeReport, Reports, layout};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
-use xsan_host::VolumeManager;
 use xsan_host::leader::{Leader, LeaderState};
+use xsan_serving::VolumeManager;
 
 /// A replica of the metadata, and what its process serves for a while.
 pub(crate) struct Replica {

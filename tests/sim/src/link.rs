@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Buf, Env};
-use xsan_host::VolumeManager;
 use xsan_pool::{Filled, Helper, Order};
+use xsan_serving::VolumeManager;
 use xsan_serving::rebuild;
 use xsan_types::{
     Appended, ClosedMember, DeviceId, FlushRequest, Generation, Incarnation, MemberRef, RegisterView, SealedSegment,

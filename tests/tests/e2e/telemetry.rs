@@ -6,14 +6,16 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use xsan_admin::Cluster;
+use xsan_admin::server::{Admin, serve};
 use xsan_api::client::Client;
 use xsan_api::{DiskHealth, DiskKind, History, Overview, Smart, SmartState, VolumeBackups};
+use xsan_cluster::report::Reports;
+use xsan_cluster::{Events, Facts};
 use xsan_env::net::{Listener, UnixOptions};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime, Registry};
-use xsan_host::admin::server::{Admin, serve};
-use xsan_host::report::Reports;
-use xsan_host::{Cluster, DevCluster, DevOptions, Events, Facts};
+use xsan_host::{DevCluster, DevOptions};
 use xsan_tests::{Hosts, within};
 
 /// Predicts the failure of the disk that the node was created with.

@@ -4,7 +4,6 @@
 //! This crate is a client of the daemon, and prints nothing.
 #![forbid(unsafe_code)]
 
-#[doc(hidden)]
 pub mod guests;
 mod monitor;
 mod names;

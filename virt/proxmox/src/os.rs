@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use xsan_api::ApiError;
 
 /// A storage in the configuration of one Proxmox installation.
-#[doc(hidden)]
 pub struct Installation {
     /// Usually `/etc/pve`.
     pub dir: PathBuf,

@@ -341,7 +341,6 @@ impl Storage {
     }
 
     /// As [`Self::activate`], if it is not known which host has the guest. That permits no migration.
-    #[doc(hidden)]
     pub async fn activate_for_unknown_guest(
         &self,
         disk: &Disk,
@@ -384,7 +383,6 @@ impl Storage {
     }
 
     /// Ends this host's use of a disk, and a migration to it that has failed or was cancelled.
-    #[doc(hidden)]
     pub async fn deactivate(&self, disk: &Disk, snapshot: Option<&str>) -> Result<(), ApiError> {
         let export = disk.export(&self.prefix, snapshot)?;
         if !export.is_snapshot() && !self.is_foreign(export.volume()).await {

@@ -30,7 +30,6 @@ pub use self::destination::{Destination, accept};
 pub use self::export::{Export, ExportOptions, Exported};
 pub use self::format::Format;
 pub use self::import::{Event, Import, ImportOptions, Observer};
-#[doc(hidden)]
 pub use self::origin::Origin;
 pub use self::volume::{NewVolume, connect, of_volume, open};
 

@@ -48,7 +48,6 @@ fn default_uri() -> Option<String> {
 }
 
 /// Defines a guest, without starting it.
-#[doc(hidden)]
 pub async fn define(xml: &str) -> Result<(), Error> {
     let xml = xml.to_owned();
     call(&connection(default_uri()).await?, move |connect| Domain::define_xml(connect, &xml).map(drop)).await

@@ -15,10 +15,8 @@ pub use library::{connect, open};
 pub use virsh::connect;
 
 #[cfg(feature = "libvirt")]
-#[doc(hidden)]
 pub use library::define;
 #[cfg(not(feature = "libvirt"))]
-#[doc(hidden)]
 pub use virsh::define;
 
 use crate::error::{Error, error};

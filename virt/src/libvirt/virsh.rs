@@ -17,7 +17,6 @@ pub async fn connect() -> Result<impl Libvirt, Error> {
 }
 
 /// Defines a guest, without starting it.
-#[doc(hidden)]
 pub async fn define(xml: &str) -> Result<(), Error> {
     run(&["define", "--file", "/dev/stdin"], xml).await.map(drop)
 }

@@ -12,7 +12,6 @@ pub mod compliance;
 pub mod device;
 pub mod explain;
 pub mod grant;
-#[doc(hidden)]
 pub mod history;
 mod image;
 pub mod jobs;
@@ -22,7 +21,6 @@ mod lost;
 pub mod mapping;
 mod moves;
 pub mod node;
-#[doc(hidden)]
 pub mod notify;
 pub mod option;
 mod outlook;
@@ -30,14 +28,12 @@ pub mod output;
 pub mod policy;
 pub mod pool;
 pub mod proxmox;
-#[doc(hidden)]
 pub mod replication;
 mod repository;
 mod requested_jobs;
 mod reservable;
 mod retention;
 mod salvage;
-#[doc(hidden)]
 pub mod shutdown;
 pub mod snapshot;
 mod sources;

@@ -74,12 +74,7 @@ The volume is not served to guests until the import has finished.")]
   xsan volume export vm1 - | ssh backup 'zstd > vm1.raw.zst'")]
     Export(image::ExportArgs),
     /// List volumes with their state and space usage.
-    #[command(name = "list")]
-    #[doc(hidden)]
-    ListMatching(super::labels::LabelFilter),
-    // Released programs construct it.
-    #[command(skip)]
-    List,
+    List(super::labels::LabelFilter),
     /// List the volumes that have certain labels.
     #[command(after_help = "Example:
   xsan volume find team=db backup")]
@@ -463,8 +458,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Export(args) => image::export(client, args, output).await?,
         VolumeCommand::Find { labels } => super::labels::find(client, &labels, output).await?,
         VolumeCommand::Label(args) => super::labels::change(client, args, output).await?,
-        VolumeCommand::List => super::labels::list(client, Default::default(), output).await?,
-        VolumeCommand::ListMatching(filter) => super::labels::list(client, filter, output).await?,
+        VolumeCommand::List(filter) => super::labels::list(client, filter, output).await?,
         VolumeCommand::Stat { name } => {
             let volume = client.volume(&name).await?;
             output::show(output, &volume, || output::volume(&volume));

@@ -18,11 +18,7 @@ use raft_meta::{
 };
 use std::collections::BTreeSet;
 pub use xsan_api::text::name_of_time;
-#[doc(hidden)]
-pub use xsan_api::{
-    CloneSnapshot, CreateSnapshot, CreatedSnapshot, LockSnapshot, RolledBack, SetSchedule, SnapshotInfo,
-};
-use xsan_api::{Done, Labels};
+use xsan_api::{CreatedSnapshot, Done, Labels};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::zone::Zone;
 use xsan_types::{ErrorKind, VolumeId};

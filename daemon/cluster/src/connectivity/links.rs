@@ -75,7 +75,6 @@ impl Links {
     }
 
     /// A connection to an address outside the cluster.
-    #[doc(hidden)]
     pub fn connect_to(&self, address: String) -> BoxFuture<'static, io::Result<Stream>> {
         self.network.connect(address)
     }
@@ -152,7 +151,6 @@ impl Links {
 
     /// Connects directly to the known address of a node.
     #[must_use]
-    #[doc(hidden)]
     pub fn connector(&self, node: NodeId) -> Arc<dyn Connect> {
         let links = Weak::clone(&self.me);
         Arc::new(move || connect(&links, node))

@@ -7,7 +7,6 @@ mod probe;
 mod resolver;
 mod router;
 mod routing;
-#[doc(hidden)]
 pub mod throughput;
 
 pub use monitor::Monitor;

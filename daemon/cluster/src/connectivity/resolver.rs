@@ -41,7 +41,6 @@ fn decode(bytes: &[u8]) -> Option<Names> {
 
 /// The machine's network, with the addresses that names last had. TLS verifies the peer, so an outdated one does no harm.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct Resolver(Arc<Inner>);
 
 struct Inner {
@@ -134,7 +133,6 @@ impl Resolver {
 
 /// The addresses of one host. Looking them up first keeps a slow name server out of the deadline of a connection.
 #[derive(Clone)]
-#[doc(hidden)]
 pub struct Resolved {
     env: Env,
     addresses: Vec<SocketAddr>,

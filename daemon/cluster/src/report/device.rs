@@ -233,7 +233,6 @@ pub struct DiskReport {
 /// The errors of a disk in the last 24 hours, or since its device was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct DiskErrors {
     /// Reads that the disk has failed.
     pub read_errors: u64,

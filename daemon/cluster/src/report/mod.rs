@@ -75,7 +75,6 @@ impl NodeFacts {
 
     /// The class that a device will get when the feature version permits that. A new cluster reaches it with its first pool.
     #[must_use]
-    #[doc(hidden)]
     pub fn detected_class(&self, device: DeviceId) -> Option<&str> {
         self.report.as_ref()?.disks.get(&device)?.class.as_deref()
     }

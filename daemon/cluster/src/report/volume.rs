@@ -75,7 +75,6 @@ pub struct Space {
 /// The figures by which writes are admitted; see [`lsm_block::index::SpaceUse`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(hidden)]
 pub struct Account {
     /// An upper bound on the stored bytes that the volume and its snapshots need.
     pub needed_bytes: u64,
@@ -89,7 +88,6 @@ pub struct Account {
 
 /// How urgently a pool needs the space of garbage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[doc(hidden)]
 pub enum Shortage {
     /// Open volumes clean with priority.
     Pressure,
@@ -164,7 +162,6 @@ impl Space {
 
     /// About what [`Self::unclassified_bytes`] take after compression.
     #[must_use]
-    #[doc(hidden)]
     pub fn unclassified_stored_bytes(&self) -> u64 {
         let saved = u128::from(self.unclassified_bytes) * u128::from(self.saved_bytes.min(self.live_bytes));
         self.unclassified_bytes - (saved / u128::from(self.live_bytes.max(1))) as u64
@@ -280,7 +277,6 @@ pub struct VolumeReport {
 impl VolumeReport {
     /// Whether its requests wait or fail for this cause, among others.
     #[must_use]
-    #[doc(hidden)]
     pub fn waits_for(&self, cause: WaitCause) -> bool {
         match (&self.causes, &self.reason) {
             (Some(causes), _) => causes.contains(&cause),
@@ -289,7 +285,6 @@ impl VolumeReport {
     }
 
     /// Adds a cause, and makes it the reason that is shown.
-    #[doc(hidden)]
     pub fn wait_for(&mut self, cause: WaitCause, reason: &str) {
         let causes = self.causes.get_or_insert_default();
         // A pool lacks space only once its garbage is gone, or the trash would be purged for garbage.

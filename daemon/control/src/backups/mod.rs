@@ -1,7 +1,6 @@
 //! Backup schedules (docs/design/management.md#scheduled-backups): when a run is due, which node runs it,
 //! and which snapshots it uses and deletes.
 
-#[doc(hidden)]
 pub mod guests;
 pub mod retention;
 pub mod settings;
@@ -9,7 +8,6 @@ pub mod snapshots;
 pub mod status;
 #[cfg(test)]
 mod tests;
-#[doc(hidden)]
 pub mod verification;
 
 use raft_meta::{BackupAttempt, BackupCommand, BackupFailure, BackupSchedule, MetaState, NodeState, Volume};
@@ -117,7 +115,6 @@ fn overdue_seconds(due_millis: u64, every_seconds: u32, now_millis: u64) -> Opti
 
 /// Whether a schedule has anything to back up.
 #[must_use]
-#[doc(hidden)]
 pub fn has_work(view: &MetaState, schedule: &BackupSchedule) -> bool {
     let is_usable = |volume: &VolumeId| skip_reason(view, *volume).is_none();
     schedule.settings.volumes.iter().any(is_usable) || AllGuests::of(view, schedule.id).is_some()

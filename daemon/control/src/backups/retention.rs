@@ -36,7 +36,6 @@ pub struct Stored {
 
 /// A backup of a guest of this cluster in the repository.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct StoredGuest {
     /// The guest's name.
     pub name: String,
@@ -83,7 +82,6 @@ impl Retention {
     /// As [`Self::outdated`], without the disks of the backups of guests that stay. The volumes of a guest have further backups
     /// if its attempts fail, or another guest shares them, and those must not displace its history.
     #[must_use]
-    #[doc(hidden)]
     pub fn outdated_with(&self, backups: &[Stored], guests: &[StoredGuest]) -> Vec<u128> {
         let by_id: BTreeMap<u128, &Stored> = backups.iter().map(|backup| (backup.id, backup)).collect();
         // A backup of a guest counts as one of a volume, with its position as the ID.

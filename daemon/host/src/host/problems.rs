@@ -1,9 +1,10 @@
 //! Checks the health problems regularly, for the event log (docs/design/management.md#events) and for notifications.
 
 use super::Host;
-use crate::{Cluster, leader};
+use crate::leader;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
+use xsan_admin::Cluster;
 use xsan_cluster::rpc::{Handlers, Operation};
 use xsan_control::problem_events::CurrentProblems;
 use xsan_env::lock;
@@ -21,7 +22,6 @@ const MISSED_CHECKS_MAX: u32 = 3;
 
 /// The longest time from a change of the metadata to the next check of the problems.
 #[must_use]
-#[doc(hidden)]
 pub fn problem_check_interval(view: &raft_meta::MetaState) -> Duration {
     CHECK_EVERY + PAUSE_PER_VOLUME * u32::try_from(view.volumes.len()).unwrap_or(u32::MAX)
 }

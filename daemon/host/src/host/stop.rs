@@ -16,7 +16,6 @@ const HAND_OVER_FOR: Duration = Duration::from_secs(30);
 impl Host {
     /// Orders this daemon to stop in a shutdown of the cluster, and paces [`Host::close`] then.
     #[must_use]
-    #[doc(hidden)]
     pub fn shutdown(&self) -> &Gate {
         &self.shutdown
     }

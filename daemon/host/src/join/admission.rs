@@ -51,7 +51,7 @@ impl JoinService for Admitter {
 }
 
 /// The encoded answer that refuses a join.
-pub(crate) fn refusal(error: &ClusterError) -> Vec<u8> {
+fn refusal(error: &ClusterError) -> Vec<u8> {
     let message = match (error, error.next_step()) {
         (ClusterError::GivenUp { .. } | ClusterError::Needed { .. }, Some(next)) => format!("{error}; {next}"),
         _ => error.to_string(),

@@ -16,9 +16,6 @@ mod plan;
 pub mod preflight;
 pub mod unfinished;
 
-#[doc(hidden)]
-pub use crate::compat::storage::JoinDesk;
-pub(crate) use admission::refusal;
 pub use admission::{Admission, Admitter, read_request};
 pub use candidate::{JoinOptions, Joined, join, join_as, join_with};
 pub use messages::BroughtDisk;

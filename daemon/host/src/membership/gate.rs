@@ -1,7 +1,5 @@
 //! Raises the cluster's feature version when all hosts support a higher one, unless it is held (docs/design/metadata.md#feature-versions).
 
-#[doc(hidden)]
-pub use crate::compat::serving::open_early;
 use raft_meta::format::FEATURE_VERSION;
 use std::time::Duration;
 use xsan_cluster::Member;

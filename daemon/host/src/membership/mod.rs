@@ -10,8 +10,6 @@ pub(crate) mod new_addresses;
 pub(crate) mod rejoin;
 mod releases;
 
-#[doc(hidden)]
-pub use crate::compat::serving::membership::*;
 pub use introduction::NewAddress;
 
 use self::detection::{Beats, Heartbeat};

@@ -71,7 +71,6 @@ impl Coordinator {
 
     /// Chooses the node whose history is kept if the metadata has diverged.
     #[must_use]
-    #[doc(hidden)]
     pub fn keeping_history_of(self, node: Option<String>) -> Self {
         Self { keep: node, ..self }
     }

@@ -107,7 +107,6 @@ impl Serving {
     ///
     /// # Errors
     /// `in_use` of the number of connected clients; `Disconnected`; there is no quorum; those of `command`.
-    #[doc(hidden)]
     pub async fn run_if_unused<T>(
         &self,
         volume: &raft_meta::Volume,
@@ -128,7 +127,6 @@ impl Serving {
     ///
     /// # Errors
     /// There is no quorum; those of `command`.
-    #[doc(hidden)]
     pub async fn run_forced<T>(
         &self,
         volume: VolumeId,
@@ -337,7 +335,6 @@ impl Serving {
     ///
     /// # Errors
     /// There is no quorum.
-    #[doc(hidden)]
     pub async fn unfence_clients(&self, volume: VolumeId, client: Option<&str>) -> Result<FencedClients, ClusterError> {
         let wanted = client.map(|name| [ClientId::CERTIFICATE_PREFIX, name].concat());
         let record = self.member().transact(|view, transaction| {

@@ -136,7 +136,6 @@ impl Serving {
 
     /// The sources of volumes.
     #[must_use]
-    #[doc(hidden)]
     pub fn sources(&self) -> &Sources {
         &self.sources
     }

@@ -138,7 +138,6 @@ impl Serving {
     }
 
     /// Ends the permission of [`Serving::stand_by`], if there is one. It needs no quorum.
-    #[doc(hidden)]
     pub fn end_standby(&self, volume: VolumeId) {
         self.standby.withdraw(volume);
     }
@@ -207,7 +206,6 @@ impl Serving {
     }
 
     /// Has the owner of a volume copy its source for a few more seconds, or pause.
-    #[doc(hidden)]
     pub async fn copy_source(&self, volume: VolumeId, is_paused: bool) -> Result<FetchState, ClusterError> {
         let attempt = || async {
             match self.ownership.remote_owner(&*self.member().newest_view().await?, volume) {
@@ -271,7 +269,6 @@ impl Serving {
     }
 
     /// Whether a volume is known to equal one of its snapshots. It creates no checkpoint, so a recent write always counts.
-    #[doc(hidden)]
     pub async fn is_unchanged(&self, name: &str, snapshot: &str) -> Result<bool, ClusterError> {
         let attempt = || async {
             match self.ownership.locate(name).await? {
@@ -285,7 +282,6 @@ impl Serving {
     }
 
     /// As [`Serving::is_unchanged`], for a volume of this process.
-    #[doc(hidden)]
     pub async fn is_unchanged_here(&self, attached: &Attached, snapshot: &str) -> bool {
         let Ok(snapshot) = self.volumes().open_snapshot_with(attached.id, snapshot, false).await else { return false };
         // The inquiry confirms that no newer owner has acknowledged a write (P8).

@@ -22,7 +22,6 @@ const OPTIONAL_WAIT: Duration = Duration::from_secs(1);
 const REQUESTS_MAX: usize = 64;
 
 /// A request for the leader, and where its response goes; `None` if there is none.
-#[doc(hidden)]
 pub type BudgetRequest = (SpaceBudget, oneshot::Sender<Option<Verdict>>);
 
 /// The state of one pool. It has no I/O and no clock.

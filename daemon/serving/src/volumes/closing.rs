@@ -48,7 +48,6 @@ impl VolumeManager {
     }
 
     /// Ends all handovers, including later ones, because the process must stop.
-    #[doc(hidden)]
     pub fn abandon_handovers(&self) {
         self.0.abandons.send_replace(true);
     }

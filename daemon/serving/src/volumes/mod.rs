@@ -467,7 +467,6 @@ impl VolumeManager {
     }
 
     /// See [`lsm_block::Snapshot::open_with`].
-    #[doc(hidden)]
     pub async fn open_snapshot_with(
         &self,
         volume: VolumeId,

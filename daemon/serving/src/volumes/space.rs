@@ -32,13 +32,11 @@ const REFUSAL_REPORTED_FOR: Duration = Duration::from_secs(10);
 impl VolumeManager {
     /// The requests that the caller must pass to the leader. Only the first call receives any.
     #[must_use]
-    #[doc(hidden)]
     pub fn budget_requests(&self) -> mpsc::Receiver<BudgetRequest> {
         self.0.budgets.connect()
     }
 
     /// Does what the leader asks for.
-    #[doc(hidden)]
     pub fn reclaim(&self, Reclaim { pool, revokes_budgets, waives_stand_ins }: Reclaim) {
         let view = self.view();
         let neighbors = view.pools.keys().copied().filter(|other| view.share_devices(pool, *other)).collect::<Vec<_>>();
@@ -57,7 +55,6 @@ impl VolumeManager {
     }
 
     /// Does what the leader asks for.
-    #[doc(hidden)]
     pub fn restore_stand_ins(&self, RestoreStandIns { pool }: RestoreStandIns) {
         if let Some(pool) = self.pools().get(pool) {
             pool.restore_stand_ins();
@@ -72,7 +69,6 @@ impl Attached {
     }
 
     /// Waives stand-ins, and frees the newest ones if the pool is full. Returns whether it has freed any.
-    #[doc(hidden)]
     pub async fn release_stand_ins(&self) -> bool {
         let before = self.stand_in_count();
         self.store.waive_stand_ins();

@@ -91,7 +91,6 @@ impl Disks {
     }
 
     /// As [`Disks::open`], on any platform.
-    #[doc(hidden)]
     pub async fn open_on(
         platform: Arc<dyn Platform>,
         storage: &Storage,

@@ -10,7 +10,6 @@ mod search;
 mod stamps;
 
 pub use inventory::{Disks, OpenDisks};
-#[doc(hidden)]
 pub use platform::{Addition, Platform, check_history};
 
 use crate::disks::blank::{refuse_repeated, refuse_used};

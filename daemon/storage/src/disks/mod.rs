@@ -79,7 +79,6 @@ impl Storage {
 
     /// Before it opens a device, it compares the metadata on it with this replica's; see [`RaftGroup::compare_copy`].
     #[must_use]
-    #[doc(hidden)]
     pub fn with_history(self, group: &RaftGroup, authority: &str) -> Self {
         Self { history: Some((group.clone(), authority.to_owned())), ..self }
     }

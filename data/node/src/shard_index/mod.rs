@@ -79,13 +79,11 @@ pub trait ShardIndex: Send + Sync + 'static {
     fn set_log_position(&self, position: LogPosition) -> IndexResult<()>;
 
     /// The epoch of the log before which it has all changes; 0 if that is not recorded.
-    #[doc(hidden)]
     fn complete_epoch(&self) -> IndexResult<u64> {
         Ok(0)
     }
 
     /// Records that epoch. It must be lost whenever earlier changes are.
-    #[doc(hidden)]
     fn set_complete_epoch(&self, _epoch: u64) -> IndexResult<()> {
         Ok(())
     }

@@ -13,5 +13,4 @@ mod threads;
 
 pub use background::Background;
 pub(crate) use directory::Directory;
-pub(crate) use files::check_root;
 pub(crate) use threads::Threads;

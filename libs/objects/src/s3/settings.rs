@@ -2,7 +2,7 @@
 
 use super::credentials::{Method, Source, header_value};
 use super::profile::{Location, Profile};
-use crate::{PlaceError, S3Settings};
+use crate::PlaceError;
 use hyper::Uri;
 use hyper_util::client::proxy::matcher::Matcher;
 use object_store::aws::AwsCredential;
@@ -113,21 +113,6 @@ pub(crate) struct Settings {
     ca_bundle: Option<PathBuf>,
     /// For the proxies.
     variables: Variables,
-}
-
-impl From<S3Settings> for Settings {
-    fn from(settings: S3Settings) -> Self {
-        let S3Settings { endpoint, region, access_key: key_id, secret_key, session_token: token } = settings;
-        let credentials = Source::Fixed(Arc::new(AwsCredential { key_id, secret_key, token }));
-        Self {
-            region,
-            credentials,
-            endpoint,
-            addressing: Addressing::Path,
-            ca_bundle: None,
-            variables: Variables::default(),
-        }
-    }
 }
 
 impl Settings {

@@ -43,7 +43,6 @@ pub mod operation {
     pub const APPEND_WITH: u16 = 26;
     pub const APPEND_SHARD_WITH: u16 = 27;
     /// Another call, with a compressed payload.
-    #[doc(hidden)]
     pub const COMPRESSED: u16 = 28;
 
     /// The first call of the release that introduced a later call. A node that lacks `operation` lacks all from that one on.

@@ -363,7 +363,7 @@ impl World {
         assert_eq!(self.index.hole_count(), listed.iter().filter(|one| !one.holes.is_empty()).count());
         let with_holes = listed.iter().filter(|one| !one.holes.is_empty()).map(|one| one.sealed.name.number);
         assert_eq!(
-            self.index.next_segment_with_holes(0).map(|one| one.sealed.name.number),
+            self.index.holes().into_iter().filter_map(|holes| self.index.next_segment_with(holes, 0)).min(),
             with_holes.filter(|number| *number > 0).min()
         );
     }

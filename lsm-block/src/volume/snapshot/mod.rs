@@ -42,7 +42,6 @@ impl Snapshot {
     }
 
     /// One that is not readable can only be compared. It lacks the live list, so its cost does not depend on its data.
-    #[doc(hidden)]
     pub async fn open_with(
         config: VolumeConfig,
         pinned: CheckpointRef,
@@ -115,7 +114,6 @@ impl Snapshot {
     }
 
     /// Whether its volume still has this size and content. It may fail to see that until the volume's next checkpoint.
-    #[doc(hidden)]
     pub async fn is_current(&self, volume: &Volume) -> bool {
         volume.size() == self.size && volume.index().is_known_to_equal(&self.index).await.unwrap_or(false)
     }

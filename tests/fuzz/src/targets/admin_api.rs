@@ -9,6 +9,8 @@ use std::future::ready;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
+use xsan_admin::Cluster;
+use xsan_admin::server::{Admin, Connections};
 use xsan_api::Unreadable;
 use xsan_cluster::Done as Doing;
 use xsan_cluster::error::ClusterError;
@@ -16,8 +18,6 @@ use xsan_cluster::events::Events;
 use xsan_cluster::report::{Facts, NodeFacts, Reports};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, OsRuntime, Registry, Stream};
-use xsan_host::Cluster;
-use xsan_host::admin::server::{Admin, Connections};
 use xsan_serving::data_loss::KnownLoss;
 use xsan_types::{ChangeToken, CheckpointRef, ClusterId, DeviceId, Generation, RegisterChange, VolumeId};
 

@@ -5,9 +5,9 @@ use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};
 use raft_meta::{MetaState, Transaction};
 use std::sync::LazyLock;
+use xsan_admin::server::site;
 use xsan_api::{API_TOKEN_PREFIX, Caller, CreateApiToken, Role};
 use xsan_env::{Listener, OsRuntime};
-use xsan_host::admin::server::site;
 use xsan_https::{listener, tokens};
 
 /// See the module.

@@ -8,7 +8,7 @@ use crate::streams::block_on;
 use crate::{Dice, Outcome, Target, shape_of};
 use lsm_block::index::{Change, Found, Index, IndexError, PageCache, Place, Upkeep};
 use lsm_block::segment::Band;
-use lsm_block::store::{GroupLoss, Home, Need, Turn, Work};
+use lsm_block::store::{GroupLoss, Home, Need, Permit, Work};
 use lsm_block::{Holes, NewMember, RowWriter, SegmentRead, SegmentStore, StoreError, StoreResult};
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -191,11 +191,11 @@ impl SegmentStore for Shelf {
     fn makes_room(&self) -> bool {
         false
     }
-    fn make_room(&self) -> Turn {
+    fn make_room(&self) -> Permit {
         Box::new(())
     }
-    fn turn(&self, _: Work) -> BoxFuture<'static, Turn> {
-        Box::pin(async { Box::new(()) as Turn })
+    fn turn(&self, _: Work) -> BoxFuture<'static, Permit> {
+        Box::pin(async { Box::new(()) as Permit })
     }
     fn need(&self) -> BoxFuture<'static, Need> {
         Box::pin(ready(Need::default()))

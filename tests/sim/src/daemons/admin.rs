@@ -6,9 +6,9 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
+use xsan_admin::server::{Admin, Connections};
 use xsan_api::ApiError;
 use xsan_env::Stream;
-use xsan_host::admin::server::{Admin, Connections};
 
 /// The operator interrupts a command that takes longer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(90);

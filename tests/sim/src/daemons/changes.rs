@@ -32,7 +32,7 @@ impl Changes {
         if features.has(Feature::Homes) {
             let (host, scheme) = (fleet.any().expect("all run").host, Scheme::replica(2).expect("a scheme"));
             // Of pools that share disks, the longest delay applies, so the first pool decides when a rebuild begins.
-            xsan_host::create_pool(&*host, OTHER_POOL, scheme, None, Some(1)).await.expect("all hosts are up");
+            xsan_admin::pools::create_pool(&*host, OTHER_POOL, scheme, None, Some(1)).await.expect("all hosts are up");
         }
         if features.has(Feature::Compress) {
             fleet.request("POST /v1/policies", json!({ "name": POLICY, "compress": true })).await;

@@ -125,7 +125,7 @@ impl ClassChanges {
         story.set_classes(choice).await;
         let host = story.host().daemon().expect("it runs").host;
         let written = Idle::written(&story.fleet, &host, format!("round{}", self.0.len()), IDLE_BYTES).await;
-        host.release(written.id, true).await;
+        host.serving().release(written.id, true).await;
         self.0.push(written);
     }
 

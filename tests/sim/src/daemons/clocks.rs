@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use xsan_admin::status::cluster_status;
 use xsan_api::ClusterStatus;
-use xsan_host::admin::status::cluster_status;
 
 const DAY_SECONDS: u64 = 86_400;
 const YEAR_MILLIS: i64 = 365 * 86_400_000;

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use xsan_admin::tiers;
 use xsan_cluster::cold::{ColdLosses, ColdScrub};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Stream};
 use xsan_gateway::client::Client;
-use xsan_host::tiers;
 use xsan_objects::{Listed, Objects, StoreError};
 use xsan_types::{ErrorKind, Scheme, VolumeId};
 

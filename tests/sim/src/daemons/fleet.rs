@@ -486,10 +486,10 @@ impl Fleet {
             backups::start(&daemon, self);
         }
         if let Some(daemon) = machine.daemon() {
-            let notifier = xsan_host::Cluster::notifier(&*daemon.host);
+            let notifier = xsan_admin::Cluster::notifier(&*daemon.host);
             notifier.inspect(|notifier| notifier.set_transport(Arc::<Inbox>::clone(&self.inbox)));
-            let admin = xsan_host::admin::server::Admin { cluster: daemon.host.clone(), nbd: Arc::default() };
-            drop(daemon.env.spawn("jobs", xsan_host::admin::worker::run(admin)));
+            let admin = xsan_admin::server::Admin { cluster: daemon.host.clone(), nbd: Arc::default() };
+            drop(daemon.env.spawn("jobs", xsan_admin::worker::run(admin)));
         }
     }
 
@@ -507,7 +507,7 @@ impl Fleet {
             let command = Command::CreatePool { name, scheme, failure_domain: None, pg_count: None, ack };
             daemon.host.propose(command).await.map(drop)
         } else {
-            xsan_host::create_pool(&*daemon.host, POOL, scheme, None, None).await
+            xsan_admin::pools::create_pool(&*daemon.host, POOL, scheme, None, None).await
         };
         made.map_err(|error| error.to_string())
     }
@@ -515,7 +515,7 @@ impl Fleet {
     /// A second pool, named [`COPIES`].
     pub(super) async fn make_replicated_pool(&self) {
         let (host, scheme) = (self.any().expect("a daemon runs").host, Scheme::replica(3).expect("a scheme"));
-        xsan_host::create_pool(&*host, COPIES, scheme, None, None).await.expect("three hosts are up");
+        xsan_admin::pools::create_pool(&*host, COPIES, scheme, None, None).await.expect("three hosts are up");
     }
 
     /// A request to the admin API that a healthy cluster must accept.

@@ -46,7 +46,7 @@ impl Healing {
         for number in 0..IDLE_VOLUMES {
             let host = healing.host();
             let idle = Idle::written(&fleet, &host, format!("idle{number}"), IDLE_BYTES).await;
-            host.release(idle.id, true).await;
+            host.serving().release(idle.id, true).await;
             healing.idle.push(idle);
         }
         healing.all_is_well("before anything is lost").await;

@@ -3,9 +3,10 @@
 use super::fleet::{Fleet, POOL};
 use crate::model::{SECTOR, content};
 use lsm_block::{Piece, Volume, VolumeError};
+use xsan_admin::Cluster;
 use xsan_api::Unreadable;
 use xsan_env::Buf;
-use xsan_host::{Cluster, Host};
+use xsan_host::Host;
 use xsan_types::{ErrorKind, VolumeId};
 
 /// Bytes of one request.
@@ -31,7 +32,7 @@ impl Idle {
 
     /// Writes all of it, always with the same content.
     pub(super) async fn write(&self, host: &Host) {
-        let attached = host.attach(&self.name).await.expect("a volume of a healthy pool opens");
+        let attached = host.serving().attach(&self.name).await.expect("a volume of a healthy pool opens");
         attached.prepare_key().await.expect("a healthy cluster stores a key");
         for offset in (0..self.bytes).step_by(PIECE_BYTES as usize) {
             let data = Buf::copied(&content(offset, PIECE_BYTES, self.id.0));
@@ -42,15 +43,15 @@ impl Idle {
 
     /// All of it is there.
     pub(super) async fn check(&self, host: &Host) -> Result<(), String> {
-        let attached = host.attach(&self.name).await.map_err(|error| format!("it does not open: {error}"))?;
+        let attached = host.serving().attach(&self.name).await.map_err(|error| format!("it does not open: {error}"))?;
         self.compare(&attached.volume, 0, self.bytes).await.map_err(|error| error.to_string())?;
-        host.release(self.id, true).await;
+        host.serving().release(self.id, true).await;
         Ok(())
     }
 
     /// What is named as lost cannot be read, and all else can. `asked` need not serve it.
     pub(super) async fn check_lost(&self, host: &Host, asked: &Host) -> Result<(), String> {
-        let attached = match host.attach(&self.name).await {
+        let attached = match host.serving().attach(&self.name).await {
             // Its index was hit.
             Err(error) if error.kind() == ErrorKind::Corrupt => return Ok(()),
             attached => attached.map_err(|error| format!("it does not open: {error}"))?,

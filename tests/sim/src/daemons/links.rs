@@ -7,8 +7,8 @@ use super::story::Story;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_admin::status::cluster_status;
 use xsan_api::Problem;
-use xsan_host::admin::status::cluster_status;
 
 /// Every link has been probed by then, and found broken.
 const NAMED_WITHIN: Duration = Duration::from_secs(25);

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use xsan_cluster::connectivity::links::{Links, MetaTransport};
 use xsan_env::file::MemoryDirectory;
 use xsan_env::os_disk::DiskOptions;
 use xsan_env::runtime::BoxFuture;
@@ -24,7 +25,6 @@ use xsan_gateway::{Limits, Peer, Server, Tls, Transport};
 use xsan_host::Host;
 use xsan_host::join::identity::Identity;
 use xsan_host::join::{Admission, BroughtDisk};
-use xsan_host::membership::links::{Links, MetaTransport};
 use xsan_host::parts::{Parts, prepare_repair};
 use xsan_host::settings::Settings;
 use xsan_node::{DeviceHandle, DeviceIdentity, DiskLabel, Node, NodeConfig};
@@ -445,7 +445,7 @@ impl Machine {
             self.empty_disk(world).await;
             self.state().has_disk = true;
             host.node().add_device(self.storage.open()).await.expect("a blank disk opens");
-            host.pools().look();
+            host.pools().poll_soon();
         }
         let (device, served) = (self.device(), host.node().devices().await.unwrap_or_default());
         let capacity = served.iter().find(|status| status.device == device).expect("it is served").capacity;

@@ -10,9 +10,9 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::mpsc;
+use xsan_cluster::connectivity::links::Network;
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Listener, Stream};
-use xsan_host::membership::links::Network;
 use xsan_wire::frame::Kind;
 
 /// Connections that wait to be accepted.

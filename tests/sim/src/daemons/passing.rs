@@ -126,7 +126,7 @@ impl Passing {
         let bytes = if layout.has_small_disks { (usable * FULL_PERCENT / 100) >> 20 << 20 } else { IDLE_BYTES };
         let host = self.fleet.any().expect("all run").host;
         let idle = Idle::written(&self.fleet, &host, "idle".into(), bytes).await;
-        host.release(idle.id, true).await;
+        host.serving().release(idle.id, true).await;
         idle
     }
 

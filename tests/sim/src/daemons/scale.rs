@@ -139,7 +139,7 @@ fn block(id: VolumeId) -> Buf {
 
 async fn attach(machine: &Machine, name: &str) -> Arc<Attached> {
     let host = machine.daemon().expect("it runs").host;
-    host.attach(name).await.unwrap_or_else(|error| panic!("{name} does not open: {error}"))
+    host.serving().attach(name).await.unwrap_or_else(|error| panic!("{name} does not open: {error}"))
 }
 
 /// Creates and writes volumes on a host. Returns those that stay open.
@@ -150,7 +150,7 @@ async fn fill(fleet: &Fleet, machine: &Machine, names: Vec<String>) -> Vec<Strin
         let attached = attach(machine, &name).await;
         attached.volume.write(0, block(id), false).await.expect("a write to a healthy pool");
         if number % CLOSED_EVERY == 0 {
-            machine.daemon().expect("it runs").host.release(id, true).await;
+            machine.daemon().expect("it runs").host.serving().release(id, true).await;
         } else {
             attached.volume.prepare_close().await.expect("a checkpoint in a healthy pool");
             served.push(name);

@@ -14,10 +14,10 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_admin::trash;
+use xsan_admin::trash::Deletion;
 use xsan_api::ClusterStatus;
 use xsan_env::memory::Operation;
-use xsan_host::admin::trash::Deletion;
-use xsan_host::trash;
 use xsan_types::{DeviceId, SegmentName, ShardId};
 use xsan_wire::node::NodeError;
 
@@ -62,7 +62,7 @@ impl Story {
         let kept = Idle::written(&self.fleet, &host, "kept".into(), IDLE_BYTES).await;
         let deleted = Idle::written(&self.fleet, &host, "deleted".into(), IDLE_BYTES).await;
         for idle in [&kept, &deleted] {
-            host.release(idle.id, true).await;
+            host.serving().release(idle.id, true).await;
         }
         self.disk_returns_and_frees_what_it_missed(machine, &deleted).await;
         self.scrub_goes_on_beside_a_stalled_disk(machine, &kept).await;

@@ -11,12 +11,12 @@ use raft_meta::format::REDIRECT_SINCE;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use xsan_admin::trash::Deletion;
+use xsan_admin::{Cluster, trash};
 use xsan_cluster::report::Facts;
 use xsan_env::memory::Operation;
 use xsan_env::net::Stream;
 use xsan_gateway::client::Client;
-use xsan_host::admin::trash::Deletion;
-use xsan_host::{Cluster, trash};
 
 /// Once everything is there again, a guest waits no longer than that: it asks again after 15 s at most.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(40);
@@ -236,7 +236,7 @@ impl Story {
     pub(super) async fn volume_is_moved(&mut self) -> &'static str {
         let (seat, machine) = (self.seat(), self.machine());
         let Some(daemon) = machine.daemon() else { return "" };
-        let moved = daemon.host.attach(&seat.volume.name).await.map(drop);
+        let moved = daemon.host.serving().attach(&seat.volume.name).await.map(drop);
         self.note(|| format!("{} is moved to {}: {moved:?}", seat.volume.name, machine.name()));
         "after a volume was moved"
     }
@@ -247,7 +247,7 @@ impl Story {
         let name = &seat.volume.name;
         self.note(|| format!("{name} is moved to {} and to {}", one.name(), other.name()));
         let (Some(one), Some(other)) = (one.daemon(), other.daemon()) else { return "" };
-        let moved = futures::join!(one.host.attach(name), other.host.attach(name));
+        let moved = futures::join!(one.host.serving().attach(name), other.host.serving().attach(name));
         // A note is made under the executor's lock, which dropping a volume needs too.
         let moved = (moved.0.map(drop), moved.1.map(drop));
         self.note(|| format!("both moves have ended: {moved:?}"));
@@ -303,7 +303,7 @@ impl Story {
     async fn open_at_target(&self, seat: &Seat, target: &Arc<Machine>) -> Option<(Guest, Client<Stream>)> {
         let (name, to) = (&seat.volume.name, target.name());
         self.note(|| format!("the guest of {name} migrates from {} to {to}", seat.home().name()));
-        if let Err(error) = target.daemon()?.host.stand_by(name).await {
+        if let Err(error) = target.daemon()?.host.serving().stand_by(name).await {
             self.fleet.executor.fail(format!("{name} cannot migrate: {error}"));
         }
         let mut guest = seat.guest(&self.fleet, target);

@@ -135,7 +135,7 @@ async fn try_to_raise(story: &mut Story, round: u64) {
         fleet.executor.fail(format!("a newer option is not refused because of the hold: {set:?}"));
     }
     let (name, scheme) = (format!("later{round}"), xsan_types::Scheme::replica(2).expect("a scheme"));
-    let created = xsan_host::create_pool(&*daemon.host, &name, scheme, None, None).await;
+    let created = xsan_admin::pools::create_pool(&*daemon.host, &name, scheme, None, None).await;
     story.note(|| format!("pool {name} is created: {created:?}"));
     check_held(&fleet, "when a pool was created");
 }

@@ -134,7 +134,7 @@ impl Story {
         idle.check(&host).await.expect("both hosts run");
         self.witness_is_idle().await;
         self.power_off(&stale).await;
-        current.daemon().expect("it runs").host.attach(&idle.name).await.expect("one host is enough");
+        current.daemon().expect("it runs").host.serving().attach(&idle.name).await.expect("one host is enough");
         fleet.env.sleep(DETECTED_WITHIN).await;
         let stand_ins =
             self.witness().storage.shards().into_keys().filter(|shard| shard.segment.volume == idle.id).count();
@@ -299,7 +299,7 @@ pub fn simulate_late_stand_in(seed: u64) -> Result<(), Box<Failure>> {
         witness.daemon().expect("it runs").host.node().put_shard(request).await.expect("it is stored");
         // A new map that changes no device.
         let scheme = Scheme::replica(2).expect("a scheme");
-        xsan_host::create_pool(&*owner.host, "other", scheme, None, None).await.expect("two hosts are up");
+        xsan_admin::pools::create_pool(&*owner.host, "other", scheme, None, None).await.expect("two hosts are up");
         story.witness_is_idle().await;
         fleet.report()
     });

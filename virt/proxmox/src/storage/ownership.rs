@@ -16,7 +16,6 @@ fn owner_of(volume: &VolumeSummary) -> Option<&String> {
 
 impl Storage {
     /// Checks a new storage, and gives it a new owner ID, or the `former` one of a storage whose disks it takes over.
-    #[doc(hidden)]
     pub async fn add(&self, former: Option<String>) -> Result<(), ApiError> {
         self.check().await?;
         let Some(installation) = &self.installation else { return Ok(()) };

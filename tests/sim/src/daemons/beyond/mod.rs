@@ -25,11 +25,11 @@ use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 use workload::Tracked;
+use xsan_admin::Cluster;
 use xsan_api::{Fate, Unreadable};
 use xsan_control::survival;
 use xsan_control::survival::Scenario;
 use xsan_env::TaskHandle;
-use xsan_host::Cluster;
 use xsan_wire::node::NodeApi;
 
 /// One clone may be added.

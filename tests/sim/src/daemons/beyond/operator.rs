@@ -14,11 +14,12 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_admin::Cluster;
 use xsan_api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice, VolumeInfo};
 use xsan_cluster::error::ClusterError;
 use xsan_control::survival::data_loss;
 use xsan_env::Moment;
-use xsan_host::{Cluster, Host};
+use xsan_host::Host;
 use xsan_types::DeviceId;
 
 /// Each goal is reached by then. An idle volume whose repair has failed waits for minutes.

@@ -54,7 +54,7 @@ async fn each_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, o
     let (serving, env) = (coordinator.host.serving(), &fleet.env);
     let names = volumes(fleet, None, &format!("{operation:?}").to_lowercase(), STEPS).await;
     let runs = names.iter().zip(1..).map(|(name, steps)| async move {
-        let volume = home.host.attach(name).await.expect("it opens").id;
+        let volume = home.host.serving().attach(name).await.expect("it opens").id;
         // One after the other, because every change of the metadata wakes an operation.
         env.sleep(PAUSE + Duration::from_millis(170) * steps).await;
         let state = || fleet.view().volume(volume).map(|it| (it.register().size, it.register().generation));
@@ -119,7 +119,7 @@ async fn request_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, kin
 async fn rename_overtakes_a_client(fleet: &Fleet, home: &Daemon, name: &str) {
     let volume = fleet.make_volume(name, BYTES as u64).await;
     if name == "open" {
-        home.host.attach(name).await.expect("it opens");
+        home.host.serving().attach(name).await.expect("it opens");
     }
     let rename = async {
         while !home.host.view().hosts.served.contains_key(&volume) {
@@ -133,7 +133,7 @@ async fn rename_overtakes_a_client(fleet: &Fleet, home: &Daemon, name: &str) {
 
 async fn intent_is_abandoned(fleet: &Fleet, home: &Daemon) {
     let (volume, before) = (fleet.make_volume("intended", BYTES as u64).await, fleet.view());
-    home.host.attach("intended").await.expect("it opens");
+    home.host.serving().attach("intended").await.expect("it opens");
     let _intent = home.host.serving().declare_intent(volume).await.expect("there is a quorum");
     assert!(has_intent(&home.host.view(), &before, volume));
     fleet.env.sleep(32 * SECOND).await;

@@ -264,7 +264,7 @@ impl Story {
             assert!(futures::poll!(&mut takeover).is_pending());
             fleet.env.sleep(Duration::from_micros(100)).await;
         }
-        home.host.attach("late").await.expect("it moves");
+        home.host.serving().attach("late").await.expect("it moves");
         assert!(takeover.await.is_err(), "a late takeover has fenced the first owner");
     }
 

@@ -194,7 +194,7 @@ impl Cluster {
             let pool = json!({ "name": POOL, "scheme": scheme, "class": data.name, "journal_class": journal.name });
             cluster.fleet.request("POST /v1/pools", pool).await;
         } else {
-            xsan_host::create_pool(&*host, POOL, scheme, None, None).await.expect("all hosts are up");
+            xsan_admin::pools::create_pool(&*host, POOL, scheme, None, None).await.expect("all hosts are up");
         }
         cluster
     }
@@ -230,7 +230,7 @@ impl Cluster {
     }
 
     async fn open(&self, volume: u64) -> Arc<Attached> {
-        let opened = self.owner(volume).attach(&name(volume)).await;
+        let opened = self.owner(volume).serving().attach(&name(volume)).await;
         opened.unwrap_or_else(|error| panic!("{} does not open: {error}", name(volume)))
     }
 
@@ -255,7 +255,7 @@ impl Cluster {
             }
         }
         for (volume, attached) in volumes.zip(open) {
-            self.owner(volume).release(attached.id, true).await;
+            self.owner(volume).serving().release(attached.id, true).await;
         }
     }
 

@@ -102,7 +102,7 @@ impl Load {
         let mut volumes = Vec::new();
         for name in (0..self.volumes).map(|volume| format!("load{number}-{volume}")) {
             cluster.fleet.make_volume(&name, VOLUME_BYTES).await;
-            volumes.push(host.attach(&name).await.expect("a new volume opens"));
+            volumes.push(host.serving().attach(&name).await.expect("a new volume opens"));
         }
         env.sleep(Duration::from_secs(2)).await;
         let mut data = BufMut::heap(self.bytes as usize);
@@ -119,7 +119,7 @@ impl Load {
         join_all((0..self.volumes * self.depth).map(guest)).await;
         let seconds = env.now().since(began).as_secs_f64();
         // Their deferred work must not slow the next load.
-        join_all(volumes.iter().map(|attached| host.release(attached.id, true))).await;
+        join_all(volumes.iter().map(|attached| host.serving().release(attached.id, true))).await;
         (each * self.volumes * self.depth) as f64 / seconds
     }
 }
