@@ -6,7 +6,6 @@
 use crate::command::Command;
 use crate::error::FormatError;
 use crate::migration::snapshot::{decode_state, put_state};
-use crate::options;
 use crate::single::{LOG_FILE, SNAPSHOT_FILE};
 use crate::state::MetaState;
 use xsan_types::bytes::{array_at, u16_at, u32_at, u64_at};
@@ -19,18 +18,8 @@ pub const LOG_VERSION: u16 = 1;
 /// Newest format of a snapshot. A state with a lower feature version is written in the format of that number.
 /// To compare releases, use [`FEATURE_VERSION`].
 pub const SNAPSHOT_VERSION: u16 = 19;
-/// Newest feature version that this release supports (docs/design/metadata.md#feature-versions): that of its newest command or option.
-pub const FEATURE_VERSION: u16 = {
-    // Start with the version of the newest command.
-    let (mut newest, mut row) = (CLOCKS_SINCE, 0);
-    while row < options::TABLE.len() {
-        if options::TABLE[row].since > newest {
-            newest = options::TABLE[row].since;
-        }
-        row += 1;
-    }
-    newest
-};
+/// Newest feature version that this release supports (docs/design/metadata.md#feature-versions).
+pub const FEATURE_VERSION: u16 = DEFAULTS_SINCE;
 /// The version of hosts that report none (docs/design/metadata.md#feature-versions). Nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
@@ -112,6 +101,8 @@ pub const COMPRESSED_APPENDS_SINCE: u16 = 25;
 pub const ZONES_SINCE: u16 = 25;
 /// Every leader answers the fetches of an observer.
 pub const FETCH_SINCE: u16 = 25;
+/// The feature version of the records and options behind the safe defaults of release 0.4.0.
+pub const DEFAULTS_SINCE: u16 = 26;
 /// Largest number of a command, or term, that is believed: far below where arithmetic would wrap, far above what a cluster
 /// ever reaches.
 pub const NUMBER_MAX: u64 = 1 << 62;

@@ -6,7 +6,9 @@
 use crate::error::ClusterError;
 use crate::maps::answers;
 use crate::member::{Member, TRANSACTION_ATTEMPTS};
-use raft_meta::format::{CLOCKS_SINCE, FEATURE_VERSION, RECORDS_SINCE, SNAPSHOT_VERSION_UNTOLD, TURN_BACK_SINCE};
+use raft_meta::format::{
+    CLOCKS_SINCE, FEATURE_VERSION, HISTORY_SINCE, RECORDS_SINCE, SNAPSHOT_VERSION_UNTOLD, TURN_BACK_SINCE,
+};
 use raft_meta::{MetaError, MetaState, NodeState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_api::command;
@@ -18,6 +20,7 @@ const RELEASES: &[(u16, &str)] = &[
     (TURN_BACK_SINCE, "0.1.0 (8acb475)"),
     (RECORDS_SINCE, "0.1.0 (c4a0cf54)"),
     (CLOCKS_SINCE, "0.2.0"),
+    (HISTORY_SINCE, "0.3.0"),
 ];
 
 const NAME: &str = "upgrade";
@@ -280,6 +283,7 @@ mod tests {
         assert_eq!(oldest_release(TURN_BACK_SINCE + 1), "0.1.0 (c4a0cf54)");
         assert_eq!(oldest_release(RECORDS_SINCE), "0.1.0 (c4a0cf54)");
         assert_eq!([RECORDS_SINCE + 1, CLOCKS_SINCE].map(oldest_release), ["0.2.0"; 2]);
-        assert!(oldest_release(CLOCKS_SINCE + 1).starts_with("0.3.0"));
+        assert_eq!(oldest_release(HISTORY_SINCE), "0.3.0");
+        assert_eq!(oldest_release(HISTORY_SINCE + 1), env!("CARGO_PKG_VERSION"));
     }
 }

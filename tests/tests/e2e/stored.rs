@@ -184,7 +184,13 @@ macro_rules! releases {
     };
 }
 
-releases!(of_8ec7a24 = "8ec7a24", of_8acb475 = "8acb475", of_c4a0cf54 = "c4a0cf54", of_86bed269 = "86bed269");
+releases!(
+    of_8ec7a24 = "8ec7a24",
+    of_8acb475 = "8acb475",
+    of_c4a0cf54 = "c4a0cf54",
+    of_86bed269 = "86bed269",
+    of_30087bbc = "30087bbc"
+);
 
 #[test]
 fn every_release_has_stored_clusters() {
