@@ -268,7 +268,7 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "HISTORY_UNCONFIRMED",
         severities: &["warning"],
         stalls: false,
-        meaning: "After an outage or a jump of a clock, the quorum has formed again without a host that may have \
+        meaning: "After a reboot or a jump of a clock, the quorum has formed again without a host that may have \
              newer metadata. No data from before that time is freed, even if the disks fill up.",
         action: "Bring that host back. If no host was restored from an image, you can run `xsan cluster confirm-history` \
              instead.",
@@ -834,10 +834,9 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "WRITES_WAIT_FOR_REDUNDANCY",
         severities: &["error"],
         stalls: true,
-        meaning: "Writes are blocked because a pool has no space for the extra copies that protect them during an \
+        meaning: "Writes are blocked because a pool has no space for the extra copies that protect its data during an \
              outage.",
-        action: "Bring offline hosts and disks back, add devices, or run `xsan pool set NAME --unprotected-writes \
-             allow`.",
+        action: "Bring offline hosts and disks back, add devices, delete data, or give up what will not return.",
         page: "recover/outage-writes.md",
     },
 ];

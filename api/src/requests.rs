@@ -102,6 +102,9 @@ pub struct ChangePool {
 pub struct Maintenance {
     /// How long the node may be offline; 0 ends maintenance mode.
     pub seconds: u32,
+    /// Begin although guests are expected to fill a pool meanwhile, and then to wait for the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_waiting: bool,
 }
 
 /// The response to [`CreatePool`].

@@ -28,6 +28,9 @@ pub struct Outlook {
     /// Volumes that are not known to stay readable.
     #[serde(default)]
     pub volumes: Vec<VolumeOutlook>,
+    /// The pools that overwrites can fill during the outage, so that guests wait, each with the fewest bytes that can do so.
+    #[serde(default)]
+    pub filling_pools: BTreeMap<String, u64>,
 }
 
 /// The predicted effect on one volume.

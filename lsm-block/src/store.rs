@@ -213,6 +213,21 @@ pub struct Need {
     pub stand_in_part: f64,
     /// The fraction of a copy's positions that do not respond.
     pub offline_part: f64,
+    /// The most losses that a copy can [survive](SegmentStore::redundancy) now. `None`: no position is offline.
+    pub copies_survive: Option<usize>,
+    /// The same without stand-ins, if they are waived.
+    pub bare_copies_survive: Option<usize>,
+    /// Devices free only what was written since this began (docs/design/history.md#keeping-garbage).
+    pub keeps_garbage: bool,
+}
+
+/// What a copy of the cleaner replaces.
+#[derive(Clone, Debug, Default)]
+pub struct CopyOf {
+    /// The stored segments of its blocks. None: they are unknown, and may have all their redundancy.
+    pub sources: Vec<SegmentName>,
+    /// What must be sealed before they can be freed.
+    pub unsealed_bytes: u64,
 }
 
 /// Segments that should be copied to emptier devices.
@@ -367,11 +382,6 @@ pub trait SegmentStore: Send + Sync + 'static {
         self.choose_pg(volume, number)
     }
 
-    /// The same for a copy of the cleaner.
-    fn choose_copy_pg(&self, volume: VolumeId, number: u64) -> PgId {
-        self.choose_pg(volume, number)
-    }
-
     /// Chooses at most `count_max` segments of the home pool, given their groups and sizes, as of the last [`Self::need`].
     fn plan_move(&self, _segments: &[(PgId, u64)], _count_max: usize) -> Option<Move> {
         None
@@ -445,18 +455,15 @@ pub trait SegmentStore: Send + Sync + 'static {
     /// requires stand-ins for its holes and has no space for them (docs/design/space.md#outages). The caller waits and repeats.
     fn seal(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes>;
 
-    /// The same for what can be given up: it neither waits for room nor takes another one's.
+    /// The same for a copy of the cleaner, which fails unless it is as safe as its sources (P7). It neither waits for space, nor takes
+    /// that of the checkpoint which frees them.
     ///
     /// # Errors
     /// `NoSpace` as well.
-    fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _of: CopyOf) -> StoreResult<Holes> {
         self.seal(segment, body)
     }
 
-    /// The same for a copy of the cleaner. It leaves space for sealing `unsealed_bytes`, as the checkpoint that frees its sources must.
-    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _unsealed_bytes: u64) -> StoreResult<Holes> {
-        self.seal_if_room(segment, body)
-    }
     /// Reads and verifies; degraded when shards are missing, repaired in place when wrong.
     fn read(&self, read: SegmentRead) -> StoreResult<Buf>;
 
@@ -593,7 +600,7 @@ pub trait SegmentStore: Send + Sync + 'static {
         false
     }
 
-    /// Whether [`Self::seal_if_room`] succeeds only with the stand-ins that a copy needs to replace its sources (P7).
+    /// Whether [`Self::seal_copy`] succeeds only with the stand-ins that a copy needs to replace its sources (P7).
     fn protects_copies(&self) -> bool {
         false
     }
@@ -607,9 +614,9 @@ pub trait SegmentStore: Send + Sync + 'static {
         None
     }
 
-    /// Whether data may lose redundancy so that writes can continue in a pool that is short of space.
-    fn allows_unprotected(&self) -> bool {
-        true
+    /// How many losses a segment survives, with its stand-ins. Offline devices count with what they hold.
+    fn redundancy(&self, _segment: SegmentName) -> usize {
+        0
     }
 
     /// Opens a segment for writing by rows (P9).

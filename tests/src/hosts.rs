@@ -314,6 +314,16 @@ impl Hosts {
         });
     }
 
+    /// Kills a node, and drops its shared memory as a reboot of its host would.
+    pub fn kill_as_in_reboot(&mut self, node: usize) {
+        let maps =
+            std::fs::read_to_string(format!("/proc/{}/maps", self.pid(node).expect("it runs"))).expect("its maps");
+        self.kill(node);
+        for file in maps.split_whitespace().filter(|path| path.starts_with("/dev/shm/xsan-")) {
+            std::fs::remove_file(file).expect("removed");
+        }
+    }
+
     /// SIGKILL to all that run, before the first is waited for.
     pub fn kill_at_once(&mut self) {
         let nodes: Vec<usize> = (1..=self.count()).filter(|&node| self.runs(node)).collect();

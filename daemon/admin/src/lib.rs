@@ -27,6 +27,7 @@ pub mod keys;
 mod labels;
 mod lease;
 mod locations;
+mod maintenance;
 pub mod metrics;
 mod nodes;
 mod notifications;

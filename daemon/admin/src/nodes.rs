@@ -180,6 +180,9 @@ async fn set_maintenance(
         )?;
     }
     let (node, seconds) = (find_node(&admin, &name)?, request.seconds);
+    if seconds > 0 && !request.allow_waiting {
+        crate::maintenance::check_space(&admin, node, &name, seconds).await?;
+    }
     if seconds > 0 {
         await_restart_check(&admin, node).await;
     }

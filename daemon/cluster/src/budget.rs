@@ -152,7 +152,7 @@ pub struct SpaceBudget {
 crate::request!(SpaceBudget -> Verdict);
 
 /// The response to [`SpaceBudget`].
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Verdict {
     /// If a write waits, it was counted after the request had arrived.
     pub budget: Budget,
@@ -162,6 +162,12 @@ pub struct Verdict {
     pub can_recount: bool,
     /// The blocked write is refused, because nothing more can be reclaimed.
     pub is_exhausted: bool,
+    /// The blocked write has waited long, and may have to wait until offline devices return.
+    #[serde(default)]
+    pub awaits_devices: bool,
+    /// Whether new data goes without stand-ins, in pools that allow it. `None`: the response is not from a leader that decides it.
+    #[serde(default)]
+    pub waives_stand_ins: Option<bool>,
 }
 
 /// Makes a host recount and clean its volumes on the disks of a pool.
@@ -171,15 +177,8 @@ pub struct Reclaim {
     pub pool: PoolId,
     /// Earlier budgets are void, because the pool may have reached its limit.
     pub revokes_budgets: bool,
-    /// Stand-ins give their space to guests, in pools that allow unprotected writes.
+    /// Always false. Release 0.3.0 needs the field, and would weaken old data.
     pub waives_stand_ins: bool,
-}
-
-/// Ends the waiver of stand-ins in a pool, because its data fits with them.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct RestoreStandIns {
-    /// Which.
-    pub pool: PoolId,
 }
 
 #[cfg(test)]

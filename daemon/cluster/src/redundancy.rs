@@ -271,7 +271,7 @@ impl<'a> Known<'a> {
         })
     }
 
-    /// Whether an idle volume had no space for some stand-ins, or has given them up.
+    /// Whether an idle volume had no space for some stand-ins.
     #[must_use]
     pub fn lacks_stand_ins(&self, volume: &Volume) -> bool {
         self.last_word(volume).is_some_and(|word| word.protection.unprotected > 0)

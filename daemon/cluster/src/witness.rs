@@ -1,12 +1,11 @@
-//! What the witness refuses, and what it changes for pools (docs/design/hosts.md#the-witness).
+//! What the witness refuses (docs/design/hosts.md#the-witness).
 
 use crate::ClusterError;
-use crate::maps::domain;
-use raft_meta::{MetaState, Pool, UnprotectedWrites};
+use raft_meta::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use xsan_api::text::names;
-use xsan_types::{DeviceId, ErrorKind, NodeId};
+use xsan_types::{ErrorKind, NodeId};
 
 /// What each voter sends to the others at every heartbeat. Fields are added, never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,14 +28,4 @@ pub fn refuse(view: &MetaState, node: Option<NodeId>) -> Result<(), ClusterError
         message: format!("node {} is a witness, which neither opens volumes nor holds their keys", witness.name),
         next_step: format!("use one of the hosts: {}", names(&hosts)),
     })
-}
-
-/// Whether the cleaner of a pool continues with single copies, if only these devices are online (P7).
-pub fn cleans_alone(view: &MetaState, pool: &Pool, is_online: impl Fn(DeviceId) -> bool) -> bool {
-    let online = view.devices.values().filter(|device| is_online(device.id) && !view.is_witness(device.node));
-    let domains = online.filter_map(|device| Some(domain(view.node(device.node)?, device.id, pool.failure_domain)));
-    view.witness().is_some()
-        && pool.scheme.k() == 1
-        && view.unprotected_writes(pool.id) == UnprotectedWrites::Allow
-        && domains.collect::<BTreeSet<_>>().len() == 1
 }

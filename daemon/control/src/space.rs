@@ -5,7 +5,7 @@ use crate::what_if::space::{WithStandIns, with_stand_ins};
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_cluster::budget::{Budget, Fit, Reclaim, RestoreStandIns, SpaceBudget, Unsealed, Verdict};
+use xsan_cluster::budget::{Budget, Fit, Reclaim, SpaceBudget, Unsealed, Verdict};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::Shortage;
@@ -30,9 +30,8 @@ const WAIVED_AFTER: Duration = Duration::from_secs(1);
 const WAIVED_UNCOUNTED_AFTER: Duration = Duration::from_secs(10);
 /// A waiver ends when the data with stand-ins takes at most this much of the online devices, in percent.
 const RESTORED_AT_PERCENT: u64 = 90;
-/// No write must have waited for this long. If the pool stalls all the same, guests pause at most once in the second interval.
-const RESTORED_AFTER: Duration = Duration::from_secs(2);
-const RESTORED_EVERY: Duration = Duration::from_secs(60);
+/// A write that has waited this long during an outage is reported.
+const REPORTED_AFTER: Duration = Duration::from_secs(5);
 /// A write that would be refused waits this much longer for the trash to be purged.
 const PURGED_WITHIN: Duration = Duration::from_secs(15);
 /// Bounds that differ by less than this fraction of the limit hide no garbage that is worth a long wait.
@@ -53,7 +52,11 @@ struct Count {
     is_partial: bool,
     are_devices_online: bool,
     with_stand_ins: Option<WithStandIns>,
-    /// Any volume may have garbage that the pool's settings permit to reclaim.
+    /// Positions are offline or missing, or segments are not repaired yet. Only the end of that may make space.
+    is_degraded: bool,
+    /// Garbage is kept for a missing host.
+    frees_nothing: bool,
+    /// Any volume may have garbage.
     has_garbage: bool,
     /// Its trash has a volume that may be purged.
     has_trash: bool,
@@ -79,8 +82,9 @@ impl Count {
         let mut count =
             Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
         count.with_stand_ins = with_stand_ins(view, known, usage, pool, &room);
-        count.has_trash = !known.frees_nothing()
-            && view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
+        (count.is_degraded, count.frees_nothing) =
+            (!room.all_answer || count.with_stand_ins.is_some(), known.frees_nothing());
+        count.has_trash = view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));
         let (mut open, mut own) = (0, 0);
         for neighbor in view.pools.keys().filter(|other| view.share_devices(pool.id, **other)) {
             for volume in view.live_volumes().filter(|volume| volume.pool == *neighbor) {
@@ -89,9 +93,9 @@ impl Count {
                 open += u64::from(is_open);
                 own += u64::from(is_open && volume.pool == pool.id);
                 count.is_reclaiming |= is_reclaiming(known, volume);
-                if account.is_none_or(|account| account.has_work(Shortage::Waiting)) {
-                    count.has_garbage = !room.keeps_garbage;
-                }
+                count.has_garbage |= account.is_none_or(|account| account.has_work(Shortage::Waiting));
+                let protection = known.finding(volume).map(|finding| finding.protection).unwrap_or_default();
+                count.is_degraded |= protection.stand_in_bytes > 0 || protection.unprotected > 0;
             }
         }
         Self { unsealed: Unsealed { volumes: own, ..Unsealed::of(view, known, pool, open) }, ..count }
@@ -123,8 +127,8 @@ struct PoolSpace {
     /// When hosts were last asked to reclaim.
     asked_at: Option<Moment>,
     round: Option<Round>,
-    /// When hosts were last told that the data fits with stand-ins.
-    restored_at: Option<Moment>,
+    /// See [`Verdict::waives_stand_ins`].
+    is_waived: bool,
     /// The round has ended in a refusal, and nothing was reclaimed since. It then answers retries for a while.
     is_exhausted: bool,
 }
@@ -134,17 +138,13 @@ impl PoolSpace {
         self.round.filter(|round| now.since(round.needed_at) < WAITING_FOR)
     }
 
-    /// Whether any waiver ends now. So does a stalled round, because it would waive stand-ins again.
-    fn restores_stand_ins(&mut self, now: Moment) -> bool {
-        let is_awaited = self.round.is_some_and(|round| now.since(round.needed_at) < RESTORED_AFTER);
-        let is_due = self.count.fits_with_stand_ins()
-            && !is_awaited
-            && self.restored_at.is_none_or(|at| now.since(at) >= RESTORED_EVERY);
-        if is_due {
-            (self.restored_at, self.round) =
-                (Some(now), self.round.filter(|round| round.shortage != Shortage::Stalled));
-        }
-        is_due
+    /// Stand-ins are never taken back, so a waiver must begin before they have used up the space in which guests could continue.
+    fn update_waiver(&mut self, now: Moment) -> bool {
+        let is_stalled = self.round(now).is_some_and(|round| round.shortage == Shortage::Stalled);
+        let is_due = |it: WithStandIns| self.is_waived || it.least_percent > 100 && it.has_taken_share;
+        self.is_waived = is_stalled && self.count.is_degraded
+            || self.count.with_stand_ins.is_some_and(is_due) && !self.count.fits_with_stand_ins();
+        self.is_waived
     }
 
     /// Continues the round for a write that has `waited`, or begins one. Returns for how long the write has seen the pool idle.
@@ -181,8 +181,6 @@ pub struct Decision {
     pub verdict: Verdict,
     /// For all hosts.
     pub reclaim: Option<Reclaim>,
-    /// The same.
-    pub restore: Option<RestoreStandIns>,
     /// The write will be refused unless a volume is purged from the pool's trash.
     pub needs_trash: bool,
 }
@@ -311,7 +309,8 @@ impl Spaces {
     /// Answers a request. Only a host that `leads` can have all volumes counted and cleaned.
     pub fn decide(&mut self, request: &SpaceBudget, leads: bool, now: Moment) -> Option<Decision> {
         let space = self.pools.get_mut(&request.pool)?;
-        let Count { budget, unsealed, has_garbage, is_partial, has_closed_work, .. } = space.count;
+        let Count { budget, unsealed, has_garbage, is_partial, has_closed_work, is_degraded, frees_nothing, .. } =
+            space.count;
         let fit = request.new_bytes.map(|bytes| budget.fit(bytes));
         let revokes_budgets = fit.is_some_and(|fit| fit != Fit::Fits);
         let are_devices_full = fit.is_none() && request.blocked_for.is_some();
@@ -326,10 +325,12 @@ impl Spaces {
             budget.most_bytes.saturating_sub(budget.least_bytes) > budget.limit_bytes / UNCOUNTED_DIVISOR
         };
         let limit = if has_garbage { REFUSED_BESIDE_GARBAGE_AFTER } else { REFUSED_AFTER };
+        // Otherwise the write waits for the missing devices, and takes nothing from the trash.
+        let is_final = !is_degraded && !frees_nothing;
         let needs_trash =
-            are_devices_full && space.count.has_trash && (limit..limit + PURGED_WITHIN).contains(&idle_for);
-        let is_exhausted = idle_for >= limit && !needs_trash;
-        space.is_exhausted |= is_exhausted;
+            is_final && are_devices_full && space.count.has_trash && (limit..limit + PURGED_WITHIN).contains(&idle_for);
+        space.is_exhausted |= idle_for >= limit && !needs_trash;
+        let is_exhausted = is_final && idle_for >= limit && !needs_trash;
         let stays_partial =
             leads && space.partial_since.is_some_and(|since| now.since(since) >= REFUSED_BESIDE_GARBAGE_AFTER);
         let verdict = Verdict {
@@ -338,6 +339,8 @@ impl Spaces {
             can_recount: !is_partial || leads && !stays_partial,
             is_exhausted: is_exhausted
                 || revokes_budgets && stays_partial && !has_closed_work && request.blocked_for >= Some(REFUSED_AFTER),
+            awaits_devices: is_degraded && !frees_nothing && request.blocked_for >= Some(REPORTED_AFTER),
+            waives_stand_ins: leads.then(|| space.update_waiver(now)),
         };
 
         let is_refused = fit == Some(Fit::Full) && request.blocked_for.is_none();
@@ -346,11 +349,8 @@ impl Spaces {
         if is_due {
             space.asked_at = Some(now);
         }
-        let waives_stand_ins = leads && space.round(now).is_some_and(|round| round.shortage == Shortage::Stalled);
-        let reclaim = is_due.then_some(Reclaim { pool: request.pool, revokes_budgets, waives_stand_ins });
-        let restore =
-            (leads && !waits && space.restores_stand_ins(now)).then_some(RestoreStandIns { pool: request.pool });
-        Some(Decision { verdict, reclaim, restore, needs_trash })
+        let reclaim = is_due.then_some(Reclaim { pool: request.pool, revokes_budgets, waives_stand_ins: false });
+        Some(Decision { verdict, reclaim, needs_trash })
     }
 
     /// A volume was purged, so waiting writes may proceed without another.
@@ -400,46 +400,45 @@ mod tests {
             let (now, space) = (Moment(0).after(waited), spaces.pools.entry(POOL).or_default());
             space.idle_since = space.idle_since.or(Some(now)).filter(|_| seconds >= busy_until);
             let request = SpaceBudget { pool: POOL, new_bytes, blocked_for: Some(waited) };
-            let Decision { verdict, reclaim, .. } = spaces.decide(&request, leads, now).expect("a known pool");
-            waived = waived.or(reclaim.expect("hosts are asked").waives_stand_ins.then_some(seconds));
+            let verdict = spaces.decide(&request, leads, now).expect("a known pool").verdict;
+            waived = waived.or((verdict.waives_stand_ins == Some(true)).then_some(seconds));
             verdict.is_exhausted
         });
         [waived, refused]
     }
 
     #[test]
-    fn a_blocked_write_keeps_its_redundancy_and_waits_while_any_volume_reclaims() {
-        assert_eq!(outcome(Count::default(), None, true, 900), [Some(904), Some(913)]);
-        assert_eq!(outcome(Count { has_garbage: true, ..Count::default() }, None, true, 1), [Some(5), Some(126)]);
+    fn a_blocked_write_waits_while_any_volume_reclaims() {
+        assert_eq!(outcome(Count::default(), None, true, 900), [None, Some(913)]);
+        assert_eq!(outcome(Count { has_garbage: true, ..Count::default() }, None, true, 1), [None, Some(126)]);
+    }
+
+    #[test]
+    fn an_admitted_write_is_never_refused_during_an_outage_or_while_garbage_is_kept() {
+        assert_eq!(outcome(Count { is_degraded: true, ..Count::default() }, None, true, 900), [Some(904), None]);
+        assert_eq!(outcome(Count { frees_nothing: true, ..Count::default() }, None, true, 1), [None, None]);
     }
 
     #[test]
     fn busy_cleaners_do_not_delay_the_waiver_if_the_data_cannot_fit_with_stand_ins() {
         for (least_percent, waived) in [(100, 10), (101, 1)] {
-            let count =
-                Count { with_stand_ins: Some(WithStandIns { least_percent, percent: 101 }), ..Count::default() };
-            assert_eq!(outcome(count, None, true, 900), [Some(waived), Some(908)]);
+            let with_stand_ins = Some(WithStandIns { least_percent, percent: 101, has_taken_share: false });
+            let count = Count { with_stand_ins, is_degraded: true, ..Count::default() };
+            assert_eq!(outcome(count, None, true, 900), [Some(waived), None]);
         }
     }
 
     #[test]
-    fn a_waiver_ends_when_a_complete_count_shows_that_the_data_fits_and_no_write_waits() {
-        let mut spaces = Spaces { pools: [(POOL, PoolSpace::default())].into(), ..Spaces::default() };
-        let mut decide = |seconds, percent, is_partial, is_blocked: bool| {
-            let with_stand_ins = Some(WithStandIns { least_percent: 0, percent });
-            let count = Count { with_stand_ins, is_partial, ..Count::default() };
-            spaces.pools.entry(POOL).or_default().count = count;
-            let waited = Duration::from_secs(seconds);
-            let request = SpaceBudget { pool: POOL, new_bytes: None, blocked_for: is_blocked.then_some(waited) };
-            let decision = spaces.decide(&request, true, Moment(0).after(waited)).expect("a known pool");
-            (decision.reclaim.is_some_and(|it| it.waives_stand_ins), decision.restore.is_some())
+    fn a_waiver_lasts_from_when_stand_ins_have_taken_their_share_until_a_complete_count_shows_that_they_fit() {
+        let mut space = PoolSpace::default();
+        let mut is_waived = |percent, has_taken_share, is_partial| {
+            let with_stand_ins = Some(WithStandIns { least_percent: percent, percent, has_taken_share });
+            space.count = Count { with_stand_ins, is_partial, is_degraded: true, ..Count::default() };
+            space.update_waiver(Moment(0))
         };
-        let (nothing, waives, restores) = ((false, false), (true, false), (false, true));
-        assert_eq!([decide(9, 130, false, true), decide(10, 130, false, true)], [nothing, waives]);
-        let early = [decide(11, 80, false, false), decide(13, 95, false, false), decide(14, 80, true, false)];
-        assert_eq!(early, [nothing; 3]);
-        assert_eq!([decide(15, 80, false, false), decide(16, 80, false, true)], [restores, nothing]);
-        assert_eq!([decide(74, 80, false, false), decide(75, 80, false, false)], [nothing, restores]);
+        assert_eq!([is_waived(130, false, false), is_waived(100, true, false)], [false; 2]);
+        assert_eq!([is_waived(101, true, false), is_waived(95, false, false), is_waived(80, false, true)], [true; 3]);
+        assert!(!is_waived(90, true, false));
     }
 
     #[test]
@@ -466,7 +465,7 @@ mod tests {
 
     #[test]
     fn a_write_waits_for_the_trash_before_it_is_refused() {
-        assert_eq!(outcome(Count { has_trash: true, ..Count::default() }, None, true, 900), [Some(904), Some(928)]);
+        assert_eq!(outcome(Count { has_trash: true, ..Count::default() }, None, true, 900), [None, Some(928)]);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use crate::survival;
 use crate::survival::offline::{names_of_away, names_of_nodes};
 use crate::survival::{Scenario, Survival, Verdict};
 use raft_meta::{MetaState, Pool, Volume};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::{counted, names};
 use xsan_api::{Fate, Outlook, VolumeOutlook};
 use xsan_cluster::maps::answers;
@@ -42,6 +42,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         let [one, other] = ends.map(|end| view.node(end).map_or_else(|| end.to_string(), |node| node.name.to_string()));
         costs.push(format!("{one} and {other} cannot exchange data: see `xsan health`"));
     }
+    let mut filling_pools = BTreeMap::new();
     for (pool, verdict) in view.pools.values().filter_map(|pool| Some((pool, survival.pools.get(&pool.id)?))) {
         let volumes: Vec<&Volume> = view.volumes_in(pool.id).collect();
         if volumes.is_empty() {
@@ -59,19 +60,13 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         }
         let has_data = view.data_pool(pool.id).is_none();
         let has_witness = view.witness().is_some_and(|node| survival.quorum.running.contains(&node.id));
-        let waits = view.unprotected_writes(pool.id) == raft_meta::UnprotectedWrites::Wait;
-        if has_data && waits && has_witness && pool.scheme.k() == 1 && verdict.spare == Some(0) {
-            costs.push(format!("pool {}: writes would stop once half of the witness's disk is used", pool.name));
-        } else if has_data
-            && has_witness
-            && xsan_cluster::witness::cleans_alone(view, pool, |device| !devices.contains(&device))
+        let relies_on_witness = has_witness && pool.scheme.k() == 1 && verdict.spare == Some(0);
+        if has_data
+            && is_served
+            && let Some(prediction) = space::during_outage(view, &known, &usage, pool, &devices, relies_on_witness)
         {
-            costs.push(format!(
-                "pool {}: writes would wait for the witness, and have one copy once half of its disk is used",
-                pool.name
-            ));
-        } else if has_data && is_served {
-            costs.extend(space::during_outage(view, &known, &usage, pool, &devices));
+            filling_pools.extend(prediction.filling_bytes.map(|bytes| (pool.name.to_string(), bytes)));
+            costs.push(prediction.text);
         }
         let damaged = volumes.iter().filter(|volume| known.is_lost(volume) && !view.is_trashed(volume.id));
         if let Some(is_confirmed) = damaged.map(|volume| known.has_confirmed_loss(volume)).max() {
@@ -98,6 +93,7 @@ pub fn outlook(facts: &Facts, asked: &BTreeSet<NodeId>) -> Outlook {
         no_rebuild: check_without(facts, &devices).err().map(|error| error.to_string()),
         quorum: Some(survival.quorum.holds && facts.metadata_answers),
         volumes,
+        filling_pools,
     }
 }
 

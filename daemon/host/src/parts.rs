@@ -13,6 +13,7 @@ use xsan_cluster::ClusterError;
 use xsan_cluster::connectivity::Resolver;
 use xsan_cluster::connectivity::links::{CLONE_ANSWERS_WITHIN, Links, MetaTransport, Tcp};
 use xsan_env::os_disk::Backend;
+use xsan_env::scratch::Scratch;
 use xsan_env::{BufPool, Disk, Env, Listener};
 use xsan_node::Node;
 use xsan_serving::cold_tier::{BucketOpener, system_opener};
@@ -135,6 +136,12 @@ impl Parts {
         }
         // The replica neither sends nor receives before `set_group`.
         let group = open_group(env, dir, &identity, &links).await?;
+        match continuity_memory(dir, &identity) {
+            Ok(memory) => group.continue_from(env, Arc::new(memory)),
+            Err(error) => {
+                tracing::warn!(%error, "cannot use /dev/shm; a restart of this daemon will count as a reboot")
+            }
+        }
         changes::warn(&settings);
         let checked = refuse_clone(env, &links, &group.view(), &identity, &settings).await;
         if let Err(error) = checked.and_then(|()| changes::check(&group.view(), identity.node, &settings, dir)) {
@@ -217,6 +224,13 @@ async fn open_group(env: &Env, dir: &Path, identity: &Identity, links: &Arc<Link
         }
         opened => Ok(opened?),
     }
+}
+
+/// See docs/format/history.md.
+fn continuity_memory(dir: &Path, identity: &Identity) -> std::io::Result<Scratch> {
+    let dir = std::path::absolute(dir)?;
+    let place = xsan_types::crc32c(dir.as_os_str().as_encoded_bytes()).0;
+    Scratch::open(&format!("continuity1-{:x}-{}-{place:x}", identity.cluster.0, identity.node.0), &dir)
 }
 
 /// Gives an empty replica the newest copy on the data disks as its view: it has the addresses of the hosts that can repair it.

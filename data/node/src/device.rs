@@ -348,7 +348,7 @@ impl Device {
         self.sector.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn actual_status(&self) -> DeviceStatus {
+    pub(crate) fn status(&self) -> DeviceStatus {
         let inner = self.lock();
         DeviceStatus {
             device: self.id,

@@ -2,7 +2,6 @@
 //!
 //! Requests to free data may arrive at any later time (P5, P7), so postponing one changes no rule of the protocol.
 
-use crate::allocator::sum;
 use crate::device::Device;
 use crate::format::ShardEntry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +9,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use xsan_env::Env;
 use xsan_types::{RegisterView, SegmentName, ShardId, VolumeId};
-use xsan_wire::node::{DeviceStatus, NodeError};
 
 /// How often a device that keeps garbage asks whether it still has to.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Segments in one log record.
 const BATCH_MAX: usize = 256;
-/// Shards in one lookup.
-const PAGE_MAX: usize = 1024;
 
 /// Decides when a device keeps its garbage.
 pub trait GarbagePolicy: Send + Sync + 'static {
@@ -32,17 +28,8 @@ pub trait GarbagePolicy: Send + Sync + 'static {
 pub(crate) struct Kept {
     /// Shards with a later allocation were written while garbage was kept, so no other history has them.
     last_allocation: u64,
-    /// With the bytes that each takes.
-    segments: BTreeMap<SegmentName, u64>,
+    segments: BTreeSet<SegmentName>,
     registers: BTreeMap<VolumeId, RegisterView>,
-    /// What those segments and the deleted volumes take.
-    bytes: u64,
-}
-
-impl Kept {
-    fn is_deleted(&self, volume: VolumeId) -> bool {
-        self.registers.get(&volume).is_some_and(|view| view.deleted)
-    }
 }
 
 impl Device {
@@ -52,7 +39,7 @@ impl Device {
         let (last_allocation, mut kept) = (self.lock().allocation, self.kept());
         let kept = kept.get_or_insert_with(|| {
             drop(self.env.spawn("kept garbage", release(self.env.clone(), Arc::downgrade(self))));
-            Kept { last_allocation, segments: BTreeMap::new(), registers: BTreeMap::new(), bytes: 0 }
+            Kept { last_allocation, segments: BTreeSet::new(), registers: BTreeMap::new() }
         });
         Some(change(kept, &**policy))
     }
@@ -65,12 +52,9 @@ impl Device {
         self.garbage_policy.get().is_some_and(|policy| policy.keeps())
     }
 
-    /// Kept garbage counts as free, because cleaning would only add to it. Under pressure it counts as used, because writers must
-    /// wait until it is freed.
-    pub(crate) fn status(&self) -> DeviceStatus {
-        let (actual, kept) = (self.actual_status(), self.kept().as_ref().map(|kept| kept.bytes));
-        let hidden = kept.filter(|_| actual.pressure() <= 0.0).unwrap_or(0);
-        DeviceStatus { used: actual.used.saturating_sub(hidden), ..actual }
+    /// A cleaner asks this before it counts on the freeing of newer segments, so the device must tell them apart from now on.
+    pub(crate) fn note_asked(self: &Arc<Self>) {
+        self.if_kept(|_, _| ());
     }
 
     /// Postpones the deletion of the segments that have `open` shards, or older `sealed` ones. Returns them.
@@ -81,38 +65,12 @@ impl Device {
     ) -> BTreeSet<SegmentName> {
         let postpone = |kept: &mut Kept, policy: &dyn GarbagePolicy| {
             let older = sealed.iter().filter(|(_, entry)| entry.allocation <= kept.last_allocation);
-            let mut names: BTreeMap<SegmentName, u64> = open.iter().map(|name| (*name, 0)).collect();
-            older.for_each(|(shard, entry)| *names.entry(shard.segment).or_default() += sum(&entry.extents));
-            names.retain(|name, _| !policy.is_reusable(*name));
-            for (name, bytes) in names.iter().filter(|(name, _)| !kept.is_deleted(name.volume)).collect::<Vec<_>>() {
-                kept.bytes = kept.bytes + bytes - kept.segments.insert(*name, *bytes).unwrap_or(0);
-            }
-            names.into_keys().collect()
+            let names = older.map(|(shard, _)| shard.segment).chain(open.iter().copied());
+            let names: BTreeSet<SegmentName> = names.filter(|name| !policy.is_reusable(*name)).collect();
+            kept.segments.extend(&names);
+            names
         };
         self.if_kept(postpone).unwrap_or_default()
-    }
-
-    /// Postpones the freeing of a deleted volume. Returns whether it did. The caller holds the tenancy.
-    pub(crate) async fn postpone_volume(self: &Arc<Self>, view: RegisterView) -> Result<bool, NodeError> {
-        let volume = view.volume;
-        match self.if_kept(|kept, _| kept.is_deleted(volume)) {
-            Some(false) => {}
-            is_postponed => return Ok(is_postponed.is_some()),
-        }
-        let (mut bytes, mut after) = (0, None);
-        loop {
-            let page = self.index_call(move |index| index.volume_page(volume, after, PAGE_MAX)).await?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(*last);
-            bytes += page.iter().map(|(_, entry)| sum(&entry.extents)).sum::<u64>();
-        }
-        let postpone = |kept: &mut Kept, _: &dyn GarbagePolicy| {
-            let counted = kept.segments.iter().filter(|(name, _)| name.volume == volume).map(|(_, bytes)| bytes);
-            kept.bytes = kept.bytes + bytes - counted.sum::<u64>();
-            kept.segments.retain(|name, _| name.volume != volume);
-            kept.registers.insert(volume, view);
-        };
-        Ok(self.if_kept(postpone).is_some())
     }
 
     /// Postpones the freeing of what a register no longer counts. Returns whether it did.
@@ -140,7 +98,7 @@ async fn release(env: Env, device: Weak<Device>) {
     for view in registers.into_values() {
         let _ = device.registered(view).await;
     }
-    for names in Vec::from_iter(segments.into_keys()).chunks(BATCH_MAX) {
+    for names in Vec::from_iter(segments).chunks(BATCH_MAX) {
         let _ = device.delete_segments(names.to_vec()).await;
     }
 }

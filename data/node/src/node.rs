@@ -613,7 +613,7 @@ impl Node {
 
 impl NodeApi for Node {
     fn devices(&self) -> NodeResult<Vec<DeviceStatus>> {
-        let statuses = self.responsive().map(|device| device.status()).collect();
+        let statuses = self.responsive().inspect(Device::note_asked).map(|device| device.status()).collect();
         Box::pin(async move { Ok(statuses) })
     }
 

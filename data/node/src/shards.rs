@@ -433,7 +433,7 @@ impl Device {
                 || inner.state.open_shards.keys().any(|shard| shard.segment.volume == volume)
         };
         if page.is_empty() && !holds && !self.has_unindexed_puts(|put| put.segment.volume == volume)
-            || self.postpone_volume(view).await?
+            || self.postpone_register(view)
         {
             return Ok(());
         }

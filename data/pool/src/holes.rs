@@ -148,11 +148,6 @@ pub(crate) fn shard_infos(
     join_all(infos).map(|infos| infos.into_iter().flatten())
 }
 
-/// Whether k positions say that they hold their shards, so that a segment can be read without its stand-ins.
-pub(crate) async fn has_k_shards(shared: &Shared, segment: SegmentName) -> bool {
-    shard_infos(shared, segment).await.filter(|info| !info.open).count() >= shared.scheme().k()
-}
-
 /// The shards `wanted` of a segment with these `holes`, and the memory that they count against.
 pub(crate) async fn compute_missing(
     shared: &Arc<Shared>,

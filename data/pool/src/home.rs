@@ -7,8 +7,8 @@ use crate::stand_ins::{self, Ledger, Protection};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::StandIn;
 use lsm_block::store::{
-    Cooling, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
-    StoreError, StoreResult, Work,
+    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead,
+    SegmentStore, StoreError, StoreResult, Work,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -77,7 +77,7 @@ impl HomeStore {
     /// How safe the volume's segments with holes are. It covers all of them once the volume has asked the devices (P7).
     #[must_use]
     pub fn protection(&self) -> Protection {
-        stand_ins::protection(&self.ledger, self.at_home().shared(), |pg| Arc::clone(self.of(pg).shared()))
+        stand_ins::protection(&self.ledger, |pg| Arc::clone(self.of(pg).shared()))
     }
 
     /// The size of those segments that one more loss would destroy, although offline devices count with what they hold.
@@ -86,10 +86,10 @@ impl HomeStore {
         stand_ins::single_copy_bytes(&self.ledger, |pg| Arc::clone(self.of(pg).shared()))
     }
 
-    /// How many stand-ins of the volume are known.
+    /// The space of the volume's known stand-ins, as the amount of data that would fit in their place.
     #[must_use]
-    pub fn stand_in_count(&self) -> usize {
-        self.ledger.lock().stand_in_count()
+    pub fn stand_in_bytes(&self) -> u64 {
+        stand_ins::bytes(&self.ledger, |pg| self.of(pg).shared().scheme().width())
     }
 
     /// New data goes to this pool from now on, if the map that says so is no older than what is known. The volume is told.
@@ -102,18 +102,6 @@ impl HomeStore {
             *home = (Home { change: since.0, ..pool.home() }, Arc::clone(&pool));
         }
         pool.tell_changes();
-    }
-
-    /// As [`Pool::waive_stand_ins`]. If the pool is full, it also frees the volume's newest ones.
-    pub fn waive_stand_ins(&self) {
-        let (home, ledger) = (self.at_home(), Arc::clone(&self.ledger));
-        home.waive_stand_ins();
-        drop(
-            home.shared()
-                .env
-                .clone()
-                .spawn("release stand-ins", async move { stand_ins::release_space(home.shared(), &ledger).await }),
-        );
     }
 
     fn at_home(&self) -> Arc<Pool> {
@@ -167,8 +155,6 @@ impl SegmentStore for HomeStore {
         fn plan_set(volume: VolumeId, avoid: &[DeviceId]) -> Result<Vec<DeviceId>, StoreError>;
         fn domains(devices: &[DeviceId]) -> usize;
         fn set_size() -> usize;
-        fn choose_pg(volume: VolumeId, number: u64) -> PgId;
-        fn choose_copy_pg(volume: VolumeId, number: u64) -> PgId;
         fn plan_move(segments: &[(PgId, u64)], count_max: usize) -> Option<Move>;
         fn create_member(device: DeviceId, volume: VolumeId, set: SetId, manifest: Vec<SealedSegment>)
             -> StoreResult<NewMember>;
@@ -203,7 +189,7 @@ impl SegmentStore for HomeStore {
         fn devices() -> Vec<DeviceId>;
         fn list(device: DeviceId, volume: VolumeId, after: Option<ShardId>) -> StoreResult<Vec<HeldShard>>;
         fn fills_at_once() -> usize;
-        fn allows_unprotected() -> bool;
+        fn room() -> BoxFuture<'static, ()>;
         fn protects_copies() -> bool;
         fn changes() -> watch::Receiver<u64>;
     }
@@ -239,6 +225,12 @@ impl SegmentStore for HomeStore {
         self.at_home().append_with(member, segment, offset, data, flush)
     }
 
+    fn choose_pg(&self, volume: VolumeId, number: u64) -> PgId {
+        let home = self.at_home();
+        self.ledger.note_begun(number, stand_ins::are_waived(home.shared(), &home.shared().view()));
+        home.choose_pg(volume, number)
+    }
+
     fn choose_index_pg(&self, volume: VolumeId, number: u64) -> PgId {
         self.ledger.note_index_segment(number);
         let home = self.at_home();
@@ -268,12 +260,15 @@ impl SegmentStore for HomeStore {
         })
     }
 
-    fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        self.seal_copy(segment, body, 0)
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, of: CopyOf) -> StoreResult<Holes> {
+        let best = of.sources.into_iter().map(|source| self.redundancy(source)).max();
+        let sources_survive = best.unwrap_or_else(|| self.redundancy(segment));
+        let claim = Claim::Copy { unsealed_bytes: of.unsealed_bytes, sources_survive };
+        self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, claim)
     }
 
-    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, unsealed_bytes: u64) -> StoreResult<Holes> {
-        self.of(segment.pg).seal_for(Arc::clone(&self.ledger), segment, body, Claim::Copy(unsealed_bytes))
+    fn redundancy(&self, segment: SegmentName) -> usize {
+        stand_ins::survives(self.of(segment.pg).shared(), &self.ledger, segment)
     }
 
     fn delete(&self, segments: Vec<SegmentName>) -> StoreResult<()> {
@@ -290,14 +285,6 @@ impl SegmentStore for HomeStore {
 
     fn peek_cold(&self, volume: VolumeId) -> StoreResult<Vec<SegmentName>> {
         self.in_all_buckets(|pool| pool.peek_cold(volume))
-    }
-
-    fn room(&self) -> BoxFuture<'static, ()> {
-        let (home, ledger) = (self.at_home(), Arc::clone(&self.ledger));
-        Box::pin(async move {
-            stand_ins::release_space(home.shared(), &ledger).await;
-            home.room().await;
-        })
     }
 
     fn fill_holes(&self, segment: SegmentName, segment_bytes: u64, holes: Holes) -> StoreResult<Holes> {

@@ -20,8 +20,8 @@ use crate::{holes, members, plan, read, rows, seal, task};
 use lsm_block::segment::Band;
 use lsm_block::store::stand_ins::original;
 use lsm_block::store::{
-    Cooling, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead, SegmentStore,
-    StoreError, StoreResult, WantedBy, Work,
+    Cooling, CopyOf, GroupLoss, HeldShard, Holes, Home, Move, Need, NewMember, Permit, RowWriter, SegmentRead,
+    SegmentStore, StoreError, StoreResult, WantedBy, Work,
 };
 use std::collections::BTreeSet;
 use std::convert::identity;
@@ -185,15 +185,11 @@ impl Pool {
         std::mem::replace(&mut *departing, devices.clone()) != *devices
     }
 
-    /// Gives guests the space of stand-ins, unless the pool requires them, until the devices return or have plenty of space.
-    pub fn waive_stand_ins(&self) {
-        self.shared.full.waives_stand_ins.store(true, Ordering::Relaxed);
-    }
-
-    /// Ends a waiver, so that segments get the stand-ins that they lack.
-    pub fn restore_stand_ins(&self) {
-        if self.shared.full.waives_stand_ins.swap(false, Ordering::Relaxed) {
-            tracing::info!(pool = %self.id(), "the data fits with stand-ins, so they are written again");
+    /// Sets whether new data goes without stand-ins, unless the pool requires them (docs/design/space.md#outages).
+    pub fn waive_stand_ins(&self, is_waived: bool) {
+        let before = self.shared.full.waiver().replace(is_waived);
+        if before == Some(true) && !is_waived {
+            tracing::info!(pool = %self.id(), "stand-ins are written again");
             self.tell_changes();
         }
     }
@@ -243,7 +239,7 @@ impl Pool {
         body: Vec<Buf>,
         claim: Claim,
     ) -> StoreResult<Holes> {
-        let name = if matches!(claim, Claim::Copy(_)) { "copy" } else { "seal" };
+        let name = if matches!(claim, Claim::Copy { .. }) { "copy" } else { "seal" };
         task::run_beside(&self.shared.env, name, seal::seal(Arc::clone(&self.shared), segment, body, claim, ledger))
     }
 
@@ -473,14 +469,6 @@ impl SegmentStore for Pool {
         )
     }
 
-    fn choose_copy_pg(&self, volume: VolumeId, number: u64) -> PgId {
-        let (view, full) = (self.shared.view(), &self.shared.full);
-        let Some(groups) = self.shared.degraded_targets(&view) else { return self.choose_pg(volume, number) };
-        plan::choose_pg(&view, &groups, self.id(), (volume, number), &full.devices(), true, |group| {
-            full.left_in(&view, group)
-        })
-    }
-
     fn plan_move(&self, segments: &[(PgId, u64)], count_max: usize) -> Option<Move> {
         self.shared.plan_move(segments, count_max)
     }
@@ -567,8 +555,10 @@ impl SegmentStore for Pool {
         self.seal_for(Arc::default(), segment, body, Claim::Insisting)
     }
 
-    fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
-        self.seal_for(Arc::default(), segment, body, Claim::Copy(0))
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, of: CopyOf) -> StoreResult<Holes> {
+        let claim =
+            Claim::Copy { unsealed_bytes: of.unsealed_bytes, sources_survive: self.shared.scheme().tolerates() };
+        self.seal_for(Arc::default(), segment, body, claim)
     }
 
     fn read(&self, read: SegmentRead) -> StoreResult<Buf> {
@@ -723,10 +713,6 @@ impl SegmentStore for Pool {
 
     fn protects_copies(&self) -> bool {
         self.shared.view().stand_ins != StandIns::Off
-    }
-
-    fn allows_unprotected(&self) -> bool {
-        self.shared.view().stand_ins != StandIns::Required
     }
 
     fn open_rows(&self, segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> {

@@ -23,8 +23,13 @@ pub(crate) enum PutFailure {
 pub(crate) enum Claim {
     /// Leave the reserve alone: it is rebuilt.
     Repair(Priority),
-    /// Take of the copies' part of the reserve if no other room is left, but leave space for a segment of so many bytes.
-    Copy(u64),
+    /// Take of the copies' part of the reserve if no other room is left.
+    Copy {
+        /// Space for a segment of this size must remain.
+        unsealed_bytes: u64,
+        /// The most losses that any of its sources survives.
+        sources_survive: usize,
+    },
     /// Take of the reserve, and wait for it: an owner has taken it on.
     Insisting,
 }
@@ -55,7 +60,7 @@ pub(crate) async fn put(
         };
         let started = match claim {
             Claim::Repair(priority) => link.node.put_shard_with(request, priority),
-            Claim::Copy(unsealed_bytes) => {
+            Claim::Copy { unsealed_bytes, .. } => {
                 let first = link.node.put_shard_with(request.clone(), shared.full.cleaning_priority());
                 let (shared, link) = (Arc::clone(&shared), Arc::clone(link));
                 Box::pin(async move {

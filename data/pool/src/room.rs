@@ -26,8 +26,6 @@ const TRIES: u32 = 100;
 /// From this pressure on, the volumes that write do not free enough, and the idle ones are asked too.
 const HIGH_PRESSURE: f64 = 0.5;
 
-/// Stand-ins are no longer waived when less than this fraction of the devices is taken.
-const WAIVED_FROM: f64 = 0.75;
 /// One in so many moves is postponed at random.
 const TURNS_PER_SKIP: u64 = 4;
 
@@ -45,8 +43,8 @@ pub(crate) struct Full {
     levels: Mutex<Levels>,
     /// See [`Move::turn`].
     moving: Arc<AsyncMutex<()>>,
-    /// See [`crate::Pool::waive_stand_ins`].
-    pub(crate) waives_stand_ins: AtomicBool,
+    /// See [`crate::Pool::waive_stand_ins`]. `None`: the leader has not said.
+    waiver: Mutex<Option<bool>>,
     /// The sector sizes that they reported then.
     sectors: Mutex<BTreeMap<DeviceId, u32>>,
     /// When one had more than before.
@@ -99,6 +97,10 @@ impl Drop for ReserveClaim<'_> {
 impl Full {
     pub(crate) fn devices(&self) -> MutexGuard<'_, BTreeSet<DeviceId>> {
         self.devices.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn waiver(&self) -> MutexGuard<'_, Option<bool>> {
+        self.waiver.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What is left of the device of a group that has least, as far as it is known. One that is away says nothing.
@@ -255,38 +257,18 @@ impl Shared {
         levels.retain(|device, _| responds(device));
         *self.full.levels.lock().unwrap_or_else(PoisonError::into_inner) = levels;
         let width = self.scheme().width();
-        if self.full.waives_stand_ins.load(Ordering::Relaxed)
-            && (taken < WAIVED_FROM && pressure <= 0.0
-                || view.groups().all(|group| self.full.online_in(&view, group) == width))
-        {
-            self.full.waives_stand_ins.store(false, Ordering::Relaxed);
-        }
-        let targets = self.degraded_targets(&view);
-        let online: Vec<usize> =
-            targets.as_deref().unwrap_or(&view.best).iter().map(|&group| self.full.online_in(&view, group)).collect();
+        let online: Vec<usize> = view.best.iter().map(|&group| self.full.online_in(&view, group)).collect();
         let offline_part = 1.0 - online.iter().sum::<usize>() as f64 / (online.len() * width).max(1) as f64;
-        let stand_in_part = stand_ins::added_part(self, &view, &online, responds);
         Need {
             part,
             pressure,
             spare_bytes,
             taken,
-            stand_in_part,
             offline_part,
+            keeps_garbage: self.garbage.is_kept(),
             copy_bytes: left.saturating_mul(self.scheme().k() as u64),
+            ..stand_ins::need(self, &view, &online, responds)
         }
-    }
-
-    /// The groups that take the cleaner's copies if the online devices cannot hold all shards: those with offline positions.
-    /// Complete groups would move the share of the offline devices to the others.
-    pub(crate) fn degraded_targets(&self, view: &View) -> Option<Vec<u32>> {
-        if !self.full.is_everywhere() || !stand_ins::are_waived(self, view) {
-            return None;
-        }
-        let degraded = self.scheme().k()..self.scheme().width();
-        let online = |group: &u32| self.full.online_in(view, *group);
-        let most = view.groups().map(|group| online(&group)).filter(|count| degraded.contains(count)).max()?;
-        Some(view.groups().filter(|group| online(group) == most).collect())
     }
 
     /// See [`lsm_block::SegmentStore::plan_move`].
@@ -297,17 +279,12 @@ impl Shared {
         let groups: Vec<BTreeSet<DeviceId>> = view.groups().map(online).collect();
         // Offline devices have no price, so they would attract all moves.
         let is_complete = |group: &u32| groups[*group as usize].len() == view.devices_of(*group).count();
-        let complete = view.best.iter().copied().filter(is_complete);
-        let targets = [complete.collect(), self.degraded_targets(&view).unwrap_or_default()];
+        let targets = view.best.iter().copied().filter(is_complete).map(|group| group as usize).collect();
         let shards = |(pg, bytes): &(PgId, u64)| {
             Some(((pg.index as usize).checked_rem(groups.len())?, bytes.div_ceil(scheme.k() as u64)))
         };
         let segments: Vec<_> = segments.iter().map(shards).collect::<Option<_>>()?;
-        let balance = Balance { levels, groups };
-        let plan = |targets: Vec<u32>| {
-            balance.plan(targets.into_iter().map(|group| group as usize).collect(), &segments, count_max)
-        };
-        let (target, segments) = targets.into_iter().find_map(plan)?;
+        let (target, segments) = Balance { levels, groups }.plan(targets, &segments, count_max)?;
         // Hosts that plan from the same levels could undo each other's moves without end.
         let is_skipped = self.env.random().is_multiple_of(TURNS_PER_SKIP);
         let turn = Arc::clone(&self.full.moving)

@@ -16,7 +16,7 @@ use xsan_types::{SegmentName, ShardIndex};
 /// A smaller seal does not wait for the one that is using the reserve. It may be the checkpoint that frees space for that one.
 const QUEUED_BYTES_MIN: u64 = 1 << 20;
 
-/// Seals a segment; see `SegmentStore::seal` and `seal_if_room`.
+/// Seals a segment; see `SegmentStore::seal` and `seal_copy`.
 pub(crate) async fn seal(
     shared: Arc<Shared>,
     segment: SegmentName,

@@ -92,7 +92,7 @@ use std::ops::Range;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use usage::Usage;
-use xsan_types::{BlockRange, CheckpointRef, PgId, PoolId, SealedSegment, SegmentName, ShardIndex, Version, VolumeId};
+use xsan_types::{BlockRange, CheckpointRef, PgId, SealedSegment, SegmentName, ShardIndex, Version, VolumeId};
 
 /// Pieces of an allocation map worked out under one lock.
 const STATUS_PIECES: usize = 64;
@@ -579,16 +579,20 @@ impl Index {
     /// Segments that the cleaner should empty next, best first; none if a pass is not worth it.
     /// `skipped` are left alone, and so are pools of which `gains` says no.
     #[must_use]
-    pub fn victims(&self, skipped: &BTreeSet<u64>, limits: PassLimits, gains: impl Fn(PoolId) -> bool) -> Vec<u64> {
-        let (mut candidates, border) = {
+    pub fn victims(
+        &self,
+        skipped: &BTreeSet<u64>,
+        limits: PassLimits,
+        admits: impl Fn(SegmentName) -> bool,
+    ) -> Vec<u64> {
+        let (candidates, border) = {
             let mut state = self.state();
             let (sample, _) = state.sample(Sample::Victims);
             let stored = sample.iter().flat_map(|numbers| state.stored_in(numbers));
-            (stored.filter(|one| state.is_candidate(one)).collect::<Vec<_>>(), state.roots.root.border)
+            let candidates = stored.filter(|one| state.is_candidate(one) && !skipped.contains(&one.line.number));
+            (candidates.map(|one| (state.segments.name(&one.line), one)).collect::<Vec<_>>(), state.roots.root.border)
         };
-        let pools: BTreeSet<PoolId> = candidates.iter().map(|one| one.line.pg.pool).collect();
-        let losing: BTreeSet<PoolId> = pools.into_iter().filter(|pool| !gains(*pool)).collect();
-        candidates.retain(|one| !losing.contains(&one.line.pg.pool) && !skipped.contains(&one.line.number));
+        let candidates: Vec<_> = candidates.into_iter().filter_map(|(name, one)| admits(name).then_some(one)).collect();
         // Look-ups need not wait while this sorts.
         let mut offline = BTreeMap::new();
         garbage::victims(&candidates, border, limits, |pg| {

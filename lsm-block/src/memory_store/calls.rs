@@ -149,7 +149,7 @@ impl SegmentStore for MemoryStore {
         self.call(None, move |state| if fits { state.seal(segment, body) } else { Err(StoreError::NoSpace) })
     }
 
-    fn seal_if_room(&self, segment: SegmentName, body: Vec<Buf>) -> StoreResult<Holes> {
+    fn seal_copy(&self, segment: SegmentName, body: Vec<Buf>, _: crate::store::CopyOf) -> StoreResult<Holes> {
         let (release, released) = oneshot::channel();
         let copies = self.0.faults.lock().expect("faults lock").copies.clone();
         if copies.is_none_or(|copies| copies.try_send(release).is_err()) {

@@ -538,11 +538,6 @@ impl Shared {
         self.name_in(SegmentStore::choose_index_pg)
     }
 
-    /// The same for a copy of the cleaner.
-    pub(super) fn new_copy_name(&self) -> SegmentName {
-        self.name_in(SegmentStore::choose_copy_pg)
-    }
-
     fn name_in(&self, choose: fn(&dyn SegmentStore, VolumeId, u64) -> PgId) -> SegmentName {
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         SegmentName { volume: self.id, generation: self.generation, number, pg: choose(&*self.store, self.id, number) }

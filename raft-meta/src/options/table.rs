@@ -41,7 +41,7 @@ options! {
     /// time applies.
     REBUILD_AFTER = 4, "rebuild-after", Pool, Seconds { max: u32::MAX }, Some(600), ABSENCE_SINCE;
     /// What happens during an outage when there is no space for extra copies of new data: writes continue with less
-    /// redundancy, or the pool counts as full.
+    /// redundancy, or they wait. Older data keeps its redundancy with either.
     UNPROTECTED_WRITES = 5, "unprotected-writes", Pool, Choice(&["allow", "wait"]), Some(0), SAFEGUARDS_SINCE;
     /// IOPS limit for each volume (reads plus writes).
     MAX_IOPS = 6, "max-iops", Policy, Count { min: 10 }, None, POLICIES_SINCE;

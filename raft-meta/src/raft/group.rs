@@ -1,5 +1,6 @@
 //! The handle of a replica: opening it, its view, and requests to its task.
 
+mod continuity;
 mod dispatcher;
 mod shell;
 mod suspension;
@@ -95,6 +96,7 @@ struct Shared {
     takes_messages: watch::Sender<bool>,
     /// The last reading that the replica has acted on.
     clocks: watch::Sender<ClockReading>,
+    continuity: Mutex<continuity::Continuity>,
 }
 
 /// What a replica does about faults that Raft does not expect.
@@ -297,6 +299,7 @@ impl RaftGroup {
 
     /// Lets a guarded replica follow a leader, because its greeting names the hosts that it has not met.
     pub fn allow_messages(&self) {
+        self.shared.continuity().doubted_at = None;
         self.shared.takes_messages.send_replace(true);
         self.shared.known.changed.notify_one();
     }

@@ -81,6 +81,11 @@ impl KnownHistory {
         self.state().lineage.end()
     }
 
+    /// The same for the log of the replica.
+    pub(super) fn log_end(&self) -> (u64, u64) {
+        self.state().log_end
+    }
+
     /// Changes when peers must get a new [`greeting`](Self::greeting).
     pub fn revision(&self) -> u64 {
         self.revision.load(Ordering::Acquire)

@@ -124,7 +124,7 @@ impl Arguments {
             full: false,
             idle: false,
             features: None,
-            cases: Case::all().collect(),
+            cases: Case::matching("").collect(),
             lasts: LASTING,
             options: Options::default(),
         };

@@ -141,6 +141,7 @@ struct State {
     story: Option<Vec<String>>,
     print: bool,
     ignores_cpu_time: bool,
+    has_exact_clocks: bool,
     moves_volumes: bool,
     failed: Option<String>,
     /// The processes whose wall clocks were set, and how far they are ahead of the true time.
@@ -174,6 +175,7 @@ impl Executor {
             story: Some(Vec::new()),
             print,
             ignores_cpu_time: false,
+            has_exact_clocks: false,
             moves_volumes: false,
             failed: None,
             wall_clocks: BTreeMap::new(),
@@ -191,7 +193,8 @@ impl Executor {
     #[must_use]
     pub fn env(&self, owner: Owner, boot_id: u128) -> Env {
         let mut dice = Dice::new(self.state().dice.word() ^ owner.0);
-        let clock = if owner == WORLD { Clock::default() } else { Clock::draw(&mut dice) };
+        let is_exact = owner == WORLD || self.state().has_exact_clocks;
+        let clock = if is_exact { Clock::default() } else { Clock::draw(&mut dice) };
         Env::new(Arc::new(Process { executor: self.clone(), owner, boot_id, clock, dice: Arc::new(Mutex::new(dice)) }))
     }
 
@@ -210,6 +213,11 @@ impl Executor {
     /// Sets the wall clock of a process ahead of the true time, which is that of [`WORLD`].
     pub(crate) fn set_wall_clock(&self, owner: Owner, ahead_millis: i64) {
         self.state().wall_clocks.insert(owner, ahead_millis);
+    }
+
+    /// Processes that start from now on have the true time, as with NTP. Otherwise voters can seldom prove their continuity.
+    pub(crate) fn synchronize_clocks(&self) {
+        self.state().has_exact_clocks = true;
     }
 
     /// A poll takes only a nanosecond from now on. Otherwise all hosts would appear to share one CPU.

@@ -208,8 +208,10 @@ fn disks_that_fail_for_a_while_return_without_a_restart() {
 
 #[test]
 fn a_host_that_is_restored_from_an_image_undoes_no_write() {
-    if let Err(failure) = xsan_sim::daemons::simulate_images(4, SMALL) {
-        panic!("{failure}\nagain: cargo xtask sim --images --seed 4 --faults 4 --trace");
+    for seed in [4, 10] {
+        if let Err(failure) = xsan_sim::daemons::simulate_images(seed, SMALL) {
+            panic!("{failure}\nagain: cargo xtask sim --images --seed {seed} --faults 4 --trace");
+        }
     }
 }
 
@@ -439,6 +441,13 @@ mod liveness {
         holds("witness/frozen:1", 10);
         holds("three/hung:2", 10);
         holds("three/thin:2", 15);
+    }
+
+    #[test]
+    fn one_dead_host_and_one_interruption_keep_no_garbage_and_stop_no_guest() {
+        for case in ["three/killed:3+restart:2", "three/isolated:1+freeze:2", "witness/killed:2+maintenance:1"] {
+            holds(case, 10);
+        }
     }
 
     #[test]

@@ -321,7 +321,7 @@ mod soak {
         let mut hosts = Hosts::started(3);
         let Some(mut browser) = Browser::start(hosts.dir(1).parent().expect("the cluster's directory")) else { return };
         log_in(&mut browser, || hosts.log());
-        [3, 2].into_iter().for_each(|node| hosts.kill(node));
+        [3, 2].into_iter().for_each(|node| hosts.kill_as_in_reboot(node));
         hosts.restart(2);
         let is_kept = || hosts.run(1, &["health"]).stdout.contains("HISTORY_UNCONFIRMED");
         eventually(60, "garbage is kept", || if is_kept() { Ok(()) } else { Err("not yet".into()) });

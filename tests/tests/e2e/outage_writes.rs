@@ -1,6 +1,6 @@
 //! Writes keep their redundancy while a host is offline (docs/design/writes.md#stand-ins).
 
-use xsan_tests::{Guest, Hosts, eventually};
+use xsan_tests::{Guest, Hosts, eventually, within};
 
 const MIB: u64 = 1 << 20;
 
@@ -126,28 +126,53 @@ async fn writes_during_an_outage_survive_the_loss_of_their_server() {
     }
 }
 
+/// Overwrites the odd ones of so many MiB. Returns when health says that the guest waits.
+fn overwrite_until_blocked(hosts: &Hosts, mut guest: Guest, mibs: u64) -> tokio::task::JoinHandle<()> {
+    let writes = tokio::spawn(async move {
+        for mib in (1..mibs).step_by(2) {
+            write(&mut guest, 2, mib..mib + 1).await;
+        }
+    });
+    tokio::task::block_in_place(|| wait_for_error(hosts, "WRITES_WAIT_FOR_REDUNDANCY"));
+    writes
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pool_without_space_for_redundancy_waits_or_continues_and_reports_an_error() {
+async fn an_outage_weakens_no_old_data_and_guests_wait_rather_than_fail() {
+    const MIBS: u64 = 176;
     let (mut hosts, mut guest) = cluster("128MiB").await;
     assert_eq!(hosts.ok(1, &["pool", "stat", "default"])["unprotected_writes"], "allow");
-    hosts.ok(1, &["pool", "set", "default", "--unprotected-writes", "wait"]);
+    write(&mut guest, 1, 0..MIBS).await;
     stop(&mut hosts, 3);
-    let mut written = 0;
-    while guest.write(written * MIB, &content(1, written), 0).await.is_ok() {
-        written += 1;
-        assert!(written < 128, "a device holds less than two shards of this much");
-    }
-    wait_for_error(&hosts, "WRITES_WAIT_FOR_REDUNDANCY");
-
-    hosts.ok(1, &["pool", "set", "default", "--unprotected-writes", "allow"]);
-    write(&mut guest, 1, written..written + 16).await;
+    let writes = overwrite_until_blocked(&hosts, guest, MIBS);
     wait_for_error(&hosts, "WRITES_UNPROTECTED");
+
+    hosts.kill(2);
     hosts.restart(3);
-    eventually(90, "the error ends with the outage", || match hosts.status(1) {
+    wait_until_down(&hosts, 1, 2);
+    for mib in (0..MIBS).step_by(2) {
+        compare(&hosts, 1, 1, mib..mib + 1).await;
+    }
+    hosts.restart(2);
+    within(120, "the waiting write", writes).await.expect("no write has failed");
+    eventually(90, "the errors end with the outage", || match hosts.status(1) {
         now if now["volumes"][0]["engine"]["segments_with_holes"] == 0 && !now.to_string().contains("WRITES_") => {
             Ok(())
         }
         now => Err(now["reasons"].to_string()),
     });
-    compare(&hosts, 1, 1, 0..written + 16).await;
+    compare(&hosts, 1, 2, MIBS - 1..MIBS).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pool_that_forbids_unprotected_writes_keeps_all_data_redundant() {
+    const MIBS: u64 = 144;
+    let (mut hosts, mut guest) = cluster("128MiB").await;
+    hosts.ok(1, &["pool", "set", "default", "--unprotected-writes", "wait"]);
+    write(&mut guest, 1, 0..MIBS).await;
+    stop(&mut hosts, 3);
+    let writes = overwrite_until_blocked(&hosts, guest, MIBS);
+    assert!(!hosts.status(1).to_string().contains("WRITES_UNPROTECTED"));
+    hosts.restart(3);
+    within(120, "the waiting write", writes).await.expect("no write has failed");
 }

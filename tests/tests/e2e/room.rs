@@ -243,7 +243,16 @@ async fn what_if_and_maintenance_say_beforehand_whether_overwrites_stay_protecte
     write(&mut guest, 0, 2 * fifth).await;
     says(&what_if, "overwrites stay protected");
     write(&mut guest, 2 * fifth, 3 * fifth).await;
-    says(&what_if, "would lose redundancy");
-    cluster.ok(&["option", "set", "pool", "default", "unprotected-writes=wait"]);
-    says(&["node", "maintenance", "n3", "--for", "1m"], "ENOSPC");
+    says(&what_if, "new data would have less redundancy");
+    let filling_pools = || cluster.run(&[&what_if[..], &["--output", "json"]].concat()).json()["filling_pools"].clone();
+    assert!(filling_pools()["default"].is_null());
+
+    write(&mut guest, 3 * fifth, 4 * fifth).await;
+    says(&what_if, "guests may have to wait");
+    assert!(filling_pools()["default"].is_u64());
+    let maintenance = ["node", "maintenance", "n3", "--for", "1d"];
+    let refused = cluster.run(&maintenance);
+    assert!(refused.code != 0 && refused.stderr.contains("--allow-waiting"), "{refused:?}");
+    assert!(!cluster.run(&["health"]).stdout.contains("NODE_MAINTENANCE"));
+    says(&[&maintenance[..], &["--allow-waiting"]].concat(), "is in maintenance mode");
 }

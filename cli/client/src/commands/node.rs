@@ -72,6 +72,9 @@ pub enum NodeCommand {
         /// End maintenance mode.
         #[arg(long, conflicts_with = "time")]
         end: bool,
+        /// Begin although guests are expected to fill a pool meanwhile. They then wait until the node is back.
+        #[arg(long, conflicts_with = "end")]
+        allow_waiting: bool,
     },
     /// Remove a node from the cluster permanently.
     ///
@@ -135,8 +138,8 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
         NodeCommand::Remove { name, yes, accept_data_loss, no_wait } => {
             remove(client, &name, yes, accept_data_loss, no_wait, output).await?
         }
-        NodeCommand::Maintenance { name, time, end: _ } => {
-            let request = Maintenance { seconds: time.unwrap_or(0) };
+        NodeCommand::Maintenance { name, time, allow_waiting, end: _ } => {
+            let request = Maintenance { seconds: time.unwrap_or(0), allow_waiting };
             let done: Done = client.post(&route!("/v1/nodes/{}/maintenance", name), &request).await?;
             match time {
                 Some(_) => {

@@ -62,7 +62,7 @@ pub enum PoolCommand {
         #[arg(long, value_name = "ACTION", value_parser = on_full())]
         on_full: Option<OnFull>,
         /// What happens during an outage when there is no space for extra copies of new data. `allow`: writes continue with
-        /// less redundancy. `wait`: the pool counts as full.
+        /// less redundancy. `wait`: they wait.
         #[arg(long, value_name = "ACTION", value_parser = arguments::unprotected_writes())]
         unprotected_writes: Option<UnprotectedWrites>,
         /// How long a host or disk may be offline before its data is rebuilt elsewhere, for example 10m, 1h30m or
@@ -139,7 +139,7 @@ pub struct CreatePoolArgs {
     #[arg(long, default_value = "error", value_name = "ACTION", value_parser = on_full())]
     on_full: OnFull,
     /// What happens during an outage when there is no space for extra copies of new data. `allow` (the default): writes
-    /// continue with less redundancy. `wait`: the pool counts as full.
+    /// continue with less redundancy. `wait`: they wait.
     #[arg(long, value_name = "ACTION", value_parser = arguments::unprotected_writes())]
     unprotected_writes: Option<UnprotectedWrites>,
     /// How long a host or disk may be offline before its data is rebuilt elsewhere, for example 90s, 1h30m or `never`.

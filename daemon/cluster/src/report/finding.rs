@@ -148,6 +148,8 @@ pub struct Protection {
     pub is_waiting: bool,
     /// The size of the segments that miss shards and survive no further loss. `None`: it is not known.
     pub single_copy_bytes: Option<u64>,
+    /// See [`xsan_pool::HomeStore::stand_in_bytes`].
+    pub stand_in_bytes: u64,
 }
 
 impl Protection {
@@ -161,7 +163,7 @@ impl Protection {
             survives: known.survives.filter(|_| has_holes && is_complete),
             unprotected: known.unprotected.min(status.segments_with_holes),
             is_waiting: known.is_waiting && !status.health.is_final(),
-            single_copy_bytes: None,
+            ..Self::default()
         }
     }
 }

@@ -106,10 +106,9 @@ impl Account {
                 self.reclaimable_bytes.saturating_add(self.uncounted_bytes)
                     > self.needed_bytes / PRESSURE_DIVISOR + PRESSURE_BYTES
             }
-            Shortage::Waiting => {
+            Shortage::Waiting | Shortage::Stalled => {
                 self.reclaimable_bytes > 0 || self.uncounted_bytes > self.needed_bytes / UNCOUNTED_DIVISOR
             }
-            Shortage::Stalled => self.needed_bytes > 0 || self.reclaimable_bytes > 0,
         }
     }
 }

@@ -52,18 +52,25 @@ fn page_of(node: &str) -> String {
 async fn begin_maintenance(cx: &Context) -> Planned<'_> {
     let (name, time) = (&cx.status.node(cx.fields.text("node"))?.name, cx.fields.or("time", "30m"));
     let effect: Result<Outlook, _> = cx.client.get(&route!("/v1/overview/what-if?lose={}", name)).await;
+    let allow_waiting = cx.fields.is_set("allow-waiting");
     Ok(Plan {
         title: format!("Begin maintenance of {name}"),
         form: html! {
             p { "Volumes with a service address move to other nodes. Maintenance ends when the node has been down and is up again." }
             (loaded(&effect, |effect| outlook::render(&cx.status, &[name], effect)))
             (Input::required("time", "Duration", "How long the node may be offline before its data is rebuilt.").or("30m").render(&cx.fields))
+            @if effect.as_ref().is_ok_and(|effect| !effect.filling_pools.is_empty()) {
+                (checkbox(&cx.fields, "allow-waiting", "Begin even if guests are expected to fill a pool, and then to wait for the node"))
+            }
         },
         loss: None,
-        command: Command::new("node maintenance").argument(name).required_option("for", time, "TIME"),
+        command: Command::new("node maintenance")
+            .argument(name)
+            .required_option("for", time, "TIME")
+            .flag("allow-waiting", allow_waiting),
         back: page_of(name),
         run: Box::pin(async move {
-            let request = Maintenance { seconds: fields::seconds("duration", time)? };
+            let request = Maintenance { seconds: fields::seconds("duration", time)?, allow_waiting };
             let _: Done = cx.client.post(&route!("/v1/nodes/{}/maintenance", name), &request).await?;
             // That page shows whether it can be stopped, and keeps the answer current.
             done(
@@ -83,8 +90,10 @@ async fn end_maintenance(cx: &Context) -> Planned<'_> {
         command: Command::new("node maintenance").argument(name).flag("end", true),
         back: page_of(name),
         run: Box::pin(async move {
-            let _: Done =
-                cx.client.post(&route!("/v1/nodes/{}/maintenance", name), &Maintenance { seconds: 0 }).await?;
+            let _: Done = cx
+                .client
+                .post(&route!("/v1/nodes/{}/maintenance", name), &Maintenance { seconds: 0, allow_waiting: false })
+                .await?;
             done(format!("node {name} is no longer in maintenance mode"), page_of(name))
         }),
     })

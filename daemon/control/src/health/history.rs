@@ -70,8 +70,8 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     }
     let nodes = names(&unmet);
     let message = format!(
-        "the metadata quorum has formed again without {nodes}, after an outage or a jump of a host's clock. If a host was restored \
-         from an image, {nodes} may have newer metadata, so no data from before that time is freed. All writes stop if the \
+        "the metadata quorum has formed again without {nodes}, after a reboot or a jump of a host's clock. If a host was restored \
+         from an image, {nodes} may have newer metadata, so no data from before that time is freed. All writes wait if the \
          disks fill up"
     );
     let advice = format!(

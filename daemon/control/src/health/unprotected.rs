@@ -33,10 +33,15 @@ fn remedy(view: &MetaState, pool: &Pool) -> String {
 /// For writes that wait for space for their stand-ins. Opening a volume writes too.
 pub(super) fn advice_for_waiting(view: &MetaState, pool: &Pool) -> String {
     let (remedy, name) = (remedy(view, pool), &pool.name);
-    format!(
-        "{remedy}; `{}` lets writes use the remaining space",
-        command!("pool set {} --unprotected-writes allow", name)
-    )
+    match view.unprotected_writes(pool.id) {
+        UnprotectedWrites::Allow => {
+            format!("{remedy}; if a host or disk will not return, give it up (docs/recover/give-up.md)")
+        }
+        UnprotectedWrites::Wait => format!(
+            "{remedy}; `{}` lets writes use the remaining space",
+            command!("pool set {} --unprotected-writes allow", name)
+        ),
+    }
 }
 
 /// For each pool, an error if data lacks its stand-ins, and one if writes wait for them.
@@ -78,7 +83,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
         }
         if let Some((volumes, affected)) = volumes(|known| known.is_waiting) {
             let message = format!(
-                "pool {name} has no space for the extra copies that protect writes during an outage: \
+                "pool {name} has no space for the extra copies that protect its data during an outage: \
                  writes to {volumes} are stopped"
             );
             let advice = advice_for_waiting(&facts.view, pool);

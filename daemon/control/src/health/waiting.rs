@@ -57,9 +57,8 @@ impl Found {
                 true => format!("volume {}: {effect}, waiting for {names}: {reason}", volume.name),
             };
             let view = &seen.facts.view;
-            let needs_stand_ins = |pool: &&raft_meta::Pool| {
-                view.unprotected_writes(pool.id) == raft_meta::UnprotectedWrites::Wait
-                    && seen.pools.iter().any(|status| status.name == volume.pool && status.positions_down > 0)
+            let needs_stand_ins = |_: &&raft_meta::Pool| {
+                seen.pools.iter().any(|status| status.name == volume.pool && status.positions_down > 0)
             };
             let advice = match (lacks_room, waits_for_nodes) {
                 (true, _) => &match view.pool_named(&volume.pool).filter(needs_stand_ins) {

@@ -8,6 +8,9 @@ use xsan_cluster::redundancy::Known;
 use xsan_cluster::reserve::Usage;
 use xsan_types::{DeviceId, format_bytes};
 
+/// If the data cannot fit with stand-ins, they get this fraction of the space that it leaves. That covers most short outages.
+const SHARE_DIVISOR: u64 = 8;
+
 /// The shards of one new segment in each placement group.
 #[derive(Default)]
 struct Shards {
@@ -54,6 +57,8 @@ pub(crate) struct WithStandIns {
     pub least_percent: u64,
     /// By the same estimate as in the prediction.
     pub percent: u64,
+    /// Stand-ins take [their share](SHARE_DIVISOR) already.
+    pub has_taken_share: bool,
 }
 
 /// `None`: the pool needs no stand-ins.
@@ -70,7 +75,7 @@ pub(crate) fn with_stand_ins(
     };
     let offline: BTreeSet<_> =
         view.devices.values().filter(|it| !known.is_present(it.id) && !is_late(it)).map(|it| it.id).collect();
-    let shards = (!offline.is_empty()).then(|| Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
+    let shards = Some(Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
     shards.map(|shards| {
         let own = Usage::of_volumes(view, known, view.live_volumes().filter(|it| it.pool == pool.id));
         let percent = |needed: fn(&Usage, &Pool) -> u64| {
@@ -79,50 +84,72 @@ pub(crate) fn with_stand_ins(
             own.saturating_mul(100).div_ceil(fitting.max(1))
         };
         let least_percent = percent(|usage, pool| usage.needed_bounds(pool).0);
-        WithStandIns { least_percent, percent: percent(Usage::needed_bytes) }
+        let findings = view.volumes_in(pool.id).filter_map(|volume| known.finding(volume));
+        let taken: u64 = findings.map(|finding| finding.protection.stand_in_bytes).sum();
+        let has_taken_share = taken >= room.with_headroom().saturating_sub(usage.needed_bytes(pool)) / SHARE_DIVISOR;
+        WithStandIns { least_percent, percent: percent(Usage::needed_bytes), has_taken_share }
     })
 }
 
-/// What overwrites lead to while devices are offline; `None` if the pool does not use them.
+/// What overwrites lead to while devices are offline.
+pub(super) struct Prediction {
+    pub text: String,
+    /// From this amount on, they may have filled the remaining devices, so that guests wait.
+    pub filling_bytes: Option<u64>,
+}
+
+/// `None`: the pool does not use these devices. `relies_on_witness`: only the witness can take stand-ins.
 pub(super) fn during_outage(
     view: &MetaState,
     known: &Known<'_>,
     usage: &Usage,
     pool: &Pool,
     offline: &BTreeSet<DeviceId>,
-) -> Option<String> {
+    relies_on_witness: bool,
+) -> Option<Prediction> {
     let shards = Some(Shards::of(view, pool, offline)).filter(|shards| shards.missing > 0)?;
-    let (usable, stored) = (Room::of(view, known, pool).usable_bytes, usage.stored_bytes(pool));
+    let (room, stored) = (Room::of(view, known, pool), usage.stored_bytes(pool));
+    let (usable, capacity) = (room.usable_bytes, room.with_headroom());
     // Reservations that are not filled need no stand-ins.
     let (needed, fitting) = (usage.needed_bytes(pool).min(stored), shards.with_stand_ins(usable));
     let [data, space] = [needed, fitting].map(format_bytes);
-    let text = if shards.stand_ins == 0 {
-        format!("new data would have fewer replicas, because there is no spare {}", pool.failure_domain)
+    let allows = view.unprotected_writes(pool.id) == UnprotectedWrites::Allow;
+    // Old segments gain from being cleaned only when so much of them is overwritten that the rest fits with stand-ins.
+    let waiting = if shards.stand_ins == 0 { stored } else { stored - shards.with_stand_ins(stored) };
+    let left = capacity.saturating_sub(needed);
+    let (text, may_fill) = if relies_on_witness {
+        let effect = if allows { "have one copy" } else { "stop" };
+        (format!("writes would wait for the witness, and {effect} once half of its disk is used"), waiting > left)
+    } else if shards.stand_ins == 0 {
+        (
+            format!("new data would have fewer replicas, because there is no spare {}", pool.failure_domain),
+            waiting > left,
+        )
     } else if needed > fitting {
-        // At worst no segment gains from being cleaned. At best all garbage is in segments that need no copy.
-        let least = format_bytes(shards.with_stand_ins(usable.saturating_sub(stored)));
-        let most = format_bytes(shards.fitting(usable.saturating_sub(needed), shards.stand_ins));
-        let amount = if least == most { least } else { format!("{least} to {most}") };
-        let when = if needed >= usable { "at once".to_owned() } else { format!("after about {amount} of overwrites") };
-        let setting = view.unprotected_writes(pool.id);
-        let effect = match setting {
-            UnprotectedWrites::Allow => {
-                "writes would pause for some seconds, and then new data, and old data that the cleaner moves, would lose redundancy"
-            }
-            UnprotectedWrites::Wait => "writes would fail with ENOSPC or wait",
-        };
-        format!(
-            "its data would not fit on the remaining disks with extra shards ({data} of {space}): {when}, \
-             {effect} (unprotected-writes={setting})"
-        )
+        let text = format!("its data would not fit on the remaining disks with extra shards ({data} of {space})");
+        let protected = format_bytes(shards.fitting(left / SHARE_DIVISOR, shards.stand_ins));
+        match allows {
+            true => (
+                format!("{text}: after about {protected} of writes, new data would have less redundancy"),
+                waiting > left - left / SHARE_DIVISOR,
+            ),
+            false => (text, true),
+        }
     } else if usage.is_complete {
-        format!(
-            "its data would fit on the remaining disks with extra shards ({data} of {space}), so overwrites stay protected"
-        )
+        let text = "its data would fit on the remaining disks with extra shards";
+        (format!("{text} ({data} of {space}), so overwrites stay protected"), false)
     } else {
-        format!("{space} would fit on the remaining disks with extra shards, but the usage of some volumes is unknown")
+        let text = "would fit on the remaining disks with extra shards, but the usage of some volumes is unknown";
+        (format!("{space} {text}"), false)
     };
-    Some(format!("pool {}: {text}", pool.name))
+    // At worst no segment gains from being cleaned. At best all garbage is in segments that need no copy.
+    let writable = |bytes: u64| if allows { bytes - bytes / SHARE_DIVISOR } else { shards.with_stand_ins(bytes) };
+    let bounds = [capacity.saturating_sub(stored), left].map(writable);
+    let [least, most] = bounds.map(format_bytes);
+    let amount = if least == most { least } else { format!("{least} to {most}") };
+    let end =
+        if may_fill { format!("; guests may have to wait after about {amount} of overwrites") } else { String::new() };
+    Some(Prediction { text: format!("pool {}: {text}{end}", pool.name), filling_bytes: may_fill.then_some(bounds[0]) })
 }
 
 #[cfg(test)]

@@ -66,8 +66,6 @@ pub(crate) fn handlers(host: &Weak<Host>, membership: &Arc<Membership>, serving:
     });
     let volumes = serving.volumes().clone();
     handlers.on_message(Operation::Reclaim, move |_, reclaim| volumes.reclaim(reclaim));
-    let volumes = serving.volumes().clone();
-    handlers.on_message(Operation::RestoreStandIns, move |_, restore| volumes.restore_stand_ins(restore));
     problems::add_handlers(&mut handlers, &host);
     handlers.on_message(Operation::News, move |_, news: News| {
         host.upgrade().inspect(|host| host.events.add(host.env().wall_millis(), news));

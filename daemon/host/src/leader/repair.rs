@@ -11,7 +11,7 @@ use std::time::Duration;
 use xsan_cluster::changes::Cursor;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::redundancy::Known;
-use xsan_cluster::report::{Detail, Finding, PlainData, Shortage, Versions, space};
+use xsan_cluster::report::{Detail, Finding, PlainData, Versions, space};
 use xsan_control::events::Watch;
 use xsan_control::repair::{
     BUSY_INTERVAL, INTERVAL_MIN, Ownership, RepairProgress, RepairQueue, STALL_TIMEOUT, SilentNodes, candidates_in,
@@ -271,8 +271,6 @@ async fn repair_volume(
         let work_left = if has_work { left } else { 0 };
         let missing = status.segments_with_holes as u64 + work_left;
         let finding = volumes.findings().of(&attached, false);
-        // After the finding: it knows its stand-ins only when the devices have answered.
-        let releases = shortage == Some(Shortage::Stalled) && attached.release_stand_ins().await;
         // The cleaner begins only when the volume has been open for about that timeout.
         let stall_timeout = if cleans { 2 * STALL_TIMEOUT } else { STALL_TIMEOUT };
         let patience = if finding.asked.is_some() { stall_timeout } else { ASKED_WITHIN };
@@ -284,7 +282,7 @@ async fn repair_volume(
         let tolerates = view.pools.get(&attached.pool()).map(|pool| pool.scheme.tolerates());
         let is_exposed = status.segments_with_holes > 0 && finding.protection.survives < tolerates;
         let protects = was_unprotected && is_exposed && finding.protection.unprotected == 0;
-        if protects && std::mem::replace(&mut stand_ins, attached.stand_in_count()) < stand_ins {
+        if protects && std::mem::replace(&mut stand_ins, finding.protection.stand_in_bytes) < stand_ins {
             since = env.now();
         }
         let repairs = progress.advances(finding.asked.is_some(), status.segments_with_holes);
@@ -295,7 +293,7 @@ async fn repair_volume(
             true => finding.asked.is_some() && !reclaims && view.unneeded_pins(id).is_empty(),
             false => is_done(volumes, &attached, &finding) && !has_work && !protects,
         };
-        if is_finished && !releases || env.now().since(since) > patience {
+        if is_finished || env.now().since(since) > patience {
             // Otherwise the next owner would look for the missing shards again.
             if filled && let Err(error) = attached.volume.prepare_close().await {
                 tracing::info!(volume = attached.name(), %error, "cannot write a checkpoint after repairing an idle volume");

@@ -62,8 +62,7 @@ pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: Space
     }
     let round = || state.spaces().round_began(request.pool, env.now());
     let last_round = round();
-    let Decision { verdict, reclaim, restore, needs_trash } =
-        state.spaces().decide(&request, member.leads(), env.now())?;
+    let Decision { verdict, reclaim, needs_trash } = state.spaces().decide(&request, member.leads(), env.now())?;
     if round() > last_round {
         state.awaited.notify_one();
         tracing::info!(pool = %request.pool, waited = ?request.blocked_for, "a write waits for space; all volumes reclaim");
@@ -71,10 +70,6 @@ pub(crate) async fn answer(process: &dyn Leader, member: &Member, request: Space
     tracing::debug!(?request, ?verdict, ?reclaim, "a host has asked for a budget");
     if needs_trash {
         state.needs_trash.send_replace(Some(request.pool));
-    }
-    if let Some(restore) = restore {
-        member.broadcast(Operation::RestoreStandIns, &restore);
-        process.volumes().restore_stand_ins(restore);
     }
     if let Some(reclaim) = reclaim {
         member.broadcast(Operation::Reclaim, &reclaim);

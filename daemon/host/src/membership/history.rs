@@ -21,6 +21,8 @@ const ASK_SLOW_FOR: Duration = Duration::from_secs(10);
 /// So many hosts are asked to vouch, besides the voters. Any one that follows a leader can.
 const VOUCHERS_MAX: usize = 4;
 const ASK_UNMET_EVERY: Duration = Duration::from_secs(1);
+/// A host that is restored with its memory and its hardware clock is further behind than this.
+const CLOCKS_AGREE_MILLIS: u64 = 2000;
 
 /// Asks a host for the history that it knows of.
 #[derive(Serialize, Deserialize)]
@@ -51,6 +53,11 @@ impl Request for Vouch {
         Some(greeting)
     }
 }
+
+/// Asks a voter whether it is continuous (docs/design/history.md#continuity). Only one that is responds, with its wall clock.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Continuity;
+xsan_cluster::request!(Continuity -> u64);
 
 impl Membership {
     /// Runs until it is aborted.
@@ -90,8 +97,8 @@ impl Membership {
         rejoin::peers(&self.member.view(), &self.identity)
     }
 
-    /// The replica is silent until all hosts have responded, a quorum has vouched for its history, or its greeting names the others.
-    /// Returns those.
+    /// The replica is silent until all hosts have responded, a quorum has vouched for its history, a majority of the voters is
+    /// continuous, or its greeting names the other hosts. Returns those.
     async fn ask_all(&self) -> BTreeSet<NodeId> {
         let (env, group, peers) = (&self.member.env, &self.member.group, self.peers());
         let (voters, mut missed) = (self.other_voters(), BTreeSet::from_iter(peers.clone()));
@@ -101,16 +108,23 @@ impl Membership {
         };
         let (mut responses, mut vouchers) =
             (FuturesUnordered::from_iter(peers.iter().copied().map(ask)), FuturesUnordered::new());
+        let (mut proofs, mut unproven) = (FuturesUnordered::new(), missed.clone());
         let mut deadline = None;
         while !missed.is_empty() {
+            if !self.is_outdated() && self.is_majority_without(&unproven) && group.is_continuous(env) {
+                missed.clear();
+                break;
+            }
             if deadline.is_none() && self.could_form_quorum(&missed, missed.len() < peers.len()) {
                 deadline = Some(env.sleep(ASK_FOR));
             }
             tokio::select! {
                 biased;
                 Some(()) = vouchers.next() => missed.clear(),
+                Some(node) = proofs.next() => drop(unproven.remove(&node)),
                 Some(node) = responses.next() => {
                     missed.remove(&node);
+                    proofs.extend(voters.contains_key(&node).then(|| self.wait_for_continuity(node)));
                     if voters.contains_key(&node) || vouchers.len() < VOUCHERS_MAX {
                         vouchers.push(self.wait_for_voucher(node));
                     }
@@ -125,13 +139,43 @@ impl Membership {
 
     /// A minority stays silent, because the hosts that it would name might spread to a quorum that has lost nothing.
     fn could_form_quorum(&self, missed: &BTreeSet<NodeId>, has_response: bool) -> bool {
-        let (group, others) = (&self.member.group, self.other_voters());
-        let status = group.status().borrow().clone();
-        let reached = others.keys().filter(|node| !missed.contains(node)).count();
+        if self.is_outdated() { has_response } else { self.is_majority_without(missed) }
+    }
+
+    /// A replica that is empty or behind may not know today's voters.
+    fn is_outdated(&self) -> bool {
+        let group = &self.member.group;
+        let is_empty = group.status().borrow().applied == 0;
+        is_empty || group.known_history().is_ahead_of_replica()
+    }
+
+    /// Whether the voters other than `absent` are a majority.
+    fn is_majority_without(&self, absent: &BTreeSet<NodeId>) -> bool {
+        let (status, others) = (self.member.group.status().borrow().clone(), self.other_voters());
+        let present = others.keys().filter(|node| !absent.contains(node)).count();
         let own = usize::from(status.configuration.voters.contains(&status.replica));
-        // A replica that is empty or behind may not know today's voters.
-        let is_outdated = status.applied == 0 || group.known_history().is_ahead_of_replica();
-        if is_outdated { has_response } else { (reached + own) * 2 > others.len() + own }
+        (present + own) * 2 > others.len() + own
+    }
+
+    /// Returns only if a voter is continuous, its clock agrees with this host's, and it has stated its history since.
+    async fn wait_for_continuity(&self, node: NodeId) -> NodeId {
+        let env = &self.member.env;
+        loop {
+            let earliest = env.wall_millis().saturating_sub(CLOCKS_AGREE_MILLIS);
+            let theirs = xsan_cluster::rpc::call(&self.links.peer(node), &Continuity, ASK_FOR).await;
+            let agrees = theirs.is_some_and(|it| (earliest..=env.wall_millis() + CLOCKS_AGREE_MILLIS).contains(&it));
+            if agrees && self.ask(node).await {
+                return node;
+            }
+            env.sleep(ASK_FOR / 4).await;
+        }
+    }
+
+    pub(super) fn prove_continuity(&self) -> Option<u64> {
+        let env = &self.member.env;
+        // In this order, a step between the two is noticed.
+        let now = env.wall_millis();
+        self.member.group.is_continuous(env).then_some(now)
     }
 
     /// Returns only if the host vouches.

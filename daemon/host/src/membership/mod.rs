@@ -84,6 +84,7 @@ impl Membership {
         handlers.on(self, |this, from, request| async move { Some(this.register_replica(from, request).await.into()) });
         handlers
             .on(self, |this, _, history::History| async move { Some(this.member.group.known_history().statement()) });
+        handlers.on(self, |this, _, history::Continuity| async move { this.prove_continuity() });
         handlers.on(self, |this, _, history::Vouch| async move { this.vouch().await });
         let this = Arc::clone(self);
         handlers.on_message(Operation::Contacts, move |from, contacts| this.receive_contacts(from.node, contacts));

@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use xsan_cluster::budget::{Allowance, Budget, Fit, HOST_RATE_MAX, SpaceBudget, Unsealed, Verdict};
 use xsan_env::{Env, Moment};
+use xsan_pool::Pools;
 use xsan_types::PoolId;
 
 /// The shortest interval between two requests that no write waits for: if half of the share is used, and otherwise.
@@ -35,6 +36,8 @@ pub(super) struct Share {
     pub asked_at: Option<Moment>,
     /// When the leader found that blocked writes wait in vain.
     pub exhausted_at: Option<Moment>,
+    /// When a response last said [`Verdict::awaits_devices`].
+    pub awaits_devices_at: Option<Moment>,
     is_renewing: bool,
     hosts: usize,
     /// Running totals of the admitted writes, of those that have ended, and of those that the budget includes.
@@ -134,7 +137,8 @@ impl Share {
             return;
         }
         (self.asked_at, self.is_unanswered) = (Some(asked_at), verdict.is_none());
-        let Some(Verdict { budget, unsealed, can_recount, .. }) = verdict else { return };
+        let Some(Verdict { budget, unsealed, can_recount, awaits_devices, .. }) = verdict else { return };
+        self.awaits_devices_at = awaits_devices.then_some(asked_at).or(self.awaits_devices_at);
         (self.can_recount, self.unsealed, self.written_bytes) = (can_recount, Some((unsealed, asked_at)), 0);
         if budget.is_within_margin() {
             self.expanded_bytes = 0;
@@ -162,6 +166,7 @@ pub(super) struct PoolBudget {
     id: PoolId,
     env: Env,
     meta: Arc<dyn Consensus>,
+    stores: Pools,
     leader: mpsc::Sender<BudgetRequest>,
     share: Mutex<Share>,
     /// Writes that need a new budget queue here, so that none overtakes another.
@@ -226,6 +231,9 @@ impl PoolBudget {
         // If the host is stopping, the sender is dropped.
         drop(self.leader.send((SpaceBudget { pool: self.id, new_bytes, blocked_for }, sender)).await);
         let verdict = response.await.ok().flatten();
+        if let Some((pool, is_waived)) = self.stores.get(self.id).zip(verdict.and_then(|it| it.waives_stand_ins)) {
+            pool.waive_stand_ins(is_waived);
+        }
         let hosts = self.meta.view().hosts.nodes.len();
         self.share().update(verdict, hosts, asked_at, ended_bytes);
         verdict
@@ -236,6 +244,7 @@ impl PoolBudget {
 pub(super) struct Budgets {
     env: Env,
     meta: Arc<dyn Consensus>,
+    stores: Pools,
     leader: OnceLock<mpsc::Sender<BudgetRequest>>,
     pools: Mutex<BTreeMap<PoolId, Arc<PoolBudget>>>,
     /// The bytes of all writes that wait for a budget or for the cleaner.
@@ -243,10 +252,11 @@ pub(super) struct Budgets {
 }
 
 impl Budgets {
-    pub fn new(env: &Env, meta: &Arc<dyn Consensus>) -> Self {
+    pub fn new(env: &Env, meta: &Arc<dyn Consensus>, stores: &Pools) -> Self {
         Self {
             env: env.clone(),
             meta: Arc::clone(meta),
+            stores: stores.clone(),
             leader: OnceLock::new(),
             pools: Mutex::default(),
             delayed_bytes: AtomicU64::new(0),
@@ -268,6 +278,7 @@ impl Budgets {
                 id,
                 env: self.env.clone(),
                 meta: Arc::clone(&self.meta),
+                stores: self.stores.clone(),
                 leader: leader.clone(),
                 share,
                 queue,
@@ -287,7 +298,7 @@ mod tests {
     fn admitted(share: &mut Share, least_bytes: u64, most_bytes: u64) -> usize {
         let budget = Budget { limit_bytes: 20_000, least_bytes, most_bytes };
         share.update(
-            Some(Verdict { budget, unsealed: Unsealed::default(), can_recount: true, is_exhausted: false }),
+            Some(Verdict { budget, can_recount: true, ..Verdict::default() }),
             2,
             Moment(0),
             share.ended_bytes,

@@ -67,13 +67,7 @@ impl VolumeManager {
     }
 }
 
-impl Attached {
-    /// How many stand-ins of it are known.
-    #[must_use]
-    pub fn stand_in_count(&self) -> usize {
-        self.store.stand_in_count()
-    }
-}
+impl Attached {}
 
 /// The fault of a volume that has segments which cannot be repaired.
 fn partial_loss(attached: &Attached, status: &VolumeStatus) -> Fault {
@@ -177,14 +171,20 @@ impl Findings {
         let status = attached.volume.status();
         let (epoch, devices) = attached.volume.asked_last();
         let lost = (status.segments_lost > 0).then(|| partial_loss(attached, &status));
+        let protection = Protection::of(attached.store.protection(), &status, asked.is_some());
+        if protection.unprotected > 0 {
+            attached.renew_waiver();
+        }
         Finding {
             volume: attached.id,
             generation: status.generation,
             protection: Protection {
+                is_waiting: protection.is_waiting || attached.awaits_devices(),
+                stand_in_bytes: attached.store.stand_in_bytes(),
                 single_copy_bytes: asked
                     .is_some()
                     .then(|| if status.segments_with_holes > 0 { attached.store.single_copy_bytes() } else { 0 }),
-                ..Protection::of(attached.store.protection(), &status, asked.is_some())
+                ..protection
             },
             asked: asked.as_ref().map(|&(epoch, _)| Asked { epoch, ..since }),
             lacks: asked.map(|(_, lacks)| lacks).unwrap_or_default(),

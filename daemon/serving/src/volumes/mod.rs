@@ -167,10 +167,11 @@ impl VolumeManager {
         meta: Arc<dyn Consensus>,
         tuning: Tuning,
     ) -> Self {
+        let pools = Pools::default();
         Self(Arc::new(Inner {
             findings: Findings::new(&env, tuning.reconcile_every),
             qos: Qos::new(&env),
-            budgets: Arc::new(Budgets::new(&env, &meta)),
+            budgets: Arc::new(Budgets::new(&env, &meta, &pools)),
             env,
             buffers,
             cache,
@@ -178,7 +179,7 @@ impl VolumeManager {
             memory,
             meta,
             tuning,
-            pools: Pools::default(),
+            pools,
             attached: Mutex::new(BTreeMap::new()),
             locks: Mutex::new(BTreeMap::new()),
             takeovers: Mutex::default(),

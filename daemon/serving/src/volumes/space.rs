@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use xsan_cluster::budget::{Allowance, Fit, Reclaim, RestoreStandIns};
+use xsan_cluster::budget::{Allowance, Fit, Reclaim};
 use xsan_cluster::reserve::Limit;
 use xsan_cluster::usage::with_overhead;
 use xsan_env::{Buf, Moment};
@@ -37,7 +37,7 @@ impl VolumeManager {
     }
 
     /// Does what the leader asks for.
-    pub fn reclaim(&self, Reclaim { pool, revokes_budgets, waives_stand_ins }: Reclaim) {
+    pub fn reclaim(&self, Reclaim { pool, revokes_budgets, .. }: Reclaim) {
         let view = self.view();
         let neighbors = view.pools.keys().copied().filter(|other| view.share_devices(pool, *other)).collect::<Vec<_>>();
         neighbors
@@ -47,17 +47,7 @@ impl VolumeManager {
             .for_each(|budget| budget.revoke());
         let attached: Vec<Arc<Attached>> = lock(&self.0.attached).values().cloned().collect();
         for attached in attached.iter().filter(|attached| neighbors.contains(&attached.pool())) {
-            if waives_stand_ins {
-                attached.store.waive_stand_ins();
-            }
             attached.volume.reclaim();
-        }
-    }
-
-    /// Does what the leader asks for.
-    pub fn restore_stand_ins(&self, RestoreStandIns { pool }: RestoreStandIns) {
-        if let Some(pool) = self.pools().get(pool) {
-            pool.restore_stand_ins();
         }
     }
 }
@@ -68,14 +58,16 @@ impl Attached {
         lock(&self.refused_at).is_some_and(|at| self.env.now().since(at) < REFUSAL_REPORTED_FOR)
     }
 
-    /// Waives stand-ins, and frees the newest ones if the pool is full. Returns whether it has freed any.
-    pub async fn release_stand_ins(&self) -> bool {
-        let before = self.stand_in_count();
-        self.store.waive_stand_ins();
-        if before > 0 {
-            self.env.sleep(ASK_BLOCKED_EVERY).await;
-        }
-        self.stand_in_count() < before
+    /// Whether its writes wait, and may have to until offline devices return.
+    pub(super) fn awaits_devices(&self) -> bool {
+        let reported_at = || self.budgets.of(self.pool())?.share().awaits_devices_at;
+        self.limits.delayed_bytes.load(Ordering::Relaxed) > 0
+            && reported_at().is_some_and(|at| self.env.now().since(at) < REFUSAL_REPORTED_FOR)
+    }
+
+    /// Asks in the background whether stand-ins are still waived. A host without writes would not learn of the end otherwise.
+    pub(super) fn renew_waiver(&self) {
+        self.budgets.of(self.pool()).inspect(PoolBudget::renew_if_due);
     }
 
     /// Counts a write as waiting.
@@ -312,7 +304,7 @@ async fn wait_for_budget(
     Ok(None)
 }
 
-/// Repeats a write that meets full devices, until the leader finds that nothing more can be reclaimed.
+/// Repeats a write that meets full devices, until the leader finds that nothing more can be reclaimed, now or later.
 async fn write_when_freed<F: Future<Output = Result<(), VolumeError>>>(
     attached: &Attached,
     pool: &PoolBudget,
@@ -332,7 +324,6 @@ async fn write_when_freed<F: Future<Output = Result<(), VolumeError>>>(
         }
     };
     let retry = async {
-        let mut has_waived = false;
         loop {
             let tried_at = env.now();
             let is_exhausted = || attached.store.is_full() && pool.share().exhausted_at > Some(tried_at);
@@ -342,18 +333,8 @@ async fn write_when_freed<F: Future<Output = Result<(), VolumeError>>>(
                 Err(VolumeError::NoSpace) => {}
                 outcome => return outcome,
             }
-            let (exhausted_at, is_unanswered) = {
-                let share = pool.share();
-                (share.exhausted_at, share.is_unanswered)
-            };
-            // The leader may be of a release that does not decide, so the host does as that release would.
-            let decides_alone = is_unanswered && attached.meta.view().version() < SPACE_SINCE;
-            if exhausted_at > Some(tried_at) || decides_alone && has_waived {
+            if pool.share().exhausted_at > Some(tried_at) {
                 return Err(attached.refuse());
-            }
-            if decides_alone {
-                attached.store.waive_stand_ins();
-                has_waived = true;
             }
         }
     };

@@ -44,7 +44,7 @@ fn no_request_frees_older_data_while_garbage_is_kept_and_none_is_forgotten() {
         }
         assert!(has(&node, 1).await && has(&node, 2).await && !has(&node, 3).await && !has(&node, STAND_IN).await);
         let status = node.devices().await.unwrap()[0];
-        assert_eq!((status.members, status.used), (1, 0), "kept garbage counts as free");
+        assert!(status.members == 1 && status.used > 0, "kept garbage takes space");
 
         switch.0.store(false, Ordering::Relaxed);
         let freed = async {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use xsan_env::Moment;
-use xsan_types::{DeviceId, PoolId, SegmentName, ShardIndex};
+use xsan_types::{SegmentName, ShardIndex};
 
 /// More than a checkpoint names before it seals them.
 const INDEX_NUMBERS_MAX: usize = 64;
@@ -44,6 +44,8 @@ pub(crate) struct Entries {
     pub(crate) witness_refused: Option<Moment>,
     /// The numbers of the newest index segments.
     index_numbers: BTreeSet<u64>,
+    /// The first segment that was begun under the present waiver.
+    waived_from: Option<u64>,
 }
 
 impl Ledger {
@@ -57,6 +59,16 @@ impl Ledger {
         if numbers.len() > INDEX_NUMBERS_MAX {
             numbers.pop_first();
         }
+    }
+
+    pub(crate) fn note_begun(&self, number: u64, is_waived: bool) {
+        let first = &mut self.lock().waived_from;
+        *first = is_waived.then(|| first.unwrap_or(number));
+    }
+
+    /// Whether a segment was begun under the present waiver. An earlier one has data that was acknowledged with its redundancy.
+    pub(crate) fn is_waived(&self, segment: SegmentName) -> bool {
+        self.lock().waived_from.is_some_and(|first| segment.number >= first)
     }
 
     /// Whether the volume cannot be opened without a new segment: it is of the index, or is sealed before any write, by a takeover.
@@ -80,20 +92,6 @@ impl Entries {
 
     pub(crate) fn sizes(&self) -> impl Iterator<Item = (&Layout, u64)> {
         self.layouts.iter().map(|(layout, (_, bytes))| (layout, *bytes))
-    }
-
-    /// The segments of a pool that have stand-ins on a device that `counts`, the newest first.
-    pub(crate) fn with_stand_ins(&self, pool: PoolId, counts: impl Fn(DeviceId) -> bool) -> Vec<SegmentName> {
-        let protected = self
-            .by_segment
-            .iter()
-            .rev()
-            .filter(|(_, entry)| entry.layout.stand_ins.iter().any(|one| counts(one.device)));
-        protected.map(|(name, _)| *name).filter(|name| name.pg.pool == pool).collect()
-    }
-
-    pub(crate) fn stand_in_count(&self) -> usize {
-        self.layouts.iter().map(|(layout, (segments, _))| segments * layout.stand_ins.len()).sum()
     }
 
     pub(crate) fn unprotected(&self) -> usize {

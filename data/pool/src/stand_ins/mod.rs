@@ -17,20 +17,14 @@ use crate::{holes, members};
 use futures::future::join_all;
 use layout::Layout;
 use ledger::Entry;
-use lsm_block::store::StoreError;
 use lsm_block::store::stand_ins::{StandIn, id_of};
+use lsm_block::store::{Need, StoreError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use xsan_types::{DeviceId, PgId, SegmentName, ShardIndex};
-use xsan_wire::node::{NodeError, PutShard, Room, room_bytes};
+use xsan_wire::node::{NodeError, PutShard, Room};
 
-/// While they are waived, stand-ins leave this fraction of a device to guests.
-const GUEST_SHARE_DIVISOR: u64 = 10;
-/// When the pool is full all the same, this fraction of a volume's segments give up their stand-ins at a time, and at least so many.
-const RELEASED_DIVISOR: usize = 8;
-const RELEASED_MIN: usize = 2;
 /// Between two attempts to add the stand-ins that a segment lacks.
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
@@ -40,9 +34,9 @@ pub enum StandIns {
     /// No: some host may run a release that cannot find them.
     #[default]
     Off,
-    /// While there is space. After that, seals succeed without them. Once they are waived, so do copies, and guests get their space.
+    /// Yes, but new data goes without them while they are waived.
     IfSpace,
-    /// A seal waits until there is space for them.
+    /// Always.
     Required,
 }
 
@@ -60,25 +54,27 @@ pub struct Protection {
 /// Which space stand-ins may take.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Space {
-    Plenty,
+    /// Only that of the witness.
+    Waived,
+    /// The first half of a device. Data of that size fits with any stand-ins.
+    Half,
     Free,
     /// The part of the reserve that copies may use, less so many bytes.
     ForCopies(u64),
     Reserve,
 }
 
-/// Whether guests and copies come before stand-ins. The witness never has space for all of them.
+/// Whether new data may go without stand-ins. The witness never has space for all of them.
 pub(crate) fn are_waived(shared: &Shared, view: &View) -> bool {
-    view.stand_ins == StandIns::IfSpace
-        && (view.relies_on_witness || shared.full.waives_stand_ins.load(Ordering::Relaxed))
+    view.stand_ins == StandIns::IfSpace && (view.relies_on_witness || *shared.full.waiver() == Some(true))
 }
 
-/// See [`lsm_block::store::Need::stand_in_part`]. `online`: how many positions respond, for each group that takes new segments.
-pub(crate) fn added_part(shared: &Shared, view: &View, online: &[usize], responds: impl Fn(&DeviceId) -> bool) -> f64 {
+/// The part of a [`Need`] that describes copies with stand-ins. `online`: how many positions respond, for each group that takes new
+/// segments.
+pub(crate) fn need(shared: &Shared, view: &View, online: &[usize], responds: impl Fn(&DeviceId) -> bool) -> Need {
     let scheme = shared.scheme();
-    if view.stand_ins == StandIns::Off || are_waived(shared, view) {
-        return 0.0;
-    }
+    let fewest = online.iter().copied().min().filter(|fewest| *fewest < scheme.width());
+    let Some(fewest) = fewest.filter(|_| view.stand_ins != StandIns::Off) else { return Need::default() };
     let usable = view.links().iter().filter(|link| link.is_eligible && !link.is_witness() && responds(&link.device));
     let domains = usable.map(|link| &link.domain).collect::<BTreeSet<_>>().len();
     let part = |&online: &usize| {
@@ -87,7 +83,13 @@ pub(crate) fn added_part(shared: &Shared, view: &View, online: &[usize], respond
         let copies = if scheme.k() == 1 { 0 } else { online.min(scheme.tolerates() + 1) };
         (in_spare_domains + (holes - in_spare_domains) * copies) as f64 / online.max(1) as f64
     };
-    online.iter().map(part).sum::<f64>() / online.len().max(1) as f64
+    let survives = domains.saturating_sub(1).max(view.relies_on_witness.into()).min(scheme.tolerates());
+    Need {
+        stand_in_part: online.iter().map(part).sum::<f64>() / online.len().max(1) as f64,
+        copies_survive: Some(survives),
+        bare_copies_survive: are_waived(shared, view).then(|| fewest.saturating_sub(scheme.k())),
+        ..Need::default()
+    }
 }
 
 /// Stand-ins of one segment that are being written.
@@ -165,6 +167,9 @@ async fn unless_offline<T>(
 
 async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result<(), PutFailure> {
     let (Placing { shared, is_essential, .. }, bytes) = (placing, placing.shard_bytes);
+    if space == Space::Waived && !link.is_witness() {
+        return Err(PutFailure::NoSpace);
+    }
     let asked = async { shared.ask_for_room(link).await.ok_or(NodeError::Unavailable) };
     let status = unless_offline(shared, link.device, asked).await.ok().filter(|status| !status.failed);
     let status = status.ok_or(PutFailure::Away)?;
@@ -173,7 +178,7 @@ async fn check_space(placing: &Placing<'_>, link: &Link, space: Space) -> Result
         Space::Free | Space::Reserve if link.is_witness() && *is_essential => status.takes(bytes),
         // The rest is for journals, without which no guest runs.
         _ if link.is_witness() => status.used + bytes <= status.capacity / 8 * if *is_essential { 5 } else { 4 },
-        Space::Plenty => room_bytes(status.capacity, status.used) >= bytes + status.capacity / GUEST_SHARE_DIVISOR,
+        Space::Waived | Space::Half => status.used + bytes <= status.capacity / 2,
         Space::Free => status.takes(bytes),
         Space::ForCopies(_) | Space::Reserve => status.free() >= bytes,
     };
@@ -189,7 +194,7 @@ async fn put(
     space: Space,
 ) -> Result<(), PutFailure> {
     let (device, room) =
-        (link.device, if matches!(space, Space::Plenty | Space::Free) { Room::Free } else { Room::Reserve });
+        (link.device, if matches!(space, Space::ForCopies(_) | Space::Reserve) { Room::Reserve } else { Room::Free });
     let bytes = shard.data.iter().map(|piece| piece.len() as u64).sum();
     let (epoch, data) = (shared.view().epoch, shard.data.clone());
     let request = PutShard { device, shard: id_of(segment, index), epoch, hash: shard.hash, data, room };
@@ -237,7 +242,7 @@ pub(crate) struct Sealed {
 /// Completes a seal by writing the stand-ins of its holes.
 ///
 /// # Errors
-/// The source of the segment must be kept: `NoSpace` if stand-ins are required, `TooFew` if it would survive no failure.
+/// The source of the segment must be kept: `NoSpace` if it needs stand-ins that do not fit, `TooFew` if it would survive no failure.
 pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Sealed) -> Result<(), StoreError> {
     let Sealed { segment, bytes, shard_bytes, missing, is_full, claim } = sealed;
     let (mode, scheme) = (shared.view().stand_ins, shared.scheme());
@@ -246,17 +251,23 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     }
     let holes: Vec<ShardIndex> = missing.keys().copied().collect();
     let layout = Layout { pg: segment.pg, holes: holes.clone(), stand_ins: BTreeSet::new() };
-    let is_copy = matches!(claim, Claim::Copy(_));
-    let is_essential = !is_copy && ledger.is_essential(segment);
+    let (is_copy, sources_survive) = match claim {
+        Claim::Copy { sources_survive, .. } => (true, sources_survive),
+        _ => (false, 0),
+    };
+    let view = shared.view();
+    let is_waived = are_waived(shared, &view);
+    let is_essential = !is_copy && (ledger.is_essential(segment) || is_waived && !ledger.is_waived(segment));
+    // Only new data, and data that has no more redundancy already, may go without (P7).
+    let may_lack = is_waived && !is_essential && layout.survives(&view, scheme).unwrap_or(0) >= sources_survive;
     let mut placing =
         Placing { shared, segment, shard_bytes, layout, is_essential, wanted: holes.clone(), refused: BTreeMap::new() };
-    let is_waived = are_waived(shared, &shared.view());
-    placing.write(&missing, if is_waived { Space::Plenty } else { Space::Free }).await;
-    if !is_waived && placing.lacks_space() {
+    placing.write(&missing, if may_lack { Space::Waived } else { Space::Free }).await;
+    if !may_lack && placing.lacks_space() {
         placing.refused.retain(|_, why| *why != PutFailure::NoSpace);
         let space = match claim {
             // The unsealed segment needs stand-ins too.
-            Claim::Copy(unsealed_bytes) => Space::ForCopies(2 * unsealed_bytes / scheme.k() as u64),
+            Claim::Copy { unsealed_bytes, .. } => Space::ForCopies(2 * unsealed_bytes / scheme.k() as u64),
             _ => Space::Reserve,
         };
         placing.write(&missing, space).await;
@@ -265,10 +276,12 @@ pub(crate) async fn complete(shared: &Arc<Shared>, ledger: &Ledger, sealed: Seal
     let survives = placing.layout.survives(&view, scheme).unwrap_or(0);
     let is_exposed = !holes.is_empty() && survives == 0;
     let lacks_space = placing.lacks_space() || (is_exposed || is_copy) && is_full;
-    let waits = lacks_space && (mode == StandIns::Required || is_copy && (is_full || !is_waived));
+    let waits = lacks_space && (!may_lack || is_copy && is_full);
     // The sources of a copy may have all their shards, so it needs every stand-in that the map has a place for (P7).
     let is_incomplete_copy = is_copy && !placing.plan(|_| false).is_empty();
-    let is_too_weak = !lacks_space && (is_incomplete_copy || is_exposed && !shared.allows_one_copy());
+    // With fewer online domains than replicas, there is no such place.
+    let is_weaker = !holes.is_empty() && survives < sources_survive.min(scheme.tolerates());
+    let is_too_weak = is_weaker || !lacks_space && (is_incomplete_copy || is_exposed && !shared.allows_one_copy());
     // After a refusal the source keeps the data, which therefore has no single copy.
     let bytes = if waits || is_too_weak { 0 } else { bytes };
     let entry = Entry { layout: placing.layout, bytes, is_unprotected: lacks_space && !waits, tried: None };
@@ -334,7 +347,13 @@ pub(crate) async fn after_fill(
         return;
     }
     placing.layout.stand_ins = lookup::find(shared, segment).await.stand_ins;
-    let space = if are_waived(shared, &view) { Space::Plenty } else { Space::Free };
+    // They are never taken back, so a host that has not heard from the leader must not fill the devices with them.
+    let is_known = view.stand_ins == StandIns::Required || shared.full.waiver().is_some();
+    let space = match are_waived(shared, &view) {
+        true => Space::Waived,
+        false if is_known => Space::Free,
+        false => Space::Half,
+    };
     if !placing.next_targets(space).await.is_empty()
         && let Ok((shards, _memory)) = holes::compute_missing(shared, segment, &stripe, left, &placing.wanted).await
     {
@@ -357,33 +376,19 @@ pub(crate) async fn after_fill(
     }
 }
 
-/// Gives guests the space of a volume's newest stand-ins, if the pool is full and they are waived.
-pub(crate) async fn release_space(shared: &Arc<Shared>, ledger: &Ledger) {
-    if !are_waived(shared, &shared.view()) || ledger.lock().layouts().all(|one| one.stand_ins.is_empty()) {
-        return;
-    }
-    shared.look_for_room().await;
-    if !shared.full.is_everywhere() {
-        return;
-    }
-    // Space on the witness is of no use to guests.
-    let view = shared.view();
-    let segments = ledger
-        .lock()
-        .with_stand_ins(shared.config.id, |device| !view.link(device).is_some_and(|link| link.is_witness()));
-    let count = (segments.len() / RELEASED_DIVISOR).max(RELEASED_MIN);
-    for segment in segments.into_iter().take(count) {
-        // After a second failure they are not redundancy but data.
-        if !holes::has_k_shards(shared, segment).await {
-            continue;
-        }
-        let mut entries = ledger.lock();
-        let Some(Entry { layout, bytes, .. }) = entries.remove(segment) else { continue };
-        tracing::warn!(%segment, "the pool is full: stand-ins are freed, and the segment loses redundancy");
-        free(shared, segment, &layout.holes);
-        let layout = Layout { stand_ins: BTreeSet::new(), ..layout };
-        entries.replace(segment, Entry { layout, bytes, is_unprotected: true, tried: Some(shared.env.now()) });
-    }
+/// See `SegmentStore::redundancy`.
+pub(crate) fn survives(shared: &Shared, ledger: &Ledger, segment: SegmentName) -> usize {
+    let known = ledger.lock().get(segment).map(|entry| entry.layout.clone());
+    let layout = known.unwrap_or(Layout { pg: segment.pg, holes: Vec::new(), stand_ins: BTreeSet::new() });
+    layout.survives(&shared.view(), shared.scheme()).unwrap_or(0)
+}
+
+/// See `HomeStore::stand_in_bytes`. `width` is that of a group.
+pub(crate) fn bytes(ledger: &Ledger, width: impl Fn(PgId) -> usize) -> u64 {
+    let share = |(layout, bytes): (&Layout, u64)| {
+        bytes * layout.stand_ins.len() as u64 / width(layout.pg).saturating_sub(layout.holes.len()).max(1) as u64
+    };
+    ledger.lock().sizes().map(share).sum()
 }
 
 /// Whether a volume has any stand-in that it knows of.
@@ -415,18 +420,17 @@ pub(crate) fn forget(ledger: &Ledger, segments: &[SegmentName]) -> Vec<SegmentNa
     names
 }
 
-/// Sums up a ledger. `home` takes the volume's new data; `pool_of` gives the pool of any of its segments.
-pub(crate) fn protection(ledger: &Ledger, home: &Shared, pool_of: impl Fn(PgId) -> Arc<Shared>) -> Protection {
+/// Sums up a ledger. `pool_of` gives the pool of any of its segments.
+pub(crate) fn protection(ledger: &Ledger, pool_of: impl Fn(PgId) -> Arc<Shared>) -> Protection {
     let entries = ledger.lock();
     let survives = |layout: &Layout| {
         let pool = pool_of(layout.pg);
         layout.survives(&pool.view(), pool.scheme())
     };
-    let is_full = home.full.is_everywhere() && entries.layouts().any(|layout| !layout.stand_ins.is_empty());
     Protection {
         survives: entries.layouts().map(survives).min().flatten(),
         unprotected: entries.unprotected(),
-        is_waiting: home.view().stand_ins == StandIns::Required && (entries.is_waiting || is_full),
+        is_waiting: entries.is_waiting,
     }
 }
 

@@ -4,10 +4,10 @@ use crate::cluster::{Cluster, aligned, device, segment};
 use crate::fake::CAPACITY;
 use futures::FutureExt;
 use lsm_block::store::stand_ins::{id_of, original};
-use lsm_block::store::{Holes, SegmentStore, StoreError};
+use lsm_block::store::{CopyOf, Holes, SegmentStore, StoreError};
 use std::sync::Arc;
 use xsan_pool::{HomeStore, Pools, Protection, StandIns};
-use xsan_types::{Epoch, Random, Scheme, ShardId, ShardIndex};
+use xsan_types::{Epoch, Incarnation, MemberRef, Random, Scheme, SetId, ShardId, ShardIndex};
 
 const BYTES: usize = 300_000;
 
@@ -166,16 +166,32 @@ async fn a_seal_that_would_survive_no_failure_is_refused() {
     assert_eq!(outage.seal().await, Err(StoreError::TooFew { found: 1, needed: 2 }));
 }
 
+impl Outage {
+    /// Begins a guest's segment 1 under a waiver.
+    fn waive(&self) {
+        self.cluster.pool.waive_stand_ins(true);
+        let xsan_types::SegmentName { volume, generation, .. } = segment(1);
+        // Until the first write, all seals count as those of a takeover.
+        let member =
+            MemberRef { device: device(0), volume, set: SetId { generation, number: 0 }, incarnation: Incarnation(0) };
+        drop(self.store.append_with(member, segment(1), 0, aligned(&[0; 4096]), false));
+        self.store.choose_pg(segment(1).volume, 1);
+    }
+
+    async fn copy(&self, number: u64, source: u64) -> Result<Holes, StoreError> {
+        let of = CopyOf { sources: vec![segment(source)], unsealed_bytes: 0 };
+        self.store.seal_copy(segment(number), vec![aligned(&self.body)], of).await
+    }
+}
+
 #[tokio::test]
 async fn without_space_the_setting_decides_and_either_outcome_is_reported() {
     let mut outage = Outage::new(rs(2, 1), 0, &[2]);
-    outage.cluster.pool.waive_stand_ins();
-    outage.set_used(CAPACITY / 100 * 95);
+    outage.waive();
     assert_eq!(outage.seal().await, Ok(holes(&[2])));
     assert_eq!(outage.store.protection(), Protection { survives: Some(0), unprotected: 1, is_waiting: false });
 
     outage.cluster.update(|view| view.stand_ins = StandIns::Required);
-    assert!(!outage.store.allows_unprotected());
     outage.set_used(CAPACITY - 4096);
     assert_eq!(outage.seal().await, Err(StoreError::NoSpace));
     assert!(outage.store.protection().is_waiting);
@@ -185,26 +201,43 @@ async fn without_space_the_setting_decides_and_either_outcome_is_reported() {
 }
 
 #[tokio::test]
-async fn a_copy_needs_its_stand_ins_until_they_are_waived() {
+async fn a_waiver_applies_neither_to_the_index_nor_to_a_segment_that_was_begun_before_it() {
     let outage = Outage::new(rs(2, 1), 0, &[2]);
-    let copy = || outage.store.seal_if_room(segment(1), vec![aligned(&outage.body)]);
-    outage.set_used(CAPACITY - (200 << 20));
-    assert_eq!(copy().await, Err(StoreError::NoSpace), "the rest of the reserve is for checkpoints");
-    outage.set_used(CAPACITY - (500 << 20));
-    assert_eq!(copy().await, Ok(holes(&[2])));
-    assert_eq!(outage.store.protection(), Protection { survives: Some(1), unprotected: 0, is_waiting: false });
-    outage.cluster.pool.waive_stand_ins();
-    assert_eq!(copy().await, Ok(holes(&[2])));
-    assert_eq!(outage.store.protection(), Protection { survives: Some(0), unprotected: 1, is_waiting: false });
+    outage.waive();
+    outage.store.choose_index_pg(segment(2).volume, 2);
+    for (number, survives) in [(0, 1), (1, 0), (2, 1)] {
+        outage.store.seal(segment(number), vec![aligned(&outage.body)]).await.unwrap();
+        assert_eq!(outage.store.redundancy(segment(number)), survives, "segment {number}");
+    }
 }
 
 #[tokio::test]
-async fn stand_ins_are_added_when_there_is_space_again() {
-    let outage = Outage::new(rs(2, 1), 0, &[2]);
-    outage.cluster.pool.waive_stand_ins();
-    outage.set_used(CAPACITY / 100 * 95);
+async fn a_copy_lacks_stand_ins_only_if_its_sources_do() {
+    let (outage, complete) = (Outage::new(rs(2, 1), 0, &[2]), 9);
+    outage.waive();
     outage.seal().await.unwrap();
-    outage.set_used(0);
+    outage.set_used(CAPACITY - (200 << 20));
+    assert_eq!(outage.copy(2, complete).await, Err(StoreError::NoSpace), "the rest of the reserve is for checkpoints");
+    outage.set_used(CAPACITY - (500 << 20));
+    for (number, source, survives) in [(3, complete, 1), (4, 3, 1), (5, 1, 0)] {
+        assert_eq!(outage.copy(number, source).await, Ok(holes(&[2])));
+        assert_eq!(outage.store.redundancy(segment(number)), survives, "the copy of {source}");
+    }
+}
+
+#[tokio::test]
+async fn two_replicas_never_replace_three() {
+    let outage = Outage::sealed(Scheme::replica(3).unwrap(), 0, &[2]).await;
+    assert!(matches!(outage.copy(2, 9).await, Err(StoreError::TooFew { .. })));
+    assert_eq!(outage.copy(3, 1).await, Ok(holes(&[2])));
+}
+
+#[tokio::test]
+async fn stand_ins_are_added_when_the_waiver_ends() {
+    let outage = Outage::new(rs(2, 1), 0, &[2]);
+    outage.waive();
+    outage.seal().await.unwrap();
+    outage.cluster.pool.waive_stand_ins(false);
     assert_eq!(outage.fill(&[2]).await, Ok(holes(&[2])));
     assert_eq!(outage.store.protection(), Protection { survives: Some(1), unprotected: 0, is_waiting: false });
     outage.wipe(0);
@@ -212,27 +245,14 @@ async fn stand_ins_are_added_when_there_is_space_again() {
 }
 
 #[tokio::test]
-async fn a_full_pool_takes_back_the_space_of_stand_ins_unless_they_are_needed() {
-    for (mode, is_needed, left) in
-        [(StandIns::IfSpace, false, 0), (StandIns::IfSpace, true, 1), (StandIns::Required, false, 2)]
-    {
-        let mut outage = Outage::sealed(rs(2, 1), 0, &[2]).await;
-        if is_needed {
-            outage.wipe(0);
-        }
-        outage.set_used(CAPACITY);
-        outage.cluster.update(|view| {
-            view.stand_ins = mode;
-            view.devices.values_mut().filter(|device| device.up).for_each(|device| device.is_full = true);
-        });
-        // Fake nodes answer at once: the first poll gets as far as the wait.
-        assert!(outage.store.room().now_or_never().is_none());
-        assert_eq!(outage.store.protection().unprotected, 0, "garbage may still make room");
-        outage.cluster.pool.waive_stand_ins();
-        assert!(outage.store.room().now_or_never().is_none());
-        assert_eq!((outage.stand_ins(), outage.store.protection().unprotected), (left, usize::from(left == 0)));
-        assert_eq!(outage.read().await, Ok(()));
-    }
+async fn a_full_pool_keeps_its_stand_ins() {
+    let mut outage = Outage::sealed(rs(2, 1), 0, &[2]).await;
+    outage.set_used(CAPACITY);
+    outage.cluster.update(|view| view.devices.values_mut().filter(|it| it.up).for_each(|it| it.is_full = true));
+    outage.waive();
+    // Fake nodes answer at once: the first poll gets as far as the wait.
+    assert!(outage.store.room().now_or_never().is_none());
+    assert_eq!((outage.stand_ins(), outage.store.protection().unprotected), (2, 0));
 }
 
 #[tokio::test]

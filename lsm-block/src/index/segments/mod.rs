@@ -415,7 +415,7 @@ impl Segments {
         line.row(self.missing.get(line.number))
     }
 
-    fn name(&self, line: &Line) -> SegmentName {
+    pub fn name(&self, line: &Line) -> SegmentName {
         SegmentName {
             volume: self.origins.owner(line.number),
             generation: line.generation,

@@ -9,7 +9,7 @@ use crate::segment::band::UNIT_BLOCKS;
 use crate::segment::compressed::Saving;
 use crate::segment::map::{BlockMap, MEMBER_POSITIONS_MAX};
 use crate::segment::tags::{PAGE_TAGS, Protection, Tags};
-use crate::store::{Holes, Permit, StoreError, WantedBy, Work};
+use crate::store::{CopyOf, Holes, Permit, StoreError, WantedBy, Work};
 use crate::volume::read::confirm;
 use crate::volume::segments::compression::compress;
 use crate::volume::segments::footers::{BlockRef, describe_moved, encode_footer};
@@ -18,7 +18,7 @@ use crate::volume::shared::Shared;
 use futures::future::try_join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use xsan_env::{Buf, BufMut, yield_now};
@@ -285,7 +285,9 @@ pub(super) async fn draft(
             tags.set(at, victim.tags.get(victim.position(block.place)));
         }
     }
-    Ok(Draft { blocks, tags, body, is_compressed })
+    let numbers: BTreeSet<u64> = blocks.iter().map(|block| block.place.number).collect();
+    let sources = numbers.iter().map(|number| victims[number].stored().name).collect();
+    Ok(Draft { blocks, tags, body, is_compressed, sources })
 }
 
 /// Seals blocks whose index entries move to segment `name`.
@@ -297,7 +299,7 @@ pub(super) async fn seal_moved(shared: &Shared, name: SegmentName, mut draft: Dr
 
 /// Seals a copy or a pack with its footer.
 pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Result<Copy, VolumeError> {
-    let Draft { blocks, tags, mut body, is_compressed } = draft;
+    let Draft { blocks, tags, mut body, is_compressed, sources } = draft;
     let (tail, sealed) = encode_footer(shared, footer, &tags);
     body.push(tail);
     let (sealed, body) = match is_compressed {
@@ -311,7 +313,7 @@ pub(super) async fn seal(shared: &Shared, footer: &Footer, draft: Draft) -> Resu
     let protection = if has_only_maps { Protection::Encrypted } else { Protection::of(footer, &tags) };
     // Each seal frees its journal for the next one.
     let unsealed_bytes = shared.open.size().1.min(shared.tuning.segment_bytes);
-    let holes = shared.store.seal_copy(sealed.name, body, unsealed_bytes).await?;
+    let holes = shared.store.seal_copy(sealed.name, body, CopyOf { sources, unsealed_bytes }).await?;
     Ok(Copy { sealed, holes, protection, changes: Vec::new(), forwards: Vec::new() })
 }
 

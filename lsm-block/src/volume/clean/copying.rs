@@ -94,7 +94,7 @@ impl Cleaner {
             return self.copy_next(volume);
         }
         let (shared, victims) = (Arc::clone(&volume.cx.shared), Arc::clone(&self.victims));
-        let (segment_bytes, name) = (shared.untagged_segment_bytes(), shared.new_copy_name());
+        let (segment_bytes, name) = (shared.untagged_segment_bytes(), shared.new_name());
         let name = match self.purpose {
             Purpose::Move(pg) if pg.pool == name.pg.pool => SegmentName { pg, ..name },
             _ => name,
@@ -199,33 +199,26 @@ impl Cleaner {
 
     /// Whether a copy may have only so many `shards`, of which `needed` make it readable (P7).
     fn may_copy_degraded(&self, shared: &Shared, shards: usize, needed: usize) -> bool {
-        let store = &shared.store;
-        match store.protects_copies() {
-            // The witness has space for few stand-ins, so most copies would have none.
-            _ if store.relies_on_witness() => self.is_urgent() && store.allows_unprotected() && shards >= needed,
-            true => self.is_under_pressure() && shards >= needed,
-            false => self.is_urgent() && store.allows_unprotected() && shards > needed,
-        }
+        // The little space of the witness is better spent on guests' writes.
+        let is_due = if shared.store.relies_on_witness() { self.is_urgent() } else { self.is_under_pressure() };
+        is_due && shared.store.protects_copies() && shards >= needed
     }
 
     /// A copy replaces its sources only if it has a shard at every position that has a device. Under pressure, stand-ins may replace
     /// those of devices that do not respond.
     fn is_redundant_enough(&self, shared: &Shared, copy: &Copy) -> bool {
         let (store, pg) = (&shared.store, copy.sealed.name.pg);
-        let (positions, up) = (store.positions(pg), store.devices());
+        let positions = store.positions(pg);
         let shards = positions.len().saturating_sub(copy.holes.0.len());
         let mut missing = copy.holes.0.iter().filter_map(|hole| *positions.get(usize::from(hole.0))?);
-        let are_offline = missing.clone().all(|device| !up.contains(&device));
-        missing.next().is_none()
-            || ((are_offline || store.protects_copies())
-                && self.may_copy_degraded(shared, shards, store.data_shards(pg)))
+        missing.next().is_none() || self.may_copy_degraded(shared, shards, store.data_shards(pg))
     }
 }
 
 /// If a new segment would miss offline devices: the shards that it would have, and how many make it readable.
 pub(super) fn degraded_shards(shared: &Shared) -> Option<(usize, usize)> {
     let (store, up) = (&shared.store, shared.store.devices());
-    let pg = store.choose_copy_pg(shared.id, shared.next_number());
+    let pg = store.choose_pg(shared.id, shared.next_number());
     let devices = store.positions(pg).into_iter().flatten();
     let online = devices.clone().filter(|device| up.contains(device)).count();
     (online < devices.count()).then(|| (online, store.data_shards(pg)))

@@ -23,6 +23,8 @@ pub(super) struct Draft {
     pub body: Vec<Buf>,
     /// One of its sources is.
     pub is_compressed: bool,
+    /// See [`crate::store::CopyOf::sources`].
+    pub sources: Vec<xsan_types::SegmentName>,
 }
 
 /// The cleaner skips a damaged segment, reports that, and continues with the others.

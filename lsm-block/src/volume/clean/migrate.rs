@@ -35,6 +35,7 @@ impl Cleaner {
     pub(super) fn plan_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
         let why = match (self.is_urgent(), degraded_shards(shared).is_none()) {
             _ if waits_for_key(shared) => "its encryption key is not available",
+            _ if self.need.keeps_garbage => "garbage is kept for a missing host",
             (true, _) => "its pool has too little free space",
             (false, false) => "hosts are offline",
             (false, true) => "a shard could not be read or written; retrying",
@@ -48,7 +49,8 @@ impl Cleaner {
     }
 
     fn next_migration(&mut self, shared: &Shared, skipped: &BTreeSet<u64>, bytes_max: u64) -> Migration {
-        if std::mem::take(&mut self.migration_failed) || degraded_shards(shared).is_some() || waits_for_key(shared) {
+        let must_wait = self.need.keeps_garbage || degraded_shards(shared).is_some() || waits_for_key(shared);
+        if std::mem::take(&mut self.migration_failed) || must_wait {
             return Migration::Nothing;
         }
         let (index, store) = (&shared.index, &shared.store);

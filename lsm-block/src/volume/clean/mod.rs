@@ -21,6 +21,7 @@ mod pace;
 mod pack;
 mod purpose;
 mod recount;
+mod victims;
 
 use super::checkpoint::Checkpointer;
 use super::context::{Context, Event};
@@ -193,6 +194,10 @@ pub(super) struct Cleaner {
     moving: Option<Permit>,
     /// The last migration failed, so the next pass collects garbage instead.
     migration_failed: bool,
+    /// The copies of the last victims needed no stand-ins.
+    took_bare: bool,
+    /// While devices keep their garbage, they free no segment below this number.
+    kept_below: Option<u64>,
 }
 
 /// Other volumes of the pool may need the space that garbage takes in this one.
@@ -236,11 +241,6 @@ impl Cleaner {
 
     fn is_migrating(&self) -> bool {
         self.purpose == Purpose::Migration
-    }
-
-    /// Whether the pass is in vain if its victims have no garbage. Copies that leave out offline shards, without stand-ins, gain anyway.
-    fn needs_garbage(&self) -> bool {
-        self.purpose == Purpose::Garbage && (self.need.offline_part <= 0.0 || self.need.stand_in_part > 0.0)
     }
 
     /// Whether nothing was written since [`Self::note_quiet`].
@@ -380,7 +380,8 @@ impl Cleaner {
     /// Nodes have changed, so what could not be read may be readable now.
     pub(super) fn retry_unreadable(&mut self, shared: &Shared) {
         self.unreadable.clear();
-        (self.met_unavailable, self.migration_failed) = (false, false);
+        // A device that has restarted keeps all that it has.
+        (self.met_unavailable, self.migration_failed, self.kept_below) = (false, false, None);
         shared.index.read_less(false);
         // A sample may have failed for the same reason.
         shared.sampled_bytes.store(0, Ordering::Relaxed);
@@ -444,6 +445,7 @@ impl Cleaner {
         let (stored, interval) = (index.stored_bytes(), CHECK_SEGMENTS * shared.tuning.segment_bytes);
         let until_check = (need.spare_bytes / SPARE_DIVISOR).clamp(shared.tuning.segment_bytes, interval);
         (self.need, self.check_at_bytes) = (need, volume.written_bytes + until_check);
+        self.kept_below = need.keeps_garbage.then(|| self.kept_below.unwrap_or_else(|| shared.next_number()));
         shared.is_nearly_full.store(self.is_under_pressure() || need.taken > NEARLY_FULL, Ordering::Relaxed);
         let is_quiet = self.is_quiet(volume.next_batch);
         let makes_room =
@@ -517,7 +519,7 @@ impl Cleaner {
             // Nothing frees space that slower guests could wait for.
             self.pace.lift();
         }
-        if victims.is_empty() && is_time {
+        if victims.is_empty() && is_time && !need.keeps_garbage {
             self.regions = self.plan_rewrite(volume, bytes_max);
             if !self.regions.is_empty() {
                 self.purpose = Purpose::Rewrite { bytes_max };
@@ -532,23 +534,8 @@ impl Cleaner {
         if self.is_under_pressure() {
             self.freeing_space = Some(store.make_room());
         }
-        let (shared, needs_garbage) = (Arc::clone(shared), self.needs_garbage() || self.is_migrating());
+        let (shared, needs_garbage) = (Arc::clone(shared), self.purpose == Purpose::Garbage || self.is_migrating());
         self.spawn_step(cx, async move { Step::Surveyed(copy::survey(&shared, victims, needs_garbage).await) });
-    }
-
-    /// Chooses the victims that free space, or show or place it better. `is_awaited`: a write depends on exact figures.
-    fn plan_cleaning(&mut self, shared: &Shared, limits: PassLimits, is_awaited: bool) -> Vec<u64> {
-        let (index, store) = (&shared.index, &shared.store);
-        let sample = self.plan_sample(shared, limits, is_awaited);
-        if !sample.is_empty() {
-            return sample;
-        }
-        // In a pool with more overhead, a copy may take more space than its source.
-        let is_dearer = |pool| store.overhead(store.home().pool) > store.overhead(pool);
-        let awaits_merge = self.emptied.iter().filter(|number| !index.frees_by_packing(**number));
-        let skipped = awaits_merge.chain(&self.unreadable).copied().collect();
-        let victims = index.victims(&skipped, limits, |pool| !self.is_under_pressure() || !is_dearer(pool));
-        if victims.is_empty() && self.is_urgent() { self.plan_move(shared, limits) } else { victims }
     }
 
     /// During a pass, guests may write what it is expected to gain, and the spare space that its copies leave. The gain arrives only
@@ -568,7 +555,8 @@ impl Cleaner {
     fn found_nothing(&mut self, cx: &Context) {
         let shared = &cx.shared;
         self.stage = Stage::Idle;
-        let is_hindered = !self.may_copy(shared) || !self.unreadable.is_empty() || self.met_unavailable;
+        let is_hindered =
+            self.need.keeps_garbage || !self.may_copy(shared) || !self.unreadable.is_empty() || self.met_unavailable;
         self.is_finished = shared.is_settled() && !is_hindered && !self.is_urgent() && !shared.index.has_unwanted();
         let retries = self.met_unavailable && self.may_copy(shared);
         if retries {
@@ -577,8 +565,8 @@ impl Cleaner {
         let recalls = shared.store.cooling() == Cooling::Back && shared.index.cold().live_bytes > 0;
         // Repairs may fill a device, and then need moves to continue.
         let may_move = self.is_urgent() && shared.index.hole_count() > 0;
-        if retries || recalls || may_move || shared.index.has_unwanted() {
-            // Space was short or a node is offline, and no event reports the end of that.
+        if retries || recalls || may_move || self.need.keeps_garbage || shared.index.has_unwanted() {
+            // Space was short, a node is offline or garbage is kept, and no event reports the end of that.
             cx.after(self.next_backoff(shared), Event::Clean(CleanEvent::Timer));
         }
     }
@@ -664,7 +652,7 @@ impl Cleaner {
             self.gained_bytes = stored.values().sum::<u64>().saturating_sub(copied_bytes);
 
             self.was_useful |= self.gained_bytes > 0 || matches!(self.purpose, Purpose::Move(_));
-            self.has_failed = self.gained_bytes == 0 && self.needs_garbage();
+            self.has_failed = self.gained_bytes == 0 && self.purpose == Purpose::Garbage;
             volume.cx.shared.is_stuck.store(self.has_failed, Ordering::Relaxed);
             if self.has_failed {
                 volume.cx.shared.set_settled(true);

@@ -196,7 +196,14 @@ impl Dispatcher {
         if !self.takes_messages() {
             return;
         }
-        let reading = ClockReading::take(&self.env);
+        let (reading, now) = (ClockReading::take(&self.env), self.env.now());
+        let has_stepped = reading.has_stepped_since(self.shared.clocks.borrow().most_millis);
+        // A quorum that has gone back has named its unmet hosts before it elects a leader.
+        let has_led = |since: &mut Moment| self.core.glance().1.is_some() && now.since(*since) >= LAPSES_AFTER;
+        match &mut self.shared.continuity().doubted_at {
+            doubted_at if has_stepped => *doubted_at = Some(now),
+            doubted_at => drop(doubted_at.take_if(has_led)),
+        }
         if reading.has_jumped_since(&self.shared.clocks.borrow()) && self.may_lapse() {
             self.lapse("the hardware clock has jumped, as it does when a host is restored with its memory");
         }
@@ -437,6 +444,7 @@ impl Dispatcher {
         if self.check_history() {
             self.publish_view();
         }
+        self.shared.leave_mark();
         // Who the members are changes with the index only.
         let changed = {
             let shown = self.shared.status.borrow();

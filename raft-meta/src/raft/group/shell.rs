@@ -51,6 +51,7 @@ impl RaftGroup {
             has_asked: AtomicBool::new(false),
             takes_messages: watch::Sender::new(mode != Mode::Guarded),
             clocks: watch::Sender::new(ClockReading::take(env)),
+            continuity: Mutex::new(super::continuity::Continuity::of_start(env)),
             applied: watch::Sender::new(status.applied),
             status: watch::Sender::new(status),
         });

@@ -5,23 +5,23 @@ use std::time::Duration;
 use xsan_env::{Env, Moment};
 
 /// The hardware clock counts whole seconds, so a suspension of one second more is always noticed.
-const JUMP_MAX_MILLIS: i128 = 2000;
+const JUMP_MAX_MILLIS: i64 = 2000;
 /// Often enough that the drift between the clocks does not matter.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
-/// How far the hardware clock is ahead of the steady one. Only the former runs while a virtual machine is suspended.
+/// How far the hardware clock and the wall clock are ahead of the steady one, which stops while a virtual machine is suspended.
 #[derive(Clone, Copy)]
 pub(super) struct ClockReading {
     at: Moment,
-    /// Bounds, because the thread may be preempted between the two clocks.
-    least_millis: i128,
-    most_millis: i128,
+    /// Bounds, because the thread may be preempted between the clocks.
+    least_millis: [i64; 2],
+    pub most_millis: [i64; 2],
 }
 
 impl ClockReading {
     pub fn take(env: &Env) -> Self {
-        let (before, hardware, at) = (env.now(), env.hardware_millis(), env.now());
-        let ahead_of = |steady: Moment| i128::from(hardware) - i128::from(steady.0 / 1_000_000);
+        let (before, clocks, at) = (env.now(), [env.hardware_millis(), env.wall_millis()], env.now());
+        let ahead_of = |steady: Moment| clocks.map(|millis| millis.wrapping_sub(steady.0 / 1_000_000).cast_signed());
         Self { at, least_millis: ahead_of(at), most_millis: ahead_of(before) }
     }
 
@@ -31,7 +31,16 @@ impl ClockReading {
 
     /// Whether the host may have been suspended between the two readings.
     pub fn has_jumped_since(&self, last: &Self) -> bool {
-        self.least_millis > last.most_millis + JUMP_MAX_MILLIS
+        self.gains_since(last.most_millis)[0]
+    }
+
+    /// The same if the hardware clock may have been restored too, so that only the correction of the wall clock shows it.
+    pub fn has_stepped_since(&self, most_millis: [i64; 2]) -> bool {
+        self.gains_since(most_millis).contains(&true)
+    }
+
+    fn gains_since(&self, most_millis: [i64; 2]) -> [bool; 2] {
+        [0, 1].map(|clock| self.least_millis[clock].saturating_sub(most_millis[clock]) > JUMP_MAX_MILLIS)
     }
 }
 

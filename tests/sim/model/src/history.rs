@@ -22,6 +22,10 @@ rules! {
         QuorumVouches = "quorum-vouches", "a starting host names no host only if a quorum without it confirms its leader";
         Lapse = "lapse", "a voter that has had no leader for some time asks the hosts like a starting one";
         NoticeSuspension = "notice-suspension", "a voter whose hardware clock has jumped does the same before it takes an entry";
+        MarksLog = "marks-log", "a starting host is continuous only if its log reaches the mark in its memory";
+        MarksUnmet = "marks-unmet", "a host with unmet hosts is not continuous, and leaves no mark";
+        ComparesClocks = "compares-clocks", "voters are continuous together only if their wall clocks agree";
+        NoticesStep = "notices-step", "a host whose wall clock has stepped is not continuous until it has a leader";
         RecoverIntact = "recover-intact", "intact voters may be recovered if none has the newest entry";
     }
 }
@@ -66,6 +70,17 @@ impl Log {
     }
 }
 
+/// A wall clock.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+enum Clock {
+    #[default]
+    Right,
+    /// It was restored with the memory.
+    Behind,
+    /// It was set right, and the host has had no leader since.
+    Stepped,
+}
+
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Host {
     term: u8,
@@ -79,6 +94,9 @@ struct Host {
     unmet: u8,
     /// Its greeting does not name them yet.
     is_asking: bool,
+    /// It is asking, and was continuous before.
+    was_continuous: bool,
+    clock: Clock,
     /// It compares entries by their digests too. Only a leader that is restored with its memory makes that necessary.
     has_digests: bool,
     /// For the promises: the length of the longest log that it could reach at its start, and whether it has halted.
@@ -149,6 +167,10 @@ impl Ruled for History {
         (HistoryRule::QuorumVouches, "hosts=3 voters=3 w=3 restore=1 free=1"),
         (HistoryRule::Lapse, "hosts=3 voters=3 w=3 restore=1 free=1 memory=1"),
         (HistoryRule::NoticeSuspension, "hosts=3 voters=1 w=2 restore=1 free=1 memory=1 clock=1"),
+        (HistoryRule::MarksLog, "hosts=3 voters=3 w=3 restore=1 free=1"),
+        (HistoryRule::MarksUnmet, "hosts=3 voters=1 w=2 restore=1 restart=1 free=1"),
+        (HistoryRule::ComparesClocks, "hosts=3 voters=3 w=3 restore=1 free=1 memory=1"),
+        (HistoryRule::NoticesStep, "hosts=3 voters=3 w=3 restore=1 free=1 memory=1"),
         (HistoryRule::RecoverIntact, "hosts=2 voters=1 w=1 restore=1"),
     ];
 
@@ -191,6 +213,31 @@ impl History {
         (0..1_u8 << self.voters).filter(move |set| set >> with & 1 == 1 && set.count_ones() as usize * 2 > self.voters)
     }
 
+    fn is_continuous(&self, host: &Host) -> bool {
+        let has_met_all = host.unmet == 0 || !self.rules.hold(HistoryRule::MarksUnmet);
+        let has_stepped = host.clock == Clock::Stepped && self.rules.hold(HistoryRule::NoticesStep);
+        !host.is_halted && !has_stepped && if host.is_asking { host.was_continuous } else { has_met_all }
+    }
+
+    /// The host names nobody, because it and a majority of the voters are continuous. It learns their histories.
+    fn prove(&self, mut state: State, at: usize, majority: u8) -> Option<State> {
+        let own = state.hosts[at];
+        let agrees = |host: &Host| {
+            (host.clock == Clock::Behind) == (own.clock == Clock::Behind)
+                || !self.rules.hold(HistoryRule::ComparesClocks)
+        };
+        let proves = |host: usize| self.is_continuous(&state.hosts[host]) && agrees(&state.hosts[host]);
+        if !members(majority | 1 << at).all(proves) {
+            return None;
+        }
+        for voter in members(majority).map(|voter| state.hosts[voter]).collect::<Vec<_>>() {
+            state.hosts[at].learn(voter.known, false);
+        }
+        let host = &mut state.hosts[at];
+        (host.unmet, host.is_asking, host.was_continuous) = (0, false, false);
+        Some(state)
+    }
+
     /// A request that may delete or overwrite data. Returns whether it is served.
     fn request(&self, state: &mut State, from: usize, to: usize) -> bool {
         let (sender, receiver) = (state.hosts[from], &mut state.hosts[to]);
@@ -199,6 +246,7 @@ impl History {
         }
         if self.rules.hold(HistoryRule::PassUnmet) {
             receiver.unmet |= sender.named() & !(1 << to);
+            receiver.was_continuous &= sender.named() & !(1 << to) == 0;
         }
         if !receiver.is_halted && (sender.log.differs(&receiver.log) || sender.log.differs(&receiver.copy)) {
             state.broken = Some("a host serves a request from another history");
@@ -229,7 +277,12 @@ impl History {
         host.log.entries[usize::from(host.log.length)] = (host.term, state.commits);
         host.log.length += 1;
         host.learn(host.log, false);
-        members(majority).all(|voter| self.replicate(&mut state, leader, voter)).then_some(state)
+        let is_committed = members(majority).all(|voter| self.replicate(&mut state, leader, voter));
+        for voter in members(majority) {
+            let clock = &mut state.hosts[voter].clock;
+            *clock = if *clock == Clock::Stepped { Clock::Right } else { *clock };
+        }
+        is_committed.then_some(state)
     }
 
     fn raft_elects(state: &State, candidate: usize, majority: u8) -> bool {
@@ -266,7 +319,8 @@ impl History {
         }
     }
 
-    fn starts(&self, state: &State, at: usize, how: &str, steps: &mut Steps<State>) {
+    /// `has_mark`: its memory says that it was continuous with this log.
+    fn starts(&self, state: &State, at: usize, has_mark: bool, how: &str, steps: &mut Steps<State>) {
         for reached in (0..1_u8 << self.hosts).filter(|set| set >> at & 1 == 0) {
             let mut next = *state;
             let host = &mut next.hosts[at];
@@ -274,6 +328,7 @@ impl History {
             if self.frees && self.rules.hold(HistoryRule::KeepGarbage) {
                 host.unmet = ((1 << self.hosts) - 1) & !reached & !(1 << at);
                 host.is_asking = host.unmet != 0;
+                host.was_continuous = host.is_asking && has_mark;
             }
             host.is_halted &= self.rules.hold(HistoryRule::StayHalted);
             if self.rules.hold(HistoryRule::ReadDisks) {
@@ -298,7 +353,7 @@ impl History {
         if self.rules.hold(HistoryRule::QuorumVouches) && !members(majority).all(&mut confirms) {
             return None;
         }
-        (state.hosts[at].unmet, state.hosts[at].is_asking) = (0, false);
+        (state.hosts[at].unmet, state.hosts[at].is_asking, state.hosts[at].was_continuous) = (0, false, false);
         self.request(&mut state, leader, at);
         Some(state)
     }
@@ -316,7 +371,7 @@ impl History {
             for (copy, how) in [(log, "is restored"), (state.hosts[at].copy, "has its system disk restored")] {
                 let mut next = State { restores: state.restores + 1, ..*state };
                 next.hosts[at] = Host { term: log.end().0, log, copy, ..Host::default() };
-                self.starts(&next, at, how, steps);
+                self.starts(&next, at, !self.rules.hold(HistoryRule::MarksLog), how, steps);
             }
         }
     }
@@ -333,7 +388,13 @@ impl History {
         }
         for mut next in states {
             let (leads, term) = (leads && term == log.end().0, log.end().0);
-            next.hosts[at] = Host { term, log, copy: log, known: log, leads, has_digests: true, ..Host::default() };
+            let clock = match (self.frees, self.has_clock) {
+                (false, _) => Clock::Right,
+                (true, false) => Clock::Behind,
+                (true, true) => Clock::Stepped,
+            };
+            next.hosts[at] =
+                Host { term, log, copy: log, known: log, leads, clock, has_digests: true, ..Host::default() };
             let notices = self.has_clock && at < self.voters && self.rules.hold(HistoryRule::NoticeSuspension);
             for next in if notices { self.lapses(&next, at).collect() } else { vec![next] } {
                 steps.add_failure(next, || format!("host {at} is restored with its memory to {} entries", log.length));
@@ -347,6 +408,7 @@ impl History {
             let mut next = *state;
             let host = &mut next.hosts[at];
             let missed = ((1 << self.hosts) - 1) & !reached & !(1 << at);
+            host.was_continuous = self.frees && (host.is_asking || missed != 0) && self.is_continuous(host);
             (host.unmet, host.is_asking, host.leads) = (host.unmet | missed, host.is_asking || missed != 0, false);
             members(reached).for_each(|peer| host.learn(state.hosts[peer].known, state.hosts[peer].is_halted));
             next
@@ -400,8 +462,12 @@ impl Model for History {
             }
             if state.hosts[at].is_asking {
                 let mut next = *state;
-                next.hosts[at].is_asking = false;
+                (next.hosts[at].is_asking, next.hosts[at].was_continuous) = (false, false);
                 steps.add(next, || format!("host {at} names the hosts that it has missed"));
+                let majorities = (0..1_u8 << self.voters).filter(|set| set.count_ones() as usize * 2 > self.voters);
+                for next in majorities.filter_map(|majority| self.prove(*state, at, majority)) {
+                    steps.add(next, || format!("host {at} finds a majority that is continuous"));
+                }
                 for leader in (0..self.voters).filter(|leader| state.hosts[*leader].leads) {
                     for next in self.majorities(leader).filter_map(|majority| self.vouch(*state, at, leader, majority))
                     {
@@ -409,8 +475,16 @@ impl Model for History {
                     }
                 }
             }
+            if state.hosts[at].clock == Clock::Behind {
+                let mut next = *state;
+                next.hosts[at].clock = Clock::Stepped;
+                steps.add(next, || format!("the clock of host {at} is set"));
+            }
             if state.restarts < self.restarts {
-                self.starts(&State { restarts: state.restarts + 1, ..*state }, at, "restarts", steps);
+                // A reboot leaves fewer ways to continue, so it needs no step of its own.
+                let host = &state.hosts[at];
+                let has_mark = self.is_continuous(host) && host.log.end() >= host.known.end();
+                self.starts(&State { restarts: state.restarts + 1, ..*state }, at, has_mark, "restarts", steps);
                 for next in self.lapses(state, at).filter(|_| self.has_memory && at < self.voters) {
                     steps.add_failure(State { restarts: state.restarts + 1, ..next }, || format!("host {at} lapses"));
                 }

@@ -1,7 +1,8 @@
-//! Space (R8, docs/design/space.md): a write is answered, and is refused only if its data does not fit.
+//! Space (R8, docs/design/space.md): a write is refused only if its data does not fit, and waits for an offline host only if nothing
+//! can be freed without weakening data.
 //!
 //! Two volumes share one device, and each begins with a full segment. Blocks are counted, not named: [`crate::packs`]
-//! shows that a survey keeps the right ones. During an outage, all that is written takes twice the space.
+//! shows that a survey keeps the right ones. During an outage, all that has stand-ins takes twice the space.
 //!
 //! Progress needs no fairness: while a write waits, the system's own steps have neither a dead end nor a cycle.
 
@@ -39,6 +40,9 @@ rules! {
         VictimsGain = "victims-gain", "a victim is larger than its copy";
         CleansInOutage = "cleans-in-outage", "cleaning continues during an outage";
         WeightedVictims = "weighted-victims", "victims and copies are compared with their stand-ins";
+        CopiesKeepRedundancy = "copies-keep-redundancy", "a copy lacks stand-ins only if its source does";
+        IndexKeepsRedundancy = "index-keeps-redundancy", "a checkpoint never lacks them";
+        WaitsInOutage = "waits-in-outage", "an admitted write is not refused during an outage";
         WaivesWhenExhausted = "waives-when-exhausted", "stand-ins that fit by the upper bound are waived only in an exhausted pool";
         WaiverEnds = "waiver-ends", "a waiver ends when a count shows that they fit";
         OpensToEndWaiver = "opens-to-end-waiver", "the round of a waiver recounts closed volumes";
@@ -60,6 +64,8 @@ const OUTAGE_WEIGHT: u8 = 2;
 struct Extent {
     blocks: u8,
     has_stand_ins: bool,
+    /// It was written during an outage without them.
+    is_bare: bool,
 }
 
 impl Extent {
@@ -145,11 +151,12 @@ impl Volume {
         })
     }
 
-    fn append(&mut self, has_stand_ins: bool) {
-        let takes = |segment: &Segment| segment.is_open && segment.stored.has_stand_ins == has_stand_ins;
+    /// Appends one block, which is stored like `kind`.
+    fn append(&mut self, kind: Extent) {
+        let takes = |segment: &Segment| segment.is_open && Extent { blocks: kind.blocks, ..segment.stored } == kind;
         let at = self.segments.iter().position(takes).unwrap_or(0);
         let segment = &mut self.segments[at];
-        segment.stored = Extent { blocks: segment.stored.blocks + 1, has_stand_ins };
+        segment.stored = Extent { blocks: segment.stored.blocks + 1, ..kind };
         segment.live += 1;
         segment.counted += 1;
         segment.is_open = segment.stored.blocks < SEGMENT_BLOCKS;
@@ -201,7 +208,7 @@ pub struct State {
     /// A refusal that hosts reuse, without `fresh-count`.
     was_refused: bool,
     /// No cleaner could make space for a block with stand-ins. Cleaning does not update this, so it cannot justify
-    /// a refusal by wasting space.
+    /// a wait by wasting space.
     is_overfull: bool,
     broken: Option<&'static str>,
     left: Budget,
@@ -212,13 +219,14 @@ impl State {
         self.volumes.iter().map(Volume::used).sum()
     }
 
-    /// So many blocks, if they are written now.
-    fn extent(&self, blocks: u8) -> Extent {
-        Extent { blocks, has_stand_ins: self.outage == Outage::Protected }
+    /// So many blocks, if they are written now. `may_lack`: a waiver applies to them.
+    fn extent(&self, blocks: u8, may_lack: bool) -> Extent {
+        let is_bare = may_lack && self.outage == Outage::Waived;
+        Extent { blocks, has_stand_ins: self.outage != Outage::None && !is_bare, is_bare }
     }
 
-    fn fits(&self, blocks: u8, level: u8) -> bool {
-        self.used() + self.extent(blocks).space() <= level
+    fn fits(&self, extent: Extent, level: u8) -> bool {
+        self.used() + extent.space() <= level
     }
 
     fn writes(&self) -> impl Iterator<Item = Write> {
@@ -231,15 +239,15 @@ impl State {
         self
     }
 
-    fn without_stand_ins(mut self, outage: Outage) -> Self {
+    fn repaired(mut self) -> Self {
+        let repair = |extent: Extent| Extent { blocks: extent.blocks, ..Extent::default() };
         for volume in &mut self.volumes {
             for segment in &mut volume.segments {
-                segment.stored.has_stand_ins = false;
-                segment.copy = segment.copy.map(|copy| Extent { has_stand_ins: false, ..copy });
+                (segment.stored, segment.copy) = (repair(segment.stored), segment.copy.map(repair));
             }
             volume.segments.sort_unstable();
         }
-        Self { outage, is_overfull: false, ..self }
+        Self { outage: Outage::None, is_overfull: false, ..self }
     }
 }
 
@@ -257,8 +265,6 @@ pub struct Space {
     runs_max: u8,
     /// `unprotected_writes = wait`.
     waits: bool,
-    /// Stand-ins that do not fit justify no refusal of an overwrite or a reserved write.
-    is_strict: bool,
     budget: Budget,
     /// States from which the system's steps are known to reach no cycle.
     acyclic: RefCell<BTreeSet<Fingerprint>>,
@@ -270,8 +276,7 @@ impl Ruled for Space {
     const WORDS: &'static str = "w (writes of new data), over (overwrites), trim, close, crash, fail (copies or \
                                  builds), down (outages), wait (no unprotected writes), full (blocks outside the \
                                  reserve: 8), reserve (3, or 6 with outages), reserved (for v0), runs (places in a \
-                                 root), strict (an outage justifies only the refusal of unreserved new data), \
-                                 silent (times that the leader does not answer)";
+                                 root), silent (times that the leader does not answer)";
     const NEEDED: &'static [(SpaceRule, &'static str)] = &[
         (SpaceRule::Headroom, "w=2 over=1"),
         (SpaceRule::BudgetsCounted, "full=9 w=3 over=1"),
@@ -298,6 +303,9 @@ impl Ruled for Space {
         (SpaceRule::VictimsGain, "over=3"),
         (SpaceRule::CleansInOutage, "wait over=2 trim=1 down=1"),
         (SpaceRule::WeightedVictims, "wait over=1 trim=2 down=1"),
+        (SpaceRule::CopiesKeepRedundancy, "over=3 down=1"),
+        (SpaceRule::IndexKeepsRedundancy, "over=3 down=1"),
+        (SpaceRule::WaitsInOutage, "wait over=2 down=1"),
         (SpaceRule::WaivesWhenExhausted, "full=10 over=2 trim=2 down=1"),
         (SpaceRule::WaiverEnds, "full=10 over=2 trim=2 down=1"),
         (SpaceRule::OpensToEndWaiver, "full=10 over=2 trim=2 close=1 down=1"),
@@ -306,7 +314,7 @@ impl Ruled for Space {
 
     fn build(words: &[&str], rules: Rules<SpaceRule>) -> Result<Self, String> {
         let mut budget = Budget::default();
-        let (mut full, mut reserve, mut reserved, mut runs_max, mut waits, mut strict) = (8, None, 0, 0, 0, 0);
+        let (mut full, mut reserve, mut reserved, mut runs_max, mut waits) = (8, None, 0, 0, 0);
         read_words(words, |name, number| {
             let place = match name {
                 "w" => &mut budget.writes,
@@ -322,7 +330,6 @@ impl Ruled for Space {
                 "reserve" => reserve.insert(0),
                 "reserved" => &mut reserved,
                 "runs" => &mut runs_max,
-                "strict" => &mut strict,
                 _ => return None,
             };
             *place = number;
@@ -340,11 +347,10 @@ impl Ruled for Space {
             rules,
             full,
             // The largest copy that gains, and a checkpoint.
-            reserve: reserve.unwrap_or(Extent { blocks: SEGMENT_BLOCKS, has_stand_ins: budget.outages > 0 }.space()),
+            reserve: reserve.unwrap_or(SEGMENT_BLOCKS * if budget.outages > 0 { OUTAGE_WEIGHT } else { 1 }),
             reservations: [reserved, 0],
             runs_max,
             waits: waits > 0,
-            is_strict: strict > 0,
             budget,
             acyclic: RefCell::default(),
         })
@@ -365,14 +371,21 @@ impl Space {
     }
 
     fn is_full(&self, state: &State) -> bool {
-        !state.fits(1, if self.hold(SpaceRule::WritesLeaveReserve) { self.full } else { self.capacity() })
+        !state.fits(
+            state.extent(1, true),
+            if self.hold(SpaceRule::WritesLeaveReserve) { self.full } else { self.capacity() },
+        )
     }
 
-    fn copy_fits(&self, state: &State, blocks: u8) -> bool {
+    fn copy_of(&self, state: &State, segment: &Segment) -> Extent {
+        state.extent(segment.counted, segment.stored.is_bare || !self.hold(SpaceRule::CopiesKeepRedundancy))
+    }
+
+    fn copy_fits(&self, state: &State, copy: Extent) -> bool {
         let level = if self.hold(SpaceRule::CopiesUseReserve) { self.capacity() } else { self.full };
-        let mut checkpoint = state.extent(u8::from(self.hold(SpaceRule::CopiesLeaveSpace)));
+        let mut checkpoint = state.extent(u8::from(self.hold(SpaceRule::CopiesLeaveSpace)), false);
         checkpoint.has_stand_ins |= self.budget.outages > 0 && self.hold(SpaceRule::SpaceForStandIns);
-        state.fits(blocks, level - checkpoint.space())
+        state.fits(copy, level - checkpoint.space())
     }
 
     /// The leader's sum of a figure.
@@ -394,7 +407,7 @@ impl Space {
     fn judged(&self, state: State) -> State {
         let least = |segment: &Segment| segment.stored.space().min(segment.live * OUTAGE_WEIGHT);
         let least: u8 = state.volumes.iter().map(|volume| volume.sum(least)).sum();
-        State { is_overfull: state.outage == Outage::Protected && least + OUTAGE_WEIGHT > self.full, ..state }
+        State { is_overfull: state.outage != Outage::None && least + OUTAGE_WEIGHT > self.full, ..state }
     }
 
     /// Answers ENOSPC, and checks that against the exact figures.
@@ -402,15 +415,12 @@ impl Space {
         let mut next = state.with(at, |volume| volume.write = None);
         let needed = |(volume, reservation): (&Volume, u8)| (volume.needed() + volume.admitted()).max(reservation);
         let needed: u8 = next.volumes.iter().zip(self.reservations).map(needed).sum();
-        let is_justified = self.waits && state.is_overfull;
-        next.broken = if is_justified && !self.is_strict {
-            None
-        } else if !write.is_new {
+        next.broken = if !write.is_new {
             Some("an overwrite is refused (R8)")
         } else if state.volumes[at].needed() < self.reservations[at] {
             Some("a write within a reservation is refused (R8)")
         } else {
-            (needed < self.limit() && !is_justified).then_some("a write is refused although its data fits (R8)")
+            (needed < self.limit()).then_some("a write is refused although its data fits (R8)")
         };
         next
     }
@@ -443,7 +453,7 @@ impl Space {
     fn store(&self, state: &State, at: usize, write: Write, work: &mut Work) {
         let volume = Volume { write: None, ..state.volumes[at] };
         let mut append = |mut volume: Volume| {
-            volume.append(state.outage == Outage::Protected);
+            volume.append(state.extent(1, true));
             work.push((self.judged(state.with(at, |it| *it = volume)), at, "stores its write"));
         };
         if write.is_new { append(volume) } else { volume.without_a_block().for_each(append) }
@@ -459,10 +469,12 @@ impl Space {
             if is_exhausted || is_estimated || !self.hold(SpaceRule::WaivesWhenExhausted) {
                 let broken =
                     (!state.is_overfull && !is_estimated).then_some("stand-ins are waived although they fit (R1)");
-                work.push((State { broken, ..state.without_stand_ins(Outage::Waived) }, at, "has stand-ins waived"));
+                work.push((State { broken, outage: Outage::Waived, ..*state }, at, "has stand-ins waived"));
             }
         // The delay before a refusal outlasts any retry, so `is_stuck` does not count here.
-        } else if !state.volumes.iter().any(|volume| self.may_gain(state, volume)) {
+        } else if !state.volumes.iter().any(|volume| self.may_gain(state, volume))
+            && (state.outage == Outage::None || !self.hold(SpaceRule::WaitsInOutage))
+        {
             work.push((self.refuse(state, at, write), at, "refuses its write: the pool is exhausted"));
         }
     }
@@ -474,14 +486,14 @@ impl Space {
 
     fn is_victim(&self, state: &State, segment: &Segment) -> bool {
         let gains = match self.hold(SpaceRule::WeightedVictims) {
-            true => state.extent(segment.counted).space() < segment.stored.space(),
+            true => self.copy_of(state, segment).space() < segment.stored.space(),
             false => segment.counted < segment.stored.blocks,
         };
         segment.counted > 0
             && !segment.is_open
             && (gains || !self.hold(SpaceRule::VictimsGain))
             && (state.outage == Outage::None || self.hold(SpaceRule::CleansInOutage))
-            && self.copy_fits(state, segment.counted)
+            && self.copy_fits(state, self.copy_of(state, segment))
     }
 
     fn may_gain(&self, state: &State, volume: &Volume) -> bool {
@@ -510,17 +522,20 @@ impl Space {
     fn checkpoint(&self, state: &State, at: usize, work: &mut Work) {
         let volume = &state.volumes[at];
         let adds_run = self.runs_max > 0 && volume.uncounted > 0;
+        let index = state.extent(1, !self.hold(SpaceRule::IndexKeepsRedundancy));
         if volume.built > 0 {
             let mut next = state.with(at, Volume::register);
             next.volumes[at].runs = (volume.runs + u8::from(adds_run)).min(self.runs_max);
             work.push((next, at, "registers its checkpoint, recounts, and frees what it does not list"));
         } else if adds_run && volume.runs == self.runs_max {
             // With the space of a checkpoint: a copy that waits for this merge may hold all the rest.
-            if state.fits(1, if self.hold(SpaceRule::MergesWhenFull) { self.capacity() } else { self.full }) {
+            if state.fits(index, if self.hold(SpaceRule::MergesWhenFull) { self.capacity() } else { self.full }) {
                 work.push((state.with(at, |volume| volume.runs -= 1), at, "merges a run"));
             }
-        } else if volume.needs_checkpoint() && state.fits(1, self.capacity()) {
-            work.push((state.with(at, |volume| volume.built = state.extent(1).space()), at, "builds a checkpoint"));
+        } else if volume.needs_checkpoint() && state.fits(index, self.capacity()) {
+            let broken = index.is_bare.then_some("old data depends on an index without redundancy (R1)");
+            let next = State { broken, ..state.with(at, |volume| volume.built = index.space()) };
+            work.push((next, at, "builds a checkpoint"));
         }
     }
 
@@ -532,7 +547,7 @@ impl Space {
         for victim in (0..SEGMENTS_MAX).filter(|&victim| self.is_victim(state, &volume.segments[victim])) {
             let next = state.with(at, |volume| {
                 let segment = &mut volume.segments[victim];
-                segment.copy = Some(state.extent(segment.counted));
+                segment.copy = Some(self.copy_of(state, segment));
                 if !self.hold(SpaceRule::FreeAfterCheckpoint) {
                     segment.stored = Extent::default();
                 }
@@ -650,7 +665,7 @@ impl Model for Space {
 
     fn initial(&self) -> State {
         let mut volume = Volume::default();
-        (0..SEGMENT_BLOCKS).for_each(|_| volume.append(false));
+        (0..SEGMENT_BLOCKS).for_each(|_| volume.append(Extent::default()));
         volume.register();
         volume.segments.sort_unstable();
         State { volumes: [volume; VOLUMES], left: self.budget, ..State::default() }
@@ -672,7 +687,7 @@ impl Model for Space {
             steps.add_failure(next, || "the leader stops answering".to_owned());
         }
         if state.outage != Outage::None {
-            steps.add(state.without_stand_ins(Outage::None), || "the host returns, and is repaired".to_owned());
+            steps.add(state.repaired(), || "the host returns, and is repaired".to_owned());
         } else if state.left.outages > 0 {
             let mut next = State { outage: Outage::Protected, ..*state };
             next.left.outages -= 1;
@@ -685,8 +700,13 @@ impl Model for Space {
         if state.volumes.iter().flat_map(|volume| &volume.segments).any(is_lost) {
             return Some("a needed block is freed (R5)");
         }
+        let is_weakened = |segment: &Segment| segment.copy.is_some_and(|copy| copy.is_bare) && !segment.stored.is_bare;
+        if state.volumes.iter().flat_map(|volume| &volume.segments).any(is_weakened) {
+            return Some("a copy is weaker than its source (R1)");
+        }
         if state.outage == Outage::Waived
             && self.fits_with_stand_ins(state, Volume::needed)
+            && state.writes().next().is_none()
             && self.work(state).is_empty()
         {
             return Some("stand-ins stay waived although they fit (R1)");
@@ -695,7 +715,8 @@ impl Model for Space {
             return state.broken;
         }
         if self.work(state).is_empty() {
-            return Some("a write waits, and the system can do nothing (R8)");
+            let is_justified = state.is_overfull && state.volumes.iter().all(|volume| volume.copied() == 0);
+            return (!is_justified).then_some("a write waits, and the system can do nothing (R8)");
         }
         self.cycles(state, &mut Vec::new()).then_some("a write waits while the system works without gain (R8)")
     }

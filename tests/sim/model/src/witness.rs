@@ -1,5 +1,5 @@
 //! Two hosts and a witness (docs/design/hosts.md#the-witness): a guest continues through one failure, never reads old data, and loses data
-//! with one disk only if the pool allows single copies and the owner had reported them.
+//! with one disk only if it was written during an outage, the pool allows single copies, and the owner had reported them.
 //!
 //! One block is overwritten. Each segment also has other live data, so only the cleaner frees it. A set change and a takeover are
 //! one step each, because the model `volume` covers their messages. A journal and a segment take one unit of space.
@@ -14,8 +14,8 @@ rules! {
         SecondMember = "second-member", "P3: the witness is the second member of a journal that has only one host";
         SecondCopy = "second-copy", "P6: the witness stores a stand-in of a segment that has only one copy";
         JournalReserve = "journal-reserve", "P6: stand-ins leave half of the witness to journals";
-        CleansAlone = "cleans-alone", "P7: a host that is alone and short of space cleans into single copies";
-        CleanNeedsConsent = "clean-needs-consent", "P7: it does so only if the pool allows unprotected writes";
+        CleansAlone = "cleans-alone", "P7: a host that is alone and short of space cleans its single copies";
+        KeepsCopies = "keeps-copies", "P7: a single copy replaces no segment that has two";
         WaitsForNewest = "waits-for-newest", "P10.4: a listed segment is waited for, whatever older data the host has";
         BestLinkedLeads = "best-linked-leads", "the voter with the most links leads";
     }
@@ -108,7 +108,7 @@ impl Ruled for Witness {
         (WitnessRule::SecondCopy, "w=2 down=2 cut=1 lost=1"),
         (WitnessRule::JournalReserve, "w=3 clean=1 down=1"),
         (WitnessRule::CleansAlone, "w=4 clean=1 down=1 lost=1"),
-        (WitnessRule::CleanNeedsConsent, "wait w=3 clean=1 down=1 lost=1"),
+        (WitnessRule::KeepsCopies, "w=3 clean=1 down=1 lost=1"),
         (WitnessRule::WaitsForNewest, "w=2 down=2"),
         (WitnessRule::BestLinkedLeads, "w=1 cut=1"),
     ];
@@ -204,11 +204,17 @@ impl Witness {
     }
 
     fn clean(&self, state: &State) -> Option<State> {
-        let is_allowed = !self.waits || !self.hold(WitnessRule::CleanNeedsConsent);
-        let may_copy = state.hosts().count() == 2 || self.hold(WitnessRule::CleansAlone) && is_allowed;
-        let mut next = self.store(state, state.listed().map(|segment| segment.version).max()?, true)?;
+        let is_alone = state.hosts().count() < 2;
+        let is_victim = |it: &Segment| {
+            it.is_listed && (!is_alone || it.holders.count() < 2 || !self.hold(WitnessRule::KeepsCopies))
+        };
+        let victims = || state.listed().filter(|it| is_victim(it));
+        let mut next = self.store(state, victims().map(|segment| segment.version).max()?, !self.waits)?;
+        // No report excuses the loss of data that has had two copies.
+        next.segments[state.count].is_reported &= victims().all(|it| it.is_reported);
         next.left.cleanings = state.left.cleanings.checked_sub(1)?;
-        next.segments[..state.count].iter_mut().for_each(|segment| segment.is_listed = false);
+        next.segments[..state.count].iter_mut().for_each(|segment| segment.is_listed &= !is_victim(segment));
+        let may_copy = !is_alone || self.hold(WitnessRule::CleansAlone);
         (may_copy && state.has_metadata(state.owner) && state.listed().all(|it| state.is_readable(it))).then_some(next)
     }
 
@@ -238,7 +244,7 @@ impl Witness {
     /// The version that a read of the sealed segments returns; `None` if it waits.
     fn read(&self, state: &State) -> Option<u8> {
         match self.hold(WitnessRule::WaitsForNewest) {
-            true => state.listed().last().filter(|segment| state.is_readable(segment)),
+            true => state.listed().max_by_key(|segment| segment.version).filter(|segment| state.is_readable(segment)),
             false => state.segments.iter().rfind(|segment| state.is_readable(segment)),
         }
         .map(|segment| segment.version)
@@ -275,7 +281,10 @@ impl Model for Witness {
         }
         let has_one_failure =
             state.offline.count() + state.cut.count() / 2 <= 1 && state.left.losses == self.budget.losses;
-        let has_budget = state.left.writes > 0 && (state.left.cleanings > 0 || state.used(state.owner) < HOST_UNITS);
+        // A host that is alone waits once it is full of data that has a second copy.
+        let may_gain = state.hosts().count() == 2 || state.listed().filter(|it| it.holders.count() < 2).count() > 1;
+        let has_budget =
+            state.left.writes > 0 && (state.left.cleanings > 0 && may_gain || state.used(state.owner) < HOST_UNITS);
         let must_continue =
             has_one_failure && has_budget && !self.waits && state.listed().all(|it| state.is_readable(it));
         (must_continue && self.work(state).is_empty()).then_some("the guest is blocked by a single failure")

@@ -19,6 +19,8 @@ use xsan_api::{ClusterStatus, Problem};
 
 const CLUSTERS: [&[Role]; 4] =
     [&[Role::Host; 2], &[Role::Host, Role::Host, Role::Witness], &[Role::Host; 3], &[Role::Host; 5]];
+/// In seeds with this bit, voters can prove their continuity.
+const EXACT_CLOCKS_BIT: u64 = 8;
 const FAULTS_PER_RESTORE: u64 = 6;
 /// The metadata has a newer stamp of each written disk by then.
 const STAMPED_WITHIN: Duration = Duration::from_secs(25);
@@ -36,6 +38,9 @@ pub fn simulate_images(seed: u64, options: Options) -> Result<Report, Box<Failur
 
 async fn run(executor: &Executor, seed: u64, faults: u64) -> Report {
     let (mut dice, roles) = (Dice::new(seed), CLUSTERS[seed as usize % CLUSTERS.len()]);
+    if seed & EXACT_CLOCKS_BIT != 0 {
+        executor.synchronize_clocks();
+    }
     let layout = Layout { roles, disks_per_host: 1, has_small_disks: false };
     let fleet = Fleet::with_chassis(executor, &mut dice, layout).await;
     let mut restores = Restores { story: Story::new(&fleet, dice), fleet: Arc::clone(&fleet), newer_history: None };

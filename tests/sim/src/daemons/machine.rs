@@ -104,6 +104,8 @@ struct State {
     files: MemoryDirectory,
     progress: MemoryDirectory,
     peers: BTreeMap<NodeId, String>,
+    /// What outlives a daemon, for each boot.
+    memories: BTreeMap<u128, Arc<xsan_env::scratch::Scratch>>,
     daemon: Option<Daemon>,
 }
 
@@ -152,6 +154,7 @@ impl Machine {
             files: MemoryDirectory::new(),
             progress: MemoryDirectory::new(),
             peers: BTreeMap::new(),
+            memories: BTreeMap::new(),
             daemon: None,
         };
         let storage = HostStorage::new(world, number, shape);
@@ -335,6 +338,7 @@ impl Machine {
             (Arc::new(system_disk.directory(self.files())), Arc::new(MetaTransport(Arc::clone(&links))));
         let group = RaftGroup::open_guarded(&env, files, transport, GroupOptions::default(), CLUSTER).await;
         let group = group.map_err(|error| format!("the metadata of {} does not open: {error}", self.name()))?;
+        group.continue_from(&env, Arc::clone(self.state().memories.entry(boot_id).or_default()));
         let listener = cables.listen(&self.address());
         links.set_group(group.clone());
         let devices = if self.chassis.is_some() { Vec::new() } else { self.open_devices() };

@@ -30,6 +30,7 @@ mod mixed;
 mod network;
 mod notifications;
 mod passing;
+mod redundancy;
 mod reserve;
 mod scale;
 mod sites;

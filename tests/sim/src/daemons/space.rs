@@ -1,9 +1,10 @@
-//! A pool that is 70 to 90 % full (R8). The scenario knows exactly which data is needed, and fails on any ENOSPC that this does
-//! not justify, and on a write that waits without end.
+//! A pool that is 60 to 90 % full (R8). The scenario knows exactly which data is needed, and fails on any ENOSPC that this does
+//! not justify, on a write that waits without end, and on unchanged data that loses redundancy in an outage (R1).
 
 use super::fleet::{Fleet, POOL};
 use super::machine::Machine;
 use super::network::Breakage;
+use super::redundancy::Oracle;
 use super::reserve::{ENOSPC, connect};
 use super::story::Story;
 use crate::executor::Dice;
@@ -22,8 +23,13 @@ const PIECE_BYTES: u64 = 64 << 10;
 const FULL_PERCENT: u64 = 90;
 /// With stand-ins, 2+1 on two hosts holds half as much. This leaves space for journals and garbage.
 const PROTECTED_PERCENT: u64 = 39;
+/// The data does not fit with stand-ins, but guests can overwrite all of it.
+const WAIVED_PERCENT: u64 = 50;
 /// A waiver has ended at this share, however much the index and the footers add.
 const RESTORED_PERCENT: u64 = 35;
+/// Up to this share, guests continue through an outage.
+const UNBLOCKED_PERCENT: u64 = 45;
+const CHECKED_EVERY: Duration = Duration::from_secs(2);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 const HEALED_WITHIN: Duration = Duration::from_secs(400);
 /// The volumes before the small ones.
@@ -227,6 +233,36 @@ async fn describe(fleet: &Fleet) -> String {
     devices.chain(volumes).collect::<Vec<_>>().join("\n")
 }
 
+/// Checks a pool during an outage.
+struct Watch {
+    fleet: Arc<Fleet>,
+    oracle: Oracle,
+    may_wait: bool,
+}
+
+impl Watch {
+    /// Applies the oracle until health says that guests wait for the end of the outage.
+    async fn until_writes_wait(&self) {
+        let fleet = &self.fleet;
+        while fleet.status().await.problems.iter().all(|it| it.code != "WRITES_WAIT_FOR_REDUNDANCY") {
+            self.oracle.check(fleet).await;
+            fleet.env.sleep(CHECKED_EVERY).await;
+        }
+        assert!(self.may_wait, "guests wait although their data fits; {}", describe(fleet).await);
+    }
+
+    /// Runs the guests' `writes`, and the `end` of the outage if they wait for it.
+    async fn during(&self, writes: impl Future<Output = ()>, end: impl Future<Output = ()>) {
+        let mut writes = std::pin::pin!(writes);
+        tokio::select! {
+            biased;
+            () = &mut writes => {}
+            () = self.until_writes_wait() => drop(futures::join!(end, writes)),
+        }
+        self.oracle.check(&self.fleet).await;
+    }
+}
+
 struct Scenario {
     story: Story,
     fleet: Arc<Fleet>,
@@ -282,7 +318,13 @@ impl Scenario {
     }
 
     async fn heal(&self) {
-        let is_healed = || async { self.fleet.status().await.pools.iter().all(|pool| pool.survives == Some(1)) };
+        let keeps_garbage = |machine: &Arc<Machine>| {
+            machine.daemon().is_some_and(|daemon| daemon.host.member().group.may_be_outdated())
+        };
+        let is_healed = || async {
+            self.fleet.status().await.pools.iter().all(|pool| pool.survives == Some(1))
+                && !self.fleet.machines().iter().any(keeps_garbage)
+        };
         self.story.wait_for(HEALED_WITHIN, "redundancy is restored", is_healed).await;
     }
 
@@ -316,8 +358,9 @@ impl Scenario {
     async fn outage(&mut self, percent: usize) {
         let home = Arc::clone(&self.disks[LARGE].home);
         let machine = self.story.other_than(&home);
+        let (fleet, watch) = (Arc::clone(&self.fleet), self.watch().await);
         self.stop(&machine).await;
-        self.overwrite(percent).await;
+        watch.during(self.overwrite(percent), fleet.start(&machine)).await;
         if self.percent() <= PROTECTED_PERCENT {
             let problems = self.fleet.status().await.problems;
             assert!(
@@ -326,8 +369,54 @@ impl Scenario {
                 describe(&self.fleet).await
             );
         }
-        self.fleet.start(&machine).await;
+        if machine.daemon().is_none() {
+            self.fleet.start(&machine).await;
+        }
         self.overwrite(5).await;
+        self.heal().await;
+    }
+
+    async fn watch(&self) -> Watch {
+        let oracle = Oracle::of(&self.fleet, self.usable_bytes / xsan_types::BLOCK_BYTES).await;
+        Watch { fleet: Arc::clone(&self.fleet), oracle, may_wait: self.percent() > UNBLOCKED_PERCENT }
+    }
+
+    /// A second host stops before the first returns. What was not written meanwhile must be readable without the second.
+    async fn overlapping_outages(&mut self) {
+        let (fleet, watch, home) = (Arc::clone(&self.fleet), self.watch().await, Arc::clone(&self.disks[LARGE].home));
+        let first = self.story.other_than(&home);
+        let second = fleet.hosts().into_iter().find(|it| ![home.number, first.number].contains(&it.number));
+        let (second, before) = (second.expect("three hosts"), self.disks[LARGE].stamps.clone());
+        self.stop(&first).await;
+        // A piece whose write still waits at the end is written again afterwards.
+        let (large, mut touched) = (&mut self.disks[LARGE], Vec::new());
+        let writes = async {
+            for _ in 0..if large.snapshot.is_some() { 0 } else { before.len() / 2 } {
+                let piece = large.dice.below(before.len() as u64);
+                touched.push(piece);
+                large.must_write(&fleet, piece).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = writes => {}
+            () = watch.until_writes_wait() => {}
+        }
+        watch.oracle.check(&fleet).await;
+        self.stop(&second).await;
+        fleet.start(&first).await;
+        let large = &mut self.disks[LARGE];
+        let mut reader = connect(&fleet, &home, &large.name).await;
+        for (piece, stamp) in before.iter().filter(|(piece, _)| !touched.contains(piece)) {
+            let read = fleet.env.timeout(ANSWERED_WITHIN, reader.read(piece * PIECE_BYTES, PIECE_BYTES)).await;
+            let is_right = matches!(&read, Some(Ok(bytes)) if *bytes == large.content(*stamp));
+            assert!(is_right, "piece {piece} was not written, but needs {}", second.name());
+        }
+        drop(reader.disconnect().await);
+        fleet.start(&second).await;
+        if let Some(piece) = touched.pop() {
+            large.must_write(&fleet, piece).await;
+        }
         self.heal().await;
     }
 
@@ -342,8 +431,9 @@ impl Scenario {
         let home = Arc::clone(&self.disks[LARGE].home);
         let other = self.story.other_than(&home);
         if !leads(&home) && !leads(&other) {
+            let watch = self.watch().await;
             self.fleet.cables.break_link(&home.address(), &other.address(), Breakage::Unrelayed);
-            self.disks[LARGE].overwrite(&self.fleet, 30).await;
+            watch.during(self.disks[LARGE].overwrite(&self.fleet, 30), async { self.fleet.cables.mend() }).await;
             self.fleet.cables.mend();
             self.heal().await;
         }
@@ -388,6 +478,9 @@ impl Scenario {
         let (home, trimmed) = (Arc::clone(&self.disks[LARGE].home), Arc::clone(&self.disks[FILLER].home));
         // Only a new owner can free what that host has just trimmed.
         let machine = if trimmed.number == home.number { self.story.other_than(&home) } else { trimmed };
+        while self.percent() > WAIVED_PERCENT && self.disks[LARGE].stamps.len() > 1 {
+            self.disks[LARGE].trim_any(&self.fleet).await;
+        }
         self.stop(&machine).await;
         self.disks[LARGE].overwrite(&self.fleet, 50).await;
         let longest = self.disks[LARGE].longest_request;
@@ -426,16 +519,17 @@ pub(super) async fn run(story: Story, seed: u64, faults: u64) {
         scenario.overwrite(200).await;
         scenario.outage(200).await;
     }
-    let percent = scenario.story.dice.between(70, FULL_PERCENT - 2);
+    let percent = scenario.story.dice.between(60, FULL_PERCENT - 2);
     scenario.fill_to(percent).await;
     scenario.overwrite(40).await;
     for _ in 0..faults / FAULTS_PER_ROUND {
-        let kind = scenario.story.dice.below(5);
+        let kind = scenario.story.dice.below(6);
         scenario.story.note(|| format!("round of kind {kind} at {} %", scenario.percent()));
         match kind {
             0 => scenario.outage(30).await,
             1 => scenario.broken_link().await,
             2 => scenario.restart().await,
+            3 => scenario.overlapping_outages().await,
             _ => {
                 scenario.toggle_snapshot().await;
                 scenario.overwrite(20).await;

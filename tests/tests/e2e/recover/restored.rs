@@ -145,13 +145,13 @@ mod soak {
     }
 
     #[test]
-    fn garbage_is_kept_for_a_dead_host_only_after_a_start_that_no_quorum_has_seen() {
+    fn garbage_is_kept_for_a_dead_host_only_after_a_reboot_that_no_quorum_has_seen() {
         let mut hosts = xsan_tests::Hosts::started(4);
         let is_kept = |hosts: &xsan_tests::Hosts| hosts.run(1, &["health"]).stdout.contains("HISTORY_UNCONFIRMED");
         hosts.kill(4);
         eventually(SECONDS, "n4 is down", || if hosts.state(1, 4) == "down" { Ok(()) } else { Err("up".into()) });
-        let restart = |hosts: &mut xsan_tests::Hosts, nodes: &[usize]| {
-            nodes.iter().for_each(|node| hosts.kill(*node));
+        let restart = |hosts: &mut xsan_tests::Hosts, nodes: &[usize], kill: fn(&mut xsan_tests::Hosts, usize)| {
+            nodes.iter().for_each(|node| kill(hosts, *node));
             nodes.iter().for_each(|node| hosts.restart(*node));
             // A start has then either named the dead host, or never will.
             eventually(SECONDS, "they follow a leader", || {
@@ -159,18 +159,21 @@ mod soak {
                 if (1..=3).all(commits) { Ok(()) } else { Err("not yet".into()) }
             });
         };
-        (1..=3).for_each(|node| restart(&mut hosts, &[node]));
+        let (crash, reboot) = (xsan_tests::Hosts::kill, xsan_tests::Hosts::kill_as_in_reboot);
+        (1..=3).for_each(|node| restart(&mut hosts, &[node], reboot));
+        restart(&mut hosts, &[1, 2, 3], crash);
         assert!(!is_kept(&hosts));
-        restart(&mut hosts, &[1, 2, 3]);
+        restart(&mut hosts, &[1, 2, 3], reboot);
         assert!(is_kept(&hosts));
+        restart(&mut hosts, &[1, 2, 3], crash);
+        assert!(is_kept(&hosts), "a restart ends no doubt");
         hosts.ok(2, &["cluster", "confirm-history", "--yes"]);
-        restart(&mut hosts, &[3]);
+        restart(&mut hosts, &[3], reboot);
         assert!(!is_kept(&hosts));
     }
 
-    /// The third voter may have been restored with its memory meanwhile.
     #[test]
-    fn garbage_is_kept_for_a_dead_host_after_a_voter_has_had_no_leader_for_long() {
+    fn no_garbage_is_kept_for_a_dead_host_after_another_was_frozen() {
         let mut hosts = xsan_tests::Hosts::started(3);
         hosts.signal(2, "STOP");
         hosts.kill(1);
@@ -179,15 +182,10 @@ mod soak {
             false => Err("not yet".into()),
         });
         hosts.signal(2, "CONT");
-        eventually(SECONDS, "health explains the kept garbage", || match hosts.run(2, &["health"]).stdout {
-            health if health.contains("HISTORY_UNCONFIRMED") => Ok(()),
-            health => Err(health),
+        eventually(SECONDS, "a quorum marks n1 down", || {
+            if hosts.state(2, 1) == "down" { Ok(()) } else { Err("up".into()) }
         });
-        hosts.restart(1);
-        eventually(SECONDS, "garbage is freed again", || match hosts.run(2, &["health"]).stdout {
-            health if health.contains("HISTORY_UNCONFIRMED") => Err(health),
-            _ => Ok(()),
-        });
+        assert!(!hosts.run(2, &["health"]).stdout.contains("HISTORY_UNCONFIRMED"));
     }
 
     /// Host 1 has a newer history, and is stopped. The older one has deleted the volume `big`, and has filled its disks with `more`.
@@ -204,7 +202,18 @@ mod soak {
         site.start(&[2, 3]);
         site.wait_for_problem(2, "xsan cluster confirm-history");
         site.ok(2, &["volume", "delete", "big", "--yes", "--now"]);
-        assert!(site.write_chunks(2, "more", 0..MORE_CHUNKS).await < MORE_CHUNKS, "both cannot fit");
+        let is_full = || site.run(2, &["health"]).stdout.contains("POOL_FULL");
+        let write = site.write_chunks(2, "more", 0..MORE_CHUNKS);
+        let fills = async {
+            while !tokio::task::block_in_place(is_full) {
+                // tidy-allow(sleep): between two looks, while the guest writes
+                tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            }
+        };
+        tokio::select! {
+            written = write => panic!("both cannot fit, and the guest must wait: {written} chunks"),
+            () = fills => {}
+        }
         site
     }
 

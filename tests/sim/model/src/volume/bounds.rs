@@ -66,8 +66,6 @@ pub struct Bounds {
     pub shrink: bool,
     /// Whether nodes free what they think is garbage, by what they once learned of the register (P5).
     pub garbage: bool,
-    /// Whether stand-ins are waived: copies may miss positions on nodes that are offline (P7).
-    pub holes: bool,
     /// Whether an abandoned copy is deleted at once, before a checkpoint decides its name.
     pub discard: bool,
     /// A new owner may go without silent members after a power cut, and a host that has recovered no longer counts as failed.
@@ -94,7 +92,6 @@ impl Bounds {
             slow_register: false,
             shrink: false,
             garbage: false,
-            holes: false,
             discard: false,
             outage: false,
             alone: false,
@@ -179,7 +176,6 @@ impl Bounds {
             "slow" => &mut self.slow_register,
             "shrink" => &mut self.shrink,
             "garbage" => &mut self.garbage,
-            "holes" => &mut self.holes,
             "discard" => &mut self.discard,
             "outage" => &mut self.outage,
             "alone" => &mut self.alone,
@@ -197,7 +193,7 @@ restore (a process crashes and its disk is restored from an image), reopen (a de
 stop (a daemon stops in order, and its host reboots), sc set changes,
 seal, flush, ck checkpoints, clean (segments of copies), over (hand-overs); flags: reads, window (confirmations count for T),
 inflight (appends and `sealed` take time on a node), slow (answers of the register come late), garbage (nodes free old sets),
-shrink (sets are made smaller for nodes that are down, not only for lost ones), holes (stand-ins are waived: copies may miss positions on nodes that are down),
+shrink (sets are made smaller for nodes that are down, not only for lost ones),
 discard (abandoned copies are deleted at once),
 outage (hosts prove a power cut, and a new owner may then go without silent members), alone (new sets have one member),
 few (only the nodes of the first set fail and count as hosts)";

@@ -63,15 +63,10 @@ impl Volume {
     }
 
     /// Whether a copy is safe enough to stand for its sources: every position has it. [`crate::stand_ins`] shows that complete
-    /// stand-ins are as safe. While they are waived, k positions are enough if the others are offline.
+    /// stand-ins are as safe.
     fn is_safe(&self, state: &State, copy: u8) -> bool {
-        let answered = state.segment(copy).answered;
-        let is_away = |node: u8| !state.node(node).is_up;
-        let is_readable = answered.count() >= u32::from(K);
-        let may_miss = is_readable && (self.positions() - answered).iter().all(is_away);
-        self.has_all_shards(state, copy)
-            || may_miss && self.bounds.holes
-            || is_readable && !self.hold(Rule::CopyHasEveryPosition)
+        let is_readable = state.segment(copy).answered.count() >= u32::from(K);
+        self.has_all_shards(state, copy) || is_readable && !self.hold(Rule::CopyHasEveryPosition)
     }
 
     /// Whether the copy of a block takes the place of what the index has.

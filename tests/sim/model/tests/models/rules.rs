@@ -167,12 +167,6 @@ fn every_rule_of_space_is_needed() {
 }
 
 #[test]
-fn found_an_overwrite_is_refused_if_required_stand_ins_do_not_fit() {
-    let model = Space::build(&["strict", "wait", "full=9", "w=1", "over=1", "down=1"], Rules::all()).unwrap();
-    assert!(search(&model, STATES_MAX).story().is_some_and(|story| story.broken.contains("overwrite")));
-}
-
-#[test]
 fn every_rule_of_turns_is_needed() {
     every_rule_is_needed::<Unsealed>();
 }

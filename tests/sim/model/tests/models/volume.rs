@@ -101,11 +101,3 @@ fn found_a_smaller_set_tolerates_fewer_losses() {
     let report = search(&volume("f=2 w=1 sc=1 pc=1 lost=2 take=1 shrink", Rules::all()), 600_000);
     assert!(report.story().is_some_and(|story| story.broken.contains("journal set")));
 }
-
-/// A pool that waives stand-ins lets copies miss positions on nodes that are only down (P7). Such a node comes back with
-/// all it had, but the source is gone: one node is lost, and with it data that had been on every position.
-#[test]
-fn found_a_copy_with_holes_endangers_data_that_was_whole() {
-    let report = search(&volume("w=1 seal=1 ck=1 clean=1 pc=1 lost=1 holes", Rules::all()), 600_000);
-    assert!(report.story().is_some_and(|story| story.broken.contains("fewer than k shards")));
-}

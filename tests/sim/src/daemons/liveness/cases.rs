@@ -1,15 +1,27 @@
-//! Every single fault of three clusters.
+//! Every single fault of three clusters, alone and with each interruption of another machine.
 
 use crate::daemons::chassis::SystemFault;
 use crate::daemons::machine::Role;
 use std::fmt;
 use xsan_types::Scheme;
 
-/// One fault of one cluster. Its name is, for example, `three/cut:1-2`.
+/// One fault of one cluster. Its name is, for example, `three/cut:1-2` or `three/killed:1+restart:2`.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
     pub(super) cluster: &'static Cluster,
     pub(super) fault: Fault,
+    /// With the index of its machine.
+    pub(super) interruption: Option<(Interruption, usize)>,
+}
+
+/// What happens once to a working machine during the fault.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Interruption {
+    Restart,
+    /// For longer than a voter may be without a leader.
+    Freeze,
+    /// A restart in maintenance mode.
+    Maintenance,
 }
 
 #[derive(Debug)]
@@ -78,14 +90,33 @@ pub(super) enum LinkFault {
 impl Case {
     /// All cases, from the smallest cluster on.
     pub fn all() -> impl Iterator<Item = Self> {
-        CLUSTERS
-            .iter()
-            .flat_map(|cluster| faults(cluster.roles.len()).into_iter().map(move |fault| Self { cluster, fault }))
+        let singles = || {
+            let of = |cluster: &'static Cluster| {
+                faults(cluster.roles.len()).into_iter().map(move |fault| Self { cluster, fault, interruption: None })
+            };
+            CLUSTERS.iter().flat_map(of)
+        };
+        singles().chain(singles().flat_map(Self::pairs))
     }
 
-    /// The cases whose names contain `text`.
+    fn pairs(self) -> impl Iterator<Item = Self> {
+        let is_working = move |machine: &usize| match self.fault {
+            Fault::Host(_, at) | Fault::Disk(_, at) | Fault::System(_, at) => at != *machine,
+            Fault::Link(..) => true,
+        };
+        (0..self.cluster.roles.len()).filter(is_working).flat_map(move |machine| {
+            [Interruption::Restart, Interruption::Freeze, Interruption::Maintenance]
+                .map(|interruption| Self { interruption: Some((interruption, machine)), ..self })
+        })
+    }
+
+    /// The cases whose names contain `text`. It selects pairs if it has a `+`, and then each side of that matches by itself.
     pub fn matching(text: &str) -> impl Iterator<Item = Self> {
-        Self::all().filter(move |case| case.to_string().contains(text))
+        Self::all().filter(move |case| {
+            let name = case.to_string();
+            name.split('+').count() == text.split('+').count()
+                && name.split('+').zip(text.split('+')).all(|(name, text)| name.contains(text))
+        })
     }
 }
 
@@ -114,6 +145,7 @@ impl fmt::Display for Case {
             Fault::System(fault, at) => format!("system-{fault:?}:{}", at + 1),
             Fault::Link(fault, one, other) => format!("{fault:?}:{}-{}", one + 1, other + 1),
         };
-        write!(f, "{}/{}", self.cluster.name, fault.to_lowercase())
+        let then = self.interruption.map_or_default(|(interruption, at)| format!("+{interruption:?}:{}", at + 1));
+        write!(f, "{}/{}", self.cluster.name, (fault + &then).to_lowercase())
     }
 }

@@ -1,5 +1,5 @@
 //! One fault that the pool tolerates never ends. Guests on working hosts must keep their disks and complete every request within a
-//! bound, and new guests must start.
+//! bound, and new guests must start. If another machine is interrupted too, they must continue soon after its return.
 
 mod cases;
 
@@ -14,7 +14,7 @@ use super::passing::is_healthy;
 use super::story::Story;
 use crate::executor::{Dice, Executor, Limits};
 use crate::run::{Failure, run_one};
-use cases::{DiskFault, Fault, HostFault, LinkFault};
+use cases::{DiskFault, Fault, HostFault, Interruption, LinkFault};
 use futures::future::{join, join_all};
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
@@ -42,6 +42,9 @@ const HASTY_PAUSE_US: u64 = 4_000;
 const CALM_PAUSE_US: u64 = 1_000_000;
 /// The longest phase of a flapping link. It exceeds the time after which a link is used again.
 const FLAP_MS: u64 = 8_000;
+const FROZEN_FOR: Duration = Duration::from_secs(12);
+/// From the return of an interrupted machine until its guest has reconnected, and garbage is freed again.
+const RESUMED_WITHIN: Duration = Duration::from_secs(20);
 const READY_WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const BLOCK: [u8; 4096] = [7; 4096];
@@ -66,8 +69,14 @@ pub fn simulate_liveness(case: Case, seed: u64, lasts: Duration, print: bool) ->
     let seed = case.to_string().bytes().fold(seed, |seed, byte| mix(seed ^ u64::from(byte)));
     let limits = Limits { time: LIMITS.time + lasts, polls: LIMITS.polls * (1 + lasts.as_secs() / LASTING.as_secs()) };
     run_one(seed, print, limits, move |executor| async move {
+        if case.interruption.is_some() {
+            executor.synchronize_clocks();
+        }
         let mut story = begin(&executor, Dice::new(seed), case).await;
         let longest = outlast(&mut story, case.fault, lasts).await;
+        if let Some((interruption, at)) = case.interruption {
+            interrupt(&mut story, case.fault, interruption, at).await;
+        }
         result.get_or_init(|| longest);
         story.fleet.report()
     })?;
@@ -75,7 +84,7 @@ pub fn simulate_liveness(case: Case, seed: u64, lasts: Duration, print: bool) ->
 }
 
 /// A healthy cluster with a guest on each host.
-async fn begin(executor: &Executor, mut dice: Dice, Case { cluster, fault }: Case) -> Story {
+async fn begin(executor: &Executor, mut dice: Dice, Case { cluster, fault, .. }: Case) -> Story {
     let scheme = cluster.scheme(dice.word());
     executor.note(|| format!("the pool is {scheme}"));
     let has_chassis = matches!(fault, Fault::System(..));
@@ -139,6 +148,34 @@ async fn outlast(story: &mut Story, fault: Fault, lasts: Duration) -> Longest {
         timed(&fleet, bounds.start, &format!("the last read of {name}"), seat.verify_at(&fleet, home)).await;
     }
     Longest { start, ..longest }
+}
+
+/// No host may take the interruption for a restore, because the garbage that it would keep stops guests sooner or later.
+async fn interrupt(story: &mut Story, fault: Fault, interruption: Interruption, at: usize) {
+    let (fleet, machines) = (Arc::clone(&story.fleet), story.fleet.machines());
+    let (machine, daemon) = (&machines[at], machines[at].daemon().expect("it runs"));
+    story.note(|| format!("{} is interrupted: {interruption:?}", machine.name()));
+    if let Interruption::Maintenance = interruption {
+        let route = format!("POST /v1/nodes/{}/maintenance", machine.name());
+        let begun = daemon.call::<Value>(&route, &json!({ "seconds": 600 })).await;
+        begun.unwrap_or_else(|error| panic!("the maintenance does not begin: {}", error.message));
+    }
+    if let Interruption::Freeze = interruption {
+        fleet.executor.freeze(daemon.owner);
+        fleet.env.sleep(FROZEN_FOR).await;
+        fleet.executor.thaw(daemon.owner);
+    } else {
+        drop(daemon);
+        machine.close(&fleet.executor).await;
+        fleet.start(machine).await;
+    }
+    fleet.env.sleep(RESUMED_WITHIN).await;
+    let is_working = |index: &usize| !matches!(fault, Fault::Host(_, failed) if failed == *index);
+    for machine in (0..machines.len()).filter(is_working).map(|index| &machines[index]) {
+        let host = machine.daemon().expect("it runs").host;
+        assert!(!xsan_host::leader::Leader::group(&*host).may_be_outdated(), "{} keeps garbage", machine.name());
+    }
+    story.all_go_on("after the interruption").await;
 }
 
 /// Returns the machine whose guests are lost.
