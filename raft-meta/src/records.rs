@@ -132,9 +132,7 @@ struct Write {
 
 /// A value as people may see it: empty if it can contain secrets.
 fn shown<'a>(key: &RecordKey, value: &'a [u8]) -> &'a [u8] {
-    // The definition of a guest can have passwords.
-    let is_guest = key.table == Table::Replication && key.name.starts_with("guest/");
-    if key.table == Table::Notifications || is_guest { &[] } else { value }
+    if key.table == Table::Notifications || crate::copy::is_secret(key) { &[] } else { value }
 }
 
 impl std::fmt::Debug for Write {
@@ -195,6 +193,10 @@ impl Transaction {
     #[must_use]
     pub fn names(&self, table: Table) -> bool {
         self.0.iter().any(|write| write.key.table == table)
+    }
+
+    pub(crate) fn has_secret(&self) -> bool {
+        self.0.iter().any(|write| crate::copy::is_secret(&write.key))
     }
 
     /// The feature version that all hosts must support: that of the newest table that it names.
