@@ -5,6 +5,7 @@ use crate::command::Command;
 use crate::error::FormatError;
 use crate::format::{decode_command, decode_snapshot, encode_snapshot};
 use crate::raft::Machine;
+use crate::records::{RecordKey, Table};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -43,29 +44,74 @@ pub struct Update {
     pub commands: Option<Vec<u8>>,
 }
 
-/// Whether a command carries or depends on what admits a host. Such a command is never stored on a data disk.
-fn has_secret(command: &Command) -> bool {
-    if let Command::Batch(batch) = command {
-        return batch.steps().any(has_secret);
+/// The start of the names of notification targets, which have URLs and passwords.
+const TARGETS: &str = "target/";
+/// The start of the names of replicated guests' definitions, which can have passwords.
+const GUESTS: &str = "guest/";
+
+/// Whether the value of a record can contain a secret.
+pub(crate) fn is_secret(key: &RecordKey) -> bool {
+    match key.table {
+        Table::Notifications => key.name.starts_with(TARGETS),
+        Table::Replication => key.name.starts_with(GUESTS),
+        _ => false,
     }
-    matches!(
-        command,
-        Command::SetAuthority(_)
-            | Command::AddToken { .. }
-            | Command::RevokeToken { .. }
-            | Command::AdmitNode(_)
-            | Command::AdmitWitness(_)
-            | Command::Safeguard(crate::SafeguardCommand::Disk(crate::DiskCommand::Admit { .. }))
-    )
 }
 
-/// Encodes a base: the state without the key of the certificate authority and without join tokens.
+/// Whether a command carries or depends on a secret. Such a command is never stored on a data disk.
+fn has_secret(command: &Command) -> bool {
+    match command {
+        Command::Batch(batch) => batch.steps().any(has_secret),
+        Command::Records(records) | Command::SetSchedule { records, .. } => records.has_secret(),
+        Command::SetAuthority(_)
+        | Command::AddToken { .. }
+        | Command::RevokeToken { .. }
+        | Command::AdmitNode(_)
+        | Command::AdmitWitness(_)
+        | Command::Safeguard(crate::SafeguardCommand::Disk(crate::DiskCommand::Admit { .. })) => true,
+        _ => false,
+    }
+}
+
+/// The records of notification targets, each with the target's name.
+fn targets(state: &MetaState) -> impl Iterator<Item = (&str, &RecordKey, &Vec<u8>)> {
+    let first = RecordKey { volume: None, table: Table::Notifications, name: TARGETS.to_owned() };
+    state.records.range(first..).map_while(|(key, value)| {
+        Some((key.name.strip_prefix(TARGETS).filter(|_| key.table == Table::Notifications)?, key, value))
+    })
+}
+
+/// The notification targets of which only the name is left, because the state comes from a copy.
+pub fn lost_targets(state: &MetaState) -> impl Iterator<Item = &str> {
+    targets(state).filter(|(.., value)| value.is_empty()).map(|(name, ..)| name)
+}
+
+/// Gives a state that comes from a copy the secrets of its targets and groups, as far as a replica has them.
+pub(crate) fn restore_secrets(state: &mut MetaState, replica: &MetaState) {
+    for (key, value) in replica.records.iter().filter(|(key, _)| is_secret(key)) {
+        let group =
+            key.name.strip_prefix(GUESTS).map(|name| RecordKey { name: format!("group/{name}"), ..key.clone() });
+        let is_lost = match group {
+            Some(group) => state.records.contains_key(&group) && !state.records.contains_key(key),
+            None => state.records.get(key).is_some_and(Vec::is_empty),
+        };
+        if is_lost {
+            state.records.insert(key.clone(), value.clone());
+        }
+    }
+}
+
+/// Encodes a base: the state without its secrets. Notification targets keep their names, so that their loss can be reported.
 #[must_use]
 pub fn encode_base(state: &MetaState, position: Position) -> Vec<u8> {
     let mut public = state.clone();
     public.hosts.tokens.clear();
     if let Some(authority) = &mut public.hosts.authority {
         authority.key.clear();
+    }
+    public.remove_prefixed(Table::Replication, GUESTS);
+    for (_, key, _) in targets(state) {
+        public.records.insert(key.clone(), Vec::new());
     }
     encode_snapshot(&public, position.index)
 }

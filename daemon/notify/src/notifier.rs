@@ -264,6 +264,8 @@ impl Notifier {
     ) -> bool {
         let delivered = channel.map(|channel| lock(&channel.outbox).delivered.clone()).unwrap_or_default();
         let Origin { node, at_millis, .. } = self.origin();
+        // The transaction does not name the target, whose secrets would make every data disk rewrite its copy of the metadata.
+        // What it leaves for a target that is removed meanwhile has no effect.
         let decide = |view: &MetaState, records: &mut Transaction| {
             if Target::find(view, name).is_none_or(|current| current.id != target.id) {
                 return;
@@ -281,9 +283,6 @@ impl Notifier {
                         .put(view, records, name);
                 }
                 _ => {}
-            }
-            if !records.is_empty() {
-                Target::require(view, records, name);
             }
         };
         // Without this, every check would ask the quorum.

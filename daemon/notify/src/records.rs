@@ -23,10 +23,6 @@ pub(crate) trait Stored: Record {
         records.put(view, None, &format!("{}{name}", Self::PREFIX), self);
     }
 
-    fn require(view: &MetaState, records: &mut Transaction, name: &str) {
-        records.require::<Self>(view, None, &format!("{}{name}", Self::PREFIX));
-    }
-
     fn delete(view: &MetaState, records: &mut Transaction, name: &str) {
         records.delete::<Self>(view, None, &format!("{}{name}", Self::PREFIX));
     }

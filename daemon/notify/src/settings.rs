@@ -3,6 +3,7 @@
 use crate::records::{Failure, Mail, Mute, Sent, Stored, Target};
 use crate::transport::{certificates, is_loopback};
 use lettre::message::Mailbox;
+use raft_meta::copy::lost_targets;
 use raft_meta::{MetaState, Name, Transaction};
 use reqwest::Url;
 use xsan_api::health_codes::HEALTH_CODES;
@@ -117,6 +118,9 @@ pub fn add(
         invalid(format!("a cluster can have at most {TARGETS_MAX} targets"), "")?;
     }
     target.put(view, records, name.as_str());
+    // An earlier target of this name may have left them.
+    Sent::delete(view, records, name.as_str());
+    Failure::delete(view, records, name.as_str());
     Ok(info(view, name.as_str(), &target))
 }
 
@@ -125,7 +129,9 @@ pub fn add(
 /// # Errors
 /// It does not exist.
 pub fn remove(view: &MetaState, records: &mut Transaction, name: &str) -> Result<(), ClusterError> {
-    find(view, name)?;
+    if lost_targets(view).all(|lost| lost != name) {
+        find(view, name)?;
+    }
     Target::delete(view, records, name);
     Sent::delete(view, records, name);
     Failure::delete(view, records, name);
@@ -154,7 +160,7 @@ pub fn list(view: &MetaState) -> Vec<NotificationTargetInfo> {
     Target::all(view).map(|(name, target)| info(view, name, &target)).collect()
 }
 
-/// A problem for each target that does not accept its messages.
+/// A problem for each target that does not accept its messages, or that a recovery has lost.
 #[must_use]
 pub fn problems(view: &MetaState) -> Vec<Problem> {
     let problem = |(name, Failure { since_millis, node, reason }): (&str, Failure)| {
@@ -166,7 +172,19 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
         );
         Problem::new(FAILED, "warning", name, message, advice)
     };
-    Failure::all(view).map(problem).collect()
+    let lost = |name: &str| {
+        let message = format!(
+            "target {name} gets no messages: the cluster was recovered from data disks, which lack its settings"
+        );
+        let advice = format!(
+            "add it again under the same name (see `xsan notify --help`), or run `{}`",
+            command!("notify remove {}", name)
+        );
+        Problem::new(FAILED, "warning", name, message, advice)
+    };
+    let failing = Failure::all(view).filter(|(name, _)| Target::find(view, name).is_some());
+    // A host whose replica is being repaired also uses a copy.
+    failing.map(problem).chain(lost_targets(view).filter(|_| view.recoveries() > 0).map(lost)).collect()
 }
 
 /// The mutes that have not ended.

@@ -78,6 +78,8 @@ pub struct Summary {
     pub volumes: Vec<VolumeSummary>,
     /// Volumes that have data on the disks and are not in the metadata. That data is kept.
     pub unknown_volumes: BTreeSet<VolumeId>,
+    /// The notification targets that must be added again, because a copy lacks their secrets.
+    pub lost_targets: Vec<String>,
     /// After a divergence, the histories that are not kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub discarded: Option<Vec<History>>,
@@ -157,6 +159,10 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
     let is_complete = evidence.unseen.is_empty() && !is_outdated;
     let mut state = old.clone();
     state.version = state.version.max(SAFEGUARDS_SINCE);
+    let replicas = surveys.iter().filter_map(|survey| survey.metadata.as_ref()).filter(|it| it.replica().is_some());
+    if let Some(newest) = replicas.max_by_key(|replica| replica.rank()) {
+        crate::copy::restore_secrets(&mut state, &newest.state);
+    }
     // An earlier attempt may have left out a host that takes part now.
     let current = surveys
         .iter()
@@ -200,6 +206,7 @@ pub fn plan_keeping(all: &[Survey], without: &[String], keep: Option<&str>, now_
         missing_devices: evidence.missing.iter().map(|device| (*device, owner(device))).collect(),
         volumes,
         unknown_volumes: evidence.all().map(|(id, _)| id).filter(|id| !old.is_known(*id)).collect(),
+        lost_targets: crate::copy::lost_targets(&state).map(str::to_owned).collect(),
         discarded: choice.map(|choice| choice.discarded),
     };
     Ok(Plan {

@@ -310,3 +310,23 @@ fn a_disk_that_conflicts_with_its_host_is_a_history_that_the_operator_keeps_or_d
         assert_eq!(plan.summary.volumes[0].state, Verdict::Suspect);
     }
 }
+
+#[test]
+fn an_older_replica_supplies_the_secrets_that_the_newest_copy_lacks() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Target(u8);
+    impl Record for Target {
+        const TABLE: Table = Table::Notifications;
+    }
+    let (mut state, mut records) = (cluster("2+1"), Transaction::default());
+    records.put(&state, None, "target/ops", &Target(7));
+    state.apply(&records.into()).unwrap();
+    let copy = raft_meta::copy::decode(&raft_meta::copy::encode_base(&state, Default::default()), &[]).unwrap();
+    let mut all = surveys(&copy);
+    all[0].metadata = Some(Metadata::of_copy(copy, 2, 11));
+    assert_eq!(plan(&all, &[], 0).unwrap().summary.lost_targets, ["ops"]);
+    all[1].metadata = replica(&state, 2, &[]);
+    let plan = plan(&all, &[], 0).unwrap();
+    assert!(!plan.summary.source_is_replica && plan.summary.lost_targets.is_empty());
+    assert_eq!(machine(&plan).state.record(None, "target/ops"), Ok(Some(Target(7))));
+}

@@ -1,10 +1,10 @@
 //! The content of the metadata copy (docs/design/metadata.md#the-copy-on-the-data-disks).
 
 use crate::shell::{CLUSTER, NODE, Nowhere, add_node, create, in_a_world};
-use raft_meta::copy::{Position, decode, encode_base};
+use raft_meta::copy::{Position, decode, encode_base, lost_targets};
 use raft_meta::{
-    AckPolicy, Authority, Candidacy, Command, Consensus, DiskCommand, GroupOptions, MetaState, NodeState, RaftGroup,
-    SafeguardCommand, ShownToken, TokenRecord,
+    AckPolicy, Authority, Batch, Candidacy, Command, Consensus, DiskCommand, GroupOptions, MetaState, NodeState,
+    RaftGroup, Record, SafeguardCommand, ShownToken, Table, TokenRecord, Transaction,
 };
 use std::sync::Arc;
 use xsan_env::file::MemoryDirectory;
@@ -83,6 +83,33 @@ fn a_copy_equals_the_state_except_for_the_secrets() {
             }
         }
         assert_eq!(eager.updates.len(), 1, "an ordinary command needs no new base");
+    });
+}
+
+#[test]
+fn a_copy_has_neither_the_settings_of_a_target_nor_the_definition_of_a_guest() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Text<const IS_TARGET: bool>(String);
+    impl<const IS_TARGET: bool> Record for Text<IS_TARGET> {
+        const TABLE: Table = if IS_TARGET { Table::Notifications } else { Table::Replication };
+    }
+    in_a_world(|env| async move {
+        let group = create(&env, &MemoryDirectory::new()).await.unwrap();
+        let mut copy = Stored::default();
+        for step in 0..4 {
+            let (view, mut records) = (group.view(), Transaction::default());
+            match step {
+                0 => records.put(&view, None, "target/ops", &Text::<true>("a password".into())),
+                1 => records.put(&view, None, "guest/web", &Text::<false>("a password".into())),
+                2 => records.require::<Text<true>>(&view, None, "target/ops"),
+                _ => records.put(&view, None, "group/web", &Text::<false>("public".into())),
+            }
+            group.propose(Batch::from_iter([Command::from(records)]).into()).await.unwrap();
+            assert!(!copy.follow(&group).windows(8).any(|bytes| bytes == b"password"), "step {step}");
+        }
+        let state = copy.state();
+        assert_eq!(Vec::from_iter(lost_targets(&state)), ["ops"]);
+        assert_eq!(Vec::from_iter(state.records::<Text<false>>(None).map(|(name, _)| name)), ["group/web"]);
     });
 }
 

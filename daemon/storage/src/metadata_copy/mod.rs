@@ -25,7 +25,7 @@ pub struct MetadataCopy {
     pub device: DeviceIdentity,
     /// Its version.
     pub position: Position,
-    /// The metadata, without the key of the certificate authority and without join tokens.
+    /// The metadata, without its secrets.
     pub state: MetaState,
 }
 

@@ -31,6 +31,9 @@ pub struct Header {
     pub salt: u64,
     /// Where the frames continue when the slot is full.
     pub extents: Vec<Extent>,
+    /// The area has nothing of a release that stored secrets.
+    #[serde(skip)]
+    pub is_clean: bool,
 }
 
 impl Header {
@@ -39,7 +42,8 @@ impl Header {
     pub fn encode(&self) -> Vec<u8> {
         let payload = postcard::to_vec(self).unwrap_or_default();
         let length = (payload.len() as u32).to_le_bytes();
-        let mut block = [&HEADER_MAGIC[..], &VERSION.to_le_bytes(), &[0; 2], &length, &payload].concat();
+        let flags = [u8::from(self.is_clean), 0];
+        let mut block = [&HEADER_MAGIC[..], &VERSION.to_le_bytes(), &flags, &length, &payload].concat();
         block.resize(BLOCK_BYTES as usize - 4, 0);
         let crc = crc32c(&block).0;
         block.extend_from_slice(&crc.to_le_bytes());
@@ -64,7 +68,8 @@ impl Header {
         }
         let length = u32_at(body, 12).ok_or(Unreadable::Damaged)? as usize;
         let payload = body.get(16..).and_then(|rest| rest.get(..length)).ok_or(Unreadable::Damaged)?;
-        postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)
+        let header = postcard::from_bytes(payload).map_err(|_| Unreadable::Damaged)?;
+        Ok(Self { is_clean: body.get(10).is_some_and(|flags| flags & 1 != 0), ..header })
     }
 }
 

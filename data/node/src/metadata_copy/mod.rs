@@ -44,7 +44,7 @@ pub struct StoredCopy {
 pub async fn read(disk: &Arc<dyn Disk>, device: DeviceId) -> Result<Option<StoredCopy>, Unreadable> {
     let mut newest: Option<StoredCopy> = None;
     for slot in 0..SLOT_OFFSETS.len() {
-        match read_slot(disk, device, slot).await.map_err(|_| Unreadable::Damaged)? {
+        match read_slot(disk, device, slot).await.map_err(|_| Unreadable::Damaged)?.copy {
             Ok(copy) if newest.as_ref().is_none_or(|known| known.position < copy.position) => newest = Some(copy),
             Err(newer @ Unreadable::Version(_)) => return Err(newer),
             _ => {}
@@ -53,13 +53,23 @@ pub async fn read(disk: &Arc<dyn Disk>, device: DeviceId) -> Result<Option<Store
     Ok(newest)
 }
 
-/// The outer error says that the disk fails all reads, so that nothing is known of the slot.
-async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> io::Result<Result<StoredCopy, Unreadable>> {
+/// What a slot holds.
+struct Slot {
+    copy: Result<StoredCopy, Unreadable>,
+    /// It was never used, or its header says [`Header::is_clean`].
+    is_clean: bool,
+}
+
+/// The error says that the disk fails all reads, so that nothing is known of the slot.
+async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> io::Result<Slot> {
     let buffers = BufPool::new(0, 0);
     let block = read_around(disk, &buffers, (SLOT_OFFSETS[slot], BLOCK_BYTES), usize::MAX).await?;
     let header = match checked_header(&block.bytes, device, disk.geometry().bytes) {
         Ok(header) => header,
-        Err(why) => return Ok(Err(why)),
+        Err(why) => {
+            let is_clean = block.unreadable.is_empty() && block.bytes.iter().all(|byte| *byte == 0);
+            return Ok(Slot { copy: Err(why), is_clean });
+        }
     };
     let (mut image, mut unreadable) = (Vec::new(), 0);
     let mut next_frame = BLOCK_BYTES;
@@ -75,7 +85,7 @@ async fn read_slot(disk: &Arc<dyn Disk>, device: DeviceId, slot: usize) -> io::R
             break;
         }
     }
-    Ok(decode_area(&image, &header))
+    Ok(Slot { copy: decode_area(&image, &header), is_clean: header.is_clean })
 }
 
 /// Decodes the header of a slot on a disk that ends at `end`.
@@ -146,6 +156,8 @@ pub struct CopyWriter {
     newest: Option<(usize, Position)>,
     /// Both slots were read. Until then, either may hold a newer copy than the caller has.
     has_read: bool,
+    /// See [`Slot::is_clean`].
+    is_clean: [bool; 2],
     /// `None` until this writer has stored a base, and after an error: nothing is appended behind a frame that may be torn.
     tail: Option<Tail>,
 }
@@ -153,7 +165,7 @@ pub struct CopyWriter {
 impl CopyWriter {
     /// Finds the newest copy on the device.
     pub(crate) async fn open(device: Arc<Device>) -> Self {
-        let mut writer = Self { device, newest: None, has_read: false, tail: None };
+        let mut writer = Self { device, newest: None, has_read: false, is_clean: [false; 2], tail: None };
         // The first write tries again.
         drop(writer.find_newest().await);
         writer
@@ -161,7 +173,9 @@ impl CopyWriter {
 
     async fn find_newest(&mut self) -> io::Result<()> {
         for slot in 0..SLOT_OFFSETS.len() {
-            if let Ok(copy) = read_slot(&self.device.disk, self.device.id, slot).await?
+            let Slot { copy, is_clean } = read_slot(&self.device.disk, self.device.id, slot).await?;
+            self.is_clean[slot] = is_clean;
+            if let Ok(copy) = copy
                 && self.position() < Some(copy.position)
             {
                 self.newest = Some((slot, copy.position));
@@ -191,7 +205,8 @@ impl CopyWriter {
         Ok(true)
     }
 
-    /// Stores a new base and flushes it. `position` is greater than [`CopyWriter::position`].
+    /// Stores a new base and flushes it. `position` is greater than [`CopyWriter::position`]. It also erases what releases up to
+    /// 0.3.0 have left in both slots, because they stored secrets.
     ///
     /// # Errors
     /// The device takes no writes, or has no space for the base. The previous copy is intact.
@@ -205,15 +220,30 @@ impl CopyWriter {
             }
         }
         let slot = self.newest.map_or(0, |(slot, _)| slot ^ 1);
+        self.tail = Some(self.store_base(slot, position, base).await?);
+        self.newest = Some((slot, position));
+        if !self.is_clean[slot ^ 1] {
+            // The copy is stored, and the next base tries again.
+            drop(self.store_base(slot ^ 1, position, base).await);
+        }
+        Ok(())
+    }
+
+    async fn store_base(&mut self, slot: usize, position: Position, base: &[u8]) -> Result<Tail, NodeError> {
         let bytes = BLOCK_BYTES + frame_bytes(base.len());
         let extents = self.device.reserve_for_copy(slot, bytes).await?;
         let area = area(slot, &extents);
         let ranges = map_range(&area, 0, bytes).ok_or(NodeError::NoSpace)?;
-        let header = Header { device: self.device.id, salt: self.device.env.random(), extents };
-        self.device.store_copy(ranges, [header.encode(), encode_frame(header.salt, position, base)].concat()).await?;
-        self.newest = Some((slot, position));
-        self.tail = Some(Tail { area, salt: header.salt, offset: bytes });
-        Ok(())
+        if !self.is_clean[slot] {
+            // The header stays, so that an interrupted erasure is repeated. A failed one must not keep the copy outdated.
+            let rest = sum(&area) - BLOCK_BYTES;
+            let ranges = map_range(&area, BLOCK_BYTES, rest).ok_or(NodeError::NoSpace)?;
+            self.is_clean[slot] = self.device.store_copy(ranges, vec![0; rest as usize]).await.is_ok();
+        }
+        let (salt, is_clean) = (self.device.env.random(), self.is_clean[slot]);
+        let header = Header { device: self.device.id, salt, extents, is_clean };
+        self.device.store_copy(ranges, [header.encode(), encode_frame(salt, position, base)].concat()).await?;
+        Ok(Tail { area, salt, offset: bytes })
     }
 }
 

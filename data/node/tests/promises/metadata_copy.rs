@@ -42,7 +42,8 @@ async fn writer(node: &Node) -> CopyWriter {
 fn the_bytes_of_version_1_stay_as_they_are() {
     let golden = include_bytes!("../golden/metadata-copy-v1.bin");
     let salt = 0x0123_4567_89ab_cdef;
-    let header = Header { device: DEVICE, salt, extents: vec![Extent { offset: 16 << 20, bytes: 32 << 10 }] };
+    let header =
+        Header { device: DEVICE, salt, extents: vec![Extent { offset: 16 << 20, bytes: 32 << 10 }], is_clean: false };
     let frames = [encode_frame(salt, [1, 2, 3], b"base"), encode_frame(salt, [1, 2, 5], b"update")];
     assert!([header.encode(), frames.concat()].concat() == golden);
     run(|env| async move {
@@ -57,6 +58,36 @@ fn the_bytes_of_version_1_stay_as_they_are() {
             let older = StoredCopy { position: [1, 2, 3], base: b"base".to_vec(), updates: Vec::new() };
             assert_eq!(stored(&bench).await, (at >= 8192).then_some(older), "byte {at}");
             bench.disk.flip_bit(SLOT_OFFSETS[1] + at, 3);
+        }
+    });
+}
+
+#[test]
+fn the_first_base_erases_what_an_older_release_has_written_also_after_a_power_loss() {
+    let secret = b"a mail password".repeat(2000);
+    run(|env| async move {
+        for nth in 1.. {
+            let bench = Bench::new(&env, BYTES).await;
+            for (salt, offset) in (1..).zip(SLOT_OFFSETS) {
+                let header = Header { device: DEVICE, salt, extents: Vec::new(), is_clean: false };
+                bench.disk.poke(offset, &[header.encode(), encode_frame(salt, [0, 1, salt], &secret)].concat());
+                bench.disk.poke(offset + (300 << 10), &encode_frame(9, [0, 0, 1], &secret));
+            }
+            let node = bench.open(&env).await;
+            bench.disk.fault_nth(Operation::Any, nth, Fault::ErrorAfter(EIO));
+            let is_stored = store(&mut writer(&node).await, 3, 100).await.is_ok();
+            let counters = bench.disk.counters();
+            node.kill().await;
+            bench.disk.power_off(Keep::Seed(nth));
+            bench.disk.heal();
+            let index = stored(&bench).await.expect("a copy").position[2];
+            assert!(index == 3 || index == 2 && !is_stored, "request {nth}: {index}");
+            store(&mut writer(&bench.open(&env).await).await, 4, 100).await.unwrap();
+            let slots = bench.disk.peek(SLOT_OFFSETS[0], 896 << 10);
+            assert!(!slots.windows(15).any(|bytes| bytes == &secret[..15]), "request {nth}");
+            if counters.reads + counters.writes + counters.flushes < nth {
+                break;
+            }
         }
     });
 }

@@ -13,7 +13,7 @@ const HEADER_BYTES: usize = BLOCK_BYTES as usize;
 
 fn sample(dice: &mut Dice) -> Vec<u8> {
     let extents = (0..dice.roll(4)).map(|_| Extent { offset: dice.number(), bytes: dice.number() }).collect();
-    let header = Header { device: DeviceId(dice.word().into()), salt: dice.word(), extents };
+    let header = Header { device: DeviceId(dice.word().into()), salt: dice.word(), extents, is_clean: true };
     let position = [dice.number(), dice.number(), dice.number()];
     [header.encode(), encode_frame(header.salt, position, &vec![7; dice.roll(64)])].concat()
 }
