@@ -12,6 +12,7 @@ pub mod endpoint;
 pub mod failure;
 pub mod node_dir;
 pub mod output;
+pub mod secret;
 pub mod signals;
 pub mod stale;
 

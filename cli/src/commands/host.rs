@@ -65,7 +65,7 @@ pub(super) enum ClusterCommand {
     /// It ends the warning HISTORY_UNCONFIRMED, and does nothing without it.
     #[allow(clippy::doc_markdown, reason = "the text of --help")]
     ConfirmHistory(history::ConfirmHistoryArgs),
-    /// Create a join token for more hosts, or list and revoke tokens.
+    /// Create a join token for another host, or list and revoke tokens.
     #[command(args_conflicts_with_subcommands = true)]
     Token {
         #[command(subcommand)]
@@ -74,7 +74,7 @@ pub(super) enum ClusterCommand {
         #[arg(long = "minutes", value_name = "MINUTES", default_value = "60", value_parser = validity)]
         seconds: u64,
         /// How many hosts can join with it.
-        #[arg(long, default_value_t = join::TOKEN_USES, value_parser = count::<u32>)]
+        #[arg(long, default_value_t = 1, value_parser = count::<u32>)]
         uses: u32,
     },
     /// Show the progress of an upgrade, keep a downgrade possible, or finalize the upgrade.
@@ -112,8 +112,9 @@ fn token_number(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, Args)]
 pub(super) struct JoinArgs {
-    /// The join token, from `xsan cluster init` or `xsan cluster token`.
-    token: join::TokenText,
+    /// The join token, from `xsan cluster init` or `xsan cluster token`. Default: read from standard input, which hides it from
+    /// other users.
+    token: Option<join::TokenText>,
     /// Any host of the cluster, as HOST or HOST:PORT. If repeated, the hosts are tried in order.
     #[arg(long, required = true, value_name = "HOST")]
     peer: Vec<String>,
@@ -207,7 +208,8 @@ async fn init(node: NewNode, output: Output) -> Result<(), Failure> {
     let text = format!(
         "created the cluster, with {name} as its first node{}\n\
          to add a host within the next hour, run this on it, with a blank disk in place of /dev/DISK:\n  \
-         {}",
+         {}\n\
+         if you omit the token, the command asks for it. The token ends when you create the first pool",
         own_file(&place),
         command!("node join {} --peer {} --device /dev/DISK", token, address)
     );
@@ -216,13 +218,14 @@ async fn init(node: NewNode, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> {
+pub(super) async fn join(mut args: JoinArgs, output: Output) -> Result<(), Failure> {
+    let token = xsan_terminal::secret::or_from_input(args.token.take(), "join token")?;
     let env = os::OsRuntime::current();
     let peers: Vec<String> = args.peer.iter().map(|peer| with_port(peer)).collect();
     let mut place = args.node.place(peers.first().map(String::as_str))?;
-    let kept = match args.node.resume(&env, &mut place, Some(args.token.0.cluster())).await? {
+    let kept = match args.node.resume(&env, &mut place, Some(token.0.cluster())).await? {
         true => 0,
-        false => enter(&env, &args, &peers, &mut place).await?,
+        false => enter(&env, &args, &token, &peers, &mut place).await?,
     };
     let name = &place.settings.name;
     if !args.node.no_start {
@@ -243,9 +246,14 @@ pub(super) async fn join(args: JoinArgs, output: Output) -> Result<(), Failure> 
 }
 
 /// Checks the host and makes it a member. Returns how many of its disks keep their data.
-async fn enter(env: &Env, args: &JoinArgs, peers: &[String], place: &mut Place) -> Result<usize, Failure> {
+async fn enter(
+    env: &Env,
+    args: &JoinArgs,
+    join::TokenText(token): &join::TokenText,
+    peers: &[String],
+    place: &mut Place,
+) -> Result<usize, Failure> {
     let warn = |warning: &String| output::remark(&format!("warning: {warning}"));
-    let token = &args.token.0;
     if args.witness && args.replace && args.node.intent(true).default_name {
         preflight::copy_witness_names(env, place, token, peers).await?;
     }

@@ -2,7 +2,7 @@
 
 mod restored;
 
-use crate::encryption::{add_setting, generate_key};
+use crate::encryption::{add_setting, files_with, generate_key};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -508,6 +508,41 @@ async fn an_encrypted_volume_is_recovered_with_the_data_disks_and_the_rotated_ke
     site.ok(1, &["key", "status"]);
     site.check(2).await;
     assert_eq!(site.ok(1, &["volume", "stat", "v"])["encryption"]["state"], "encrypted");
+}
+
+#[test]
+fn data_disks_lack_the_secrets_of_notifications_and_a_recovery_from_them_says_so() {
+    let mut site = Site::new(2, ["--replicas", "2"]);
+    let add = ["notify", "add-webhook", "chat", "--url", "http://127.0.0.1:1/a-secret-path", "--delay", "1h"];
+    site.ok(1, &add);
+    site.ok(1, &["volume", "create", "later", "--size", "1MiB"]);
+    site.kill(&[1, 2]);
+    assert_ne!(files_with(&site.dir(1), "a-secret-path"), "");
+    site.lose_directories(&[1, 2]);
+    assert_eq!(files_with(&site.cluster.dir(), "a-secret-path"), "");
+
+    assert_eq!(site.recover(&[1, 2], &["--yes"])["lost_targets"], serde_json::json!(["chat"]));
+    site.start(&[1, 2]);
+    let is_reported = |site: &Site| site.run(1, &["health"]).stdout.contains("NOTIFICATION_FAILED");
+    assert!(is_reported(&site));
+    site.ok(1, &add);
+    assert!(!is_reported(&site));
+}
+
+#[test]
+fn a_token_ends_with_the_first_pool_or_its_one_host_and_need_not_be_an_argument() {
+    let site = Site::new(1, ["--replicas", "1"]);
+    assert_eq!(site.ok(1, &["cluster", "token", "list"]), serde_json::json!([]));
+    std::fs::write(site.path("token"), format!("{}\n", site.token(1))).expect("written");
+    let join = |name: &str, port: &str| {
+        let mut command = site.command(1, &["node", "join", "--peer", &site.address(1), "--no-start"]);
+        command.args(["--name", name, "--host", name, "--listen", "127.0.0.1:0", "--address", port]);
+        command.args(["--device-size", "128MiB", "--skip-network-checks", "--dir"]).arg(site.path(name));
+        command.stdin(File::open(site.path("token")).expect("the token")).output().expect("it runs")
+    };
+    let (first, second) = (join("h2", "127.0.0.1:1"), join("h3", "127.0.0.1:2"));
+    assert!(first.status.success() && !second.status.success(), "{first:?} {second:?}");
+    assert_eq!(site.ok(1, &["node", "list"]).as_array().map(Vec::len), Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]

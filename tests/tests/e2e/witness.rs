@@ -156,8 +156,8 @@ async fn a_host_outlasts_a_full_witness_and_its_stale_peer_waits_for_it() {
 #[test]
 fn a_witness_takes_no_other_role_and_is_replaced_with_one_command() {
     let Some(mut hosts) = cluster() else { return };
-    let token = ok(&hosts, 1, "cluster token")["token"].as_str().expect("a token").to_owned();
     let join = |hosts: &Hosts, options: &str| {
+        let token = ok(hosts, 1, "cluster token")["token"].as_str().expect("a token").to_owned();
         let mut command = hosts.network().on(SPARE, &program());
         command.args(["node", "join", &token, "--peer", &hosts.network().address(1), "--no-start"]);
         outcome(command.args(["--device-size", "128MiB", "--dir"]).arg(hosts.dir(SPARE)).args(options.split(' ')))

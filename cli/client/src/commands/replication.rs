@@ -36,8 +36,8 @@ pub enum ReplicationCommand {
         /// The name by which this cluster knows the other one.
         #[arg(value_parser = name)]
         peer: String,
-        /// The text that `xsan replication invite` has printed there.
-        invitation: String,
+        /// The text that `xsan replication invite` has printed there. Default: read from standard input.
+        invitation: Option<String>,
         #[command(flatten)]
         own: OwnAddresses,
         #[command(flatten)]
@@ -216,6 +216,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
             });
         }
         ReplicationCommand::Accept { peer, invitation, own, settings } => {
+            let invitation = crate::secret::or_from_input(invitation, "invitation")?;
             let request = AcceptSite { name: peer, invitation, addresses: own.addresses, settings: settings.into() };
             let peer: SiteInfo = client.post("/v1/replication/peers", &request).await?;
             let next = command!("replication create GROUP --to PEER --volume NAME");

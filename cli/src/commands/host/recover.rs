@@ -26,11 +26,11 @@ use xsan_storage::disks::stable_name;
   h3# xsan cluster recover TOKEN --peer h1 --device /dev/sdb"
 )]
 pub(in crate::commands) struct RecoverArgs {
-    /// The token that the command printed on the first host. Omit it on the first host.
-    #[arg(requires = "peer", conflicts_with_all = ["without", "keep_history_of", "dry_run", "yes", "accept_data_loss"])]
+    /// The token that the command printed on the first host. Default with --peer: read from standard input.
+    #[arg(requires = "peer")]
     token: Option<TokenText>,
-    /// The address of the first host, as HOST or HOST:PORT.
-    #[arg(long, value_name = "HOST", requires = "token")]
+    /// The address of the first host, as HOST or HOST:PORT. Omit it on the first host.
+    #[arg(long, value_name = "HOST", conflicts_with_all = ["without", "keep_history_of", "dry_run", "yes", "accept_data_loss"])]
     peer: Option<String>,
     /// Recover without this node. Can be repeated.
     #[arg(long, value_name = "NODE")]
@@ -77,8 +77,11 @@ struct Recovered {
     addresses: BTreeMap<String, String>,
 }
 
-pub(super) async fn run(args: RecoverArgs, client: Option<Client>, output: Output) -> Result<(), Failure> {
+pub(super) async fn run(mut args: RecoverArgs, client: Option<Client>, output: Output) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
+    if args.peer.is_some() {
+        args.token = Some(xsan_terminal::secret::or_from_input(args.token, "token")?);
+    }
     let options = args.options(client.as_ref().and_then(|client| client.socket().parent()))?;
     refuse_running(&options.dir).await?;
     let survivor = Survivor::survey(&env, options, &output::remark).await?;
@@ -220,6 +223,13 @@ fn describe(plan: &Summary) -> String {
         format!("metadata: the {kind} on {}, up to log entry {}", plan.source, plan.source_index),
         format!("members: {}, with new certificates; all join and API tokens are revoked", plan.members.join(", ")),
     ];
+    if !plan.source_is_replica {
+        lines.push(
+            "a copy has no secrets: the definitions of replicated guests may be missing until the next recovery point"
+                .into(),
+        );
+    }
+    lines.extend(plan.lost_targets.iter().map(|name| format!("notification target {name}: add it again afterwards")));
     if !plan.left_out.is_empty() {
         lines.push(format!(
             "left out: {}. Keep them powered off or stopped until they rejoin with `xsan node join --replace`.\n  \

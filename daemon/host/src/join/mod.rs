@@ -43,7 +43,7 @@ use xsan_wire::{Ca, NodeKey};
 
 /// How long a token is good, if nobody says otherwise.
 pub const TOKEN_FOR: Duration = Duration::from_secs(3600);
-/// How many nodes a token lets in, if nobody says otherwise.
+/// How many nodes the token of a new cluster admits, until the first pool is created.
 pub const TOKEN_USES: u32 = 16;
 
 /// Where a new node lies and what its devices are like.
