@@ -164,6 +164,8 @@ pub enum ApiTokenState {
 /// The cluster's certificate authority.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ClusterCa {
-    /// Its certificate in PEM.
+    /// Its certificate in PEM, limited to the names and addresses that the hosts have now.
     pub certificate: String,
+    /// The same without that limit. It also covers future hosts, but must not get into a browser or a system's trust store.
+    pub for_any_name: Option<String>,
 }

@@ -94,7 +94,8 @@ impl Https {
             )) => (ErrorKind::Invalid, "use a name of the certificate, or add this one to the host's `admin_names`"),
             Some(rustls::Error::InvalidCertificate(_)) => (
                 ErrorKind::Invalid,
-                "check that the CA file belongs to the host's certificate, and that this has not expired",
+                "check that the CA file belongs to the host's certificate, and that this has not expired; after a host or a name \
+                 was added, run `xsan api-token ca` again",
             ),
             _ => (
                 ErrorKind::Unavailable,

@@ -10,7 +10,7 @@ use xsan_api::text::in_words;
 use xsan_api::{ApiTokenInfo, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done, Role};
 use xsan_cluster::ClusterError;
 use xsan_cluster::clock::ClusterTime;
-use xsan_https::tokens;
+use xsan_https::{tls, tokens};
 use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
@@ -31,10 +31,21 @@ async fn whoami(caller: Caller) -> Answer<Caller> {
 }
 
 async fn ca(admin: Admin) -> Answer<ClusterCa> {
-    match &admin.cluster.view().hosts.authority {
-        Some(authority) => Ok(Json(ClusterCa { certificate: authority.certificate.clone() })),
-        None => invalid("this process has no CA; it requires a cluster of hosts or `xsan dev --processes`"),
-    }
+    let facts = admin.cluster.facts().await;
+    let Some(authority) = &facts.view.hosts.authority else {
+        return invalid("this process has no CA; it requires a cluster of hosts or `xsan dev --processes`");
+    };
+    let configured = facts.reports().filter_map(|report| report.start.as_ref()).flat_map(|start| &start.https_names);
+    // Hosts that do not respond have at least these.
+    let known = facts
+        .view
+        .hosts
+        .nodes
+        .iter()
+        .filter_map(|(id, record)| Some(tls::default_names(&record.address, facts.view.node(*id)?.host.as_str())));
+    let (names, serial) = (known.flatten().chain(configured.cloned()), admin.cluster.env().random());
+    let certificate = tls::constrained_authority(facts.view.cluster, &authority.key, names, serial)?;
+    Ok(Json(ClusterCa { certificate, for_any_name: Some(authority.certificate.clone()) }))
 }
 
 async fn all(admin: &Admin) -> Result<Vec<ApiTokenInfo>, ClusterError> {

@@ -1,9 +1,12 @@
 //! The certificate of the HTTPS listener. It is replaced while the listener runs, and an idle host does not poll for changes.
 
+mod authority;
 mod validity;
 
+pub use authority::{constrained_authority, default_names};
+
+use self::authority::issue;
 use crate::site::View;
-use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -15,7 +18,6 @@ use std::time::Duration;
 use xsan_cluster::ClusterError;
 use xsan_cluster::report::{CertificateReport, CertificateState};
 use xsan_env::{Env, Moment, input};
-use xsan_types::ClusterId;
 
 /// A new connection looks for a changed certificate if the last look is this old.
 const RELOAD_AFTER: Duration = Duration::from_secs(1);
@@ -154,23 +156,6 @@ fn read(chain: &Path, key: &Path) -> Result<Pem, ClusterError> {
     Ok(Pem { certificate: read(chain)?, key: read(key)? })
 }
 
-/// The certificate is for servers only and names no node, so other hosts do not accept it.
-fn issue(cluster: ClusterId, ca_key: &str, names: &[String]) -> Result<Pem, Box<dyn Error>> {
-    let named = |mut params: CertificateParams, name: String| {
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params
-    };
-    let authority = named(CertificateParams::default(), format!("XSAN cluster {cluster}"));
-    let mut params = named(CertificateParams::new(names)?, "XSAN admin API".into());
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let certificate = params.signed_by(&key, &Issuer::new(authority, KeyPair::from_pem(ca_key)?))?;
-    Ok(Pem { certificate: certificate.pem(), key: key.serialize_pem() })
-}
-
 fn server_config(pem: &Pem) -> Result<ServerConfig, Box<dyn Error>> {
     let chain = CertificateDer::pem_slice_iter(pem.certificate.as_bytes()).collect::<Result<_, _>>()?;
     // The parser's message could quote the key.
@@ -195,6 +180,7 @@ mod tests {
     use raft_meta::MetaState;
     use xsan_api::client::Client;
     use xsan_env::{Listener, OsRuntime};
+    use xsan_types::ClusterId;
     use xsan_wire::Ca;
 
     #[tokio::test]

@@ -66,3 +66,27 @@ fn a_remote_command_line_has_the_rights_of_its_token() {
     assert!(remote(&viewer, "health", 3).json().to_string().contains("METADATA_SILENT"));
     assert!(remote(&admin, "api-token list", 7).stderr.contains("no quorum"));
 }
+
+#[test]
+fn the_exported_ca_covers_the_names_of_every_host_and_no_others() {
+    if !tools::installed(&["curl", "openssl"]) {
+        return;
+    }
+    let mut hosts = Hosts::started(3);
+    crate::encryption::add_setting(&hosts.dir(2), "admin_names = ['h2.example.org']");
+    let address = enable_https(&mut hosts);
+    let (ca, port) = (hosts.dir(2).join("ca.pem"), address.rsplit_once(':').expect("a port").1);
+    for (options, is_limited) in [(&[][..], true), (&["--any-name"], false)] {
+        let exported = hosts.ok(1, &[&["api-token", "ca"], options].concat());
+        std::fs::write(&ca, exported["certificate"].as_str().expect("PEM")).expect("written");
+        for name in ["127.0.0.1", "localhost", "h2.example.org"] {
+            let (url, route) = (format!("https://{name}:{port}/v1/whoami"), format!("::{address}"));
+            let mut curl = Command::new("curl");
+            let asked =
+                outcome(curl.args(["-sS", "--noproxy", "*", "--connect-to", &route, &url, "--cacert"]).arg(&ca));
+            assert_eq!(asked.code, 0, "{asked:?}");
+        }
+        let text = outcome(Command::new("openssl").args(["x509", "-noout", "-text", "-in"]).arg(&ca)).stdout;
+        assert_eq!(text.contains("Name Constraints: critical"), is_limited, "{text}");
+    }
+}

@@ -41,7 +41,13 @@ pub enum TokenCommand {
     /// Show the name and the role with which this command is run.
     Whoami,
     /// Print the certificate of the cluster's CA, for --admin-ca and for browsers.
-    Ca,
+    ///
+    /// It is valid only for the names and addresses that the hosts have now. Export it again after you add a host or a name.
+    Ca {
+        /// Print one that is valid for any name. Use it only for --admin-ca: a browser would let every host impersonate any site.
+        #[arg(long)]
+        any_name: bool,
+    },
 }
 
 fn role() -> impl TypedValueParser<Value = Role> {
@@ -87,8 +93,14 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
                 &format!("{caller}, role {}{tenant}{}", caller.role, expiry.unwrap_or_default()),
             );
         }
-        TokenCommand::Ca => {
-            let ca: ClusterCa = client.get("/v1/ca").await?;
+        TokenCommand::Ca { any_name } => {
+            let mut ca: ClusterCa = client.get("/v1/ca").await?;
+            match ca.for_any_name.clone() {
+                Some(certificate) if any_name => ca.certificate = certificate,
+                // The certificate of an older daemon has no limit.
+                None if !any_name => return Err(xsan_api::client::ClientError::Older.into()),
+                _ => {}
+            }
             output::done(output, &ca, ca.certificate.trim_end());
         }
     }

@@ -74,6 +74,8 @@ pub struct StartReport {
     pub obstacles: Vec<Obstacle>,
     /// The certificate files of the HTTPS listener.
     pub certificates: Vec<CertificateReport>,
+    /// The names for which the cluster's CA issues its HTTPS certificate, now or after a restart.
+    pub https_names: Vec<String>,
     /// How long ago the check began. A slow one is not awaited, so the result may be that of an earlier report.
     pub age_millis: u64,
 }

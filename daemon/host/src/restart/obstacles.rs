@@ -58,6 +58,7 @@ impl Running {
         StartReport {
             obstacles: checks.into_iter().filter_map(Result::err).collect(),
             certificates: files.into_iter().map(|(chain, key)| xsan_https::tls::examine(chain, key)).collect(),
+            https_names: std::iter::once(&self.settings).chain(&edited).flat_map(Settings::https_names).collect(),
             age_millis: 0,
         }
     }

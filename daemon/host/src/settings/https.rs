@@ -1,6 +1,7 @@
 //! The settings of the admin API over HTTPS.
 
 use super::{Settings, out_of_range};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use xsan_admin::server::CertificateSource;
 use xsan_cluster::error::ClusterError;
@@ -40,11 +41,14 @@ impl Settings {
         if let (Some(chain), Some(key)) = (self.admin_certificate.clone(), self.admin_key.clone()) {
             return CertificateSource::Files { chain, key };
         }
-        let advertised = self.address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
+        CertificateSource::Cluster(self.https_names().into_iter().collect())
+    }
+
+    /// The names of a certificate from the cluster's CA.
+    pub(crate) fn https_names(&self) -> BTreeSet<String> {
         let bound = self.admin_listen.map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
-        let own = [advertised, self.host.as_str(), "localhost", "127.0.0.1", "::1"].map(str::to_owned);
+        let own = xsan_https::tls::default_names(&self.address, &self.host);
         let names = own.into_iter().chain(bound.map(|ip| ip.to_string())).chain(self.admin_names.iter().cloned());
-        let names: std::collections::BTreeSet<String> = names.filter(|name| is_name(name)).collect();
-        CertificateSource::Cluster(names.into_iter().collect())
+        names.filter(|name| is_name(name)).collect()
     }
 }
