@@ -26,6 +26,9 @@ pub struct SetBackupSchedule {
     pub weekly: Option<u32>,
     /// Absolute path of the key file on each host; empty for no encryption.
     pub key_file: Option<String>,
+    /// Permit encrypted volumes and TPM state without a key file. Default: unchanged, but false for a new repository.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allow_plain: Option<bool>,
     /// Names of the nodes that may run it; empty for all.
     pub nodes: Option<Vec<String>>,
     /// Name or number of a guest to freeze, and whose definition is stored; empty for none. Its volumes are added to the schedule.
@@ -113,6 +116,9 @@ pub struct BackupScheduleInfo {
     pub place: String,
     /// Path of the key file on each host.
     pub key_file: Option<String>,
+    /// It may store encrypted volumes and TPM state without a key file.
+    #[serde(default)]
+    pub allow_plain: bool,
     /// The interval.
     pub every_seconds: u32,
     /// The time of day of a run, in seconds after midnight; absent if the interval moves it from day to day.

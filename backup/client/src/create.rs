@@ -2,7 +2,7 @@
 
 use crate::os::BackupLock;
 use crate::transfer::{Transfer, cluster_id};
-use crate::{Error, Location, Observer, Store, error, short_id, snapshots};
+use crate::{Error, Location, Observer, Store, error, plain, short_id, snapshots};
 use xsan_api::client::Client;
 use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, PINS_MAX, SnapshotInfo, command, is_backup_snapshot};
 use xsan_backup::Backup;
@@ -17,6 +17,8 @@ pub struct CreateOptions {
     pub snapshot: Option<String>,
     /// Create full backups, which do not depend on earlier ones.
     pub whole: bool,
+    /// Permit encrypted volumes in a repository that is not encrypted.
+    pub allow_plain: bool,
 }
 
 /// Creates one backup of each volume, and the repository if this is its first backup.
@@ -27,6 +29,9 @@ pub async fn create(
     observer: &Observer,
 ) -> Result<Vec<Backup>, Error> {
     let (status, volumes) = (client.status().await?, &options.volumes);
+    if !options.allow_plain {
+        plain::check(location, &status, volumes, None, observer).await?;
+    }
     let Some(name) = &options.snapshot else {
         check_can_snapshot(client, &status, volumes).await?;
         let mut run = Run::begin(client, location, status, volumes, observer).await?;

@@ -4,7 +4,7 @@ use crate::create::{Run, check_can_snapshot};
 use crate::freeze::{Freezer, SNAPSHOT_TIMEOUT};
 use crate::guest::Guest;
 use crate::hypervisor::{self, State};
-use crate::{Error, Location, Observer, error};
+use crate::{Error, Location, Observer, error, plain, short_id};
 use xsan_api::ClusterStatus;
 use xsan_api::client::Client;
 use xsan_backup::{Backup, Consistency, GuestBackup};
@@ -31,6 +31,8 @@ pub struct GuestOptions {
     pub freeze: Freeze,
     /// Create full backups, which do not depend on earlier ones.
     pub whole: bool,
+    /// Permit encrypted volumes and the state of a TPM in a repository that is not encrypted.
+    pub allow_plain: bool,
 }
 
 impl Guest {
@@ -84,21 +86,24 @@ pub async fn back_up_guest(
     if options.freeze == Freeze::Required && guest.is_paused {
         return Err(freeze_required(format!("guest {} was not frozen: it is paused", options.domain)));
     }
-    let mut run = Run::begin(client, location, status.clone(), &names, observer).await?;
-    if guest.has_tpm && !run.transfer.store.is_encrypted {
-        observer.notice(&format!(
-            "warning: the backup of guest {} has the keys in its TPM, but {} is not encrypted; use a new repository with --key-file",
-            guest.name, location.place
-        ));
+    if !options.allow_plain {
+        plain::check(location, &status, &names, Some(&guest), observer).await?;
     }
+    let mut run = Run::begin(client, location, status.clone(), &names, observer).await?;
     run.complete_interrupted().await?;
     let (snapshot, consistency) = snapshot_guest(&location.env, options, freezer, observer, run.snapshot()).await?;
     // Its files must be from the time of the snapshots.
     let (before, guest) = (guest, Guest::describe(&status, &options.domain, true).await?);
     guest.check_unchanged(&before)?;
-    guest.file_fault().iter().for_each(|fault| observer.notice(&format!("warning: {}", fault.message)));
     let backups = run.finish(&snapshot, options.whole).await?;
-    Ok((guest.store(&run.transfer.store, run.transfer.cluster, &backups, consistency).await?, backups))
+    let stored = guest.store(&run.transfer.store, run.transfer.cluster, &backups, consistency).await?;
+    // The rest is worth keeping, but the caller must not take it for the entire guest.
+    let volumes = Vec::from_iter(guest.volumes.iter().map(|volume| volume.id));
+    if let Some(mut fault) = guest.naming_fault(&volumes).or_else(|| guest.file_fault()) {
+        fault.message = format!("backup {} was stored, but {}", short_id(stored.id), fault.message);
+        return Err(fault.into());
+    }
+    Ok((stored, backups))
 }
 
 fn freeze_required(text: String) -> Error {

@@ -16,6 +16,7 @@ mod locks;
 mod maps;
 mod observer;
 mod os;
+mod plain;
 mod prune;
 mod restore;
 mod schedules;

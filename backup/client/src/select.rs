@@ -54,18 +54,21 @@ impl Catalog {
         Ok(())
     }
 
-    /// The warning for a backup that was selected as the newest, if one that cannot be read may be newer.
-    pub async fn warning_of_newer(&self, store: &Store) -> Option<String> {
-        let mut ids = match store.repository.missing().await {
-            Ok(missing) => missing,
-            Err(cause) => return Some(format!("warning: cannot check whether a newer backup is missing: {cause}")),
+    /// Refuses a backup that was selected as the newest, if one that cannot be read may be newer.
+    pub async fn check_newest(&self, store: &Store, selected: BackupId) -> Result<(), Error> {
+        let doubt = match store.repository.missing().await {
+            Ok(mut ids) => {
+                ids.extend(self.list.damaged.iter().chain(&self.guests.damaged).map(|(id, _)| *id));
+                if ids.is_empty() {
+                    return Ok(());
+                }
+                format!("others are unreadable: {}", Vec::from_iter(ids.into_iter().map(short_id)).join(", "))
+            }
+            Err(cause) => format!("the check for missing ones has failed: {cause}"),
         };
-        ids.extend(self.list.damaged.iter().chain(&self.guests.damaged).map(|(id, _)| *id));
-        let ids = Vec::from_iter(ids.into_iter().map(short_id)).join(", ");
-        let list = self.commands.list();
-        (!ids.is_empty()).then(|| {
-            format!("warning: this may not be the newest backup, because others are unreadable: {ids}; see `{list}`")
-        })
+        let (id, list) = (short_id(selected), self.commands.list());
+        let text = format!("backup {id} may not be the newest one, because {doubt}");
+        Err(error(Invalid, text, &format!("see `{list}`; to use this backup, specify {id} in place of the name")))
     }
 
     fn sort_guests(&mut self) {

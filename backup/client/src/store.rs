@@ -81,7 +81,6 @@ pub struct Store {
     /// The commands that messages about it suggest.
     pub commands: Commands,
     pub(crate) env: Env,
-    pub(crate) is_encrypted: bool,
 }
 
 impl Location {
@@ -176,8 +175,8 @@ impl Location {
     fn store(&self, opened: Result<Repository, RepositoryError>) -> Result<Store, Error> {
         let repository = opened.map_err(|cause| describe(&self.place, &self.commands, &cause))?;
         // A repository opens with a key only if it is encrypted.
-        let (place, is_encrypted) = (self.place.clone(), self.has_key());
-        Ok(Store { place, repository, commands: self.commands.clone(), env: self.env.clone(), is_encrypted })
+        let place = self.place.clone();
+        Ok(Store { place, repository, commands: self.commands.clone(), env: self.env.clone() })
     }
 }
 

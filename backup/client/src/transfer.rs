@@ -99,12 +99,6 @@ impl<'a> Transfer<'a> {
             let text = format!("volume {} was renamed during the backup", volume.name);
             return Err(error(ErrorKind::NotFound, text, "run the command again"));
         }
-        if volume.encryption.is_on() && !self.store.is_encrypted {
-            self.observer.notice(&format!(
-                "warning: volume {} is encrypted, but its backup at {} is not; use a new repository with --key-file",
-                volume.name, self.store.place
-            ));
-        }
         let base = if whole { None } else { self.base(snapshot, snapshots::list(self.client).await?) };
         let has_base = base.is_some();
         let sent = match self.send(volume, snapshot, base).await? {

@@ -1,4 +1,4 @@
-//! The records of a backup schedule's verification, and of its guests if it has all of them (docs/design/guest-backups.md).
+//! The records of a backup schedule's verification, its consent to plain text, and its guests if it has all of them (docs/design/guest-backups.md).
 //! The format is in docs/format/backup.md. They are removed together with their schedule.
 
 use raft_meta::{BackupAttempt, BackupFailure, BackupSchedule, MetaState, Record, Table, Transaction};
@@ -95,6 +95,14 @@ pub struct GuestRun {
     pub has_tpm: bool,
 }
 
+/// Whether a schedule without a key file may store encrypted volumes and TPM state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AllowPlain(pub bool);
+
+impl Record for AllowPlain {
+    const TABLE: Table = Table::BackupTasks;
+}
+
 impl Record for Verification {
     const TABLE: Table = Table::BackupTasks;
 }
@@ -148,6 +156,21 @@ impl Verification {
         let seconds = u32::try_from(now_millis.saturating_sub(attempt.started_millis) / 1000).unwrap_or(u32::MAX);
         let count = self.failure.as_ref().map_or(0, |failure| failure.count).saturating_add(1);
         self.failure = Some(BackupFailure { attempt, seconds, count, message: message(error) });
+    }
+}
+
+impl AllowPlain {
+    /// That of the schedule with this ID. Releases up to 0.3.0 wrote none.
+    #[must_use]
+    pub fn of(view: &MetaState, schedule: u32) -> Option<Self> {
+        view.record(None, &key(schedule, "plain")).unwrap_or(Some(Self(false)))
+    }
+
+    /// Sets or removes it, if the cluster has the table.
+    pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, value: Option<Self>) {
+        if view.version() >= raft_meta::format::BACKUP_TASKS_SINCE {
+            set(view, records, &key(schedule, "plain"), value.as_ref());
+        }
     }
 }
 
@@ -245,6 +268,7 @@ mod tests {
         assert_eq!(decoded::<Verification>(&bytes), verification);
         let all = AllGuests { excluded: ["x".to_owned()].into(), freeze: FreezeMode::Never, retry: Some(3) };
         assert_eq!(decoded::<AllGuests>(&[1, 1, b'x', 2, 1, 3]), all);
+        assert_eq!(decoded::<AllowPlain>(&[1]), AllowPlain(true));
         let run = GuestRun {
             volumes: [VolumeId(4)].into(),
             success: Some(attempt),

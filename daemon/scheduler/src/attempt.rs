@@ -16,7 +16,7 @@ use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, scheduled_volumes};
 use xsan_cluster::zone::Zone;
 use xsan_control::backups::retention::{Retention, label, series};
-use xsan_control::backups::{snapshots, volumes};
+use xsan_control::backups::{plain, snapshots, volumes};
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
@@ -207,6 +207,7 @@ impl Attempt {
         found: &Found,
         group: &Group,
     ) -> Result<StoredGuest, ApiError> {
+        self.check_plain(&self.member().view(), group, Some(&found.guest))?;
         let is_required = scheduled.freeze == FreezeMode::Required;
         let (consistency, not_frozen) = match found.snapshot(&self.serving, &*self.runner, scheduled, group).await {
             Ok(consistency) => (consistency.ok_or_else(|| guests::runs_elsewhere(&scheduled.domain)), None),
@@ -232,11 +233,22 @@ impl Attempt {
             }
         };
         let sent_bytes = self.store(repository, self.number, group).await?;
+        self.check_plain(&self.member().view(), group, Some(&guest))?;
         let label = label(&series(&self.name, &self.schedule), self.number);
         let adding = self.member().env.timeout(STALL_TIMEOUT, repository.add_guest(&label, &guest, consistency));
         adding.await.ok_or_else(|| self.timed_out(STALL_TIMEOUT))??;
         let fault = not_frozen.or(unread).or_else(|| guest.naming_fault(&group.volumes)).or_else(|| guest.file_fault());
         Ok(StoredGuest { sent_bytes, guest: Some(guest), fault })
+    }
+
+    /// Refuses to store secrets without a key, unless the schedule allows that.
+    fn check_plain(&self, view: &MetaState, group: &Group, guest: Option<&Guest>) -> Result<(), ApiError> {
+        if self.schedule.settings.key_file.is_some() || plain::is_allowed(view, &self.schedule) {
+            return Ok(());
+        }
+        let with_tpm = guest.filter(|guest| guest.has_tpm).map(|guest| guest.name.clone());
+        let secrets = plain::secrets(view, group.volumes.iter().copied(), with_tpm.as_slice());
+        secrets.map_or(Ok(()), |secrets| Err(plain::refusal(&self.name, &secrets)))
     }
 
     fn group(&self, number: u64, volumes: &[&Volume]) -> Group {
@@ -246,6 +258,7 @@ impl Attempt {
     /// The snapshots to create. One that exists has data of an unknown time, and must not displace an older backup.
     pub(crate) fn own_group(&self, view: &MetaState) -> Result<Group, ApiError> {
         let group = self.group(self.number, &volumes(view, &self.schedule));
+        self.check_plain(view, &group, None)?;
         let Some(volume) = snapshots::volumes_with(view, &self.schedule, self.number).pop() else { return Ok(group) };
         let text = format!("snapshot {}@{} existed before this attempt", volume.name, group.name);
         let advice = format!(
@@ -277,7 +290,11 @@ impl Attempt {
     /// Stores the snapshots of an attempt, and deletes those that they supersede.
     async fn store(&self, repository: &dyn Repository, number: u64, group: &Group) -> Result<u64, ApiError> {
         // Another host may have created them.
-        let volumes = group.volume_names(&*self.member().newest_view().await.map_err(of_cluster)?)?;
+        let view = self.member().newest_view().await.map_err(of_cluster)?;
+        let volumes = group.volume_names(&view)?;
+        // A volume may have been encrypted since the attempt began.
+        self.check_plain(&view, group, None)?;
+        drop(view);
         let label = label(&series(&self.name, &self.schedule), number);
         let group = Snapshots { name: group.name.clone(), volumes, label };
         let stored = self.meter.measure(STALL_TIMEOUT, |on_progress| repository.store(&group, on_progress)).await;

@@ -17,12 +17,12 @@ use std::time::Duration;
 use xsan_api::{ApiError, BackupRequested, BackupScheduleSet, SetBackupSchedule, VolumeBackup, command};
 use xsan_backup_client::Guest;
 use xsan_cluster::backup_guests::ScheduledGuest;
-use xsan_cluster::backup_tasks::{AllGuests, GuestRun, Verification};
+use xsan_cluster::backup_tasks::{AllGuests, AllowPlain, GuestRun, Verification};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::{BackupProgress, FrozenGuest};
 use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member};
-use xsan_control::backups::{settings, status, verification};
+use xsan_control::backups::{plain, settings, status, verification};
 use xsan_env::runtime::TaskHandle;
 use xsan_serving::Serving;
 use xsan_types::{ErrorKind, NodeId, VolumeId};
@@ -51,6 +51,27 @@ fn find<'a>(view: &'a MetaState, name: &str) -> Result<(&'a Name, &'a BackupSche
 
 fn unavailable(message: &str, next_step: &str) -> ClusterError {
     ClusterError::Refused { kind: ErrorKind::Unavailable, message: message.into(), next_step: next_step.into() }
+}
+
+/// The consent to plain text after a request. It holds for one place.
+fn merge_allow_plain(
+    view: &MetaState,
+    old: Option<&BackupSchedule>,
+    new: &BackupSettings,
+    guest: Option<Guest>,
+    requested: Option<bool>,
+) -> Result<Option<AllowPlain>, ClusterError> {
+    if new.key_file.is_some() {
+        return Ok(None);
+    }
+    let had_consent = old.is_some_and(|old| old.settings.place == new.place && plain::is_allowed(view, old));
+    let (is_allowed, with_tpm) = (requested.unwrap_or(had_consent), guest.filter(|it| it.has_tpm).map(|it| it.name));
+    if !is_allowed && let Some(secrets) = plain::secrets(view, new.volumes.iter().copied(), with_tpm.as_slice()) {
+        let text = format!("the repository at {} is not encrypted, and would expose {secrets}", new.place);
+        let advice = "use a new repository with --key-file, or pass --allow-plain";
+        return Err(ApiError::new(ErrorKind::Invalid, text, advice).into());
+    }
+    Ok(Some(AllowPlain(is_allowed)))
 }
 
 impl Scheduler {
@@ -169,7 +190,7 @@ impl Scheduler {
         let may_create = request.place.is_some();
         request.place = request.place.as_deref().map(crate::system::normalize).transpose()?;
         let all_guests = self.merge_all_guests(&view, old, &mut request).await?;
-        let (guest, disks) = self.merge_guest(&view, old, &mut request).await?;
+        let (guest, found) = self.merge_guest(&view, old, &mut request).await?;
         let now_millis = self.member.time().millis;
         let (mut verify_every, verify_depth) = (request.verify_every_seconds, request.verify_depth);
         if verification::merge(None, verify_every, verify_depth, now_millis)?.is_some() {
@@ -183,8 +204,10 @@ impl Scheduler {
             self.member.check_all_know(CLOCKS_SINCE).await?;
         }
         let zone = new_zone.clone().or_else(|| old.map(|old| Zone::of_backups(&view, old.id))).unwrap_or_default();
+        let allow_plain = request.allow_plain;
         let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, zone.local(now_millis))?;
-        settings.volumes.extend(disks);
+        settings.volumes.extend(found.iter().flat_map(|guest| &guest.volumes).map(|volume| volume.id));
+        let allow_plain = merge_allow_plain(&view, old, &settings, found, allow_plain)?;
         let (repository, unchecked_nodes) =
             self.check(&view, Destination::of(&settings), Some(&settings.nodes), may_create).await?;
         let is_moved = old.is_some_and(|old| old.settings.repository != repository);
@@ -203,6 +226,7 @@ impl Scheduler {
         let verification = verification::merge(Verification::of(&current, id), verify_every, verify_depth, now_millis)?;
         let verification = verification.map(|it| if is_moved { verification::restarted(&it, now_millis) } else { it });
         Verification::set(&current, &mut records, id, verification.as_ref());
+        AllowPlain::set(&current, &mut records, id, allow_plain);
         let retry = AllGuests::of(&current, id).and_then(|all| all.retry);
         let is_kept = |run: &GuestRun| all_guests.as_ref().is_some_and(|all| !all.excluded.contains(&run.name));
         // The new repository has no backup of any guest.
@@ -267,18 +291,18 @@ impl Scheduler {
         Ok(Some(all))
     }
 
-    /// The guest of a schedule after a request, and its volumes if the request names it. A new schedule needs no other volumes.
+    /// The guest of a schedule after a request, and its description if the request names it. A new schedule needs no other volumes.
     async fn merge_guest(
         &self,
         view: &MetaState,
         old: Option<&BackupSchedule>,
         request: &mut SetBackupSchedule,
-    ) -> Result<(Option<ScheduledGuest>, Vec<VolumeId>), ClusterError> {
+    ) -> Result<(Option<ScheduledGuest>, Option<Guest>), ClusterError> {
         let known = old.map(|old| ScheduledGuest::of(view, old.id)).transpose()?.flatten();
         let freeze = request.freeze.or(known.as_ref().map(|known| known.freeze)).unwrap_or_default();
-        let (domain, volumes) = match request.guest.take() {
-            None => (known.map(|known| known.domain), Vec::new()),
-            Some(domain) if domain.is_empty() => (None, Vec::new()),
+        let (domain, found) = match request.guest.take() {
+            None => (known.map(|known| known.domain), None),
+            Some(domain) if domain.is_empty() => (None, None),
             Some(domain) => {
                 self.member.check_all_know(CLOCKS_SINCE).await?;
                 let found = guests::find(&self.member, &**self.runner()?, &domain, &[]).await;
@@ -287,7 +311,7 @@ impl Scheduler {
                     message: error.message,
                     next_step: error.next_step.unwrap_or_default(),
                 })?;
-                (Some(found.guest.name), found.guest.volumes)
+                (Some(found.guest.name.clone()), Some(found.guest))
             }
         };
         if domain.is_none() && request.freeze.is_some() {
@@ -296,9 +320,10 @@ impl Scheduler {
             ));
         }
         if old.is_none_or(|old| old.settings.volumes.is_empty()) {
-            request.volumes.get_or_insert_default().extend(volumes.iter().map(|volume| volume.name.clone()));
+            let volumes = found.iter().flat_map(|guest| &guest.volumes);
+            request.volumes.get_or_insert_default().extend(volumes.map(|volume| volume.name.clone()));
         }
-        Ok((domain.map(|domain| ScheduledGuest { domain, freeze }), volumes.iter().map(|volume| volume.id).collect()))
+        Ok((domain.map(|domain| ScheduledGuest { domain, freeze }), found))
     }
 
     /// Returns the repository's identity, and the names of the nodes that are offline. `nodes` are those of a schedule.

@@ -153,7 +153,7 @@ impl Runner for SystemRunner {
                 FreezeMode::Required => Freeze::Required,
                 FreezeMode::Never => Freeze::Never,
             };
-            let options = GuestOptions { domain: guest.domain.clone(), freeze, whole: false };
+            let options = GuestOptions { domain: guest.domain.clone(), freeze, whole: false, allow_plain: false };
             let node_dir = Some(self.thawer.node_dir.clone());
             let mut freezer = Freezer::of_this_program(self.env.clone(), &guest.domain, node_dir);
             let snapshot = async { snapshot.await.map_err(ClientError::from) };

@@ -5,7 +5,7 @@ use crate::attempt::{Attempt, Outcome};
 use crate::meter::Meter;
 use crate::runner::Runner;
 use futures::FutureExt;
-use raft_meta::{BackupCommand, Consensus, MetaState};
+use raft_meta::{BackupCommand, Consensus, MetaState, Transaction};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -13,6 +13,7 @@ use std::time::Duration;
 use xsan_cluster::Member;
 use xsan_cluster::backup_tasks::AllGuests;
 use xsan_cluster::report::BackupProgress;
+use xsan_control::backups::plain::record_inherited;
 use xsan_serving::Serving;
 use xsan_types::ErrorKind;
 
@@ -73,6 +74,16 @@ impl Worker {
 }
 
 async fn work(attempt: &Attempt) -> Outcome {
+    let mut missing = Transaction::default();
+    record_inherited(&attempt.member().view(), &mut missing, &attempt.name);
+    if !missing.is_empty() {
+        let recorded = attempt.member().transact(|view, records| {
+            record_inherited(view, records, &attempt.name);
+            Ok(())
+        });
+        // The next attempt tries again.
+        drop(recorded.await);
+    }
     match AllGuests::of(&attempt.member().view(), attempt.schedule.id) {
         Some(all) => Box::pin(all_guests::run(attempt, all)).await,
         None => attempt.run().await,

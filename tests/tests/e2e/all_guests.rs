@@ -178,7 +178,12 @@ async fn a_guest_is_restored_and_defined_with_its_uefi_variables_and_tpm_state()
     let tpm = |uuid: &str| format!("var/lib/libvirt/swtpm/{uuid}/tpm2/tpm2-00.permall");
     site.write(&tpm(UUID), "keys");
     site.cluster.guest("web-root").await.write(0, &data, 0).await.expect("a write");
+    for words in ["virt backup web --to nas", "backup schedule set one --guest web --to nas --every 1d"] {
+        assert!(site.run(words).stderr.contains("--allow-plain"), "{words}");
+    }
     site.ok("backup schedule set all --all-guests --to nas --every 1d");
+    assert!(site.run(RUN).stderr.contains("--allow-plain") && site.stored().is_empty());
+    site.ok("backup schedule set all --allow-plain");
     site.wait_for("the first run", |_| true);
     assert!(site.health().contains("the TPM of guest web"), "{}", site.health());
 
@@ -196,7 +201,7 @@ async fn a_guest_is_restored_and_defined_with_its_uefi_variables_and_tpm_state()
     assert_eq!([mode(nvram), mode(site.root.join(state))], [0o600; 2]);
 
     let manual = site.run("virt backup web --to nas");
-    assert!(manual.stderr.contains("keys in its TPM") && manual.json()["has_host_files"] == true, "{manual:?}");
+    assert!(manual.stderr.contains("in plain text") && manual.json()["has_host_files"] == true, "{manual:?}");
     site.remove("web.xml");
     assert!(site.run("virt restore web --from nas --suffix=-2").stderr.contains("tpm2 already exists"));
     std::fs::remove_dir_all(site.root.join("var/lib/libvirt/swtpm").join(UUID)).expect("a folder");
@@ -207,6 +212,15 @@ async fn a_guest_is_restored_and_defined_with_its_uefi_variables_and_tpm_state()
     assert_eq!(site.run("backup verify nas").code, 3);
     assert_eq!(site.run("backup schedule verify all --wait").code, 3);
     assert!(site.run("virt restore web --from nas --name third").stderr.contains("--skip-damaged"));
+}
+
+#[test]
+fn a_backup_that_lacks_a_volume_of_its_guest_is_kept_but_fails() {
+    let site = Site::with_libvirt();
+    site.define("db", &["root", "data"], "", "");
+    site.ok("volume rename data moved");
+    let partial = site.run("virt backup db --to nas");
+    assert!(partial.code == 2 && site.stored() == ["db"], "{partial:?}");
 }
 
 /// Serves QMP or the guest agent's protocol, and logs each command.
@@ -255,7 +269,7 @@ async fn the_guests_of_proxmox_are_backed_up_and_restored_under_a_new_number() {
         .iter()
         .for_each(|kind| serve(site.root.join(format!("run/qemu-server/100.{kind}")), Arc::clone(&log)));
 
-    site.ok("backup schedule set all --all-guests --to nas --every 1d");
+    site.ok("backup schedule set all --all-guests --to nas --every 1d --allow-plain");
     site.wait_for("the first run", |_| true);
     let health = site.health();
     assert!(health.contains("locked guest 101 (rollback)") && health.contains("102: it is a container"), "{health}");

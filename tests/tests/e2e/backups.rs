@@ -290,8 +290,10 @@ async fn the_advice_for_several_unreadable_backups_works_as_printed() {
     assert!(refused.code == CORRUPT && roots[..3].iter().all(is_named), "{refused:?}");
     let missing = &roots[0][roots[0].len() - 32..][..8];
     assert!(cluster.run(&["backup", "list", &place]).stdout.contains(missing));
-    let restored = cluster.run(&["backup", "restore", "vm1", "copy", "--from", &place]);
-    assert!(restored.code == 0 && restored.stderr.contains(missing), "{restored:?}");
+    let (by_name, newest) = (cluster.run(&["backup", "restore", "vm1", "copy", "--from", &place]), &roots[3]);
+    let newest = &newest[newest.len() - 32..][..8];
+    assert!(by_name.code == 2 && by_name.stderr.contains(missing) && by_name.stderr.contains(newest), "{by_name:?}");
+    cluster.ok(&["backup", "restore", newest, "copy", "--from", &place]);
 
     let socket = cluster.dir().join("admin.sock");
     let verified = outcome(Command::new(program()).arg("--admin").arg(socket).args(["backup", "verify", &place]));

@@ -28,7 +28,7 @@ pub(crate) fn add_setting(dir: &Path, line: &str) {
 }
 
 /// The files below `dir` that contain `text`.
-fn files_with(dir: &Path, text: &str) -> String {
+pub(crate) fn files_with(dir: &Path, text: &str) -> String {
     let found = outcome(Command::new("grep").env("LC_ALL", "C").args(["-rlzaF", "-D", "skip", text]).arg(dir));
     // The daemon deletes files meanwhile.
     let is_complete = found.stderr.lines().all(|line| line.ends_with("No such file or directory"));
@@ -132,11 +132,8 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     assert_eq!(cluster.run(&["option", "set", "volume", "secret", "encrypt=false"]).code, 2);
     let (image, backups) = (outside.path().join("secret.raw"), outside.path().join("backups"));
     std::fs::create_dir(&backups).expect("a directory");
-    let export = cluster.run(&["volume", "export", "secret@first", &image.to_string_lossy()]);
-    let backup = cluster.run(&["backup", "create", "secret@first", "--to", &backups.to_string_lossy()]);
-    for copy in [export, backup] {
-        assert!(copy.code == 0 && copy.stderr.contains("warning: volume secret is encrypted, but"), "{copy:?}");
-    }
+    cluster.ok(&["volume", "export", "secret@first", &image.to_string_lossy(), "--allow-plain"]);
+    cluster.ok(&["backup", "create", "secret@first", "--to", &backups.to_string_lossy(), "--allow-plain"]);
     let restore = cluster.run(&[
         "backup",
         "restore",
@@ -162,6 +159,54 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     cluster.start();
     cluster.ok(&purge);
     check(&cluster, &contents[2..3]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_volume_leaves_the_cluster_in_plain_text_only_on_request() {
+    let outside = tempfile::tempdir().expect("a directory");
+    let key = outside.path().join("cluster.key");
+    generate_key(&key);
+    let mut cluster = Cluster::new(&["--nodes", "3", "--device-size", "384MiB", "--key-file", &key.to_string_lossy()]);
+    cluster.start();
+    let run = |words: &str| outcome(cluster.client().args(words.split(' ')).current_dir(outside.path()));
+    let ok = |words: &str| assert_eq!(run(words).code, 0, "{words}");
+    let refuse = |words: &str| {
+        let refused = run(words);
+        assert!(refused.code != 0 && refused.stderr.contains("--allow-plain"), "{words}: {refused:?}");
+    };
+    for name in ["manual", "scheduled", "other", "keyed"] {
+        std::fs::create_dir(outside.path().join(name)).expect("a directory");
+    }
+    ok("volume create secret --size 4MiB --encrypt");
+    ok("volume create later --size 4MiB");
+    cluster.guest("secret").await.write(0, SECRET.as_bytes(), 0).await.expect("a write");
+    ok("snapshot create secret --name s");
+    ok("volume clone secret@s clone");
+
+    refuse("volume export secret@s image.raw");
+    for what in ["secret", "secret@s", "clone", "later --with secret"] {
+        refuse(&format!("backup create {what} --to manual"));
+    }
+    refuse("backup schedule set a secret --to scheduled --every 1d");
+    for name in ["manual", "scheduled"] {
+        assert_eq!(outside.path().join(name).read_dir().expect("a directory").count(), 0, "no repository is created");
+    }
+    ok("backup create secret --to keyed --key-file cluster.key");
+
+    // A series that exists continues, but admits no other volume.
+    ok("backup create secret --to manual --allow-plain");
+    ok("backup create secret --to manual");
+    refuse("backup create clone --to manual");
+
+    ok("backup schedule set a later --to scheduled --every 1d");
+    ok("backup schedule run a --wait");
+    ok("option set volume later encrypt=true");
+    refuse("backup schedule run a --wait");
+    assert!(run("health").stdout.contains("BACKUP_UNENCRYPTED"));
+    ok("backup schedule set a --allow-plain");
+    ok("backup schedule set a --keep 3");
+    ok("backup schedule run a --wait");
+    refuse("backup schedule set a --to other");
 }
 
 fn key_file(hosts: &Hosts, node: usize) -> PathBuf {

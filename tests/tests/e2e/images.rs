@@ -182,14 +182,18 @@ fn an_import_has_all_current_data_of_a_disk_or_names_the_file_that_does() {
         bytes[510..512].copy_from_slice(b"\x55\xaa");
         bytes[4096..4100].copy_from_slice(b"XFSB");
     });
-    for (file, words) in [("4kn.raw", "is a backing file of"), ("4kn.qcow2", "--sector-size 4096")] {
-        let imported = import(file, &[&file[4..], "--trusted"]);
-        assert!(imported.code == 0 && imported.stderr.contains(words), "{imported:?}");
+    for options in [&["new"][..], &["new", "--format", "raw"], &["new", "--instant"]] {
+        assert_refused(&cluster, &import("4kn.raw", options), INVALID, "4kn.qcow2");
     }
-    shell(&cluster, "head -c 512K 4kn.raw >cut.raw; gzip -k cut.raw");
-    for file in ["cut.raw", "cut.raw.gz"] {
+    for (file, option) in [("4kn.raw", "--ignore-snapshots"), ("4kn.qcow2", "--trusted")] {
+        let imported = import(file, &[&file[4..], option]);
+        assert!(imported.code == 0 && imported.stderr.contains("--sector-size 4096"), "{imported:?}");
+    }
+    shell(&cluster, "head -c 512K 4kn.raw >cut.raw; gzip -k cut.raw; qemu-img convert -O qcow2 cut.raw cut.qcow2");
+    for file in ["cut.raw", "cut.raw.gz", "cut.qcow2"] {
         assert_refused(&cluster, &import(file, &["new"]), CORRUPT, "its last partition ends at 1048576");
     }
+    assert_eq!(import("cut.qcow2", &["cut", "--format", "qcow2"]).code, 0);
 }
 
 #[test]

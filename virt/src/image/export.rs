@@ -34,6 +34,8 @@ pub struct ExportOptions {
     pub force: bool,
     /// Whether to export a volume that is in use.
     pub live: bool,
+    /// Whether to export an encrypted volume.
+    pub allow_plain: bool,
 }
 
 /// The result of an export.
@@ -79,6 +81,10 @@ impl Export {
             volume.refuse_disconnected()?;
         }
         check_key(client, &volume).await?;
+        if volume.encryption.is_on() && !options.allow_plain {
+            let text = format!("volume {name} is encrypted, but its image would not be");
+            return Err(error(Invalid, text, "pass --allow-plain, or create a backup with --key-file"));
+        }
         let disk = open_read_only(&volume, &options.volume).await?;
         let (size, mut source) = (disk.size(), Source::Volume(disk));
         let before = if must_be_idle { Some(client.volume(name).await?) } else { None };

@@ -208,7 +208,8 @@ impl Job {
         current: &mut Option<Destination>,
         before_copy: &impl AsyncFn(&VolumeInfo, u64),
     ) -> Result<(), Error> {
-        let Readable { mut source, size, is_pipe, _served } = readable(image, content, &self.observer).await?;
+        let Readable { mut source, size, is_pipe, _served } =
+            readable(image, content, &self.options, &self.observer).await?;
         let ranges: Vec<Range<u64>> = match &mut source {
             Some(source) => source.data().await.map_err(|cause| of_source(image, &cause))?,
             None => Vec::new(),
@@ -253,7 +254,12 @@ impl Job {
     }
 }
 
-async fn readable(name: &str, content: Content, observer: &Observer) -> Result<Readable, Error> {
+async fn readable(
+    name: &str,
+    content: Content,
+    options: &ImportOptions,
+    observer: &Observer,
+) -> Result<Readable, Error> {
     let of = |source, size| Readable { source, size, is_pipe: false, _served: None };
     Ok(match content {
         Content::Blank(size) => of(None, Some(size)),
@@ -264,7 +270,9 @@ async fn readable(name: &str, content: Content, observer: &Observer) -> Result<R
         Content::Stream { reader, size, is_pipe } => Readable { is_pipe, ..of(Some(Source::Stream(reader, 0)), size) },
         Content::Qemu(image, part) => {
             let (served, mut disk) = qemu::open(&image).await?;
-            Inspection::of_disk(name, &mut disk, observer).await.map_err(|cause| of_source(name, &cause))?;
+            Inspection::of_disk(name, &mut disk, observer, options.format.is_none())
+                .await
+                .map_err(|cause| of_source(name, &cause))?;
             let size = disk.size();
             Readable { _served: Some((served, part)), ..of(Some(Source::Image(disk)), Some(size)) }
         }

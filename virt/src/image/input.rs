@@ -95,10 +95,12 @@ pub(super) fn open(options: &ImportOptions, observer: &Observer) -> Result<Opene
             }
             bytes = Bytes::Part(archive);
         }
-        if let Some(neighbours) = input.path.and_then(Neighbours::of) {
+    }
+    if let Some(neighbours) = input.path.and_then(Neighbours::of) {
+        if options.format != Some(Format::Raw) {
             input.check_complete(&neighbours)?;
-            input.check_current(&neighbours)?;
         }
+        input.check_current(&neighbours)?;
     }
     input.content(bytes).map(Opened::Image)
 }
@@ -370,20 +372,17 @@ impl<'a> Input<'a> {
         let Some(first) = newest.first().filter(|_| !self.options.ignore_snapshots) else { return Ok(()) };
         let children: Vec<String> = newest.iter().map(|layer| quote::shell(&layer.path)).collect();
         let (name, children) = (&self.name, names(&children.iter().map(String::as_str).collect::<Vec<_>>()));
-        // With QEMU's formats, a parent is usually a template, which people import on purpose.
-        if newest.iter().all(|layer| matches!(layer.links.format, Format::Qcow2 | Format::Qcow | Format::Qed)) {
-            (self.observer)(Event::Note(format!(
-                "warning: {name} is a backing file of {children}; the volume will lack what was written there"
-            )));
-            return Ok(());
-        }
         let remedy = match newest.len() {
             _ if !first.can_be_imported() => MERGE,
             1 => "import the newer file with --trusted",
-            _ => "the snapshots branch; import the file that the guest's .vmx names, with --trusted",
+            _ => "the snapshots branch; import the file that the guest's definition names, with --trusted",
         };
         let text = format!("image {name} is the state at a snapshot: later writes are in {children}");
-        Err(error(Invalid, text, &format!("{remedy}; to import the older state, pass --ignore-snapshots")))
+        Err(error(
+            Invalid,
+            text,
+            &format!("{remedy}; to import the older state or a template, pass --ignore-snapshots"),
+        ))
     }
 
     fn raw(&self, bytes: Bytes) -> Result<Content, Error> {

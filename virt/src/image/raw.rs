@@ -66,13 +66,19 @@ impl Inspection {
         Box::new(Inspected { reader, length: 0, inspection: Some(self) })
     }
 
-    /// The disk inside an image is never refused: the image is known to be intact.
-    pub async fn of_disk(name: &str, disk: &mut Disk, observer: &Observer) -> Result<(), ClientError> {
+    /// An intact image can have been converted from a truncated one. That is refused if the format `is_detected`.
+    pub async fn of_disk(
+        name: &str,
+        disk: &mut Disk,
+        observer: &Observer,
+        is_detected: bool,
+    ) -> Result<(), ClientError> {
         let size = disk.size();
         if size == 0 {
             return Ok(());
         }
-        let mut inspection = Self::new(name, disk.read(0, HEAD_BYTES.min(size)).await?, observer, None);
+        let advice = is_detected.then_some(" (naming its format with --format skips this check)");
+        let mut inspection = Self::new(name, disk.read(0, HEAD_BYTES.min(size)).await?, observer, advice);
         for offset in inspection.survey.wanted().into_iter().filter(|offset| *offset < size) {
             inspection.survey.feed(offset, &disk.read(offset, HEAD_BYTES.min(size - offset)).await?);
         }

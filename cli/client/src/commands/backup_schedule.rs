@@ -104,6 +104,9 @@ pub struct SetArgs {
     /// Stop using a key file, for a new repository without encryption.
     #[arg(long, conflicts_with = "key_file")]
     no_key_file: bool,
+    /// Permit storing encrypted volumes, and the TPMs of guests, in this repository although it is not encrypted.
+    #[arg(long)]
+    allow_plain: bool,
     /// Run backups only on these nodes. Repeat the option, or separate the names with commas.
     #[arg(long = "node", value_parser = name, value_delimiter = ',', value_name = "NODE")]
     nodes: Vec<String>,
@@ -219,7 +222,6 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     if args.all_guests || excluded_guests.is_some() || args.verify_every.is_some() || args.verify_depth.is_some() {
         client.require_field("SetBackupSchedule", "all_guests").await?;
     }
-    let adds_guests = args.all_guests || args.guest.is_some();
     let reset = args.keep_all.then_some(0);
     let (location, named_key) = match args.place {
         None => (None, None),
@@ -240,6 +242,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         daily: args.daily.or(reset),
         weekly: args.weekly.or(reset),
         key_file: args.key_file.or(args.no_key_file.then(String::new)).or(named_key),
+        allow_plain: args.allow_plain.then_some(true),
         nodes: Some(args.nodes).filter(|nodes| args.all_nodes || !nodes.is_empty()),
         guest: args.guest.or(args.no_guest.then(String::new)),
         freeze: args.freeze,
@@ -259,10 +262,9 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
     super::retention::check_time_zone(request.time_zone.as_deref(), set.schedule.time_zone.as_deref())?;
     output::show(output, &set, || show(&set.schedule));
     super::warnings::warn_of(client, "BACKUP_UNENCRYPTED", &args.name).await;
-    if adds_guests && set.schedule.key_file.is_none() {
+    if args.all_guests && set.schedule.key_file.is_none() && !set.schedule.allow_plain {
         output::remark(
-            "warning: the backups of guests have their passwords and the keys in their TPMs, and are not encrypted; \
-             use a new repository with --key-file",
+            "note: without --key-file or --allow-plain, guests with a TPM or an encrypted volume are not backed up",
         );
     }
     if !set.unchecked_nodes.is_empty() {
@@ -396,7 +398,12 @@ fn show(info: &BackupScheduleInfo) {
         excluded => line!("guests        all except {excluded} ({frozen})"),
     }
     line!("repository    {} (labels {}#…)", info.place, info.label);
-    line!("key file      {}", info.key_file.as_deref().unwrap_or("none; backups are not encrypted"));
+    let plain = if info.allow_plain {
+        "none; even encrypted data is stored in plain text"
+    } else {
+        "none; backups are not encrypted"
+    };
+    line!("key file      {}", info.key_file.as_deref().unwrap_or(plain));
     line!("every         {}", output::duration(info.every_seconds.into()));
     if let Some(at) = info.at_seconds {
         line!("at            {:02}:{:02}", at / 3600, at / 60 % 60);

@@ -186,9 +186,11 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         ),
         None => choice(input, "repository", "Repository", &names).ok_or_else(|| no_repository(false))?,
     };
+    let repositories_lack_key = repositories.iter().any(|it| !it.encrypted);
     let repository = repositories.into_iter().find(|it| it.name == chosen);
     let (place, key_file) =
         repository.map(|it| (it.place.unwrap_or_default(), it.key_file.unwrap_or_default())).unzip();
+    let may_be_plain = repositories_lack_key || old.is_some_and(|old| old.key_file.is_none() && !old.allow_plain);
     let name = old.map_or(input.text("name"), |old| &old.name);
     let had_all_guests = old.is_some_and(|old| old.all_guests);
     let all_guests = input.or("scope", if had_all_guests { "guests" } else { "volumes" }) == "guests";
@@ -226,6 +228,7 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         (Input::optional("volumes", "Volumes", "Their names, separated by commas. They are backed up from one instant. Not used for all guests.").or(&volumes).render(input))
         (Input::optional("exclude", "Guests to omit", "Their names or numbers, separated by commas. Used only for all guests.").or(&excluded).render(input))
         (control)
+        @if may_be_plain { (checkbox(input, "allow-plain", "Without a key file, store encrypted volumes and TPMs in plain text")) }
         div.columns {
             (Input::required("every", "Interval", "For example 1h, 1d or 1w.").or(&every).render(input))
             (Input::optional("at", "Time of day", &at_hint).render(input))
@@ -248,6 +251,7 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
         .option("to", place.as_deref().unwrap_or_default())
         .option("key-file", key_file.as_deref().unwrap_or_default())
         .flag("no-key-file", old.is_some() && key_file.as_deref() == Some(""))
+        .flag("allow-plain", input.is_set("allow-plain"))
         .option("every", &every)
         .option("at", input.text("at"));
     let title = if old.is_some() { format!("Change schedule {name}") } else { "Create a backup schedule".to_owned() };
@@ -272,6 +276,7 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
             time_zone: retention.time_zone(),
             place,
             key_file,
+            allow_plain: input.is_set("allow-plain").then_some(true),
             keep,
             daily,
             weekly,

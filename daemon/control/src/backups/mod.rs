@@ -2,6 +2,7 @@
 //! and which snapshots it uses and deletes.
 
 pub mod guests;
+pub mod plain;
 pub mod retention;
 pub mod settings;
 pub mod snapshots;

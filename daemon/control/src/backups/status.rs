@@ -58,6 +58,7 @@ pub fn info(view: &MetaState, name: &Name, schedule: &BackupSchedule, now_millis
         skipped: skipped.collect(),
         place: settings.place.clone(),
         key_file: settings.key_file.clone(),
+        allow_plain: super::plain::is_allowed(view, schedule),
         every_seconds: settings.rule.every_seconds,
         at_seconds: super::settings::at_seconds(settings),
         time_zone: view.time_zone(raft_meta::ScheduleId::Backups(schedule.id)),

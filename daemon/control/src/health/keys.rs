@@ -1,10 +1,10 @@
 //! Hosts that lack the cluster key, and unencrypted backups of encrypted volumes (docs/design/security.md#keys).
 
+use crate::backups::plain;
 use raft_meta::options::{POOL_ENCRYPT, Target};
-use raft_meta::{MetaState, Name, Volume};
-use xsan_api::text::names;
+use raft_meta::{MetaState, Name};
 use xsan_api::{ObjectKind, Problem, SUPPLY_KEY, command};
-use xsan_cluster::backup_tasks::{GuestRun, scheduled_volumes};
+use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::maps::answers;
 
 /// Nothing is reported while no volume is encrypted.
@@ -48,22 +48,23 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
 }
 
 fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
-    let plain = view.backup_schedules.iter().filter(|(_, schedule)| schedule.settings.key_file.is_none());
-    plain.filter_map(|(name, schedule)| {
-        let encrypted = scheduled_volumes(view, schedule).into_iter().filter(|id| view.encrypts(*id));
-        let encrypted: Vec<&Volume> = encrypted.filter_map(|id| view.volume(id)).collect();
-        let with_tpm = GuestRun::all(view, schedule.id).into_iter().filter(|guest| guest.has_tpm);
-        let tpms: Vec<String> = with_tpm.map(|guest| format!("the TPM of guest {}", guest.name)).collect();
-        let volumes = encrypted.iter().map(|volume| volume.name.as_str());
-        let volumes: Vec<&str> = volumes.chain(tpms.iter().map(String::as_str)).collect();
-        let kind = if encrypted.is_empty() { "secret" } else { "encrypted" };
-        let message = format!("backup schedule {name} stores unencrypted backups of {kind} data: {}", names(&volumes));
-        let advice = format!(
-            "use a new, encrypted repository: `{}`",
-            command!("backup schedule set {} --to PLACE --key-file FILE", name)
-        );
-        let named = encrypted.iter().filter(|volume| !view.is_trashed(volume.id)).map(|volume| &volume.name);
-        let problem = Problem::new("BACKUP_UNENCRYPTED", "warning", name.as_str(), message, advice);
-        (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, named))
+    let keyless = view.backup_schedules.iter().filter(|(_, schedule)| schedule.settings.key_file.is_none());
+    keyless.filter_map(|(name, schedule)| {
+        let secrets = plain::secrets_of(view, schedule)?;
+        let (message, advice) = if plain::is_allowed(view, schedule) {
+            let command = command!("backup schedule set {} --to PLACE --key-file FILE", name);
+            let message = format!("backup schedule {name} stores {secrets} in plain text");
+            (message, format!("use a new, encrypted repository: `{command}`"))
+        } else {
+            let refusal = plain::refusal(name, &secrets);
+            (refusal.message, refusal.next_step.unwrap_or_default())
+        };
+        let named =
+            scheduled_volumes(view, schedule).into_iter().filter(|id| view.encrypts(*id) && !view.is_trashed(*id));
+        let named = named.filter_map(|id| Some(&view.volume(id)?.name));
+        Some(
+            Problem::new("BACKUP_UNENCRYPTED", "warning", name.as_str(), message, advice)
+                .about(ObjectKind::Volume, named),
+        )
     })
 }

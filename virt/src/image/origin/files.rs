@@ -114,7 +114,9 @@ fn options_of(location: &SourceLocation) -> Result<ImportOptions, Error> {
 
 /// `is_first` adds the checks that take time in proportion to the size. Later, the stamps show that they would still pass.
 pub(super) async fn open(env: &Env, location: &SourceLocation, is_first: bool) -> Result<(Opened, Files), Error> {
-    let options = options_of(location)?;
+    let mut options = options_of(location)?;
+    // A copy that has begun needs this state, whatever has appeared beside it since.
+    options.ignore_snapshots |= !is_first;
     let (path, name) = (options.image.clone(), input::name_of(&options.image));
     // A mount that hangs keeps the threads of this queue only.
     let queue = Queue::named(&format!("source {name}"));

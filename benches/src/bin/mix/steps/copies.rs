@@ -40,7 +40,9 @@ pub fn backup(client: &mut Client<'_>) -> Result<()> {
 }
 
 pub fn back_up(client: &mut Client<'_>, source: &str, image: Image) -> Result<()> {
-    let words = format!("backup create {source} --to {}", repository(client, image.is_secret)?);
+    // An image that is no secret can be in an encrypted volume too.
+    let plain = if image.is_secret { "" } else { " --allow-plain" };
+    let words = format!("backup create {source}{plain} --to {}", repository(client, image.is_secret)?);
     let id = client.xsan(words).run()?.json()["id"].as_str().ok_or("a backup has no ID")?.to_owned();
     // A snapshot that has a backup gets no second one.
     client.backups.retain(|backup| backup.id != id);
@@ -119,7 +121,7 @@ pub fn export_and_import(client: &mut Client<'_>) -> Result<()> {
         client.volumes[volume].guest.close()?;
     }
     let file = client.world.dir.join(format!("{}.raw", client.name));
-    client.xsan(format!("volume export {source} {} --force", word(&file))).run()?;
+    client.xsan(format!("volume export {source} {} --force --allow-plain", word(&file))).run()?;
     let exported = std::fs::read(&file)?;
     image.compare(0, &exported).map_err(|error| format!("the export of {source}: {error}"))?;
     let (name, pool) = (client.new_name("imported"), pool_for(client, &image));

@@ -51,7 +51,11 @@ fn difference(client: &Client<'_>, group: &str) -> Result<Option<String>> {
         return Ok(Some(format!("no recovery point: {shown}")));
     };
     for volume in &client.volumes {
-        world.at_second_site(&format!("volume export {}@{point} {} --force", volume.name, word(&file)))?;
+        world.at_second_site(&format!(
+            "volume export {}@{point} {} --force --allow-plain",
+            volume.name,
+            word(&file)
+        ))?;
         let found = std::fs::read(&file)?;
         std::fs::remove_file(&file)?;
         if found != volume.image.bytes {

@@ -36,6 +36,9 @@ pub(super) struct Destination {
     /// Create a full backup, which does not depend on earlier ones.
     #[arg(long)]
     pub whole: bool,
+    /// Permit storing an encrypted volume, or the TPM of a guest, in a repository that is not encrypted.
+    #[arg(long)]
+    pub allow_plain: bool,
 }
 
 /// The backup of the first volume, and those of the others.
@@ -50,7 +53,8 @@ pub(super) async fn create(client: &Client, args: CreateArgs, output: Output) ->
     let CreateArgs { volume, with, to } = args;
     let (volume, snapshot) = volume.split_once('@').map_or((&*volume, None), |(volume, name)| (volume, Some(name)));
     let volumes = std::iter::once(volume.to_owned()).chain(with).collect();
-    let options = CreateOptions { volumes, snapshot: snapshot.map(str::to_owned), whole: to.whole };
+    let options =
+        CreateOptions { volumes, snapshot: snapshot.map(str::to_owned), whole: to.whole, allow_plain: to.allow_plain };
     let (progress, observer) = observer();
     let creating = async {
         let location = locate(&to.place, &to.key).await?;

@@ -157,7 +157,8 @@ async fn back_up(client: &Client, args: BackupArgs, output: Output) -> Result<()
     let node_dir = xsan_virt::disk::node_dir(&client.status().await?).ok();
     let node_dir = node_dir.filter(|dir| tempfile::tempfile_in(dir).is_ok());
     let mut freezer = Freezer::of_this_program(os::OsRuntime::current(), &domain, node_dir);
-    let (options, (progress, observer)) = (GuestOptions { domain, freeze, whole: to.whole }, observer());
+    let (options, (progress, observer)) =
+        (GuestOptions { domain, freeze, whole: to.whole, allow_plain: to.allow_plain }, observer());
     let working = async {
         let location = locate(&to.place, &to.key).await?;
         Ok(back_up_guest(client, &location, &options, &mut freezer, &observer).await?)
@@ -178,8 +179,8 @@ async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Resu
     let (guest, status) = (catalog.guest_to_restore(&args.backup)?, client.status().await?);
     let (id, backups) = (short_id(guest.id), disk_backups(&store, &catalog, guest)?);
     if guest.name == args.backup {
-        let of_disks = backups.iter().filter_map(|backup| catalog.warning(backup));
-        catalog.warning_of_newer(&store).await.into_iter().chain(of_disks).for_each(|warning| output::remark(&warning));
+        catalog.check_newest(&store, guest.id).await?;
+        backups.iter().filter_map(|backup| catalog.warning(backup)).for_each(|warning| output::remark(&warning));
     }
     let options = GuestRestoreOptions {
         name: args.name,

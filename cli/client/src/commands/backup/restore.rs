@@ -48,8 +48,8 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) 
     let (store, catalog) = read(&args.from.place, &args.from.key).await?;
     let backup = catalog.volume_to_restore(&args.backup)?;
     if backup.name == args.backup {
-        let warnings = catalog.warning(backup).into_iter().chain(catalog.warning_of_newer(&store).await);
-        warnings.for_each(|warning| output::remark(&warning));
+        catalog.check_newest(&store, backup.id).await?;
+        catalog.warning(backup).inspect(|warning| output::remark(warning));
     }
     restore_all(client, &store, &[(backup, args.volume.clone())], &args.from).await?;
     let volume = warnings::find_and_warn(client, &args.volume).await?;

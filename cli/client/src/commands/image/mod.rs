@@ -93,6 +93,9 @@ pub struct ExportArgs {
     /// corrupt.
     #[arg(long)]
     live: bool,
+    /// Permit exporting an encrypted volume. An image is never encrypted.
+    #[arg(long)]
+    allow_plain: bool,
 }
 
 fn volume_or_snapshot(text: &str) -> Result<String, String> {
@@ -183,12 +186,8 @@ pub(super) async fn accept(client: &Client, name: &str, output: Output) -> Resul
 }
 
 pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) -> Result<(), Failure> {
-    let ExportArgs { volume, file, format, force, live } = args;
-    let name = volume.split('@').next().unwrap_or_default().to_owned();
-    let export = Export::prepare(client, ExportOptions { volume, file, format, force, live }).await?;
-    if client.volume(&name).await?.encryption.is_on() {
-        output::remark(&format!("warning: volume {name} is encrypted, but the exported image is not"));
-    }
+    let ExportArgs { volume, file, format, force, live, allow_plain } = args;
+    let export = Export::prepare(client, ExportOptions { volume, file, format, force, live, allow_plain }).await?;
     let progress = Progress::new(export.data_bytes());
     let copying = async { Ok(export.copy(client, |bytes| progress.add(bytes)).await?) };
     let made = unless_interrupted(progress.during(copying)).await?;

@@ -40,6 +40,9 @@ pub struct ServeArgs {
     /// Listen on TCP, without authentication or encryption. The address is 127.0.0.1 unless you specify one.
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = address, group = "address")]
     listen: Option<SocketAddr>,
+    /// Permit an address that other machines can reach. All of them can then read the backup.
+    #[arg(long, conflicts_with = "socket")]
+    allow_anyone: bool,
     /// Accept writes. They go to a temporary file, and are discarded when the command ends.
     #[arg(long)]
     overlay: bool,
@@ -72,11 +75,8 @@ pub(super) async fn serve(args: ServeArgs, output: Output) -> Result<(), Failure
     let (store, catalog) = read(&args.place, &args.key).await?;
     let backup = catalog.volume_to_restore(&args.backup)?.clone();
     catalog.warning(&backup).iter().for_each(|warning| output::remark(warning));
-    if backup.name == args.backup && !catalog.list.damaged.is_empty() {
-        let list = store.commands.list();
-        output::remark(&format!(
-            "warning: this may not be the newest backup, because others are unreadable; see `{list}`"
-        ));
+    if backup.name == args.backup {
+        catalog.check_newest(&store, backup.id).await?;
     }
     drop(catalog);
     let reader = store.repository.reader(backup.id).await.map_err(|cause| store.error(&cause))?;
@@ -115,10 +115,13 @@ async fn listen(args: &ServeArgs, export: &str) -> Result<(Listener, String), Fa
         let listener = Listener::unix(&path, &UnixOptions::default()).await.map_err(Failure::io("cannot listen"))?;
         return Ok((listener, uri::unix(export, &path)));
     };
+    if !address.ip().is_loopback() && !args.allow_anyone {
+        return Err(Failure::Usage(
+            format!("anyone who can reach {address} could read the backup, unencrypted"),
+            Some("listen on a port of 127.0.0.1 and use an SSH tunnel, or pass --allow-anyone".into()),
+        ));
+    }
     let listener = Listener::tcp(address).await.map_err(Failure::io(format!("cannot listen on {address}")))?;
     let address = listener.tcp_address().unwrap_or(address);
-    if !address.ip().is_loopback() {
-        output::remark(&format!("warning: anyone who can reach {address} can read the backup, unencrypted"));
-    }
     Ok((listener, uri::tcp(export, address)))
 }

@@ -1,0 +1,57 @@
+//! Keeps encrypted volumes and TPM state out of repositories that are not encrypted (docs/design/guest-backups.md#plain-text).
+
+use crate::guest::TPM_PREFIX;
+use crate::transfer::cluster_id;
+use crate::{Catalog, Error, Guest, Location, Observer, Store, error};
+use xsan_api::text::names;
+use xsan_api::{ClusterStatus, VolumeInfo};
+use xsan_backup::{Backup, GuestBackup};
+use xsan_types::ErrorKind::Invalid;
+use xsan_types::VolumeId;
+
+/// Refuses a backup that would expose a secret. One that the repository already has in plain text only causes a warning, so that
+/// an established series continues. It creates nothing.
+pub(crate) async fn check(
+    location: &Location,
+    status: &ClusterStatus,
+    volumes: &[String],
+    guest: Option<&Guest>,
+    observer: &Observer,
+) -> Result<(), Error> {
+    let encrypted = volumes.iter().filter_map(|name| status.volume(name).ok()).filter(|it| it.encryption.is_on());
+    let (mut encrypted, mut with_tpm) = (Vec::from_iter(encrypted), guest.filter(|guest| guest.has_tpm));
+    let Some(all) = describe(&encrypted, with_tpm).filter(|_| !location.has_key()) else { return Ok(()) };
+    if let Some(store) = location.find().await? {
+        let (catalog, cluster) = (Catalog::read(&store).await?, cluster_id(status)?);
+        let exposes = |backup: &&Backup| backup.cluster == cluster && backup.provenance.was_encrypted != Some(false);
+        let exposed = Vec::from_iter(catalog.list.backups.iter().filter(exposes).map(|backup| backup.volume));
+        encrypted.retain(|volume| !exposed.contains(&VolumeId(volume.id)));
+        let is_of_guest =
+            |it: &&GuestBackup| it.cluster == cluster && with_tpm.is_some_and(|guest| guest.name == it.name);
+        if let Some(backup) = catalog.guests.backups.iter().rfind(is_of_guest)
+            && has_tpm(&store, backup).await?
+        {
+            with_tpm = None;
+        }
+    }
+    let place = &location.place;
+    if let Some(new) = describe(&encrypted, with_tpm) {
+        let text = format!("the repository at {place} is not encrypted, and would expose {new}");
+        return Err(error(Invalid, text, "use a new repository with --key-file, or pass --allow-plain"));
+    }
+    observer.notice(&format!("warning: like earlier backups at {place}, this one has {all} in plain text; use a new repository with --key-file"));
+    Ok(())
+}
+
+fn describe(encrypted: &[&VolumeInfo], with_tpm: Option<&Guest>) -> Option<String> {
+    let volumes = encrypted.iter().map(|volume| format!("the encrypted volume {}", volume.name));
+    let all = Vec::from_iter(volumes.chain(with_tpm.map(|guest| format!("the TPM of guest {}", guest.name))));
+    (!all.is_empty()).then(|| names(&Vec::from_iter(all.iter().map(String::as_str))))
+}
+
+/// Under Proxmox VE, the TPM's state is a disk.
+async fn has_tpm(store: &Store, backup: &GuestBackup) -> Result<bool, Error> {
+    let files = store.repository.guest_files(backup).await.map_err(|cause| store.error(&cause))?.unwrap_or_default();
+    Ok(files.iter().any(|file| file.name.starts_with(TPM_PREFIX))
+        || backup.disks.iter().any(|disk| disk.target.starts_with("tpmstate")))
+}
