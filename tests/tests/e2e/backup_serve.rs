@@ -85,6 +85,9 @@ async fn a_backup_is_served_without_a_cluster_and_an_overlay_takes_writes_that_v
     let wrong = outcome(&mut serve(&["vm1", "--from", &place, "--key-file", &other, "--socket", &socket]));
     assert!(wrong.code != 0 && wrong.stderr.contains("key does not match"), "{wrong:?}");
 
+    let open = outcome(&mut serve(&["vm1", "--from", &place, "--key-file", &key, "--listen", "192.0.2.1:1"]));
+    assert!(open.code == 2 && open.stderr.contains("--allow-anyone"), "{open:?}");
+
     std::fs::create_dir(&temporary).expect("a folder");
     let served = start(&["--socket", &socket, "--overlay", "--overlay-dir", &temporary]);
     let (mut client, mut changed, mut random) = (served.connect().await, volume.clone(), Random::of_test());

@@ -59,6 +59,27 @@ impl World {
 }
 
 #[test]
+fn a_schedule_of_an_older_release_may_store_plain_text_only_if_it_did_before() {
+    use raft_meta::options::{ENCRYPT, Target};
+    for was_encrypted in [false, true] {
+        let (mut world, mut records) = (World::new(), raft_meta::Transaction::default());
+        let encrypt =
+            || Command::SetOptions { target: Target::Volume(VolumeId(1)), changes: [(ENCRYPT, Some(1))].into() };
+        if let Some(raise) = world.0.raise_command(raft_meta::format::BACKUP_TASKS_SINCE) {
+            world.apply(raise);
+        }
+        world.daily(1, "/nas", None);
+        if was_encrypted {
+            world.apply(encrypt());
+        }
+        plain::record_inherited(&world.0, &mut records, &"s1".parse().unwrap());
+        world.apply(records);
+        world.apply(encrypt());
+        assert_eq!(plain::is_allowed(&world.0, &world.0.backup_schedules["s1"]), was_encrypted);
+    }
+}
+
+#[test]
 fn a_schedule_shows_its_time_of_day_and_that_its_retention_is_paused() {
     let (mut world, time) = (World::new(), xsan_cluster::clock::ClusterTime::of_clock(NOON));
     let paused = xsan_cluster::clock::ClusterTime { jumps: None, ..time };

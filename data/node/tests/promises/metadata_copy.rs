@@ -82,7 +82,8 @@ fn the_first_base_erases_what_an_older_release_has_written_also_after_a_power_lo
             bench.disk.heal();
             let index = stored(&bench).await.expect("a copy").position[2];
             assert!(index == 3 || index == 2 && !is_stored, "request {nth}: {index}");
-            store(&mut writer(&bench.open(&env).await).await, 4, 100).await.unwrap();
+            let node = bench.open(&env).await;
+            store(&mut writer(&node).await, 4, 100).await.unwrap();
             let slots = bench.disk.peek(SLOT_OFFSETS[0], 896 << 10);
             assert!(!slots.windows(15).any(|bytes| bytes == &secret[..15]), "request {nth}");
             if counters.reads + counters.writes + counters.flushes < nth {
