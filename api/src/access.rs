@@ -84,6 +84,14 @@ pub enum Grantee {
     },
 }
 
+impl Grantee {
+    /// Whether it connects over TCP.
+    #[must_use]
+    pub fn is_remote(&self) -> bool {
+        matches!(self, Self::Client { .. } | Self::Network { .. })
+    }
+}
+
 impl fmt::Display for Grantee {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -110,13 +118,25 @@ pub struct Grant {
 pub struct VolumeAccess {
     /// The volume's name.
     pub volume: String,
-    /// Whether only the grants give access. Otherwise everyone who reaches a socket or port may read and write.
+    /// Whether only the grants give access. Otherwise the shared sockets of the hosts do. The network always needs a grant.
     pub restricted: bool,
     /// Its grants.
     pub grants: Vec<Grant>,
     /// The granted clients that have no valid certificate, and therefore no access.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inactive_clients: Vec<String>,
+}
+
+/// The volume whose data a new one will get. The new volume admits nobody whom it does not admit.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Original {
+    /// The ID of its cluster.
+    pub cluster: String,
+    /// Its ID.
+    pub volume_id: u64,
+    /// Whether it was restricted. This counts if the cluster does not have it.
+    #[serde(default)]
+    pub was_restricted: bool,
 }
 
 /// The grants that the new volumes of a pool or a policy get. Existing volumes are not affected.
@@ -130,7 +150,7 @@ pub struct DefaultGrants {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DefaultAccess {
-    /// Everyone who reaches a socket or port may read and write.
+    /// Everyone who may open the shared sockets of a host may read and write. The network always needs a grant.
     Allow,
     /// Only root and the daemon's user may, on the hosts.
     Deny,

@@ -45,6 +45,9 @@ pub struct BackupInfo {
     pub sent_bytes: u64,
     /// Its volume was encrypted, so a restored one is too.
     pub was_encrypted: bool,
+    /// Whether its volume was restricted, if the backup has recorded that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub was_restricted: Option<bool>,
     /// A verification has found it damaged.
     pub damaged: bool,
 }

@@ -145,6 +145,9 @@ pub struct CreateVolume {
     /// Encrypt it. A pool or a policy can require that regardless.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypt: bool,
+    /// The volume that it will be a copy of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub copy_of: Option<crate::Original>,
     /// Its labels and its description.
     #[serde(flatten)]
     pub labels: crate::Labels,
@@ -172,6 +175,9 @@ pub struct SetAddress {
     /// The network interface, which has this name on every host; empty: the one in the address's subnet.
     /// `None` keeps the volume's setting.
     pub interface: Option<String>,
+    /// Grants that are added in the same step. An address serves only those that have a grant.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub grants: Vec<crate::Grant>,
 }
 
 /// Resizes or renames a volume.

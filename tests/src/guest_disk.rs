@@ -4,7 +4,7 @@ use crate::network::Network;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdin, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -51,7 +51,21 @@ impl GuestDisk {
             command.arg("--object").arg(format!("tls-creds-x509,id=tls,endpoint=client,dir={}", dir.display()));
             options.push_str(",tls-creds=tls");
         }
-        command.args(["--image-opts", &options]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
+        Self::start(command, &options)
+    }
+
+    /// Opens an export at a unix socket.
+    ///
+    /// # Panics
+    /// It cannot be opened.
+    #[must_use]
+    pub fn open_local(socket: &Path, export: &str) -> Self {
+        let server = format!("server.type=unix,server.path={}", socket.display());
+        Self::start(Command::new("qemu-io"), &format!("driver=nbd,{server},export={export},reconnect-delay=60"))
+    }
+
+    fn start(mut command: Command, options: &str) -> Self {
+        command.args(["--image-opts", options]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit());
         let mut child = command.spawn().expect("qemu-io");
         let (input, mut pipe) = (child.stdin.take().expect("piped"), child.stdout.take().expect("piped"));
         let (sender, output) = sync_channel(64);

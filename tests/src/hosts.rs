@@ -1,6 +1,6 @@
 //! A cluster of processes, one per node, that can be killed, frozen and started again one by one.
 
-use crate::cluster::{Cluster, Guest, Outcome, connect, outcome, program};
+use crate::cluster::{Cluster, Guest, Outcome, connect, outcome, previous_program, program};
 use crate::machine::Machine;
 use crate::network::Network;
 use crate::random::Random;
@@ -134,26 +134,38 @@ impl Hosts {
     /// # Panics
     /// A command failed.
     pub fn in_network_of(nodes: &[&[&str]], others: usize) -> Result<Self, String> {
+        Self::in_network_running(&program(), nodes, others)
+    }
+
+    /// As [`Hosts::in_network_without_pool`], of the previous release. [`Hosts::restart`] upgrades a node.
+    ///
+    /// # Errors
+    /// Namespaces cannot be made here.
+    pub fn in_network_before_upgrade(nodes: usize, others: usize) -> Result<Self, String> {
+        Self::in_network_running(&previous_program(), &vec![&["--device-size", DEVICE_SIZE][..]; nodes], others)
+    }
+
+    fn in_network_running(program: &Path, nodes: &[&[&str]], others: usize) -> Result<Self, String> {
         let network = Network::new(nodes.len() + others)?;
         let mut hosts = Self::of(Cluster::new(&["--processes"]), Some(network));
         let mut token = String::new();
         for (node, options) in (1..).zip(nodes) {
-            let made = hosts.make(node, &token, options);
+            let made = hosts.make(program, node, &token, options);
             assert_eq!(made.code, 0, "n{node}: {made:?}");
             if node == 1 {
                 token = made.json()["token"].as_str().expect("a token").to_owned();
             }
-            hosts.restart(node);
+            hosts.start_by(node, hosts.network().on(node, program));
             hosts.wait_until_up(1, node);
         }
         Ok(hosts)
     }
 
-    fn make(&self, node: usize, token: &str, options: &[&str]) -> Outcome {
+    fn make(&self, program: &Path, node: usize, token: &str, options: &[&str]) -> Outcome {
         let network = self.network();
         let (first, address) = (format!("{}:7400", network.address(1)), format!("{}:7400", network.address(node)));
         let invitation = (node > 1).then(|| Invitation { token: token.to_owned(), peer: first });
-        let mut command = self.daemons.create_command(node, network.on(node, &program()), invitation.as_ref());
+        let mut command = self.daemons.create_command(node, network.on(node, program), invitation.as_ref());
         outcome(command.args(["--host", &format!("h{node}"), "--address", &address]).args(options))
     }
 
@@ -431,6 +443,13 @@ impl Hosts {
     pub fn restart_with(&mut self, node: usize, variable: &str, value: &Path) {
         let mut command = self.cluster.program_command();
         command.env(variable, value);
+        self.start_by(node, command);
+    }
+
+    /// As [`Hosts::restart`], with the node's directory as its working directory.
+    pub fn restart_in_own_dir(&mut self, node: usize) {
+        let mut command = self.cluster.program_command();
+        command.current_dir(self.dir(node));
         self.start_by(node, command);
     }
 

@@ -112,7 +112,7 @@ enum Way {
 /// The best of the `possible` ways that is granted, and whether it is read-only. A way that can write is better than any other.
 fn choose(access: &VolumeAccess, possible: impl Fn(Way) -> bool) -> Result<(Way, bool), Error> {
     if !access.restricted {
-        return Ok((if possible(Way::Address) { Way::Address } else { Way::SharedSocket }, false));
+        return Ok((Way::SharedSocket, false));
     }
     let granted = access.grants.iter().map(|grant| {
         let way = match grant.grantee {

@@ -4,8 +4,8 @@ use crate::{Error, Observer, Store, error};
 use std::io;
 use std::sync::Arc;
 use tokio::sync::mpsc;
-use xsan_api::VolumeInfo;
 use xsan_api::client::Client;
+use xsan_api::{Original, VolumeInfo};
 use xsan_backup::{Backup, BackupId};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{BLOCK_BYTES, ErrorKind, Lba, format_bytes};
@@ -37,8 +37,10 @@ impl xsan_backup::Target for Pieces {
 impl Restore {
     /// Creates the volume.
     pub async fn create(client: &Client, backup: &Backup, name: &str, new: NewVolume) -> Result<Self, Error> {
-        let destination =
-            Destination::create(client, name, backup.bytes, new, "restore", "choose another name").await?;
+        let was_restricted = backup.provenance.was_restricted == Some(true);
+        let original = Original { cluster: backup.cluster.to_string(), volume_id: backup.volume.0, was_restricted };
+        let (size, if_taken) = (backup.bytes, "choose another name");
+        let destination = Destination::create(client, name, size, new, Some(original), "restore", if_taken).await?;
         Ok(Self { client: client.clone(), backup: backup.id, destination })
     }
 

@@ -57,6 +57,8 @@ pub struct Provenance {
     pub sequence: Option<NonZeroU64>,
     /// Whether its volume was encrypted.
     pub was_encrypted: Option<bool>,
+    /// Whether its volume admitted only those with a grant.
+    pub was_restricted: Option<bool>,
 }
 
 /// Part of a run.
@@ -191,9 +193,9 @@ fn put_summary(backup: &Backup, into: &mut Vec<u8>) {
     put_text(into, &backup.snapshot);
     // From here on, absent values equal the padding, which older releases write and do not read.
     put_text(into, backup.label.as_deref().unwrap_or_default());
-    let Provenance { sequence, was_encrypted } = backup.provenance;
+    let Provenance { sequence, was_encrypted, was_restricted } = backup.provenance;
     into.extend_from_slice(&sequence.map_or(0, NonZeroU64::get).to_le_bytes());
-    into.push(was_encrypted.map_or(0, |was| 1 + u8::from(was)));
+    into.extend([was_encrypted, was_restricted].map(|was| was.map_or(0, |was| 1 + u8::from(was))));
     assert!(into.len() - start <= SUMMARY_BYTES, "texts are held against their bound first");
     into.resize(start + SUMMARY_BYTES, 0);
 }
@@ -215,8 +217,9 @@ fn summary(id: BackupId, bytes: &[u8]) -> Result<Root<Backup>, Fault> {
     let base = Some(BackupId(reader.u128()?)).filter(|base| base.0 != 0);
     let (name, snapshot) = (reader.text()?, reader.text()?);
     let label = Some(reader.text()?).filter(|label| !label.is_empty());
-    let (sequence, [encryption]) = (NonZeroU64::new(reader.u64()?), reader.array::<1>()?);
-    let provenance = Provenance { sequence, was_encrypted: (encryption > 0).then_some(encryption > 1) };
+    let sequence = NonZeroU64::new(reader.u64()?);
+    let [was_encrypted, was_restricted] = reader.array::<2>()?.map(|was| (was > 0).then_some(was > 1));
+    let provenance = Provenance { sequence, was_encrypted, was_restricted };
     let backup = Backup { id, cluster, volume, name, snapshot, bytes, made_at, base, sent_bytes, label, provenance };
     Ok(Root::Backup(backup))
 }
@@ -315,7 +318,11 @@ mod tests {
             base: Some(BackupId(4)),
             sent_bytes: 4711,
             label: Some("nightly".into()),
-            provenance: Provenance { sequence: NonZeroU64::new(0x102), was_encrypted: Some(true) },
+            provenance: Provenance {
+                sequence: NonZeroU64::new(0x102),
+                was_encrypted: Some(true),
+                was_restricted: None,
+            },
         };
         let runs = vec![run(5, vec![need(5, &[(0, 0)]), need(2, &[(0, 2), (5, u32::MAX)])]), run(3, vec![])];
         Record { backup, runs, drafts: vec![BackupId(8)] }
@@ -340,9 +347,11 @@ mod tests {
         put_summary(&record().backup, &mut bytes);
         assert_eq!(bytes[77..95], *b"\x07nightly\x02\x01\0\0\0\0\0\0\x02\0");
         let text = "x".repeat(TEXT_BYTES_MAX);
-        let longest = Backup { name: text.clone(), snapshot: text.clone(), label: Some(text), ..record().backup };
+        let mut longest = Backup { name: text.clone(), snapshot: text.clone(), label: Some(text), ..record().backup };
+        longest.provenance.was_restricted = Some(true);
         bytes.clear();
         put_summary(&longest, &mut bytes);
+        assert_eq!(bytes[460..463], [2, 2, 0]);
         assert_eq!(summary(longest.id, &bytes), Ok(Root::Backup(longest)));
     }
 

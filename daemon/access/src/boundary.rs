@@ -43,18 +43,18 @@ fn shared_with(view: &MetaState, volume: &Volume) -> Vec<u64> {
     shared.filter(is_current).map(|shared| shared.clients).unwrap_or_default()
 }
 
-/// Records which of the new `grants` of a volume cross the boundary on purpose: those that did, and the one that was `added`.
+/// Records which of the new `grants` of a volume cross the boundary on purpose: those that did, and those that were `added`.
 pub(crate) fn confirm(
     view: &MetaState,
     changes: &mut Transaction,
     names: &Names<'_>,
     volume: &Volume,
     grants: &[Grant],
-    added: Option<&Grantee>,
+    added: &[Grantee],
 ) {
     let before = shared_with(view, volume);
     let foreign = grants.iter().filter_map(|grant| foreign_client(view, names, volume.name.as_str(), grant));
-    let is_meant = |id: &u64| before.contains(id) || added == Some(&Grantee::Client(*id));
+    let is_meant = |id: &u64| before.contains(id) || added.contains(&Grantee::Client(*id));
     let clients: Vec<u64> = foreign.map(|(id, _)| id).filter(is_meant).collect();
     let owner = tenants::owner(view, volume.name.as_str()).map(str::to_owned);
     if !clients.is_empty() {

@@ -2,7 +2,8 @@
 //! volume never gives anybody its data.
 
 use crate::boundary::foreign_client;
-use crate::grants::{GRANTS_MAX, resolve};
+use crate::copies::Audience;
+use crate::grants::{GRANTS_MAX, insert, resolve};
 use crate::names::Names;
 use crate::records::{DefaultGrants, Grant, Grantee, Grants, SINGLE};
 use raft_meta::options::Target;
@@ -13,14 +14,14 @@ use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
 
 /// Where the data of a new volume comes from.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub enum Content {
     /// It has none.
     Empty,
     /// From a snapshot of this volume.
     Clone(VolumeId),
-    /// From a backup of this volume, if that still exists.
-    Backup(Option<VolumeId>),
+    /// From a backup, or from another site.
+    Copy(Audience),
 }
 
 /// The default grants of a pool or a policy.
@@ -62,52 +63,36 @@ pub fn set(
     Ok(shown)
 }
 
-/// As `apply_to`, for a volume that belongs to no tenant.
+/// Gives [`NEW_VOLUME`], which has this `name`, the defaults of the first of `targets` that has any, and the grants that were `asked`
+/// for. Of the defaults, it omits the clients of other tenants, and for a copy what the original does not give.
 ///
 /// # Errors
-/// A record is damaged.
+/// A record is damaged; a grant is invalid.
 pub fn apply(
-    view: &MetaState,
-    changes: &mut Transaction,
-    targets: &[Target],
-    content: Content,
-    may_grant: bool,
-) -> Result<(), ClusterError> {
-    apply_to(view, changes, "", targets, content, may_grant)
-}
-
-/// Gives [`NEW_VOLUME`], which has this `name`, the defaults of the first of `targets` that has any. It omits the clients of other
-/// tenants. Unless its creator `may_grant`, a copy admits only those who may open its source.
-///
-/// # Errors
-/// A record is damaged.
-pub fn apply_to(
     view: &MetaState,
     changes: &mut Transaction,
     name: &str,
     targets: &[Target],
-    content: Content,
-    may_grant: bool,
+    content: &Content,
+    asked: &[api::Grant],
 ) -> Result<(), ClusterError> {
     let defaults = targets.iter().find_map(|it| view.record::<DefaultGrants>(None, &name_of(it)).transpose());
     let mut grants = defaults.transpose()?.map(|DefaultGrants(grants)| grants);
-    let of_source = match content {
+    let audience = match content {
         Content::Empty => None,
-        Content::Clone(volume) | Content::Backup(Some(volume)) => Grants::in_force(view, volume)?,
-        Content::Backup(None) => (!may_grant).then(Grants::default),
+        Content::Clone(volume) => Some(Audience::of(view, *volume)),
+        Content::Copy(audience) => Some(audience.clone()),
     };
-    if let Some(Grants(of_source)) = of_source {
-        // The metadata restricts a clone by itself.
-        if matches!(content, Content::Backup(_)) {
-            grants.get_or_insert_default();
-        }
-        let is_allowed = |grant: &Grant| may_grant || of_source.iter().any(|known| known.grantee == grant.grantee);
-        grants.iter_mut().for_each(|grants| grants.retain(is_allowed));
+    if let Some(audience) = audience {
+        let is_denied = crate::records::Settings::of(view)?.deny_by_default;
+        grants = audience.narrow(grants.or_else(|| is_denied.then(Vec::new)));
     }
-    if let Some(mut grants) = grants {
-        let names = Names::of(view)?;
-        grants.retain(|grant| foreign_client(view, &names, name, grant).is_none());
-        changes.put(view, Some(NEW_VOLUME), SINGLE, &Grants(grants));
+    let Some(mut grants) = grants.or_else(|| (!asked.is_empty()).then(Vec::new)) else { return Ok(()) };
+    let names = Names::of(view)?;
+    grants.retain(|grant| foreign_client(view, &names, name, grant).is_none());
+    for grant in asked {
+        insert(view, &mut grants, name, grant)?;
     }
+    changes.put(view, Some(NEW_VOLUME), SINGLE, &Grants(grants));
     Ok(())
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, OnceCell};
 use xsan_cluster::Member;
+use xsan_cluster::report::RefusedClient;
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::OpenError;
 use xsan_gateway::gate::{Gate, Origin, Pass, Permission};
@@ -34,6 +35,8 @@ pub struct Refusal {
     pub export: Option<String>,
     /// Why it was refused.
     pub reason: String,
+    /// Set if it came over TCP, and a grant would admit it.
+    pub lacks_grant: Option<RefusedClient>,
 }
 
 /// What all connections of a host share.
@@ -100,7 +103,17 @@ impl Connection {
     }
 
     fn permission_for(&self, view: &MetaState, volume: VolumeId) -> Option<Permission> {
-        rules::permission(view, &self.source, self.credential.get(), volume)
+        let permission = |source: &Source| rules::permission(view, source, self.credential.get(), volume);
+        permission(&self.source)
+            .max(self.host_address(view, volume).and_then(|address| permission(&Source::Tcp(address))))
+    }
+
+    /// The address of this host, if the connection comes from it. While it has the volume's service address, the kernel uses
+    /// that as the source.
+    fn host_address(&self, view: &MetaState, volume: VolumeId) -> Option<IpAddr> {
+        let service = view.addresses.get(&volume)?.place.address;
+        let is_own = self.origin == Origin::Tcp { remote: service, local: service };
+        rules::address_of(view, self.context.member.own().filter(|_| is_own)?)
     }
 
     /// Whether the export is permitted, and opening it moves no volume.
@@ -111,7 +124,8 @@ impl Connection {
         permitted.is_some_and(|id| name.contains('@') || is_here(id))
     }
 
-    fn report(&self, export: Option<&str>, reason: &str) {
+    /// `lacks_grant` is the volume for which a grant would admit it.
+    fn report(&self, export: Option<&str>, reason: &str, lacks_grant: Option<VolumeId>) {
         if self.is_reported.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -122,12 +136,17 @@ impl Connection {
             Origin::Unix { uid } => (format!("uid {uid}"), None),
             Origin::Unknown => (who, None),
         };
+        let is_reader = export.is_some_and(|name| name.contains('@'));
+        let lacks_grant = lacks_grant.zip(address).map(|(volume, address)| {
+            let address = self.host_address(&self.view(), volume).unwrap_or(address);
+            RefusedClient { volume, address, client: client.cloned(), is_reader }
+        });
         let export = export.map(|name| {
             // The token of an import is a secret.
             let name = name.split(xsan_api::TOKEN_SEPARATOR).next().unwrap_or_default();
             name.escape_default().take(REPORTED_CHARS).collect()
         });
-        (self.context.on_refusal)(Refusal { who, address, export, reason: reason.to_owned() });
+        (self.context.on_refusal)(Refusal { who, address, export, reason: reason.to_owned(), lacks_grant });
     }
 
     /// The names and addresses under which a client may have reached this host.
@@ -159,7 +178,7 @@ impl Pass for Connection {
             let _turn = self.context.tls_turn.lock().await;
             env.sleep(TLS_INTERVAL).await;
             let config = Authority::of(&view).and_then(|ca| ca.server_config(env, self.server_names(&view, local)));
-            config.inspect_err(|error| self.report(None, &error.to_string())).ok()
+            config.inspect_err(|error| self.report(None, &error.to_string(), None)).ok()
         })
     }
 
@@ -172,7 +191,7 @@ impl Pass for Connection {
     }
 
     fn tls_failed(&self, reason: &str) {
-        self.report(None, &format!("the TLS handshake failed: {reason}"));
+        self.report(None, &format!("the TLS handshake failed: {reason}"), None);
     }
 
     fn permission(&self, name: &str) -> Option<Permission> {
@@ -191,9 +210,9 @@ impl Pass for Connection {
             }
             let view = self.view();
             if let Some(credential) = self.credential.get().filter(|credential| credential.client_id(&view).is_none()) {
-                self.report(Some(name), &format!("its certificate is revoked (SHA-256 {credential})"));
-            } else if rules::volume_named(&view, name).is_some() {
-                self.report(Some(name), "it has no grant");
+                self.report(Some(name), &format!("its certificate is revoked (SHA-256 {credential})"), None);
+            } else if let volume @ Some(_) = rules::volume_named(&view, name) {
+                self.report(Some(name), "it has no grant", volume);
             }
             Err(OpenError::NotFound)
         })

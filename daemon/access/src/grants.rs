@@ -63,48 +63,55 @@ pub fn set_default(view: &MetaState, changes: &mut Transaction, default: Default
     changes.put(view, None, SINGLE, &Settings { deny_by_default: default == DefaultAccess::Deny });
 }
 
-/// `change` returns the grantee that it has added.
+/// `change` returns the grantees that it has added.
 fn edit(
     view: &MetaState,
     changes: &mut Transaction,
     volume: &str,
-    change: impl FnOnce(&mut Vec<Grant>) -> Result<Option<Grantee>, ClusterError>,
+    change: impl FnOnce(&mut Vec<Grant>) -> Result<Vec<Grantee>, ClusterError>,
 ) -> Result<VolumeAccess, ClusterError> {
     let (id, names) = (find_volume(view, volume)?, Names::of(view)?);
-    let mut grants: Grants = view.record(Some(id), SINGLE)?.unwrap_or_default();
+    let mut grants = Grants::in_force(view, id)?.unwrap_or_default();
     grants.0.retain(|grant| names.show(grant).is_some());
     let added = change(&mut grants.0)?;
-    view.volume(id).inspect(|volume| boundary::confirm(view, changes, &names, volume, &grants.0, added.as_ref()));
+    view.volume(id).inspect(|volume| boundary::confirm(view, changes, &names, volume, &grants.0, &added));
     changes.put(view, Some(id), SINGLE, &grants);
     Ok(names.describe(volume, Some(&grants)))
 }
 
-/// Adds a grant, or replaces that of the same grantee. The volume is restricted from then on.
+/// Adds grants, or replaces those of the same grantees. The volume is restricted from then on.
 ///
 /// # Errors
-/// The volume or the client does not exist; the grantee is invalid; a limit is reached.
+/// The volume or a client does not exist; a grantee is invalid; a limit is reached.
 pub fn add(
     view: &MetaState,
     changes: &mut Transaction,
     volume: &str,
-    grant: &api::Grant,
+    added: &[api::Grant],
 ) -> Result<VolumeAccess, ClusterError> {
-    edit(view, changes, volume, |grants| {
-        let grantee = resolve(view, &grant.grantee)?;
-        grants.retain(|other| other.grantee != grantee);
-        for other in grants.iter() {
-            if let (Grantee::Socket(user), Grantee::Socket(_)) = (&other.grantee, &grantee) {
-                let next = format!("run `{}` first", command!("grant remove {} --socket {}", volume, user));
-                return Err(refused(Invalid, format!("the socket of volume {volume} belongs to user {user}"), &next));
-            }
+    edit(view, changes, volume, |grants| added.iter().map(|grant| insert(view, grants, volume, grant)).collect())
+}
+
+pub(crate) fn insert(
+    view: &MetaState,
+    grants: &mut Vec<Grant>,
+    volume: &str,
+    grant: &api::Grant,
+) -> Result<Grantee, ClusterError> {
+    let grantee = resolve(view, &grant.grantee)?;
+    grants.retain(|other| other.grantee != grantee);
+    for other in grants.iter() {
+        if let (Grantee::Socket(user), Grantee::Socket(_)) = (&other.grantee, &grantee) {
+            let next = format!("run `{}` first", command!("grant remove {} --socket {}", volume, user));
+            return Err(refused(Invalid, format!("the socket of volume {volume} belongs to user {user}"), &next));
         }
-        if grants.len() >= GRANTS_MAX {
-            let message = format!("a volume can have at most {GRANTS_MAX} grants");
-            return Err(refused(Invalid, message, "remove some with `xsan grant remove`"));
-        }
-        grants.push(Grant { grantee: grantee.clone(), read_only: grant.read_only });
-        Ok(Some(grantee))
-    })
+    }
+    if grants.len() >= GRANTS_MAX {
+        let message = format!("a volume can have at most {GRANTS_MAX} grants");
+        return Err(refused(Invalid, message, "remove some with `xsan grant remove`"));
+    }
+    grants.push(Grant { grantee: grantee.clone(), read_only: grant.read_only });
+    Ok(grantee)
 }
 
 /// Removes a grant. The volume stays restricted.
@@ -124,29 +131,24 @@ pub fn remove(
             refused(NotFound, format!("volume {volume} has no grant for {grantee}"), &next)
         })?;
         grants.remove(position);
-        Ok(None)
+        Ok(Vec::new())
     })
 }
 
 /// Removes all grants, so that the cluster's default applies to the volume again.
 ///
 /// # Errors
-/// The volume does not exist.
+/// The volume does not exist, or its recorded clients would get their grants back.
 pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Result<VolumeAccess, ClusterError> {
-    changes.delete::<Grants>(view, Some(find_volume(view, volume)?), SINGLE);
-    Ok(VolumeAccess {
-        volume: volume.to_owned(),
-        restricted: Settings::of(view)?.deny_by_default,
-        ..VolumeAccess::default()
-    })
-}
-
-/// Restricts a volume that gets the data of a restricted one.
-///
-/// # Errors
-/// A record is damaged.
-pub fn restrict_copy(view: &MetaState, changes: &mut Transaction, copy: &str) -> Result<(), ClusterError> {
-    edit(view, changes, copy, |_| Ok(None)).map(drop)
+    let (id, restricted) = (find_volume(view, volume)?, Settings::of(view)?.deny_by_default);
+    if !restricted && crate::upgrade::inherited(view, id).is_some() {
+        let message =
+            format!("volume {volume} has clients on the network, and would admit them again until the upgrade ends");
+        let next = "remove their grants with `xsan grant remove`, or run `xsan cluster upgrade finalize` first";
+        return Err(refused(Invalid, message, next));
+    }
+    changes.delete::<Grants>(view, Some(id), SINGLE);
+    Ok(VolumeAccess { volume: volume.to_owned(), restricted, ..VolumeAccess::default() })
 }
 
 /// Whether a volume is restricted regardless of the cluster's default.

@@ -2,41 +2,76 @@
 
 use crate::clients;
 use crate::records::Grants;
+use crate::rules::{Source, permission_of};
 use raft_meta::MetaState;
-use xsan_api::Problem;
+use raft_meta::format::DEFAULTS_SINCE;
+use std::collections::BTreeSet;
 use xsan_api::text::{counted, names};
+use xsan_api::{CommandLine, ObjectKind, Problem, command};
+use xsan_cluster::Facts;
+use xsan_cluster::report::RefusedClient;
 
 /// The problems that need action.
 #[must_use]
-pub fn warnings(view: &MetaState) -> Option<Problem> {
-    crate::boundary::problem(view)
+pub fn warnings<'a>(view: &MetaState, refused: impl IntoIterator<Item = &'a RefusedClient>) -> Vec<Problem> {
+    let is_still_refused = |refused: &&RefusedClient| {
+        let client = refused.client.as_ref().and_then(|name| clients::find(view, name).ok());
+        permission_of(view, &Source::Tcp(refused.address), client.map(|client| client.id), refused.volume).is_none()
+    };
+    let refused = Vec::from_iter(refused.into_iter().filter(is_still_refused).collect::<BTreeSet<_>>());
+    let by_volume = refused.chunk_by(|one, other| one.volume == other.volume);
+    by_volume.filter_map(|clients| refusal(view, clients)).chain(crate::boundary::problem(view)).collect()
 }
 
-/// These never change the exit code. `listeners` are the nodes that serve NBD over TCP.
+/// The warning about the refused clients of one volume. Of the refusals of a machine, the one that may write comes first.
+fn refusal(view: &MetaState, refused: &[&RefusedClient]) -> Option<Problem> {
+    let RefusedClient { volume, address, client, is_reader } = refused.first()?;
+    let name = view.volume(*volume).filter(|_| !view.is_trashed(*volume))?.name.to_string();
+    let machines: BTreeSet<String> = refused.iter().map(|refused| refused.address.to_string()).collect();
+    let machines = names(&Vec::from_iter(machines.iter().map(String::as_str)));
+    let add = CommandLine::new("grant add").argument(&name);
+    let add = match client {
+        Some(client) if clients::find(view, client).is_ok() => add.option("client", client),
+        _ => add.option("network", address),
+    };
+    let mut advice = format!("to admit {address}, run `{}`", add.flag("read-only", *is_reader));
+    if Grants::in_force(view, *volume) == Ok(None) {
+        let keep = command!("grant add {} --local --yes", name);
+        advice += &format!("; if guests on the hosts use the volume too, run `{keep}` before that");
+    }
+    let message = format!("volume {name} has refused {machines} for lack of a grant");
+    Some(Problem::new("CLIENT_REFUSED", "warning", &name, message, advice).about(ObjectKind::Volume, [&name]))
+}
+
+/// These never change the exit code.
 #[must_use]
-pub fn notices(view: &MetaState, listeners: &[&str]) -> Vec<Problem> {
-    open_ports(view, listeners).into_iter().chain(invalid_clients(view)).collect()
+pub fn notices(facts: &Facts) -> Vec<Problem> {
+    open_ports(facts).into_iter().chain(invalid_clients(&facts.view)).collect()
 }
 
 fn notice(code: &str, message: String, advice: &str) -> Problem {
     Problem::new(code, "info", "cluster", message, advice)
 }
 
-fn open_ports(view: &MetaState, listeners: &[&str]) -> Option<Problem> {
-    let reachable = view.volume_names.iter().filter(|(_, id)| !listeners.is_empty() || view.addresses.contains_key(id));
-    let open = reachable.filter(|(_, id)| Grants::in_force(view, **id) == Ok(None));
+/// What the hosts that have not been upgraded yet serve to everyone.
+fn open_ports(facts: &Facts) -> Option<Problem> {
+    let view = &facts.view;
+    let reports = facts.nodes.iter().filter_map(|node| Some((view.node(node.id)?.name.as_str(), node.told()?)));
+    let (older, reports): (Vec<_>, Vec<_>) = reports.filter(|(_, it)| it.metadata_version < DEFAULTS_SINCE).unzip();
+    let has_port = reports.iter().any(|report| report.nbd_tcp.is_some());
+    if older.is_empty() || view.version() >= DEFAULTS_SINCE || crate::records::Settings::of(view).ok()?.deny_by_default
+    {
+        return None;
+    }
+    let reachable = view.volume_names.iter().filter(|(_, id)| has_port || view.addresses.contains_key(id));
+    let open = reachable.filter(|(_, id)| Grants::of(view, **id) == Ok(None));
     let open: Vec<&str> = open.map(|(name, _)| name.as_str()).collect();
-    let port = match listeners {
-        [] => "a service address".to_owned(),
-        _ => format!("the NBD port of {}", names(listeners)),
-    };
     let (count, volumes) = (counted(open.len(), "volume"), names(&open));
-    let message = format!("anyone who reaches {port} can read and overwrite {count} ({volumes})");
-    let advice = "admit the clients with `xsan grant add`, then run `xsan grant default deny`; see docs/use/access.md";
-    (!open.is_empty()).then(|| notice("NBD_OPEN", message, advice))
+    let message = format!("anyone who reaches {} over NBD can read and overwrite {count} ({volumes})", names(&older));
+    (!open.is_empty()).then(|| notice("NBD_OPEN", message, "upgrade these hosts; see docs/operate/upgrade.md"))
 }
 
-fn invalid_clients(view: &MetaState) -> Option<Problem> {
+pub(crate) fn invalid_clients(view: &MetaState) -> Option<Problem> {
     let clients = clients::list(view).ok()?;
     let invalid = clients.iter().filter(|client| client.state == clients::INVALID);
     let invalid: Vec<&str> = invalid.map(|client| client.name.as_str()).collect();

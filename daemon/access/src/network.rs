@@ -18,6 +18,11 @@ impl Network {
     pub fn contains(self, address: IpAddr) -> bool {
         first_address(address, self.prefix) == Some(self.address)
     }
+
+    /// Whether all addresses of `other` belong to it.
+    pub(crate) fn covers(self, other: Self) -> bool {
+        self.prefix <= other.prefix && self.contains(other.address)
+    }
 }
 
 /// `None` if the prefix is longer than the address.
@@ -27,6 +32,12 @@ fn first_address(address: IpAddr, prefix: u8) -> Option<IpAddr> {
         IpAddr::V4(v4) => Ipv4Addr::from(v4.to_bits() & u32::MAX.checked_shl(host_bits(32)?).unwrap_or(0)).into(),
         IpAddr::V6(v6) => Ipv6Addr::from(v6.to_bits() & u128::MAX.checked_shl(host_bits(128)?).unwrap_or(0)).into(),
     })
+}
+
+impl From<IpAddr> for Network {
+    fn from(address: IpAddr) -> Self {
+        Self { address, prefix: if address.is_ipv4() { 32 } else { 128 } }
+    }
 }
 
 impl FromStr for Network {

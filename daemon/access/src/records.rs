@@ -96,19 +96,14 @@ impl Grants {
         view.record(Some(volume), SINGLE)
     }
 
-    /// The grants that apply to a volume; `None` if it is open.
+    /// The grants that apply to a volume; `None` if it is open to the shared sockets, and to nobody else.
     pub(crate) fn in_force(view: &MetaState, volume: VolumeId) -> Result<Option<Self>, MetaError> {
-        match Self::of(view, volume)? {
-            Some(grants) => Ok(Some(grants)),
-            None => Ok(Settings::of(view)?.deny_by_default.then(Self::default)),
-        }
+        Ok(match Self::of(view, volume)? {
+            Some(grants) => Some(grants),
+            None if Settings::of(view)?.deny_by_default => Some(Self::default()),
+            None => crate::upgrade::inherited(view, volume),
+        })
     }
-}
-
-/// Whether a client needs a grant for a volume. A damaged record restricts it.
-#[must_use]
-pub fn is_restricted(view: &MetaState, volume: VolumeId) -> bool {
-    !matches!(Grants::in_force(view, volume), Ok(None))
 }
 
 /// Access to a volume and its snapshots.
@@ -118,6 +113,11 @@ pub struct Grant {
     pub grantee: Grantee,
     /// Whether writes are refused.
     pub read_only: bool,
+}
+
+impl Grant {
+    /// What a volume that is not restricted gives.
+    pub(crate) const LOCAL: Self = Self { grantee: Grantee::Local, read_only: false };
 }
 
 /// Whom a grant admits.

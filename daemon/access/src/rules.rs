@@ -2,10 +2,10 @@
 
 use crate::records::{Client, Fingerprint, Grant, Grantee, Grants};
 use raft_meta::{MetaState, Name};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use xsan_api::TOKEN_SEPARATOR;
 use xsan_gateway::gate::Permission;
-use xsan_types::VolumeId;
+use xsan_types::{NodeId, VolumeId};
 
 /// How a connection has reached the host.
 #[derive(Clone, Debug)]
@@ -60,8 +60,18 @@ pub(crate) fn permission(
         Some(credential) => Some(credential.client_id(view)?),
         None => None,
     };
+    permission_of(view, source, client, volume)
+}
+
+/// As [`permission`], for a connection with a valid certificate of the client with this ID, or with none.
+pub(crate) fn permission_of(
+    view: &MetaState,
+    source: &Source,
+    client: Option<u64>,
+    volume: VolumeId,
+) -> Option<Permission> {
     let Some(Grants(grants)) = Grants::in_force(view, volume).ok()? else {
-        return (!matches!(source, Source::VolumeSocket(..))).then_some(Permission::ReadWrite);
+        return matches!(source, Source::SharedSocket).then_some(Permission::ReadWrite);
     };
     let matches = |grant: &&Grant| match (&grant.grantee, source) {
         (Grantee::Client(id), _) => client == Some(*id),
@@ -72,6 +82,11 @@ pub(crate) fn permission(
     };
     let permission = |grant: &Grant| if grant.read_only { Permission::ReadOnly } else { Permission::ReadWrite };
     grants.iter().filter(matches).map(permission).max()
+}
+
+/// The address at which the other hosts reach a node, unless they know it by a name.
+pub(crate) fn address_of(view: &MetaState, node: NodeId) -> Option<IpAddr> {
+    Some(view.hosts.nodes.get(&node)?.address.parse::<SocketAddr>().ok()?.ip())
 }
 
 /// The volume of an export name: `VOLUME`, `VOLUME@SNAPSHOT`, or `VOLUME#TOKEN` during an import.

@@ -1,6 +1,7 @@
 //! The rules, the certificates and the stored bytes, on a metadata state without a cluster.
 
 use crate::authority::Authority;
+use crate::copies::Audience;
 use crate::network::Network;
 use crate::records::{self, Certificate, Client, Grants, SINGLE, Settings, fingerprint};
 use crate::rules::{Credential, Source, permission};
@@ -60,7 +61,7 @@ fn change<T>(state: &mut MetaState, decide: impl FnOnce(&MetaState, &mut Transac
 }
 
 fn grant(state: &mut MetaState, grantee: Grantee, read_only: bool) {
-    change(state, |view, changes| grants::add(view, changes, "vm1", &Grant { grantee, read_only }));
+    change(state, |view, changes| grants::add(view, changes, "vm1", &[Grant { grantee, read_only }]));
 }
 
 fn public_key() -> String {
@@ -95,7 +96,7 @@ fn a_volume_admits_only_its_strongest_matching_grant_and_never_reopens_by_itself
     let own = |user: &str| Source::VolumeSocket(VM1, user.parse().unwrap());
     let sources = [tcp("10.0.0.1"), tcp("10.0.0.2"), tcp("10.0.1.1"), Source::SharedSocket, own("qemu"), own("other")];
     let all = |state: &MetaState, volume| sources.each_ref().map(|source| permission(state, source, None, volume));
-    let open = [Some(ReadWrite), Some(ReadWrite), Some(ReadWrite), Some(ReadWrite), None, None];
+    let open = [None, None, None, Some(ReadWrite), None, None];
     assert_eq!(all(&state, VM1), open);
     grant(&mut state, Grantee::Local, false);
     change(&mut state, |view, changes| grants::remove(view, changes, "vm1", &Grantee::Local));
@@ -106,25 +107,84 @@ fn a_volume_admits_only_its_strongest_matching_grant_and_never_reopens_by_itself
     state.apply(&Command::RenameVolume { volume: VM1, name: "renamed".parse().unwrap() }).unwrap();
     assert_eq!(all(&state, VM1), [Some(ReadWrite), Some(ReadOnly), None, None, Some(ReadWrite), None]);
     assert_eq!(all(&state, VM2), open);
-    assert!(health::notices(&state, &[]).is_empty());
-    assert!(health::notices(&state, &["n1"])[0].message.ends_with("1 volume (vm2)"));
     let mut changes = Transaction::default();
     grants::set_default(&state, &mut changes, DefaultAccess::Deny);
     state.apply(&changes.into()).unwrap();
     assert_eq!(all(&state, VM2), [None; 6]);
-    assert!(health::notices(&state, &["n1"]).is_empty());
 }
 
 #[test]
 fn a_copy_stays_restricted_under_another_name() {
     let mut state = cluster();
     create_volume(&mut state, "copy");
-    change(&mut state, |view, changes| grants::restrict_copy(view, changes, "copy"));
     let copy = state.volume_named("copy").unwrap().id;
+    change(&mut state, |view, changes| Audience::of_backup(view, None, true).limit(view, changes, copy));
     state.apply(&Command::RenameVolume { volume: copy, name: "renamed".parse().unwrap() }).unwrap();
     create_volume(&mut state, "copy");
     let restricted = ["renamed", "copy"].map(|name| grants::describe(&state, name).unwrap().restricted);
     assert_eq!(restricted, [true, false]);
+}
+
+#[test]
+fn a_replica_whose_primary_becomes_restricted_keeps_only_what_that_admits() {
+    let mut state = cluster();
+    assert!(Audience::of(&state, VM1).shown(&state).is_none());
+    grant(&mut state, Grantee::Network { network: "10.0.0.1".into() }, false);
+    for (has_local, expected) in [(false, None), (true, Some(ReadWrite))] {
+        if has_local {
+            grant(&mut state, Grantee::Local, false);
+            change(&mut state, |view, changes| grants::reset(view, changes, "vm2"));
+        }
+        let audience = Audience::of_other_site(&state, Audience::of(&state, VM1).shown(&state).as_deref());
+        assert!(audience.is_exceeded_by_default(&state, VM2));
+        change(&mut state, |view, changes| audience.limit(view, changes, VM2));
+        assert!(!audience.is_exceeded_by_default(&state, VM2));
+        assert_eq!(
+            [Source::SharedSocket, tcp("10.0.0.1")].map(|it| permission(&state, &it, None, VM2)),
+            [expected, None]
+        );
+    }
+}
+
+fn attach(state: &mut MetaState, volume: VolumeId, node: u32, key: &str, is_attached: bool) {
+    let client = raft_meta::ClientId { node: Some(NodeId(node)), key: key.into() };
+    let attachment = is_attached.then(|| raft_meta::Attachment { description: String::new(), since_millis: 0 });
+    state.apply(&Command::Attachments(vec![raft_meta::AttachmentChange { volume, client, attachment }])).unwrap();
+}
+
+#[test]
+fn an_upgrade_admits_the_recorded_clients_and_no_others() {
+    let mut state = cluster();
+    let issued = create_client(&mut state, 1);
+    let step = |state: &mut MetaState, node| {
+        change(state, |view, changes| {
+            crate::upgrade::step(view, Some(NodeId(node)), changes);
+            Ok(())
+        });
+    };
+    let sources = [tcp("10.0.0.1"), tcp("fd00::2"), tcp("10.0.0.3"), tcp("10.0.0.4"), Source::SharedSocket];
+    let all = |state: &MetaState, volume| sources.each_ref().map(|source| permission(state, source, None, volume));
+    let keys = ["ro/tcp/10.0.0.1#0", "tcp/10.0.0.1#0", "ro/tcp/fd00::2@7#0", "tcp/10.0.0.3,client=hv1#0", "b:1:2:3"];
+    let (recorded, open) = ([Some(ReadWrite), Some(ReadOnly), None, None, Some(ReadWrite)], all(&state, VM2));
+    keys.iter().for_each(|key| attach(&mut state, VM1, 1, key, true));
+    assert_eq!(all(&state, VM1), recorded, "before anything is stored");
+
+    // A stranger looks in at a host that is not upgraded yet.
+    attach(&mut state, VM2, 2, "tcp/10.0.0.4#0", true);
+    step(&mut state, 1);
+    attach(&mut state, VM2, 2, "tcp/10.0.0.4#0", false);
+    assert!(grants::reset(&state, &mut Transaction::default(), "vm1").is_err());
+    keys.iter().for_each(|key| attach(&mut state, VM1, 1, key, false));
+    assert_eq!((all(&state, VM1), with(&state, &issued, VM1), all(&state, VM2)), (recorded, Some(ReadWrite), open));
+
+    // The host of this client never returns.
+    attach(&mut state, VM2, 3, "tcp/10.0.0.3#0", true);
+    state.apply(&Command::RaiseVersion { version: raft_meta::format::DEFAULTS_SINCE }).unwrap();
+    (0..2).for_each(|_| step(&mut state, 1));
+    assert_eq!(all(&state, VM2), [None, None, Some(ReadWrite), None, Some(ReadWrite)]);
+    change(&mut state, |view, changes| grants::reset(view, changes, "vm2"));
+    step(&mut state, 3);
+    assert_eq!(all(&state, VM2), open, "an attachment admits nobody any more");
 }
 
 #[test]
@@ -140,9 +200,9 @@ fn a_certificate_is_valid_until_it_is_retired_or_revoked_or_the_cluster_is_recov
 
     state.hosts.authority = new_authority();
     assert_eq!(with(&state, &second, VM1), None);
-    assert_eq!(health::notices(&state, &[])[0].code, "CLIENTS_INVALID");
+    assert_eq!(health::invalid_clients(&state).unwrap().code, "CLIENTS_INVALID");
     let third = rotate(&mut state);
-    assert_eq!((with(&state, &third, VM1), health::notices(&state, &[]).len()), (Some(ReadWrite), 0));
+    assert_eq!((with(&state, &third, VM1), health::invalid_clients(&state).is_some()), (Some(ReadWrite), false));
 
     change(&mut state, |view, changes| clients::delete(view, changes, "hv1"));
     let namesake = create_client(&mut state, 2);

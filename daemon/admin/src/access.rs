@@ -10,12 +10,13 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::MetaState;
 use raft_meta::options::{Scope, Target};
+use xsan_access::copies::Audience;
 use xsan_access::{clients, defaults, grants};
 use xsan_api::{
     Caller, ClientInfo, ClusterAccess, CreateClient, DefaultAccess, DefaultGrants, Done, Grant, Grantee,
-    IssuedCertificate, Problem, Role, RotateClient, SetDefaultAccess, VolumeAccess,
+    IssuedCertificate, Role, RotateClient, SetDefaultAccess, VolumeAccess,
 };
-use xsan_cluster::{ClusterError, Facts, Member};
+use xsan_cluster::{ClusterError, Member};
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
@@ -134,7 +135,8 @@ fn check_grantee(caller: &Caller, grantee: &Grantee) -> Result<(), ClusterError>
 
 async fn add(admin: Admin, caller: Caller, Path(name): Path<String>, Json(grant): Json<Grant>) -> Answer<VolumeAccess> {
     check_grantee(&caller, &grant.grantee)?;
-    Ok(Json(transact(&*admin.cluster, |view, changes| grants::add(view, changes, &name, &grant)).await?))
+    let added = [grant];
+    Ok(Json(transact(&*admin.cluster, |view, changes| grants::add(view, changes, &name, &added)).await?))
 }
 
 async fn remove(
@@ -188,12 +190,12 @@ async fn remove_default(
     Ok(Json(removed.await?))
 }
 
-/// Restricts the volume `copy` if `origin` has grants. Call it before `copy` gets any data.
-pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy: &str) -> Result<(), ClusterError> {
-    if !grants::has_grants(&cluster.view(), origin) {
+/// Makes `copy` admit nobody whom `origin` does not admit. Call it before `copy` gets any data.
+pub(crate) async fn restrict_copy(cluster: &dyn Cluster, origin: VolumeId, copy: VolumeId) -> Result<(), ClusterError> {
+    if ![origin, copy].into_iter().any(|volume| grants::has_grants(&cluster.view(), volume)) {
         return Ok(());
     }
-    member(cluster)?.transact(|view, changes| grants::restrict_copy(view, changes, copy)).await
+    member(cluster)?.transact(|view, changes| Audience::of(view, origin).limit(view, changes, copy)).await
 }
 
 /// Gives the grants of `old` to the volume that replaces it.
@@ -202,14 +204,4 @@ pub(crate) async fn copy_grants(cluster: &dyn Cluster, old: VolumeId, new: Volum
         return Ok(());
     }
     member(cluster)?.transact(|view, changes| grants::copy(view, changes, old, new)).await
-}
-
-/// The notices of health. `own_uris` are the NBD listeners of this process, which in `xsan dev` belong to no node.
-pub(crate) fn notices(facts: &Facts, own_uris: &[String]) -> Vec<Problem> {
-    let listening = facts.nodes.iter().filter(|node| node.told().is_some_and(|report| report.nbd_tcp.is_some()));
-    let mut listeners: Vec<&str> = listening.filter_map(|node| Some(facts.view.node(node.id)?.name.as_str())).collect();
-    if listeners.is_empty() && own_uris.iter().any(|uri| uri.starts_with("nbd://")) {
-        listeners.push("this host");
-    }
-    xsan_access::health::notices(&facts.view, &listeners)
 }

@@ -10,8 +10,9 @@ use raft_meta::{
     Batch, Command, Creation, MetaError, MetaState, NEW_VOLUME, Name, NewObject, Outcome, ReservedSize, Transaction,
     Volume,
 };
+use xsan_access::copies::Audience;
 use xsan_access::defaults::{self, Content};
-use xsan_api::{ApiError, Caller, ErrorCode, Labels, Role, VolumeSummary, command};
+use xsan_api::{ApiError, Caller, ErrorCode, Grant, Labels, Role, VolumeSummary, command};
 use xsan_cluster::ClusterError;
 use xsan_https::guard;
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId, format_bytes};
@@ -97,17 +98,29 @@ pub(crate) async fn with_reserved_size<T>(
     result
 }
 
+/// The content of a restored volume. If neither the cluster nor the backup knows who could open the original, only an admin
+/// may open the copy to the hosts.
+pub(crate) fn restored(
+    view: &MetaState,
+    caller: &Caller,
+    original: Option<VolumeId>,
+    was_restricted: Option<bool>,
+) -> Content {
+    Content::Copy(Audience::of_backup(view, original, was_restricted.unwrap_or(caller.role != Role::Admin)))
+}
+
 /// A volume that is to be created.
-pub(crate) struct NewVolume<'a> {
-    pub caller: &'a Caller,
+pub(crate) struct NewVolume {
     pub creation: Creation,
     pub content: Content,
+    /// Those that the request adds to the default grants.
+    pub grants: Vec<Grant>,
     pub labels: Labels,
     /// The ID of the backup that is restored to it.
     pub backup: Option<String>,
 }
 
-impl NewVolume<'_> {
+impl NewVolume {
     /// The volume as it would be, and the records to create with it.
     pub fn plan(&self, view: &MetaState) -> Result<(VolumeSummary, Transaction), ClusterError> {
         labels::check(&self.labels)?;
@@ -122,8 +135,7 @@ impl NewVolume<'_> {
         let policy = after.policy_of(volume.id).map(|(policy, _)| Target::Policy(policy.clone()));
         let pool = Target::Pool(after.pool_of_policy(volume.id).unwrap_or(volume.pool));
         let targets: Vec<Target> = policy.into_iter().chain([pool]).collect();
-        let may_grant = self.caller.role == Role::Admin || self.caller.tenant.is_some();
-        defaults::apply_to(view, &mut records, name, &targets, self.content, may_grant)?;
+        defaults::apply(view, &mut records, name, &targets, &self.content, &self.grants)?;
         labels::put(view, &mut records, NEW_VOLUME, None, self.labels.clone());
         Ok((VolumeSummary { labels: self.labels.clone(), ..objects::volume(&after, volume) }, records))
     }
@@ -153,8 +165,8 @@ impl NewVolume<'_> {
                 volume.ack,
             )
         };
-        let has_source = match (&self.creation.object, self.content) {
-            (NewObject::Clone { volume, snapshot, .. }, _) => {
+        let has_source = match &self.creation.object {
+            NewObject::Clone { volume, snapshot, .. } => {
                 let root = view.snapshot_named(*volume, snapshot.as_str())?.0.segment.number;
                 view.clones_of(raft_meta::PinId { volume: *volume, root }).any(|clone| clone == existing)
                     && view.parents_of(existing).eq(after.parents_of(new.id))

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_access::defaults::Content;
 use xsan_api::{
-    AcceptSite, ApiError, Caller, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels,
+    AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels,
     PromoteReplication, ReplicatedGuest, ReplicationInfo, Role, SiteInfo, SiteInvitation, TestReplication,
     TestedReplication,
 };
@@ -154,7 +154,6 @@ async fn promote(
 
 async fn test(
     admin: Admin,
-    caller: Caller,
     Path(name): Path<String>,
     Json(request): Json<TestReplication>,
 ) -> Answer<TestedReplication> {
@@ -172,7 +171,7 @@ async fn test(
             let (snapshot, content) = (point.name.parse()?, Content::Clone(volume.id));
             let object = NewObject::Clone { volume: volume.id, snapshot, size: None, pool: None, policy: None };
             let creation = Creation { name: clone.parse()?, object, options: [].into() };
-            let new = NewVolume { caller: &caller, creation, content, labels: Labels::default(), backup: None };
+            let new = NewVolume { creation, content, grants: Vec::new(), labels: Labels::default(), backup: None };
             let (_, records) = new.plan(view)?;
             batch.push(new.creation);
             batch.push(records);

@@ -13,7 +13,6 @@ use axum::extract::Query;
 use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::options::{Changes, ENCRYPT};
 use raft_meta::{Creation, Incomplete, MetaState, NEW_VOLUME, Name, NewObject};
-use xsan_access::defaults::Content;
 use xsan_api::text::name_of_time;
 use xsan_api::{
     ApiError, BackupInfo, Caller, CreateBackup, CreateImport, CreateRepository, Done, JobInfo, RepositoryInfo,
@@ -250,9 +249,9 @@ async fn restore(
     let creation =
         Creation { name, object: NewObject::Volume { pool, size, ack: None, policy, mark, address: None }, options };
     let new = NewVolume {
-        caller: &caller,
         creation,
-        content: Content::Backup(source.map(|it| it.id)),
+        content: provision::restored(&view, &caller, source.map(|it| it.id), backup.was_restricted),
+        grants: Vec::new(),
         labels: request.labels,
         backup: Some(backup.id.clone()),
     };

@@ -161,7 +161,7 @@ async fn salvage(
         return invalid(format!("volume {name} is not empty"));
     }
     crate::keys::prepare_copy(cluster, &view, source, target).await?;
-    crate::access::restrict_copy(cluster, source.id, &name).await?;
+    crate::access::restrict_copy(cluster, source.id, target.id).await?;
     attached.prepare_key().await?;
     let report = salvage.run(&attached.volume, &progress).await.map_err(|error| match error {
         VolumeError::TimedOut => ClusterError::Unread { name: request.source.clone(), why: error.to_string() },

@@ -57,9 +57,16 @@ pub(crate) async fn create(admin: Admin, caller: Caller, request: CreateImport, 
         let options: Changes = encrypts.then_some((ENCRYPT, Some(1))).into_iter().collect();
         let size = volume_size(identity.bytes, request.size)?;
         let object = NewObject::Volume { pool, size, ack: None, policy, mark: None, address: None };
-        let content = if backup.is_some() { Content::Backup(original.map(|it| it.id)) } else { Content::Empty };
-        let new =
-            NewVolume { caller: &caller, creation: Creation { name, object, options }, content, labels, backup: None };
+        let content = backup.as_ref().map_or(Content::Empty, |backup| {
+            provision::restored(&view, &caller, original.map(|it| it.id), backup.provenance.was_restricted)
+        });
+        let new = NewVolume {
+            creation: Creation { name, object, options },
+            content,
+            grants: Vec::new(),
+            labels,
+            backup: None,
+        };
         new.plan(&view)?;
         options::check_supported(cluster, &new.creation.options).await?;
         let (node, hold) = (cluster.own_node(), cluster.env().random_u128());

@@ -43,7 +43,7 @@ pub(crate) async fn device_facts(cluster: &dyn Cluster) -> Facts {
 
 pub(super) async fn of_facts(cluster: &dyn Cluster, facts: &Facts, nbd: &[String]) -> ClusterStatus {
     let (events, now_millis) = dated_events(cluster).await;
-    add_local(cluster, compute(facts, &events, now_millis, nbd), facts, nbd)
+    add_local(cluster, compute(facts, &events, now_millis, nbd), facts)
 }
 
 /// As [`cluster_status`], and whether there is a quorum. It is computed on another thread, so that a large cluster delays no heartbeats.
@@ -51,7 +51,7 @@ pub async fn check(cluster: &dyn Cluster) -> (ClusterStatus, bool) {
     let (facts, (events, now_millis)) = (cluster.facts().await, dated_events(cluster).await);
     let computed = move || (compute(&facts, &events, now_millis, &[]), facts);
     let (status, facts) = cluster.env().blocking_in(&Queue::named("planning"), computed).await;
-    (add_local(cluster, status, &facts, &[]), facts.metadata_answers)
+    (add_local(cluster, status, &facts), facts.metadata_answers)
 }
 
 /// The recent events, and the present, both in the cluster's time.
@@ -72,15 +72,15 @@ fn compute(facts: &Facts, events: &[Event], now_millis: u64, nbd: &[String]) -> 
     let mut problems = crate::job_status::failures(&facts.view);
     problems.extend(crate::source_status::add_to(&mut status, &facts.view));
     problems.extend(xsan_notify::settings::problems(&facts.view));
-    problems.extend(xsan_access::health::warnings(&facts.view));
+    problems.extend(xsan_access::health::warnings(&facts.view, facts.reports().flat_map(|report| &report.refused)));
     problems.extend(xsan_replication::status::add_to(&mut status, &facts.view, now_millis));
     add_problems(&mut status, problems);
     status
 }
 
-fn add_local(cluster: &dyn Cluster, mut status: ClusterStatus, facts: &Facts, nbd: &[String]) -> ClusterStatus {
+fn add_local(cluster: &dyn Cluster, mut status: ClusterStatus, facts: &Facts) -> ClusterStatus {
     status.problems.splice(..0, crate::keys::waiting_conversions(&status.volumes));
-    status.problems.splice(..0, crate::access::notices(facts, nbd));
+    status.problems.splice(..0, xsan_access::health::notices(facts));
     status.problems.splice(..0, crate::snapshots::locks::prolonged(cluster));
     status.problems.splice(..0, xsan_control::health::clocks::retention(&facts.view, &cluster.time()));
     status

@@ -95,14 +95,18 @@ async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -
 }
 
 async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateVolume>) -> Answer<VolumeSummary> {
-    if request.address.as_ref().is_some_and(|asked| asked.address.is_some()) {
+    if request.address.as_ref().is_some_and(|asked| asked.address.is_some() || !asked.grants.is_empty()) {
         require(&caller, Role::Admin, "set a service address")?;
     }
     let view = admin.cluster.view();
     tenants::check_name(&view, &caller, &request.name, None)?;
-    if request.incomplete.is_some() {
+    if request.incomplete.is_some() || request.copy_of.is_some() {
         guard::refuse_tenant(&caller, "create an incomplete volume")?;
     }
+    let content = request.copy_of.as_ref().map_or(Content::Empty, |original| {
+        let volume = (original.cluster == view.cluster.to_string()).then_some(VolumeId(original.volume_id));
+        provision::restored(&view, &caller, volume, Some(original.was_restricted))
+    });
     let pool = provision::pool(&view, &caller, request.pool.as_deref(), None)?;
     let ack = request.ack.as_deref().map(parse_ack).transpose()?;
     let size = volume_bytes(request.size)?;
@@ -138,8 +142,8 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
     let (cluster, creation) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
     detached(admin, async move {
-        let new =
-            NewVolume { caller: &caller, creation, content: Content::Empty, backup: None, labels: request.labels };
+        let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
+        let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
         let created = new.create(&*cluster).await?;
         if let (volume, policy @ Some(_)) = (VolumeId(created.id), later_policy) {
             let assigned = cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await;
@@ -179,11 +183,21 @@ async fn set_address(admin: Admin, Path(name): Path<String>, Json(request): Json
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?.id;
     let interface = request.interface.or_else(|| view.addresses.get(&volume)?.place.interface.clone());
-    let place = service_address(&SetAddress { address: request.address, interface })?;
+    let place = service_address(&SetAddress { address: request.address, interface, grants: Vec::new() })?;
     if let Some(place) = &place {
-        admin.cluster.check_address(name, place.clone()).await?;
+        admin.cluster.check_address(name.clone(), place.clone()).await?;
     }
-    admin.apply(Command::ServiceAddress(AddressCommand::Set { volume, place })).await
+    let set = Command::ServiceAddress(AddressCommand::Set { volume, place });
+    if request.grants.is_empty() {
+        return admin.apply(set).await;
+    }
+    let changed = crate::commit::transact_batch(&*admin.cluster, |view, records, batch| {
+        // The name may have passed to another volume meanwhile.
+        let name = &view.volume(volume).ok_or_else(|| ClusterError::NoVolume(name.clone()))?.name;
+        batch.push(set.clone());
+        xsan_access::grants::add(view, records, name.as_str(), &request.grants).map(|_| Done {})
+    });
+    done(changed.await)
 }
 
 async fn set_option(admin: &Admin, name: &str, tag: Tag, value: Option<u64>) -> Answer<Done> {

@@ -71,6 +71,7 @@ pub struct Host {
     pub(crate) embedded: Option<Arc<EmbeddedNodes>>,
     pub(crate) membership: Arc<Membership>,
     serving: Arc<Serving>,
+    refused: Arc<xsan_cluster::report::RefusedClients>,
     dir: PathBuf,
     settings: Settings,
     registry: Registry,
@@ -261,6 +262,7 @@ impl Host {
             embedded,
             membership,
             serving,
+            refused: Arc::default(),
             dir,
             settings,
             registry,
@@ -481,7 +483,7 @@ impl Host {
 
     /// Sets the gateway whose clients are counted and disconnected.
     pub fn set_gateway(&self, gateway: xsan_gateway::server::Server) {
-        self.add_tasks(crate::access::enforce(self, &gateway, &self.dir));
+        self.add_tasks(crate::access::enforce(self, &gateway, &self.dir, &self.refused));
         self.serving.set_gateway(gateway);
     }
 
@@ -495,7 +497,8 @@ impl Host {
     pub(crate) async fn heartbeat_state(self: Arc<Self>) -> (Duration, xsan_cluster::report::ReportVersion) {
         let (carries, scrub) = (self.follower.carries(), Some(self.scrubber.report()));
         let unmet = self.group().known_history().unmet().borrow().hosts.iter().copied().collect();
-        let storage = NodeReport { carries, scrub, unmet, ..NodeReport::of_storage(&self.node).await };
+        let refused = self.refused.recent(self.member.env.now());
+        let storage = NodeReport { carries, scrub, unmet, refused, ..NodeReport::of_storage(&self.node).await };
         (self.disk_silent_for(), self.serving.observe(storage))
     }
 
@@ -575,6 +578,7 @@ impl Host {
     /// Adds what belongs to the process and not to a node: its volumes, backups and memory.
     fn add_process_to(&self, report: &mut NodeReport, volumes: Option<&[xsan_types::VolumeId]>) {
         self.serving.add_selected_to(report, volumes);
+        report.refused = self.refused.recent(self.member.env.now());
         report.backups = self.scheduler.progress();
         report.frozen_guests = self.scheduler.frozen_guests();
         report.lacks_io_uring = self.backend() == "threads";

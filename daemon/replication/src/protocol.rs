@@ -99,6 +99,9 @@ pub(crate) struct OfferedVolume {
     pub has_base: bool,
     pub is_encrypted: bool,
     pub is_restricted: bool,
+    /// The grants of a restricted volume. Release 0.3.0 does not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grants: Option<Vec<xsan_api::Grant>>,
     pub labels: Labels,
 }
 

@@ -93,6 +93,7 @@ impl Scheduler {
             size: backup.bytes,
             sent_bytes: backup.sent_bytes,
             was_encrypted: backup.provenance.was_encrypted == Some(true),
+            was_restricted: backup.provenance.was_restricted,
             damaged: list.marked.contains_key(&backup.id),
         });
         let mut backups: Vec<BackupInfo> = backups.collect();

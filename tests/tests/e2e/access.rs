@@ -34,6 +34,87 @@ fn qemu_io(port: u16, export: &str, certificates: &Path, arguments: &[&str]) -> 
     outcome(tool("qemu-io").args(["--object", &object, "--image-opts", &image]).args(arguments))
 }
 
+/// Waits until `health` reports a refused client of a volume. Returns the arguments of the advised command.
+pub(crate) fn advised_grant(volume: &str, health: impl Fn() -> Outcome) -> String {
+    let mut advised = String::new();
+    eventually(30, "the refusal is reported", || {
+        let problems = health().json();
+        let mut all = problems.as_array().into_iter().flatten();
+        let problem = all.find(|it| it["code"] == "CLIENT_REFUSED" && it["subject"] == volume).map(ToString::to_string);
+        advised =
+            problem.and_then(|it| Some(it.split('`').nth(1)?.replace("xsan ", ""))).ok_or(problems.to_string())?;
+        Ok(())
+    });
+    advised
+}
+
+#[tokio::test]
+async fn the_network_gets_nothing_without_a_grant_and_health_says_how_to_admit_it() {
+    let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
+    cluster.start();
+    cluster.create_volume("vm1", "16MiB");
+    let xsan = |command: &str| cluster.ok(&command.split(' ').collect::<Vec<_>>());
+    let health = || cluster.run(&["health"]);
+    let tcp = async || Stream::connect_tcp(address).await.expect("TCP");
+    let opens = async |export: &str| Client::connect(tcp().await, &Connect::to(export)).await.is_ok();
+    xsan("snapshot create vm1 --name s");
+    let mut listing = Negotiation::start(tcp().await, 3).await.expect("NBD");
+    assert_eq!(listing.list().await.expect("a list"), []);
+
+    assert!(!opens("vm1@s").await);
+    let advised = advised_grant("vm1", health);
+    assert_eq!(advised, "grant add vm1 --network 127.0.0.1 --read-only");
+    assert!(!opens("vm1").await);
+    xsan(&advised_grant("vm1", health));
+    assert!(!health().stdout.contains("CLIENT_REFUSED") && opens("vm1@s").await && opens("vm1").await);
+    xsan("grant reset vm1 --yes");
+    assert!(!opens("vm1").await);
+}
+
+#[test]
+fn no_copy_admits_anybody_whom_its_original_does_not() {
+    let mut cluster = Cluster::new(&["--device-size", "2GiB"]);
+    cluster.start();
+    ["open", "closed"].iter().for_each(|volume| cluster.create_volume(volume, "16MiB"));
+    let xsan = |command: &str| cluster.ok(&command.split(' ').collect::<Vec<_>>());
+    let admitted = |volume: &str| {
+        let access = xsan(&format!("grant list {volume}"));
+        let grants = access["grants"].as_array().into_iter().flatten().map(|grant| &grant["grantee"]);
+        let words = grants.filter_map(|it| it["network"].as_str().or(it["kind"].as_str())).collect::<Vec<_>>();
+        (access["restricted"] == true).then(|| words.join(" "))
+    };
+    let backups = name(&cluster.home().join("backups"));
+    std::fs::create_dir(&backups).expect("a directory");
+    xsan("grant add closed --network 10.1.0.0/16");
+    for volume in ["open", "closed"] {
+        xsan(&format!("snapshot create {volume} --name s"));
+        xsan(&format!("backup create {volume} --to {backups}"));
+        xsan(&format!("backup restore {volume} {volume}-first --from {backups}"));
+    }
+    assert_eq!([admitted("open-first"), admitted("closed-first")], [None, Some(String::new())]);
+
+    for grantee in ["--local", "--network 10.1.2.0/24", "--network 10.2.0.0/16"] {
+        xsan(&format!("grant defaults add --pool default {grantee}"));
+    }
+    for (volume, expected) in [("open", "local"), ("closed", "10.1.2.0/24")] {
+        xsan(&format!("volume clone {volume}@s {volume}-clone"));
+        xsan(&format!("volume salvage {volume} {volume}-salvaged"));
+        xsan(&format!("backup restore {volume} {volume}-restored --from {backups}"));
+        xsan(&format!("backup restore {volume} {volume}-instant --from {backups} --instant"));
+        for copy in ["clone", "salvaged", "restored", "instant"] {
+            assert_eq!(admitted(&format!("{volume}-{copy}")).as_deref(), Some(expected), "{volume}-{copy}");
+        }
+    }
+
+    // The backup remembers what the cluster has forgotten.
+    cluster.create_volume("gone", "16MiB");
+    xsan(&format!("backup create gone --to {backups}"));
+    xsan("volume delete gone --now --with-snapshots --yes");
+    xsan(&format!("backup restore gone back --from {backups}"));
+    assert_eq!(admitted("back").as_deref(), Some(""));
+}
+
 #[tokio::test]
 async fn only_granted_clients_see_and_open_a_volume() {
     if !installed(&["qemu-io", "nbdinfo", "openssl"]) {
@@ -45,10 +126,6 @@ async fn only_granted_clients_see_and_open_a_volume() {
     cluster.start();
     ["vm1", "secret"].iter().for_each(|volume| cluster.create_volume(volume, "16MiB"));
     let xsan = |command: &str| cluster.ok(&command.split(' ').collect::<Vec<_>>());
-    eventually(60, "health passes with a notice", || {
-        let health = cluster.run(&["health"]);
-        if health.code == 0 && health.stdout.contains("NBD_OPEN") { Ok(()) } else { Err(health.stdout) }
-    });
 
     let [right, rotated, missing] = ["right", "rotated", "missing"].map(|dir| cluster.dir().join(dir));
     cluster.ok(&["client", "create", "hv1", "--dir", &name(&right)]);
@@ -60,7 +137,6 @@ async fn only_granted_clients_see_and_open_a_volume() {
     xsan("volume clone vm1@first copy");
     assert_eq!(xsan("grant list copy")["restricted"], true);
     xsan("grant default deny");
-    assert!(!cluster.run(&["health"]).stdout.contains("NBD_OPEN"));
 
     let port = address.port();
     let nbdinfo = |option: &str, export: &str, dir: &Path| {
@@ -145,10 +221,9 @@ fn a_guest_keeps_its_tls_disk_across_a_failover_until_it_is_revoked() {
         Err(error) => return skipped(&format!("no network namespaces here: {error}")),
     };
     let certificates = hosts.dir(1).with_file_name("hv1");
-    hosts.ok(1, &["grant", "default", "deny"]);
-    hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB", "--address", &format!("{ADDRESS}/24")]);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB"]);
     hosts.ok(2, &["client", "create", "hv1", "--dir", &name(&certificates)]);
-    hosts.ok(3, &["grant", "add", "vm1", "--client", "hv1"]);
+    hosts.ok(3, &["volume", "set-address", "vm1", &format!("{ADDRESS}/24"), "--client", "hv1"]);
     assert!(hosts.ok(1, &["virt", "xml", "vm1"])["xml"].as_str().is_some_and(|xml| xml.contains("tls='yes'")));
     let mut first = 0;
     eventually(30, "a host has the address", || {

@@ -24,7 +24,8 @@ fn cluster_of(count: usize) -> Option<Hosts> {
             return None;
         }
     };
-    hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB", "--address", &format!("{ADDRESS}/24")]);
+    let address = format!("{ADDRESS}/24");
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "64MiB", "--address", &address, "--network", "10.77.0.0/24"]);
     Some(hosts)
 }
 

@@ -89,6 +89,7 @@ async fn virtio_and_tcp_clients_survive_a_clean_restart_and_can_be_released() {
     let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
     cluster.start();
     let mut cluster = with_snapshot(cluster);
+    cluster.ok(&["grant", "add", "vm1", "--network", "127.0.0.1", "--yes"]);
     let socket = cluster.dir().join("virtio/by-name/vm1");
     eventually(30, "the volume has a socket", || socket.canonicalize().map(drop).map_err(|error| error.to_string()));
     let connect = async || {

@@ -116,6 +116,7 @@ fn connections_over_tcp_share_a_volume_only_if_that_was_asked_for() {
         let mut cluster = Cluster::new(&[&options[..], asked.as_slice()].concat());
         cluster.start();
         cluster.create_volume("vm1", "64MiB");
+        cluster.ok(&["grant", "add", "vm1", "--network", "127.0.0.1"]);
         let can = |uri: &str| outcome(tool("nbdinfo").args(["--can", "multi-conn", uri])).code;
         assert_eq!(can(&format!("nbd://{address}/vm1")), code, "{asked:?}");
         assert_eq!(can(&uri(&cluster, "vm1")), 0, "on the unix socket always");

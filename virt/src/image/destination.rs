@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::mpsc::Receiver;
 use xsan_api::client::Client;
 use xsan_api::{
-    ChangeVolume, CreateVolume, DeleteVolume, Done, MarkComplete, MarkIncomplete, PREPARATION, TOKEN_SEPARATOR,
-    VolumeInfo, command, route,
+    ChangeVolume, CreateVolume, DeleteVolume, Done, MarkComplete, MarkIncomplete, Original, PREPARATION,
+    TOKEN_SEPARATOR, VolumeInfo, command, route,
 };
 use xsan_env::os::OsRuntime;
 use xsan_gateway::client::ClientError;
@@ -56,12 +56,14 @@ impl Destination {
         name: &str,
         size: u64,
         new: NewVolume,
+        copy_of: Option<Original>,
         operation: &str,
         if_taken: &str,
     ) -> Result<Self, Error> {
         let (NewVolume { pool, policy }, mark) = (new, new_mark(operation, None));
         let (token, incomplete) = (mark.token, Some(mark));
-        let request = CreateVolume { name: name.to_owned(), size, pool, policy, incomplete, ..CreateVolume::default() };
+        let request =
+            CreateVolume { name: name.to_owned(), size, pool, policy, incomplete, copy_of, ..CreateVolume::default() };
         match client.post("/v1/volumes", &request).await {
             Ok(Done {}) => {}
             Err(Error::Refused(refusal)) if refusal.kind == "exists" => {

@@ -56,8 +56,8 @@ pub enum VirtCommand {
     },
     /// Print the libvirt `<disk>` element for a volume.
     ///
-    /// The element uses the volume's service address if it has one, otherwise this host's socket. For a restricted volume,
-    /// it follows the grants, and uses the volume's own socket or TLS.
+    /// The element uses this host's socket. For a restricted volume, it follows the grants, and uses the volume's own
+    /// socket, its service address or TLS.
     #[command(after_help = "Run `virsh edit GUEST` and paste the output under <devices>.")]
     Xml {
         /// The volume.

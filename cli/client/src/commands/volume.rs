@@ -1,6 +1,7 @@
 //! `xsan volume …`
 
 use super::arguments::{NewSize, SnapshotName, name, new_size, size, snapshot_name};
+use super::grant::address::{Admitted, warn_without_grant};
 use super::{Failure, Output, image, lost, output, policy, refused, trash, warnings};
 use clap::Subcommand;
 use xsan_api::client::Client;
@@ -37,6 +38,8 @@ pub enum VolumeCommand {
         /// the address's subnet.
         #[arg(long, requires = "address")]
         interface: Option<String>,
+        #[command(flatten)]
+        admitted: Box<Admitted>,
         /// Allow multiple clients to write at the same time. Only for cluster file systems and applications that
         /// coordinate their writes.
         #[arg(long)]
@@ -197,9 +200,11 @@ The volume is not served to guests until the import has finished.")]
     },
     /// Set or remove the service address of a volume.
     ///
-    /// NBD clients on the network connect to this IP address. It follows the volume on failover.
+    /// NBD clients on the network connect to this IP address. It follows the volume on failover, and serves only the
+    /// machines that have a grant.
     #[command(after_help = "Examples:
-  xsan volume set-address vm1 10.0.0.50/24
+  xsan volume set-address vm1 10.0.0.50/24 --client hv1
+  xsan volume set-address vm1 10.0.0.50/24 --network 10.0.0.7
   xsan volume set-address vm1 --none")]
     SetAddress {
         /// Volume name.
@@ -215,9 +220,14 @@ The volume is not served to guests until the import has finished.")]
         /// Use the interface in the address's subnet. This is the default for a volume without an address.
         #[arg(long, conflicts_with_all = ["interface", "none"])]
         no_interface: bool,
+        #[command(flatten)]
+        admitted: Box<Admitted>,
         /// Remove the address and disconnect the clients that use it.
-        #[arg(long)]
+        #[arg(long, conflicts_with = "Admitted")]
         none: bool,
+        /// Do not ask for confirmation if this restricts a volume that is in use.
+        #[arg(long)]
+        yes: bool,
     },
     /// Allow multiple clients to write to a volume at the same time.
     ///
@@ -414,6 +424,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             ack,
             address,
             interface,
+            admitted,
             shared,
             quota: quota_bytes,
             space_reservation,
@@ -427,7 +438,8 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             if space_reservation.is_some() {
                 client.require_field("CreateVolume", "space_reservation_percent").await?;
             }
-            let address = address.map(|address| SetAddress { address: Some(address), interface });
+            let grants = admitted.grants(client).await?;
+            let address = address.map(|address| SetAddress { address: Some(address), interface, grants });
             let is_default_pool = pool.is_none() && policy.is_none();
             let request = CreateVolume {
                 name: name.clone(),
@@ -441,10 +453,14 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 policy,
                 incomplete: None,
                 encrypt,
+                copy_of: None,
                 labels: labels.checked(client).await?,
             };
             let _: Done = client.post("/v1/volumes", &request).await?;
             let volume = warnings::find_and_warn(client, &name).await?;
+            if request.address.is_some() {
+                warn_without_grant(client, &name).await?;
+            }
             if is_default_pool {
                 super::outlook::warn_of_default_pool(client, &volume).await?;
             }
@@ -519,13 +535,17 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             }
             output::done(output, &Done {}, &format!("volume {name}: {}", told.join("; ")));
         }
-        VolumeCommand::SetAddress { name, address, interface, no_interface, none: _ } => {
+        VolumeCommand::SetAddress { name, address, interface, no_interface, admitted, none, yes } => {
             let told = match &address {
                 Some(address) => format!("volume {name} now has the service address {address}"),
                 None => format!("volume {name} no longer has a service address"),
             };
-            let request = SetAddress { address, interface: interface.or(no_interface.then(String::new)) };
+            let grants = admitted.confirmed(client, &name, yes).await?;
+            let request = SetAddress { address, interface: interface.or(no_interface.then(String::new)), grants };
             let done: Done = client.post(&route!("/v1/volumes/{}/address", name), &request).await?;
+            if !none {
+                warn_without_grant(client, &name).await?;
+            }
             output::done(output, &done, &told);
         }
         VolumeCommand::SetShared { name, none } => {

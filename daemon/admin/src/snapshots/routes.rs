@@ -128,8 +128,13 @@ async fn make_clone(
     let policy = provision::policy(&view, &caller, request.policy.as_deref())?;
     let object = NewObject::Clone { volume, snapshot, size, pool, policy };
     let creation = Creation { name: request.name.parse()?, object, options: [].into() };
-    let new =
-        NewVolume { caller: &caller, creation, content: Content::Clone(volume), labels: request.labels, backup: None };
+    let new = NewVolume {
+        creation,
+        content: Content::Clone(volume),
+        grants: Vec::new(),
+        labels: request.labels,
+        backup: None,
+    };
     Ok(Json(new.create(&*admin.cluster).await?))
 }
 

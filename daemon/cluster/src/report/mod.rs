@@ -8,6 +8,7 @@ mod device;
 mod finding;
 mod host;
 mod pool;
+mod refused;
 mod version;
 mod volume;
 
@@ -18,6 +19,7 @@ pub use device::*;
 pub use finding::*;
 pub use host::*;
 pub use pool::*;
+pub use refused::*;
 pub use version::*;
 pub use volume::*;
 
@@ -89,6 +91,9 @@ pub struct NodeReport {
     /// The version and commit of its program. Release 8acb475 and older report none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// The TCP clients that it has recently refused for lack of a grant.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<RefusedClient>,
     /// Where it serves NBD to clients of its host.
     #[serde(default)]
     pub nbd_socket: Option<std::path::PathBuf>,

@@ -1,7 +1,7 @@
 //! The version of a host's report. Heartbeats carry it, so that the leader fetches only reports that have changed
 //! (docs/design/hosts.md#reports).
 
-use super::{CarryReport, NodeReport};
+use super::{CarryReport, NodeReport, RefusedClient};
 use serde::{Deserialize, Serialize};
 use xsan_api::Damage;
 use xsan_types::DeviceId;
@@ -21,6 +21,7 @@ pub struct VersionCounter {
     version: ReportVersion,
     devices: Vec<(DeviceId, bool, bool)>,
     storage: (Vec<u64>, Vec<CarryReport>, Vec<Damage>, Vec<xsan_types::NodeId>),
+    refused: Vec<RefusedClient>,
     was_active: bool,
 }
 
@@ -30,6 +31,8 @@ impl VersionCounter {
         let devices: Vec<_> = storage.devices.iter().map(|it| (it.id, it.failed, it.is_full())).collect();
         let used = storage.devices.iter().map(|device| device.used).collect();
         let damage = storage.scrub.map(|scrub| scrub.damage).unwrap_or_default();
+        let is_active = is_active || storage.refused != self.refused;
+        self.refused = storage.refused;
         let storage = (used, storage.carries, damage, storage.unmet);
         let devices_differ = devices != self.devices;
         self.version.devices += u64::from(devices_differ);

@@ -50,7 +50,7 @@ fn parse(field: &str) -> Result<Grantee, ClientError> {
     })
 }
 
-fn with_grantee(command: Command, grantee: &Grantee) -> Command {
+pub(super) fn with_grantee(command: Command, grantee: &Grantee) -> Command {
     match grantee {
         Grantee::Client { name } => command.option("client", name),
         Grantee::Network { network } => command.required_option("network", network, "NETWORK"),
@@ -159,7 +159,11 @@ async fn set_default(cx: &Context) -> Planned<'_> {
         if !cx.client.get::<Vec<TenantInfo>>("/v1/tenants?limit=1").await?.is_empty() {
             return Err(invalid("the default must stay deny while there are tenants", ""));
         }
-        ("allow", DefaultAccess::Allow, Some("Everyone who reaches an NBD port or socket can read and write the volumes that have never had a grant.".to_owned()))
+        (
+            "allow",
+            DefaultAccess::Allow,
+            Some("All guests of the hosts can read and write the volumes that have never had a grant.".to_owned()),
+        )
     } else {
         let access: ClusterAccess = cx.client.get("/v1/access").await?;
         let open = access.volumes.iter().filter(|it| !it.restricted).map(|it| it.volume.as_str());

@@ -11,8 +11,8 @@ use maud::html;
 use std::collections::BTreeMap;
 use xsan_api::text::{counted, exact_duration};
 use xsan_api::{
-    ChangeLabels, ChangeSchedule, ChangeVolume, Done, LockSnapshot, ReleaseClients, ReleasedClients, Role, SetAddress,
-    SetPool, VolumeSummary, route,
+    ChangeLabels, ChangeSchedule, ChangeVolume, Done, Grant, Grantee, LockSnapshot, ReleaseClients, ReleasedClients,
+    Role, SetAddress, SetPool, VolumeAccess, VolumeSummary, route,
 };
 
 pub(crate) const RENAME: Action =
@@ -126,22 +126,34 @@ async fn set_address(cx: &Context) -> Planned<'_> {
     let address = cx.fields.or("address", old.map_or("", |it| &it.address));
     let interface = cx.fields.or("interface", old.and_then(|it| it.interface.as_deref()).unwrap_or_default());
     let hint = "An unused IP address with its prefix length, for example 10.0.0.50/24. Leave it empty for none.";
+    let access: VolumeAccess = cx.client.get(&route!("/v1/volumes/{}/grants", name)).await?;
+    let who = Some(cx.fields.text("admit")).filter(|who| !who.is_empty() && !address.is_empty());
+    let is_network = |who: &str| who.split('/').next().is_some_and(|it| it.parse::<std::net::IpAddr>().is_ok());
+    let grantee = who.map(|who| match is_network(who) {
+        true => Grantee::Network { network: who.to_owned() },
+        false => Grantee::Client { name: who.to_owned() },
+    });
+    // The guests that run on the hosts keep the volume.
+    let local =
+        (grantee.is_some() && !access.restricted && super::volumes::is_in_use(volume)).then_some(Grantee::Local);
+    let grants: Vec<Grant> =
+        grantee.into_iter().chain(local).map(|grantee| Grant { grantee, read_only: false }).collect();
     let form = html! {
-        p { "NBD clients on the network connect to this address. It follows the volume when a host fails." }
+        p { "NBD clients on the network connect to this address. It follows the volume when a host fails, and serves only the machines that have a grant." }
         (Input::optional("address", "Address", hint).or(address).render(&cx.fields))
+        (Input::optional("admit", "Admit", "The name of a client, the address of a machine, or a network such as 10.0.5.0/24.").render(&cx.fields))
         (Input::optional("interface", "Interface", "It must have this name on every host. By default, the one in the address's subnet.").or(interface).render(&cx.fields))
     };
     let command = Command::new("volume set-address").argument(name);
     let (command, request, outcome) = match address {
-        "" => {
-            (command.flag("none", true), SetAddress { address: None, interface: None }, "no service address".to_owned())
-        }
+        "" => (command.flag("none", true), SetAddress::default(), "no service address".to_owned()),
         _ => (
-            command
-                .argument(address)
+            grants
+                .iter()
+                .fold(command.argument(address), |command, it| super::grants::with_grantee(command, &it.grantee))
                 .option("interface", interface)
                 .flag("no-interface", interface.is_empty() && old.is_some()),
-            SetAddress { address: Some(address.to_owned()), interface: Some(interface.to_owned()) },
+            SetAddress { address: Some(address.to_owned()), interface: Some(interface.to_owned()), grants },
             format!("the service address {address}"),
         ),
     };

@@ -21,7 +21,10 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
         ));
     }
     let (other, text) = match cx.client.get::<ClusterAccess>("/v1/access?limit=1").await?.default {
-        DefaultAccess::Allow => ("deny", "The default is allow: a volume is open to everyone until its first grant."),
+        DefaultAccess::Allow => (
+            "deny",
+            "The default is allow: until its first grant, a volume is open to the guests on the hosts, but not to the network.",
+        ),
         DefaultAccess::Deny => {
             ("allow", "The default is deny: only root on the hosts can open a volume without a grant.")
         }
@@ -145,7 +148,7 @@ pub(super) fn of_volume(cx: &Context, name: &str, access: &Result<VolumeAccess, 
         };
         match (access.restricted, access.grants.is_empty()) {
             (false, _) => {
-                html! { p.pad { "It is open to everyone who reaches an NBD port or socket, until its first grant." } }
+                html! { p.pad { "It is open to the guests on the hosts until its first grant. The network always needs a grant." } }
             }
             (true, true) => {
                 html! { div.pad { (callout(Tone::Warning, html! { p { "A guest needs a grant to open this volume. " (next) } })) } }

@@ -44,8 +44,10 @@ pub(super) async fn connection(cx: &Context, volume: &VolumeInfo, access: Option
     let has =
         |is_kind: fn(&Grantee) -> bool| access.is_some_and(|it| it.grants.iter().any(|grant| is_kind(&grant.grantee)));
     let is_open = access.is_none_or(|access| !access.restricted);
-    let (uses_tls, is_plain) =
-        (has(|it| matches!(it, Grantee::Client { .. })), is_open || has(|it| matches!(it, Grantee::Network { .. })));
+    let (uses_tls, is_plain) = (
+        has(|it| matches!(it, Grantee::Client { .. })),
+        access.is_none() || has(|it| matches!(it, Grantee::Network { .. })),
+    );
     let render = |endpoints: &Vec<Endpoint>| {
         let uris = endpoints.iter().map(|Endpoint { host, port, export, .. }| {
             let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };

@@ -147,7 +147,7 @@ fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
         "JOB_PAUSED" => jobs::RESUME.in_row(cx, "Resume", &id),
         "COLD_SCRUB_INCOMPLETE" => jobs::SCRUB.in_row(cx, "Start scrub", &[]),
         "NOTIFICATION_FAILED" => notifications::TEST.in_row(cx, "Send test", &id),
-        "NBD_OPEN" => grants::SET_DEFAULT.in_row(cx, "Deny by default", &[]),
+        "CLIENT_REFUSED" => grants::ADD.in_row(cx, "Grant access", &first("volume", ObjectKind::Volume)?),
         "OVERBOOKED" => settings::RESERVABLE.in_row(cx, "Set reservable IOPS", &[]),
         "UPGRADE_HELD" => settings::FINALIZE.in_row(cx, "Finalize the upgrade", &[]),
         "KEY_MISSING" => html! { a.button.small href="/settings#keys" { "Check the keys" } },

@@ -11,6 +11,7 @@ use raft_meta::options::{ENCRYPT, Target};
 use raft_meta::replicated::Replicated;
 use raft_meta::{Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction};
 use std::collections::BTreeSet;
+use xsan_access::copies::Audience;
 use xsan_access::defaults::{self, Content};
 use xsan_api::command;
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId};
@@ -45,6 +46,11 @@ fn pool_of(view: &MetaState, peer: &str) -> Result<PoolId> {
     pool.map_or_else(|| invalid("this site has no pool for the replicas", &next_step), |pool| Ok(pool.id))
 }
 
+/// Whom a replica may still admit, if it is open and its primary has become restricted.
+fn restriction(view: &MetaState, offered: &OfferedVolume, replica: VolumeId) -> Option<Audience> {
+    Some(Audience::of_other_site(view, offered.grants.as_deref())).filter(|it| it.is_exceeded_by_default(view, replica))
+}
+
 /// Frees the name of a member.
 fn set_aside(view: &MetaState, volume: VolumeId) -> Result<Command> {
     let name = format!("{:.40}-old-{}", volume_name(view, volume).unwrap_or_default(), volume.0).parse()?;
@@ -68,7 +74,7 @@ pub(super) fn restore_names(view: &MetaState, group: &Group, point: &Point, batc
 }
 
 impl Runner {
-    /// Creates and renames volumes, and encrypts them before they get any data.
+    /// Creates and renames volumes, and encrypts and restricts them before they get any data.
     pub(super) async fn arrange(&self, offer: &Offer) -> Result<()> {
         for offered in &offer.volumes {
             let (view, group) = (self.site.member().view(), self.group()?);
@@ -78,7 +84,11 @@ impl Runner {
                 let message = format!("volume {} is encrypted, but this site cannot encrypt it: {error}", offered.name);
                 return Err(refused(error.kind(), message, &error.next_step().unwrap_or_default()));
             }
-            if must_encrypt || volume.and_then(|volume| volume_name(&view, volume)) != Some(&offered.name) {
+            let must_restrict = volume.is_some_and(|volume| restriction(&view, offered, volume).is_some());
+            if must_encrypt
+                || must_restrict
+                || volume.and_then(|volume| volume_name(&view, volume)) != Some(&offered.name)
+            {
                 self.update(|view, group, batch| self.provide(view, group, batch, offered)).await?;
             }
         }
@@ -106,15 +116,17 @@ impl Runner {
         if let Some(volume) = own {
             batch.push(Command::RenameVolume { volume, name });
             view.option_commands(Target::Volume(volume), options).into_iter().for_each(|command| batch.push(command));
+            let mut records = Transaction::default();
+            restriction(view, offered, volume).iter().try_for_each(|it| it.limit(view, &mut records, volume))?;
+            batch.push(records);
             return Ok(());
         }
         let (pool, mut records) = (pool_of(view, &group.peer)?, Transaction::default());
         let object = NewObject::Volume { pool, size: offered.size, ack: None, policy: None, mark: None, address: None };
         batch.push(Creation { name, object, options });
-        defaults::apply_to(view, &mut records, &offered.name, &[Target::Pool(pool)], Content::Empty, true)?;
-        if offered.is_restricted && records.is_empty() {
-            defaults::apply_to(view, &mut records, &offered.name, &[], Content::Backup(None), false)?;
-        }
+        let grants = offered.is_restricted.then(|| offered.grants.as_deref().unwrap_or_default());
+        let content = Content::Copy(Audience::of_other_site(view, grants));
+        defaults::apply(view, &mut records, &offered.name, &[Target::Pool(pool)], &content, &[])?;
         let mark = Replicated { group: self.name.clone(), is_replica: true, roots: BTreeSet::new() };
         records.put(view, Some(NEW_VOLUME), "", &mark);
         batch.push(records);

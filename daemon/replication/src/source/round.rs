@@ -134,13 +134,15 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
     let point = group.offer().or(base).ok_or_else(overtaken)?;
     let volume = |(&key, pin): (_, &PinId)| {
         let (_, record) = view.snapshot_named(pin.volume, point.snapshot(view, key, pin.volume)?)?;
+        let grants = xsan_access::copies::Audience::of(view, pin.volume).shown(view);
         Some(OfferedVolume {
             key,
             name: volume_name(view, pin.volume)?.to_owned(),
             size: record.size,
             has_base: base.is_some_and(|base| base.snapshot(view, key, pin.volume).is_some()),
             is_encrypted: view.encrypts(pin.volume),
-            is_restricted: xsan_access::records::is_restricted(view, pin.volume),
+            is_restricted: grants.is_some(),
+            grants,
             labels: view.labels(pin.volume, None).into(),
         })
     };

@@ -1,5 +1,6 @@
 //! Rolling restarts and the hold on the feature version, by docs/operate/upgrade.md.
 
+mod grants;
 mod previous_release;
 
 use futures::join;

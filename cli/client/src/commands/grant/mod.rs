@@ -1,5 +1,6 @@
 //! `xsan grant …`: who may open a volume.
 
+pub(super) mod address;
 mod defaults;
 
 use crate::arguments::name;
@@ -15,8 +16,8 @@ use xsan_api::{ClusterAccess, DefaultAccess, Done, Grant, Grantee, SetDefaultAcc
 pub enum GrantCommand {
     /// Admit a client, a network or a local user to a volume and its snapshots.
     ///
-    /// From its first grant on, a volume admits nobody else, except root and the daemon's user on the hosts. Repeat the
-    /// command to change between read-only and read-write.
+    /// The network always needs a grant. From its first grant on, so do the guests on the hosts; only root and the daemon's
+    /// user never do. Repeat the command to change between read-only and read-write.
     #[command(after_help = "Examples:
   xsan grant add vm1 --client hv1
   xsan grant add vm1 --network 10.0.5.0/24 --read-only
@@ -64,7 +65,7 @@ pub enum GrantCommand {
     /// Manage the grants that the new volumes of a pool or a policy get.
     #[command(subcommand)]
     Defaults(defaults::DefaultsCommand),
-    /// Show or set the access to volumes that have never had a grant.
+    /// Show or set the access of local guests to volumes that have never had a grant.
     Default {
         /// The new default.
         #[arg(value_enum)]
@@ -78,7 +79,7 @@ pub enum GrantCommand {
 /// The cluster's default.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Access {
-    /// Everyone who reaches a socket or an NBD port may read and write.
+    /// Everyone who may open the shared sockets of a host may read and write.
     Allow,
     /// Only root and the daemon's user on the hosts may.
     Deny,
@@ -121,10 +122,7 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
     let path = |volume: &str| route!("/v1/volumes/{}/grants", volume);
     match command {
         GrantCommand::Add { volume, who, read_only, yes } => {
-            let before: VolumeAccess = client.get(&path(&volume)).await?;
-            if !yes && !before.restricted && is_in_use(&client.volume(&volume).await?) {
-                confirm(yes, &format!("Volume {volume} is in use. Its first grant disconnects all other clients."))?;
-            }
+            let before = confirm_first_grant(client, &volume, yes).await?;
             let grant = Grant { grantee: who.into(), read_only };
             let access: VolumeAccess = client.post(&path(&volume), &grant).await?;
             let text = format!("granted {} access to volume {volume} for {}", mode(&grant), grant.grantee);
@@ -169,10 +167,12 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
         GrantCommand::Reset { volume, yes } => {
             confirm(
                 yes,
-                &format!("Volume {volume} will lose its grants. Unless the default is deny, it will be open."),
+                &format!(
+                    "Volume {volume} will lose its grants. Unless the default is deny, all guests on the hosts can then open it."
+                ),
             )?;
             let access: VolumeAccess = client.post(&route!("/v1/volumes/{}/grants/reset", volume), &Done {}).await?;
-            let state = if access.restricted { "has no grants" } else { "is open to everyone" };
+            let state = if access.restricted { "has no grants" } else { "is open to the guests on the hosts" };
             output::done(output, &access, &format!("volume {volume} {state}"));
         }
         GrantCommand::Default { access, yes } => {
@@ -190,9 +190,24 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
                 let _: Done = client.patch("/v1/access", &request).await?;
             }
             output::done(output, &request, describe(default));
+            let is_local = |volume: &&VolumeAccess| volume.grants.iter().any(|grant| grant.grantee == Grantee::Local);
+            let local: Vec<&str> =
+                before.volumes.iter().filter(is_local).map(|volume| volume.volume.as_str()).collect();
+            if default == DefaultAccess::Deny && before.default != default && !local.is_empty() {
+                output::remark(&format!("the guests on the hosts keep their grants for {}", names(&local)));
+            }
         }
     }
     Ok(())
+}
+
+/// Asks before a grant disconnects the guests on the hosts. Returns who may open the volume so far.
+async fn confirm_first_grant(client: &Client, volume: &str, yes: bool) -> Result<VolumeAccess, Failure> {
+    let before: VolumeAccess = client.get(&route!("/v1/volumes/{}/grants", volume)).await?;
+    if !yes && !before.restricted && is_in_use(&client.volume(volume).await?) {
+        confirm(yes, &format!("Volume {volume} is in use. Its first grant disconnects all other clients."))?;
+    }
+    Ok(before)
 }
 
 fn is_in_use(volume: &VolumeInfo) -> bool {
@@ -211,7 +226,9 @@ async fn confirm_denial(client: &Client, access: &ClusterAccess) -> Result<(), F
 
 fn describe(default: DefaultAccess) -> &'static str {
     match default {
-        DefaultAccess::Allow => "the default is allow: a volume is open to everyone until its first grant",
+        DefaultAccess::Allow => {
+            "the default is allow: until its first grant, a volume is open to the guests on the hosts, but not to the network"
+        }
         DefaultAccess::Deny => "the default is deny: only root and the daemon's user on the hosts need no grant",
     }
 }
@@ -225,7 +242,7 @@ fn table(volumes: &[VolumeAccess]) {
     for access in volumes {
         let mut row = |who: String, mode: &str| rows.push(vec![access.volume.clone(), who, mode.to_owned()]);
         match (access.restricted, access.grants.as_slice()) {
-            (false, _) => row("everyone".to_owned(), "read-write"),
+            (false, _) => row(format!("{} (default)", Grantee::Local), "read-write"),
             (true, []) => row("nobody".to_owned(), "-"),
             (true, grants) => grants.iter().for_each(|grant| {
                 let is_inactive =

@@ -85,7 +85,7 @@ async fn no_tenant_reaches_the_volume_of_another_without_an_admins_grant_for_tha
                 explicit.insert((volume.id.0, one[..4].to_owned(), client));
             }
             assert!(crossings(&host.view()).is_subset(&explicit), "seed {seed}: {route} to {other}");
-            assert!(xsan_access::health::warnings(&host.view()).is_none(), "seed {seed}: {route}");
+            assert!(xsan_access::health::warnings(&host.view(), []).is_empty(), "seed {seed}: {route}");
         }
     }
     assert_eq!(done.len(), 11, "every kind of request has succeeded");

@@ -150,7 +150,7 @@ async fn default_grants_never_give_an_operator_the_data_of_another_volume() {
     ok(&operator, "POST /v1/volumes", volume("own")).await;
     ok(&operator, "POST /v1/snapshots", json!({ "volumes": ["secret", "own"], "name": "s" })).await;
     for (client, parent, clone, grants) in
-        [(&operator, "own", "a", 1), (&operator, "secret", "b", 0), (&admin, "secret", "c", 1)]
+        [(&operator, "own", "a", 1), (&operator, "secret", "b", 0), (&admin, "secret", "c", 0)]
     {
         ok(client, &format!("POST /v1/volumes/{parent}/snapshots/s/clone"), json!({ "name": clone })).await;
         let access = ok(client, &format!("GET /v1/volumes/{clone}/grants"), json!({})).await;

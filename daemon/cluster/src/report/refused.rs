@@ -1,0 +1,73 @@
+//! Machines that have asked for a volume without a grant (docs/design/security.md#grants).
+
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use xsan_env::Moment;
+use xsan_types::VolumeId;
+
+/// How long a refusal is reported. A guest that waits asks again every few seconds.
+const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
+/// Beyond this number, the oldest refusal is forgotten.
+const KEPT_MAX: usize = 256;
+
+/// A TCP client that was refused.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RefusedClient {
+    /// The volume.
+    pub volume: VolumeId,
+    /// Where it came from.
+    pub address: IpAddr,
+    /// The client whose valid certificate it had.
+    pub client: Option<String>,
+    /// It asked for a snapshot.
+    pub is_reader: bool,
+}
+
+/// The recent refusals of a host, oldest first.
+#[derive(Default)]
+pub struct RefusedClients(Mutex<VecDeque<(RefusedClient, Moment)>>);
+
+impl RefusedClients {
+    fn kept(&self) -> MutexGuard<'_, VecDeque<(RefusedClient, Moment)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes a refusal.
+    pub fn note(&self, client: RefusedClient, now: Moment) {
+        let mut kept = self.kept();
+        kept.retain(|(known, _)| *known != client);
+        if kept.len() == KEPT_MAX {
+            kept.pop_front();
+        }
+        kept.push_back((client, now));
+    }
+
+    /// The refusals to report, in an order that repetitions do not change.
+    #[must_use]
+    pub fn recent(&self, now: Moment) -> Vec<RefusedClient> {
+        let mut kept = self.kept();
+        kept.retain(|(_, at)| now.since(*at) < KEPT_FOR);
+        let mut recent: Vec<_> = kept.iter().map(|(client, _)| client.clone()).collect();
+        recent.sort();
+        recent
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_are_bounded_and_expire_unless_they_are_repeated() {
+        let (refused, address) = (RefusedClients::default(), IpAddr::from([192, 0, 2, 9]));
+        let client = |id| RefusedClient { volume: VolumeId(id), address, client: None, is_reader: false };
+        (0..1000).for_each(|id| refused.note(client(id), Moment(0)));
+        let later = Moment(0).after(KEPT_FOR / 2);
+        refused.note(client(999), later);
+        assert_eq!(refused.recent(later).len(), KEPT_MAX);
+        assert_eq!(refused.recent(Moment(0).after(KEPT_FOR)), [client(999)]);
+    }
+}
