@@ -23,6 +23,9 @@ pub struct TierInfo {
     pub place: String,
     /// The time without access after which a segment moves to the tier; 0: all data is being recalled.
     pub cold_after_seconds: u32,
+    /// Too few hosts can read the tier, so all data is being recalled, whatever the setting says.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unshared: bool,
     /// Bytes stored in the tier.
     pub bytes: u64,
     /// Live data in the tier, which a full recall copies.

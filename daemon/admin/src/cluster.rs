@@ -121,9 +121,12 @@ pub trait Cluster: Send + Sync + 'static {
     fn follow_pools(&self) -> Done<'_, ()> {
         Box::pin(async { serving(self)?.pools().follow(&self.view()) })
     }
-    /// Checks that this process can use a location as the cluster's bucket, and marks it as such if `is_new`.
+    /// See [`xsan_serving::cold_tier::ColdTiers::adopt`].
     fn mark_bucket(&self, place: String, is_new: bool) -> Done<'_, ()> {
-        Box::pin(async move { serving(self)?.pools().mark_bucket(&place, is_new).await })
+        Box::pin(async move {
+            let serving = serving(self)?;
+            serving.pools().tiers().adopt(serving.member(), &place, is_new).await
+        })
     }
     /// See [`Serving::attach`].
     fn attach(&self, name: String) -> Done<'_, ()> {

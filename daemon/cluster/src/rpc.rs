@@ -35,6 +35,8 @@ pub enum Operation {
     FindUnreadable = 17,
     Rebuild = 18,
     CheckBackup = 19,
+    CheckTier = 110,
+    ReadCold = 111,
     CopyBarrier = 24,
     Rejoin = 25,
     PartialReport = 26,

@@ -311,8 +311,10 @@ pub fn candidates_in(
             || reports.all().any(|report| report.taking.contains(&volume.id))
     };
 
-    let is_to_cool =
-        |volume: &Volume| view.tiers.get(&volume.pool).is_some_and(|tier| known.cools(volume, tier, now_millis));
+    let is_to_cool = |volume: &Volume| {
+        xsan_cluster::cold_readers::tier_in_force(view, volume.pool)
+            .is_some_and(|tier| known.cools(volume, &tier, now_millis))
+    };
     let has_work = |volume: &Volume| {
         let rewrites = known.changes_pool(volume) || known.needs_encryption(volume) || known.needs_cleaning(volume);
         let protects = known.may_gain_stand_ins(volume)

@@ -5,6 +5,7 @@ use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use xsan_api::ApiError;
+use xsan_cluster::probe::{self, Probe};
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::Env;
 use xsan_types::{ErrorKind, NodeId};
@@ -22,16 +23,14 @@ pub struct CheckBackup {
 }
 xsan_cluster::request!(CheckBackup -> Result<String, ApiError>);
 
-/// The numbers identify probe objects.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 enum Step {
-    Write(u64),
-    /// Reads the probe, and writes and deletes one of its own.
-    Read(u64),
-    Delete(u64),
     Open {
         may_create: bool,
     },
+    /// A host that finds the probe also writes and deletes one of its own.
+    #[serde(untagged)]
+    Probe(Probe),
 }
 
 impl CheckBackup {
@@ -45,25 +44,20 @@ impl CheckBackup {
 
     async fn perform_unlimited(&self, env: &Env, runner: &dyn Runner) -> Result<String, ApiError> {
         let (destination, place) = (&self.destination, &self.destination.place);
-        let name = |probe: u64| format!("probes/{probe:016x}");
         let failed = |error: xsan_backup::StoreError| {
             let advice = "the daemon needs read and write access; under systemd, /etc and /usr are read-only for it";
             let advice = if place.starts_with('/') { advice } else { crate::system::CREDENTIALS_ADVICE };
             ApiError::new(error.kind, format!("{place}: {error}"), advice)
         };
-        match self.step {
-            Step::Open { may_create } => return Ok(runner.open(destination, may_create).await?.id()),
-            Step::Write(probe) => runner.objects(destination).await?.put(name(probe), vec![1]).await.map_err(failed)?,
-            Step::Delete(probe) => {
-                runner.objects(destination).await?.delete(vec![name(probe)]).await.map_err(failed)?
-            }
-            Step::Read(probe) => {
-                let (objects, own) = (runner.objects(destination).await?, name(env.random()));
-                if objects.get(name(probe), None, 1).await.map_err(failed)?.is_none() {
-                    return Err(not_shared(place));
-                }
-                objects.put(own.clone(), vec![1]).await.map_err(failed)?;
-                objects.delete(vec![own]).await.map_err(failed)?;
+        let steps = match (self.step, env.random()) {
+            (Step::Open { may_create }, _) => return Ok(runner.open(destination, may_create).await?.id()),
+            (Step::Probe(read @ Probe::Read(_)), own) => vec![read, Probe::Write(own), Probe::Delete(own)],
+            (Step::Probe(step), _) => vec![step],
+        };
+        let objects = runner.objects(destination).await?;
+        for step in steps {
+            if !step.perform(&*objects, "probes/").await.map_err(failed)? {
+                return Err(not_shared(place));
             }
         }
         Ok(String::new())
@@ -87,11 +81,8 @@ pub(crate) struct Check<'a> {
 impl Check<'_> {
     /// Returns the identity of the repository. It is created only after all nodes have seen the same storage.
     pub(crate) async fn run(&self, first: NodeId, others: &[NodeId], may_create: bool) -> Result<String, ClusterError> {
-        let probe = self.member.env.random();
-        self.on_all(&[first], Step::Write(probe)).await?;
-        let shared = self.on_all(others, Step::Read(probe)).await;
-        let deleted = self.on_all(&[first], Step::Delete(probe)).await;
-        shared.and(deleted)?;
+        let reads = probe::run(self.member.env.random(), first, others, |node, step| self.on(node, Step::Probe(step)));
+        self.require_all(others, reads.await.map_err(|error| self.refusal(&[first], error))?)?;
         let id = self.on_all(&[first], Step::Open { may_create }).await?.concat();
         let ids = self.on_all(others, Step::Open { may_create: false }).await?;
         match others.iter().zip(ids).find(|(_, other)| *other != id) {
@@ -100,9 +91,16 @@ impl Check<'_> {
         }
     }
 
-    /// An error names all nodes that fail like the first.
     async fn on_all(&self, nodes: &[NodeId], step: Step) -> Result<Vec<String>, ClusterError> {
-        let results = join_all(nodes.iter().map(|node| self.on(*node, step))).await;
+        self.require_all(nodes, join_all(nodes.iter().map(|node| self.on(*node, step))).await)
+    }
+
+    /// An error names all nodes that fail like the first.
+    fn require_all(
+        &self,
+        nodes: &[NodeId],
+        results: Vec<Result<String, ApiError>>,
+    ) -> Result<Vec<String>, ClusterError> {
         let Some(error) = results.iter().find_map(|result| result.as_ref().err()) else {
             return Ok(results.into_iter().flatten().collect());
         };
@@ -144,5 +142,17 @@ impl Check<'_> {
             ),
         };
         ClusterError::Refused { kind: kind.unwrap_or(ErrorKind::Unavailable), message, next_step }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_keep_their_json() {
+        for text in [r#"{"Write":1}"#, r#"{"Read":1}"#, r#"{"Delete":1}"#, r#"{"Open":{"may_create":true}}"#] {
+            assert_eq!(serde_json::to_string(&serde_json::from_str::<Step>(text).unwrap()).unwrap(), text);
+        }
     }
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 use xsan_cluster::ClusterError;
+use xsan_cluster::cold_readers::Unshared;
 use xsan_cluster::maps::{Maps, stand_ins};
 use xsan_cluster::peers::Peers;
 use xsan_cluster::report::TierReport;
@@ -66,7 +67,7 @@ impl Pools {
             news: News::default(),
             loads: Arc::default(),
             limits: WorkLimits::default(),
-            tiers: ColdTiers::new(env, registry, opener),
+            tiers: ColdTiers::new(env, registry, opener, peers),
             changed: Notify::new(),
             following: Mutex::default(),
             stopping: Mutex::default(),
@@ -138,13 +139,10 @@ impl Pools {
         }
     }
 
-    /// Checks that this process can use a location as the cluster's bucket, and marks it as such if `is_new`.
-    ///
-    /// # Errors
-    /// The bucket's error.
-    pub async fn mark_bucket(&self, place: &str, is_new: bool) -> Result<(), ClusterError> {
-        let tried = self.tiers.mark(place, self.volumes.view().cluster, is_new).await;
-        tried.map_err(|why| ClusterError::NoBucket { place: place.to_owned(), why })
+    /// Their cold tiers.
+    #[must_use]
+    pub fn tiers(&self) -> &ColdTiers {
+        &self.tiers
     }
 
     /// The state of each pool's bucket.
@@ -195,7 +193,8 @@ pub async fn follow(pools: Arc<Pools>, meta: Arc<dyn Consensus>) {
         applied.borrow_and_update();
         let view = meta.view();
         let modes: Vec<_> = view.pools.keys().map(|&pool| stand_ins(&view, pool)).collect();
-        let map = (view.epoch, view.version(), modes, view.tiers.clone());
+        let unshared: Vec<_> = view.tiers.keys().map(|&pool| Unshared::of(&view, pool)).collect();
+        let map = (view.epoch, view.version(), modes, view.tiers.clone(), unshared);
         if followed.as_ref() != Some(&map) {
             followed = Some(map);
             log_failure(pools.follow(&view));

@@ -13,6 +13,9 @@ use xsan_types::{SegmentName, VolumeId};
 /// How often something is read that turns out to be wrong.
 const TRIES: usize = 3;
 
+/// How much of the end of a new object other hosts read. Its name is never used twice, so that proves that they have this one.
+const TAIL_BYTES: usize = 4096;
+
 /// Before it is tried again to remove what a bucket has of a deleted volume; doubles with each failure.
 const FORGET_AGAIN_AFTER: Duration = Duration::from_secs(10);
 const FORGET_AGAIN_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -34,6 +37,11 @@ pub trait Bucket: Send + Sync + 'static {
     /// That may be a passing fault, so the reader must ask again.
     fn confirm_missing(&self, _segment: SegmentName) -> Result<(), String> {
         Ok(())
+    }
+
+    /// Checks that other hosts read `tail` at `offset` of a segment that was just stored (P13).
+    fn confirm_shared(&self, _segment: SegmentName, _offset: u64, _tail: Vec<u8>) -> Answer<()> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Removes segments that may be there.
@@ -128,13 +136,20 @@ pub(crate) fn store(shared: &Arc<Shared>, segment: SegmentName, body: Vec<Buf>) 
         shared.cold.note(Kind::Write, began, bucket.put(segment, body.clone()).await)?;
         let length = body.iter().map(|piece| piece.len() as u64).sum();
         let found = shared.cold.note(Kind::Write, shared.env.now(), bucket.get(segment, 0..length, true).await)?;
+        let is_intact = found.as_ref().is_some_and(|found| is_same(found, &body));
+        if let Some(found) = found.as_ref().filter(|_| is_intact) {
+            let offset = found.len().saturating_sub(TAIL_BYTES);
+            // Not a trouble of this host: health reports the hosts that are offline or cannot read the bucket.
+            let confirmed = bucket.confirm_shared(segment, offset as u64, found[offset..].to_vec()).await;
+            confirmed.map_err(|reason| StoreError::Bucket { reason })?;
+        }
         if !shared.cold.bucket().is_some_and(|now| Arc::ptr_eq(&now, &bucket)) {
             return Err(StoreError::Bucket { reason: "the pool's bucket has changed".to_owned() });
         }
         if shared.cold.may_be_deleted(found.is_none(), began, shared.env.now()) {
             return Err(StoreError::Bucket { reason: format!("{segment} is missing after its upload") });
         }
-        if found.is_some_and(|found| is_same(&found, &body)) {
+        if is_intact {
             return Ok(());
         }
         let reason = format!("the bucket returned other data than was stored for {segment}");

@@ -11,6 +11,7 @@ mod reads;
 
 pub use missing::LOST_AFTER;
 use missing::Missing;
+pub use names::probe_prefix;
 pub use pieces::PIECE_BYTES;
 use pieces::Pieces;
 use reads::Reads;
@@ -130,7 +131,8 @@ impl Tier {
 }
 
 /// What a server says is printed: no more of it than people read, on one line.
-fn words(error: StoreError) -> String {
+#[must_use]
+pub fn words(error: StoreError) -> String {
     error.to_string().chars().map(|one| if one.is_control() { ' ' } else { one }).take(WORDS_MAX).collect()
 }
 

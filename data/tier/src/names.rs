@@ -20,6 +20,12 @@ pub(crate) fn of_mark(cluster: ClusterId) -> String {
     format!("{:032x}/bucket", cluster.0)
 }
 
+/// What the names of a cluster's probes begin with.
+#[must_use]
+pub fn probe_prefix(cluster: ClusterId) -> String {
+    of_cluster(cluster) + "probe-"
+}
+
 /// The segment of a volume that an object holds; `None`: somebody else's object.
 pub(crate) fn parse(cluster: ClusterId, volume: VolumeId, name: &str) -> Option<SegmentName> {
     let mut parts = name.rsplit_once('/')?.1.split('-');

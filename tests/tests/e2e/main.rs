@@ -28,6 +28,7 @@ mod classes;
 mod clients;
 mod clocks;
 mod cold;
+mod cold_readers;
 mod commands;
 mod console;
 mod crash;

@@ -36,6 +36,7 @@ fn in_text(tier: &TierInfo) -> String {
     let TierInfo { pool, place, requests, .. } = tier;
     let when = match tier.cold_after_seconds {
         0 => "all data is being recalled".to_owned(),
+        _ if tier.is_unshared => "too few hosts can read it, so all data is being recalled".to_owned(),
         seconds => format!("data moves there after {} without access", output::duration(seconds.into())),
     };
     let mut lines = vec![format!("pool {pool}: {place}; {when}")];

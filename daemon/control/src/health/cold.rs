@@ -1,10 +1,12 @@
 //! Data that a cold tier has lost (docs/design/object-storage.md#lost-cold-objects).
 
 use crate::survival::offline::is_readable_by_guests;
-use raft_meta::{MetaState, Volume};
-use xsan_api::text::{counted, time_of};
+use raft_meta::{MetaState, Pool, Volume};
+use xsan_api::text::{counted, names, time_of};
 use xsan_api::{ObjectKind, Problem, command};
 use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdScrub};
+use xsan_cluster::cold_readers::Unshared;
+use xsan_types::NodeId;
 
 pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
     if view.tiers.is_empty() {
@@ -15,7 +17,28 @@ pub(super) fn problems(view: &MetaState) -> Vec<Problem> {
         .filter(|volume| is_readable_by_guests(view, volume.id))
         .filter_map(|volume| lost(view, volume))
         .chain(unchecked(view))
+        .chain(view.pools.values().filter_map(|pool| unshared(view, pool)))
         .collect()
+}
+
+fn unshared(view: &MetaState, pool: &Pool) -> Option<Problem> {
+    let (Unshared { place, holders, failing, is_recalled }, name) =
+        (Unshared::of(view, pool.id)?, pool.name.to_string());
+    let named =
+        |nodes: &[NodeId]| names(&Vec::from_iter(nodes.iter().filter_map(|id| Some(view.node(*id)?.name.as_str()))));
+    let readers: Vec<NodeId> = holders.iter().copied().filter(|node| !failing.contains(node)).collect();
+    let mut message =
+        format!("pool {name}: {} cannot read the bucket {place} that {} can", named(&failing), named(&readers));
+    let mut advice = "mount the same share, or configure the same S3 server, on every host".to_owned();
+    if is_recalled {
+        message += "; its data lacks the pool's redundancy, and is being recalled";
+        advice += &format!(
+            ". While `xsan tier status` shows stored data, only {} may have it: keep that running, and copy the directory to \
+             the share before you mount over it",
+            named(&holders)
+        );
+    }
+    Some(Problem::new("TIER_UNSHARED", "warning", &name, message, advice).about(ObjectKind::Pool, [&name]))
 }
 
 fn unchecked(view: &MetaState) -> Option<Problem> {

@@ -162,7 +162,7 @@ fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
     let why = if is_stuck { "; some of that data is lost: see `xsan health`" } else { "" };
     let reason = format!("{} remaining in {}{why}", format_bytes(tier.live_bytes), tier.place);
     let is_waiting = is_stuck || !tier.troubles.is_empty();
-    (tier.cold_after_seconds == 0 && tier.live_bytes > 0)
+    ((tier.cold_after_seconds == 0 || tier.is_unshared) && tier.live_bytes > 0)
         .then(|| job("recall", format!("pool {}", tier.pool), is_waiting, Some(reason)))
 }
 
@@ -255,6 +255,7 @@ mod tests {
                 pool: "p".into(),
                 place: "s3://b".into(),
                 cold_after_seconds,
+                is_unshared: false,
                 bytes: live_bytes,
                 live_bytes,
                 unknown: Vec::new(),

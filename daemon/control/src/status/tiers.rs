@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use xsan_api::{TierInfo, TierScrub, TierTrouble};
 use xsan_cluster::capacity::Held;
 use xsan_cluster::cold::{ColdLosses, ColdScrub};
+use xsan_cluster::cold_readers::Unshared;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::report::{Facts, TierReport};
 
@@ -25,6 +26,7 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
             pool: pool.name.to_string(),
             place: tier.place.clone(),
             cold_after_seconds: tier.cold_after_seconds,
+            is_unshared: Unshared::of(&facts.view, pool.id).is_some_and(|it| it.is_recalled),
             bytes,
             live_bytes,
             unknown,

@@ -96,6 +96,12 @@ impl Serving {
         });
         handlers.on(self, |this, _, RecordedTime| async move { this.member().record_time().await.ok() });
         handlers.on(&self.keys, |keys, _, request| async move { Some(keys.check_here(request).await) });
+        handlers.on(self, |this, _, request: crate::cold_tier::CheckTier| async move {
+            Some(this.pools.tiers().check_here(this.member(), request).await)
+        });
+        handlers.on(&self.pools, |pools, _, request: crate::cold_tier::ReadCold| async move {
+            pools.tiers().read_here(request).await
+        });
         let qos = Arc::clone(self.volumes().qos());
         handlers.on_message(Operation::Pressure, move |from, pressure| qos.receive(from.node, pressure));
         let isolation = Arc::clone(&self.volumes().qos().isolation);

@@ -44,6 +44,13 @@ impl<S> Steps<S> {
         Self { steps: Vec::new(), with_words }
     }
 
+    /// The states that `add` offers.
+    pub(crate) fn of(add: impl FnOnce(&mut Self)) -> impl Iterator<Item = S> {
+        let mut this = Self::new(false);
+        add(&mut this);
+        this.steps.into_iter().map(|step| step.state)
+    }
+
     /// Something that the system does.
     pub fn add(&mut self, state: S, words: impl FnOnce() -> String) {
         self.push(state, words, false);

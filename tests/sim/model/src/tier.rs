@@ -3,7 +3,8 @@
 //!
 //! One segment that is old. Its owner stores it in the bucket and frees its shards; what is alive in it comes back as a copy.
 //! A second owner may take the volume at any moment; the first one goes on with what it knows. The server may lie about
-//! what it has stored, and people remove the bucket when nothing seems to need it.
+//! what it has stored, and people remove the bucket when nothing seems to need it. The bucket may be a directory that only the
+//! first owner's host has, until somebody mounts the share; that host may die, which the shards survive.
 
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
@@ -12,6 +13,7 @@ rules! {
     /// Rules of cold segments.
     TierRule {
         VerifiedFirst = "verified-first", "P13: a segment is called cold when its object was read back whole";
+        ReadElsewhere = "read-elsewhere", "P13: a segment is called cold when other hosts have read its object";
         ListedBeforeFree = "listed-before-free", "P13: shards go when the registered checkpoint calls the segment cold";
         ObjectGoesWithName = "object-goes-with-name", "P13, P7: an object goes when nothing lists its segment";
         ColdForGood = "cold-for-good", "P13: a cold segment never has shards again under its name";
@@ -26,6 +28,8 @@ enum Object {
     Missing,
     Wrong,
     Whole,
+    /// Whole, but only on the first owner's host.
+    Local,
 }
 
 /// What somebody who owns the volume, or did, goes by.
@@ -47,6 +51,8 @@ struct Budget {
     takes: u8,
     returns: u8,
     leaves: u8,
+    /// The first owner's host lacks the share.
+    locals: u8,
 }
 
 /// Everything.
@@ -83,9 +89,11 @@ impl Ruled for Tier {
     type Rule = TierRule;
     const NAME: &'static str = "tier";
     const WORDS: &'static str = "lie (of the server), snap, back (to the snapshot), take, \
-                                 again (it is read), leave (people remove the bucket)";
+                                 again (it is read), leave (people remove the bucket), \
+                                 local (the first owner's host lacks the share)";
     const NEEDED: &'static [(TierRule, &'static str)] = &[
         (TierRule::VerifiedFirst, "lie=1"),
+        (TierRule::ReadElsewhere, "local=1"),
         (TierRule::ListedBeforeFree, "take=1 leave=1"),
         (TierRule::ObjectGoesWithName, "snap=1 again=1"),
         (TierRule::ColdForGood, "take=1 again=1 leave=1"),
@@ -103,6 +111,7 @@ impl Ruled for Tier {
                 "take" => &mut budget.takes,
                 "again" => &mut budget.returns,
                 "leave" => &mut budget.leaves,
+                "local" => &mut budget.locals,
                 _ => return None,
             };
             *place = number;
@@ -134,9 +143,9 @@ impl Tier {
 
     /// Into the bucket, a look whether it is there, and the checkpoint that says so.
     fn store_steps(&self, state: &State, steps: &mut Steps<State>) {
-        if state.has_bucket && state.has_shards && state.object != Object::Whole {
+        if state.has_bucket && state.has_shards && matches!(state.object, Object::Missing | Object::Wrong) {
             let mut next = *state;
-            next.object = Object::Whole;
+            next.object = if state.left.locals > 0 { Object::Local } else { Object::Whole };
             steps.add(next, || "the segment is stored in the bucket".to_owned());
         }
         if state.has_bucket && state.object == Object::Missing && state.left.lies > 0 {
@@ -145,7 +154,16 @@ impl Tier {
             next.object = Object::Wrong;
             steps.add(next, || "the server stores something else, and says that all is well".to_owned());
         }
-        let is_whole = state.object == Object::Whole;
+        if state.left.locals > 0 {
+            let mut next = *state;
+            next.left.locals = 0;
+            if state.object == Object::Local {
+                next.object = Object::Missing;
+            }
+            steps.add(next, || "the owner's host dies and is replaced, or mounts the share".to_owned());
+        }
+        let is_whole =
+            state.object == Object::Whole || (state.object == Object::Local && !self.hold(TierRule::ReadElsewhere));
         if !state.owner.has_verified
             && (is_whole || (state.object == Object::Wrong && !self.hold(TierRule::VerifiedFirst)))
         {
@@ -159,6 +177,11 @@ impl Tier {
             next.owner.knows_cold = true;
             steps.add(next, || "a checkpoint calls the segment cold".to_owned());
         }
+    }
+
+    /// Progress: a segment does not wait for other hosts forever once the share is mounted.
+    fn can_become_cold(&self, state: &State) -> bool {
+        state.is_cold || Steps::of(|steps| self.store_steps(state, steps)).any(|next| self.can_become_cold(&next))
     }
 
     /// Somebody has read it: what is alive comes back.
@@ -261,7 +284,10 @@ impl Model for Tier {
     }
 
     fn violation(&self, state: &State) -> Option<&'static str> {
-        (state.is_needed() && !state.has_shards && state.object != Object::Whole)
-            .then_some("a segment is in no place that a checkpoint or a snapshot needs (R5)")
+        if state.is_needed() && !state.has_shards && !matches!(state.object, Object::Whole | Object::Local) {
+            return Some("a segment is in no place that a checkpoint or a snapshot needs (R5)");
+        }
+        (state.is_needed() && state.has_bucket && !self.can_become_cold(state))
+            .then_some("a segment never becomes cold")
     }
 }

@@ -1,5 +1,11 @@
 //! The cold tier (docs/design/object-storage.md#cold-tier): gives each pool the bucket that the metadata names.
 
+mod check;
+mod others;
+
+pub(crate) use self::check::{CheckTier, watch};
+use self::others::Others;
+pub(crate) use self::others::ReadCold;
 use crate::lock;
 use lsm_block::Cooling;
 use raft_meta::{MetaState, Tier as Setting};
@@ -7,6 +13,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
+use xsan_cluster::cold_readers::{Unshared, tier_in_force};
+use xsan_cluster::peers::Peers;
 use xsan_cluster::report::{TierReport, Trouble};
 use xsan_env::{Buf, Env, Moment, Registry};
 use xsan_objects::{Objects, Place};
@@ -40,6 +48,7 @@ struct LazyBucket {
     place: String,
     make: Box<dyn Fn(Arc<dyn Objects>) -> Tier + Send + Sync>,
     tier: Mutex<Option<Tier>>,
+    others: Arc<Others>,
 }
 
 impl LazyBucket {
@@ -83,7 +92,12 @@ impl Bucket for LazyBucket {
     }
 
     fn get(&self, segment: SegmentName, range: Range<u64>, is_fresh: bool) -> Answer<Option<Buf>> {
-        self.ask(|tier| tier.get(segment, range, is_fresh))
+        let here = self.ask(|tier| tier.get(segment, range.clone(), is_fresh));
+        Box::pin(Arc::clone(&self.others).read(here, segment, range, is_fresh))
+    }
+
+    fn confirm_shared(&self, segment: SegmentName, offset: u64, tail: Vec<u8>) -> Answer<()> {
+        Box::pin(Arc::clone(&self.others).confirm(segment, offset, tail))
     }
 
     fn confirm_missing(&self, segment: SegmentName) -> Result<(), String> {
@@ -108,37 +122,45 @@ pub struct ColdTiers {
     env: Env,
     registry: Registry,
     opener: BucketOpener,
-    /// The setting that was last applied to each pool, and its bucket.
-    known: Mutex<BTreeMap<PoolId, (Setting, Arc<LazyBucket>)>>,
+    peers: Arc<dyn Peers>,
+    known: Mutex<BTreeMap<PoolId, Applied>>,
+}
+
+/// What was last applied to a pool.
+struct Applied {
+    setting: Setting,
+    unshared: Option<Unshared>,
+    bucket: Arc<LazyBucket>,
 }
 
 impl ColdTiers {
     /// Has no buckets yet.
     #[must_use]
-    pub fn new(env: &Env, registry: &Registry, opener: BucketOpener) -> Self {
-        Self { env: env.clone(), registry: registry.clone(), opener, known: Mutex::default() }
+    pub fn new(env: &Env, registry: &Registry, opener: BucketOpener, peers: &Arc<dyn Peers>) -> Self {
+        Self { env: env.clone(), registry: registry.clone(), opener, peers: Arc::clone(peers), known: Mutex::default() }
     }
 
-    /// Checks that a location is the bucket of a cluster, or marks it as such if `is_new`.
-    pub(crate) async fn mark(&self, place: &str, cluster: ClusterId, is_new: bool) -> Result<(), String> {
-        let objects = (self.opener)(place)?;
-        match is_new {
-            true => xsan_tier::in_time(&self.env, xsan_tier::mark(&*objects, cluster)).await,
-            false => xsan_tier::in_time(&self.env, xsan_tier::has_mark(&*objects, cluster)).await,
-        }
+    /// Handles [`ReadCold`].
+    pub(crate) async fn read_here(&self, ReadCold { pool, segment, range, is_fresh }: ReadCold) -> Option<Vec<u8>> {
+        let length = range.end.checked_sub(range.start).filter(|length| *length <= xsan_tier::PIECE_BYTES);
+        let bucket = length.and(lock(&self.known).get(&pool).map(|applied| Arc::clone(&applied.bucket)))?;
+        let found = bucket.ask(|tier| tier.get(segment, range, is_fresh)).await.ok()?;
+        Some(found.map_or_else(Vec::new, |bytes| bytes.to_vec()))
     }
 
     /// Applies a pool's bucket setting from the metadata.
     pub fn follow(&self, view: &MetaState, id: PoolId, pool: &Pool) {
         let mut known = lock(&self.known);
-        let wanted = view.tiers.get(&id);
-        if known.get(&id).map(|(setting, _)| setting) == wanted {
+        let Some((wanted, in_force)) = view.tiers.get(&id).zip(tier_in_force(view, id)) else {
+            if known.remove(&id).is_some() {
+                pool.set_cooling(Cooling::Never, None);
+            }
             return;
-        }
-        let Some(wanted) = wanted else {
-            known.remove(&id);
-            return pool.set_cooling(Cooling::Never, None);
         };
+        let unshared = Unshared::of(view, id);
+        if let Some(applied) = known.get(&id).filter(|it| it.setting == *wanted && it.unshared == unshared) {
+            return applied.bucket.others.follow(view);
+        }
         let (env, cluster) = (self.env.clone(), view.cluster);
         let (registry, name) = (self.registry.clone(), pool.name().to_owned());
         let bucket = Arc::new(LazyBucket {
@@ -146,15 +168,16 @@ impl ColdTiers {
             place: wanted.place.clone(),
             make: Box::new(move |objects| Tier::new(&env, objects, cluster, &registry, &name)),
             tier: Mutex::default(),
+            others: Others::new(&self.peers, view, id),
         });
         if matches!(wanted.place.parse(), Ok(Place::Directory(_))) {
             drop(self.env.spawn("tier-privacy", make_private(self.env.clone(), Arc::downgrade(&bucket), cluster)));
         }
-        let cooling = match wanted.cold_after_seconds {
+        let cooling = match in_force.cold_after_seconds {
             0 => Cooling::Back,
             seconds => Cooling::After(Duration::from_secs(seconds.into())),
         };
-        known.insert(id, (wanted.clone(), Arc::clone(&bucket)));
+        known.insert(id, Applied { setting: wanted.clone(), unshared, bucket: Arc::clone(&bucket) });
         pool.set_cooling(cooling, Some(bucket));
     }
 
@@ -162,7 +185,7 @@ impl ColdTiers {
     #[must_use]
     pub fn reports(&self, pools: &BTreeMap<PoolId, Arc<Pool>>) -> BTreeMap<PoolId, TierReport> {
         let (known, now) = (lock(&self.known), self.env.now());
-        let report = |(id, (setting, bucket)): (&PoolId, &(Setting, Arc<LazyBucket>))| {
+        let report = |(id, Applied { setting, bucket, .. }): (&PoolId, &Applied)| {
             let troubles = pools.get(id)?.bucket_troubles();
             let trouble = |(since, reason)| Trouble { seconds: now.since(since).as_secs(), reason };
             // The pool sees only the reads that have ended, and takes a cached one for a success.
