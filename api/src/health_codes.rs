@@ -130,6 +130,15 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/access.md",
     },
     HealthCode {
+        code: "CLIENT_REFUSED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A machine without a grant has asked for a volume over the network within the last 15 minutes. If it runs \
+             a guest, its I/O waits or fails.",
+        action: "If the machine should have the volume, run the `xsan grant add` command that the problem shows.",
+        page: "use/access.md",
+    },
+    HealthCode {
         code: "CLOCK_SKEW",
         severities: &["warning"],
         stalls: false,
@@ -397,8 +406,9 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "NBD_OPEN",
         severities: &["info"],
         stalls: false,
-        meaning: "Anyone who reaches an NBD port or a service address can read and overwrite these volumes.",
-        action: "Admit the clients with `xsan grant add`, then run `xsan grant default deny`.",
+        meaning: "Hosts that run release 0.3.0 or older serve these volumes to anyone who reaches their NBD port or a \
+             service address.",
+        action: "Upgrade those hosts.",
         page: "use/access.md",
     },
     HealthCode {
@@ -689,6 +699,16 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         stalls: false,
         meaning: "Hosts cannot use the bucket of a pool. Uploads have stopped, or reads of cold data are blocked.",
         action: "Check that the hosts can reach the bucket and write to it, and that it has free space.",
+        page: "use/cold-data.md",
+    },
+    HealthCode {
+        code: "TIER_UNSHARED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "Some hosts cannot read the bucket of a pool, although others can. If too few can, nothing is uploaded, \
+             and the cold data is recalled.",
+        action: "Mount the same share, or configure the same S3 server, on every host. Keep the data of the hosts that \
+             can read it until it is recalled.",
         page: "use/cold-data.md",
     },
     HealthCode {

@@ -298,7 +298,7 @@ pub(crate) mod tests {
         let newest = |both: [(u64, &str, u64); 2]| {
             let stored = |((volume, snapshot, sequence), (id, made_at)): ((u64, &str, u64), (u128, u64))| Backup {
                 snapshot: snapshot.into(),
-                provenance: Provenance { sequence: sequence.try_into().ok(), was_encrypted: None },
+                provenance: Provenance { sequence: sequence.try_into().ok(), ..Provenance::default() },
                 ..backup(id, "vm", volume, made_at)
             };
             let mut catalog = catalog(both.into_iter().zip([(1, 900), (2, 5)]).map(stored).rev().collect());
@@ -318,7 +318,7 @@ pub(crate) mod tests {
         // Each is the name and the volume of a backup, oldest first. Their IDs count from 1.
         let history = |backups: &[(&str, u64)]| {
             let stored = |(&(name, volume), number): (&(&str, u64), u64)| Backup {
-                provenance: Provenance { sequence: number.try_into().ok(), was_encrypted: None },
+                provenance: Provenance { sequence: number.try_into().ok(), ..Provenance::default() },
                 ..backup(number.into(), name, volume, number)
             };
             catalog(backups.iter().zip(1..).map(stored).collect())
