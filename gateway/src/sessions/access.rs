@@ -136,7 +136,13 @@ impl Guard {
     /// Looks an export up, if this client may see it.
     pub(crate) async fn info(&self, exports: &dyn Exports, name: &str) -> Option<ExportInfo> {
         let (name, wanted) = requested(name);
-        let permission = self.pass().await.map_or(Some(wanted), |pass| pass.permission(name))?.min(wanted);
+        let pass = self.pass().await;
+        let Some(permission) = pass.map_or(Some(wanted), |pass| pass.permission(name)) else {
+            // Some clients give up here, and never try to open it. The check reports them.
+            let _ = pass?.check_open(name).await;
+            return None;
+        };
+        let permission = permission.min(wanted);
         exports.info(name, self.peer().transport).await.map(|info| permission.limit_info(info))
     }
 
