@@ -127,9 +127,12 @@ pub struct VolumeInfo {
     /// The clients that use it without a known connection, for example since a restart of their daemon.
     #[serde(default)]
     pub disconnected_clients: Vec<DisconnectedClient>,
-    /// The clients with a certificate that get errors until they are unfenced.
+    /// The clients with a certificate that are refused until they are unfenced.
     #[serde(default)]
     pub fenced_certificates: Vec<String>,
+    /// The IP addresses that are refused until they are unfenced. `unix/NODE` stands for a node's unidentified local clients.
+    #[serde(default)]
+    pub fenced_addresses: Vec<String>,
     /// The further pools that may hold its index.
     #[serde(default)]
     pub index_pools: Vec<String>,
@@ -409,23 +412,38 @@ pub struct Admissions {
     pub admissions: Option<u64>,
 }
 
-/// Lets fenced clients write to a volume again.
+/// Selects the clients to fence, even if they respond. Without a field, those that do not respond are fenced, and the request fails
+/// with the code `in_use` if a client that may write remains.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
-pub struct UnfenceClients {
-    /// The name of a client that has a certificate; `None` selects all, including processes.
+pub struct FenceClients {
+    /// The clients that run on this node's host, or are connected through it.
+    #[serde(default)]
+    pub node: Option<String>,
+    /// The clients with this certificate name, IP address or ID.
     #[serde(default)]
     pub client: Option<String>,
 }
 
-/// The clients that may not write to a volume.
+/// Lets fenced clients use a volume again.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct UnfenceClients {
+    /// A certificate name, an IP address, or the identity of a process; `None` selects all.
+    #[serde(default)]
+    pub client: Option<String>,
+    /// Also if a refused client keeps reconnecting, so that the writes of an old guest would be applied at once.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
+/// The clients that are fenced from a volume or its name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FencedClients {
-    /// Each is `BOOT_ID:PID_NAMESPACE:PID:START_TIME`, or `client=NAME` for a certificate. The newest come last.
+    /// Their identities, such as `BOOT_ID:PID_NAMESPACE:PID:START_TIME`, `client=NAME` or `tcp/ADDRESS`. The newest come last.
     pub processes: Vec<String>,
 }
 
 impl FencedClients {
-    /// Why the gateway refuses them. Mapped devices recognize this text.
+    /// Why the gateway refuses a mapped device, whatever has fenced it. Mappers recognize this text.
     pub const REFUSAL: &str =
         "this client was fenced while its host did not respond, and may never write to the volume again";
 }

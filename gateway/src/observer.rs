@@ -1,6 +1,6 @@
 //! Reports the arrival and departure of clients, so that they can be remembered beyond their connections (docs/design/ownership.md#clients).
 
-use crate::export::{Export, ExportError};
+use crate::export::{Export, ExportError, OpenError};
 use crate::sessions::Peer;
 use std::sync::Arc;
 use xsan_env::runtime::BoxFuture;
@@ -8,12 +8,20 @@ use xsan_env::runtime::BoxFuture;
 /// In the address of a peer that an observer gets, this precedes the name of the client's certificate.
 pub const CERTIFICATE_SEPARATOR: &str = ",client=";
 
+/// The answer to a client that opens an export.
+pub type Opened = Result<Arc<dyn Export>, OpenError>;
+
 /// Learns of every connection before it is served.
 pub trait Observer: Send + Sync + 'static {
-    /// What a client that has permanently lost the export with this name gets instead of it, because clients take a refusal for an
-    /// outage. Mapped devices are refused.
-    fn final_answer(&self, _name: &str, _peer: &Peer) -> Option<Arc<dyn Export>> {
-        None
+    /// What a client gets that has lost the export with this name: a substitute that fails its requests, or a refusal.
+    fn fence(
+        self: Arc<Self>,
+        _name: &str,
+        _peer: &Peer,
+        _may_write: bool,
+        _is_device: bool,
+    ) -> BoxFuture<'static, Option<Opened>> {
+        Box::pin(std::future::ready(None))
     }
     /// Why a client that may write may not open the export with this name, for people; `None` if it may.
     fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>>;
@@ -46,6 +54,10 @@ pub trait Connection: Send + Sync + 'static {
     /// Precedes its first change, and is repeated until it returns true.
     fn prepare_write(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ExportError>> {
         Box::pin(std::future::ready(Ok(true)))
+    }
+    /// Whether its client has lost the export since it connected. It is called under the lock of all sessions.
+    fn is_fenced(&self) -> bool {
+        false
     }
     /// The connection was served, and has ended.
     fn ended(&self, departure: Departure);

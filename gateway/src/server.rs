@@ -303,6 +303,16 @@ impl Server {
         self.0.sessions.disconnect(key).await;
     }
 
+    /// As [`Server::disconnect`], only for the clients that the observer has fenced.
+    pub async fn disconnect_fenced(&self, key: &str) {
+        self.0.sessions.disconnect_fenced(key).await;
+    }
+
+    /// Probes the clients that may write. The connection of one that has lost its power or its network ends within 7 s.
+    pub fn probe_writers(&self, key: &str) {
+        self.0.sessions.probe_writers(key);
+    }
+
     /// As [`Server::disconnect`], but read-only clients stay. The others first get their responses, for at most `grace`.
     pub async fn disconnect_writers(&self, key: &str, grace: Duration) {
         let sessions = &self.0.sessions;

@@ -19,7 +19,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -117,10 +117,12 @@ pub(crate) struct Session {
     is_device: AtomicBool,
     /// Its client sends nothing more.
     ended: AtomicBool,
-    /// Its client has closed or reset the connection, or has announced that.
+    /// Its client has closed the connection, or has announced that.
     is_closed_by_client: AtomicBool,
     watch: Mutex<Option<Watch>>,
     access: access::Access,
+    /// Its [`Guard`] owns it.
+    observed: OnceLock<Weak<dyn Connection>>,
     requests: AtomicU64,
     read_bytes: AtomicU64,
     written_bytes: AtomicU64,
@@ -145,6 +147,7 @@ impl Session {
             is_closed_by_client: AtomicBool::new(false),
             watch: Mutex::new(watch),
             access: access::Access::default(),
+            observed: OnceLock::new(),
             requests: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
@@ -220,7 +223,9 @@ impl Session {
     pub(crate) fn note_error(&self, error: &io::Error) {
         // TLS reports a close without its own goodbye as an unexpected end.
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-        if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) {
+        // A machine that was cut off resets the TCP connection that it has given up, although its guest runs on.
+        let is_local = !matches!(self.peer.transport, Transport::Tcp { .. });
+        if error.kind() == UnexpectedEof || is_local && matches!(error.kind(), BrokenPipe | ConnectionReset) {
             self.is_closed_by_client.store(true, Ordering::Relaxed);
         }
     }
@@ -359,9 +364,15 @@ impl Table {
 
     /// Keeps out what may come late over connections that are older than a writer.
     fn outdate(&mut self, key: &str, arrival: u64) {
-        let places = self.open.values_mut().filter_map(|entry| entry.place.as_mut());
-        for place in places.filter(|place| place.key == key && place.arrival < arrival && !place.multi_conn) {
+        let places = self.open.values_mut().filter_map(|entry| Some((&entry.session, entry.place.as_mut()?)));
+        for (session, place) in
+            places.filter(|(_, place)| place.key == key && place.arrival < arrival && !place.multi_conn)
+        {
             place.standing = Standing::Outdated;
+            // The observer fences a client whose connection has died, but not one that closes it later.
+            if !session.access.is_read_only() {
+                session.doubt();
+            }
         }
     }
 
@@ -488,6 +499,20 @@ impl Sessions {
     /// Ends every connection on the export with that key, and waits until their requests are finished or dropped.
     pub(crate) async fn disconnect(&self, key: &str) {
         self.end_present(key, Order::Cut, |_, _| true).await;
+    }
+
+    /// Those whose clients are fenced.
+    pub(crate) async fn disconnect_fenced(&self, key: &str) {
+        let observed = |session: &Session| session.observed.get()?.upgrade();
+        self.end_present(key, Order::Cut, |session, _| observed(session).is_some_and(|it| it.is_fenced())).await;
+    }
+
+    /// Checks whether the clients that may write are still there. The connection of one that is not ends within seconds.
+    pub(crate) fn probe_writers(&self, key: &str) {
+        self.lock()
+            .on(key)
+            .filter(|(session, _)| !session.access.is_read_only())
+            .for_each(|(session, _)| session.doubt());
     }
 
     /// Those whose clients may write.
@@ -637,7 +662,10 @@ impl Guard {
             // The observer recognizes a client that reconnects only when its dead connection has ended.
             self.sessions.lock().on(key).for_each(|(other, _)| other.doubt());
         }
-        Ok(connection.map(|connection| self.observed.set(connection)).is_some())
+        let Some(connection) = connection else { return Ok(false) };
+        let _ = self.session.observed.set(Arc::downgrade(&connection));
+        let _ = self.observed.set(connection);
+        Ok(true)
     }
 
     /// Reports to the observer how a served connection has ended. Must precede the server's own close, to which clients react.

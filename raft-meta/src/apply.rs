@@ -366,13 +366,14 @@ impl MetaState {
 
     fn rename_volume(&mut self, id: VolumeId, name: &Name) -> Result<Outcome, MetaError> {
         let taken = self.volume_names.get(name).copied();
-        let volume = self.open_volume(id)?;
+        self.open_volume(id)?;
         match taken {
             Some(other) if other != id => return Err(MetaError::NameTaken),
             Some(_) => return Ok(Outcome::Done),
             None => {}
         }
-        let old = std::mem::replace(&mut volume.name, name.clone());
+        self.fence_name(id);
+        let old = std::mem::replace(&mut self.open_volume(id)?.name, name.clone());
         self.volume_names.remove(&old);
         self.volume_names.insert(name.clone(), id);
         Ok(Outcome::Done)
@@ -406,6 +407,7 @@ impl MetaState {
         if volume.is_deleted() && (is_named || self.trash.contains_key(&id)) {
             if is_named {
                 self.volume_names.remove(&volume.name);
+                self.fence_name(id);
             }
             self.remove_from_trash(id);
             self.hosts.served.remove(&id);

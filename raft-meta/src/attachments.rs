@@ -43,14 +43,17 @@ impl ClientId {
         !self.key.contains(Self::NUMBER_SEPARATOR)
     }
 
-    /// What a fence records of it: its process or its certificate. `None` if it has neither, or may not write.
+    /// What a fence records of it: its process, its certificate or its address. It is the last part of its origin.
     #[must_use]
-    pub fn identity(&self) -> Option<&str> {
-        match self.key.split_once(Self::NUMBER_SEPARATOR) {
-            _ if self.is_reader() => None,
-            Some((origin, _)) => origin.find(Self::CERTIFICATE_PREFIX).map(|at| &origin[at..]),
-            None => Some(&self.key),
-        }
+    pub fn identity(&self) -> &str {
+        let origin = self.key.split([Self::SNAPSHOT_SEPARATOR, Self::NUMBER_SEPARATOR]).next().unwrap_or_default();
+        origin.trim_start_matches(Self::READER_PREFIX).rsplit(',').next().unwrap_or_default()
+    }
+
+    /// Its entry in the [fences](crate::fences::Fenced) of a volume. A reader is fenced apart from the writers of its identity.
+    #[must_use]
+    pub fn fence(&self) -> String {
+        [if self.is_reader() { Self::READER_PREFIX } else { "" }, self.identity()].concat()
     }
 
     /// The root of the snapshot that it has mapped; `None` for a client of the volume itself.
@@ -83,7 +86,9 @@ pub struct AttachmentChange {
 impl MetaState {
     /// Skips what cannot be recorded, so that one change does not block the others of its batch.
     pub(crate) fn change_attachments(&mut self, changes: &[AttachmentChange]) -> Outcome {
-        for AttachmentChange { volume, client, attachment } in changes {
+        // The same command may remove the record that a client had at another node.
+        let inherited = Vec::from_iter(changes.iter().map(|it| self.inherited_admission(it.volume, &it.client)));
+        for (AttachmentChange { volume, client, attachment }, inherited) in changes.iter().zip(inherited) {
             if self.open_volume(*volume).is_err() {
                 continue;
             }
@@ -103,7 +108,7 @@ impl MetaState {
                 self.attachments.remove(volume);
             }
             match (was_recorded, is_recorded) {
-                (false, true) => self.note_admission(*volume, client),
+                (false, true) => self.note_admission(*volume, client, inherited),
                 (true, false) => self.note_departure(*volume, client),
                 _ => {}
             }

@@ -26,6 +26,7 @@ pub mod detector;
 pub mod disks;
 pub mod encryption;
 pub mod error;
+pub mod fences;
 pub mod format;
 pub mod homes;
 pub mod hosts;

@@ -1,10 +1,10 @@
 //! Orders the claims of hosts, the admission of clients, fences, and the commands that must not harm a client
 //! (docs/design/ownership.md).
 
-use crate::attachments::{ATTACHMENTS_MAX, ClientId};
+use crate::attachments::ClientId;
 use crate::command::{Command, Outcome};
 use crate::error::MetaError;
-use crate::format::OWNERSHIP_SINCE;
+use crate::format::{DEFAULTS_SINCE, OWNERSHIP_SINCE};
 use crate::hosts::Served;
 use crate::records::{Record, Table};
 use crate::state::MetaState;
@@ -57,7 +57,7 @@ struct Admissions {
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 struct Admission {
-    /// The value to which it has raised the counter.
+    /// The value to which it, or the attachment that it continues, has raised the counter.
     number: u64,
     is_standby: bool,
 }
@@ -66,43 +66,14 @@ impl Record for Admissions {
     const TABLE: Table = Table::Admissions;
 }
 
-/// The [identities](ClientId::identity) that may not write to a volume, the newest last.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fenced(pub Vec<String>);
-
-impl Record for Fenced {
-    const TABLE: Table = Table::FencedClients;
-}
-
-impl Fenced {
-    /// Those of a volume.
-    ///
-    /// # Errors
-    /// The record cannot be decoded.
-    pub fn of(view: &MetaState, volume: VolumeId) -> Result<Self, MetaError> {
-        Ok(view.record(Some(volume), "")?.unwrap_or_default())
-    }
-
-    /// A record that cannot be decoded fences every client.
-    #[must_use]
-    pub fn includes(view: &MetaState, volume: VolumeId, identity: &str) -> bool {
-        Self::of(view, volume).map_or(true, |Self(all)| all.iter().any(|fenced| fenced == identity))
-    }
-
-    /// Adds identities, and forgets the oldest. One command cannot add more than are kept.
-    #[must_use]
-    pub fn with(mut self, identities: &[String]) -> Self {
-        self.0.retain(|known| !identities.contains(known));
-        self.0.extend_from_slice(identities);
-        self.0.drain(..self.0.len().saturating_sub(ATTACHMENTS_MAX));
-        self
-    }
-}
-
 impl Admission {
     /// A migration's source still writes after its destination has opened the volume.
     fn is_destination_of(&self, source: Option<&Self>) -> bool {
-        self.is_standby && source.is_none_or(|source| source.number <= self.number)
+        self.is_standby && self.follows(source)
+    }
+
+    fn follows(&self, other: Option<&Self>) -> bool {
+        other.is_none_or(|other| other.number <= self.number)
     }
 }
 
@@ -137,20 +108,22 @@ impl MetaState {
         admitted.get(client).is_some_and(|it| it.is_destination_of(admitted.get(source)))
     }
 
-    /// The processes that lose a volume when `writer` writes to it, unless they are connected to its owner.
+    /// The clients that lose a volume when `writer` writes to it, unless they are connected to its owner.
     #[must_use]
     pub fn former_writers(&self, volume: VolumeId, writer: &ClientId, is_migrating: bool) -> Vec<&ClientId> {
         let admitted = self.admissions_of(volume).clients;
         let since = |client: &ClientId| self.attachments.get(&volume)?.get(client).map(|it| it.since_millis);
         let is_former = |client: &&ClientId| match (admitted.get(*client), admitted.get(writer)) {
-            (Some(other), own) => !other.is_destination_of(own),
+            (Some(other), own) if client.is_process() => !other.is_destination_of(own),
+            // A migration at a service address needs no permission, so any later client may be its destination.
+            (Some(other), own) => !other.follows(own),
             (None, Some(_)) => true,
             // Both were admitted below feature version 25.
             (None, None) => is_migrating && since(client) < since(writer),
         };
-        let others = self.clients_of(volume).filter(|client| client.key != writer.key && !self.is_shared(volume));
-        let writers = others.filter(|client| client.is_process() && !client.is_reader());
-        writers.filter(is_former).filter(|client| !Fenced::includes(self, volume, &client.key)).collect()
+        let others = self.clients_of(volume).filter(|it| it.identity() != writer.identity() && !self.is_shared(volume));
+        let writers = others.filter(|it| !it.is_reader() && (it.is_process() || self.version() >= DEFAULTS_SINCE));
+        writers.filter(is_former).filter(|client| !self.is_fenced(volume, client)).collect()
     }
 
     /// Whether a volume meets the conditions of [`OwnershipCommand::Expect`].
@@ -183,12 +156,23 @@ impl MetaState {
         Ok(Outcome::Done)
     }
 
+    /// The number of the oldest attachment that a client may continue under a new key, as it does after a failover.
+    pub(crate) fn inherited_admission(&self, volume: VolumeId, client: &ClientId) -> Option<u64> {
+        if client.is_process() || self.version() < DEFAULTS_SINCE {
+            return None;
+        }
+        let admitted = self.admissions_of(volume).clients;
+        let same = self.clients_of(volume).filter(|other| other.identity() == client.identity());
+        same.filter_map(|other| Some(admitted.get(other)?.number)).min()
+    }
+
     /// An attachment was added that did not exist.
-    pub(crate) fn note_admission(&mut self, volume: VolumeId, client: &ClientId) {
+    pub(crate) fn note_admission(&mut self, volume: VolumeId, client: &ClientId, inherited: Option<u64>) {
         if self.version() >= OWNERSHIP_SINCE && !client.is_reader() {
             self.change_admissions(volume, |admissions| {
                 admissions.counter = admissions.counter.wrapping_add(1);
-                admissions.clients.insert(client.clone(), Admission { number: admissions.counter, is_standby: false });
+                let number = inherited.unwrap_or(admissions.counter);
+                admissions.clients.insert(client.clone(), Admission { number, is_standby: false });
             });
         }
     }
@@ -207,15 +191,14 @@ impl MetaState {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
-    use crate::records::RECORD_BYTES_MAX;
-    use crate::{ATTACHMENT_TEXT_MAX, AckPolicy, Attachment, AttachmentChange, Batch, NodeState};
+    use crate::{AckPolicy, Attachment, AttachmentChange, Batch, NodeState};
     use xsan_types::{ChangeToken, ClusterId, DeviceId, Generation, NodeId, PoolId, RegisterChange};
 
-    const VOLUME: VolumeId = VolumeId(1);
+    pub(crate) const VOLUME: VolumeId = VolumeId(1);
 
-    fn cluster() -> MetaState {
+    pub(crate) fn cluster() -> MetaState {
         let (mut state, node) = (MetaState::new(ClusterId(1), true), NodeId(1));
         let (scheme, ack) = ("replica(1)".parse().unwrap(), AckPolicy::Replicated);
         let name = |text: &str| text.parse().unwrap();
@@ -244,11 +227,11 @@ mod tests {
         state.apply(&Batch::from_iter([take, claim.into()]).into()).is_ok()
     }
 
-    fn client(node: u32, key: &str) -> ClientId {
+    pub(crate) fn client(node: u32, key: &str) -> ClientId {
         ClientId { node: Some(NodeId(node)), key: key.into() }
     }
 
-    fn record(state: &mut MetaState, node: u32, key: &str, is_attached: bool) {
+    pub(crate) fn record(state: &mut MetaState, node: u32, key: &str, is_attached: bool) {
         let attachment = is_attached.then(|| Attachment { description: String::new(), since_millis: 0 });
         let change = AttachmentChange { volume: VOLUME, client: client(node, key), attachment };
         state.apply(&Command::Attachments(vec![change])).unwrap();
@@ -291,6 +274,28 @@ mod tests {
     }
 
     #[test]
+    fn a_write_displaces_earlier_addresses_but_neither_its_own_nor_a_later_one_even_after_a_failover() {
+        let mut state = cluster();
+        state.apply(&Command::RaiseVersion { version: DEFAULTS_SINCE }).unwrap();
+        for key in ["tcp/10.0.0.1#0", "tcp/10.0.0.2#0", "tcp/10.0.0.2#1", "ro/tcp/10.0.0.9#0", "tcp/10.0.0.3#0"] {
+            record(&mut state, 1, key, true);
+        }
+        let moved = [("tcp/10.0.0.2#0", 1, false), ("tcp/10.0.0.2#1", 1, false), ("tcp/10.0.0.2#0", 2, true)];
+        let changes = moved.map(|(key, node, is_attached)| AttachmentChange {
+            volume: VOLUME,
+            client: client(node, key),
+            attachment: is_attached.then(|| Attachment { description: String::new(), since_millis: 0 }),
+        });
+        let former = |state: &MetaState, node, key| {
+            Vec::from_iter(state.former_writers(VOLUME, &client(node, key), false).iter().map(|it| it.fence()))
+        };
+        assert_eq!(former(&state, 1, "tcp/10.0.0.2#1"), ["tcp/10.0.0.1"]);
+        state.apply(&Command::Attachments(changes.into())).unwrap();
+        assert_eq!(former(&state, 2, "tcp/10.0.0.2#0"), ["tcp/10.0.0.1"]);
+        assert_eq!(former(&state, 1, "tcp/10.0.0.3#0"), ["tcp/10.0.0.1", "tcp/10.0.0.2"]);
+    }
+
+    #[test]
     fn a_step_fails_after_a_writer_has_come_and_gone() {
         let mut state = cluster();
         let initial = state.admissions(VOLUME).unwrap();
@@ -323,15 +328,5 @@ mod tests {
         let clients = BTreeMap::from([(client(2, "k"), Admission { number: 4, is_standby: true })]);
         let admissions = postcard::to_vec(&(Admissions::TABLE, Admissions { counter: 5, clients })).unwrap();
         assert_eq!(admissions, b"\x1f\x05\x01\x01\x02\x01k\x04\x01");
-        let fenced = postcard::to_vec(&(Fenced::TABLE, Fenced(vec!["b:1:2:3".into()]))).unwrap();
-        assert_eq!(fenced, b"\x0f\x01\x07b:1:2:3");
-    }
-
-    #[test]
-    fn the_newest_fences_are_kept_and_fit_into_a_record() {
-        let key = |number: usize| format!("{number:0ATTACHMENT_TEXT_MAX$}");
-        let fenced = (0..300).chain([100]).fold(Fenced::default(), |fenced, number| fenced.with(&[key(number)]));
-        assert_eq!((fenced.0.len(), &fenced.0[0], fenced.0.last()), (ATTACHMENTS_MAX, &key(44), Some(&key(100))));
-        assert!(postcard::to_vec(&fenced).unwrap().len() <= RECORD_BYTES_MAX);
     }
 }

@@ -111,7 +111,7 @@ impl MetaState {
         }
         self.trash_names.insert(name.clone(), id);
         self.volume_names.remove(&name);
-        self.attachments.remove(&id);
+        self.set_clients_aside(id, name);
         let address = self.addresses.remove(&id).map(|record| record.place);
         let trashed = Trashed { deleted_millis: now_millis, left_seconds: seconds, address, is_given_up: false };
         self.trash.insert(id, trashed);
@@ -148,6 +148,7 @@ impl MetaState {
         }
         self.give_name(id, name.clone());
         self.volume_names.insert(name.clone(), id);
+        self.restore_clients(id, name);
         Ok(Outcome::Done)
     }
 

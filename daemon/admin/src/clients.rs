@@ -6,10 +6,14 @@ use crate::commit::commit;
 use crate::lease;
 use crate::paths::Path;
 use axum::Json;
+use axum::extract::Query;
+use raft_meta::fences::{client_name, is_lasting};
 use raft_meta::{Batch, Command, MetaError, Volume};
 use serde::Serialize;
 use xsan_api::text::counted;
-use xsan_api::{Admissions, ClientState, FencedClients, ReleaseClients, ReleasedClients, UnfenceClients};
+use xsan_api::{
+    Admissions, ApiError, ClientState, FenceClients, FencedClients, ReleaseClients, ReleasedClients, UnfenceClients,
+};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::disconnected_client;
 use xsan_serving::guard::{self, Guard};
@@ -103,14 +107,18 @@ pub(super) async fn release(
     Ok(Json(ReleasedClients { released: serving.release_clients(volume, request.client).await? }))
 }
 
-pub(super) async fn fence(admin: Admin, Path(name): Path<String>) -> Answer<ReleasedClients> {
+pub(super) async fn fence(
+    admin: Admin,
+    Path(name): Path<String>,
+    Query(request): Query<FenceClients>,
+) -> Answer<ReleasedClients> {
     let view = admin.cluster.view();
     let volume = find_volume(&view, &name)?.id;
-    if view.is_shared(volume) {
-        return invalid(format!("volume {name} is shared, so its clients must fence each other"));
+    if view.is_shared(volume) && request.node.is_none() && request.client.is_none() {
+        return invalid(format!("volume {name} is shared, so name the node or the client to fence"));
     }
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(ReleasedClients::default())) };
-    let fence = lease::cancellable(&*admin.cluster, serving.fence_clients(volume));
+    let fence = lease::cancellable(&*admin.cluster, serving.fence_clients(volume, &request));
     Ok(Json(ReleasedClients { released: fence.await? }))
 }
 
@@ -120,6 +128,24 @@ pub(super) async fn fenced(admin: Admin, Path(name): Path<String>) -> Answer<Fen
     Ok(Json(serving.fenced_clients(volume)?))
 }
 
+/// Checks that no old guest waits behind the fences that are to be lifted.
+async fn refuse_waiting(
+    cluster: &dyn Cluster,
+    volume: VolumeId,
+    name: &str,
+    client: Option<&str>,
+) -> Result<(), ApiError> {
+    let facts = cluster.facts_of(&|_| Some(volume)).await;
+    let is_selected = |fence: &str| is_lasting(fence) && client.is_none_or(|client| client_name(fence) == client);
+    let mut refused = facts.reports().flat_map(|report| &report.locked_out).filter(|it| it.volume == volume);
+    let Some(waiting) = refused.find(|it| it.is_waiting && it.fence.as_deref().is_some_and(is_selected)) else {
+        return Ok(());
+    };
+    let message = format!("{} keeps reconnecting to volume {name}; its old writes would be applied", waiting.client);
+    let next_step = "stop that guest, wait 20 seconds, and repeat the command; to let it continue instead, add --force";
+    Err(ApiError::new(xsan_types::ErrorKind::Invalid, message, next_step).with_code(xsan_api::ErrorCode::InUse))
+}
+
 pub(super) async fn unfence(
     admin: Admin,
     Path(name): Path<String>,
@@ -127,6 +153,9 @@ pub(super) async fn unfence(
 ) -> Answer<FencedClients> {
     let volume = find_volume(&admin.cluster.view(), &name)?.id;
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
+    if !request.force {
+        refuse_waiting(&*admin.cluster, volume, &name, request.client.as_deref()).await?;
+    }
     Ok(Json(serving.unfence_clients(volume, request.client.as_deref()).await?))
 }
 

@@ -142,7 +142,10 @@ impl Member {
 
     /// Must precede every proposal whose feature version the cluster may not have yet. No hold can be set afterwards, until the
     /// cluster has that version.
-    pub(crate) async fn permit(&self, version: u16) -> Result<(), ClusterError> {
+    ///
+    /// # Errors
+    /// A host is older or does not respond; the version is held; there is no quorum.
+    pub async fn permit(&self, version: u16) -> Result<(), ClusterError> {
         self.check_all_know(version).await?;
         // Nothing below the version of records can be held.
         if version <= self.view().version().max(RECORDS_SINCE) {

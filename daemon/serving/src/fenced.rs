@@ -1,6 +1,7 @@
 //! The final answer to a client that has lost its volume (docs/design/ownership.md#fencing).
 
 use crate::export::Outcome;
+use std::sync::Arc;
 use xsan_cluster::Member;
 use xsan_env::Buf;
 use xsan_gateway::{Export, ExportError, ExportInfo, ReadPiece, StatusExtent};
@@ -11,6 +12,10 @@ pub(crate) struct FencedExport {
     pub member: Member,
     pub volume: VolumeId,
     pub info: ExportInfo,
+    /// Its client has used this volume, and not an earlier one of the same name.
+    pub was_its_volume: bool,
+    /// Keeps the client in health.
+    pub _presence: Arc<()>,
 }
 
 fn fail<T: Send + 'static>() -> Outcome<T> {
@@ -37,7 +42,11 @@ impl Export for FencedExport {
         let is_durable = view.volume(self.volume).map(|volume| volume.register()).is_some_and(|register| {
             register.set.as_ref().is_none_or(|set| is_elsewhere && set.id.generation == register.generation)
         });
-        if is_durable && view.suspicion(self.volume).is_none() { Box::pin(std::future::ready(Ok(()))) } else { fail() }
+        if is_durable && self.was_its_volume && view.suspicion(self.volume).is_none() {
+            Box::pin(std::future::ready(Ok(())))
+        } else {
+            fail()
+        }
     }
 
     fn read(&self, _: u64, _: u32) -> Outcome<Vec<ReadPiece>> {

@@ -3,13 +3,13 @@
 use crate::data_loss::KnownLoss;
 use raft_meta::{ClientId, MetaState, Volume};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 use xsan_api::{DisconnectedClient, Unreadable, kind_name};
 use xsan_cluster::rpc::{Operation, Request};
 use xsan_cluster::{ClusterError, request};
-use xsan_types::{ErrorKind, VolumeId};
+use xsan_types::{ErrorKind, NodeId, VolumeId};
 use xsan_wire::Class;
 
 /// The reason for failing a request that reached a former owner.
@@ -166,6 +166,10 @@ pub enum ClientsAction {
     },
     /// Removes the clients that have left from the metadata, without the usual delay.
     Record,
+    /// Probes the TCP clients that may write. It needs feature version 26.
+    Probe,
+    /// Closes the connections of fenced clients, and responds when their requests have ended. It needs feature version 26.
+    Expel,
 }
 
 /// The response to [`Clients`].
@@ -185,6 +189,8 @@ pub(crate) struct Responses {
     pub known: KnownClients,
     /// Every host has responded.
     pub is_complete: bool,
+    /// The nodes that have responded, including this one.
+    pub responded: BTreeSet<NodeId>,
     /// The recorded clients of the hosts that did not respond.
     pub unreported: Vec<(ClientId, DisconnectedClient)>,
 }

@@ -1,6 +1,7 @@
 //! Standby for live migration (docs/design/ownership.md#migration): QEMU opens a volume on the destination host while the source
 //! host still serves it. Reads are forwarded to the owner, until the first write or the end of the source moves the volume here.
 
+use crate::attachments::{cluster_address, local_identity};
 use crate::export::{Outcome, VolumeExport, export_key, volume_info};
 use crate::lock;
 use crate::ownership::{Demand, Ownership};
@@ -8,8 +9,8 @@ pub use crate::remote::read;
 use crate::remote::read_at_owner;
 use crate::volumes::{Attached, may_read_cold_data};
 use raft_meta::MetaState;
+use raft_meta::fences::{ADDRESS_PREFIX, Fenced};
 use raft_meta::format::ATTACHMENTS_SINCE;
-use raft_meta::ownership::Fenced;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -66,10 +67,27 @@ impl Standby {
         let (volume, _) = self.ownership.locate(name).await?;
         self.ownership.volumes.check_may_serve(volume).await?;
         tracing::info!(volume = name, "on standby for a live migration to this node");
+        self.unfence_this_host(volume).await?;
         let fenced = Fenced::of(&member.view(), volume).ok();
         let grant = Grant { since: member.env.now(), is_used: AtomicBool::new(false), fenced };
         lock(&self.grants).insert(volume, Arc::new(grant));
         Ok(())
+    }
+
+    /// The source of an earlier migration may have been fenced by this host's address. A guest that migrates here does not run here.
+    async fn unfence_this_host(&self, volume: VolumeId) -> Result<(), ClusterError> {
+        let (member, view) = (&self.ownership.member, self.ownership.member.view());
+        let address =
+            member.own().and_then(|own| cluster_address(&view, own)).map(|it| format!("{ADDRESS_PREFIX}{it}"));
+        let Fenced(mut own) = Fenced::of(&view, volume).unwrap_or_default();
+        own.retain(|fence| Some(fence) == address.as_ref() || *fence == local_identity(member.own()));
+        if own.is_empty() {
+            return Ok(());
+        }
+        member
+            .transact(|view, records| Ok(records.unfence(view, volume, |it| own.iter().any(|own| own == it))))
+            .await
+            .map(drop)
     }
 
     /// Admits no further clients. An open session may be a guest that has migrated, and has not written yet.

@@ -4,7 +4,7 @@
 use super::{Guard, Order, Peer, Session, Sessions, Table, Tenants};
 use crate::export::{Export, ExportInfo, Exports, OpenError};
 use crate::gate::{DEVICE_SUFFIX, Pass, Permission, RECONNECTS_SUFFIX, requested};
-use crate::observer::CERTIFICATE_SEPARATOR;
+use crate::observer::{CERTIFICATE_SEPARATOR, Opened};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -159,10 +159,16 @@ impl Guard {
         }
         self.join_tenant(name, pass.is_some())?;
         self.sessions.lock().unauthorized.remove(&self.session.id);
+        if let Some(answer) = self.fence(name, permission).await {
+            return answer;
+        }
         let export = match permission {
             Permission::ReadOnly => exports.open_read_only(name, self.peer().transport).await?,
             Permission::ReadWrite => match self.open_for_writing(exports, name).await {
-                Err(refusal @ OpenError::Unavailable(_)) => return self.final_answer(name).ok_or(refusal),
+                // Opening has fetched newer metadata.
+                Err(refusal @ OpenError::Unavailable(_)) => {
+                    return self.fence(name, permission).await.unwrap_or(Err(refusal));
+                }
                 opened => opened?,
             },
         };
@@ -193,9 +199,11 @@ impl Guard {
         opened
     }
 
-    fn final_answer(&self, name: &str) -> Option<Arc<dyn Export>> {
-        let observer = self.sessions.observer.get().filter(|_| !self.session.is_device.load(Ordering::Relaxed))?;
-        observer.final_answer(name, &self.observed_peer())
+    async fn fence(&self, name: &str, permission: Permission) -> Option<Opened> {
+        let (observer, is_device) = (self.sessions.observer.get()?, self.session.is_device.load(Ordering::Relaxed));
+        let answer =
+            Arc::clone(observer).fence(name, &self.observed_peer(), permission == Permission::ReadWrite, is_device);
+        Some(answer.await?.map(|export| permission.limit(export)))
     }
 
     pub(super) fn observed_peer(&self) -> Peer {

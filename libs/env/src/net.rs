@@ -131,12 +131,21 @@ impl Stream {
     }
 
     /// Who is at the other end, for logs and `list connections`: `tcp:10.0.0.7:41234`, `unix:pid=12,uid=0`, `memory`.
+    /// A process that this PID namespace cannot see has the PID 0, and `,pidfd=ID` follows if the kernel identifies it.
     #[must_use]
     pub fn peer(&self) -> String {
         match self {
             Self::Tcp(stream) => stream.peer_addr().map_or_else(|_| "tcp:?".into(), |address| format!("tcp:{address}")),
             Self::Unix(stream) => match stream.peer_cred() {
-                Ok(peer) => format!("unix:pid={},uid={}", peer.pid().unwrap_or_default(), peer.uid()),
+                Ok(peer) => {
+                    let pid = peer.pid().unwrap_or_default();
+                    let hidden = (pid == 0).then(|| crate::process::id_of_peer(stream)).flatten();
+                    format!(
+                        "unix:pid={pid},uid={}{}",
+                        peer.uid(),
+                        hidden.map_or_else(String::new, |id| format!(",pidfd={id}"))
+                    )
+                }
                 Err(_) => "unix:?".into(),
             },
             Self::Memory(_) => "memory".into(),

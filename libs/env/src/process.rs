@@ -4,6 +4,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fmt;
 use std::fs;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 
 /// Identifies a process across reboots and reused process IDs.
@@ -96,8 +97,28 @@ pub fn become_io_flusher() -> std::io::Result<()> {
 /// The boot ID and this process's PID namespace.
 fn scope() -> Option<(String, u64)> {
     let is_own = fs::read_link("/proc/self").ok()?.as_os_str() == std::process::id().to_string().as_str();
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().filter(|_| is_own)?;
-    Some((boot.trim().to_owned(), fs::metadata("/proc/self/ns/pid").ok()?.ino()))
+    Some((boot_id().filter(|_| is_own)?, fs::metadata("/proc/self/ns/pid").ok()?.ino()))
+}
+
+fn boot_id() -> Option<String> {
+    Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+}
+
+/// Identifies the process at the other end of a unix socket in any PID namespace, by the inode of its pidfd. `None` before
+/// Linux 6.9, where all pidfds share one inode.
+#[allow(unsafe_code, reason = "rustix has no SO_PEERPIDFD")]
+pub(crate) fn id_of_peer(socket: &impl AsRawFd) -> Option<String> {
+    const PID_FS_MAGIC: rustix::fs::FsWord = 0x5049_4446;
+    let mut descriptor: libc::c_int = -1;
+    let mut length = libc::socklen_t::try_from(size_of_val(&descriptor)).ok()?;
+    // SAFETY: the kernel writes at most `length` bytes. On success they are a new descriptor, which nothing else owns.
+    let pidfd = unsafe {
+        let into = (&raw mut descriptor).cast();
+        let failed = libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEERPIDFD, into, &raw mut length);
+        (failed == 0).then(|| OwnedFd::from_raw_fd(descriptor))
+    }?;
+    rustix::fs::fstatfs(&pidfd).ok().filter(|system| system.f_type == PID_FS_MAGIC)?;
+    Some(format!("{}:{}", boot_id()?, rustix::fs::fstat(&pidfd).ok()?.st_ino))
 }
 
 impl Stat {

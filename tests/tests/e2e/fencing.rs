@@ -1,6 +1,10 @@
 //! A client that has lost its volume gets a final answer, and a late command harms no client (docs/design/ownership.md).
 
+mod local;
+mod remote;
+
 use crate::qemu::Qemu;
+use serde_json::Value;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{DeleteVolume, DeletedVolume};
 use xsan_env::OsRuntime;
@@ -8,12 +12,33 @@ use xsan_mapper::mapping::{Mapping, Source};
 use xsan_mapper::relay::Obstacle;
 use xsan_mapper::server;
 use xsan_tests::tools::installed;
-use xsan_tests::{Cluster, Hosts, eventually};
+use xsan_tests::{Cluster, Hosts, Outcome, eventually};
 
 fn cluster() -> Hosts {
     let hosts = Hosts::started(3);
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     hosts
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Waits until health reports a fenced client of a volume. Returns the arguments of the command that it advises.
+fn advised_unfence(volume: &str, status: impl Fn() -> Value) -> String {
+    let mut advice = String::new();
+    eventually(90, "health reports the fenced client", || {
+        let problems = status()["problems"].take();
+        let is_meant = |it: &&Value| it["code"] == "CLIENT_FENCED" && it["subject"] == volume;
+        advice = problems.as_array().into_iter().flatten().find(is_meant).ok_or(problems.to_string())?.to_string();
+        Ok(())
+    });
+    format!("{} --yes", advice.split('`').find_map(|part| part.strip_prefix("xsan ")).expect("a command"))
+}
+
+#[track_caller]
+fn assert_in_use(outcome: &Outcome) {
+    assert!(outcome.code == 2 && outcome.stderr.contains("\"in_use\""), "{outcome:?}");
 }
 
 async fn first_byte(hosts: &Hosts, node: usize) -> u8 {
@@ -171,7 +196,7 @@ async fn a_disconnected_client_with_a_certificate_stays_fenced_until_it_is_unfen
     let fence = ["volume", "fence", "vm1", "--yes"];
 
     let _connection = connect().await.expect("it has a grant");
-    assert_eq!(cluster.ok(&fence)["released"], serde_json::json!([]), "it is connected");
+    assert_in_use(&cluster.run(&fence));
     cluster.kill();
     cluster.start();
     assert_eq!(cluster.ok(&fence)["released"].as_array().map(Vec::len), Some(1));

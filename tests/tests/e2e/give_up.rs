@@ -60,7 +60,10 @@ async fn after_a_power_cut_a_volume_opens_without_a_dead_host_and_that_host_is_r
         hosts.restart(node);
     }
 
-    let mut guest = within(120, "the volume opens", hosts.connect(1, "vm1")).await.expect("served");
+    within(120, "the volume opens", hosts.connect(1, "vm1#read-only")).await.expect("served");
+    // This process was the guest on n3, which may have kept running.
+    assert_eq!(hosts.ok(1, &["volume", "unfence", "vm1", "--yes"])["processes"].as_array().map(Vec::len), Some(1));
+    let mut guest = hosts.connect(1, "vm1").await.expect("served");
     assert_eq!(unreadable(&mut guest, 4).await, 0);
     assert!(guest.read(4 * MIB, 4096).await.expect("a read") == [9; 4096]);
     let advice = |status: &Value| Some(problem(status, "NODE_DOWN")?["advice"].as_str()?.to_owned());

@@ -97,7 +97,7 @@ async fn a_fenced_device_fails_on_every_node_and_its_volume_stays_readable() {
     let mut device = map(Source::Node { dir: hosts.dir(3) }, "data").await;
     assert_eq!(device.write(0, 1).await, None);
     let fence = ["volume", "fence", "data", "--yes"];
-    assert_eq!(hosts.ok(1, &fence)["released"], serde_json::json!([]), "its node responds");
+    assert_eq!(hosts.run(1, &fence).code, 2, "its node responds");
     assert_eq!(device.write(0, 2).await, None);
     hosts.kill(3);
     assert_eq!(hosts.ok(1, &fence)["released"][0]["node"], "n3");

@@ -39,6 +39,8 @@ async fn delete_gives_space_back_at_once() {
     assert!(cluster.connect("big").await.is_err(), "the export is gone");
 
     cluster.create_volume("big", "1GiB");
+    // This process was the client of the deleted volume.
+    cluster.ok(&["volume", "unfence", "big", "--yes"]);
     let mut guest = cluster.guest("big").await;
     assert_eq!(
         guest.read(0, 1 << 20).await.expect("a read"),

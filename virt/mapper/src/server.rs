@@ -44,14 +44,15 @@ fn refused(kind: ErrorKind, message: String, advice: &str) -> Failure {
     (Obstacle::Refused, ApiError::new(kind, message, advice))
 }
 
-fn fenced(name: &ExportName) -> Failure {
+fn fenced(name: &ExportName, message: &str) -> Failure {
     let advice = format!("unmount the device, and run `{}`", command!("volume unmap {}", name));
-    (Obstacle::Fenced, ApiError::new(ErrorKind::Fenced, FencedClients::REFUSAL, &advice))
+    (Obstacle::Fenced, ApiError::new(ErrorKind::Fenced, message, &advice))
 }
 
 fn failure(name: &ExportName, error: ClientError) -> Failure {
     match error {
-        ClientError::Refused { message, .. } if message.contains(FencedClients::REFUSAL) => fenced(name),
+        // The daemon adds the command that admits a fenced address or certificate again.
+        ClientError::Refused { message, .. } if message.contains(FencedClients::REFUSAL) => fenced(name, &message),
         ClientError::Refused { kind: option_reply::ERR_UNKNOWN, .. } => refused(
             ErrorKind::NotFound,
             format!("{name} does not exist, or this client has no grant for it"),
@@ -157,7 +158,7 @@ pub async fn connect(
     check(&export)?;
     // The daemon knows only this process. A fence after this check includes it, because it is attached now.
     if is_any_fenced(env, name, mapping, predecessors).await? {
-        return Err(fenced(name));
+        return Err(fenced(name, FencedClients::REFUSAL));
     }
     Ok((negotiation.into_inner(), export))
 }

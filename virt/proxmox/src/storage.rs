@@ -221,8 +221,12 @@ impl Storage {
         if !self.is_guest_local || volume.shared {
             return Ok(Vec::new());
         }
-        let fenced: ReleasedClients = self.client.post(&route!("/v1/volumes/{}/fence", volume.name), &Done {}).await?;
-        Ok(fenced.released)
+        match self.client.post(&route!("/v1/volumes/{}/fence", volume.name), &Done {}).await {
+            Ok(ReleasedClients { released }) => Ok(released),
+            // A client that responds keeps the volume, and the operation that needs it says so.
+            Err(ClientError::Refused(error)) if error.code == xsan_api::ErrorCode::InUse.name() => Ok(Vec::new()),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Prepares an operation that needs the volume of a disk to be unused, and returns its name.

@@ -39,6 +39,11 @@ pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
         .filter(|problem| problem["code"] != "JOB_FAILED")
         // True while a client has paused the copies. Its step waits for their end.
         .filter(|problem| problem["code"] != "VOLUME_FETCH_WAITS")
+        // True from the return of a fenced device until its step deletes the volume.
+        .filter(|problem| {
+            problem["code"] != "CLIENT_FENCED"
+                || problem["subject"].as_str().is_none_or(|it| !it.starts_with("mapped-"))
+        })
         .cloned()
         .collect())
 }

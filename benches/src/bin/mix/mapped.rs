@@ -100,6 +100,12 @@ impl<'a> Mapped<'a> {
             if written.as_ref().err().and_then(ClientError::errno) != Some(libc::EIO as u32) {
                 return Err(format!("a write to the fenced device of {name} ended with {written:?}").into());
             }
+            world.wait_for("the fenced device in health", || {
+                let problems = world.ask("health")?;
+                let is_reported =
+                    items(&problems).iter().any(|it| it["code"] == "CLIENT_FENCED" && it["subject"] == name);
+                Ok((!is_reported).then(|| problems.to_string()))
+            })?;
             let mut reader = Guest::new(world, ACTOR, other_host, &format!("{name}#read-only"))?;
             reader.verify(&volume.image)?;
             reader.close()?;

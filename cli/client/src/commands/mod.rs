@@ -11,6 +11,7 @@ pub mod client;
 pub mod compliance;
 pub mod device;
 pub mod explain;
+mod fence;
 pub mod grant;
 pub mod history;
 mod image;

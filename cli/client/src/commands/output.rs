@@ -590,8 +590,9 @@ pub(super) fn volume(volume: &VolumeInfo) {
     for client in &volume.disconnected_clients {
         line!("            disconnected: {client} (id {}, attached {})", client.id, time_of(client.since_millis));
     }
-    if !volume.fenced_certificates.is_empty() {
-        line!("fenced      {} (until `xsan volume unfence`)", volume.fenced_certificates.join(", "));
+    let fenced = [&volume.fenced_certificates[..], &volume.fenced_addresses].concat();
+    if !fenced.is_empty() {
+        line!("fenced      {} (until `xsan volume unfence`)", fenced.join(", "));
     }
     for device in &volume.mapped_devices {
         line!("mapped      {device}");

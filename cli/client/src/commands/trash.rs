@@ -25,9 +25,7 @@ pub(super) async fn delete(
     output::done(output, &deleted, &describe(name, &deleted));
     if !deleted.clients.is_empty() {
         output::remark(&format!(
-            "warning: volume {name} was in use by {}. A client that is still running can reconnect to any volume named \
-             {name} and overwrite its data: stop it or detach its disk before you reuse the name. A mapped device waits \
-             instead, until you restore the volume or unmap it",
+            "volume {name} was in use by {}. They wait for a restore, and are fenced from any other volume named {name}",
             deleted.clients.join(", ")
         ));
     }

@@ -18,13 +18,19 @@ pub struct WriteConflict {
     pub writer: String,
 }
 
-/// A client that may write, and was refused because the volume is in use on another node (docs/design/ownership.md#owners).
+/// A client that is fenced, or was refused because the volume is in use on another node (docs/design/ownership.md).
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct LockedOut {
     /// The volume.
     pub volume: VolumeId,
     /// The description of the client.
     pub client: String,
+    /// Its fence, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fence: Option<String>,
+    /// It is fenced, and keeps reconnecting as a guest does whose requests wait.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_waiting: bool,
 }
 
 /// An attachment as the admin API shows it.

@@ -51,7 +51,7 @@ pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> 
             (volume_settings::RELEASE.in_row(cx, "Release clients", subject))
             (volume_settings::FENCE.in_row(cx, "Fence clients", subject))
         }
-        @if !volume.fenced_certificates.is_empty() { (volume_settings::UNFENCE.in_row(cx, "Unfence clients", subject)) }
+        @if !(volume.fenced_certificates.is_empty() && volume.fenced_addresses.is_empty()) { (volume_settings::UNFENCE.in_row(cx, "Unfence clients", subject)) }
     };
     let protection = html! {
         (volume_settings::SCHEDULE.in_row(cx, "Schedule snapshots", subject))
@@ -150,7 +150,7 @@ fn clients(volume: &VolumeInfo, activity: &VolumeActivity) -> Markup {
         @if connected.is_empty() && volume.clients > 0 { p { (counted(volume.clients, "connection")) } }
         @else if connected.is_empty() && volume.disconnected_clients.is_empty() { "none" }
         @for client in &volume.disconnected_clients { p { (badge((Tone::Warning, "Disconnected"))) " " (client) } }
-        @for client in &volume.fenced_certificates { p { (badge((Tone::Warning, "Fenced"))) " " (client) } }
+        @for client in volume.fenced_certificates.iter().chain(&volume.fenced_addresses) { p { (badge((Tone::Warning, "Fenced"))) " " (client) } }
     }
 }
 

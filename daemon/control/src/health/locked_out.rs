@@ -1,6 +1,7 @@
-//! Guests that cannot open their volume because it is in use on another node (docs/design/ownership.md#owners).
+//! Guests that cannot open their volume, because they are fenced or it is in use on another node (docs/design/ownership.md).
 
-use xsan_api::{ClientState, Problem, command};
+use raft_meta::fences::{client_name, is_lasting};
+use xsan_api::{ClientState, ObjectKind, Problem, command};
 use xsan_cluster::report::{Facts, LockedOut, NodeReport};
 use xsan_types::{NodeId, VolumeId};
 
@@ -12,13 +13,33 @@ fn uses(report: &NodeReport, volume: VolumeId) -> bool {
         || disconnected.any(|client| client.state == ClientState::Running)
 }
 
-/// A warning for each refused client, while the volume is in use elsewhere.
+fn fenced(name: &str, client: &str, node: &str, fence: &str) -> Problem {
+    let effect = if is_lasting(fence) { "is refused" } else { "gets I/O errors" };
+    let message = format!("{client} on node {node} has lost volume {name}; it is fenced, and {effect}");
+    let unfence = command!("volume unfence {} --client {}", name, client_name(fence));
+    let advice = match is_lasting(fence) {
+        true => format!(
+            "stop the guest or device that used the volume there, because it would damage the data; then run `{unfence}`, \
+             which admits every client from there"
+        ),
+        false => format!(
+            "stop it, because its cached data does not match the volume; a new process is admitted. If it no longer has \
+             the old disk, run `{unfence}`, and attach the volume again"
+        ),
+    };
+    Problem::new("CLIENT_FENCED", "warning", name, message, advice).about(ObjectKind::Volume, [name])
+}
+
+/// A warning for each fenced client that has returned, and for each refused one while the volume is in use elsewhere.
 pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
     let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, node.told()?)));
-    let problem = |(node, LockedOut { volume, client }): (NodeId, &LockedOut)| {
+    let problem = |(node, LockedOut { volume, client, fence, .. }): (NodeId, &LockedOut)| {
+        let name = facts.view.volume(*volume)?.name.to_string();
+        if let Some(fence) = fence {
+            return Some(fenced(&name, client, facts.view.node(node)?.name.as_str(), fence));
+        }
         let (holder, _) = reports().find(|(other, report)| *other != node && uses(report, *volume))?;
         let (node, holder) = (&facts.view.node(node)?.name, &facts.view.node(holder)?.name);
-        let name = facts.view.volume(*volume)?.name.to_string();
         let message =
             format!("{client} on node {node} is locked out of volume {name}, which is in use on node {holder}");
         let advice = format!(

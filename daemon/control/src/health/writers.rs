@@ -1,7 +1,6 @@
 //! Writes to a volume whose guest was disconnected but is still running (docs/design/ownership.md#fencing).
 
 use raft_meta::MetaState;
-use raft_meta::ownership::Fenced;
 use xsan_api::{ClientState, ObjectKind, Problem, command};
 use xsan_cluster::report::{NodeReport, WriteConflict, disconnected_client};
 
@@ -26,8 +25,7 @@ pub(crate) fn problems(view: &MetaState, reports: &[&NodeReport]) -> Vec<Problem
         let node = client.node.as_ref().map(|node| format!(" from node {node}")).unwrap_or_default();
         let mut recorded = view.attachments.get(volume).into_iter().flatten();
         let is_fenced = recorded.any(|(it, attachment)| {
-            disconnected_client(view, it, attachment, client.state).id == client.id
-                && Fenced::includes(view, *volume, &it.key)
+            disconnected_client(view, it, attachment, client.state).id == client.id && view.is_fenced(*volume, it)
         });
         let effect = if is_fenced { "gets I/O errors" } else { "its cached data may not match the volume" };
         let message = format!(

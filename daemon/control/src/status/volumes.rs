@@ -8,7 +8,7 @@ use crate::survival::offline::{
     Away, damaged_devices, name_of_removed, names_of_away, names_of_nodes, offline_devices,
 };
 use crate::survival::{Scenario, Survival, assess_with};
-use raft_meta::ownership::Fenced;
+use raft_meta::fences::{client_name, is_lasting};
 use raft_meta::{ClientId, Schedule};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::{AddressInfo, NBD_PORT, RepairWait, SetSchedule, VolumeInfo, command};
@@ -268,7 +268,8 @@ pub(super) fn volume_infos(
                 .collect(),
             mapped_devices: xsan_cluster::mapped::devices(&facts.view, volume.id),
             disconnected_clients: facts.disconnected_clients(volume.id),
-            fenced_certificates: fenced_certificates(view, volume.id),
+            fenced_certificates: fenced(view, volume.id, true),
+            fenced_addresses: fenced(view, volume.id, false),
             shared: view.is_shared(volume.id),
             generation: volume.register().generation.0,
             uri: uri::unix(&name, served_at.unwrap_or(socket)),
@@ -319,9 +320,11 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
 }
 
 /// Fenced processes are omitted, because nothing has to be done about them.
-fn fenced_certificates(view: &raft_meta::MetaState, volume: xsan_types::VolumeId) -> Vec<String> {
-    let Fenced(clients) = Fenced::of(view, volume).unwrap_or_default();
-    clients.iter().filter_map(|client| client.strip_prefix(ClientId::CERTIFICATE_PREFIX)).map(str::to_owned).collect()
+fn fenced(view: &raft_meta::MetaState, volume: xsan_types::VolumeId, with_certificate: bool) -> Vec<String> {
+    let fences = view.fences(volume).unwrap_or_default();
+    let selected =
+        fences.iter().filter(|it| is_lasting(it) && it.contains(ClientId::CERTIFICATE_PREFIX) == with_certificate);
+    BTreeSet::from_iter(selected.map(|fence| client_name(fence).to_owned())).into_iter().collect()
 }
 
 #[cfg(test)]

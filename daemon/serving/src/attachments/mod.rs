@@ -2,21 +2,25 @@
 
 mod discovery;
 mod first_write;
+mod identity;
 mod refusals;
+mod returns;
 mod table;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::identity::{cluster_address, local_identity, process_of};
+
+use self::identity::{Identity, describe};
 use self::refusals::Refusals;
-use self::table::{Identity, Key, Table};
+use self::returns::Returns;
+use self::table::{Key, Table};
 use crate::guard::Confirmations;
 use crate::lock;
 use crate::older_hosts::OlderHosts;
-use raft_meta::format::OWNERSHIP_SINCE;
-use raft_meta::ownership::{Fenced, OwnershipCommand};
+use raft_meta::ownership::OwnershipCommand;
 use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,21 +34,17 @@ use xsan_env::Moment;
 use xsan_env::process::Process;
 use xsan_env::runtime::BoxFuture;
 use xsan_gateway::ExportError;
-use xsan_gateway::observer::{CERTIFICATE_SEPARATOR, Connection, Departure};
+use xsan_gateway::observer::{Connection, Departure};
 use xsan_types::VolumeId;
 
 /// How long one attempt to admit a client, or a shutdown, waits for the metadata.
 pub(crate) const RECORD_FOR: Duration = Duration::from_secs(1);
-/// How long a new client waits for its command line to be read.
-const DESCRIBE_FOR: Duration = Duration::from_millis(500);
 /// The delay of removals and retries. A client that reconnects within it causes no metadata write.
 const DELAY: Duration = Duration::from_secs(1);
 /// The pause before a waiting client repeats a proposal that has failed.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// How long the source of a live migration may run after the destination's first write, before that is reported as a conflict.
 const SOURCE_EXITS_WITHIN: Duration = Duration::from_secs(60);
-/// The longest name of a guest or program in a description, in bytes.
-const NAME_BYTES_MAX: usize = 120;
 
 /// What a client opens, and how.
 #[derive(Clone, Copy)]
@@ -59,6 +59,7 @@ struct State {
     /// The processes that were disconnected when a client of this node wrote, and from when that is reported.
     conflicts: BTreeMap<Key, (WriteConflict, Moment)>,
     refusals: Refusals,
+    returns: Returns,
     confirmations: Confirmations,
 }
 
@@ -72,7 +73,7 @@ fn awaits_mapper(view: &MetaState, volume: VolumeId, client: &ClientId, attachme
     mapped::is_device(attachment)
         && client.is_process()
         && !client.is_reader()
-        && !Fenced::includes(view, volume, &client.key)
+        && !view.is_fenced(volume, client)
         && mapped::is_in_kernel(view, volume)
 }
 
@@ -91,8 +92,8 @@ pub(crate) struct Attachments {
 
 impl Attachments {
     pub fn new(member: &Member) -> Arc<Self> {
-        let (conflicts, refusals, confirmations, proposing, changed) = Default::default();
-        let state = Mutex::new(State { table: Table::new(member.own()), conflicts, refusals, confirmations });
+        let (conflicts, refusals, returns, confirmations, proposing, changed) = Default::default();
+        let state = Mutex::new(State { table: Table::new(member.own()), conflicts, refusals, returns, confirmations });
         Arc::new(Self { member: member.clone(), older_hosts: OlderHosts::new(member), state, proposing, changed })
     }
 
@@ -144,7 +145,7 @@ impl Attachments {
     /// Whether a disconnected client of this process may write to a volume, and is known to be running.
     pub fn has_running_guest(&self, volume: VolumeId) -> bool {
         let (view, disconnected) = (self.member.view(), self.disconnected(volume));
-        let may_write = |client: &ClientId| !client.is_reader() && !Fenced::includes(&view, volume, &client.key);
+        let may_write = |client: &ClientId| !client.is_reader() && !view.is_fenced(volume, client);
         disconnected.iter().any(|(client, shown)| may_write(client) && shown.state == ClientState::Running)
     }
 
@@ -157,22 +158,39 @@ impl Attachments {
     /// Whether the report has write conflicts or refused clients, or will have soon.
     pub fn has_problems(&self) -> bool {
         let state = lock(&self.state);
-        !state.conflicts.is_empty() || !state.refusals.is_empty()
+        !state.conflicts.is_empty() || !state.refusals.is_empty() || !state.returns.is_empty()
     }
 
     /// Remembers a client that was refused because the volume with this name is in use on another node.
     pub async fn refuse(&self, name: &str, peer: &str) {
-        let volume = self.member.view().volume_named(name).map(|volume| volume.id);
-        if let Some((volume, (identity, description))) = volume.zip(self.identify(peer, None).await) {
+        let Some(volume) = self.member.view().volume_named(name).map(|volume| volume.id) else { return };
+        if let Some(identity) = self.identify(volume, peer) {
+            let description = describe(&self.member.env, peer, None).await;
             lock(&self.state).refusals.refuse(volume, identity.peer(), description, self.member.env.now());
         }
     }
 
-    /// The refused clients that still need their volume, for the report.
+    /// The client behind a peer, if it is fenced from a volume.
+    pub fn fenced(&self, volume: VolumeId, peer: &str, may_write: bool) -> Option<ClientId> {
+        let identity = self.identify(volume, peer)?;
+        let key = (volume, if may_write { identity } else { identity.read_only() }.client(self.member.own()));
+        lock(&self.state).table.is_fenced(&self.member.view(), &key).then_some(key.1)
+    }
+
+    /// Reports a fenced client in health, at least for as long as the result is kept.
+    pub async fn note_return(&self, key: Key, peer: &str, is_device: bool) -> Arc<()> {
+        let device = is_device.then(|| mapped::description(&self.member.view(), key.0, None));
+        let description = describe(&self.member.env, peer, device.as_deref()).await;
+        lock(&self.state).returns.note(key, description, self.member.env.now())
+    }
+
+    /// The refused and the fenced clients that still ask for their volume, for the report.
     pub fn locked_out(&self) -> Vec<LockedOut> {
-        let (State { table, refusals, .. }, member) = (&mut *lock(&self.state), &self.member);
-        refusals
-            .locked_out(&member.view(), member.own(), table, member.env.now(), |peer| is_running(peer) == Some(false))
+        let (State { table, refusals, returns, .. }, member) = (&mut *lock(&self.state), &self.member);
+        let (view, now, has_exited) = (member.view(), member.env.now(), |key: &str| is_running(key) == Some(false));
+        let exists = |volume| view.volume(volume).is_some() && !view.is_trashed(volume);
+        let fenced = returns.report(now, |key| exists(key.0) && table.is_fenced(&view, key) && !has_exited(&key.1.key));
+        [refusals.locked_out(&view, member.own(), table, now, has_exited), fenced].concat()
     }
 
     /// The conflicts whose client is still attached, for the report.
@@ -183,8 +201,8 @@ impl Attachments {
         conflicts.values().filter(|(_, from)| *from <= now).map(|(conflict, _)| conflict.clone()).collect()
     }
 
-    /// Handles the first write of a connection. Returns whether it has replaced a disconnected client.
-    fn first_write(&self, key: &Key, is_migrating: bool) -> bool {
+    /// Notes the disconnected processes that the first write of a connection concerns.
+    fn note_conflicts(&self, key: &Key, is_migrating: bool) {
         let mut state = lock(&self.state);
         let (view, volume) = (self.member.view(), key.0);
         let from = self.member.env.now().after(if is_migrating { SOURCE_EXITS_WITHIN } else { Duration::ZERO });
@@ -196,7 +214,18 @@ impl Attachments {
             let conflict = WriteConflict { volume, client: shown, node: client.node, writer: writer.clone() };
             state.conflicts.entry((volume, client)).or_insert((conflict, from));
         }
-        state.table.writes(&view, key)
+    }
+
+    /// A connection has fenced the clients that it displaces, and writes now. Only then may their records be removed.
+    fn replace_clients(self: &Arc<Self>, key: &Key) {
+        if lock(&self.state).table.writes(&self.member.view(), key) {
+            // The node that a replaced client was connected to reports it until the metadata changes.
+            self.changed.notify_one();
+            let this = Arc::clone(self);
+            drop(self.member.env.spawn("replaced client", async move {
+                this.member.env.timeout(RECORD_FOR, this.record(false)).await;
+            }));
+        }
     }
 
     /// Ends an attachment, unless its client is connected here.
@@ -220,6 +249,9 @@ impl Attachments {
             // Once its removal is proposed, a record no longer lets its client reconnect without a quorum.
             if with_own_removals && self.member.group.status().borrow().leader.is_none() {
                 return Err(MetaError::NoAnswer.into());
+            }
+            if with_own_removals {
+                self.record_lost().await?;
             }
             let (view, mut batch) = (self.member.view(), Batch::default());
             let changes = lock(&self.state).table.changes(&view, with_own_removals);
@@ -276,38 +308,8 @@ impl Attachments {
         }
     }
 
-    /// `None` for a client in this process, which does not outlive it. `device` describes a mapped device.
-    async fn identify(&self, peer: &str, device: Option<&str>) -> Option<(Identity, String)> {
-        if let Some(address) = peer.strip_prefix("tcp:") {
-            let (address, certificate) = address.split_at(address.find(CERTIFICATE_SEPARATOR).unwrap_or(address.len()));
-            // An older host would neither fence the certificate, nor find the address in the key.
-            let certificate = if self.member.view().version() >= OWNERSHIP_SINCE { certificate } else { "" };
-            let host = address.parse::<SocketAddr>().map(|address| address.ip().to_canonical().to_string());
-            let host = host.unwrap_or_else(|_| "an unknown address".to_owned());
-            return Some((
-                Identity::Anonymous(format!("tcp/{host}{certificate}")),
-                format!("{} at {host}", device.unwrap_or("NBD client")),
-            ));
-        }
-        // A simulated process has no command line.
-        let description = device.or(peer.starts_with("process:").then_some("process"));
-        if let Some((description, process)) = description.and_then(|it| Some((it, process_of(peer)?))) {
-            return Some((Identity::Process(process.to_string()), description.to_owned()));
-        }
-        // Jobs connect to their own daemon's socket.
-        peer.strip_prefix("unix:").filter(|_| pid_of(peer) != i32::try_from(std::process::id()).ok())?;
-        Some(match process_of(peer).zip(pid_of(peer)) {
-            Some((process, pid)) => {
-                let (env, key) = (&self.member.env, process.to_string());
-                let queue = xsan_env::blocking::Queue::named(&key);
-                let arguments = env.timeout(DESCRIBE_FOR, env.blocking_in(&queue, move || process.arguments())).await;
-                (Identity::Process(key), format!("{} (pid {pid})", program(&arguments.unwrap_or_default())))
-            }
-            None => {
-                let origin = format!("unix/{}", self.member.own().unwrap_or_default());
-                (Identity::Anonymous(origin), format!("{} in another container", device.unwrap_or("client")))
-            }
-        })
+    fn identify(&self, volume: VolumeId, peer: &str) -> Option<Identity> {
+        Identity::of(&self.member.view(), self.member.own(), volume, peer)
     }
 
     /// Returns `None` if the client must open the volume again: it has no record yet, or a command may have changed the volume.
@@ -339,7 +341,7 @@ impl Attachments {
         (state_in(&view) == opened && !(may_write && view.is_replica(volume))).then_some(connection)
     }
 
-    /// Returns `None` after it has waited for the end of an exclusion or in vain for the record, and for a fenced writer or a deleted
+    /// Returns `None` after it has waited for the end of an exclusion or in vain for the record, and for a fenced client or a deleted
     /// snapshot, which the next attempt refuses.
     async fn track(
         self: &Arc<Self>,
@@ -348,22 +350,22 @@ impl Attachments {
         is_migrating: bool,
         usage: Usage,
     ) -> Option<Arc<dyn Connection>> {
-        let describe = |root| Some(mapped::description(&self.member.view(), volume, root));
+        let device_of = |root| Some(mapped::description(&self.member.view(), volume, root));
         let (may_write, device) = match usage {
             Usage::Volume { may_write } => (may_write, None),
-            Usage::MappedVolume { may_write } => (may_write, describe(None)),
-            Usage::MappedSnapshot { root } => (false, describe(Some(root))),
+            Usage::MappedVolume { may_write } => (may_write, device_of(None)),
+            Usage::MappedSnapshot { root } => (false, device_of(Some(root))),
         };
-        let Some((identity, description)) = self.identify(&peer, device.as_deref()).await else {
-            return Some(Arc::new(Untracked));
-        };
+        let Some(identity) = self.identify(volume, &peer) else { return Some(Arc::new(Untracked)) };
+        let description = describe(&self.member.env, &peer, device.as_deref()).await;
         let identity = match usage {
             Usage::MappedSnapshot { root } => identity.of_snapshot(root),
             _ if may_write => identity,
             _ => identity.read_only(),
         };
         // A claim has just fetched the newest metadata, which the check before it may have lacked.
-        if may_write && is_fenced(&self.member.view(), volume, &peer) {
+        let client = identity.client(self.member.own());
+        if client.snapshot().is_none() && lock(&self.state).table.is_fenced(&self.member.view(), &(volume, client)) {
             return None;
         }
         let env = &self.member.env;
@@ -414,38 +416,6 @@ impl Attachments {
     }
 }
 
-/// The name of the guest that a QEMU command line starts, or else that of the program.
-fn program(arguments: &[String]) -> String {
-    let program = arguments.first().and_then(|path| path.rsplit('/').next()).unwrap_or("process");
-    let name = arguments
-        .windows(2)
-        .find(|pair| (program.starts_with("qemu") || program == "kvm") && pair[0] == "-name")
-        .map(|pair| {
-            // QEMU doubles a comma in a value.
-            let name = pair[1].strip_prefix("guest=").unwrap_or(&pair[1]).replace(",,", "\0");
-            format!("guest {}", name.split(',').next().unwrap_or_default().replace('\0', ","))
-        });
-    let printable = name.as_deref().unwrap_or(program).replace(char::is_control, "?");
-    printable.char_indices().take_while(|(at, _)| *at < NAME_BYTES_MAX).map(|(_, letter)| letter).collect()
-}
-
-/// Whether the process or the certificate of a peer is fenced.
-pub(crate) fn is_fenced(view: &MetaState, volume: VolumeId, peer: &str) -> bool {
-    let certificate =
-        peer.split_once(CERTIFICATE_SEPARATOR).map(|(_, name)| [ClientId::CERTIFICATE_PREFIX, name].concat());
-    let identity = certificate.or_else(|| process_of(peer).map(|process| process.to_string()));
-    identity.is_some_and(|identity| Fenced::includes(view, volume, &identity))
-}
-
-/// The process at a unix socket, if it is in this PID namespace. The simulator names its processes itself.
-pub(crate) fn process_of(peer: &str) -> Option<Process> {
-    peer.strip_prefix("process:").map_or_else(|| Process::with_id(pid_of(peer)?), Process::parse)
-}
-
-fn pid_of(peer: &str) -> Option<i32> {
-    peer.strip_prefix("unix:pid=")?.split(',').next()?.parse().ok()
-}
-
 struct Untracked;
 
 impl Connection for Untracked {
@@ -462,19 +432,23 @@ struct Tracked {
 
 impl Connection for Tracked {
     fn writes(&self) {
-        let this = Arc::clone(&self.attachments);
-        if self.has_written.swap(true, Ordering::Relaxed) || !this.first_write(&self.key, self.is_migrating) {
-            return;
+        if !self.has_written.swap(true, Ordering::Relaxed) {
+            self.attachments.note_conflicts(&self.key, self.is_migrating);
         }
-        // The node that the replaced client was connected to reports it until the metadata changes.
-        this.changed.notify_one();
-        drop(self.attachments.member.env.spawn("replaced client", async move {
-            this.member.env.timeout(RECORD_FOR, this.record(false)).await;
-        }));
     }
 
     fn prepare_write(self: Arc<Self>) -> BoxFuture<'static, Result<bool, ExportError>> {
-        Box::pin(async move { self.attachments.prepare_write(&self.key, self.is_migrating).await })
+        Box::pin(async move {
+            let is_prepared = self.attachments.prepare_write(&self.key, self.is_migrating).await?;
+            if is_prepared {
+                self.attachments.replace_clients(&self.key);
+            }
+            Ok(is_prepared)
+        })
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
     }
 
     fn ended(&self, departure: Departure) {

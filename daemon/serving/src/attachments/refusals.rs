@@ -1,8 +1,7 @@
 //! The clients that this node has refused because their volume is in use elsewhere. No I/O.
 
 use super::table::{Table, peer_of};
-use raft_meta::MetaState;
-use raft_meta::ownership::Fenced;
+use raft_meta::{ClientId, MetaState};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_cluster::report::LockedOut;
@@ -48,9 +47,17 @@ impl Refusals {
             let is_elsewhere = recorded.any(|(client, _)| client.node != own && peer_of(client) == peer);
             // An idle guest tries again only with its next request.
             let is_attached = table.disconnected(view, *volume).iter().any(|(client, _)| peer_of(client) == peer);
-            let is_over = has_exited(peer) || Fenced::includes(view, *volume, peer);
+            let is_over = has_exited(peer) || view.is_fenced(*volume, &ClientId { node: own, key: peer.clone() });
             (is_attached || now.since(*tried) < REMEMBERED_FOR) && !is_elsewhere && !is_over
         });
-        self.0.iter().map(|((volume, _), (client, _))| LockedOut { volume: *volume, client: client.clone() }).collect()
+        self.0
+            .iter()
+            .map(|((volume, _), (client, _))| LockedOut {
+                volume: *volume,
+                client: client.clone(),
+                fence: None,
+                is_waiting: false,
+            })
+            .collect()
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! An entry overrides the metadata. It exists while its client is connected, or while the two may differ.
 
-use raft_meta::format::ATTACHMENTS_SINCE;
+use super::identity::Identity;
+use raft_meta::format::{ATTACHMENTS_SINCE, DEFAULTS_SINCE};
 use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_cluster::mapped::READER_PREFIX;
@@ -13,37 +14,6 @@ use xsan_types::{NodeId, VolumeId};
 const BATCH_MAX: usize = 128;
 
 pub(super) type Key = (VolumeId, ClientId);
-
-/// What is known about the peer of a connection.
-pub(super) enum Identity {
-    /// A local process, which is recognized when it reconnects.
-    Process(String),
-    /// Only its origin, which it may share with other clients: an IP address and certificate, or the sockets of a node.
-    Anonymous(String),
-}
-
-impl Identity {
-    /// That of the same peer, if it may not write.
-    pub fn read_only(self) -> Self {
-        match self {
-            Self::Process(key) => Self::Process(format!("{READER_PREFIX}{key}")),
-            Self::Anonymous(origin) => Self::Anonymous(format!("{READER_PREFIX}{origin}")),
-        }
-    }
-
-    /// That of the same peer, as the device of the snapshot with this root.
-    pub fn of_snapshot(mut self, root: u64) -> Self {
-        let (Self::Process(peer) | Self::Anonymous(peer)) = &mut self;
-        *peer = format!("{peer}{}{root}", ClientId::SNAPSHOT_SEPARATOR);
-        self.read_only()
-    }
-
-    /// What the keys of its attachments have in common; see [`peer_of`].
-    pub fn peer(&self) -> &str {
-        let (Self::Process(peer) | Self::Anonymous(peer)) = self;
-        peer
-    }
-}
 
 /// The process or origin of a client.
 pub(super) fn peer_of(client: &ClientId) -> &str {
@@ -61,6 +31,8 @@ struct Entry {
     /// It is a process that came while one of another node was attached.
     came_second: bool,
     has_written: bool,
+    /// A later client has written while this one was connected. It may close its connection, but has lost the volume otherwise.
+    is_overtaken: bool,
     /// It came while a migration to this node was expected.
     is_standby: bool,
     /// The metadata has accepted it. If it is missing there later, another node has released it.
@@ -78,6 +50,8 @@ impl Entry {
 pub(super) struct Table {
     own: Option<NodeId>,
     entries: BTreeMap<Key, Entry>,
+    /// The fences of overtaken clients that the metadata does not have yet.
+    pub lost: BTreeSet<(VolumeId, String)>,
 }
 
 fn recorded(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = (&ClientId, &Attachment)> {
@@ -94,7 +68,7 @@ fn origin(client: &ClientId) -> Option<&str> {
 
 impl Table {
     pub fn new(own: Option<NodeId>) -> Self {
-        Self { own, entries: BTreeMap::new() }
+        Self { own, entries: BTreeMap::new(), lost: BTreeSet::new() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -116,9 +90,32 @@ impl Table {
         self.entries.get(key).map_or(is_recorded(view, key), Entry::is_attached)
     }
 
-    /// Whether the process with this key has a connection to a volume here.
-    pub fn is_connected(&self, volume: VolumeId, key: &str) -> bool {
-        self.of(volume).any(|(client, entry)| client.key == key && entry.connections > 0)
+    /// Whether a client has lost a volume.
+    pub fn is_fenced(&self, view: &MetaState, (volume, client): &Key) -> bool {
+        view.is_fenced(*volume, client) || self.lost.contains(&(*volume, client.fence()))
+    }
+
+    pub fn is_overtaken(&self, key: &Key) -> bool {
+        self.entries.get(key).is_some_and(|entry| entry.is_overtaken)
+    }
+
+    /// Those of the `former` writers of a volume that a write must fence now, because they have no connection here.
+    pub fn displaced(&self, view: &MetaState, volume: VolumeId, mut former: Vec<&ClientId>) -> Vec<String> {
+        former.retain(|client| {
+            // The record of a client that has closed the volume here is removed with a delay.
+            let has_left = client.node == self.own && !self.is_attached(view, &(volume, (*client).clone()));
+            // Several nodes can run on one machine.
+            let is_same = |other: &ClientId| other == *client || client.is_process() && other.key == client.key;
+            !has_left && !self.of(volume).any(|(other, entry)| is_same(other) && entry.connections > 0)
+        });
+        former.into_iter().map(ClientId::fence).collect()
+    }
+
+    /// Marks the `former` writers that are still connected. The link of one that is not a process may have failed unnoticed.
+    pub fn overtake(&mut self, volume: VolumeId, former: &[&ClientId]) {
+        for client in former.iter().filter(|client| !client.is_process()) {
+            self.entries.entry((volume, (*client).clone())).and_modify(|it| it.is_overtaken |= it.connections > 0);
+        }
     }
 
     /// The volumes to which a client has a connection here.
@@ -283,18 +280,25 @@ impl Table {
         others
     }
 
-    /// A writer replaces the disconnected anonymous clients: it is one of them, or their successor. On a shared volume it replaces
-    /// only the one that it has continued. A reader replaces none, because it may be any tool. Returns whether a record must be removed.
+    /// A writer replaces the disconnected anonymous clients of its identity, and those that it has fenced. On a shared volume it
+    /// replaces only the one that it has continued. A reader replaces none, because it may be any tool. Returns whether a record must
+    /// be removed.
     pub fn writes(&mut self, view: &MetaState, (volume, writer): &Key) -> bool {
         let is_shared = view.is_shared(*volume);
-        for ((of, client), entry) in &mut self.entries {
-            entry.has_written |= of == volume && client == writer;
-            if of == volume && entry.connections > 0 && entry.is_unconfirmed && (!is_shared || client == writer) {
+        let is_same = |client: &ClientId| client.identity() == writer.identity();
+        for ((_, client), entry) in self.entries.iter_mut().filter(|((of, client), _)| of == volume && is_same(client))
+        {
+            entry.has_written |= client == writer;
+            entry.is_overtaken = false;
+            if entry.connections > 0 && entry.is_unconfirmed && (!is_shared || client == writer) {
                 (entry.is_unconfirmed, entry.is_held) = (false, false);
             }
         }
+        let is_replaced = |client: &ClientId| {
+            is_same(client) || client.is_reader() || view.is_fenced(*volume, client) || view.version() < DEFAULTS_SINCE
+        };
         let mut earlier = self.unconnected(view, *volume);
-        earlier.retain(|(client, _)| origin(client).is_some() && client.snapshot().is_none() && !is_shared);
+        earlier.retain(|(it, _)| origin(it).is_some() && it.snapshot().is_none() && !is_shared && is_replaced(it));
         let has_replaced = !earlier.is_empty();
         earlier.into_iter().for_each(|(client, _)| self.release((*volume, client)));
         has_replaced
@@ -306,7 +310,12 @@ impl Table {
         let can_hold = view.version() >= ATTACHMENTS_SINCE || origin(&key.1).is_none();
         let is_held =
             departure == Departure::Interrupted && can_hold && self.unconnected(view, key.0).len() < ATTACHMENTS_MAX;
-        self.entries.entry(key.clone()).and_modify(|entry| entry.is_held = is_held || entry.is_unconfirmed);
+        let Some(entry) = self.entries.get_mut(key) else { return };
+        entry.is_held = is_held || entry.is_unconfirmed;
+        if std::mem::take(&mut entry.is_overtaken) && entry.is_held {
+            entry.is_held = false;
+            self.lost.insert((key.0, key.1.fence()));
+        }
     }
 
     /// Removes a connection.

@@ -1,6 +1,6 @@
-use super::program;
-use super::table::{Identity, Key, Table};
-use raft_meta::format::ATTACHMENTS_SINCE;
+use super::identity::{Identity, program};
+use super::table::{Key, Table};
+use raft_meta::format::{ATTACHMENTS_SINCE, DEFAULTS_SINCE};
 use raft_meta::{AckPolicy, Attachment, Command, MetaState, NodeState, Served};
 use xsan_gateway::observer::Departure::{self, Interrupted, Left};
 use xsan_types::{ClusterId, DeviceId, Generation, NodeId, PoolId, VolumeId};
@@ -206,6 +206,47 @@ fn before_the_feature_version_a_process_is_remembered_in_memory_and_recorded_lat
     assert_eq!((record(&mut table, &mut view), table.disconnected(&view, VOLUME).len()), (0, 1));
     view.apply(&Command::RaiseVersion { version: ATTACHMENTS_SINCE }).unwrap();
     assert_eq!(record(&mut table, &mut view), 1);
+}
+
+#[test]
+fn a_connected_address_that_a_later_writer_has_overtaken_is_fenced_unless_it_closes_the_volume() {
+    for (departure, is_fenced) in [(Left, false), (Interrupted, true)] {
+        let (mut view, mut table) = (metadata(DEFAULTS_SINCE), table(1));
+        let earlier = connect(&mut table, &view, remote());
+        record(&mut table, &mut view);
+        let writer = connect(&mut table, &view, process());
+        record(&mut table, &mut view);
+        let former = view.former_writers(VOLUME, &writer.1, false);
+        table.overtake(VOLUME, &former);
+        assert!(table.displaced(&view, VOLUME, former).is_empty() && table.is_overtaken(&earlier));
+        end(&mut table, &view, &earlier, departure);
+        assert_eq!(table.is_fenced(&view, &earlier), is_fenced);
+    }
+}
+
+#[test]
+fn a_writer_keeps_the_record_of_another_address_that_it_has_not_fenced() {
+    let (mut view, mut table) = (metadata(DEFAULTS_SINCE), table(1));
+    let source = connect(&mut table, &view, remote());
+    record(&mut table, &mut view);
+    let destination = connect(&mut table, &view, Identity::Anonymous("tcp/10.0.0.8".into()));
+    record(&mut table, &mut view);
+    end(&mut table, &view, &destination, Interrupted);
+    assert!(!table.writes(&view, &source) && table.is_attached(&view, &destination));
+}
+
+#[test]
+fn a_client_at_localhost_has_the_identity_of_its_host() {
+    let mut view = metadata(DEFAULTS_SINCE);
+    let (node, address) = (NodeId(1), "10.0.0.1:7400".to_owned());
+    view.hosts.nodes.insert(
+        node,
+        raft_meta::HostRecord { address, public_key: Vec::new(), replica: 1, since_millis: 0, reason: String::new() },
+    );
+    let of = |peer| Identity::of(&view, Some(node), VOLUME, peer).unwrap().client(Some(node)).fence();
+    let peers =
+        ["tcp:127.0.0.1:5", "tcp:[::ffff:10.0.0.7]:5", "tcp:127.0.0.1:5,client=app", "unix:pid=0,uid=0,pidfd=b:9"];
+    assert_eq!(peers.map(of), ["tcp/10.0.0.1", "tcp/10.0.0.7", "client=app", "pidfd=b:9"]);
 }
 
 #[test]

@@ -1,22 +1,22 @@
 //! Decides about each client before it opens a volume: it may be fenced, or another node may have its guest.
 
-use crate::attachments::{Attachments, Usage, is_fenced, process_of};
+use crate::attachments::{Attachments, Usage, process_of};
 use crate::export::{snapshot_of_key, volume_info, volume_of_key};
 use crate::fenced::FencedExport;
 use crate::ownership::Ownership;
 use crate::protocol::{Clients, ClientsAction};
 use crate::standby::Standby;
-use raft_meta::ownership::Fenced;
+use raft_meta::fences::{client_name, is_lasting};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use xsan_api::{ClientState, DisconnectedClient, FencedClients};
+use xsan_api::{ClientState, DisconnectedClient, FencedClients, command};
 use xsan_cluster::maps::answers;
 use xsan_cluster::report::disconnected_client;
 use xsan_env::runtime::BoxFuture;
-use xsan_gateway::observer::{Connection, Observer};
-use xsan_gateway::{Export, Peer};
+use xsan_gateway::observer::{Connection, Observer, Opened};
+use xsan_gateway::{OpenError, Peer};
 use xsan_types::VolumeId;
 
 /// How long a client waits for another node to confirm its guest. This delays a failover.
@@ -37,7 +37,7 @@ impl Admission {
         let volume = view.volume_named(name)?.id;
         let (readers, writers): (Vec<_>, Vec<_>) = view.attachments.get(&volume)?.iter().partition(|(client, _)| {
             // A fenced guest has no use for the volume.
-            client.is_reader() || Fenced::includes(&view, volume, &client.key)
+            client.is_reader() || view.is_fenced(volume, client)
         });
         let key = process_of(peer).map(|process| process.to_string());
         // A client that may be reconnecting is never refused.
@@ -72,7 +72,7 @@ impl Admission {
         let (member, view) = (&ownership.member, ownership.member.view());
         let volume = view.volume_named(name)?.id;
         let owner = view.hosts.served.get(&volume)?.node;
-        let guests = view.standby_clients(volume).filter(|client| !Fenced::includes(&view, volume, &client.key));
+        let guests = view.standby_clients(volume).filter(|client| !view.is_fenced(volume, client));
         let node = guests.filter_map(|client| client.node).find(|node| *node != owner && !member.is(*node))?;
         let node = view.node(node).filter(|node| answers(node.state))?;
         if self.attachments.has_writer(volume) || view.is_shared(volume) || standby.is_granted(volume) {
@@ -83,10 +83,34 @@ impl Admission {
         (known.connected > 0).then(|| (owner.name.to_string(), node.name.to_string()))
     }
 
-    fn is_fenced(&self, name: &str, peer: &str) -> Option<bool> {
-        let view = self.ownership.upgrade()?.member.view();
-        let volume = view.volume_named(crate::incomplete::without_token(name))?.id;
-        Some(is_fenced(&view, volume, peer))
+    /// See [`Observer::fence`].
+    async fn answer_if_fenced(&self, name: &str, peer: &Peer, may_write: bool, is_device: bool) -> Option<Opened> {
+        let (member, name) = (self.ownership.upgrade()?.member.clone(), crate::incomplete::without_token(name));
+        let view = member.view();
+        let volume = view.volume_named(name)?.id;
+        let client = self.attachments.fenced(volume, &peer.address, may_write)?;
+        let (fence, was_its_volume) = (client.fence(), !view.is_fenced_from_name(volume, &client));
+        tracing::warn!(volume = name, peer = peer.address, "a fenced client gets no access to the volume");
+        let presence = self.attachments.note_return((volume, client), &peer.address, is_device).await;
+        let refusal = match is_lasting(&fence) {
+            // It may be a new guest or the destination of a migration, which must fail before it runs.
+            true => {
+                let unfence = command!("volume unfence {} --client {}", name, client_name(&fence));
+                let why = if is_device {
+                    FencedClients::REFUSAL
+                } else {
+                    "a client from here has lost the volume, and is fenced"
+                };
+                format!("{why}; once the old guest or device has stopped, run `{unfence}`")
+            }
+            false if is_device => FencedClients::REFUSAL.to_owned(),
+            // QEMU takes a refusal for an outage, and could not even quit.
+            false => {
+                let info = volume_info(&view, name, peer.transport)?;
+                return Some(Ok(Arc::new(FencedExport { member, volume, info, was_its_volume, _presence: presence })));
+            }
+        };
+        Some(Err(OpenError::Unavailable(refusal)))
     }
 
     fn admit(
@@ -101,21 +125,20 @@ impl Admission {
 }
 
 impl Observer for Admission {
-    fn final_answer(&self, name: &str, peer: &Peer) -> Option<Arc<dyn Export>> {
-        self.is_fenced(name, &peer.address).filter(|is_fenced| *is_fenced)?;
-        let (member, name) = (self.ownership.upgrade()?.member.clone(), crate::incomplete::without_token(name));
-        let view = member.view();
-        let (volume, info) = (view.volume_named(name)?.id, volume_info(&view, name, peer.transport)?);
-        Some(Arc::new(FencedExport { member, volume, info }))
+    fn fence(
+        self: Arc<Self>,
+        name: &str,
+        peer: &Peer,
+        may_write: bool,
+        is_device: bool,
+    ) -> BoxFuture<'static, Option<Opened>> {
+        let (name, peer) = (name.to_owned(), peer.clone());
+        Box::pin(async move { self.answer_if_fenced(&name, &peer, may_write, is_device).await })
     }
 
     fn refusal(self: Arc<Self>, name: &str, peer: &Peer) -> BoxFuture<'static, Option<String>> {
         let (name, peer) = (name.to_owned(), peer.address.clone());
         Box::pin(async move {
-            if self.is_fenced(&name, &peer) == Some(true) {
-                tracing::warn!(volume = name, peer, "a fenced client gets no access to the volume");
-                return Some(FencedClients::REFUSAL.to_owned());
-            }
             if let Some((owner, destination)) = self.migration(&name).await {
                 return Some(format!("volume {name:?} is served by {owner}, and its guest migrates to {destination}"));
             }

@@ -2,6 +2,7 @@
 
 use super::Serving;
 use crate::attachments::RECORD_FOR;
+use crate::export::export_key;
 use crate::guard::Guard;
 use crate::older_hosts::exclusion;
 use crate::older_hosts::intent::{Intent, RevokedBy};
@@ -9,17 +10,16 @@ use crate::ownership::{DOWN_RESPOND_WITHIN, Demand, POLL_EVERY};
 use crate::protocol::{Clients, ClientsAction, KnownClients, RESPOND_WITHIN, Responses};
 use crate::routine;
 use raft_meta::format::AUTOMATION_SINCE;
-use raft_meta::ownership::Fenced;
 use raft_meta::{ClientId, MetaError, Node, NodeState};
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
-use xsan_api::{ClientState, DisconnectedClient, FencedClients, command};
+use xsan_api::{DisconnectedClient, command};
 use xsan_cluster::ClusterError;
 use xsan_cluster::mapped::snapshot_device;
 use xsan_cluster::maps::answers;
-use xsan_cluster::report::{disconnected_client, unreported_clients};
-use xsan_types::{ErrorKind, VolumeId};
+use xsan_cluster::report::unreported_clients;
+use xsan_types::{ErrorKind, NodeId, VolumeId};
 
 /// For how long a failed request to a node that is up is repeated.
 const RETRY_FOR: Duration = Duration::from_secs(1);
@@ -40,6 +40,13 @@ impl Serving {
         }
         if !is_current {
             return None;
+        }
+        match (&action, self.ownership.gateway.get()) {
+            (ClientsAction::Probe, Some(gateway)) => gateway.probe_writers(&export_key(volume)),
+            (ClientsAction::Expel, Some(gateway)) => {
+                member.env.timeout(RESPOND_WITHIN, gateway.disconnect_fenced(&export_key(volume))).await?;
+            }
+            _ => {}
         }
         // In this order, a connection that is interrupted meanwhile is counted twice instead of never.
         let connected = self.clients(volume).max(attachments.connections(volume));
@@ -65,9 +72,19 @@ impl Serving {
 
     /// Sends a request to all hosts, including this one.
     async fn ask_all(&self, volume: VolumeId, action: ClientsAction) -> Result<Responses, ClusterError> {
+        self.ask(volume, action, |_| true).await
+    }
+
+    /// Sends a request to this host, and to the selected ones.
+    pub(super) async fn ask(
+        &self,
+        volume: VolumeId,
+        action: ClientsAction,
+        is_selected: impl Fn(NodeId) -> bool,
+    ) -> Result<Responses, ClusterError> {
         let (member, request) = (self.member(), &Clients { volume, action });
         let view = member.view();
-        let is_other = |node: &&Node| node.state != NodeState::Removed && !member.is(node.id);
+        let is_other = |node: &&Node| node.state != NodeState::Removed && !member.is(node.id) && is_selected(node.id);
         let calls = view.nodes.values().filter(is_other).map(|node| async {
             let timeout = if answers(node.state) { RESPOND_WITHIN } else { DOWN_RESPOND_WITHIN };
             let mut first_failure = None;
@@ -94,12 +111,9 @@ impl Serving {
             known.disconnected.extend(disconnected);
         }
         let view = member.view();
-        let unreported = unreported_clients(&view, volume, |node| responded.contains(&node));
-        Ok(Responses {
-            known,
-            is_complete,
-            unreported: unreported.map(|(client, shown)| (client.clone(), shown)).collect(),
-        })
+        let unreported = unreported_clients(&view, volume, |node| responded.contains(&node) || !is_selected(node));
+        let unreported = unreported.map(|(client, shown)| (client.clone(), shown)).collect();
+        Ok(Responses { known, is_complete, responded, unreported })
     }
 
     /// Runs a command if a volume has no clients. Its steps fail once one has arrived. See
@@ -132,8 +146,17 @@ impl Serving {
         volume: VolumeId,
         command: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
-        match Guard::of(&self.member().view(), volume) {
-            Some(guard) => self.run_guarded(guard, command).await,
+        let view = self.member().view();
+        match Guard::of(&view, volume) {
+            Some(guard) => {
+                // A client that has just left must not be fenced with those that the command cuts off.
+                let has_clients = |node| view.clients_of(volume).any(|client| client.node == Some(node));
+                let is_up = |node| view.node(node).is_some_and(|node| node.state == NodeState::Up);
+                if view.clients_of(volume).next().is_some() {
+                    self.ask(volume, ClientsAction::Record, |node| has_clients(node) && is_up(node)).await?;
+                }
+                self.run_guarded(guard, command).await
+            }
             None => self.without_new_clients(volume, command).await,
         }
     }
@@ -241,8 +264,8 @@ impl Serving {
         Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step })
     }
 
-    /// Releases the disconnected client with this ID, or all of them, and returns those that were released. It fences the processes
-    /// of nodes that are down.
+    /// Releases the disconnected client with this ID, or all of them, and returns those that were released. It fences the writers
+    /// that may still run unseen: the processes of nodes that are down, and all other kinds.
     ///
     /// # Errors
     /// There is no quorum; the owner is down, and this node cannot serve the volume.
@@ -251,6 +274,7 @@ impl Serving {
         volume: VolumeId,
         id: Option<String>,
     ) -> Result<Vec<DisconnectedClient>, ClusterError> {
+        self.fence_disconnected(volume, id.as_deref()).await?;
         let Responses { known, unreported, .. } =
             self.ask_all(volume, ClientsAction::Release { id: id.clone() }).await?;
         let (selected, kept): (Vec<_>, Vec<_>) =
@@ -268,8 +292,8 @@ impl Serving {
         if view.version() >= AUTOMATION_SINCE && !view.is_shared(volume) {
             let is_down = |node| view.node(node).is_none_or(|node| !answers(node.state));
             let is_lost = |client: &&ClientId| client.is_process() && client.node.is_some_and(is_down);
-            let clients = Vec::from_iter(selected.iter().map(|it| &it.0).filter(is_lost));
-            self.record_fences(volume, clients.into_iter()).await?;
+            let writers = selected.iter().map(|it| &it.0).filter(|client| !client.is_reader());
+            self.record_fences(volume, writers.filter(is_lost).map(ClientId::fence).collect()).await?;
         }
         let released = self.release_unreported(volume, selected).await?;
         if takes_over {
@@ -279,82 +303,7 @@ impl Serving {
         Ok([known.disconnected, released].concat())
     }
 
-    /// Releases the clients of the nodes that do not respond, and the disconnected ones that have a certificate, and returns them.
-    /// Their processes and certificates can no longer write to the volume.
-    ///
-    /// # Errors
-    /// There is no quorum; an older host does not support it; the volume cannot be taken from such a node.
-    pub async fn fence_clients(&self, volume: VolumeId) -> Result<Vec<DisconnectedClient>, ClusterError> {
-        let member = self.member();
-        let view = member.newest_view().await?;
-        let has_certificate = |client: &ClientId| !client.is_process() && client.identity().is_some();
-        let recorded = view.attachments.get(&volume);
-        if recorded.is_none_or(|clients| clients.keys().all(|it| it.node == member.own() && !has_certificate(it))) {
-            return Ok(Vec::new());
-        }
-        let Responses { known, unreported: mut lost, .. } = self.ask_all(volume, ClientsAction::List).await?;
-        for (client, attachment) in recorded.into_iter().flatten().filter(|(client, _)| has_certificate(client)) {
-            let id = disconnected_client(&view, client, attachment, ClientState::Unknown).id;
-            lost.extend(known.disconnected.iter().find(|it| it.id == id).map(|shown| (client.clone(), shown.clone())));
-        }
-        self.record_fences(volume, lost.iter().map(|(client, _)| client)).await?;
-        // An interrupted takeover by an older host leaves a record of a generation that was never taken.
-        let view = member.view();
-        let taken = view.volume(volume).map(|it| it.register().generation);
-        let owner = view.hosts.served.get(&volume).filter(|it| Some(it.generation) <= taken).map(|it| it.node);
-        // That node may still run, and serve them on their present connections.
-        if lost.iter().any(|(client, _)| !client.is_reader() && (owner.is_none() || client.node == owner)) {
-            let _moved = self.ownership.move_here(volume, || true).await?;
-            if owner == member.own() {
-                self.ownership.disconnect_writers(volume, Duration::ZERO).await;
-            }
-        }
-        // Last, so that a repeated request completes an interrupted one.
-        self.release_unreported(volume, lost).await
-    }
-
-    async fn record_fences(
-        &self,
-        volume: VolumeId,
-        clients: impl Iterator<Item = &ClientId>,
-    ) -> Result<(), ClusterError> {
-        let identities: BTreeSet<String> = clients.filter_map(ClientId::identity).map(str::to_owned).collect();
-        let identities = Vec::from_iter(identities);
-        if identities.is_empty() {
-            return Ok(());
-        }
-        let record = self.member().transact(|view, transaction| {
-            let fenced = Fenced::of(view, volume).unwrap_or_default().with(&identities);
-            transaction.put(view, Some(volume), "", &fenced);
-            Ok(())
-        });
-        record.await
-    }
-
-    /// Lets the fenced certificate of this client write to a volume again, or all fenced clients. Returns those that were fenced.
-    ///
-    /// # Errors
-    /// There is no quorum.
-    pub async fn unfence_clients(&self, volume: VolumeId, client: Option<&str>) -> Result<FencedClients, ClusterError> {
-        let wanted = client.map(|name| [ClientId::CERTIFICATE_PREFIX, name].concat());
-        let record = self.member().transact(|view, transaction| {
-            let Fenced(mut kept) = Fenced::of(view, volume).unwrap_or_default();
-            let processes = kept.extract_if(.., |it| wanted.as_ref().is_none_or(|wanted| it == wanted)).collect();
-            transaction.put(view, Some(volume), "", &Fenced(kept));
-            Ok(FencedClients { processes })
-        });
-        record.await
-    }
-
-    /// The clients that are fenced.
-    ///
-    /// # Errors
-    /// The record cannot be decoded.
-    pub fn fenced_clients(&self, volume: VolumeId) -> Result<FencedClients, ClusterError> {
-        Ok(FencedClients { processes: Fenced::of(&self.member().view(), volume)?.0 })
-    }
-
-    async fn release_unreported(
+    pub(super) async fn release_unreported(
         &self,
         volume: VolumeId,
         clients: Vec<(ClientId, DisconnectedClient)>,

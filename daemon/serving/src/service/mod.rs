@@ -2,6 +2,7 @@
 
 mod admission;
 mod clients;
+mod fences;
 mod operations;
 mod resize;
 

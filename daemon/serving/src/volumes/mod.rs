@@ -439,6 +439,7 @@ impl VolumeManager {
                 pools: self.0.pools.clone(),
                 store: Arc::clone(&store),
                 witness: self.0.witness.get().cloned(),
+                lost_power: Arc::default(),
                 take_only_if,
             }),
             store,

@@ -9,21 +9,27 @@ use xsan_env::Env;
 use xsan_types::{NodeId, SetMember, VolumeId};
 
 /// See [`lsm_block::Registers::outage`]. A client is recorded after the takeover that it causes, so all recorded ones are older.
+/// It also returns the hosts that have lost power.
 pub(super) async fn assess(
     env: &Env,
     witness: &Witness,
     view: &MetaState,
     id: VolumeId,
     members: &[SetMember],
-) -> Outage {
-    let Some(volume) = view.volume(id) else { return Outage::default() };
+) -> (Outage, BTreeSet<NodeId>) {
+    let Some(volume) = view.volume(id) else { return Default::default() };
     let extent = witness.ask_all(env, view, volume, members).await;
-    // A read-only client has no writes to miss.
-    let mut clients = view.attachments.get(&id).into_iter().flatten().filter(|(client, _)| !client.is_reader());
-    Outage {
-        is_beyond_tolerance: extent.is_beyond_tolerance,
-        has_surviving_clients: clients.any(|(client, _)| may_have_survived(view, id, client, &extent.nodes)),
-    }
+    let has_surviving_clients = survivors(view, id, &extent.nodes).next().is_some();
+    (Outage { is_beyond_tolerance: extent.is_beyond_tolerance, has_surviving_clients }, extent.nodes)
+}
+
+/// The clients that may have outlived the hosts that have lost power. A read-only client has no writes to miss.
+pub(super) fn survivors<'a>(
+    view: &'a MetaState,
+    volume: VolumeId,
+    failed: &'a BTreeSet<NodeId>,
+) -> impl Iterator<Item = &'a ClientId> {
+    view.clients_of(volume).filter(move |client| !client.is_reader() && may_have_survived(view, volume, client, failed))
 }
 
 /// Whether a client runs on none of the hosts that have lost power.

@@ -1,17 +1,22 @@
 //! The volume registers (P2) for the engine, stored in the metadata.
 
+use super::outage;
 use crate::guard::Guard;
+use crate::lock;
 use crate::power_cut::Witness;
 use lsm_block::Registers;
 use lsm_block::store::Outage;
 use raft_meta::format::{AUTOMATION_SINCE, SAFEGUARDS_SINCE};
-use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand};
-use std::sync::{Arc, Weak};
+use raft_meta::{
+    Batch, ClientId, Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand, Transaction,
+};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, Weak};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{HomeStore, Pools};
 use xsan_types::{
-    ChangeToken, CheckpointRef, Generation, Register, RegisterChange, RegisterError, SetMember, VolumeId,
+    ChangeToken, CheckpointRef, Generation, NodeId, Register, RegisterChange, RegisterError, SetMember, VolumeId,
 };
 
 /// The registers of one attached volume.
@@ -22,6 +27,8 @@ pub(super) struct MetaRegisters {
     /// The store of that volume.
     pub store: Arc<HomeStore>,
     pub witness: Option<Arc<Witness>>,
+    /// The hosts whose loss of power the takeover has proven.
+    pub lost_power: Arc<Mutex<BTreeSet<NodeId>>>,
     pub take_only_if: TakeCondition,
 }
 
@@ -115,9 +122,12 @@ impl Registers for MetaRegisters {
 
     fn outage(&self, volume: VolumeId, members: Vec<SetMember>) -> BoxFuture<'static, Outage> {
         let (env, witness, view) = (self.env.clone(), self.witness.clone(), self.meta.view());
+        let lost_power = Arc::clone(&self.lost_power);
         Box::pin(async move {
             let Some(witness) = witness else { return Outage::default() };
-            super::outage::assess(&env, &witness, &view, volume, &members).await
+            let (outage, nodes) = outage::assess(&env, &witness, &view, volume, &members).await;
+            *lock(&lost_power) = nodes;
+            outage
         })
     }
 
@@ -129,7 +139,12 @@ impl Registers for MetaRegisters {
             drop(self.env.spawn("mark-suspect", propose_after_upgrade(Arc::downgrade(&self.meta), command)));
             return Box::pin(async { Err(RegisterError::Invalid) });
         }
-        let answer = self.meta.propose(command);
+        // A client that has kept running would continue without writes that were acknowledged to it.
+        let (view, mut fences) = (self.meta.view(), Transaction::default());
+        if view.version() >= AUTOMATION_SINCE {
+            fences.fence(&view, volume, outage::survivors(&view, volume, &lock(&self.lost_power)).map(ClientId::fence));
+        }
+        let answer = self.meta.propose(Batch::from_iter([command, fences.into()]).into());
         Box::pin(async move {
             match answer.await {
                 Ok(_) => Ok(()),
@@ -163,12 +178,11 @@ mod tests {
     use super::*;
     use lsm_block::SegmentStore;
     use raft_meta::{AckPolicy, HomeCommand, Name, NodeState, Outcome};
-    use std::sync::Mutex;
     use tokio::sync::watch;
     use xsan_env::BufPool;
     use xsan_env::os::OsRuntime;
     use xsan_pool::{Pool, PoolConfig, PoolView};
-    use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, Scheme};
+    use xsan_types::{ClusterId, DeviceId, PoolId, Scheme};
 
     /// A replica without a disk.
     struct Meta(Mutex<MetaState>);
@@ -234,6 +248,7 @@ mod tests {
             pools: pools.clone(),
             store: Arc::clone(&store),
             witness: None,
+            lost_power: Arc::default(),
             take_only_if: TakeCondition::default(),
         };
         let take = |token| registers.change(volume, Generation(0), 0, ChangeToken(token), RegisterChange::Take);

@@ -59,13 +59,12 @@ impl Watch {
         self.events().intersects(PollFlags::HUP | PollFlags::ERR)
     }
 
-    /// Whether the peer has closed or reset the connection; false after a timeout. Consumes the socket's pending error.
+    /// Whether the peer has closed the connection; false after a timeout or a reset of TCP. Consumes the socket's pending error.
     #[must_use]
     pub fn is_closed_by_peer(&self) -> bool {
         match self.has_hung_up() {
-            true if self.is_tcp => {
-                matches!(sockopt::socket_error(&self.socket), Ok(Err(Errno::CONNRESET | Errno::PIPE)))
-            }
+            // A reset that follows a close.
+            true if self.is_tcp => matches!(sockopt::socket_error(&self.socket), Ok(Err(Errno::PIPE))),
             true => true,
             false => self.events().contains(PollFlags::RDHUP),
         }

@@ -1,0 +1,77 @@
+//! `xsan volume fence` and `xsan volume unfence`.
+
+use super::arguments::name;
+use super::{Failure, Output, consent, output, refused};
+use clap::Args;
+use xsan_api::client::Client;
+use xsan_api::text::counted;
+use xsan_api::{Done, FencedClients, ReleasedClients, UnfenceClients, command, route};
+
+#[derive(Debug, Args)]
+pub struct Fence {
+    /// Volume name.
+    #[arg(value_parser = name)]
+    name: String,
+    /// Fence the clients that run on this node's host or are connected through it, even if they respond.
+    #[arg(long, value_parser = name, conflicts_with = "client")]
+    node: Option<String>,
+    /// Fence the client with this certificate name, IP address or ID, even if it responds.
+    #[arg(long)]
+    client: Option<String>,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct Unfence {
+    /// Volume name.
+    #[arg(value_parser = name)]
+    name: String,
+    /// Only the client with this certificate name or IP address. `xsan volume stat` and `xsan health` show them.
+    #[arg(long)]
+    client: Option<String>,
+    /// Also if an old guest keeps reconnecting. Its waiting writes are then applied.
+    #[arg(long)]
+    force: bool,
+    /// Do not ask for confirmation.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+pub(super) async fn fence(client: &Client, arguments: Fence, output: Output) -> Result<(), Failure> {
+    let Fence { name, node, client: which, yes } = arguments;
+    let (who, route) = match (node, which) {
+        (Some(node), _) => (format!("The clients of node {node}"), route!("/v1/volumes/{}/fence?node={}", name, node)),
+        (_, Some(which)) => (format!("Client {which}"), route!("/v1/volumes/{}/fence?client={}", name, which)),
+        (None, None) => ("The clients that do not respond".to_owned(), route!("/v1/volumes/{}/fence", name)),
+    };
+    consent::confirm(yes, &format!("{who} will lose volume {name}."))?;
+    let done: ReleasedClients = client.post(&route, &Done {}).await?;
+    let fenced = Vec::from_iter(done.released.iter().map(|client| client.description.as_str()));
+    let text = match fenced.is_empty() {
+        true => format!("volume {name} has no client to fence"),
+        false => format!("volume {name} can no longer be written by {}", fenced.join("; ")),
+    };
+    output::done(output, &done, &text);
+    Ok(())
+}
+
+pub(super) async fn unfence(client: &Client, arguments: Unfence, output: Output) -> Result<(), Failure> {
+    let Unfence { name, client: which, force, yes } = arguments;
+    consent::confirm(yes, &format!("Fenced clients that are still running can overwrite volume {name}."))?;
+    let request = UnfenceClients { client: which, force };
+    let done: FencedClients = client.delete(&route!("/v1/volumes/{}/fence", name), &request).await?;
+    let text = match (done.processes.len(), request.client) {
+        (0, Some(which)) => {
+            let text = format!("client {which:?} is not fenced from volume {name}");
+            return Err(refused("not_found", text, &format!("see `{}`", command!("volume stat {}", name))));
+        }
+        (0, None) => format!("volume {name} has no fenced clients"),
+        (count, _) => {
+            format!("volume {name}: unfenced {}; restart any that has already got I/O errors", counted(count, "client"))
+        }
+    };
+    output::done(output, &done, &text);
+    Ok(())
+}

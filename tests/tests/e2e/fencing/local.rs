@@ -1,0 +1,188 @@
+//! The kinds of clients that a host has: processes, virtio disks, mapped devices, readers, and those of other containers.
+
+use super::{advised_unfence, assert_in_use, cluster, first_byte, words};
+use crate::qemu::Qemu;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use xsan_env::OsRuntime;
+use xsan_env::net::Stream;
+use xsan_gateway::client::{Client, Connect};
+use xsan_gateway::vhost::client::{Guest, VirtioDisk};
+use xsan_mapper::mapping::{Mapping, Source};
+use xsan_mapper::relay::Obstacle;
+use xsan_mapper::server;
+use xsan_tests::tools::{installed, skipped};
+use xsan_tests::{Cluster, eventually};
+
+async fn virtio_disk(dir: &Path, volume: &str) -> VirtioDisk {
+    let socket = dir.join("virtio/by-name").join(volume);
+    for _ in 0..300 {
+        if let Ok(disk) = Guest::new().expect("memory").connect(&socket).await {
+            return disk;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    panic!("{volume} has no virtio disk");
+}
+
+async fn writes(disk: &mut VirtioDisk) -> bool {
+    disk.begin(0, 1, 0, 4096, &[9; 4096]);
+    disk.answered().await.is_ok_and(|(_, is_done)| is_done)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_clients_of_a_node_that_responds_are_fenced_only_by_name() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let hosts = cluster();
+    let mut old = Qemu::at(&hosts, 1, "vm1");
+    assert!(old.write(1));
+    let mut reader = hosts.connect(3, "vm1#read-only").await.expect("a reader");
+    assert_in_use(&hosts.run(2, &words("volume fence vm1 --yes")));
+    assert!(old.write(2));
+    hosts.ok(2, &words("volume fence vm1 --node n1 --yes"));
+    assert!(!old.write(3));
+    advised_unfence("vm1", || hosts.status(2));
+    assert_eq!(first_byte(&hosts, 2).await, 2);
+    assert!(Qemu::at(&hosts, 1, "vm1").write(4), "a new process on that node");
+    reader.read(0, 4096).await.expect("it is on another node");
+    hosts.ok(2, &words("volume fence vm1 --node n3 --yes"));
+    assert!(reader.read(0, 4096).await.is_err());
+    assert!(hosts.connect(3, "vm1#read-only").await.expect("an answer").read(0, 4096).await.is_err());
+    assert_eq!(hosts.run(2, &words("volume fence vm1 --node n9 --yes")).code, 4);
+    assert_eq!(hosts.run(2, &words("volume fence vm1 --client nobody --yes")).code, 4);
+
+    ["virtio", "mapped"].into_iter().for_each(|name| drop(hosts.ok(1, &["volume", "create", name, "--size", "16MiB"])));
+    let mut disk = virtio_disk(&hosts.dir(1), "virtio").await;
+    assert!(writes(&mut disk).await);
+    hosts.ok(2, &words("volume fence virtio --node n1 --yes"));
+    assert!(!writes(&mut disk).await && !writes(&mut virtio_disk(&hosts.dir(1), "virtio").await).await);
+
+    let (env, name, source) =
+        (OsRuntime::current(), "mapped".parse().expect("a name"), Source::Node { dir: hosts.dir(1) });
+    let identity = server::identify(&env, &source, &name).await.expect("it exists");
+    let mapping = Mapping { source, identity, read_only: false, automatic: false };
+    let _device = server::connect(&env, &name, &mapping, &[]).await.expect("a device");
+    hosts.ok(2, &words("volume fence mapped --node n1 --yes"));
+    assert!(matches!(server::connect(&env, &name, &mapping, &[]).await, Err((Obstacle::Fenced, _))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_client_of_a_deleted_volume_reaches_a_new_one_of_its_name() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
+    cluster.start();
+    let names = ["process", "tcp", "virtio", "reader", "closed"];
+    let create = || {
+        names.into_iter().for_each(|name| cluster.create_volume(name, "16MiB"));
+        cluster.ok(&words("grant add tcp --network 127.0.0.1"));
+    };
+    let over_tcp =
+        async || Client::connect(Stream::connect_tcp(address).await.expect("a socket"), &Connect::to("tcp")).await;
+    create();
+    let mut guest = Qemu::in_dir(&cluster.dir(), "process");
+    assert!(guest.write(1));
+    let _clients = (
+        over_tcp().await.expect("a client"),
+        virtio_disk(&cluster.dir(), "virtio").await,
+        cluster.guest("reader#read-only").await,
+    );
+    cluster.guest("closed").await.disconnect().await.expect("it leaves");
+    for name in names.into_iter().rev() {
+        cluster.ok(&[
+            &["volume", "delete", name, "--yes", "--force"][..],
+            if name == "tcp" { &["--now"] } else { &[] },
+        ]
+        .concat());
+    }
+    create();
+    assert!(!guest.reads(0) && !guest.write(2));
+    assert!(!writes(&mut virtio_disk(&cluster.dir(), "virtio").await).await);
+    assert!(cluster.guest("reader#read-only").await.read(0, 4096).await.is_err());
+    cluster.guest("closed").await.write(0, &[1; 4096], 0).await.expect("it had closed the old volume");
+    assert!(Qemu::in_dir(&cluster.dir(), "process").reads(0), "a new process");
+    assert!(over_tcp().await.is_err());
+    cluster.ok(&words(&advised_unfence("tcp", || cluster.status())));
+    over_tcp().await.expect("it is admitted again");
+}
+
+#[test]
+fn the_guest_of_a_restored_volume_continues_until_a_successor_writes() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let cluster = Cluster::started();
+    cluster.create_volume("vm1", "16MiB");
+    let mut guest = Qemu::in_dir(&cluster.dir(), "vm1");
+    for _ in 0..2 {
+        assert!(guest.write(1));
+        cluster.ok(&words("volume delete vm1 --yes --force"));
+        cluster.ok(&words("volume restore vm1"));
+    }
+    let mut successor = Qemu::in_dir(&cluster.dir(), "vm1");
+    assert!(successor.write(2));
+    successor.quit();
+    assert!(!guest.write(3));
+}
+
+/// A daemon in a PID namespace of its own, which ends with it.
+struct Container(Child);
+
+impl Container {
+    fn start(cluster: &Cluster) -> Self {
+        let (daemon, mut unshare) = (cluster.command(), Command::new("unshare"));
+        unshare.args(["--pid", "--kill-child", "--mount-proc"]).arg(daemon.get_program()).args(daemon.get_args());
+        let container = Self(unshare.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("unshare"));
+        eventually(60, "the daemon responds", || {
+            Some(cluster.run(&["status"])).filter(|it| it.code != 0).map_or(Ok(()), |it| Err(it.stderr))
+        });
+        container
+    }
+}
+
+impl Drop for Container {
+    fn drop(&mut self) {
+        let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.0.id())).unwrap_or_default();
+        // `unshare` ends only after the daemon has, and with it the lock on its directory.
+        match Command::new("kill").arg("-TERM").args(children.split_whitespace()).status() {
+            Ok(status) if status.success() => {}
+            _ => drop(self.0.kill()),
+        }
+        drop(self.0.wait());
+    }
+}
+
+#[test]
+fn a_guest_that_the_daemon_cannot_see_is_fenced_by_its_successor() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").expect("a kernel");
+    let version = Vec::from_iter(release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok()));
+    if version < vec![6, 9]
+        || !Command::new("unshare")
+            .args(["--pid", "--fork", "--mount-proc", "true"])
+            .status()
+            .is_ok_and(|it| it.success())
+    {
+        return skipped("no PID namespaces here, or Linux is older than 6.9");
+    }
+    let cluster = Cluster::new(&["--device-size", "2GiB"]);
+    let mut container = Container::start(&cluster);
+    cluster.create_volume("vm1", "16MiB");
+    let mut old = Qemu::in_dir(&cluster.dir(), "vm1");
+    for _ in 0..2 {
+        assert!(old.write(1), "it continues after a restart");
+        drop(container);
+        container = Container::start(&cluster);
+    }
+    let mut successor = Qemu::in_dir(&cluster.dir(), "vm1");
+    assert!(successor.write(2));
+    successor.quit();
+    assert!(!old.write(3));
+    assert!(Qemu::in_dir(&cluster.dir(), "vm1").write(4), "a new process");
+}
