@@ -1,8 +1,10 @@
-//! Who may use a volume (docs/design/ownership.md): claims, handovers, clients, fences, a migration and a deletion together.
+//! Who may use a volume (docs/design/ownership.md): claims, handovers, clients, fences, a migration, deletions and power cuts.
 //!
 //! Two hosts learn of the metadata at arbitrary times, restart, and take each other for dead. Clients 0 and 2 run on the first,
 //! and client 1 on the second. Every step of a claim or of the deletion can be late by any time. A write takes effect only in the
 //! newest generation (P2). Progress: from every state, the system's own steps answer each waiting client.
+//!
+//! A client stands for an identity. A host that restarts first records the fences of its overtaken clients.
 
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
@@ -22,6 +24,13 @@ rules! {
         CheckFence = "check-fence", "a connection checks its own fence before its first write";
         FenceReleased = "fence-released", "a process that is released is fenced";
         KeepDevice = "keep-device", "a mapped device stays attached while it has no mapper";
+        SpareLater = "spare-later", "a first write spares a TCP client that was admitted later";
+        KeepNumber = "keep-number", "a TCP client that is recorded again keeps its admission number";
+        FenceOvertaken = "fence-overtaken", "an earlier TCP client that is still connected is fenced when it writes or is interrupted";
+        Expel = "expel", "the command fence waits until the client's host has closed its connection";
+        FenceName = "fence-name", "a forced deletion fences the volume's clients from its name";
+        InheritFences = "inherit-fences", "the name also gets the fences of the volume";
+        FenceSurvivors = "fence-survivors", "the takeover after a power cut fences the recorded clients";
         GuardCounter = "guard-counter", "the step of a command names the admission counter";
         GuardUnused = "guard-unused", "it fails if there is an attachment";
     }
@@ -99,6 +108,14 @@ pub struct State {
     has_opened: [bool; CLIENTS],
     /// Another client has written since this one lost the volume.
     is_stale: [bool; CLIENTS],
+    /// A later TCP client has written while this one was connected.
+    is_overtaken: [bool; CLIENTS],
+    /// The first admission number of each TCP client.
+    arrivals: [u8; CLIENTS],
+    /// The command has recorded the fence of client 0.
+    is_fencing: bool,
+    /// A power cut has lost acknowledged writes, and no takeover has followed.
+    has_lost_writes: bool,
     /// The counter that the deletion has read.
     deletion: Option<u8>,
     /// The host to which the volume was released.
@@ -126,12 +143,16 @@ pub struct Ownership {
     repairs: bool,
     deletes: bool,
     abandons: bool,
+    over_tcp: bool,
+    fences: bool,
+    reuses_name: bool,
+    cuts_power: bool,
 }
 
 impl Ruled for Ownership {
     type Rule = OwnershipRule;
     const NAME: &'static str = "ownership";
-    const WORDS: &'static str = "clients (2; at most 3), generations (3), failures (0: restarts and silent owners), migrate, repair, delete, abandon (1: they happen; the last adds releases and killed mappers to the failures)";
+    const WORDS: &'static str = "clients (2; at most 3), generations (3), failures (0: restarts and silent owners), migrate, repair, delete, abandon (1: they happen; the last adds releases and killed mappers to the failures), tcp (1: no client is a process), fence, reuse, power (1: the failures include a fence of a client that responds, a forced deletion whose name is reused, and a power cut)";
     const NEEDED: &'static [(OwnershipRule, &'static str)] = &[
         (OwnershipRule::AskOwner, ""),
         (OwnershipRule::ExpectOwner, "failures=1 repair"),
@@ -145,13 +166,35 @@ impl Ruled for Ownership {
         (OwnershipRule::CheckFence, "migrate"),
         (OwnershipRule::FenceReleased, "failures=2 abandon"),
         (OwnershipRule::KeepDevice, "failures=1 abandon"),
+        (OwnershipRule::SpareLater, "tcp failures=1"),
+        (OwnershipRule::KeepNumber, "tcp failures=2"),
+        (OwnershipRule::FenceOvertaken, "tcp clients=3 generations=1"),
+        (OwnershipRule::Expel, "fence failures=1"),
+        (OwnershipRule::FenceName, "reuse failures=1"),
+        (OwnershipRule::InheritFences, "reuse failures=3 abandon clients=1"),
+        (OwnershipRule::FenceSurvivors, "power failures=1 repair"),
         (OwnershipRule::GuardCounter, "delete"),
         (OwnershipRule::GuardUnused, "delete"),
     ];
 
     fn build(words: &[&str], rules: Rules<OwnershipRule>) -> Result<Self, String> {
         let (migrates, repairs, deletes, abandons) = Default::default();
-        let mut model = Self { rules, clients: 2, generations: 3, failures: 0, migrates, repairs, deletes, abandons };
+        let (over_tcp, fences, reuses_name, cuts_power) = Default::default();
+        let (clients, generations, failures) = (2, 3, 0);
+        let mut model = Self {
+            rules,
+            clients,
+            generations,
+            failures,
+            migrates,
+            repairs,
+            deletes,
+            abandons,
+            over_tcp,
+            fences,
+            reuses_name,
+            cuts_power,
+        };
         read_words(words, |name, number| {
             match (name, number) {
                 ("clients", 1..=3) => model.clients = number.into(),
@@ -161,6 +204,10 @@ impl Ruled for Ownership {
                 ("repair", 0..=1) => model.repairs = number == 1,
                 ("abandon", 0..=1) => model.abandons = number == 1,
                 ("delete", 0..=1) => model.deletes = number == 1,
+                ("tcp", 0..=1) => model.over_tcp = number == 1,
+                ("fence", 0..=1) => model.fences = number == 1,
+                ("reuse", 0..=1) => model.reuses_name = number == 1,
+                ("power", 0..=1) => model.cuts_power = number == 1,
                 _ => return None,
             }
             Some(())
@@ -181,7 +228,24 @@ impl State {
 
     fn close(&mut self, host: usize) {
         (self.hosts[host].open, self.hosts[host].is_for_repair) = (None, false);
-        self.served(host).for_each(|client| self.clients[client] = Client::Waiting);
+        self.served(host).for_each(|client| self.interrupt(client));
+    }
+
+    fn interrupt(&mut self, client: usize) {
+        self.clients[client] = Client::Waiting;
+        if std::mem::take(&mut self.is_overtaken[client]) {
+            (self.metadata.fenced[client], self.hosts[home(client)].view.fenced[client]) = (true, true);
+        }
+    }
+
+    fn fence_recorded(&mut self) {
+        (0..CLIENTS).for_each(|client| self.metadata.fenced[client] |= self.metadata.numbers[client] > 0);
+    }
+
+    /// Whatever the clients have cached no longer matches the volume.
+    fn outdate_clients(&mut self) {
+        (0..CLIENTS).for_each(|client| self.is_stale[client] |= self.has_opened[client]);
+        self.failures += 1;
     }
 
     fn catch_up(&mut self, host: usize) {
@@ -211,6 +275,66 @@ impl Ownership {
 
     fn is_destination(&self, client: usize) -> bool {
         self.migrates && client == DESTINATION
+    }
+
+    fn recover(&self, next: &mut State) {
+        if std::mem::take(&mut next.has_lost_writes) && self.hold(OwnershipRule::FenceSurvivors) {
+            next.fence_recorded();
+        }
+    }
+
+    /// The events other than a write with which clients lose their volume.
+    fn losses(&self, state: State) -> impl Iterator<Item = Step> {
+        let when = move |is_possible: bool, what, change: &dyn Fn(&mut State)| {
+            let mut next = state;
+            is_possible.then(|| change(&mut next)).map(|()| (next, what))
+        };
+        let may_fail = state.failures < self.failures;
+        let records = |next: &mut State| {
+            (next.metadata.fenced[0], next.is_fencing, next.failures) = (true, true, next.failures + 1)
+        };
+        let succeeds = |next: &mut State| (next.is_stale[0], next.is_fencing) = (next.has_opened[0], false);
+        let expels = |next: &mut State| {
+            if self.hold(OwnershipRule::Expel) {
+                next.catch_up(0);
+                next.served(0).filter(|client| *client == 0).for_each(|client| next.interrupt(client));
+            }
+            succeeds(next);
+        };
+        let takes = |next: &mut State| {
+            (next.metadata.generation, next.metadata.owner, next.successor) =
+                (next.metadata.generation + 1, None, None);
+        };
+        let replaces = |next: &mut State| {
+            if !self.hold(OwnershipRule::InheritFences) {
+                next.metadata.fenced = [false; CLIENTS];
+            }
+            if self.hold(OwnershipRule::FenceName) {
+                next.fence_recorded();
+            }
+            next.metadata.numbers = [0; CLIENTS];
+            takes(next);
+            next.outdate_clients();
+        };
+        let loses_power = |next: &mut State| {
+            for host in [0, 1] {
+                next.close(host);
+                next.hosts[host].phase = Phase::None;
+            }
+            (next.successor, next.has_lost_writes) = (None, true);
+            next.outdate_clients();
+        };
+        let steps = [
+            when(self.fences && may_fail && state.metadata.numbers[0] > 0, "records the fence of client 0", &records),
+            when(state.is_fencing && state.hosts[0].phase == Phase::None, "completes the fence at host 0", &expels),
+            when(state.is_fencing, "completes the fence by taking the volume", &|next| {
+                takes(next);
+                succeeds(next);
+            }),
+            when(self.reuses_name && may_fail, "deletes the volume by force, and reuses its name", &replaces),
+            when(self.cuts_power && may_fail, "loses power, and acknowledged writes", &loses_power),
+        ];
+        steps.into_iter().flatten()
     }
 
     /// The next step of a host that asks, claims or releases.
@@ -264,6 +388,7 @@ impl Ownership {
                     let is_taken = next.served(other).any(|it| !(may_displace && is_known(it) || now.fenced[it]));
                     next.breaks(is_taken && next.is_current(other), Promise::Taken);
                     next.metadata.generation += u8::from(!is_for_repair);
+                    self.recover(&mut next);
                     next.metadata.owner = Some((host, next.metadata.generation));
                     (next.hosts[host].open, next.hosts[host].is_for_repair) = (Some(next.metadata.generation), false);
                 }
@@ -283,6 +408,10 @@ impl Ownership {
             return None;
         }
         let what = match state {
+            _ if next.is_overtaken[client] => {
+                next.interrupt(client);
+                "writes after a later client, and is disconnected"
+            }
             Client::Served { is_prepared: true } => return self.write(next, client),
             _ if is_fenced || view.is_deleted => {
                 next.clients[client] = Client::Ended;
@@ -298,6 +427,7 @@ impl Ownership {
             }
             _ if view.numbers[client] == 0 && self.hold(OwnershipRule::AwaitRecord) => {
                 next.record(client);
+                next.arrivals[client] = if self.over_tcp { next.metadata.counter } else { 0 };
                 "is recorded"
             }
             _ => {
@@ -311,14 +441,15 @@ impl Ownership {
     }
 
     fn is_spared(&self, metadata: &Metadata, client: usize, writer: usize) -> bool {
-        self.is_destination(client) && metadata.numbers[client] > metadata.numbers[writer]
+        (self.over_tcp || self.is_destination(client)) && metadata.numbers[client] > metadata.numbers[writer]
     }
 
     fn prepare(&self, mut next: State, writer: usize) -> Step {
         let (host, before) = (home(writer), next);
         let view = next.hosts[host].view;
         let is_former = |client: &usize| {
-            let is_spared = self.is_spared(&view, *client, writer) && self.hold(OwnershipRule::SpareStandby);
+            let rule = if self.over_tcp { OwnershipRule::SpareLater } else { OwnershipRule::SpareStandby };
+            let is_spared = self.is_spared(&view, *client, writer) && self.hold(rule);
             view.numbers[*client] > 0
                 && !view.fenced[*client]
                 && !is_spared
@@ -326,13 +457,17 @@ impl Ownership {
         };
         let former: Vec<usize> = (0..CLIENTS).filter(is_former).filter(|_| self.hold(OwnershipRule::Fence)).collect();
         if former.is_empty() {
+            for client in before.served(host).filter(|client| view.numbers[*client] < view.numbers[writer]) {
+                next.is_overtaken[client] |= self.over_tcp && self.hold(OwnershipRule::FenceOvertaken);
+            }
             next.clients[writer] = Client::Served { is_prepared: true };
             return (next, "may write");
         }
         if next.is_current(host) || !self.hold(OwnershipRule::ConfirmOwner) {
             for client in former {
                 let has_volume = before.is_current(1 - host) && before.served(1 - host).any(|it| it == client);
-                next.breaks(has_volume || self.is_spared(&view, client, writer), Promise::WronglyFenced);
+                let is_later = before.arrivals[client] > before.arrivals[writer];
+                next.breaks(has_volume || is_later || self.is_spared(&view, client, writer), Promise::WronglyFenced);
                 next.metadata.fenced[client] = true;
             }
         }
@@ -344,8 +479,8 @@ impl Ownership {
         let before = next;
         next.breaks(next.is_stale[writer], Promise::LateWrite);
         for client in (0..CLIENTS).filter(|client| before.has_opened[*client]) {
-            // P12 orders the clients that are connected to the owner.
-            let is_connected = before.served(home(writer)).any(|it| it == client);
+            // P12 orders the processes that are connected to the owner. A TCP connection may have died unnoticed.
+            let is_connected = before.served(home(writer)).any(|it| it == client && (!self.over_tcp || it == writer));
             next.is_stale[client] |= !is_connected && !self.is_spared(&before.metadata, client, writer);
         }
         (before.is_current(home(writer)) && next != before).then_some((next, "writes"))
@@ -414,6 +549,7 @@ impl Model for Ownership {
             let is_idle = state.hosts.iter().all(|it| it.phase == Phase::None && it.open.is_none());
             let repairs = |next: &mut State| {
                 next.metadata.generation += 1;
+                self.recover(next);
                 (next.hosts[host].open, next.hosts[host].is_for_repair) = (Some(next.metadata.generation), true);
                 next.catch_up(host);
             };
@@ -438,6 +574,13 @@ impl Model for Ownership {
             };
             let is_disconnected = it == Client::Waiting && state.metadata.numbers[client] > 0;
             add("client", client, when(self.abandons && may_fail && is_disconnected, "is released", &released));
+            let fails_over = |next: &mut State| {
+                (next.metadata.counter, next.failures) = (next.metadata.counter + 1, next.failures + 1);
+                if !self.hold(OwnershipRule::KeepNumber) {
+                    next.metadata.numbers[client] = next.metadata.counter;
+                }
+            };
+            add("client", client, when(self.over_tcp && may_fail && is_disconnected, "is recorded again", &fails_over));
             let loses_mapper = |next: &mut State| {
                 (next.clients[client], next.failures) = (Client::Waiting, next.failures + 1);
                 if !self.hold(OwnershipRule::KeepDevice) {
@@ -450,9 +593,11 @@ impl Model for Ownership {
             let exits = |next: &mut State| {
                 (next.clients[client], next.metadata.numbers[client]) = (Client::Ended, 0);
                 (next.has_opened[client], next.is_stale[client], next.metadata.fenced[client]) = Default::default();
+                (next.is_overtaken[client], next.arrivals[client]) = Default::default();
             };
             add("client", client, when(it != Client::New, "exits", &exits));
         }
+        self.losses(state).for_each(|step| add("cluster", 0, Some(step)));
         let Metadata { counter, numbers, is_deleted, .. } = state.metadata;
         let begins = self.deletes && state.deletion.is_none();
         add("deletion", 0, when(begins, "reads the counter", &|next| next.deletion = Some(counter)));
