@@ -130,6 +130,16 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "use/access.md",
     },
     HealthCode {
+        code: "CLIENT_FENCED",
+        severities: &["warning"],
+        stalls: false,
+        meaning: "A client that has lost a volume has tried to use it again, or a new one has the same IP address or \
+             certificate. It is refused, or gets I/O errors.",
+        action: "Stop the old guest or device. To admit its address or certificate again, run the `xsan volume unfence` \
+             command that the problem names.",
+        page: "reference/volumes.md",
+    },
+    HealthCode {
         code: "CLIENT_REFUSED",
         severities: &["warning"],
         stalls: false,

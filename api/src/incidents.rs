@@ -21,8 +21,9 @@ const OUTAGE_CAUSES: [&str; 8] = [
 ];
 
 /// Their problems can block guests without stalling the cluster.
-const MAY_BLOCK: [&str; 11] = [
+const MAY_BLOCK: [&str; 12] = [
     "ADDRESS_FAULT",
+    "CLIENT_FENCED",
     "CLIENT_REFUSED",
     "DEVICE_SLOW",
     "GUEST_FROZEN",

@@ -79,15 +79,19 @@ impl Hosts {
     #[must_use]
     pub fn on_machines(nodes: usize, rule: &'static str, random: &mut Random) -> Self {
         let mut hosts = Self::with_broken_rule(nodes, rule);
-        // Made by one process on the real machine; from now on each has its own.
-        hosts.stop();
-        for node in 1..=nodes {
-            let dir = hosts.cluster.dir().join(format!("machine{node}"));
-            hosts.machines.insert(node, Machine::new(dir, random.fork()));
-            hosts.restart(node);
-        }
-        hosts.wait_until_whole(1, UP_SECONDS);
+        hosts.move_to_machines(random);
         hosts
+    }
+
+    /// Restarts each node on a machine of its own, whose faults are made.
+    pub fn move_to_machines(&mut self, random: &mut Random) {
+        self.stop();
+        for node in 1..=self.count() {
+            let dir = self.cluster.dir().join(format!("machine{node}"));
+            self.machines.insert(node, Machine::new(dir, random.fork()));
+            self.restart(node);
+        }
+        self.wait_until_whole(1, UP_SECONDS);
     }
 
     /// A cluster whose nodes are on hosts of a network of their own, made with the commands of a person, with a pool of `scheme`.

@@ -62,7 +62,7 @@ pub(super) fn routes() -> Routes {
         .post("/v1/volumes/{name}/release", Role::Operator, "Release disconnected clients", clients::release)
         .guarded(Guard::Caller)
         .for_tenants()
-        .post("/v1/volumes/{name}/fence", Role::Operator, "Fence the clients of offline nodes", clients::fence)
+        .post("/v1/volumes/{name}/fence", Role::Operator, "Fence clients of a volume", clients::fence)
         .guarded(Guard::Clients)
         .get("/v1/volumes/{name}/fence", Role::Viewer, "List the fenced clients of a volume", clients::fenced)
         .delete("/v1/volumes/{name}/fence", Role::Operator, "Let fenced clients write again", clients::unfence)

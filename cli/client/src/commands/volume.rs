@@ -274,8 +274,8 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
     /// Release the disconnected clients of a volume.
     ///
     /// A client that lost its connection without closing the volume still counts as using it, and blocks a rollback,
-    /// deletion or export. Release it only if it is gone or no longer uses the volume. A process on a node that is
-    /// down is also fenced; other clients can still reconnect.
+    /// deletion or export. Release it only if it is gone or no longer uses the volume. It is also fenced, unless it
+    /// only reads or is a process on a node that is up.
     Release {
         /// Volume name.
         #[arg(value_parser = name)]
@@ -284,35 +284,18 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         #[arg(long, value_name = "ID")]
         client: Option<String>,
     },
-    /// Release the clients of hosts that do not respond, and keep them from writing to a volume again.
+    /// Keep the clients that do not respond, or named ones, from using a volume again.
     ///
     /// Use this before you start a guest or mount a file system elsewhere after its host has failed. If that host returns
-    /// without a reboot, its guest or device gets I/O errors. Disconnected clients that have a certificate are fenced too.
-    /// Asks for confirmation.
-    Fence {
-        /// Volume name.
-        #[arg(value_parser = name)]
-        name: String,
-        /// Do not ask for confirmation.
-        #[arg(long, short)]
-        yes: bool,
-    },
-    /// Let the fenced clients of a volume write to it again.
+    /// without a reboot, its guest or device cannot use the volume. Without --node or --client, the command fails if any
+    /// client can still write. Asks for confirmation.
+    Fence(super::fence::Fence),
+    /// Let the fenced clients of a volume use it again.
     ///
-    /// First make sure that their old guests and devices have stopped, because their waiting writes would be applied. A new
-    /// process on a host of the cluster never needs this. A client that has already got errors must be restarted, or
-    /// open the volume again. Asks for confirmation.
-    Unfence {
-        /// Volume name.
-        #[arg(value_parser = name)]
-        name: String,
-        /// Only the client with this certificate. `xsan client list` shows the names.
-        #[arg(long, value_name = "NAME")]
-        client: Option<String>,
-        /// Do not ask for confirmation.
-        #[arg(long, short)]
-        yes: bool,
-    },
+    /// First make sure that their old guests and devices have stopped, because their waiting writes would be applied. A
+    /// fenced IP address or certificate needs this; a new process on a host of the cluster does not. A client that has
+    /// already got errors must be restarted, or open the volume again. Asks for confirmation.
+    Unfence(super::fence::Unfence),
     /// Move a volume to the trash.
     ///
     /// The volume can be restored for one day, or until its pool runs low on free space. Asks for confirmation.
@@ -327,8 +310,8 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
         /// Do not ask for confirmation.
         #[arg(long, short)]
         yes: bool,
-        /// Delete the volume even if it has clients, and disconnect them. They can reconnect to a new volume of the
-        /// same name.
+        /// Delete the volume even if it has clients, and disconnect them. They are fenced from any new volume of
+        /// the same name.
         #[arg(long)]
         force: bool,
         /// Also delete the volume's snapshots.
@@ -576,8 +559,8 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             output::done(output, &done, &format!("volume {name} is now served by this node"));
         }
         VolumeCommand::Release { name, client: id } => release(client, &name, id, output).await?,
-        VolumeCommand::Fence { name, yes } => fence(client, &name, yes, output).await?,
-        VolumeCommand::Unfence { name, client: which, yes } => unfence(client, &name, which, yes, output).await?,
+        VolumeCommand::Fence(arguments) => super::fence::fence(client, arguments, output).await?,
+        VolumeCommand::Unfence(arguments) => super::fence::unfence(client, arguments, output).await?,
         VolumeCommand::Clone { which, name, size, pool, policy, labels } => {
             let request = xsan_api::CloneSnapshot { name, size, pool, policy, labels: labels.checked(client).await? };
             super::snapshot::make_clone(client, &which, request, output).await?;
@@ -605,41 +588,6 @@ async fn release(client: &Client, name: &str, id: Option<String>, output: Output
             let text = format!("volume {name} has no disconnected client with the ID {id:?}");
             return Err(refused("not_found", text, &format!("see `{}`", command!("volume stat {}", name))));
         }
-    };
-    output::done(output, &done, &text);
-    Ok(())
-}
-
-async fn fence(client: &Client, name: &str, yes: bool, output: Output) -> Result<(), Failure> {
-    let question = format!("Guests and devices on hosts that do not respond will lose volume {name} permanently.");
-    crate::consent::confirm(yes, &question)?;
-    let done: ReleasedClients = client.post(&route!("/v1/volumes/{}/fence", name), &Done {}).await?;
-    let fenced: Vec<&str> = done.released.iter().map(|client| client.description.as_str()).collect();
-    let text = match fenced.is_empty() {
-        true => format!("volume {name} has no clients on hosts that do not respond"),
-        false => format!(
-            "volume {name}: released {}; the processes and certificates among them are fenced",
-            fenced.join("; ")
-        ),
-    };
-    output::done(output, &done, &text);
-    Ok(())
-}
-
-async fn unfence(client: &Client, name: &str, which: Option<String>, yes: bool, output: Output) -> Result<(), Failure> {
-    crate::consent::confirm(yes, &format!("Fenced clients that are still running can overwrite volume {name}."))?;
-    let request = xsan_api::UnfenceClients { client: which };
-    let done: xsan_api::FencedClients = client.delete(&route!("/v1/volumes/{}/fence", name), &request).await?;
-    let text = match (done.processes.len(), request.client) {
-        (0, Some(which)) => {
-            let text = format!("client {which:?} is not fenced from volume {name}");
-            return Err(refused("not_found", text, "see `xsan client list` for the names of clients"));
-        }
-        (0, None) => format!("volume {name} has no fenced clients"),
-        (count, _) => format!(
-            "volume {name}: unfenced {}; restart any that has already got I/O errors",
-            xsan_api::text::counted(count, "client")
-        ),
     };
     output::done(output, &done, &text);
     Ok(())

@@ -254,10 +254,7 @@ async fn fence(cx: &Context) -> Planned<'_> {
     let form = html! { p { "Fence the volume before you restart its guest on another host, so that the old instance cannot write again." } };
     let run = async move {
         let done: ReleasedClients = cx.client.post(&route!("/v1/volumes/{}/fence", name), &Done {}).await?;
-        Ok(format!(
-            "volume {name}: released {}; processes and certificates are fenced",
-            counted(done.released.len(), "client")
-        ))
+        Ok(format!("volume {name}: fenced {}", counted(done.released.len(), "client")))
     };
     let plan = Plan::new(
         format!("Fence the clients of {name}"),
@@ -266,7 +263,7 @@ async fn fence(cx: &Context) -> Planned<'_> {
         page_of(name),
         run,
     );
-    let loss = "Guests and devices on hosts that do not respond, and disconnected clients with a certificate, get I/O errors from now on.";
+    let loss = "Guests and devices that do not respond can no longer use the volume.";
     Ok(plan.losing(name, loss.to_owned()))
 }
 
