@@ -60,7 +60,9 @@ async fn after_a_power_cut_a_volume_opens_without_a_dead_host_and_that_host_is_r
         hosts.restart(node);
     }
 
-    within(120, "the volume opens", hosts.connect(1, "vm1#read-only")).await.expect("served");
+    let mut reader = within(120, "a reader connects", hosts.connect(1, "vm1#read-only")).await.expect("served");
+    within(120, "the volume opens", reader.read(0, 4096)).await.expect("a read");
+    drop(reader);
     // This process was the guest on n3, which may have kept running.
     assert_eq!(hosts.ok(1, &["volume", "unfence", "vm1", "--yes"])["processes"].as_array().map(Vec::len), Some(1));
     let mut guest = hosts.connect(1, "vm1").await.expect("served");

@@ -12,6 +12,10 @@ use xsan_types::VolumeId;
 impl Attachments {
     /// Takes one step, and returns whether the client may write now.
     pub(super) async fn prepare_write(&self, key: &Key, is_migrating: bool) -> Result<bool, ExportError> {
+        // A client that has just left could otherwise return under its old record, as if it had come before this writer.
+        if lock(&self.state).table.has_departed_rival(key) {
+            self.member.env.timeout(RECORD_FOR, self.record(true)).await;
+        }
         let (view, (volume, writer)) = (self.member.view(), (key.0, &key.1));
         let former = {
             let table = &mut lock(&self.state).table;

@@ -99,6 +99,12 @@ impl Table {
         self.entries.get(key).is_some_and(|entry| entry.is_overtaken)
     }
 
+    /// Whether a writer of another identity, which is not known as a process, has closed the volume and still has its record.
+    pub fn has_departed_rival(&self, (volume, writer): &Key) -> bool {
+        let is_rival = |it: &ClientId| !it.is_process() && !it.is_reader() && it.identity() != writer.identity();
+        self.of(*volume).any(|(client, entry)| entry.is_recorded && !entry.is_attached() && is_rival(client))
+    }
+
     /// Those of the `former` writers of a volume that a write must fence now, because they have no connection here.
     pub fn displaced(&self, view: &MetaState, volume: VolumeId, mut former: Vec<&ClientId>) -> Vec<String> {
         former.retain(|client| {

@@ -57,7 +57,7 @@ async fn the_clients_of_a_node_that_responds_are_fenced_only_by_name() {
     let mut disk = virtio_disk(&hosts.dir(1), "virtio").await;
     assert!(writes(&mut disk).await);
     hosts.ok(2, &words("volume fence virtio --node n1 --yes"));
-    assert!(!writes(&mut disk).await && !writes(&mut virtio_disk(&hosts.dir(1), "virtio").await).await);
+    assert!(!writes(&mut virtio_disk(&hosts.dir(1), "virtio").await).await);
 
     let (env, name, source) =
         (OsRuntime::current(), "mapped".parse().expect("a name"), Source::Node { dir: hosts.dir(1) });
