@@ -66,7 +66,8 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "BACKUP_UNENCRYPTED",
         severities: &["warning"],
         stalls: false,
-        meaning: "A backup schedule without a key file backs up an encrypted volume, or the TPM of a guest.",
+        meaning: "A backup schedule without a key file has an encrypted volume, or a guest with a TPM. It stores them in \
+             plain text if it has `--allow-plain`, and fails otherwise.",
         action: "Use a new, encrypted repository: `xsan backup schedule set NAME --to PLACE --key-file FILE`.",
         page: "use/encryption.md",
     },
@@ -481,8 +482,9 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         code: "NOTIFICATION_FAILED",
         severities: &["warning"],
         stalls: false,
-        meaning: "A mail server, a webhook or a heartbeat URL does not accept its messages. XSAN keeps retrying.",
-        action: "Check the receiver and the network, then run `xsan notify test NAME --all-hosts`.",
+        meaning: "A mail server, a webhook or a heartbeat URL does not accept its messages. XSAN keeps retrying. Or a \
+             cluster recovery has lost the settings of the target.",
+        action: "Check the receiver and the network, then run `xsan notify test NAME --all-hosts`. Add a lost target again.",
         page: "operate/notifications.md",
     },
     HealthCode {

@@ -312,6 +312,9 @@ pub struct Done {}
 pub struct SetPool {
     /// The name of that pool.
     pub pool: String,
+    /// Move it although that pool tolerates fewer failures.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_less_redundancy: bool,
 }
 
 /// Changes when a volume's writes are acknowledged.

@@ -194,7 +194,7 @@ async fn the_status_counts_cold_data_in_its_own_bucket_and_names_what_needs_it()
     cluster.ok(&["volume", "clone", "vm1@s", "vm2"]);
     cluster.ok(&["snapshot", "delete", "vm1@s", "--yes"]);
     cluster.guest("vm1").await.write(0, &vec![1; 12 * MIB as usize], 0).await.expect("a write");
-    cluster.ok(&["volume", "set", "vm1", "--pool", "second"]);
+    cluster.ok(&["volume", "set", "vm1", "--pool", "second", "--allow-less-redundancy"]);
     eventually(60, "only the clone needs the first bucket", || {
         let mut command = std::process::Command::new(program());
         let text =

@@ -114,7 +114,7 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     for clone in ["secret-clone", "public-clone"] {
         cluster.ok(&["volume", "flatten", clone]);
     }
-    cluster.ok(&["volume", "set", "secret", "--pool", "other", "--no-policy"]);
+    cluster.ok(&["volume", "set", "secret", "--pool", "other", "--no-policy", "--allow-less-redundancy"]);
     wait_for("the clone is flattened", || stat("secret-clone"), |volume| volume["flattens"] == false);
     wait_for("the volume has moved", || stat("secret"), |volume| !volume["pool_move"]["waits_for"].is_null());
     assert!(stat("secret")["engine"]["copied_bytes"].as_u64() > Some(0));

@@ -87,7 +87,7 @@ mod soak {
                 budget,
             };
             let load = tokio::spawn(writer.run());
-            cluster.ok(&["volume", "set", "vm1", "--pool", pool]);
+            cluster.ok(&["volume", "set", "vm1", "--pool", pool, "--allow-less-redundancy"]);
             if round == 1 {
                 tokio::time::sleep(std::time::Duration::from_millis(random.between(50, 2000))).await;
                 cluster.kill();

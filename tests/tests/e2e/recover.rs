@@ -297,7 +297,8 @@ async fn the_second_of_two_hosts_goes_on_when_the_first_is_lost_for_good() {
     site.ok(2, &["volume", "clear-suspect", "v"]);
     site.ok(2, &["node", "remove", "h1", "--yes"]);
     site.ok(2, &["pool", "create", "single", "--replicas", "1"]);
-    site.ok(2, &["volume", "set", "v", "--pool", "single"]);
+    assert_eq!(site.run(2, &["volume", "set", "v", "--pool", "single"]).code, 2, "it tolerates less");
+    site.ok(2, &["volume", "set", "v", "--pool", "single", "--allow-less-redundancy"]);
     site.check(2).await;
     assert_eq!(site.run(2, &["status"]).code, 0, "the last host is not stalled");
 }

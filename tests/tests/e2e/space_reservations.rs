@@ -92,7 +92,7 @@ fn no_request_reserves_more_than_fits() {
         "volume clone vm2@s vm4 --policy thick",
         &format!("volume resize vm1 --size {}MiB", 11 * tenth),
         "volume restore deleted",
-        "volume set vm1 --pool copies",
+        "volume set vm1 --pool copies --allow-less-redundancy",
         "volume set vm1 --policy mirrored",
     ] {
         assert_refused(&cluster, line);

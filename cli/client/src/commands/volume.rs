@@ -193,6 +193,9 @@ The volume is not served to guests until the import has finished.")]
         /// time.
         #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "policy")]
         pool: Option<String>,
+        /// Move it although that pool tolerates fewer failures.
+        #[arg(long, requires = "pool")]
+        allow_less_redundancy: bool,
         /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the
         /// next flush. `persisted`: once they are durable.
         #[arg(long, value_name = "MODE", value_parser = ["replicated", "persisted"])]
@@ -377,8 +380,7 @@ async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Res
 }
 
 /// The same of its pool.
-async fn set_pool(client: &Client, name: &str, pool: String) -> Result<String, Failure> {
-    let request = SetPool { pool };
+async fn set_pool(client: &Client, name: &str, request: SetPool) -> Result<String, Failure> {
     let _: Done = client.post(&route!("/v1/volumes/{}/pool", name), &request).await?;
     let volume = client.volume(name).await?;
     Ok(match volume.pool_move {
@@ -497,14 +499,14 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             );
             output::done(output, &done, &told);
         }
-        VolumeCommand::Set { name, quota, no_quota, space_reservation, policy, no_policy, pool, ack } => {
+        VolumeCommand::Set { name, quota, no_quota, space_reservation, policy, no_policy, pool, allow_less_redundancy, ack } => {
             let mut told = Vec::new();
             // First what is refused most often: then nothing has changed.
             if let Some(percent) = space_reservation {
                 told.push(set_space_reservation(client, &name, percent).await?);
             }
             if let Some(pool) = pool {
-                told.push(set_pool(client, &name, pool).await?);
+                told.push(set_pool(client, &name, SetPool { pool, allow_less_redundancy }).await?);
             }
             if quota.is_some() || no_quota {
                 told.push(set_quota(client, &name, quota).await?);

@@ -4,7 +4,7 @@ use super::plan::{Action, Command, Loss, Plan, Planned, done};
 use super::volumes::{NAME_HINT, page_of, refuse_in_use};
 use crate::context::Context;
 use crate::fields::{self, invalid};
-use crate::view::form::{Input, choice};
+use crate::view::form::{Input, checkbox, choice};
 use crate::view::layout::Section;
 use crate::view::words;
 use maud::html;
@@ -103,18 +103,21 @@ async fn move_to_pool(cx: &Context) -> Planned<'_> {
     pools.retain(|pool| *pool != volume.pool);
     let (control, pool) = choice(&cx.fields, "pool", "Pool", &pools)
         .ok_or_else(|| invalid("there is no other pool", "create one first"))?;
+    let allow_less_redundancy = cx.fields.is_set("allow-less-redundancy");
     let form = html! {
         (control)
+        (checkbox(&cx.fields, "allow-less-redundancy", "Move it even if that pool tolerates fewer failures"))
         p.muted { "Its " (words::bytes(volume.live_bytes)) " of data move while the guest keeps running." }
         @if cx.status.pool(&pool).is_ok_and(|pool| pool.encrypt) && !volume.encryption.is_on() { p { "That pool encrypts the volume, which cannot be undone." } }
     };
     Ok(Plan::new(
         format!("Move {name} to another pool"),
         form,
-        Command::new("volume set").argument(name).option("pool", &pool),
+        Command::new("volume set").argument(name).option("pool", &pool).flag("allow-less-redundancy", allow_less_redundancy),
         page_of(name),
         async move {
-            let _: Done = cx.client.post(&route!("/v1/volumes/{}/pool", name), &SetPool { pool: pool.clone() }).await?;
+            let request = SetPool { pool: pool.clone(), allow_less_redundancy };
+            let _: Done = cx.client.post(&route!("/v1/volumes/{}/pool", name), &request).await?;
             Ok(format!("volume {name} is moving to pool {pool}"))
         },
     ))

@@ -36,8 +36,8 @@ pub fn simulate_drain_after_changes(seed: u64) -> Result<Report, Box<Failure>> {
         for (name, pool) in [("narrower", COPIES), ("wider", POOL), ("resized", POOL), ("restored", POOL)] {
             volumes.push(Idle::written_in(pool, &fleet, &host, name.to_owned(), VOLUME_BYTES).await);
         }
-        fleet.request("POST /v1/volumes/narrower/pool", json!({"pool": POOL})).await;
-        fleet.request("POST /v1/volumes/wider/pool", json!({"pool": COPIES})).await;
+        fleet.request("POST /v1/volumes/narrower/pool", json!({"pool": POOL, "allow_less_redundancy": true})).await;
+        fleet.request("POST /v1/volumes/wider/pool", json!({"pool": COPIES, "allow_less_redundancy": true})).await;
         fleet.request("PATCH /v1/volumes/resized", json!({"size": 2 * VOLUME_BYTES})).await;
         fleet.request("POST /v1/snapshots", json!({"volumes": ["restored"], "name": "s"})).await;
         fleet.request("POST /v1/volumes/restored/snapshots/s/rollback", json!({})).await;
@@ -50,7 +50,7 @@ pub fn simulate_drain_after_changes(seed: u64) -> Result<Report, Box<Failure>> {
         jobs_end(&fleet, "after a drain").await;
         assert!(!fleet.view().is_in_use(machine.device()), "the drain has not emptied the device");
 
-        fleet.request("POST /v1/volumes/wider/pool", json!({"pool": POOL})).await;
+        fleet.request("POST /v1/volumes/wider/pool", json!({"pool": POOL, "allow_less_redundancy": true})).await;
         jobs_end(&fleet, "after a second change of pool").await;
         fleet.request(&format!("DELETE /v1/pools/{COPIES}"), json!({})).await;
         jobs_end(&fleet, "after a pool was deleted").await;
@@ -82,7 +82,7 @@ pub fn simulate_missed_report(seed: u64) -> Result<Report, Box<Failure>> {
 
         // The leader looks a fixed time after a change, and fetches the reports that have changed.
         let check_at = fleet.env.now().after(INTERVAL_MIN);
-        fleet.request("POST /v1/volumes/idle/pool", json!({"pool": COPIES})).await;
+        fleet.request("POST /v1/volumes/idle/pool", json!({"pool": COPIES, "allow_less_redundancy": true})).await;
         fleet.request("DELETE /v1/volumes/other", json!({"force": true, "now": true})).await;
         fleet.env.sleep(check_at.since(fleet.env.now()).saturating_sub(EARLY)).await;
         // Its heartbeats still arrive, so the metadata does not change.

@@ -46,7 +46,7 @@ fn set(client: &mut Client<'_>, words: impl FnOnce(&str) -> String) -> Result<()
 
 pub fn change_pool(client: &mut Client<'_>) -> Result<()> {
     let pool = client.random.pick(&POOLS);
-    set(client, |name| format!("volume set {name} --pool {pool}"))
+    set(client, |name| format!("volume set {name} --pool {pool} --allow-less-redundancy"))
 }
 
 pub fn rebuild_priority(client: &mut Client<'_>) -> Result<()> {
