@@ -37,14 +37,6 @@ pub fn describe(view: &MetaState, volume: &str) -> Result<VolumeAccess, ClusterE
 ///
 /// # Errors
 /// A record is damaged.
-pub fn describe_all(view: &MetaState) -> Result<ClusterAccess, ClusterError> {
-    describe_some(view, view.volume_names.iter().map(|(name, id)| (name.as_str(), *id)))
-}
-
-/// As [`describe_all`], for these volumes.
-///
-/// # Errors
-/// A record is damaged.
 pub fn describe_some<'a>(
     view: &MetaState,
     selected: impl Iterator<Item = (&'a str, VolumeId)>,

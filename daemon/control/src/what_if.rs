@@ -175,9 +175,3 @@ fn metadata_ends(facts: &Facts, survival: &Survival) -> Option<String> {
     ))
 }
 
-/// How many parts of one segment of a pool are missing at worst without these devices: surely, and possibly. A device that lacks
-/// anything counts as lost until it has it.
-#[must_use]
-pub fn parts_missing(view: &MetaState, known: &Known<'_>, pool: &Pool, lost: &BTreeSet<DeviceId>) -> (usize, usize) {
-    survival::shards_missing(view, known, pool, lost)
-}

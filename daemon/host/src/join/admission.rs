@@ -192,20 +192,6 @@ impl Admitter {
     ///
     /// # Errors
     /// Why it is refused; nothing was changed then, unless the metadata did not answer.
-    pub async fn admit_node(
-        &self,
-        candidacy: Candidacy,
-        disks: Option<usize>,
-        brought: &[BroughtDisk],
-        accept_data_loss: bool,
-    ) -> Result<Admission, ClusterError> {
-        self.admit_as(false, candidacy, disks, brought, accept_data_loss).await
-    }
-
-    /// As [`Admitter::admit_node`], for a host or for the witness.
-    ///
-    /// # Errors
-    /// As [`Admitter::admit_node`].
     pub async fn admit_as(
         &self,
         is_witness: bool,

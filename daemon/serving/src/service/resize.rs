@@ -56,15 +56,6 @@ impl Serving {
         follow(&self.member().env, attempt).await
     }
 
-    /// Handles [`Resize`](crate::protocol::Resize).
-    pub async fn resize_here(&self, volume: VolumeId, size: u64) -> Reply {
-        let request = ChangeSize { volume, size, only_grows: false };
-        match self.change_size_here(Guarded { request, intent: None, admissions: None }).await {
-            GuardedReply::Executed(reply) => reply,
-            GuardedReply::Confirm { .. } => unreachable!("the request names no intent"),
-        }
-    }
-
     pub(super) async fn change_size_here(&self, guarded: Guarded<ChangeSize>) -> GuardedReply {
         let request = guarded.request;
         let Some(attached) = self.ownership.open_for_peer(request.volume).await else {
