@@ -15,7 +15,7 @@ const MIB: u64 = 1 << 20;
 /// The size of the volumes whose content the test keeps.
 const BYTES: u64 = 4 * MIB;
 /// A command that needs a higher feature version than the previous release supports.
-const NEW_FEATURE: [&str; 5] = ["option", "set", "volume", "vm1", "space-reservation=100"];
+const NEW_FEATURE: [&str; 5] = ["volume", "fence", "idle", "--node=n1", "--yes"];
 
 /// Runs a command of the previous release against a node.
 fn run_previous(hosts: &Hosts, node: usize, arguments: &[&str]) -> Outcome {
@@ -151,6 +151,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
     let mut contents = Contents { expected: BTreeMap::new(), random: random.fork() };
     let ledger = Arc::new(Mutex::new(Ledger::new(16 * MIB)));
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB", "--pool", "default"]);
+    hosts.ok(1, &["volume", "create", "idle", "--size", "1MiB", "--pool", "default"]);
     contents.add(&hosts, "old").await;
 
     // The hold is set while the other hosts, one of which leads, run the previous release.
@@ -205,6 +206,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
 async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_then_rules_out_a_downgrade() {
     let (mut random, mut hosts) = (Random::of_test(), Hosts::before_upgrade(3));
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
+    hosts.ok(1, &["volume", "create", "idle", "--size", "1MiB"]);
     let ledger = Arc::new(Mutex::new(Ledger::new(16 * MIB)));
     roll(&mut hosts, &ledger, &mut random, 8 * MIB, |hosts, node| {
         hosts.restart(node);
@@ -248,15 +250,13 @@ async fn an_upgraded_host_gives_an_older_one_what_it_missed() {
     hosts.stop();
 }
 
-/// Migrates the guest of `moving`, which has written `byte`: the destination opens the disk while the source writes. The hosts up to
-/// `upgraded` run this release.
+/// Migrates the guest of `moving`, which has written `byte`: the destination opens the disk while the source writes.
 fn migrate(
     hosts: &Hosts,
-    upgraded: usize,
-    (mut source, from): (Qemu, usize),
+    mut source: Qemu,
     to: usize,
     byte: &mut u8,
-) -> (Qemu, usize) {
+) -> Qemu {
     let permitted = run_previous(hosts, to, &["volume", "attach", "moving", "--standby"]);
     assert_eq!(permitted.code, 0, "{permitted:?}");
     let mut destination = Qemu::at(hosts, to, "moving");
@@ -266,14 +266,9 @@ fn migrate(
     *byte += 2;
     assert!(destination.write(*byte), "the disk does not move to n{to}");
     assert_eq!(hosts.ok(to, &["volume", "stat", "moving"])["node"], format!("n{to}"));
-    // With an older host at either end, the last flush of the source waits until libvirt kills it.
-    if from.max(to) <= upgraded {
-        source.quit()
-    } else {
-        source.kill()
-    }
+    source.quit();
     assert!(destination.reads(*byte));
-    (destination, to)
+    destination
 }
 
 #[test]
@@ -298,19 +293,19 @@ fn guests_keep_running_through_a_rolling_upgrade_and_migrate_between_old_and_new
         (sender, thread)
     };
     let guests = [1, 2, 3].map(run_guest);
-    let (mut moving, mut byte) = ((Qemu::at(&hosts, 3, "moving"), 3), 1);
-    assert!(moving.0.write(byte));
+    let (mut moving, mut byte) = (Qemu::at(&hosts, 3, "moving"), 1);
+    assert!(moving.write(byte));
     for node in 1..=3 {
         hosts.signal(node, "TERM");
         hosts.reap(node);
         hosts.restart(node);
         hosts.wait_until_whole(node, 60);
         for to in [1, 2, 3, 2, 1, 3] {
-            moving = migrate(&hosts, node, moving, to, &mut byte);
+            moving = migrate(&hosts, moving, to, &mut byte);
         }
     }
     finalize(&hosts, 1);
-    migrate(&hosts, 3, moving, 1, &mut byte).0.quit();
+    migrate(&hosts, moving, 1, &mut byte).quit();
     for (sender, thread) in guests {
         drop(sender);
         thread.join().expect("no request has failed");
