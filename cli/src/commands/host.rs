@@ -207,9 +207,9 @@ async fn init(node: NewNode, output: Output) -> Result<(), Failure> {
     let Settings { name, address, .. } = &place.settings;
     let text = format!(
         "created the cluster, with {name} as its first node{}\n\
-         to add a host within the next hour, run this on it, with a blank disk in place of /dev/DISK:\n  \
-         {}\n\
-         if you omit the token, the command asks for it. The token ends when you create the first pool",
+         the token ends in one hour, or when you create the first pool; if you omit it, the command asks for it\n\
+         to add a host, run this on it, with a blank disk in place of /dev/DISK:\n  \
+         {}",
         own_file(&place),
         command!("node join {} --peer {} --device /dev/DISK", token, address)
     );
