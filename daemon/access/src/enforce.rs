@@ -30,7 +30,7 @@ pub fn enforce(
     let sockets = Sockets::new(context, gateway.clone(), dir.to_owned());
     // Side by side, because sockets may wait for the system disk.
     let (reviews, sockets) = (review_access(member.clone(), gateway.clone()), keep_sockets(member.clone(), sockets));
-    let upgrade = crate::upgrade::store_grants(member.clone());
+    let upgrade = crate::records::upgrade::store_grants(member.clone());
     member.env.spawn("access", async { tokio::join!(biased; reviews, sockets, upgrade).0 })
 }
 

@@ -1,7 +1,7 @@
 //! Answers the gateway's questions about each connection from the current metadata.
 
 use crate::authority::Authority;
-use crate::records::{Client, fingerprint};
+use crate::records::{Client, address_of, fingerprint};
 use crate::rules::{self, Credential, Source};
 use raft_meta::{MetaState, Name};
 use rustls::ServerConfig;
@@ -113,7 +113,7 @@ impl Connection {
     fn host_address(&self, view: &MetaState, volume: VolumeId) -> Option<IpAddr> {
         let service = view.addresses.get(&volume)?.place.address;
         let is_own = self.origin == Origin::Tcp { remote: service, local: service };
-        rules::address_of(view, self.context.member.own().filter(|_| is_own)?)
+        address_of(view, self.context.member.own().filter(|_| is_own)?)
     }
 
     /// Whether the export is permitted, and opening it moves no volume.

@@ -133,7 +133,7 @@ pub fn remove(
 /// The volume does not exist, or its recorded clients would get their grants back.
 pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Result<VolumeAccess, ClusterError> {
     let (id, restricted) = (find_volume(view, volume)?, Settings::of(view)?.deny_by_default);
-    if !restricted && crate::upgrade::inherited(view, id).is_some() {
+    if !restricted && crate::records::upgrade::inherited(view, id).is_some() {
         let message =
             format!("volume {volume} has clients on the network, and would admit them again until the upgrade ends");
         let next = "remove their grants with `xsan grant remove`, or run `xsan cluster upgrade finalize` first";

@@ -7,7 +7,7 @@
 //! | `rules` | decides about a connection. Pure |
 //! | `boundary` | keeps the clients of a tenant from the volumes of others. Pure |
 //! | [`copies`] | keeps a copy from being more open than its original. Pure |
-//! | `upgrade` | gives grants to the TCP clients that earlier releases served without one |
+//! | `records::upgrade` | gives grants to the TCP clients that earlier releases served without one |
 //! | [`clients`], [`grants`], [`health`] | the administrative operations and notices. Pure |
 //! | `gate`, `sockets`, `enforce` | apply the rules to a gateway |
 #![forbid(unsafe_code)]
@@ -29,7 +29,6 @@ mod sockets;
 pub mod tenants;
 #[cfg(test)]
 mod tests;
-mod upgrade;
 
 pub use authority::{create_if_missing as ensure_authority, parse_public_key};
 pub use enforce::enforce;

@@ -1,9 +1,12 @@
 //! The records of access control (docs/format/access.md). A changed field is a changed format.
 
+pub(crate) mod upgrade;
+
 use crate::network::Network;
 use raft_meta::{MetaError, MetaState, Name, Record, Table};
 use serde::{Deserialize, Serialize};
-use xsan_types::VolumeId;
+use std::net::{IpAddr, SocketAddr};
+use xsan_types::{NodeId, VolumeId};
 
 /// The name of a record of which the cluster, or a volume, has only one.
 pub(crate) const SINGLE: &str = "";
@@ -14,6 +17,11 @@ pub type Fingerprint = [u8; 32];
 pub(crate) fn fingerprint(bytes: &[u8]) -> Fingerprint {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
     digest.as_ref().try_into().expect("a SHA-256 has 32 bytes")
+}
+
+/// The address at which the other hosts reach a node, unless they know it by a name.
+pub(crate) fn address_of(view: &MetaState, node: NodeId) -> Option<IpAddr> {
+    Some(view.hosts.nodes.get(&node)?.address.parse::<SocketAddr>().ok()?.ip())
 }
 
 /// The cluster's settings.
@@ -101,7 +109,7 @@ impl Grants {
         Ok(match Self::of(view, volume)? {
             Some(grants) => Some(grants),
             None if Settings::of(view)?.deny_by_default => Some(Self::default()),
-            None => crate::upgrade::inherited(view, volume),
+            None => upgrade::inherited(view, volume),
         })
     }
 }

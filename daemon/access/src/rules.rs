@@ -2,10 +2,10 @@
 
 use crate::records::{Client, Fingerprint, Grant, Grantee, Grants};
 use raft_meta::{MetaState, Name};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use xsan_api::TOKEN_SEPARATOR;
 use xsan_gateway::gate::Permission;
-use xsan_types::{NodeId, VolumeId};
+use xsan_types::VolumeId;
 
 /// How a connection has reached the host.
 #[derive(Clone, Debug)]
@@ -82,11 +82,6 @@ pub(crate) fn permission_of(
     };
     let permission = |grant: &Grant| if grant.read_only { Permission::ReadOnly } else { Permission::ReadWrite };
     grants.iter().filter(matches).map(permission).max()
-}
-
-/// The address at which the other hosts reach a node, unless they know it by a name.
-pub(crate) fn address_of(view: &MetaState, node: NodeId) -> Option<IpAddr> {
-    Some(view.hosts.nodes.get(&node)?.address.parse::<SocketAddr>().ok()?.ip())
 }
 
 /// The volume of an export name: `VOLUME`, `VOLUME@SNAPSHOT`, or `VOLUME#TOKEN` during an import.

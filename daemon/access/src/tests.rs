@@ -158,7 +158,7 @@ fn an_upgrade_admits_the_recorded_clients_and_no_others() {
     let issued = create_client(&mut state, 1);
     let step = |state: &mut MetaState, node| {
         change(state, |view, changes| {
-            crate::upgrade::step(view, Some(NodeId(node)), changes);
+            crate::records::upgrade::step(view, Some(NodeId(node)), changes);
             Ok(())
         });
     };

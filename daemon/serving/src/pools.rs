@@ -34,7 +34,7 @@ pub struct Pools {
     news: News,
     loads: Arc<Loads>,
     limits: WorkLimits,
-    tiers: ColdTiers,
+    tiers: Arc<ColdTiers>,
     /// Notified when the devices should be polled.
     changed: Notify,
     /// Held while the pools get new maps, so that they get them in order.
@@ -67,7 +67,7 @@ impl Pools {
             news: News::default(),
             loads: Arc::default(),
             limits: WorkLimits::default(),
-            tiers: ColdTiers::new(env, registry, opener, peers),
+            tiers: Arc::new(ColdTiers::new(env, registry, opener, peers)),
             changed: Notify::new(),
             following: Mutex::default(),
             stopping: Mutex::default(),
@@ -141,7 +141,7 @@ impl Pools {
 
     /// Their cold tiers.
     #[must_use]
-    pub fn tiers(&self) -> &ColdTiers {
+    pub fn tiers(&self) -> &Arc<ColdTiers> {
         &self.tiers
     }
 

@@ -2,7 +2,6 @@
 //! (docs/design/object-storage.md#readers-of-a-cold-tier).
 
 use super::ColdTiers;
-use crate::pools::Pools;
 use futures::future::join_all;
 use raft_meta::format::CLOCKS_SINCE;
 use raft_meta::{Consensus, MetaState, Transaction};
@@ -157,12 +156,12 @@ impl ColdTiers {
 }
 
 /// Runs until it is aborted or the metadata shuts down.
-pub(crate) async fn watch(member: Member, pools: Arc<Pools>) {
+pub(crate) async fn watch(member: Member, tiers: Arc<ColdTiers>) {
     let (mut status, mut applied, mut checks) = (member.group.status(), member.group.subscribe(), BTreeMap::new());
     while member.own().is_some() {
         let has_work = |view: &MetaState| view.version() >= CLOCKS_SINCE && !view.tiers.is_empty();
         if member.leads() && (has_work(&member.view()) || !checks.is_empty()) {
-            let has_failed = pools.tiers().check_all(&member, &mut checks).await;
+            let has_failed = tiers.check_all(&member, &mut checks).await;
             member.env.sleep(if has_failed { EVERY.1 } else { EVERY.0 }).await;
             continue;
         }

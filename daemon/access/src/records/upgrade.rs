@@ -1,7 +1,6 @@
 //! Gives grants to the TCP clients that release 0.3.0 and older served without one (docs/design/security.md#upgrades).
 
-use crate::records::{Client, Grant, Grantee, Grants, SINGLE};
-use crate::rules::address_of;
+use super::{Client, Grant, Grantee, Grants, SINGLE, address_of};
 use raft_meta::format::{DEFAULTS_SINCE, RECORDS_SINCE};
 use raft_meta::{ClientId, Consensus, MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
