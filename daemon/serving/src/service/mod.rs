@@ -108,7 +108,7 @@ impl Serving {
             env.spawn("keys", Arc::clone(&self.keys).follow()),
             env.spawn("sources", Arc::clone(&self.sources).close_unneeded()),
             env.spawn("cold scrub", crate::cold_scrub::run(self.member().clone(), self.volumes().clone())),
-            env.spawn("cold readers", crate::cold_tier::watch(self.member().clone(), Arc::clone(&self.pools))),
+            env.spawn("cold readers", crate::cold_tier::watch(self.member().clone(), Arc::clone(self.pools.tiers()))),
             env.spawn("devices", pools::poll_devices(Arc::clone(&self.pools))),
             env.spawn("snapshots", snapshots),
             env.spawn("announcements", async move { announcer.run(&member).await }),
