@@ -30,6 +30,7 @@ mod objects;
 mod options;
 mod outages;
 mod policies;
+mod problem_labels;
 mod problems;
 mod replication;
 mod repositories;

@@ -1,7 +1,8 @@
 //! The problems that `xsan health` reports, the objects that they concern, and the conditions that follow from them
 //! (docs/design/management.md#problems-and-conditions).
 
-use crate::health_codes::{HEALTH_CODES, LABELS};
+use crate::health_codes::HEALTH_CODES;
+use crate::problem_labels::LABELS;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;

@@ -6,7 +6,7 @@ use crate::headroom::check_without;
 use crate::survival;
 use crate::survival::offline::{names_of_away, names_of_nodes};
 use crate::survival::{Scenario, Survival, Verdict};
-use raft_meta::{MetaState, Pool, Volume};
+use raft_meta::{Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::{counted, names};
 use xsan_api::{Fate, Outlook, VolumeOutlook};
@@ -174,4 +174,3 @@ fn metadata_ends(facts: &Facts, survival: &Survival) -> Option<String> {
          on a stopped node would be blocked, and nothing could be moved or created"
     ))
 }
-

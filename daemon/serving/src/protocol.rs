@@ -70,16 +70,6 @@ pub struct Serve {
 request!(Serve -> Reply);
 
 /// Changes the size of the volume.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Resize {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The new size in bytes.
-    pub size: u64,
-}
-request!(Resize -> Reply);
-
-/// [`Resize`] with a condition, which older hosts ignore.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ChangeSize {
     /// The volume.
@@ -446,7 +436,10 @@ mod tests {
                 wire(&Release { volume, force: true, counts_readers: false, resumes: false }),
                 r#"3 Control {"volume":7,"force":true}"#,
             ),
-            (wire(&Resize { volume, size: 9 }), r#"4 Control {"volume":7,"size":9}"#),
+            (
+                wire(&ChangeSize { volume, size: 9, only_grows: false }),
+                r#"4 Control {"volume":7,"size":9,"only_grows":false}"#,
+            ),
             (wire(&Serve { volume }), r#"5 Control {"volume":7}"#),
             (wire(&Read { volume, offset: 1, length: 2 }), r#"6 Guest {"volume":7,"offset":1,"length":2}"#),
             (wire(&Prepare { volume }), r#"7 Control {"volume":7}"#),

@@ -80,7 +80,7 @@ impl Qemu {
     }
 
     /// Whether it exits instead of opening its volume.
-    pub fn is_refused(mut self) -> bool {
+    pub fn is_refused(&mut self) -> bool {
         drop(self.0.stdin.take());
         !self.0.wait().expect("it ends").success()
     }

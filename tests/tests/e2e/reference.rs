@@ -104,6 +104,7 @@ fn source_lines(path: &Path) -> Vec<String> {
     }
     if path.extension().is_none_or(|extension| extension != "rs")
         || path.ends_with("health_codes.rs")
+        || path.ends_with("problem_labels.rs")
         || path.ends_with("tests.rs")
     {
         return Vec::new();

@@ -499,7 +499,17 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             );
             output::done(output, &done, &told);
         }
-        VolumeCommand::Set { name, quota, no_quota, space_reservation, policy, no_policy, pool, allow_less_redundancy, ack } => {
+        VolumeCommand::Set {
+            name,
+            quota,
+            no_quota,
+            space_reservation,
+            policy,
+            no_policy,
+            pool,
+            allow_less_redundancy,
+            ack,
+        } => {
             let mut told = Vec::new();
             // First what is refused most often: then nothing has changed.
             if let Some(percent) = space_reservation {

@@ -113,7 +113,10 @@ async fn move_to_pool(cx: &Context) -> Planned<'_> {
     Ok(Plan::new(
         format!("Move {name} to another pool"),
         form,
-        Command::new("volume set").argument(name).option("pool", &pool).flag("allow-less-redundancy", allow_less_redundancy),
+        Command::new("volume set")
+            .argument(name)
+            .option("pool", &pool)
+            .flag("allow-less-redundancy", allow_less_redundancy),
         page_of(name),
         async move {
             let request = SetPool { pool: pool.clone(), allow_less_redundancy };

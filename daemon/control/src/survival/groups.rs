@@ -148,15 +148,6 @@ impl Missing {
     }
 }
 
-/// Most unavailable shards of one segment: certainly, and possibly.
-pub(super) fn most_missing(pool: &Pool, devices: &Devices, gaps: &Gaps) -> (usize, usize) {
-    cases(pool, gaps).fold((0, 0), |(certainly, possibly), group| {
-        let [old, new] = PLACES.map(|place| Missing::of(&group, place, devices).count());
-        let doubtful = group.iter().filter(|position| position.may_be_missing(devices, gaps)).count();
-        (certainly.max(old).max(new), possibly.max(doubtful))
-    })
-}
-
 /// How many failure domains a group can lose if only the shards on `intact` count. Two of them may share a domain.
 fn spare(pool: &Pool, domains: &BTreeMap<DeviceId, String>, intact: impl Iterator<Item = DeviceId>) -> usize {
     let mut by_domain: BTreeMap<Option<&String>, usize> = BTreeMap::new();

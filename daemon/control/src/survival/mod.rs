@@ -138,21 +138,6 @@ pub(crate) fn assess_for_status(facts: &Facts, known: &Known<'_>) -> Survival {
     survival
 }
 
-/// How many shards of one segment of a pool are unavailable at worst without `offline`: certainly, and possibly.
-pub(crate) fn shards_missing(
-    view: &MetaState,
-    known: &Known<'_>,
-    pool: &Pool,
-    offline: &BTreeSet<DeviceId>,
-) -> (usize, usize) {
-    let damaged = view.volumes_in(pool.id).flat_map(|volume| known.damaged(volume));
-    let devices = Devices { offline: damaged.chain(offline.iter().copied()).collect(), ..Devices::default() };
-    let checked = view.volumes_in(pool.id).filter(|volume| known.condition(volume).is_known());
-    let gaps = checked.map(|volume| Gaps::of(view, known, volume, &known.condition(volume))).chain([Gaps::default()]);
-    let counts = gaps.map(|gaps| groups::most_missing(pool, &devices, &gaps));
-    counts.fold((0, 0), |most, one| (most.0.max(one.0), most.1.max(one.1)))
-}
-
 /// A node behind a broken link runs, although it sends no report to this host.
 fn runs(node: &NodeFacts, links: &Links) -> bool {
     answers(node.state) && (node.report.is_some() || links.touch(node.id))

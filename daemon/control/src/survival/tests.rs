@@ -260,18 +260,6 @@ fn a_broken_link_makes_the_third_host_indispensable() {
 }
 
 #[test]
-fn a_device_that_data_is_moving_to_is_missed_when_it_is_offline() {
-    let cluster = Cluster::new(3, "2");
-    let (pool, device, mut state) = (cluster.pool().id, DeviceId(4), cluster.state);
-    state.apply(&Command::AddDevice { device, node: NodeId(1), capacity: 1 << 30 }).expect("added");
-    let missing =
-        |state: &MetaState| shards_missing(state, &Known::new(state, &[]), &state.pools[&pool], &devices(&[4]));
-    assert_eq!(missing(&state), (0, 0));
-    state.apply(&Command::PlanMove { pool, holes_allowed: false }).expect("planned");
-    assert_eq!(missing(&state), (1, 1), "new segments have shards there");
-}
-
-#[test]
 fn another_reason_does_not_hide_blocked_reads() {
     use xsan_cluster::report::WaitCause;
     let cluster = Cluster { down: vec![3], ..Cluster::new(3, "2+1") };

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use xsan_cluster::ClusterError;
-use xsan_types::VolumeId;
 
 /// A resize waits for the writes in flight.
 const RESIZE_FOR: Duration = Duration::from_secs(30);

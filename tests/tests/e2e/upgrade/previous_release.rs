@@ -251,12 +251,7 @@ async fn an_upgraded_host_gives_an_older_one_what_it_missed() {
 }
 
 /// Migrates the guest of `moving`, which has written `byte`: the destination opens the disk while the source writes.
-fn migrate(
-    hosts: &Hosts,
-    mut source: Qemu,
-    to: usize,
-    byte: &mut u8,
-) -> Qemu {
+fn migrate(hosts: &Hosts, mut source: Qemu, to: usize, byte: &mut u8) -> Qemu {
     let permitted = run_previous(hosts, to, &["volume", "attach", "moving", "--standby"]);
     assert_eq!(permitted.code, 0, "{permitted:?}");
     let mut destination = Qemu::at(hosts, to, "moving");

@@ -109,7 +109,12 @@ impl Beyond {
         if let Some(copies) = view.pool_named(COPIES).filter(|_| self.story.dice.chance(600)) {
             let pool = if view.volume(moved.id).is_some_and(|it| it.pool == copies.id) { POOL } else { COPIES };
             self.story.note(|| format!("{} moves to {pool}", moved.name));
-            self.fleet.request(&format!("POST /v1/volumes/{}/pool", moved.name), json!({"pool": pool, "allow_less_redundancy": true})).await;
+            self.fleet
+                .request(
+                    &format!("POST /v1/volumes/{}/pool", moved.name),
+                    json!({"pool": pool, "allow_less_redundancy": true}),
+                )
+                .await;
         }
         if self.story.dice.chance(400) {
             self.story.note(|| format!("{} is moved to the trash", source.name));
