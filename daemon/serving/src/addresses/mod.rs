@@ -255,7 +255,8 @@ impl Leases {
     }
 
     /// Adds, renews and removes addresses according to the served volumes. `tried` has the recent failures.
-    async fn reconcile(&self, tried: &mut BTreeMap<VolumeId, Moment>) {
+    /// `is_in_doubt` is set from a missed lease until the newest metadata has been read.
+    async fn reconcile(&self, tried: &mut BTreeMap<VolumeId, Moment>, is_in_doubt: &mut bool) {
         if self.ownership.gateway.get().is_none() {
             // The gateway is set shortly after the start.
             return;
@@ -266,20 +267,20 @@ impl Leases {
         if held.values().any(is_late) {
             // The kernel has removed it, and another host may have it by now.
             tracing::warn!("the daemon stalled for longer than the lease of its service addresses");
+            *is_in_doubt = true;
+        }
+        if *is_in_doubt {
             let newest = self.member().env.timeout(NEWEST_FOR, self.member().newest_view()).await;
             let newest = newest.and_then(Result::ok);
-            let is_known = newest.is_some();
+            *is_in_doubt = newest.is_none();
             view = newest.unwrap_or(view);
             held.retain(|&id, lease| {
-                let is_lost = is_late(lease) && !(is_known && self.ownership.is_recorded(&view, id));
+                let is_lost = is_late(lease) && (*is_in_doubt || !self.ownership.is_recorded(&view, id));
                 if is_lost {
                     self.remove(id, lease);
                 }
                 !is_lost
             });
-            if !is_known {
-                return;
-            }
         }
         let ids: Vec<VolumeId> = held.keys().copied().collect();
         for id in ids {
@@ -303,7 +304,7 @@ impl Leases {
         }
         tried.retain(|id, at| view.addresses.contains_key(id) && self.member().env.now().since(*at) < RETRY_AFTER);
         for (&id, record) in &view.addresses {
-            if held.contains_key(&id) || tried.contains_key(&id) || !self.should_hold(&view, id) {
+            if *is_in_doubt || held.contains_key(&id) || tried.contains_key(&id) || !self.should_hold(&view, id) {
                 continue;
             }
             match self.add(id, record).await {
@@ -459,9 +460,10 @@ async fn maintain_leases(this: Arc<Leases>) {
     let mut changes = AddressChanges::new(this.member());
     let mut tried = BTreeMap::new();
     let mut served_at = BTreeMap::new();
+    let mut is_in_doubt = false;
     remove_leftovers(&this);
     loop {
-        this.reconcile(&mut tried).await;
+        this.reconcile(&mut tried, &mut is_in_doubt).await;
         serve_own(&this, &mut served_at).await;
         let view = this.member().view();
         let changed = async {
