@@ -22,9 +22,9 @@ pub(crate) async fn check_space(admin: &Admin, node: NodeId, name: &str, seconds
     }
     for (pool, fitting_bytes) in outlook(&facts, &[node].into()).filling_pools {
         let subject = facts.view.pool_named(&pool).map(|pool| Subject::Pool(pool.id));
-        let rate = match crate::telemetry::telemetry(admin) {
-            Ok(telemetry) => write_rate(&*telemetry.history_of(subject, HistoryRange::Hour).await),
-            Err(_) => None,
+        let rate = match admin.cluster.telemetry() {
+            Some(telemetry) => write_rate(&*telemetry.history_of(subject, HistoryRange::Hour).await),
+            None => None,
         };
         let expected = match rate.map(|rate| rate.saturating_mul(seconds.into())) {
             Some(bytes) if bytes <= fitting_bytes => continue,

@@ -51,7 +51,7 @@ pub(super) fn note_change(admin: &Admin) {
     admin.cluster.telemetry().inspect(|telemetry| telemetry.note_change());
 }
 
-pub(crate) fn telemetry(admin: &Admin) -> Result<&Telemetry, Refusal> {
+fn telemetry(admin: &Admin) -> Result<&Telemetry, Refusal> {
     admin.cluster.telemetry().map_or_else(|| invalid("this process records no telemetry"), Ok)
 }
 
