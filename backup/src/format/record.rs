@@ -351,7 +351,7 @@ mod tests {
         longest.provenance.was_restricted = Some(true);
         bytes.clear();
         put_summary(&longest, &mut bytes);
-        assert_eq!(bytes[460..463], [2, 2, 0]);
+        assert_eq!(bytes[463..466], [2, 2, 0]);
         assert_eq!(summary(longest.id, &bytes), Ok(Root::Backup(longest)));
     }
 

@@ -139,7 +139,7 @@ fn overwrite_until_blocked(hosts: &Hosts, mut guest: Guest, mibs: u64) -> tokio:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_weakens_no_old_data_and_guests_wait_rather_than_fail() {
-    const MIBS: u64 = 176;
+    const MIBS: u64 = 160;
     let (mut hosts, mut guest) = cluster("128MiB").await;
     assert_eq!(hosts.ok(1, &["pool", "stat", "default"])["unprotected_writes"], "allow");
     write(&mut guest, 1, 0..MIBS).await;

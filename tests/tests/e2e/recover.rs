@@ -219,6 +219,9 @@ impl Site {
     }
 
     async fn check(&self, host: usize) {
+        // A takeover that marks the volume suspect fences its writers, and this process may still be recorded as one.
+        drop(within(SECONDS, "the takeover", connect(&self.dir(host), "v")).await.expect("opened"));
+        self.run(host, &["volume", "unfence", "v", "--yes"]);
         let mut guest = within(SECONDS, "the volume opens", connect(&self.dir(host), "v")).await.expect("opened");
         read_all_back(&mut guest, &self.ledger, "after the recovery").await;
     }

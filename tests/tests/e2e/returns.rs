@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use xsan_gateway::nbd::proto::command;
 use xsan_tests::damage::Damage;
-use xsan_tests::{Hosts, Random, eventually, within};
+use xsan_tests::{Hosts, Random, eventually};
 
 const MIB: u64 = 1 << 20;
 
@@ -253,10 +253,19 @@ const BEFORE: u64 = 256 * MIB;
 /// While moves are paused, the guest takes all room that the hosts but n4 have.
 async fn fill_up_and_resume(hosts: &Hosts) {
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
-    let mut offset = BEFORE;
-    while within(120, "a write is answered", guest.write(offset, &vec![8; MIB as usize], 0)).await.is_ok() {
-        offset += MIB;
-    }
+    let writes = tokio::spawn(async move {
+        let mut offset = BEFORE;
+        while guest.write(offset, &vec![8; MIB as usize], 0).await.is_ok() {
+            offset += MIB;
+        }
+    });
+    tokio::task::block_in_place(|| {
+        eventually(120, "a write waits for n4 or is refused", || match hosts.run(1, &["health"]).stdout {
+            told if writes.is_finished() || told.contains("WRITES_WAIT_FOR_REDUNDANCY") => Ok(()),
+            told => Err(told),
+        });
+    });
+    writes.abort();
     hosts.ok(1, &["job", "resume", "moves"]);
 }
 
@@ -450,7 +459,7 @@ mod soak {
             now if now["moves"] == json!([]) && now["pools"][0]["raw_bytes"] == raw_bytes => Ok(()),
             now => Err(now["jobs"].to_string()),
         });
-        // In the full pool, the cleaner may have copied old data without stand-ins.
+        // In the full pool, new data may have no stand-ins.
         eventually(180, "the volume is repaired", || match &hosts.status(1)["volumes"][0] {
             volume if volume["redundancy"] == "whole" => Ok(()),
             volume => Err(volume.to_string()),

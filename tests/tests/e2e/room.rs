@@ -254,5 +254,6 @@ async fn what_if_and_maintenance_say_beforehand_whether_overwrites_stay_protecte
     let refused = cluster.run(&maintenance);
     assert!(refused.code != 0 && refused.stderr.contains("--allow-waiting"), "{refused:?}");
     assert!(!cluster.run(&["health"]).stdout.contains("NODE_MAINTENANCE"));
-    says(&[&maintenance[..], &["--allow-waiting"]].concat(), "is in maintenance mode");
+    cluster.ok(&[&maintenance[..], &["--allow-waiting"]].concat());
+    says(&["health"], "NODE_MAINTENANCE");
 }

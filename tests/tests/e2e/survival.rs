@@ -83,11 +83,19 @@ fn give_up_by_api(hosts: &Hosts, device: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_volume_that_needs_a_stopped_host_is_an_error_and_its_disk_is_not_given_up_without_consent() {
     // So much that two devices have no space to keep all of it twice.
-    const WRITTEN: u64 = 120;
+    const BEFORE: u64 = 128;
+    const WRITTEN: u64 = 152;
     let mut hosts = Hosts::with_devices_of(3, "128MiB");
-    hosts.ok(1, &["volume", "create", "vm1", "--size", "128MiB"]);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "256MiB"]);
+    write(&hosts, 0..BEFORE).await;
     hosts.kill(3);
-    write(&hosts, 0..WRITTEN).await;
+    write(&hosts, BEFORE..WRITTEN).await;
+    within(120, "new data goes without stand-ins", async {
+        while !hosts.run(1, &["health"]).stdout.contains("WRITES_UNPROTECTED") {
+            write(&hosts, WRITTEN - 8..WRITTEN).await;
+        }
+    })
+    .await;
     // Handing it over seals everything.
     hosts.ok(2, &["volume", "attach", "vm1"]);
     hosts.ok(1, &["volume", "attach", "vm1"]);

@@ -211,6 +211,7 @@ mod soak {
             }
         };
         tokio::select! {
+            biased;
             written = write => panic!("both cannot fit, and the guest must wait: {written} chunks"),
             () = fills => {}
         }
