@@ -139,11 +139,18 @@ fn overwrite_until_blocked(hosts: &Hosts, mut guest: Guest, mibs: u64) -> tokio:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_weakens_no_old_data_and_guests_wait_rather_than_fail() {
-    const MIBS: u64 = 160;
+    const MIBS: u64 = 144;
     let (mut hosts, mut guest) = cluster("128MiB").await;
     assert_eq!(hosts.ok(1, &["pool", "stat", "default"])["unprotected_writes"], "allow");
     write(&mut guest, 1, 0..MIBS).await;
     stop(&mut hosts, 3);
+    // These overwrites free their own space, so the small disks cannot fill before the leader has counted.
+    within(120, "new data goes without stand-ins", async {
+        while !hosts.run(1, &["health"]).stdout.contains("WRITES_UNPROTECTED") {
+            write(&mut guest, 2, MIBS..MIBS + 8).await;
+        }
+    })
+    .await;
     let writes = overwrite_until_blocked(&hosts, guest, MIBS);
     wait_for_error(&hosts, "WRITES_UNPROTECTED");
 
