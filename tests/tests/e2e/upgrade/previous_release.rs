@@ -203,7 +203,7 @@ async fn every_host_can_go_back_while_the_feature_version_is_held() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the previous release: run scripts/test-upgrade"]
-async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_then_rules_out_a_downgrade() {
+async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_the_new_version_rules_out_a_downgrade() {
     let (mut random, mut hosts) = (Random::of_test(), Hosts::before_upgrade(3));
     hosts.ok(1, &["volume", "create", "vm1", "--size", "16MiB"]);
     hosts.ok(1, &["volume", "create", "idle", "--size", "1MiB"]);
@@ -218,6 +218,8 @@ async fn without_a_hold_a_new_feature_waits_for_the_last_host_and_then_rules_out
     })
     .await;
     when_available(&hosts, 3, &NEW_FEATURE);
+    // With no client to fence, the command has not raised the version.
+    finalize(&hosts, 3);
     assert_previous_release_is_refused(&mut hosts);
     let mut guest = hosts.connect(1, "vm1").await.expect("the volume is served");
     read_all_back(&mut guest, &ledger, "after the upgrade").await;
