@@ -1,7 +1,7 @@
 //! Decides about writes that wait for space (docs/design/space.md#waiting-for-space). The caller passes the current time.
 
 use crate::trash::may_go_early;
-use crate::what_if::space::{WithStandIns, with_stand_ins};
+use crate::what_if::space::{FITS_PERCENT, WithStandIns, with_stand_ins};
 use raft_meta::{MetaState, Pool, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +29,7 @@ const WAIVED_AFTER: Duration = Duration::from_secs(1);
 /// The same if a recount may yet show that it fits. Guests commonly time out after 30 s.
 const WAIVED_UNCOUNTED_AFTER: Duration = Duration::from_secs(10);
 /// A waiver ends when the data with stand-ins takes at most this much of the online devices, in percent.
-const RESTORED_AT_PERCENT: u64 = 90;
+const RESTORED_AT_PERCENT: u64 = 85;
 /// A write that has waited this long during an outage is reported.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
 /// A write that would be refused waits this much longer for the trash to be purged.
@@ -141,7 +141,7 @@ impl PoolSpace {
     /// Stand-ins are never taken back, so a waiver must begin before they have used up the space in which guests could continue.
     fn update_waiver(&mut self, now: Moment) -> bool {
         let is_stalled = self.round(now).is_some_and(|round| round.shortage == Shortage::Stalled);
-        let is_due = |it: WithStandIns| self.is_waived || it.least_percent > 100 && it.has_taken_share;
+        let is_due = |it: WithStandIns| self.is_waived || it.least_percent > FITS_PERCENT && it.has_taken_share;
         self.is_waived = is_stalled && self.count.is_degraded
             || self.count.with_stand_ins.is_some_and(is_due) && !self.count.fits_with_stand_ins();
         self.is_waived
@@ -436,9 +436,10 @@ mod tests {
             space.count = Count { with_stand_ins, is_partial, is_degraded: true, ..Count::default() };
             space.update_waiver(Moment(0))
         };
-        assert_eq!([is_waived(130, false, false), is_waived(100, true, false)], [false; 2]);
-        assert_eq!([is_waived(101, true, false), is_waived(95, false, false), is_waived(80, false, true)], [true; 3]);
-        assert!(!is_waived(90, true, false));
+        assert_eq!([is_waived(130, false, false), is_waived(90, true, false)], [false; 2]);
+        // Data that grows during the outage has not filled the devices by then.
+        assert_eq!([is_waived(91, true, false), is_waived(86, false, false), is_waived(80, false, true)], [true; 3]);
+        assert!(!is_waived(85, true, false));
     }
 
     #[test]

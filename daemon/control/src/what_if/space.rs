@@ -8,7 +8,9 @@ use xsan_cluster::redundancy::Known;
 use xsan_cluster::reserve::Usage;
 use xsan_types::{DeviceId, format_bytes};
 
-/// If the data cannot fit with stand-ins, they get this fraction of the space that it leaves. That covers most short outages.
+/// Data fits with stand-ins up to this much of the online devices, in percent. The rest lets guests continue without them.
+pub(crate) const FITS_PERCENT: u64 = 90;
+/// If the data does not fit with stand-ins, they get this fraction of the space that it leaves. That covers most short outages.
 const SHARE_DIVISOR: u64 = 8;
 
 /// The shards of one new segment in each placement group.
@@ -109,7 +111,8 @@ pub(super) fn during_outage(
 ) -> Option<Prediction> {
     let shards = Some(Shards::of(view, pool, offline)).filter(|shards| shards.missing > 0)?;
     let (room, stored) = (Room::of(view, known, pool), usage.stored_bytes(pool));
-    let (usable, capacity) = (room.usable_bytes, room.with_headroom());
+    let capacity = room.with_headroom();
+    let usable = room.usable_bytes.min(capacity / 100 * FITS_PERCENT);
     // Reservations that are not filled need no stand-ins.
     let (needed, fitting) = (usage.needed_bytes(pool).min(stored), shards.with_stand_ins(usable));
     let [data, space] = [needed, fitting].map(format_bytes);

@@ -44,7 +44,8 @@ impl VolumeManager {
                 base.state = "waiting".into();
                 base.wait_for(WaitCause::NoSpace, &StoreError::NoSpace.to_string());
             } else if status.lacks_space {
-                base.wait_for(WaitCause::Reclaiming, FREEING_SPACE);
+                let outage = attached.awaits_devices().then_some("the disks that are online are full");
+                base.wait_for(WaitCause::Reclaiming, outage.unwrap_or(FREEING_SPACE));
             }
         }
         let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
