@@ -96,6 +96,13 @@ pub(crate) struct Fault {
     pub is_lasting: bool,
 }
 
+impl Fault {
+    /// Only a success shows that a lasting fault has ended. A passing one, such as a lost connection, merely hides it.
+    pub fn after(self, previous: Option<&Self>) -> Self {
+        Self { is_lasting: self.is_lasting || previous.is_some_and(|it| it.is_lasting), ..self }
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Role {
     Primary,

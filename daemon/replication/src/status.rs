@@ -61,7 +61,7 @@ fn fault(name: &str, group: &Group, peer: Option<&Peer>) -> Option<Fault> {
         ),
         // The peer has a problem of its own.
         _ if peer.fault.is_some() && !peer.is_reached => {
-            peer.fault.clone().map(|fault| Fault { is_lasting: false, ..fault })
+            peer.fault.clone().map(|fault| Fault { is_lasting: remote.is_some(), ..fault }.after(group.fault.as_ref()))
         }
         _ if remote.is_some() => {
             fault(format!("at site {site}: {}", remote?), "see `xsan health` there".to_owned(), true)

@@ -197,3 +197,10 @@ fn the_largest_hold_goes_first_and_only_if_the_pool_needs_its_space() {
     assert_eq!([released(100, &[("a", 500)]), released(90, &[("a", 40), ("b", 50)])], [None, None]);
     assert_eq!(released(80, &[("a", 40), ("b", 50)]), Some("b"));
 }
+
+#[test]
+fn a_lost_connection_does_not_end_a_lasting_fault() {
+    let fault = |message: &str, is_lasting| Fault { message: message.into(), next_step: None, is_lasting };
+    assert_eq!(fault("no route", false).after(Some(&fault("name in use", true))), fault("no route", true));
+    assert_eq!(fault("no route", false).after(Some(&fault("timeout", false))), fault("no route", false));
+}

@@ -24,11 +24,11 @@ pub(crate) async fn run(site: Site, name: String) {
     let member = site.member();
     loop {
         let polled = poll(&site, &name).await;
-        let (is_reached, fault) = (polled.is_ok(), polled.unwrap_or_else(Some).map(Fault::from));
-        let view = member.view();
-        if Peer::get(&view, &name)
-            .is_ok_and(|peer| peer.is_some_and(|it| (it.is_reached, &it.fault) != (is_reached, &fault)))
-        {
+        let (is_reached, view) = (polled.is_ok(), member.view());
+        let before = Peer::get(&view, &name).ok().flatten();
+        let previous = before.as_ref().and_then(|peer| peer.fault.as_ref());
+        let fault = polled.unwrap_or_else(Some).map(|error| Fault::from(error).after(previous));
+        if before.is_some_and(|it| (it.is_reached, &it.fault) != (is_reached, &fault)) {
             let recorded = member.transact(|view, records| {
                 Peer { is_reached, fault: fault.clone(), ..Peer::find(view, &name)? }.put(view, records, &name);
                 Ok(())

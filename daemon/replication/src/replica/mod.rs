@@ -78,7 +78,9 @@ impl Runner {
     }
 
     async fn record(&self, fault: Option<Fault>) {
-        if self.group().is_ok_and(|group| group.fault != fault) {
+        let Ok(before) = self.group().map(|group| group.fault) else { return };
+        let fault = fault.map(|fault| fault.after(before.as_ref()));
+        if before != fault {
             fault
                 .iter()
                 .for_each(|it| tracing::warn!(group = self.name, error = it.message, "replication failed; will retry"));

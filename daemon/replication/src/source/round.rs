@@ -57,7 +57,7 @@ pub(super) async fn run(site: &Site, name: &str, id: u64, epoch: u64, has: &[Poi
 async fn record_fault(site: &Site, name: &str, before: &Group, fault: Fault) {
     let recorded = update(site.member(), name, |_, group, _| {
         if (group.id, group.role, &group.points) == (before.id, before.role, &before.points) {
-            group.fault = Some(fault.clone());
+            group.fault = Some(fault.clone().after(group.fault.as_ref()));
         }
         Ok(())
     });
