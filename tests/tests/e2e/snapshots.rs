@@ -298,3 +298,12 @@ async fn flattening_is_a_job_that_says_when_it_waits_for_snapshots() {
     cluster.ok(&["snapshot", "delete", "vm1@old", "--yes"]);
     eventually(90, "the job is over", || job().map_or(Ok(()), |job| Err(job.to_string())));
 }
+
+#[test]
+fn concurrent_snapshots_without_names_each_get_their_own() {
+    let cluster = xsan_tests::Cluster::started();
+    cluster.create_volume("vm1", "8MiB");
+    let create = || (0..3).for_each(|_| drop(cluster.ok(&["snapshot", "create", "vm1"])));
+    std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(create))));
+    assert_eq!(cluster.ok(&["snapshot", "list", "vm1"]).as_array().map(Vec::len), Some(12));
+}

@@ -73,20 +73,12 @@ async fn create_labeled(
     cluster.check_all_know(SNAPSHOTS_SINCE).await?;
     let (view, now) = (cluster.view(), cluster.time().millis);
     let known: BTreeSet<&String> = volumes.iter().collect();
-    let is_taken = |name: &String| {
-        let mut ids = known.iter().filter_map(|volume| view.volume_named(volume)).map(|volume| volume.id);
-        ids.any(|id| view.snapshot_named(id, name).is_some())
-    };
-    let name: Name = match wanted.name {
-        Some(name) => name,
-        None => free_name(name_of_time(now), is_taken),
-    }
-    .parse()?;
+    let given = wanted.name.map(|name| name.parse::<Name>()).transpose()?;
     for volume in &known {
         let id = find_volume(&view, volume)?.id;
         // The metadata checks only when the snapshot is named, which may be after the import has finished.
         super::incomplete::refuse(&view, id, volume)?;
-        if view.snapshot_named(id, name.as_str()).is_some() {
+        if let Some(name) = given.as_ref().filter(|name| view.snapshot_named(id, name.as_str()).is_some()) {
             return Err(ClusterError::SnapshotExists { volume: (*volume).clone(), snapshot: name.to_string() });
         }
         if view.volume(id).is_some_and(|volume| volume.register().pins.len() >= PINS_MAX) {
@@ -102,20 +94,39 @@ async fn create_labeled(
         let pins = cluster.pin(names.clone()).await?;
         // What it holds is no newer.
         let created_millis = cluster.time().millis;
-        let snapshot = Snapshot { name: name.clone(), created_millis, locked_until_millis, is_scheduled };
-        // Another host may have made the pins.
-        cluster.catch_up().await;
-        let (view, mut records) = (cluster.view(), Transaction::default());
-        pins.iter().for_each(|pin| crate::labels::put(&view, &mut records, pin.volume, Some(pin.root), labels.clone()));
-        let naming = Command::Snapshot(SnapshotCommand::Name { pins: pins.clone(), snapshot });
-        let command = Batch::from_iter([naming, records.into()]).into();
-        let after = preview(&view, &command)?;
-        let infos = pins.iter().filter_map(|pin| after.volume(pin.volume)).flat_map(|it| list::infos(&after, it, None));
-        let snapshots = infos.filter(|info| info.name == name.as_str()).collect();
-        let response = CreatedSnapshot { name: name.to_string(), snapshots };
-        commit(cluster, command, &response).await.map(|_| response)
+        // Each repetition follows another request's success, and the number of snapshots is limited.
+        loop {
+            // Another host may have made the pins.
+            cluster.catch_up().await;
+            let view = cluster.view();
+            let is_taken = |name: &String| pins.iter().any(|pin| view.snapshot_named(pin.volume, name).is_some());
+            let name = given.clone().map_or_else(|| free_name(name_of_time(now), is_taken).parse(), Ok)?;
+            let snapshot = Snapshot { name, created_millis, locked_until_millis, is_scheduled };
+            let outcome = name_pins(cluster, &view, &pins, snapshot, labels).await;
+            let is_overtaken = given.is_none() && matches!(outcome, Err(ClusterError::Meta(MetaError::NameTaken)));
+            if !is_overtaken {
+                return outcome;
+            }
+        }
     };
     xsan_serving::snapshots::until_named(attempt).await
+}
+
+async fn name_pins(
+    cluster: &dyn Cluster,
+    view: &MetaState,
+    pins: &[raft_meta::PinId],
+    snapshot: Snapshot,
+    labels: &Labels,
+) -> Result<CreatedSnapshot, ClusterError> {
+    let (name, mut records) = (snapshot.name.to_string(), Transaction::default());
+    pins.iter().for_each(|pin| crate::labels::put(view, &mut records, pin.volume, Some(pin.root), labels.clone()));
+    let naming = Command::Snapshot(SnapshotCommand::Name { pins: pins.to_vec(), snapshot });
+    let command = Batch::from_iter([naming, records.into()]).into();
+    let after = preview(view, &command)?;
+    let infos = pins.iter().filter_map(|pin| after.volume(pin.volume)).flat_map(|it| list::infos(&after, it, None));
+    let response = CreatedSnapshot { snapshots: infos.filter(|info| info.name == name).collect(), name };
+    commit(cluster, command, &response).await.map(|_| response)
 }
 
 /// The name, or the first one with a number behind it that is free.
