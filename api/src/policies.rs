@@ -40,11 +40,25 @@ pub struct CreatePolicy {
     pub terms: PolicyTerms,
 }
 
+/// Changes a policy.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct ChangePolicy {
+    /// The settings that change.
+    #[serde(flatten)]
+    pub terms: PolicyTerms,
+    /// Move its volumes although the new pool tolerates fewer failures.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_less_redundancy: bool,
+}
+
 /// Assigns a policy to a pool or a volume.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SetPolicy {
     /// Its name. `None` removes the policy; a volume then uses its pool's.
     pub policy: Option<String>,
+    /// Move the volume although the policy's pool tolerates fewer failures.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_less_redundancy: bool,
 }
 
 /// A policy and its users.

@@ -153,8 +153,13 @@ impl MetaState {
     /// The pool that its own policy has a volume in. (That of a pool says nothing about it: its volumes are there.)
     #[must_use]
     pub fn pool_of_policy(&self, volume: VolumeId) -> Option<PoolId> {
-        let terms = self.policies.named.get(self.policies.of_volumes.get(&volume)?)?;
-        Some(PoolId(u32::try_from(*terms.get(&Term::Pool)?).ok()?))
+        self.pool_named_by(self.policies.of_volumes.get(&volume)?)
+    }
+
+    /// The pool to which a policy moves the volumes that have it.
+    #[must_use]
+    pub fn pool_named_by(&self, policy: &Name) -> Option<PoolId> {
+        Some(PoolId(u32::try_from(*self.policies.named.get(policy)?.get(&Term::Pool)?).ok()?))
     }
 
     /// Whether its policy has a volume's segments compressed.

@@ -40,6 +40,7 @@ mod paths;
 pub mod policies;
 pub mod pools;
 mod provision;
+mod redundancy;
 mod replication;
 mod repositories;
 mod reservations;

@@ -70,6 +70,9 @@ async fn change(
             (_, other) => parsed(tag, &other.to_string(), &view)?,
         }]);
     }
+    if let Target::Policy(policy) = &target {
+        crate::redundancy::check_policy(&view, policy, &changes)?;
+    }
     set(&*admin.cluster, target, changes).await?;
     list(admin, path).await
 }

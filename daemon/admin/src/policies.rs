@@ -1,7 +1,7 @@
 //! Storage policies and IOPS reservations (docs/design/scheduling.md).
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, found, invalid};
-use super::{creation, options};
+use super::{creation, options, redundancy};
 use crate::pages::PageQuery;
 use crate::paths::Path;
 use axum::Json;
@@ -11,8 +11,8 @@ use raft_meta::options::{
     Target, changed_terms,
 };
 use raft_meta::{Creation, MetaState, Name, NewObject, PolicyCommand, Terms};
+use xsan_api::{ChangePolicy, Done, Role, command};
 pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
-use xsan_api::{Done, Role};
 use xsan_cluster::error::ClusterError;
 
 /// More than any cluster does, and far from where sums overflow.
@@ -110,10 +110,13 @@ async fn create(admin: Admin, Json(request): Json<CreatePolicy>) -> Answer<Polic
     .await
 }
 
-async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<PolicyTerms>) -> Answer<Done> {
+async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<ChangePolicy>) -> Answer<Done> {
     let view = admin.cluster.view();
-    let policy = Target::Policy(find_policy(&view, &name)?);
-    done(options::set(&*admin.cluster, policy, changes_of(&view, request)?).await)
+    let (policy, changes) = (find_policy(&view, &name)?, changes_of(&view, request.terms)?);
+    if !request.allow_less_redundancy {
+        redundancy::check_policy(&view, &policy, &changes)?;
+    }
+    done(options::set(&*admin.cluster, Target::Policy(policy), changes).await)
 }
 
 async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
@@ -147,7 +150,13 @@ async fn set_of_pool(admin: Admin, Path(name): Path<String>, Json(request): Json
 }
 
 async fn set_of_volume(admin: Admin, Path(name): Path<String>, Json(request): Json<SetPolicy>) -> Answer<Done> {
-    let volume = find_volume(&admin.cluster.view(), &name)?.id;
-    let policy = request.policy.as_deref().map(str::parse).transpose()?;
-    admin.apply(PolicyCommand::OfVolume { volume, policy }.into()).await
+    let view = admin.cluster.view();
+    let volume = find_volume(&view, &name)?;
+    let policy = request.policy.as_deref().map(str::parse::<Name>).transpose()?;
+    if let Some(policy) = policy.as_ref().filter(|_| !request.allow_less_redundancy)
+        && let Some(pool) = view.pool_named_by(policy)
+    {
+        redundancy::check_move(&view, volume, pool, &command!("volume set {} --policy {}", volume.name, policy))?;
+    }
+    admin.apply(PolicyCommand::OfVolume { volume: volume.id, policy }.into()).await
 }

@@ -256,13 +256,9 @@ async fn set_pool(
     if volume.pool == pool {
         return Ok(Json(Started::default()));
     }
-    let [before, after] = [volume.pool, pool].map(|id| view.pools.get(&id).map_or(0, |pool| pool.scheme.tolerates()));
-    if after < before && !request.allow_less_redundancy {
-        let message =
-            format!("volume {name} would tolerate {after} instead of {before} failures in pool {}", request.pool);
-        let command = command!("volume set {} --pool {} --allow-less-redundancy", volume.name, request.pool);
-        let next_step = format!("to move it anyway, run `{command}`");
-        return Err(ClusterError::Refused { kind: xsan_types::ErrorKind::Invalid, message, next_step }.into());
+    if !request.allow_less_redundancy {
+        let retry = command!("volume set {} --pool {}", volume.name, request.pool);
+        crate::redundancy::check_move(&view, volume, pool, &retry)?;
     }
     let work = jobs::Work::Move { volume: volume.id, from: volume.pool, to: pool };
     let command = HomeCommand::Change { volume: volume.id, pool }.into();

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, KeyStatus, PolicyInfo, PolicyTerms, PoolStatus,
-    SetPolicy, missing_rebuild_default, parse_percent, route,
+    ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, KeyStatus, PolicyInfo, PolicyTerms,
+    PoolStatus, SetPolicy, missing_rebuild_default, parse_percent, route,
 };
 use xsan_types::{Scheme, format_bytes};
 
@@ -41,6 +41,9 @@ pub enum PolicyCommand {
         name: String,
         #[command(flatten)]
         terms: TermArgs,
+        /// Move the policy's volumes although the new pool tolerates fewer failures.
+        #[arg(long)]
+        allow_less_redundancy: bool,
     },
     /// List policies.
     List,
@@ -237,8 +240,8 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
             let made = client.policy(&name).await?;
             output::done(output, &made, &format!("policy {name}: {}", in_text(&made.terms)));
         }
-        PolicyCommand::Set { name, terms } => {
-            let request = terms.terms(client).await?;
+        PolicyCommand::Set { name, terms, allow_less_redundancy } => {
+            let request = ChangePolicy { terms: terms.terms(client).await?, allow_less_redundancy };
             let _: Done = client.patch(&route!("/v1/policies/{}", name), &request).await?;
             let now = client.policy(&name).await?;
             let told =
@@ -326,12 +329,12 @@ fn show(policy: &PolicyInfo) {
 }
 
 /// What a pool or a volume (`of`: the path of its kind) has from now on, in words.
-pub(super) async fn give(client: &Client, of: &str, name: &str, policy: Option<String>) -> Result<String, Failure> {
-    let told = match &policy {
+pub(super) async fn give(client: &Client, of: &str, name: &str, request: SetPolicy) -> Result<String, Failure> {
+    let told = match &request.policy {
         Some(policy) => format!("policy set to {policy}"),
         None => "policy removed".to_owned(),
     };
-    let _: Done = client.post(&route!("/v1/{}/{}/policy", of, name), &SetPolicy { policy }).await?;
+    let _: Done = client.post(&route!("/v1/{}/{}/policy", of, name), &request).await?;
     Ok(told)
 }
 

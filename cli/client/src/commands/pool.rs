@@ -262,7 +262,10 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 false => None,
             };
             let held = match policy.is_some() || no_policy {
-                true => Some(policy::give(client, "pools", &name, policy).await?),
+                true => Some(
+                    policy::give(client, "pools", &name, xsan_api::SetPolicy { policy, allow_less_redundancy: false })
+                        .await?,
+                ),
                 false => None,
             };
             let full = on_full.map(|on_full| match on_full {

@@ -7,7 +7,7 @@ use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::{
     ChangeVolume, CreateVolume, DeleteVolume, Done, OptionInfo, ReleaseClients, ReleasedClients, RestoreVolume, SetAck,
-    SetAddress, SetOptions, SetPool, SetQuota, ShareVolume, command, parse_percent, route,
+    SetAddress, SetOptions, SetPolicy, SetPool, SetQuota, ShareVolume, command, parse_percent, route,
 };
 use xsan_types::format_bytes;
 
@@ -193,8 +193,8 @@ The volume is not served to guests until the import has finished.")]
         /// time.
         #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "policy")]
         pool: Option<String>,
-        /// Move it although that pool tolerates fewer failures.
-        #[arg(long, requires = "pool")]
+        /// Move it although the pool, or the policy's pool, tolerates fewer failures.
+        #[arg(long)]
         allow_less_redundancy: bool,
         /// When writes are acknowledged. `replicated`: once all journal replicas have them; they are durable after the
         /// next flush. `persisted`: once they are durable.
@@ -522,7 +522,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 told.push(set_quota(client, &name, quota).await?);
             }
             if policy.is_some() || no_policy {
-                told.push(policy::give(client, "volumes", &name, policy).await?);
+                told.push(policy::give(client, "volumes", &name, SetPolicy { policy, allow_less_redundancy }).await?);
             }
             if let Some(ack) = ack {
                 told.push(format!("its writes are acknowledged when they are {ack}"));

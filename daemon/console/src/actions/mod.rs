@@ -149,6 +149,12 @@ pub(crate) async fn serve(cx: &Context, name: &str, is_submitted: bool) -> Resul
     })
 }
 
+/// The consent to a move to a weaker pool, and whether it was given.
+fn less_redundancy(cx: &Context) -> (maud::Markup, bool) {
+    let (name, label) = ("allow-less-redundancy", "Move data even to a pool that tolerates fewer failures");
+    (crate::view::form::checkbox(&cx.fields, name, label), cx.fields.is_set(name))
+}
+
 fn form(cx: &Context, action: &Action, plan: &Plan<'_>) -> Page {
     // Every page says so above the form.
     let is_blocked = !cx.has_quorum;

@@ -12,8 +12,8 @@ use maud::{Markup, html};
 use xsan_api::client::ClientError;
 use xsan_api::text::counted;
 use xsan_api::{
-    ApiError, CreatePolicy, CreatePool, CreatedPool, Done, NO_TERM, PolicyInfo, PolicyTerms, Role, Schemes, SetPolicy,
-    missing_rebuild_default, route,
+    ApiError, ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, NO_TERM, PolicyInfo, PolicyTerms, Role,
+    Schemes, SetPolicy, missing_rebuild_default, route,
 };
 use xsan_types::{ErrorKind, Scheme, parse_count, parse_rate};
 
@@ -152,7 +152,10 @@ async fn set_policy(cx: &Context) -> Planned<'_> {
         command: Command::new("pool set").argument(name).option("policy", policy).flag("no-policy", policy.is_empty()),
         back: POOLS.to_owned(),
         run: Box::pin(async move {
-            let request = SetPolicy { policy: Some(policy.to_owned()).filter(|policy| !policy.is_empty()) };
+            let request = SetPolicy {
+                policy: Some(policy.to_owned()).filter(|policy| !policy.is_empty()),
+                allow_less_redundancy: false,
+            };
             let _: Done = cx.client.post(&route!("/v1/pools/{}/policy", name), &request).await?;
             done(format!("the default policy of pool {name} is set"), POOLS)
         }),
@@ -262,18 +265,19 @@ fn selected(cx: &Context) -> Result<&PolicyInfo, ApiError> {
 async fn change_policy(cx: &Context) -> Planned<'_> {
     let PolicyInfo { name, terms: current, volumes, .. } = selected(cx)?;
     let (form, command) = terms_form(cx, "Unchanged", Command::new("policy set").argument(name));
+    let (consent, allow_less_redundancy) = super::less_redundancy(cx);
     Ok(Plan {
         title: format!("Change policy {name}"),
         form: html! {
             p { "Current settings: " (words::terms(current)) ". A change applies immediately to " (counted(volumes.len(), "volume")) "." }
             p.muted { "An empty field keeps a setting, and " code { (NO_TERM) } " removes it." }
-            (form)
+            (form) (consent)
         },
         loss: None,
-        command,
+        command: command.flag("allow-less-redundancy", allow_less_redundancy),
         back: POOLS.to_owned(),
         run: Box::pin(async move {
-            let request = terms(cx)?;
+            let request = ChangePolicy { terms: terms(cx)?, allow_less_redundancy };
             let _: Done = cx.client.patch(&route!("/v1/policies/{}", name), &request).await?;
             done(format!("policy {name} changed"), POOLS)
         }),

@@ -96,12 +96,17 @@ async fn snapshot(cx: &Context) -> Planned<'_> {
 
 async fn set_policy(cx: &Context) -> Planned<'_> {
     let (volumes, policy) = (Selection::of(cx)?, cx.fields.text("policy"));
-    let form = select_name("policy", "Policy", policy, "The pool's policy", &cx.policy_names());
+    let (consent, allow_less_redundancy) = super::less_redundancy(cx);
+    let form = html! { (select_name("policy", "Policy", policy, "The pool's policy", &cx.policy_names())) (consent) };
     let command = volumes.command(|name| {
-        Command::new("volume set").argument(name).option("policy", policy).flag("no-policy", policy.is_empty())
+        Command::new("volume set")
+            .argument(name)
+            .option("policy", policy)
+            .flag("no-policy", policy.is_empty())
+            .flag("allow-less-redundancy", allow_less_redundancy)
     });
     Ok(Plan::new(format!("Set the policy of {volumes}"), form, command, volumes.back(), async move {
-        let request = &SetPolicy { policy: cx.fields.optional("policy") };
+        let request = &SetPolicy { policy: cx.fields.optional("policy"), allow_less_redundancy };
         volumes
             .each(|name| async move { cx.client.post(&route!("/v1/volumes/{}/policy", name), request).await })
             .await?;

@@ -4,7 +4,7 @@ use super::plan::{Action, Command, Loss, Plan, Planned, done};
 use super::volumes::{NAME_HINT, page_of, refuse_in_use};
 use crate::context::Context;
 use crate::fields::{self, invalid};
-use crate::view::form::{Input, checkbox, choice};
+use crate::view::form::{Input, choice};
 use crate::view::layout::Section;
 use crate::view::words;
 use maud::html;
@@ -103,10 +103,10 @@ async fn move_to_pool(cx: &Context) -> Planned<'_> {
     pools.retain(|pool| *pool != volume.pool);
     let (control, pool) = choice(&cx.fields, "pool", "Pool", &pools)
         .ok_or_else(|| invalid("there is no other pool", "create one first"))?;
-    let allow_less_redundancy = cx.fields.is_set("allow-less-redundancy");
+    let (consent, allow_less_redundancy) = super::less_redundancy(cx);
     let form = html! {
         (control)
-        (checkbox(&cx.fields, "allow-less-redundancy", "Move it even if that pool tolerates fewer failures"))
+        (consent)
         p.muted { "Its " (words::bytes(volume.live_bytes)) " of data move while the guest keeps running." }
         @if cx.status.pool(&pool).is_ok_and(|pool| pool.encrypt) && !volume.encryption.is_on() { p { "That pool encrypts the volume, which cannot be undone." } }
     };

@@ -126,20 +126,26 @@ async fn set_policy(cx: &Context) -> Planned<'_> {
     let volume = cx.status.volume(cx.fields.text("volume"))?;
     let (name, policies) = (&volume.name, cx.policy_names());
     let policy = cx.fields.or("policy", volume.policy.as_deref().unwrap_or_default());
+    let (consent, allow_less_redundancy) = super::less_redundancy(cx);
     Ok(Plan {
         title: format!("Set the policy of {name}"),
         form: html! {
             (select_name("policy", "Policy", policy, "The pool's policy", &policies))
             p.muted { "The policy applies immediately. If it names another pool, the volume moves there online." }
+            (consent)
         },
         loss: None,
         command: Command::new("volume set")
             .argument(name)
             .option("policy", policy)
-            .flag("no-policy", policy.is_empty()),
+            .flag("no-policy", policy.is_empty())
+            .flag("allow-less-redundancy", allow_less_redundancy),
         back: page_of(name),
         run: Box::pin(async move {
-            let request = SetPolicy { policy: Some(policy.to_owned()).filter(|policy| !policy.is_empty()) };
+            let request = SetPolicy {
+                policy: Some(policy.to_owned()).filter(|policy| !policy.is_empty()),
+                allow_less_redundancy,
+            };
             let _: Done = cx.client.post(&route!("/v1/volumes/{}/policy", name), &request).await?;
             done(format!("the policy of volume {name} is set"), page_of(name))
         }),
