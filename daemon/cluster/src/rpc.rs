@@ -91,9 +91,25 @@ pub trait Request: Serialize + DeserializeOwned + Send + Sync + 'static {
     }
 }
 
-/// `request!(Type -> Response)` implements [`Request`] for a type that has the name of its [`Operation`].
+/// `request!(Type -> Response)` implements [`Request`] for a type that has the name of its [`Operation`]. With `raw CLASS`, the
+/// response is bytes that are sent as they are, on the connection of that class.
 #[macro_export]
 macro_rules! request {
+    ($name:ident -> raw $class:expr) => {
+        impl $crate::rpc::Request for $name {
+            const OPERATION: $crate::rpc::Operation = $crate::rpc::Operation::$name;
+            const CLASS: xsan_wire::Class = $class;
+            type Response = Vec<u8>;
+
+            fn encode(bytes: Vec<u8>) -> Option<Vec<u8>> {
+                Some(bytes)
+            }
+
+            fn decode(bytes: Vec<u8>) -> Option<Vec<u8>> {
+                Some(bytes)
+            }
+        }
+    };
     ($name:ident -> $response:ty) => {
         impl $crate::rpc::Request for $name {
             const OPERATION: $crate::rpc::Operation = $crate::rpc::Operation::$name;

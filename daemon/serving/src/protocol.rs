@@ -301,19 +301,7 @@ pub struct Read {
     pub length: u32,
 }
 
-impl Request for Read {
-    const OPERATION: Operation = Operation::Read;
-    const CLASS: Class = Class::Guest;
-    type Response = Vec<u8>;
-
-    fn encode(data: Vec<u8>) -> Option<Vec<u8>> {
-        Some(data)
-    }
-
-    fn decode(data: Vec<u8>) -> Option<Vec<u8>> {
-        Some(data)
-    }
-}
+xsan_cluster::request!(Read -> raw Class::Guest);
 
 /// The response to a request that returns no value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

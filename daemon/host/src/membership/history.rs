@@ -28,31 +28,13 @@ const CLOCKS_AGREE_MILLIS: u64 = 2000;
 #[derive(Serialize, Deserialize)]
 pub(super) struct History;
 
-impl Request for History {
-    const OPERATION: Operation = Operation::History;
-    type Response = Vec<u8>;
-
-    fn encode(statement: Vec<u8>) -> Option<Vec<u8>> {
-        Some(statement)
-    }
-
-    fn decode(statement: Vec<u8>) -> Option<Vec<u8>> {
-        Some(statement)
-    }
-}
+xsan_cluster::request!(History -> raw xsan_wire::Class::Control);
 
 /// Asks a host to confirm that a quorum runs without the caller. The response is its greeting at that time.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Vouch;
 
-impl Request for Vouch {
-    const OPERATION: Operation = Operation::Vouch;
-    type Response = Vec<u8>;
-
-    fn encode(greeting: Vec<u8>) -> Option<Vec<u8>> {
-        Some(greeting)
-    }
-}
+xsan_cluster::request!(Vouch -> raw xsan_wire::Class::Control);
 
 /// Asks a voter whether it is continuous (docs/design/history.md#continuity). Only one that is responds, with its wall clock.
 #[derive(Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use xsan_cluster::cold_readers::{Unshared, domain_of, domains_needed};
 use xsan_cluster::maps::answers;
 use xsan_cluster::peers::Peers;
-use xsan_cluster::rpc::{self, Operation, Request};
+use xsan_cluster::rpc;
 use xsan_env::Buf;
 use xsan_pool::Answer;
 use xsan_tier::PIECE_BYTES;
@@ -29,19 +29,7 @@ pub(crate) struct ReadCold {
     pub is_fresh: bool,
 }
 
-impl Request for ReadCold {
-    const OPERATION: Operation = Operation::ReadCold;
-    const CLASS: Class = Class::Guest;
-    type Response = Vec<u8>;
-
-    fn encode(data: Vec<u8>) -> Option<Vec<u8>> {
-        Some(data)
-    }
-
-    fn decode(data: Vec<u8>) -> Option<Vec<u8>> {
-        Some(data)
-    }
-}
+xsan_cluster::request!(ReadCold -> raw Class::Guest);
 
 /// Who can confirm an upload.
 #[derive(Clone, Default)]
