@@ -1,7 +1,7 @@
 //! Formatting of lists, counts and durations in messages.
 
+use jiff::Timestamp;
 use std::fmt::Display;
-use time::OffsetDateTime;
 
 /// How many names a list shows.
 const NAMED: usize = 3;
@@ -57,10 +57,8 @@ pub fn in_words(seconds: u64) -> String {
 #[must_use]
 pub fn time_of(millis: u64) -> String {
     // Only a broken clock is out of the range of dates.
-    let at = i64::try_from(millis / 1000).ok().and_then(|at| OffsetDateTime::from_unix_timestamp(at).ok());
-    let at = at.unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
-    format!("{year}-{:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+    let at = i64::try_from(millis).ok().and_then(|millis| Timestamp::from_millisecond(millis).ok());
+    at.unwrap_or_default().strftime("%F %TZ").to_string()
 }
 
 /// The same in a form that can be part of a name: `2026-01-31T23.59.00Z`.

@@ -1,7 +1,7 @@
 //! Opens a repository, and adds advice to its errors.
 
 use crate::{Commands, Error, error};
-use chrono::{DateTime, SecondsFormat};
+use jiff::Timestamp;
 use std::path::Path;
 use std::sync::Arc;
 use xsan_api::text::time_of;
@@ -36,13 +36,14 @@ pub fn parse_place(text: &str) -> Result<Place, String> {
 
 /// Milliseconds since 1970.
 fn parse_time(text: &str) -> Option<u64> {
-    DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok()
+    text.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
 }
 
 /// The time stays a part of the prefix until [`Location::connect`], so that messages and named repositories keep it.
 fn with_time(bucket: String, prefix: &str, millis: u64) -> Place {
-    let time = i64::try_from(millis).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
-    Place::S3 { bucket, prefix: format!("{prefix}{AS_OF}{}", time.to_rfc3339_opts(SecondsFormat::Secs, true)) }
+    let time =
+        i64::try_from(millis).ok().and_then(|millis| Timestamp::from_millisecond(millis).ok()).unwrap_or_default();
+    Place::S3 { bucket, prefix: format!("{prefix}{AS_OF}{time:.0}") }
 }
 
 /// A place without its time, and that time, if it has one.

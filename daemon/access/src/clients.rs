@@ -28,7 +28,7 @@ pub fn unknown(name: &str) -> ClusterError {
 
 fn describe(view: &MetaState, name: &str, client: &Client) -> ClientInfo {
     let show = |certificate: &Certificate| ClientCertificate {
-        fingerprint: certificate.fingerprint.map(|byte| format!("{byte:02x}")).concat(),
+        fingerprint: data_encoding::HEXLOWER.encode(&certificate.fingerprint),
         issued_millis: certificate.issued_millis,
     };
     let certificates: Vec<_> = client.valid(view).map(show).collect();

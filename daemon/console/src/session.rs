@@ -89,7 +89,7 @@ pub(crate) fn is_foreign(headers: &HeaderMap) -> bool {
 
 /// The value that the forms of a session must send. It cannot be computed without the token, and does not reveal it.
 pub(crate) fn csrf_token(token: &str) -> String {
-    sign(token, "xsan console form").as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    data_encoding::HEXLOWER.encode(sign(token, "xsan console form").as_ref())
 }
 
 /// Compares in constant time.

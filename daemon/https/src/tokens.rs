@@ -155,7 +155,7 @@ pub fn create(
     let mut secret = [0; SECRET_BYTES];
     let no_random = |_| ClusterError::io("cannot create a secret")(std::io::Error::other("no random bytes"));
     SystemRandom::new().fill(&mut secret).map_err(no_random)?;
-    let text = format!("{PREFIX}{}-{name}", secret.map(|byte| format!("{byte:02x}")).concat());
+    let text = format!("{PREFIX}{}-{name}", data_encoding::HEXLOWER.encode(&secret));
     let token = Token {
         hash: hash(&text),
         role: request.role,

@@ -1,5 +1,6 @@
 //! Cluster keys, their text form, and the wrapping of volume keys. Bytes: docs/format/keys.md.
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -54,11 +55,7 @@ impl FromStr for KeyId {
 
 fn from_hex<const N: usize>(text: &[u8]) -> Option<Zeroizing<[u8; N]>> {
     let mut bytes = Zeroizing::new([0; N]);
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    for (byte, pair) in bytes.iter_mut().zip(text.as_chunks::<2>().0) {
-        *byte = (digit(pair[0])? << 4 | digit(pair[1])?) as u8;
-    }
-    (text.len() == 2 * N).then_some(bytes)
+    (text.len() == 2 * N && HEXLOWER_PERMISSIVE.decode_mut(text, &mut *bytes).is_ok()).then_some(bytes)
 }
 
 /// A volume key, encrypted with a cluster key for one volume of one cluster.
@@ -109,7 +106,7 @@ impl ClusterKey {
         // With enough capacity, no copy is left in freed memory.
         let mut text = Zeroizing::new(String::with_capacity(128));
         let _ = writeln!(text, "# XSAN cluster key {}", self.id());
-        let _ = self.0.iter().try_for_each(|byte| write!(text, "{byte:02x}"));
+        HEXLOWER_PERMISSIVE.encode_append(&self.0[..], &mut text);
         text.push('\n');
         text
     }

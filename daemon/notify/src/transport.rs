@@ -61,7 +61,7 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
 
 fn signature(key: &str, body: &str) -> String {
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), body.as_bytes());
-    tag.as_ref().iter().fold("sha256=".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    format!("sha256={}", data_encoding::HEXLOWER.encode(tag.as_ref()))
 }
 
 impl Network {

@@ -1,6 +1,7 @@
 //! The text with which one site invites another (docs/protocol/replication.md#invitations).
 
 use crate::{Result, invalid};
+use data_encoding::HEXLOWER_PERMISSIVE;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use xsan_types::crc32c;
@@ -24,8 +25,7 @@ impl fmt::Display for Invitation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = postcard::to_vec(self).map_err(|_| fmt::Error)?;
         bytes.extend(crc32c(&bytes).0.to_le_bytes());
-        out.write_str(PREFIX)?;
-        bytes.iter().try_for_each(|byte| write!(out, "{byte:02x}"))
+        write!(out, "{PREFIX}{}", HEXLOWER_PERMISSIVE.encode(&bytes))
     }
 }
 
@@ -37,9 +37,7 @@ impl Invitation {
         let Some(digits) = text.strip_prefix(PREFIX) else {
             return invalid(format!("this is not an invitation, which begins with {PREFIX}"), NEXT_STEP);
         };
-        let digit = |digit: &u8| char::from(*digit).to_digit(16);
-        let bytes = digits.as_bytes().chunks(2).map(|pair| Some((digit(&pair[0])? << 4 | digit(pair.get(1)?)?) as u8));
-        let parsed = bytes.collect::<Option<Vec<u8>>>().and_then(|bytes| {
+        let parsed = HEXLOWER_PERMISSIVE.decode(digits.as_bytes()).ok().and_then(|bytes| {
             let (fields, _) =
                 bytes.split_last_chunk().filter(|(fields, crc)| crc32c(fields).0.to_le_bytes() == **crc)?;
             postcard::from_bytes(fields).ok()

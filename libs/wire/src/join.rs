@@ -5,6 +5,7 @@
 //! the secret in the request. Bytes: docs/protocol/wire.md.
 
 use crate::identity::{IdentityError, certified_node};
+use data_encoding::HEXLOWER_PERMISSIVE;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
@@ -127,8 +128,7 @@ impl fmt::Display for JoinToken {
         bytes.extend_from_slice(&self.number.to_le_bytes());
         bytes.extend_from_slice(&self.secret);
         bytes.extend_from_slice(&crc32c(&bytes).0.to_le_bytes());
-        f.write_str(PREFIX)?;
-        bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        write!(f, "{PREFIX}{}", HEXLOWER_PERMISSIVE.encode(&bytes))
     }
 }
 
@@ -137,13 +137,8 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let digits = text.trim().strip_prefix(PREFIX).ok_or(TokenError::Prefix)?.as_bytes();
-        if digits.len() != 2 * TOKEN_BYTES || !digits.iter().all(u8::is_ascii_hexdigit) {
-            return Err(TokenError::Damaged);
-        }
-        let byte = |pair: &[u8]| {
-            pair.iter().fold(0, |byte, digit| byte << 4 | char::from(*digit).to_digit(16).unwrap_or(0) as u8)
-        };
-        let bytes: Vec<u8> = digits.chunks(2).map(byte).collect();
+        let bytes = HEXLOWER_PERMISSIVE.decode(digits).ok().filter(|bytes| bytes.len() == TOKEN_BYTES);
+        let bytes = bytes.ok_or(TokenError::Damaged)?;
         let (fields, crc) = bytes.split_at(FIELD_BYTES);
         if crc != crc32c(fields).0.to_le_bytes() {
             return Err(TokenError::Damaged);

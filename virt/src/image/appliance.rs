@@ -163,7 +163,7 @@ impl Appliance {
         while let count @ 1.. = reader.read(&mut buffer).map_err(|cause| of_file(&self.name, cause))? {
             context.update(&buffer[..count]);
         }
-        let hex: String = context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = data_encoding::HEXLOWER.encode(context.finish().as_ref());
         if hex == expected.hex {
             return Ok(());
         }

@@ -4,7 +4,7 @@ use super::profile::{Location, Profile, Section};
 use crate::PlaceError;
 use crate::os::{Threads, process};
 use crate::progress::STALLED_AFTER;
-use chrono::DateTime;
+use jiff::Timestamp;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use serde_json::Value;
@@ -98,8 +98,8 @@ fn run(command: &str, now_millis: u64) -> Result<(AwsCredential, Option<Duration
     let (key_id, secret_key) = (required("AccessKeyId")?, required("SecretAccessKey")?);
     let credential = AwsCredential { key_id, secret_key, token: field("SessionToken")? };
     let Some(expiration) = json["Expiration"].as_str() else { return Ok((credential, None)) };
-    let expires = DateTime::parse_from_rfc3339(expiration).map_err(|_| "Expiration is not an RFC 3339 time")?;
-    match u64::try_from(expires.timestamp_millis()).ok().and_then(|millis| millis.checked_sub(now_millis)) {
+    let expires = expiration.parse::<Timestamp>().map_err(|_| "Expiration is not an RFC 3339 time")?;
+    match u64::try_from(expires.as_millisecond()).ok().and_then(|millis| millis.checked_sub(now_millis)) {
         Some(left) => Ok((credential, Some(Duration::from_millis(left)))),
         None => Err(format!("the credentials from {program} expired at {expiration}")),
     }

@@ -3,9 +3,10 @@
 use super::{BadListing, element};
 use crate::{Background, Inspected, Lock, LockMode, Remote, StoreError, Version, Versions};
 use base64::Engine;
-use chrono::{DateTime, SecondsFormat};
 use hyper::header::HeaderMap;
 use hyper::{Method, Request};
+use jiff::Timestamp;
+use jiff::fmt::rfc2822;
 use md5::{Digest, Md5};
 use object_store::Error;
 use object_store::aws::{AwsAuthorizer, AwsCredentialProvider};
@@ -106,21 +107,23 @@ impl Api {
             .into_iter()
             .find(|&mode| header("x-amz-object-lock-mode") == Some(word(mode)));
         let until = header("x-amz-object-lock-retain-until-date").and_then(millis);
-        let now = header("date").and_then(|date| DateTime::parse_from_rfc2822(date).ok());
+        let now = header("date").and_then(|date| rfc2822::DateTimeParser::new().parse_timestamp(date).ok());
         Ok(Inspected {
             is_known: is_found || header("x-amz-delete-marker") == Some("true"),
             lock: mode.zip(until).map(|(mode, until)| Lock { mode, until }),
-            now: now.and_then(|now| now.timestamp_millis().try_into().ok()),
+            now: now.and_then(|now| now.as_millisecond().try_into().ok()),
         })
     }
 
     async fn lock(&self, version: &Version, lock: Lock, bypass: bool) -> Result<(), Error> {
-        let until = i64::try_from(lock.until).ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default();
+        let until = i64::try_from(lock.until)
+            .ok()
+            .and_then(|millis| Timestamp::from_millisecond(millis).ok())
+            .unwrap_or_default();
         let body = format!(
             "<Retention xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Mode>{}</Mode>\
-             <RetainUntilDate>{}</RetainUntilDate></Retention>",
-            word(lock.mode),
-            until.to_rfc3339_opts(SecondsFormat::AutoSi, true)
+             <RetainUntilDate>{until:.3}</RetainUntilDate></Retention>",
+            word(lock.mode)
         );
         let mut headers = vec![
             ("content-md5", base64::engine::general_purpose::STANDARD.encode(Md5::digest(&body))),
@@ -151,7 +154,7 @@ fn word(mode: LockMode) -> &'static str {
 }
 
 fn millis(text: &str) -> Option<u64> {
-    DateTime::parse_from_rfc3339(text).ok()?.timestamp_millis().try_into().ok()
+    text.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
 }
 
 /// Adds the versions in a page, each with whether it is the latest. Returns `None` for the last page.
