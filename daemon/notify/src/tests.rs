@@ -100,7 +100,7 @@ fn a_failure_beside_maintenance_ends_without_a_false_alarm() {
     assert_eq!(sender.during(60, &[DOWN[0], "NODE_DOWN h2"]), [Began]);
     assert_eq!(sender.during(60, &DOWN), [Improved]);
     sender.check.planned.clear();
-    assert_eq!(sender.during(10, &DOWN), [], "the host is starting");
+    assert_eq!(sender.during(20, &DOWN), [], "the host is starting");
     assert_eq!(sender.during(60, &[]), [Resolved]);
 }
 

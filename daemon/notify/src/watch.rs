@@ -57,6 +57,8 @@ struct State {
     gone_at: Option<Moment>,
     /// How often it has lasted for the delay, ended, and returned.
     returns: u32,
+    /// It was muted or planned when it was last present.
+    was_quiet: bool,
 }
 
 /// The history of the checks, for one target.
@@ -166,14 +168,16 @@ impl Watch {
     /// Returns its age. A muted or planned sign does not age, because a host leaves maintenance mode just before it is up.
     fn note_present(&mut self, key: Key, now: Moment, is_quiet: bool) -> Duration {
         let is_sign = key.1.is_some();
-        let state = self.states.entry(key).or_insert(State { since: now, gone_at: None, returns: 0 });
+        let state = self.states.entry(key).or_insert(State { since: now, gone_at: None, returns: 0, was_quiet: false });
         if let Some(gone_at) = state.gone_at.take().filter(|at| now.since(*at) >= self.delay) {
             state.returns += u32::from(is_sign && gone_at.since(state.since) > self.delay);
             state.since = now;
         }
-        if is_quiet {
+        // The mute or the maintenance may have ended just before this check.
+        if is_quiet || state.was_quiet {
             state.since = now;
         }
+        state.was_quiet = is_quiet;
         now.since(state.since)
     }
 
