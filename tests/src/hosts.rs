@@ -16,6 +16,8 @@ use xsan_launcher::{Daemons, Invitation, client, last_lines};
 
 /// How long all nodes may take to be up.
 const UP_SECONDS: u64 = 60;
+/// `xsan dev` ends by itself when no further node comes up for a minute. Tests start up to eight.
+const DEV_SECONDS: u64 = 8 * UP_SECONDS;
 /// Unless a test says otherwise.
 const DEVICE_SIZE: &str = "2GiB";
 
@@ -216,7 +218,7 @@ impl Hosts {
             // A node that is killed before `xsan dev` is ready makes it end all the others.
             let before = self.cluster.times_ready();
             self.cluster.start();
-            eventually(UP_SECONDS, "all processes are ready", || match self.cluster.runs() {
+            eventually(DEV_SECONDS, "all processes are ready", || match self.cluster.runs() {
                 _ if self.cluster.times_ready() > before => Ok(()),
                 true => Err(self.run(1, &["health"]).stdout),
                 false => panic!("xsan dev has ended:\n{}", self.cluster.log()),

@@ -179,7 +179,10 @@ async fn make(
         }
     }
     let up = |status: &ClusterStatus| status.nodes.iter().filter(|node| node.state == "up" && node.answers).count();
-    unless_one_ends(dir, children, start::wait_until(env, &node_dir(dir, 1), |status| up(status) >= count)).await?;
+    // Each node gets the time limit of a start, because all share the cores and one disk.
+    for least in 1..=count {
+        unless_one_ends(dir, children, start::wait_until(env, &node_dir(dir, 1), |status| up(status) >= least)).await?;
+    }
     if client.status().await?.pools.is_empty() && !dir.join("made").exists() {
         let request = CreatePool::new(Some("default".into()), default_scheme(count), None);
         let _: Done = client.post("/v1/pools", &request).await?;
