@@ -98,16 +98,28 @@ fn a_dead_disk_a_dead_leader_and_a_lost_quorum_each_give_one_mail_and_maintenanc
     }
 
     let (disk, pulled) = (hosts.dir(3).join("device.img"), hosts.dir(3).join("pulled.img"));
-    hosts.ok(1, &words("notify mute NODE_DOWN n3 --for 1h"));
+    // A restart or an election can outlast the delay, so the states that they pass through are muted.
+    let passing = ["NODE_SILENT", "METADATA_SILENT"];
+    for problem in passing.into_iter().chain(["NODE_DOWN n3", "DEVICE_MISSING"]) {
+        hosts.ok(1, &words(&format!("notify mute {problem} --for 1h")));
+    }
     hosts.kill(3);
     std::fs::rename(&disk, &pulled).expect("moved");
     hosts.restart(3);
+    eventually(90, "n3 is up without its disk", || {
+        let status = hosts.status(1);
+        let problems = status["problems"].as_array().expect("a list");
+        let codes: Vec<&str> = problems.iter().filter_map(|problem| problem["code"].as_str()).collect();
+        let is_settled = codes.contains(&"DEVICE_MISSING") && !codes.iter().any(|code| code.starts_with("NODE_"));
+        if is_settled { Ok(()) } else { Err(codes.join(" ")) }
+    });
+    hosts.ok(1, &words("notify unmute DEVICE_MISSING"));
     assert_eq!(server.until("WARNING"), ["WARNING: node n3: disk missing"]);
     std::fs::rename(&pulled, &disk).expect("moved");
     let added = hosts.run(3, &["device", "add", &tools::name(&disk)]);
     assert!(added.code == 0 || added.stderr.contains("returned by itself"), "{added:?}");
-    hosts.ok(1, &words("notify unmute NODE_DOWN n3"));
     assert_eq!(server.until("Resolved"), ["Resolved: node n3: disk missing"]);
+    hosts.ok(1, &words("notify unmute NODE_DOWN n3"));
 
     let nodes = hosts.status(1)["nodes"].clone();
     let leader = (1..=3).find(|node| nodes[node - 1]["metadata"] == "leader").expect("a leader");
@@ -121,6 +133,9 @@ fn a_dead_disk_a_dead_leader_and_a_lost_quorum_each_give_one_mail_and_maintenanc
     assert!(is_short && status.stdout.contains("next step  restart the node"), "{}", status.stdout);
     assert!(!status.stdout.contains("--accept-data-loss"), "{}", status.stdout);
 
+    for code in passing {
+        hosts.ok(last, &["notify", "unmute", code]);
+    }
     hosts.kill(second);
     let titles = server.until("ERROR");
     assert!(titles.len() == 1 && titles[0].contains("(and 1 more)"), "{titles:?}");
