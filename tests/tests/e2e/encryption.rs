@@ -118,6 +118,9 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     wait_for("the clone is flattened", || stat("secret-clone"), |volume| volume["flattens"] == false);
     wait_for("the volume has moved", || stat("secret"), |volume| !volume["pool_move"]["waits_for"].is_null());
     assert!(stat("secret")["engine"]["copied_bytes"].as_u64() > Some(0));
+    // The devices discard what goes to the bucket, so only now is the plain text certain to be on them.
+    assert!(files_with(&cluster.dir(), PUBLIC).contains("device.img"));
+    assert_eq!(files_with(&cluster.dir(), SECRET), "");
     for pool in ["default", "other"] {
         cluster.ok(&["pool", "set", pool, "--tier", &path("bucket"), "--cold-after", "1s"]);
     }
@@ -152,7 +155,6 @@ async fn text_of_an_encrypted_volume_is_in_no_file_after_cleaning_repair_and_tie
     // The parent directory also has the log.
     let all = cluster.dir().join("..");
     let key = std::fs::read_to_string(key).expect("the key");
-    assert!(files_with(&all, PUBLIC).contains("device.img"));
     assert_eq!(files_with(&all, &format!("{SECRET}\n{}", key.lines().last().expect("a line"))), "");
 
     // The flattened clone no longer needs its parent's key.
