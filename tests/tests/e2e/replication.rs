@@ -6,6 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use xsan_tests::{Hosts, Outcome, Random, eventually, tools};
 
+const NO_SPACE: i32 = 6;
+
 fn run(site: &Hosts, words: &str) -> Outcome {
     site.run(1, &words.split(' ').collect::<Vec<_>>())
 }
@@ -75,7 +77,9 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     refused(&east, &format!("replication accept east {expired}"), "its own invitation");
     let invitation = pair(&east, &west);
     refused(&west, &format!("replication accept east {expired}"), "unknown");
-    assert!(!(run(&west, "audit").stdout + &run(&east, "audit").stdout).contains(&invitation[20..60]));
+    for site in [&west, &east] {
+        assert!(!ok(site, "audit").to_string().contains(&invitation[20..60]));
+    }
 
     for volume in ["data", "log"] {
         ok(&east, &format!("volume create {volume} --size 16TiB --label app=db"));
@@ -121,7 +125,8 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     east.kill_all();
     refused(&west, "replication promote db", "--force");
     ok(&west, "replication promote db --force --yes");
-    assert!(!run(&west, "health").stdout.contains("REPLICATION_CONFLICT"), "the first site is not known to run");
+    let problems = west.status(1)["problems"].to_string();
+    assert!(!problems.contains("REPLICATION_CONFLICT"), "the first site is not known to run: {problems}");
     io(&west, "log", "read -P 1 0 4k").expect("the last point");
     io(&west, "data", "write -P 4 0 4k").expect("written");
 
@@ -153,7 +158,7 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     let promoted = ok(&west, &format!("replication promote db --force --yes --point {older}"));
     assert_eq!(promoted["volumes"], json!(["data", "extra", "log"]));
     io(&west, "log", "read -P 6 0 4k").expect("the volume of that name");
-    assert!(!run(&west, "volume list --label app=db").stdout.contains("\"late\""));
+    assert!(!ok(&west, "volume list --label app=db").to_string().contains("\"late\""));
 }
 
 #[test]
@@ -179,7 +184,7 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     io(&east, "sys", "write -P 1 0 600M").expect("written");
 
     pair(&east, &west);
-    ok(&east, "replication create db --to west --guest web1 --every 1s --warn-after 2s");
+    ok(&east, "replication create db --to west --guest web1 --every 1s --warn-after 1h");
     reports(&west, "REPLICATION_FAILED", "cannot encrypt it");
     assert_eq!(ok(&west, "volume list"), json!([]));
     give_key(&west);
@@ -189,7 +194,10 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     assert!(definition.contains("web1") && definition.contains(&tools::name(&west.dir(1))), "{definition}");
 
     west.kill_all();
+    // The second site must not learn this limit: it would be late, and so not healthy, until it has all data again.
+    ok(&east, "replication set db --warn-after 2s");
     reports(&east, "REPLICATION_LATE", "cannot reach site west");
+    ok(&east, "replication set db --warn-after 1h");
     eventually(120, "an overwrite that needs the space of the hold", || io(&east, "sys", "write -P 2 0 600M"));
     assert_eq!(ok(&east, "replication show db")["points"], json!([]));
     west.start();
@@ -245,19 +253,23 @@ async fn cold_data_of_a_moving_guest_arrives_and_a_full_replica_resumes() {
 
     // A reservation fills a pool without any data.
     group_until(&west, "no error", |group| group["error"].is_null());
-    let (pool, mut count) = (ok(&west, "volume stat vm")["pool"].take(), 0);
+    let (pool, mut count) = (ok(&west, "volume stat vm")["pool"].take(), 0_usize);
     // The space of the filler may still be returning, and a transfer may pass before the next check.
     eventually(90, "the replica refuses a change", || {
         let free = ok(&west, &format!("pool stat {}", pool.as_str().expect("a name")))["free_bytes"].as_u64();
-        if let mib @ 8.. = free.expect("a number") >> 20 {
-            count += 1;
-            run(&west, &format!("volume create r{count} --size {}MiB --space-reservation 100", mib * 97 / 100));
+        if let mib @ 8.. = free.ok_or("a host has not reported its space")? >> 20 {
+            let command = format!("volume create r{count} --size {}MiB --space-reservation 100", mib * 97 / 100);
+            let created = run(&west, &command);
+            assert!([0, NO_SPACE].contains(&created.code), "{command}: {created:?}");
+            count += usize::from(created.code == 0);
         }
         io(&east, "vm", "write 0 4k")?;
         let error = ok(&west, "replication show db")["error"].to_string();
         error.contains("too full").then_some(()).ok_or(error)
     });
-    (1..=count).for_each(|number| drop(run(&west, &format!("volume delete r{number} --yes --now"))));
+    for number in 0..count {
+        ok(&west, &format!("volume delete r{number} --yes --now"));
+    }
 
     // The primary itself says why it cuts no point.
     ok(&east, "volume label vm --remove app");
