@@ -301,6 +301,11 @@ fn each_mode_detects_a_broken_rule() {
     });
 }
 
+#[test]
+fn a_member_that_hides_its_restart_is_detected() {
+    are_seen(|canary| canary == Canary::RestartedFlushes);
+}
+
 /// Long searches, which only scripts/soak runs.
 mod soak {
     use super::{Canary, Options, SMALL, are_seen, daemons, simulate};

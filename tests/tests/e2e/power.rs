@@ -85,7 +85,10 @@ async fn a_flushed_write_is_there(rule: &'static str) -> bool {
     guest.write(4096, &[1; 4096], 0).await.expect("a write");
     guest.flush().await.expect("a flush");
     hosts.machine(other).lose_all(true);
-    assert_eq!(hosts.state(server, other), "up");
+    eventually(60, "the other member is up", || match hosts.state(server, other) {
+        state if state == "up" => Ok(()),
+        state => Err(state),
+    });
     guest.write(0, &[7; 4096], 0).await.expect("a write");
 
     hosts.kill(other);
@@ -116,19 +119,20 @@ async fn a_flush_after_a_member_lost_power_is_kept_when_the_other_member_is_lost
     assert!(a_flushed_write_is_there("none").await);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_hides_its_restart_is_noticed() {
-    // A stamp or a copy of the metadata may happen to flush the write before the power is lost.
-    for _ in 0..NOTICED_WITHIN {
-        if !a_flushed_write_is_there("incarnation").await {
-            return;
-        }
-    }
-    panic!("the write survived every time");
-}
-
 mod soak {
     use super::*;
+
+    /// Short check: the simulator's `a_member_that_hides_its_restart_is_detected`.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_member_that_hides_its_restart_is_noticed() {
+        // The write survives if a stamp or a copy of the metadata flushes it, or if a slow restart makes the owner change its set.
+        for _ in 0..NOTICED_WITHIN {
+            if !a_flushed_write_is_there("incarnation").await {
+                return;
+            }
+        }
+        panic!("the write survived every time");
+    }
 
     /// Short check: `one_flush_of_each_disk_that_was_not_done_is_noticed` in `tests/sim/tests/real_disks`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
