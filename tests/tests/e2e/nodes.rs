@@ -153,8 +153,10 @@ async fn three_lost_nodes_make_io_wait_and_resume() {
         });
         if status["health"] == "stalled" && told { Ok(()) } else { Err(status.to_string()) }
     });
-    // Nothing failed, and what needs a lost node did not end.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    eventually(60, "the owner reports that requests wait", || match cluster.status()["volumes"][0].take() {
+        volume if volume["state"] == "waiting" => Ok(()),
+        volume => Err(volume.to_string()),
+    });
     assert!(!(reading.is_finished() && writing.is_finished()), "three lost of 4+2: neither read nor write waits");
 
     // n3 stopped last. A segment that was sealed between the stops has nothing on n1 and n2.
