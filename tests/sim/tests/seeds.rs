@@ -185,6 +185,11 @@ fn a_write_succeeds_whenever_its_data_fits() {
 }
 
 #[test]
+fn the_trash_gives_up_no_more_than_guests_need_and_a_write_waits_without_a_limit() {
+    xsan_sim::daemons::simulate_full_pool(1).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
 fn a_mapped_device_outlasts_outages_and_never_writes_after_its_fence() {
     daemons(0xd, 6, "witness,mapped");
 }

@@ -1,7 +1,6 @@
 //! The truth about room: what is there, what is taken, by whom. What is not known is not called nothing.
 
 use serde_json::Value;
-use std::time::Duration;
 use xsan_gateway::nbd::proto::command;
 use xsan_tests::cluster::Guest;
 use xsan_tests::tools::{installed, succeed, tool};
@@ -154,8 +153,7 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
     let mut other = cluster.guest("vm1").await;
     assert_eq!(other.read(0, 4096).await.expect("a read"), vec![8; 4096]);
     other.flush().await.expect("a flush");
-    // tidy-allow(sleep): a refusal would have come after eight seconds
-    tokio::time::sleep(Duration::from_secs(10)).await;
+    // The simulator's `full_pool` shows that it still does after a long time.
     assert!(!waiting.is_finished(), "it waits on");
     other.command(command::TRIM, 0, written, 0).await.expect("a trim");
     let (refused, mut guest) = within(30, "the write", waiting).await.expect("no panic");

@@ -1,6 +1,5 @@
 //! Deleted volumes can be had back, with all that they held.
 
-use std::time::Duration;
 use xsan_tests::{Cluster, Hosts, Random, eventually, within};
 
 const MIB: u64 = 1 << 20;
@@ -60,8 +59,7 @@ async fn the_room_of_a_volume_in_the_trash_is_free_when_somebody_says_so() {
     let mut guest = cluster.guest("vm1").await;
     guest.write(0, &vec![1; 32 << 20], 0).await.expect("a write");
     cluster.ok(&["volume", "delete", "vm1", "--yes", "--force"]);
-    // tidy-allow(sleep): nothing is to happen
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // The simulator's `full_pool` shows that the trash keeps it while time passes.
     assert!(cluster.used_bytes() >= before + 32 * MIB, "it is all there");
     let deleted = cluster.ok(&["volume", "delete", "vm1", "--yes", "--now"]);
     assert!(deleted["kept_seconds"].is_null(), "{deleted}");
@@ -114,8 +112,7 @@ async fn guests_get_the_room_of_what_was_deleted_first_and_no_more_than_they_nee
         trash if trash[0]["name"] == "young" => Ok(()),
         trash => Err(trash.to_string()),
     });
-    // tidy-allow(sleep): nothing more is to happen
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    // The simulator's `full_pool` shows that the younger one also stays later.
     cluster.ok(&["volume", "restore", "young"]);
     let read = cluster.guest("young").await.read(part - 4 * MIB, 4 * MIB).await.expect("a read");
     assert!(read.iter().all(|byte| *byte == 5), "it was not needed");
