@@ -1,4 +1,4 @@
-//! Runs the commands of the manual's quick start exactly as they are printed.
+//! Runs the commands of the quick start exactly as they are printed, and compares quoted code with its source.
 
 use xsan_tests::Cluster;
 use xsan_tests::cluster::{outcome, program};
@@ -30,4 +30,19 @@ fn the_quick_start_works_as_printed() {
     let log = std::fs::read_to_string(work.join("dev.log")).unwrap_or_default();
     assert_eq!(ran.code, 0, "{}\n{}\n{log}", ran.stdout, ran.stderr);
     assert_eq!(std::fs::read_dir(&work).expect("the directory").count(), 0, "the last step removes everything");
+}
+
+#[test]
+fn the_example_of_an_admin_command_quotes_the_code() {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let page = include_str!("../../../CONTRIBUTING.md");
+    let (_, example) = page.split_once("## Add an admin command").expect("the section");
+    let steps: Vec<&str> = example.split(". **`").skip(1).collect();
+    assert_eq!(steps.len(), 3, "each step begins with its file");
+    for step in steps {
+        let (path, text) = step.split_once("`**").expect("the end of the path");
+        let (code, _) = text.split_once("```rust").and_then(|(_, rest)| rest.split_once("```")).expect("its code");
+        let source = std::fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).expect(path);
+        assert!(words(&source).contains(&words(code)), "CONTRIBUTING.md quotes what {path} does not have:{code}");
+    }
 }
