@@ -13,6 +13,8 @@ use xsan_types::{Generation, NodeId, VolumeId};
 
 /// Longest address, reason or other text of a host, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;
+/// The upper half of the number of a token that was created before the first pool. Other numbers are random.
+const FOUNDING_TOKEN: u64 = 0x666f_756e;
 /// Longest public key.
 const KEY_BYTES_MAX: usize = 256;
 /// Longest certificate or key of the authority, in bytes.
@@ -250,6 +252,22 @@ impl MetaState {
             .is_some_and(|record| record.address == candidacy.address && record.replica == candidacy.replica);
         // Once it was up, it tells itself where it is, and others count on its replica.
         if is_joining || is_same { Ok(()) } else { Err(MetaError::NameTaken) }
+    }
+
+    /// The number of a new token, which records whether the first pool ends it.
+    #[must_use]
+    pub fn new_token_number(&self, random: u64) -> u64 {
+        if self.has_had_pool() { random } else { (FOUNDING_TOKEN << 32) | (random >> 32) }
+    }
+
+    /// Whether the first pool has ended a token. The admitting host checks this, because replicas of 0.3.0 would not.
+    #[must_use]
+    pub fn has_token_ended(&self, number: u64) -> bool {
+        number >> 32 == FOUNDING_TOKEN && self.has_had_pool()
+    }
+
+    fn has_had_pool(&self) -> bool {
+        self.next_pool.0 > 1
     }
 
     /// The node that an earlier copy of the same request made: its answer was lost.

@@ -153,12 +153,12 @@ impl MetaState {
     /// The pool that its own policy has a volume in. (That of a pool says nothing about it: its volumes are there.)
     #[must_use]
     pub fn pool_of_policy(&self, volume: VolumeId) -> Option<PoolId> {
-        self.pool_named_by(self.policies.of_volumes.get(&volume)?)
+        self.pool_selected_by(self.policies.of_volumes.get(&volume)?.as_str())
     }
 
-    /// The pool to which a policy moves the volumes that have it.
+    /// The pool that a policy selects.
     #[must_use]
-    pub fn pool_named_by(&self, policy: &Name) -> Option<PoolId> {
+    pub fn pool_selected_by(&self, policy: &str) -> Option<PoolId> {
         Some(PoolId(u32::try_from(*self.policies.named.get(policy)?.get(&Term::Pool)?).ok()?))
     }
 

@@ -378,6 +378,15 @@ impl MetaState {
         self.pools.values().find(|pool| pool.name.as_str() == name)
     }
 
+    /// The pool named `default`, or else the oldest with redundancy, or else the oldest. Only a single node has a default pool
+    /// without redundancy.
+    #[must_use]
+    pub fn default_pool(&self) -> Option<&Pool> {
+        let is_redundant = |pool: &&Pool| pool.scheme.tolerates() > 0;
+        let pool = self.pool_named("default").or_else(|| self.pools.values().find(is_redundant));
+        pool.or_else(|| self.pools.values().next()).filter(|pool| is_redundant(pool) || self.data_nodes().count() <= 1)
+    }
+
     /// A volume that is not deleted, by id. It may be in the trash.
     #[must_use]
     pub fn volume(&self, id: VolumeId) -> Option<&Volume> {

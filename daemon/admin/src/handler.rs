@@ -125,12 +125,6 @@ pub(super) fn find_pool<'a>(view: &'a MetaState, name: &str) -> Result<&'a Pool,
     Ok(pool)
 }
 
-/// The pool named `default`, or else the oldest with redundancy, or else the oldest.
-pub(super) fn default_pool(view: &MetaState) -> Option<&Pool> {
-    let redundant = || view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
-    view.pool_named("default").or_else(redundant).or_else(|| view.pools.values().next())
-}
-
 /// The item of a list, or an error that names the `noun`.
 pub(super) fn found<T>(item: Option<T>, noun: &str, name: &str) -> Answer<T> {
     Ok(Json(item.ok_or_else(|| ApiError::not_found(noun, name))?))

@@ -23,7 +23,6 @@ mod incomplete;
 mod job_routes;
 mod job_status;
 mod jobs;
-mod join_tokens;
 pub mod keys;
 mod labels;
 mod lease;

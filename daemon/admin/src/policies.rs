@@ -154,7 +154,7 @@ async fn set_of_volume(admin: Admin, Path(name): Path<String>, Json(request): Js
     let volume = find_volume(&view, &name)?;
     let policy = request.policy.as_deref().map(str::parse::<Name>).transpose()?;
     if let Some(policy) = policy.as_ref().filter(|_| !request.allow_less_redundancy)
-        && let Some(pool) = view.pool_named_by(policy)
+        && let Some(pool) = view.pool_selected_by(policy.as_str())
     {
         redundancy::check_move(&view, volume, pool, &command!("volume set {} --policy {}", volume.name, policy))?;
     }

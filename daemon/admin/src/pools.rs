@@ -120,11 +120,7 @@ async fn create_with_options(
     };
     let pool = Creation { name: name.clone(), object, options: changes };
     reserve::check_new_pool(cluster, &pool).await?;
-    let is_first = cluster.view().pools.is_empty();
     create_when_joined(cluster, &pool).await?;
-    if is_first {
-        crate::join_tokens::revoke_all(cluster).await;
-    }
     // Repair needs features when a host is gone and cannot be asked, so they are enabled now (docs/design/metadata.md#feature-versions).
     let supported = supported_version(|version| cluster.check_all_know(version)).await;
     if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))

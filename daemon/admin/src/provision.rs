@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::commit::{prepare, preview};
-use crate::handler::{default_pool, find_policy, find_volume};
+use crate::handler::{find_policy, find_volume};
 use crate::{creation, jobs, labels, objects, pools, tenants};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::options::Target;
@@ -31,12 +31,20 @@ pub(crate) fn pool(
     view: &MetaState,
     caller: &Caller,
     asked: Option<&str>,
+    policy: Option<&str>,
     inherited: Option<PoolId>,
 ) -> Result<PoolId, ClusterError> {
-    let default = default_pool(view).ok_or_else(|| ClusterError::NoPoolYet(pools::first_pool_command(view)))?;
+    if view.pools.is_empty() {
+        return Err(ClusterError::NoPoolYet(pools::first_pool_command(view)));
+    }
     match (asked, tenants::of(view, caller)?) {
         (Some(name), _) => tenants::usable_pool(view, caller, name),
-        (None, None) => Ok(inherited.unwrap_or(default.id)),
+        (None, None) => {
+            let pool = inherited.or_else(|| Some(view.default_pool()?.id)).or_else(|| view.pool_selected_by(policy?));
+            let message = "the default pool has no redundancy, so a disk failure would lose the volume";
+            let next_step = "name a pool with --pool; `xsan pool list` shows them";
+            Ok(pool.ok_or_else(|| ApiError::new(ErrorKind::Invalid, message, next_step))?)
+        }
         (None, Some(tenant)) => {
             let mut pools = inherited.iter().chain(&tenant.pools).copied();
             let usable = pools.find(|pool| tenant.pools.contains(pool) && view.pools.contains_key(pool));

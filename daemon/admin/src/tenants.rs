@@ -1,7 +1,7 @@
 //! Tenants, and the checks that keep them apart (docs/design/security.md#tenants). `paths` checks the names in paths, and `commit` the quota.
 
 use crate::commit::transact;
-use crate::handler::{Admin, Answer, Routes, default_pool, find_policy, find_pool, invalid};
+use crate::handler::{Admin, Answer, Routes, find_policy, find_pool, invalid};
 use crate::pages::PageQuery;
 use crate::paths::Path;
 use axum::Json;
@@ -111,7 +111,7 @@ async fn create(admin: Admin, Json(request): Json<CreateTenant>) -> Answer<Tenan
     let id = admin.cluster.env().random();
     let created = transact(&*admin.cluster, |view, records| {
         let tenant = tenants::create(view, records, &request.name, request.adopt, id)?;
-        let pools = default_pool(view).map(|pool| pool.id).into_iter().collect();
+        let pools = view.default_pool().map(|pool| pool.id).into_iter().collect();
         store(view, records, Tenant { pools, ..tenant }, &request.settings)
     });
     Ok(Json(created.await?))

@@ -260,3 +260,11 @@ fn the_witness_keeps_its_format_and_its_successor_gets_no_positions() {
     assert!(state.is_witness(node));
     assert!(state.topology().unwrap().devices().iter().any(|it| it.id == device && !it.takes_data()));
 }
+
+#[test]
+fn the_command_that_creates_the_first_pool_ends_the_earlier_tokens() {
+    let (before, after) = (MetaState::new(xsan_types::ClusterId(1), false), state_after(&whole_cluster()));
+    let (earlier, later) = (before.new_token_number(u64::MAX), after.new_token_number(u64::MAX));
+    assert!(!before.has_token_ended(earlier));
+    assert!(after.has_token_ended(earlier) && !after.has_token_ended(later));
+}

@@ -235,12 +235,12 @@ async fn without_a_quorum_a_guest_that_connects_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_volume_prefers_redundancy_and_unusable_capacity_is_reported() {
+async fn a_new_volume_has_redundancy_unless_its_pool_is_named_and_unusable_capacity_is_reported() {
     let hosts = Hosts::with_devices_of(3, "256MiB");
     hosts.ok(1, &["pool", "create", "single", "--replicas", "1"]);
     hosts.ok(1, &["pool", "delete", "default"]);
-    let made = hosts.run(1, &["volume", "create", "old", "--size", "1MiB"]);
-    assert!(made.code == 0 && made.stderr.contains("pool single has no redundancy"), "{made:?}");
+    assert_eq!(hosts.run(1, &["volume", "create", "old", "--size", "1MiB"]).code, 2, "it is no default");
+    hosts.ok(1, &["volume", "create", "old", "--size", "1MiB", "--pool", "single"]);
     hosts.ok(1, &["pool", "create", "safe", "--ec", "2+1"]);
     assert_eq!(hosts.ok(1, &["volume", "create", "vm1", "--size", "8MiB"])["pool"], "safe");
     write(&hosts, 0..4).await;

@@ -87,25 +87,14 @@ fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
     Some(warning)
 }
 
-/// Warns if a volume for which no pool was named has landed in one without redundancy.
+/// Warns if a volume for which no pool was named has landed in a plain one, although another one encrypts.
 pub(super) async fn warn_of_default_pool(client: &Client, volume: &VolumeInfo) -> Result<(), Failure> {
-    let details = client.volume_details(&volume.name).await?;
-    let pools: Vec<xsan_api::PoolSummary> = client.get("/v1/pools").await.unwrap_or_default();
+    let pools: Vec<xsan_api::PoolSummary> = client.get("/v1/pools").await?;
     if let Some(other) = pools.iter().find(|pool| pool.encrypt && !volume.encryption.is_on()) {
         let (name, pool, other) = (&volume.name, &volume.pool, &other.name);
         output::remark(&format!(
             "warning: volume {name} is not encrypted, because the default pool is {pool}; to change that, run `{}`",
             command!("volume set {} --pool {}", name, other)
-        ));
-    }
-    if details.pool_tolerates == 0 && details.nodes > 1 {
-        let advice = match details.redundant_pool {
-            Some(pool) => format!("move the volume with `{}`", command!("volume set {} --pool {}", volume.name, pool)),
-            None => "create a redundant pool with `xsan pool create --replicas 2`".to_owned(),
-        };
-        output::remark(&format!(
-            "warning: pool {} has no redundancy, so a disk failure loses data; {advice}",
-            volume.pool
         ));
     }
     Ok(())

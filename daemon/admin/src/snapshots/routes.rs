@@ -124,7 +124,8 @@ async fn make_clone(
         ));
     }
     let pool =
-        Some(provision::pool(&view, &caller, request.pool.as_deref(), Some(inherited))?).filter(|it| *it != inherited);
+        Some(provision::pool(&view, &caller, request.pool.as_deref(), request.policy.as_deref(), Some(inherited))?)
+            .filter(|it| *it != inherited);
     let policy = provision::policy(&view, &caller, request.policy.as_deref())?;
     let object = NewObject::Clone { volume, snapshot, size, pool, policy };
     let creation = Creation { name: request.name.parse()?, object, options: [].into() };
