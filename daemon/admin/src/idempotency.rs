@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use raft_meta::format::AUTOMATION_SINCE;
+use raft_meta::format::{AUTOMATION_SINCE, DEFAULTS_SINCE};
 use raft_meta::receipts::{NewReceipt, RESPONSE_BYTES_MAX, Receipt, StoredResponse};
 use raft_meta::{Batch, MetaState, Transaction};
 use serde_json::Value;
@@ -37,17 +37,12 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     head.extensions.insert(admin.clone());
     // The listener has already read and limited the body.
     let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    let receipt =
-        receipt_of(&caller, tenant.as_ref().map_or(0, |it| it.id), &head, &body, admin.cluster.time().millis)?;
+    let receipt = receipt_of(&*admin.cluster, &caller, tenant.as_ref().map_or(0, |it| it.id), &head, &body).await?;
     let conditions =
         Conditions::new(tenant.map(|tenant| tenant.quota), receipt.clone(), head.extensions.get().copied());
     let execution = Arc::clone(&conditions).apply_to(next.run(Request::from_parts(head, Body::from(body))));
     let Some(receipt) = receipt else { return Ok(conditions.respond(execution).await) };
     let cluster = Arc::clone(&admin.cluster);
-    // A stale view could lack the receipt.
-    if !cluster.catch_up().await {
-        return Err(raft_meta::MetaError::NoAnswer.into());
-    }
     if let Some(response) = replay(&cluster.view(), &receipt)? {
         return Ok(response);
     }
@@ -59,13 +54,13 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     Ok(conditions.respond(detached(admin, finished)).await?.0)
 }
 
-fn receipt_of(
+async fn receipt_of(
+    cluster: &dyn Cluster,
     caller: &Caller,
     tenant: u64,
     head: &Parts,
     body: &[u8],
-    at_millis: u64,
-) -> Result<Option<NewReceipt>, ApiError> {
+) -> Result<Option<NewReceipt>, Refusal> {
     let Some(key) = head.headers.get(KEY_HEADER) else { return Ok(None) };
     let is_valid = |key: &&str| (1..=KEY_BYTES_MAX).contains(&key.len()) && key.bytes().all(|it| it.is_ascii_graphic());
     let message = format!("an idempotency key must have 1 to {KEY_BYTES_MAX} visible ASCII characters");
@@ -75,10 +70,26 @@ fn receipt_of(
     fields.sort_all_objects();
     // A later token of the same name may have other rights.
     let content = format!("{} {tenant} {} {} {fields}", caller.role, head.method, head.uri);
-    let mut digest = [0; 16];
-    blake3::Hasher::new().update(content.as_bytes()).finalize_xof().fill(&mut digest);
+    // A stale view could lack the receipt.
+    if !cluster.catch_up().await {
+        return Err(raft_meta::MetaError::NoAnswer.into());
+    }
+    let (view, at_millis) = (cluster.view(), cluster.time().millis);
     let (caller, key, response) = (caller.to_string(), key.to_owned(), StoredResponse::Pending);
-    Ok(Some(NewReceipt { caller, key, digest, at_millis, response }))
+    let mut new = NewReceipt { caller, key, digest: digest(None, &content), at_millis, response };
+    // The request may have a password, and the data disks have the receipt, but not the CA's key. Release 0.3.0 hashes without it.
+    let is_older = matches!(view.record::<Receipt>(None, &new.name()), Ok(Some(old)) if old.digest == new.digest);
+    if view.version() >= DEFAULTS_SINCE && !is_older {
+        new.digest = digest(view.hosts.authority.as_ref().map(|authority| authority.key.as_str()), &content);
+    }
+    Ok(Some(new))
+}
+
+fn digest(secret: Option<&str>, content: &str) -> [u8; 16] {
+    let key = secret.map(|secret| blake3::derive_key("xsan 1: digest of a request", secret.as_bytes()));
+    let (mut hasher, mut digest) = (key.as_ref().map_or_else(blake3::Hasher::new, blake3::Hasher::new_keyed), [0; 16]);
+    hasher.update(content.as_bytes()).finalize_xof().fill(&mut digest);
+    digest
 }
 
 /// The response of an earlier execution, if there was one.

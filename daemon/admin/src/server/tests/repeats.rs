@@ -55,6 +55,24 @@ async fn a_key_belongs_to_one_request_of_one_token_and_stores_no_secret() {
 }
 
 #[tokio::test]
+async fn a_request_cannot_be_guessed_from_its_receipt_without_the_key_of_the_ca() {
+    let mut digests = BTreeSet::new();
+    for key in ["one", "other"] {
+        let (host, admin) = cluster().await;
+        let [before, after] = ["before", "after"].map(|name| admin.with_idempotency_key(name));
+        ok(&before, "POST /v1/volumes", volume("a")).await;
+        let authority = raft_meta::Authority { certificate: "public".into(), key: key.into() };
+        host.propose(Command::SetAuthority(authority)).await.expect("set");
+        ok(&after, "POST /v1/volumes", volume("b")).await;
+        for (client, name) in [(&before, "a"), (&after, "b")] {
+            ok(client, "POST /v1/volumes", volume(name)).await;
+        }
+        digests.extend(host.view().records::<Receipt>(None).map(|(_, receipt)| receipt.expect("valid").digest));
+    }
+    assert_eq!(digests.len(), 3, "only the digests without a key are the same in both clusters");
+}
+
+#[tokio::test]
 async fn a_destructive_request_is_not_executed_again_while_its_first_host_may_run_it() {
     let (host, admin) = cluster().await;
     ok(&admin, "POST /v1/volumes", json!({ "name": "a", "size": 8192 })).await;
