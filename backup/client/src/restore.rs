@@ -9,7 +9,7 @@ use xsan_api::{Original, VolumeInfo};
 use xsan_backup::{Backup, BackupId};
 use xsan_env::runtime::BoxFuture;
 use xsan_types::{BLOCK_BYTES, ErrorKind, Lba, format_bytes};
-use xsan_virt::image::{Destination, NewVolume, Piece};
+use xsan_virt::image::{Destination, NewVolume, Piece, spare_bytes};
 
 /// Pieces that wait to be written. Reading pauses when there are that many.
 const PIECES: usize = 32;
@@ -61,7 +61,7 @@ impl Restore {
 
     /// Writes the data. With `skip_damaged`, damaged ranges read as zeroes.
     pub async fn fill(&mut self, store: &Store, skip_damaged: bool, observer: &Observer) -> Result<(), Error> {
-        self.check_free_space(store, observer).await?;
+        self.check_free_space(store).await?;
         self.destination.warning().iter().for_each(|warning| observer.notice(warning));
         let (sender, pieces) = mpsc::channel(PIECES);
         let reading =
@@ -91,22 +91,16 @@ impl Restore {
         self.destination.undo().await
     }
 
-    /// Refuses a backup that cannot fit, because the guests of a full pool cannot write.
-    async fn check_free_space(&self, store: &Store, observer: &Observer) -> Result<(), Error> {
-        let VolumeInfo { pool, policy, live_bytes, .. } = self.destination.volume();
+    /// Refuses at once what the writer would refuse later. Only writing shows how well data compresses.
+    async fn check_free_space(&self, store: &Store) -> Result<(), Error> {
+        let VolumeInfo { pool, compress, live_bytes, .. } = self.destination.volume();
         let data = store.repository.data_bytes(self.backup).await.map_err(|cause| store.error(&cause))?;
-        let free = self.client.status().await.ok().and_then(|status| status.pool(pool).ok()?.room.free_bytes);
         // What an interrupted attempt has written is overwritten.
-        let Some(free) = free.filter(|free| free.saturating_add(live_bytes.unwrap_or(0)) < data) else { return Ok(()) };
+        let is_too_little = |free: &u64| !compress && free.saturating_add(live_bytes.unwrap_or(0)) < data;
+        let Some(free) = spare_bytes(&self.client, pool).await.filter(is_too_little) else { return Ok(()) };
         let (data, free) = (format_bytes(data), format_bytes(free));
-        let text = format!("the backup has {data} of data, but pool {pool} has only {free} of free space");
-        if let Some(policy) = policy
-            && self.client.policy(policy).await.is_ok_and(|policy| policy.terms.compress == Some(true))
-        {
-            let risk = "it fits only if it compresses well; if the pool fills up, none of its guests can write";
-            observer.notice(&format!("warning: {text}; {risk}"));
-            return Ok(());
-        }
+        let text =
+            format!("the backup has {data} of data, but pool {pool} has only {free} of free space for a restore");
         let next = "free some space (see `xsan pool list` and `xsan volume list`), or choose another pool (--pool NAME) or a policy with compression (--policy NAME)";
         Err(error(ErrorKind::NoSpace, text, next))
     }

@@ -197,6 +197,32 @@ fn an_import_has_all_current_data_of_a_disk_or_names_the_file_that_does() {
 }
 
 #[test]
+fn an_image_whose_check_is_incomplete_is_refused() {
+    let cluster = Cluster::started();
+    let ovf = r#"<Envelope xmlns:ovf="http://schemas.dmtf.org/ovf/envelope/1"><References>
+        <File ovf:id="a" ovf:href="a.raw"/></References><DiskSection><Disk ovf:fileRef="a"/></DiskSection></Envelope>"#;
+    std::fs::write(beside(&cluster, "vm.ovf"), ovf).expect("written");
+    shell(&cluster, "yes | head -c 1M >a.raw; sha256sum --tag vm.ovf >vm.mf; cp a.raw b.raw; ln -s b.qcow2 b.qcow2");
+    for (file, option) in [("vm.ovf", "--skip-checksums"), ("b.raw", "--ignore-snapshots")] {
+        let path = name(&beside(&cluster, file));
+        assert_refused(&cluster, &cluster.run(&["volume", "import", &path, "new"]), INVALID, option);
+        cluster.ok(&["volume", "import", &path, file, option]);
+    }
+}
+
+#[test]
+fn an_import_stops_before_it_fills_its_pool() {
+    let mut cluster = Cluster::new(&["--device-size", "64MiB"]);
+    cluster.start();
+    let pool = cluster.ok(&["pool", "stat", "default"]);
+    // It would fit, but leave less than 5 % free.
+    let bytes = pool["free_bytes"].as_u64().expect("known") / 100 * 99 / 4096 * 4096;
+    let image = beside(&cluster, "large.raw");
+    std::fs::write(&image, vec![1; bytes as usize]).expect("written");
+    assert_refused(&cluster, &cluster.run(&["volume", "import", &name(&image), "new"]), NO_SPACE, "--pool");
+}
+
+#[test]
 fn raw_images_need_no_other_program_and_pass_through_pipes() {
     let cluster = Cluster::started();
     let raw = raw_image(&cluster, 20 * MIB);

@@ -150,7 +150,7 @@ impl Appliance {
                 is_covered &= verify(chunk, vec![part.clone()])?;
             }
             if !is_covered && !verify(name, chunks.iter().map(|(_, part)| part.clone()).collect())? {
-                observer(Event::Note(format!("warning: the manifest has no checksum for {name:?}")));
+                return Err(self.invalid(&format!("its manifest has no checksum for {name:?}"), SKIP_CHECKSUMS));
             }
         }
         Ok(())

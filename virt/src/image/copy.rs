@@ -28,10 +28,6 @@ pub struct Piece {
 }
 
 impl Piece {
-    pub(super) fn is_zero(&self) -> bool {
-        self.bytes.chunks(BLOCK).all(|block| *block == [0; BLOCK][..block.len()])
-    }
-
     /// Its blocks that are not zero, joined where they are neighbours.
     pub(super) fn data(&self) -> Vec<(u64, &[u8])> {
         let blocks = self.bytes.chunks(BLOCK).map(|block| *block == [0; BLOCK][..block.len()]);

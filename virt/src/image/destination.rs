@@ -1,11 +1,12 @@
 //! A volume that is being filled. It is marked as incomplete until all its data is flushed (docs/design/ownership.md#incomplete-volumes).
 
 use super::copy::{Disk, Piece, REQUESTS};
+use super::room;
 use super::source::{WHOLE_DISK, mapped};
 use super::volume::{NewVolume, check_key, of_volume, open, settled, with_clients};
 use crate::error::{Error, error};
 use std::time::Duration;
-use tokio::sync::mpsc::Receiver;
+use tokio::sync::mpsc::{self, Receiver};
 use xsan_api::client::Client;
 use xsan_api::{
     ChangeVolume, CreateVolume, DeleteVolume, Done, MarkComplete, MarkIncomplete, Original, PREPARATION,
@@ -180,8 +181,13 @@ impl Destination {
         })
     }
 
-    /// Writes all pieces and flushes them. The volume grows if data lies beyond its end.
-    pub async fn write(&mut self, mut pieces: Receiver<Piece>) -> Result<(), Error> {
+    /// Writes all pieces and flushes them, unless they would fill the pool. The volume grows if data lies beyond its end.
+    pub async fn write(&mut self, pieces: Receiver<Piece>) -> Result<(), Error> {
+        let (client, volume, (sender, fitting)) = (self.client.clone(), self.volume.clone(), mpsc::channel(REQUESTS));
+        tokio::try_join!(room::forward(&client, &volume, pieces, sender), self.write_all(fitting)).map(drop)
+    }
+
+    async fn write_all(&mut self, mut pieces: Receiver<Piece>) -> Result<(), Error> {
         let mut unflushed = Unflushed::default();
         loop {
             if self.disk.is_none() {
@@ -427,7 +433,6 @@ async fn write_pieces(
             Err(cause) = disk.wait_any(), if in_flight == 0 => return Err(cause),
         };
         match next {
-            Some(piece) if piece.is_zero() => {}
             Some(piece) => {
                 unflushed.bytes += piece.bytes.len();
                 unflushed.pieces.push(piece);

@@ -17,9 +17,9 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use xsan_api::Name;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{Name, VolumeInfo};
 use xsan_gateway::client::ClientError;
 use xsan_types::ErrorKind::{Corrupt, Internal, Invalid};
 use xsan_types::format_bytes;
@@ -107,9 +107,8 @@ impl Import {
         }
     }
 
-    /// Copies all disks, and returns the names of their volumes. `before_copy` receives each volume and an upper bound of its
-    /// data, which is 0 if that is unknown.
-    pub async fn run(&mut self, before_copy: impl AsyncFn(&VolumeInfo, u64)) -> Result<Vec<String>, Error> {
+    /// Copies all disks, and returns the names of their volumes.
+    pub async fn run(&mut self) -> Result<Vec<String>, Error> {
         let Self { job, copied, current } = self;
         // Unpacking can take long, so a mistake in the name is reported first.
         job.check_name(&job.options.volume).await?;
@@ -119,7 +118,7 @@ impl Import {
             }
             Opened::Image(content) => {
                 let image = input::name_of(&job.options.image);
-                job.copy(&image, content, &job.options.volume, current, &before_copy).await?;
+                job.copy(&image, content, &job.options.volume, current).await?;
                 copied.extend(current.take());
             }
             Opened::Appliance(appliance) => {
@@ -127,7 +126,7 @@ impl Import {
                     let copying = async {
                         let (image, content) =
                             job.blocking(|options, observer| input::open_disk(options, observer, disk)).await?;
-                        job.copy(&image, content, &name, current, &before_copy).await
+                        job.copy(&image, content, &name, current).await
                     };
                     tokio::select! {
                         biased;
@@ -206,7 +205,6 @@ impl Job {
         content: Content,
         name: &str,
         current: &mut Option<Destination>,
-        before_copy: &impl AsyncFn(&VolumeInfo, u64),
     ) -> Result<(), Error> {
         let Readable { mut source, size, is_pipe, _served } =
             readable(image, content, &self.options, &self.observer).await?;
@@ -226,7 +224,6 @@ impl Job {
         let observer = &self.observer;
         destination.warning().into_iter().for_each(|warning| observer(Event::Note(warning)));
         let (total, grows) = (bytes_in(&ranges), fixed.is_none() && options.new.is_some());
-        before_copy(destination.volume(), total).await;
         let (source, is_stream) = match source {
             None => return Ok(()),
             Some(Source::Stream(stream, _)) => {

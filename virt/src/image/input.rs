@@ -362,14 +362,17 @@ impl<'a> Input<'a> {
         error(Invalid, text, &next)
     }
 
-    /// Refuses an image whose later changes are in another file.
+    /// Refuses an image whose later changes are in another file, or may be in one that was not examined.
     fn check_current(&self, neighbours: &Neighbours) -> Result<(), Error> {
-        if let Some(gap) = neighbours.gap.as_ref().filter(|_| !self.options.ignore_snapshots) {
-            let name = &self.name;
-            (self.observer)(Event::Note(format!("warning: a newer snapshot of {name} may have been missed: {gap}")));
+        if self.options.ignore_snapshots {
+            return Ok(());
         }
         let newest = neighbours.newest();
-        let Some(first) = newest.first().filter(|_| !self.options.ignore_snapshots) else { return Ok(()) };
+        let Some(first) = newest.first() else {
+            let Some(gap) = &neighbours.gap else { return Ok(()) };
+            let text = format!("the search for a newer snapshot of {} is incomplete: {gap}", self.name);
+            return Err(error(Invalid, text, "if the image has no snapshot, pass --ignore-snapshots"));
+        };
         let children: Vec<String> = newest.iter().map(|layer| quote::shell(&layer.path)).collect();
         let (name, children) = (&self.name, names(&children.iter().map(String::as_str).collect::<Vec<_>>()));
         let remedy = match newest.len() {

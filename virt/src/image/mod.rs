@@ -19,6 +19,7 @@ mod partitions;
 mod qcow;
 mod qemu;
 mod raw;
+mod room;
 mod source;
 mod target;
 mod vhdx;
@@ -31,6 +32,7 @@ pub use self::export::{Export, ExportOptions, Exported};
 pub use self::format::Format;
 pub use self::import::{Event, Import, ImportOptions, Observer};
 pub use self::origin::Origin;
+pub use self::room::spare_bytes;
 pub use self::volume::{NewVolume, connect, of_volume, open};
 
 use crate::error::{Error, error};

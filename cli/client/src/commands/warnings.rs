@@ -28,7 +28,7 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
     let VolumeDetails { volume, pool_usable_bytes: usable, .. } = client.volume_details(name).await?;
     if let Some(usable) = usable.filter(|usable| volume.size > *usable) {
         let (size, usable, pool) = (format_bytes(volume.size), format_bytes(usable), &volume.pool);
-        let fit = match compresses(client, &volume).await {
+        let fit = match volume.compress {
             true => "it can be filled only with compressible data",
             false => "it cannot be filled completely",
         };
@@ -37,12 +37,6 @@ pub(super) async fn find_and_warn(client: &Client, name: &str) -> Result<VolumeI
         ));
     }
     Ok(volume)
-}
-
-/// Whether a volume's policy is known to compress.
-pub(super) async fn compresses(client: &Client, volume: &VolumeInfo) -> bool {
-    let Some(name) = &volume.policy else { return false };
-    client.policy(name).await.is_ok_and(|policy| policy.terms.compress == Some(true))
 }
 
 /// A remark to append if a volume already has more live data than `quota`; otherwise empty.

@@ -51,7 +51,7 @@ pub struct ImportArgs {
     /// Do not verify the checksums in the manifest of an appliance.
     #[arg(long)]
     skip_checksums: bool,
-    /// Import the image although it has a snapshot, whose later changes are in another file.
+    /// Import the image although it has or may have a snapshot, whose later changes are in another file.
     #[arg(long)]
     ignore_snapshots: bool,
     /// Directory for a temporary copy, which a compressed or piped image needs unless it is raw. Default: $TMPDIR or /var/tmp.
@@ -147,7 +147,7 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
         Event::Progress { done, total } => shown.set(done, total),
     };
     let mut import = Import::new(client, options, Arc::new(observer));
-    let running = async { Ok(import.run(async |volume, data| warn_if_too_large(client, volume, data).await).await?) };
+    let running = async { Ok(import.run().await?) };
     let names = match unless_interrupted(progress.during(running)).await {
         Ok(names) => names,
         Err(error) => return Err(import.undo().await.iter().fold(error, |error, outcome| error.and(outcome))),
@@ -163,14 +163,6 @@ pub(super) async fn import(client: &Client, args: ImportArgs, output: Output) ->
         output::done(output, &Imported { first, other_volumes }, &lines.join("\n"));
     }
     Ok(())
-}
-
-async fn warn_if_too_large(client: &Client, volume: &VolumeInfo, data: u64) {
-    if let Some(free) = too_little_room(client, volume, data).await {
-        let (data, free, pool) = (format_bytes(data), format_bytes(free), &volume.pool);
-        let text = format!("the image contains up to {data} of data, but pool {pool} has only {free} free");
-        warn_of_full_pool(client, volume, &text).await;
-    }
 }
 
 /// `xsan volume accept`.
@@ -207,12 +199,6 @@ pub(super) async fn export(client: &Client, args: ExportArgs, output: Output) ->
 /// The free space of a volume's pool, if it is known to be less than `data` bytes.
 pub(super) async fn too_little_room(client: &Client, volume: &VolumeInfo, data: u64) -> Option<u64> {
     client.status().await.ok()?.pool(&volume.pool).ok()?.room.free_bytes.filter(|free| *free < data)
-}
-
-/// Warns that a copy may fill the pool. `lack` states the data size and the free space.
-async fn warn_of_full_pool(client: &Client, volume: &VolumeInfo, lack: &str) {
-    let hope = if warnings::compresses(client, volume).await { "; it fits only if it compresses well" } else { "" };
-    output::remark(&format!("warning: {lack}{hope}; if the pool fills up, none of its guests can write"));
 }
 
 /// Runs `work` until a signal arrives. It is then dropped, so that the caller can clean up.

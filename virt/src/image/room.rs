@@ -1,0 +1,68 @@
+//! Stops a copy before it fills its pool, whose guests could then write no new data. The size of a source cannot tell: it may be
+//! unknown, and zeroes and compression reduce it.
+
+use super::copy::Piece;
+use crate::error::{Error, error};
+use std::time::Duration;
+use tokio::sync::mpsc::{Receiver, Sender};
+use xsan_api::VolumeInfo;
+use xsan_api::client::Client;
+use xsan_env::os::OsRuntime;
+use xsan_types::ErrorKind::NoSpace;
+
+/// The share of a pool that a copy leaves free.
+const KEPT_FREE_PERCENT: u64 = 5;
+/// The most bytes between two checks, because others write too.
+const UNCHECKED_BYTES_MAX: u64 = 1 << 30;
+/// Data counts in full until it is compressed, so a compressed volume waits this long for space.
+const COMPRESSED_WITHIN: Duration = Duration::from_secs(30);
+const POLL_EVERY: Duration = Duration::from_millis(250);
+
+/// The space that a copy may take in a pool; `None`: unknown.
+pub async fn spare_bytes(client: &Client, pool: &str) -> Option<u64> {
+    let status = client.status().await.ok()?;
+    let room = &status.pool(pool).ok()?.room;
+    Some(room.free_bytes?.saturating_sub(room.usable_bytes? / 100 * KEPT_FREE_PERCENT))
+}
+
+/// Forwards the pieces that have data, as long as they fit.
+pub(super) async fn forward(
+    client: &Client,
+    volume: &VolumeInfo,
+    mut from: Receiver<Piece>,
+    to: Sender<Piece>,
+) -> Result<(), Error> {
+    let env = OsRuntime::current();
+    // That space is already the volume's.
+    let mut unchecked = volume.live_bytes.unwrap_or(0).max(volume.space_reservation_bytes);
+    // The status lags behind the writes, so they are also counted here.
+    let mut left = u64::MAX;
+    while let Some(piece) = from.recv().await {
+        let bytes: u64 = piece.data().iter().map(|(_, data)| data.len() as u64).sum();
+        let began = env.now();
+        while bytes > unchecked {
+            let spare = spare_bytes(client, &volume.pool).await.unwrap_or(u64::MAX);
+            left = if volume.compress { spare } else { spare.min(left) };
+            if left >= bytes {
+                unchecked = (left / 4).min(UNCHECKED_BYTES_MAX).max(bytes);
+            } else if volume.compress && env.now().since(began) < COMPRESSED_WITHIN {
+                env.sleep(POLL_EVERY).await;
+            } else {
+                let text = format!(
+                    "the data does not fit: the last {KEPT_FREE_PERCENT} % of pool {} are for guests",
+                    volume.pool
+                );
+                return Err(error(
+                    NoSpace,
+                    text,
+                    "free some space, or choose another --pool, or a --policy with compression",
+                ));
+            }
+        }
+        (unchecked, left) = (unchecked - bytes, left.saturating_sub(bytes));
+        if bytes > 0 && to.send(piece).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
