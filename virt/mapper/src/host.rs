@@ -103,7 +103,8 @@ pub(crate) async fn unmount(device: &Device) {
     }
 }
 
-/// Whether LVM is installed, and its commands would find the volume groups of guests on mapped devices.
+/// Whether LVM is installed, and its commands would find the volume groups of guests on mapped devices. A filter that accepts
+/// them by name counts as consent.
 pub async fn lvm_scans_devices() -> bool {
     let settings = ["devices/global_filter", "devices/use_devicesfile"];
     run("lvmconfig", ["--typeconfig", "full"].into_iter().chain(settings)).await.is_ok_and(|output| {
