@@ -3,6 +3,13 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+/// Whether a volume has the state of a TPM. Proxmox VE names it like any disk of its guest, but gives only that one 4 MiB.
+#[must_use]
+pub fn is_tpm_state(name: &str, size: u64) -> bool {
+    let words = Vec::from_iter(name.rsplit_once('.').unwrap_or_default().1.split('-'));
+    size == 4 << 20 && matches!(words[..], ["vm" | "base", _, "disk", _])
+}
+
 /// Creates or changes a backup schedule. Omitted fields keep their values; a new schedule needs the first three.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

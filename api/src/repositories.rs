@@ -43,7 +43,7 @@ pub struct BackupInfo {
     pub size: u64,
     /// What it added to the repository.
     pub sent_bytes: u64,
-    /// Its volume was encrypted, so a restored one is too.
+    /// A restored volume is encrypted, because the original is or was, or because that is unknown.
     pub was_encrypted: bool,
     /// Whether its volume was restricted, if the backup has recorded that.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -119,6 +119,12 @@ impl Repository {
         Ok(!has_backups(|prefix| async move { self.listing(&prefix).await }).await?)
     }
 
+    /// Whether it has a key.
+    #[must_use]
+    pub fn is_encrypted(&self) -> bool {
+        self.key.encrypts
+    }
+
     /// The repository's random ID, as 32 hex digits.
     #[must_use]
     pub fn id(&self) -> String {
@@ -244,7 +250,7 @@ pub(crate) async fn read<T>(
     }
 }
 
-fn random<const N: usize>(env: &Env) -> [u8; N] {
+pub(crate) fn random<const N: usize>(env: &Env) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.chunks_mut(8).for_each(|word| word.copy_from_slice(&env.random().to_le_bytes()[..word.len()]));
     bytes

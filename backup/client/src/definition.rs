@@ -152,6 +152,21 @@ pub(crate) fn copied(xml: &str, name: &str, uuid: &str, targets: &[&str]) -> Res
     Ok(edited(xml, edits))
 }
 
+/// Replaces the password of a console. It has expired, because a console without one would admit anyone.
+pub(crate) const NO_PASSWORD: &str = "passwd='omitted' passwdValidTo='1970-01-01T00:00:01'";
+
+/// The definition without the passwords of its VNC, SPICE and RDP consoles.
+pub(crate) fn without_passwords(xml: &str) -> Result<String, Error> {
+    let document = parse(xml)?;
+    let consoles = document.descendants().filter(|node| node.has_tag_name("graphics") && node.has_attribute("passwd"));
+    let edits = consoles.flat_map(|node| node.attributes()).filter_map(|attribute| match attribute.name() {
+        "passwd" => Some((attribute.range(), NO_PASSWORD.to_owned())),
+        "passwdValidTo" => Some((attribute.range(), String::new())),
+        _ => None,
+    });
+    Ok(edited(xml, edits.collect()))
+}
+
 /// Puts the UEFI variables at `nvram`, and the state of an emulated TPM at libvirt's default, whatever the definition says.
 pub(crate) fn with_own_files(xml: &str, nvram: &Path) -> Result<String, Error> {
     let document = parse(xml)?;

@@ -1,10 +1,11 @@
 //! A guest as its hypervisor describes it: its volumes, its definition, and the files that its host has for it.
 
-use crate::{Error, Store};
+use crate::{Error, Store, definition};
 use serde::{Deserialize, Serialize};
 use xsan_api::{ApiError, command};
 use xsan_backup::{Backup, BackupId, Consistency, GuestBackup, GuestDisk, GuestFile, Platform};
 use xsan_env::quote;
+use xsan_proxmox::guests::Config;
 use xsan_types::ErrorKind::{Invalid, Unavailable};
 use xsan_types::{ClusterId, VolumeId};
 use xsan_virt::guests::MisnamedDisk;
@@ -132,7 +133,7 @@ impl Guest {
         Some(ApiError::new(Invalid, fault, &advice))
     }
 
-    /// Stores its record. A volume that has none of `backups` is listed as skipped.
+    /// Stores its record, without passwords unless the repository is encrypted. A volume that has none of `backups` is listed as skipped.
     pub async fn store(
         &self,
         store: &Store,
@@ -146,7 +147,11 @@ impl Guest {
             made_at: backups.first().map_or(0, |backup| backup.made_at),
             consistency,
             name: self.name.clone(),
-            definition: self.definition.clone(),
+            definition: match (store.repository.is_encrypted(), self.is_proxmox) {
+                (true, _) => self.definition.clone(),
+                (false, true) => Config::parse(&self.definition).without_password(),
+                (false, false) => definition::without_passwords(&self.definition)?,
+            },
             disks: Vec::new(),
             skipped: self.skipped.clone(),
             platform: if self.is_proxmox { Platform::Proxmox } else { Platform::Libvirt },

@@ -111,6 +111,10 @@ impl GuestRestore {
         let secret = firmware.tpm_secret.iter().filter(|_| has_tpm);
         warnings
             .extend(secret.map(|secret| format!("the TPM state is encrypted, and needs the libvirt secret {secret}")));
+        if definition.contains(definition::NO_PASSWORD) {
+            let advice = "set `passwd` and remove `passwdValidTo` with `virsh edit`";
+            warnings.push(format!("the console is locked, because a plain repository stores no passwords; {advice}"));
+        }
         let mut placed = Vec::new();
         if !options.is_definition_only {
             check_undefined(&firmware).await?;

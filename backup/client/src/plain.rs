@@ -4,7 +4,7 @@ use crate::guest::TPM_PREFIX;
 use crate::transfer::cluster_id;
 use crate::{Catalog, Error, Guest, Location, Observer, Store, error};
 use xsan_api::text::names;
-use xsan_api::{ClusterStatus, VolumeInfo};
+use xsan_api::{ClusterStatus, VolumeInfo, is_tpm_state};
 use xsan_backup::{Backup, GuestBackup};
 use xsan_types::ErrorKind::Invalid;
 use xsan_types::VolumeId;
@@ -18,14 +18,17 @@ pub(crate) async fn check(
     guest: Option<&Guest>,
     observer: &Observer,
 ) -> Result<(), Error> {
-    let encrypted = volumes.iter().filter_map(|name| status.volume(name).ok()).filter(|it| it.encryption.is_on());
-    let (mut encrypted, mut with_tpm) = (Vec::from_iter(encrypted), guest.filter(|guest| guest.has_tpm));
-    let Some(all) = describe(&encrypted, with_tpm).filter(|_| !location.has_key()) else { return Ok(()) };
+    let is_secret = |volume: &&VolumeInfo| volume.encryption.is_on() || is_tpm_state(&volume.name, volume.size);
+    let mut secret = Vec::from_iter(volumes.iter().filter_map(|name| status.volume(name).ok()).filter(is_secret));
+    let mut with_tpm = guest.filter(|guest| guest.has_tpm);
+    let Some(all) = describe(&secret, with_tpm).filter(|_| !location.has_key()) else { return Ok(()) };
     if let Some(store) = location.find().await? {
         let (catalog, cluster) = (Catalog::read(&store).await?, cluster_id(status)?);
-        let exposes = |backup: &&Backup| backup.cluster == cluster && backup.provenance.was_encrypted != Some(false);
-        let exposed = Vec::from_iter(catalog.list.backups.iter().filter(exposes).map(|backup| backup.volume));
-        encrypted.retain(|volume| !exposed.contains(&VolumeId(volume.id)));
+        let exposes = |backup: &Backup, volume: &VolumeInfo| {
+            (backup.cluster, backup.volume) == (cluster, VolumeId(volume.id))
+                && (backup.provenance.was_encrypted != Some(false) || !volume.encryption.is_on())
+        };
+        secret.retain(|volume| !catalog.list.backups.iter().any(|backup| exposes(backup, volume)));
         let is_of_guest =
             |it: &&GuestBackup| it.cluster == cluster && with_tpm.is_some_and(|guest| guest.name == it.name);
         if let Some(backup) = catalog.guests.backups.iter().rfind(is_of_guest)
@@ -35,7 +38,7 @@ pub(crate) async fn check(
         }
     }
     let place = &location.place;
-    if let Some(new) = describe(&encrypted, with_tpm) {
+    if let Some(new) = describe(&secret, with_tpm) {
         let text = format!("the repository at {place} is not encrypted, and would expose {new}");
         return Err(error(Invalid, text, "use a new repository with --key-file, or pass --allow-plain"));
     }
@@ -43,8 +46,9 @@ pub(crate) async fn check(
     Ok(())
 }
 
-fn describe(encrypted: &[&VolumeInfo], with_tpm: Option<&Guest>) -> Option<String> {
-    let volumes = encrypted.iter().map(|volume| format!("the encrypted volume {}", volume.name));
+fn describe(secret: &[&VolumeInfo], with_tpm: Option<&Guest>) -> Option<String> {
+    let kind = |volume: &VolumeInfo| if volume.encryption.is_on() { "encrypted" } else { "TPM's" };
+    let volumes = secret.iter().map(|volume| format!("the {} volume {}", kind(volume), volume.name));
     let all = Vec::from_iter(volumes.chain(with_tpm.map(|guest| format!("the TPM of guest {}", guest.name))));
     (!all.is_empty()).then(|| names(&Vec::from_iter(all.iter().map(String::as_str))))
 }

@@ -118,74 +118,44 @@ impl Catalog {
         }
     }
 
-    /// As [`Self::volume`], but refuses a name whose meaning a rename may have changed.
+    /// As [`Self::volume`], but refuses a name that several volumes have had, or whose volume has newer backups under another one.
     pub fn volume_to_restore(&self, named: &str) -> Result<&Backup, Error> {
         let selected = self.volume(named)?;
-        if selected.name != named {
+        let newest_of = |last: &Backup| self.list.backups.iter().rfind(|other| other.has_volume_of(last));
+        let mut choices = Vec::new();
+        for last in self.last_namesakes(selected) {
+            choices.push(last);
+            choices.extend(newest_of(last).filter(|newest| newest.name != named));
+        }
+        if selected.name != named || choices.len() == 1 {
             return Ok(selected);
         }
-        let namesakes = self.list.backups.iter().filter(|backup| backup.name == named);
-        let last_of_each: BTreeMap<_, &Backup> = namesakes.map(|backup| (backup.volume, backup)).collect();
-        let renamed: Vec<[&Backup; 2]> = last_of_each
-            .into_values()
-            .map(|last| [last, self.newest_of(last)])
-            .filter(|[_, newest]| newest.name != named)
-            .collect();
-        let displaced = self.displaced_by(selected);
-        if renamed.is_empty() && displaced.is_none() {
-            return Ok(selected);
-        }
-        let choices = std::iter::once(selected).chain(displaced).chain(renamed.into_iter().flatten());
-        let mut choices: Vec<&Backup> = choices.collect();
-        choices.sort_by_key(|backup| (backup.volume, backup.name != named, backup.id));
-        choices.dedup_by_key(|backup| backup.id);
         let describe = |backup: &&Backup| {
             let (id, volume, made) = (short_id(backup.id), backup.volume.0, time_of(backup.made_at));
             format!("{id} (volume ID {volume}, named {}, {made})", backup.name)
         };
-        let choices: Vec<String> = choices.iter().map(describe).collect();
-        let text = format!("after a rename, {named:?} can mean several backups: {}", choices.join(", "));
+        let text =
+            format!("{named:?} can mean several backups: {}", Vec::from_iter(choices.iter().map(describe)).join(", "));
         Err(error(Invalid, text, &format!("restore one by its ID: `{}`", self.commands.restore("ID"))))
     }
 
-    /// As [`Self::guest`], but refuses a name if a rename has given a disk of its newest backup the data of another volume.
+    /// As [`Self::guest`], but refuses a name if several volumes have had the name of a disk of its newest backup.
     pub fn guest_to_restore(&self, named: &str) -> Result<&GuestBackup, Error> {
         let selected = self.guest(named)?;
-        let moved = |guest: &GuestBackup| {
-            guest.disks.iter().filter_map(|disk| self.disk(disk)).find(|backup| self.displaced_by(backup).is_some())
-        };
-        let Some(disk) = moved(selected).filter(|_| selected.name == named) else { return Ok(selected) };
-        let describe = |guest: &GuestBackup| format!("{} ({})", short_id(guest.id), time_of(guest.made_at));
-        let before = self.guests.backups.iter().rfind(|guest| guest.name == named && moved(guest).is_none());
-        let text = format!(
-            "a rename has moved the name {} to another volume: the newest backup of guest {named:?} is {}{}",
-            disk.name,
-            describe(selected),
-            before
-                .map(|guest| format!(", and the last one before the rename is {}", describe(guest)))
-                .unwrap_or_default()
-        );
-        Err(error(Invalid, text, &format!("restore one by its ID: `{}`", self.commands.restore_guest("ID"))))
+        let mut disks = selected.disks.iter().filter_map(|disk| self.disk(disk));
+        let shared = disks.find(|disk| self.last_namesakes(disk).len() > 1);
+        let Some(disk) = shared.filter(|_| selected.name == named) else { return Ok(selected) };
+        let (name, id, made) = (&disk.name, short_id(selected.id), time_of(selected.made_at));
+        let text =
+            format!("several volumes have had the name {name}; the newest backup of guest {named:?} is {id} ({made})");
+        let (list, restore) = (self.commands.list(), self.commands.restore_guest("ID"));
+        Err(error(Invalid, text, &format!("see `{list}`, and restore one by its ID: `{restore}`")))
     }
 
-    /// The newest backup of the same volume, under any name.
-    fn newest_of<'a>(&'a self, backup: &'a Backup) -> &'a Backup {
-        self.list.backups.iter().rfind(|other| other.has_volume_of(backup)).unwrap_or(backup)
-    }
-
-    /// The last earlier backup of another volume with the same name, if this backup's volume had another name before.
-    fn displaced_by(&self, backup: &Backup) -> Option<&Backup> {
-        let mut earlier = self.list.backups.iter().filter(|it| it.cluster == backup.cluster && backup.is_as_new_as(it));
-        let was_renamed = earlier.clone().any(|it| it.has_volume_of(backup) && it.name != backup.name);
-        earlier.rfind(|it| was_renamed && it.name == backup.name && !it.has_volume_of(backup))
-    }
-
-    /// The warning for a backup that was selected by a name which another volume has had too.
-    #[must_use]
-    pub fn warning(&self, selected: &Backup) -> Option<String> {
-        self.list.backups.iter().find(|other| other.name == selected.name && !other.has_volume_of(selected))?;
-        let (name, id, list) = (&selected.name, selected.volume.0, self.commands.list());
-        Some(format!("warning: several volumes have had the name {name}; this is the one with ID {id}; see `{list}`"))
+    /// The last backup under the name of this one, for each volume of its cluster that has had that name.
+    fn last_namesakes(&self, backup: &Backup) -> Vec<&Backup> {
+        let namesakes = self.list.backups.iter().filter(|it| it.cluster == backup.cluster && it.name == backup.name);
+        namesakes.map(|it| (it.volume, it)).collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// The ID that starts with `start`: that of a volume's backup, or of a guest's, even if that is unreadable.
@@ -314,7 +284,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_rename_cannot_change_what_a_name_restores() {
+    fn a_name_that_can_mean_several_volumes_restores_none() {
         // Each is the name and the volume of a backup, oldest first. Their IDs count from 1.
         let history = |backups: &[(&str, u64)]| {
             let stored = |(&(name, volume), number): (&(&str, u64), u64)| Backup {
@@ -329,9 +299,9 @@ pub(crate) mod tests {
                 Err((1..=4).filter(|id| error.to_string().contains(&format!("{id:08x}"))).collect::<Vec<u8>>())
             }
         };
-        assert_eq!(restored(&[("db", 1), ("db", 2)]), Ok(2), "deleted, and restored under its name");
+        assert_eq!(restored(&[("db", 1), ("db", 2)]), Err(vec![1, 2]), "deleted, and created again");
         assert_eq!(restored(&[("new", 1), ("db", 1)]), Ok(2), "renamed to an unused name");
-        assert_eq!(restored(&[("new", 1), ("db", 1), ("db", 2)]), Ok(3), "one after the other");
+        assert_eq!(restored(&[("new", 1), ("db", 1), ("db", 2)]), Err(vec![2, 3]), "one after the other");
         assert_eq!(restored(&[("db", 1), ("old", 1)]), Err(vec![1, 2]), "its newest backup has another name");
         assert_eq!(
             restored(&[("db", 1), ("old", 1), ("db", 2)]),
@@ -343,7 +313,7 @@ pub(crate) mod tests {
         let mut swapped = history(&[("db", 1), ("tmp", 2), ("tmp", 1), ("db", 2)]);
         swapped.guests.backups = vec![guest(11, 1, &[1, 2]), guest(12, 3, &[4, 3])];
         let refusal = swapped.guest_to_restore("web").unwrap_err().to_string();
-        assert!(refusal.contains("is 0000000c") && refusal.contains("rename is 0000000b"), "{refusal}");
+        assert!(refusal.contains("is 0000000c"), "{refusal}");
         assert!(swapped.volume_to_restore("db").is_err() && swapped.volume_to_restore("00000004").is_ok());
         assert!(swapped.guest_to_restore("0000000c").is_ok());
     }

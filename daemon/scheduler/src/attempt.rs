@@ -141,16 +141,22 @@ impl Attempt {
         })
     }
 
-    /// Returns the bytes sent, and what is missing from the backup of the guest.
+    /// Returns the bytes sent, and what is missing from the backup.
     async fn back_up(&self, repository: &dyn Repository) -> Result<(u64, Option<String>), ApiError> {
         let sent_bytes = self.complete_interrupted(repository).await?;
         let view = self.member().view();
         let group = self.own_group(&view)?;
-        let (bytes, of_guest) = match ScheduledGuest::of(&view, self.schedule.id).map_err(of_cluster)? {
+        let withheld = plain::secrets(&view, plain::withheld(&view, &self.schedule), &[]);
+        let withheld = withheld.map(|secrets| plain::refusal(&self.name, &secrets));
+        if let Some(refusal) = withheld.clone().filter(|_| group.volumes.is_empty()) {
+            return Err(refusal);
+        }
+        let stored = if withheld.is_some() { "the other volumes" } else { "the volumes" };
+        let (bytes, fault) = match ScheduledGuest::of(&view, self.schedule.id).map_err(of_cluster)? {
             Some(guest) => self.back_up_guest(repository, &guest, &group).await?,
-            None => (self.back_up_volumes(repository, &group).await?, None),
+            None => (self.back_up_volumes(repository, &group).await?, withheld),
         };
-        Ok((sent_bytes + bytes, of_guest.map(|error| format!("the volumes were backed up, but {}", describe(&error)))))
+        Ok((sent_bytes + bytes, fault.map(|error| format!("{stored} were backed up, but {}", describe(&error)))))
     }
 
     /// Stores the snapshots that an earlier attempt has left, and returns the bytes sent.

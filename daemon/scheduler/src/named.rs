@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use xsan_api::{ApiError, BackupInfo};
 use xsan_cluster::ClusterError;
+use xsan_control::backups::plain;
 use xsan_types::ErrorKind::{Invalid, NotFound, Unavailable};
 
 /// The record of a repository, under its name (docs/format/automation.md).
@@ -81,18 +82,20 @@ impl Scheduler {
     /// # Errors
     /// This host cannot read it.
     pub async fn backups(&self, named: &NamedRepository) -> Result<Vec<BackupInfo>, ApiError> {
-        let (repository, cluster) = (self.open(named).await?, self.member.view().cluster);
+        let repository = self.open(named).await?;
         let list = repository.list().ok_or_else(|| named.unusable("cannot be listed"))?;
         let list =
             self.member.env.timeout(LIST_TIMEOUT, list).await.ok_or_else(|| named.unusable("does not respond"))??;
+        let view = self.member.view();
+        let original = |backup: &xsan_backup::Backup| (backup.cluster == view.cluster).then_some(backup.volume);
         let backups = list.backups.iter().map(|backup| BackupInfo {
             id: backup.id.to_string(),
             volume: backup.name.clone(),
-            volume_id: (backup.cluster == cluster).then_some(backup.volume.0),
+            volume_id: original(backup).map(|volume| volume.0),
             made_at_millis: backup.made_at,
             size: backup.bytes,
             sent_bytes: backup.sent_bytes,
-            was_encrypted: backup.provenance.was_encrypted == Some(true),
+            was_encrypted: plain::was_encrypted(&view, original(backup), backup.provenance.was_encrypted),
             was_restricted: backup.provenance.was_restricted,
             damaged: list.marked.contains_key(&backup.id),
         });

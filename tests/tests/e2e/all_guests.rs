@@ -223,6 +223,55 @@ fn a_backup_that_lacks_a_volume_of_its_guest_is_kept_but_fails() {
     assert!(partial.code == 2 && site.stored() == ["db"], "{partial:?}");
 }
 
+#[test]
+fn only_an_encrypted_repository_has_the_password_of_a_console_and_no_restore_opens_it() {
+    let site = Site::with_libvirt();
+    site.define("db", &["db"], "", "<graphics type='vnc' passwdValidTo='2099-01-01T00:00:00' passwd='hunter2'/>");
+    site.write("keyed/key", "a passphrase");
+    site.ok("virt backup db --to keyed --key-file keyed/key");
+    assert_eq!(site.ok("backup definition db --from keyed --key-file keyed/key")["xml"], site.read("db.xml"));
+    site.ok("virt backup db --to nas");
+    site.ok("virt restore db --from nas --name copy");
+    let xml = site.read("defined");
+    assert!(!xml.contains("hunter2") && !xml.contains("2099-") && xml.contains("passwdValidTo='1970-"), "{xml}");
+}
+
+#[test]
+fn the_tpm_of_proxmox_needs_consent_as_a_bare_volume_and_stops_no_other_volume_of_a_schedule() {
+    let site = Site::new();
+    for (volume, size) in [("t.vm-100-disk-0", "8MiB"), ("t.vm-100-disk-1", "4MiB"), ("t.vm-100-cloudinit", "4MiB")] {
+        site.cluster.create_volume(volume, size);
+    }
+    for words in
+        ["backup create t.vm-100-disk-1 --to nas", "backup schedule set all t.vm-100-disk-1 --to nas --every 1d"]
+    {
+        assert_eq!(site.run(words).code, 2, "{words}");
+    }
+    site.ok("backup schedule set all t.vm-100-disk-0 t.vm-100-cloudinit --to nas --every 1d");
+    site.wait_for("the first run", |_| true);
+    site.ok("volume rename t.vm-100-cloudinit t.vm-100-disk-2");
+    assert_ne!(site.run(RUN).code, 0);
+    let listed = site.ok("backup list nas");
+    let count = |name: &str| listed.as_array().expect("a list").iter().filter(|it| it["volume"] == name).count();
+    assert!(count("t.vm-100-disk-0") >= 2 && count("t.vm-100-disk-2") == 0, "{listed}");
+    let health = site.health();
+    assert!(health.contains("BACKUP_UNENCRYPTED") && health.contains("t.vm-100-disk-2"), "{health}");
+
+    // A series that exists continues.
+    site.ok("backup create t.vm-100-disk-1 --to nas --allow-plain");
+    site.ok("backup create t.vm-100-disk-1 --to nas");
+}
+
+#[test]
+fn no_volume_is_mapped_where_lvm_would_find_the_volume_groups_of_guests() {
+    let site = Site::new();
+    site.write("lvmconfig", "#!/bin/sh\necho 'global_filter=\"a|.*|\"'\n");
+    std::fs::set_permissions(site.root.join("lvmconfig"), PermissionsExt::from_mode(0o755)).expect("a program");
+    assert_eq!(site.run("volume map missing").code, 2);
+    site.write("lvmconfig", "#!/bin/sh\necho 'global_filter=\"r|^/dev/nbd|\"'\n");
+    assert_eq!(site.run("volume map missing").code, 4, "only now is the volume looked for");
+}
+
 /// Serves QMP or the guest agent's protocol, and logs each command.
 fn serve(socket: PathBuf, log: Arc<Mutex<Vec<String>>>) {
     let listener = UnixListener::bind(socket).expect("a socket");
@@ -258,7 +307,7 @@ async fn the_guests_of_proxmox_are_backed_up_and_restored_under_a_new_number() {
         site.cluster.create_volume(&format!("t.vm-{disk}"), "8MiB");
     }
     site.cluster.guest("t.vm-100-disk-2").await.write(0, &data, 0).await.expect("a write");
-    let config = "agent: 1\nefidisk0: tank:vm-100-disk-0\nnet0: virtio=BC:24:11:00:00:01\nscsi0: tank:vm-100-disk-1\n\
+    let config = "agent: 1\ncipassword: hunter2\nefidisk0: tank:vm-100-disk-0\nnet0: virtio=BC:24:11:00:00:01\nscsi0: tank:vm-100-disk-1\n\
                   scsi1: tank:vm-100-disk-3,backup=0\ntpmstate0: tank:vm-100-disk-2,version=v2.0\n\n[old]\nmemory: 1\n";
     site.write("etc/pve/qemu-server/100.conf", config);
     site.write("etc/pve/firewall/100.fw", "[OPTIONS]\n");
@@ -287,6 +336,7 @@ async fn the_guests_of_proxmox_are_backed_up_and_restored_under_a_new_number() {
     let new = site.read("etc/pve/qemu-server/105.conf");
     assert!(new.contains("\ntpmstate0: tank:vm-105-disk-2,version=v2.0\n") && new.contains("\n#scsi1"), "{new}");
     assert!(!new.contains("00:00:01") && !new.contains("[old]") && !new.contains("lock"), "{new}");
+    assert!(!new.contains("hunter2"), "{new}");
     assert_eq!(site.read("etc/pve/firewall/105.fw"), "[OPTIONS]\n");
     let owned = site.run("volume list").json();
     let volume = owned.as_array().and_then(|all| all.iter().find(|volume| volume["name"] == "t.vm-105-disk-0"));

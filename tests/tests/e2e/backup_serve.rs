@@ -85,7 +85,7 @@ async fn a_backup_is_served_without_a_cluster_and_an_overlay_takes_writes_that_v
     let wrong = outcome(&mut serve(&["vm1", "--from", &place, "--key-file", &other, "--socket", &socket]));
     assert!(wrong.code != 0 && wrong.stderr.contains("key does not match"), "{wrong:?}");
 
-    let open = outcome(&mut serve(&["vm1", "--from", &place, "--key-file", &key, "--listen", "192.0.2.1:1"]));
+    let open = outcome(&mut serve(&["vm1", "--from", &place, "--key-file", &key, "--listen", "0"]));
     assert!(open.code == 2 && open.stderr.contains("--allow-anyone"), "{open:?}");
 
     std::fs::create_dir(&temporary).expect("a folder");
@@ -112,7 +112,7 @@ async fn a_backup_is_served_without_a_cluster_and_an_overlay_takes_writes_that_v
     served.kill();
     assert_eq!(std::fs::read_dir(&temporary).expect("the folder").count(), 0);
 
-    let served = start(&["--listen", "0"]);
+    let served = start(&["--listen", "0", "--allow-anyone"]);
     assert!(served.uri.starts_with("nbd://127.0.0.1:") && copied(&served) == volume, "{}", served.uri);
     let map: Value = serde_json::from_str(&tools::succeed("nbdinfo", &["--map", "--json", &served.uri])).expect("JSON");
     let data = map.as_array().expect("extents").iter().filter(|extent| extent["type"] == 0);

@@ -115,10 +115,14 @@ impl Stored {
             }
             for (id, expected) in backups {
                 let volume = format!("from-{id}");
-                self.ok(&[&["backup", "restore", &id, &volume, "--from", &place][..], &key].concat());
+                self.ok(&[&["backup", "restore", &id, &volume, "--from", &place, "--allow-plain"][..], &key].concat());
                 self.compare(&volume, &expected).await;
                 let volume = format!("instant-{id}");
-                self.ok(&[&["backup", "restore", &id, &volume, "--from", &place, "--instant"][..], &key].concat());
+                self.ok(&[
+                    &["backup", "restore", &id, &volume, "--from", &place, "--instant", "--allow-plain"][..],
+                    &key,
+                ]
+                .concat());
                 self.compare(&volume, &expected).await;
                 let socket = format!("{place}.{id:.8}");
                 let served = Served::start(&[&[&id, "--from", &place, "--socket", &socket][..], &key].concat(), &[]);

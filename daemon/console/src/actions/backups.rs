@@ -132,7 +132,7 @@ async fn restore(cx: &Context) -> Planned<'_> {
             (Input::required("name", "Name of the new volume", NAME_HINT).render(input))
             (select_name("pool", "Pool", input.text("pool"), "(The default pool)", &cx.pool_names()))
             (select_name("policy", "Policy", input.text("policy"), "The pool's policy", &cx.policy_names()))
-            @if backup.was_encrypted { p.muted { "It is encrypted, as the original was." } } @else { (checkbox(input, "encrypt", "Encrypt it. This cannot be turned off.")) }
+            @if backup.was_encrypted { p.muted { "It is encrypted, because the original is or may have been." } } @else { (checkbox(input, "encrypt", "Encrypt it. This cannot be turned off.")) }
         },
         loss: None,
         command: command

@@ -59,7 +59,8 @@ fn skip_reason(view: &MetaState, volume: VolumeId) -> Option<&'static str> {
 /// The volumes of a schedule that can be backed up.
 #[must_use]
 pub fn volumes<'a>(view: &'a MetaState, schedule: &BackupSchedule) -> Vec<&'a Volume> {
-    let usable = schedule.settings.volumes.iter().filter(|id| skip_reason(view, **id).is_none());
+    let withheld = plain::withheld(view, schedule);
+    let usable = schedule.settings.volumes.difference(&withheld).filter(|id| skip_reason(view, **id).is_none());
     usable.filter_map(|id| view.volume(*id)).collect()
 }
 

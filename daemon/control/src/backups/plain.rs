@@ -1,10 +1,11 @@
 //! Whether a schedule may store secrets in plain text (docs/design/guest-backups.md#plain-text).
 
 use raft_meta::{BackupSchedule, MetaState, Name, Transaction};
+use std::collections::BTreeSet;
 use xsan_api::text::names;
-use xsan_api::{ApiError, command};
+use xsan_api::{ApiError, command, is_tpm_state};
 use xsan_cluster::backup_guests::ScheduledGuest;
-use xsan_cluster::backup_tasks::{AllowPlain, GuestRun, scheduled_volumes};
+use xsan_cluster::backup_tasks::{AllGuests, AllowPlain, GuestRun, scheduled_volumes};
 use xsan_types::{ErrorKind, VolumeId};
 
 /// A schedule of an older release has the consent if it may be storing secrets already, so that an upgrade stops no backup.
@@ -24,10 +25,36 @@ pub fn record_inherited(view: &MetaState, records: &mut Transaction, name: &Name
     }
 }
 
-/// Names the encrypted ones of `volumes` and the TPMs of the guests `with_tpm`, if there are any.
+/// Whether a volume is encrypted, or has the state of a TPM.
+#[must_use]
+pub fn is_secret(view: &MetaState, id: VolumeId) -> bool {
+    view.volume(id).is_some_and(|it| view.encrypts(id) || is_tpm_state(it.name.as_str(), it.register().size))
+}
+
+/// The listed volumes that a schedule leaves out, because it may not store them. A guest is stored entirely or not at all.
+#[must_use]
+pub fn withheld(view: &MetaState, schedule: &BackupSchedule) -> BTreeSet<VolumeId> {
+    let has_guests =
+        AllGuests::of(view, schedule.id).is_some() || !matches!(ScheduledGuest::of(view, schedule.id), Ok(None));
+    if has_guests || schedule.settings.key_file.is_some() || is_allowed(view, schedule) {
+        return BTreeSet::new();
+    }
+    let usable = schedule.settings.volumes.iter().copied().filter(|id| super::skip_reason(view, *id).is_none());
+    usable.filter(|id| is_secret(view, *id)).collect()
+}
+
+/// Whether a restore must encrypt: the `original` is encrypted, or was according to its backup, or nobody knows.
+#[must_use]
+pub fn was_encrypted(view: &MetaState, original: Option<VolumeId>, recorded: Option<bool>) -> bool {
+    let now = original.and_then(|id| view.volume(id)).map(|volume| view.encrypts(volume.id));
+    now == Some(true) || recorded.or(now).unwrap_or(true)
+}
+
+/// Names the secret ones of `volumes` and the TPMs of the guests `with_tpm`, if there are any.
 pub fn secrets(view: &MetaState, volumes: impl IntoIterator<Item = VolumeId>, with_tpm: &[String]) -> Option<String> {
-    let encrypted = volumes.into_iter().filter(|id| view.encrypts(*id)).filter_map(|id| view.volume(id));
-    let volumes = encrypted.map(|volume| format!("the encrypted volume {}", volume.name));
+    let secret = volumes.into_iter().filter(|id| is_secret(view, *id)).filter_map(|id| view.volume(id));
+    let kind = |id| if view.encrypts(id) { "encrypted" } else { "TPM's" };
+    let volumes = secret.map(|volume| format!("the {} volume {}", kind(volume.id), volume.name));
     let all = Vec::from_iter(volumes.chain(with_tpm.iter().map(|guest| format!("the TPM of guest {guest}"))));
     (!all.is_empty()).then(|| names(&Vec::from_iter(all.iter().map(String::as_str))))
 }

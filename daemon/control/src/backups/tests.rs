@@ -244,3 +244,11 @@ fn a_schedule_whose_nodes_were_all_removed_is_reported_at_once() {
     assert_eq!(world.codes(NOON), ["BACKUP_NO_NODE"]);
     assert_eq!(status::infos(&world.0, NOON)[0].next_millis, None);
 }
+
+#[test]
+fn a_restore_is_plain_only_if_its_original_is_known_to_be() {
+    let (world, [existing, gone]) = (World::new(), [1, 2].map(|id| Some(VolumeId(id))));
+    let encrypts = |original, recorded| plain::was_encrypted(&world.0, original, recorded);
+    assert!(!encrypts(existing, None) && !encrypts(gone, Some(false)));
+    assert!(encrypts(existing, Some(true)) && encrypts(gone, None) && encrypts(None, None));
+}

@@ -59,8 +59,9 @@ fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
             let refusal = plain::refusal(name, &secrets);
             (refusal.message, refusal.next_step.unwrap_or_default())
         };
-        let named =
-            scheduled_volumes(view, schedule).into_iter().filter(|id| view.encrypts(*id) && !view.is_trashed(*id));
+        let named = scheduled_volumes(view, schedule)
+            .into_iter()
+            .filter(|id| plain::is_secret(view, *id) && !view.is_trashed(*id));
         let named = named.filter_map(|id| Some(&view.volume(id)?.name));
         Some(
             Problem::new("BACKUP_UNENCRYPTED", "warning", name.as_str(), message, advice)

@@ -82,6 +82,16 @@ impl Config {
         &self.0
     }
 
+    /// The text without cloud-init's password. A hash stays: the guest's disk has it too, and a change initializes the guest again.
+    #[must_use]
+    pub fn without_password(&self) -> String {
+        let is_password =
+            |line| setting(line).is_some_and(|(key, value)| key == "cipassword" && !value.starts_with('$'));
+        let lines =
+            self.0.lines().map(|line| if is_password(line) { "#cipassword is not in the backup" } else { line });
+        lines.flat_map(|line| [line, "\n"]).collect()
+    }
+
     /// The value of a setting.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&str> {

@@ -180,7 +180,6 @@ async fn restore(client: &Client, mut args: RestoreArgs, output: Output) -> Resu
     let (id, backups) = (short_id(guest.id), disk_backups(&store, &catalog, guest)?);
     if guest.name == args.backup {
         catalog.check_newest(&store, guest.id).await?;
-        backups.iter().filter_map(|backup| catalog.warning(backup)).for_each(|warning| output::remark(&warning));
     }
     let options = GuestRestoreOptions {
         name: args.name,

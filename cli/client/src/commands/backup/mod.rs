@@ -46,7 +46,7 @@ For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION, or use an A
     /// Serve a backup over NBD without restoring it, for example to get one file back. Needs no cluster.
     #[command(after_help = "Examples:
   xsan backup serve vm1 --from /mnt/nas/xsan --socket vm1.sock              # the newest backup of vm1, read-only
-  xsan backup serve 3f9c2a10 --from /mnt/nas/xsan --listen 10809 --overlay  # writable, for a test boot")]
+  xsan backup serve 3f9c2a10 --from /mnt/nas/xsan --socket s --overlay      # writable, for a test boot")]
     Serve(serve::ServeArgs),
     /// Show or set how long the backups in a bucket with Object Lock cannot be deleted.
     #[command(after_help = "Examples:

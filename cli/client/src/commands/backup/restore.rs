@@ -37,7 +37,7 @@ pub(super) struct Origin {
     /// and the key file.
     #[arg(long, conflicts_with = "skip_damaged")]
     pub(super) instant: bool,
-    /// Permit restoring the backup of an encrypted volume to a volume that is not encrypted.
+    /// Permit a volume that is not encrypted, although the original was or may have been.
     #[arg(long)]
     allow_plain: bool,
     #[command(flatten)]
@@ -49,7 +49,6 @@ pub(super) async fn restore(client: &Client, args: RestoreArgs, output: Output) 
     let backup = catalog.volume_to_restore(&args.backup)?;
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
-        catalog.warning(backup).inspect(|warning| output::remark(warning));
     }
     restore_all(client, &store, &[(backup, args.volume.clone())], &args.from).await?;
     let volume = warnings::find_and_warn(client, &args.volume).await?;
@@ -133,13 +132,7 @@ fn refuse_plain_copies(status: &ClusterStatus, backups: &[(&Backup, String)]) ->
             (Some(true), _) => "was",
             (Some(false), _) | (None, Some(false)) => continue,
             // The backup is of an earlier release, and its volume is gone.
-            (None, None) if status.volumes.iter().any(|volume| volume.encryption.is_on()) => "may have been",
-            (None, None) => {
-                output::remark(&format!(
-                    "warning: the backup does not record whether volume {original} was encrypted; the new volume {name} is not"
-                ));
-                continue;
-            }
+            (None, None) => "may have been",
         };
         return Err(Failure::Usage(
             format!("volume {original} {was} encrypted, but the new volume {name} would not be"),

@@ -40,10 +40,10 @@ pub struct ServeArgs {
     /// Listen on TCP, without authentication or encryption. The address is 127.0.0.1 unless you specify one.
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = address, group = "address")]
     listen: Option<SocketAddr>,
-    /// Permit an address that other machines can reach. All of them can then read the backup.
+    /// Permit --listen. Anyone who can reach the port, including every user of this machine, can then read the backup.
     #[arg(long, conflicts_with = "socket")]
     allow_anyone: bool,
-    /// Accept writes. They go to a temporary file, and are discarded when the command ends.
+    /// Accept writes. They go to an encrypted temporary file, and are discarded when the command ends.
     #[arg(long)]
     overlay: bool,
     /// The directory for that file.
@@ -71,10 +71,9 @@ struct Ready {
 pub(super) async fn serve(args: ServeArgs, output: Output) -> Result<(), Failure> {
     let env = os::OsRuntime::current();
     let no_overlay = Failure::io(format!("cannot create the overlay in {}", args.overlay_dir.display()));
-    let overlay = args.overlay.then(|| Overlay::new(&args.overlay_dir)).transpose().map_err(no_overlay)?;
+    let overlay = args.overlay.then(|| Overlay::new(&env, &args.overlay_dir)).transpose().map_err(no_overlay)?;
     let (store, catalog) = read(&args.place, &args.key).await?;
     let backup = catalog.volume_to_restore(&args.backup)?.clone();
-    catalog.warning(&backup).iter().for_each(|warning| output::remark(warning));
     if backup.name == args.backup {
         catalog.check_newest(&store, backup.id).await?;
     }
@@ -115,10 +114,10 @@ async fn listen(args: &ServeArgs, export: &str) -> Result<(Listener, String), Fa
         let listener = Listener::unix(&path, &UnixOptions::default()).await.map_err(Failure::io("cannot listen"))?;
         return Ok((listener, uri::unix(export, &path)));
     };
-    if !address.ip().is_loopback() && !args.allow_anyone {
+    if !args.allow_anyone {
         return Err(Failure::Usage(
             format!("anyone who can reach {address} could read the backup, unencrypted"),
-            Some("listen on a port of 127.0.0.1 and use an SSH tunnel, or pass --allow-anyone".into()),
+            Some("use --socket, which SSH can forward, or pass --allow-anyone".into()),
         ));
     }
     let listener = Listener::tcp(address).await.map_err(Failure::io(format!("cannot listen on {address}")))?;

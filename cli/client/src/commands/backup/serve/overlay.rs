@@ -1,14 +1,18 @@
 //! The blocks that clients have written to a served backup. They and their map are in sparse files without names, so they
-//! take no memory and vanish however the process ends.
+//! take no memory and vanish however the process ends. The blocks are encrypted, because they stay on the disk until it reuses them.
 
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use xsan_backup::ScratchKey;
+use xsan_env::Env;
 use xsan_types::BLOCK_BYTES;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
+/// An encrypted block.
+const SLOT: usize = BLOCK + ScratchKey::OVERHEAD;
 /// The entries of the map that are written at a time.
 const MAP_STEP: u64 = 64 << 10;
 
@@ -22,15 +26,16 @@ pub enum State {
 }
 
 pub struct Overlay {
-    /// Each block at its offset in the volume.
+    /// One slot for each block.
     data: File,
+    key: ScratchKey,
     /// One byte for each block.
     map: File,
 }
 
 impl Overlay {
-    pub fn new(dir: &Path) -> io::Result<Self> {
-        Ok(Self { data: tempfile::tempfile_in(dir)?, map: tempfile::tempfile_in(dir)? })
+    pub fn new(env: &Env, dir: &Path) -> io::Result<Self> {
+        Ok(Self { data: tempfile::tempfile_in(dir)?, key: ScratchKey::new(env), map: tempfile::tempfile_in(dir)? })
     }
 
     /// Divides `blocks` into runs of one state.
@@ -51,24 +56,30 @@ impl Overlay {
 
     /// Reads blocks that were written.
     pub fn read(&self, blocks: Range<u64>) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; (blocks.end - blocks.start) as usize * BLOCK];
-        self.data.read_exact_at(&mut bytes, blocks.start * BLOCK_BYTES).map(|()| bytes)
+        let mut slots = vec![0; (blocks.end - blocks.start) as usize * SLOT];
+        self.data.read_exact_at(&mut slots, blocks.start * SLOT as u64)?;
+        let blocks: Option<Vec<&[u8]>> = slots.chunks_mut(SLOT).map(|slot| self.key.decrypt(slot)).collect();
+        Ok(blocks.ok_or(io::ErrorKind::InvalidData)?.concat())
     }
 
     /// Writes any bytes. `edges` must have the backup's content of the blocks that they cover in part, as far as those
     /// are still in the backup.
     pub fn write(&mut self, offset: u64, bytes: &[u8], edges: &[(u64, Vec<u8>)]) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
+        let blocks = offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
+        let mut whole = vec![0; (blocks.end - blocks.start) as usize * BLOCK];
         for block in partial_blocks(offset..end) {
             let before = match self.runs(block..block + 1)?[0].1 {
-                State::Written => continue,
-                State::Zero => &[0; BLOCK][..],
-                State::Backup => &edges.iter().find(|(edge, _)| *edge == block).expect("the caller has read it").1[..],
+                State::Written => &self.read(block..block + 1)?,
+                State::Zero => continue,
+                State::Backup => &edges.iter().find(|(edge, _)| *edge == block).expect("the caller has read it").1,
             };
-            self.data.write_all_at(before, block * BLOCK_BYTES)?;
+            whole[(block - blocks.start) as usize * BLOCK..][..before.len()].copy_from_slice(before);
         }
-        self.data.write_all_at(bytes, offset)?;
-        self.mark(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES), State::Written)
+        whole[(offset % BLOCK_BYTES) as usize..][..bytes.len()].copy_from_slice(bytes);
+        let slots = Vec::from_iter(whole.chunks(BLOCK).map(|block| self.key.encrypt(block)));
+        self.data.write_all_at(&slots.concat(), blocks.start * SLOT as u64)?;
+        self.mark(blocks, State::Written)
     }
 
     /// As [`Overlay::write`], with zeroes. Whole blocks take only their entries in the map.
@@ -92,4 +103,21 @@ pub fn partial_blocks(range: Range<u64>) -> Vec<u64> {
     let mut blocks: Vec<u64> = edges.map(|edge| edge / BLOCK_BYTES).collect();
     blocks.dedup();
     blocks
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    #[allow(clippy::disallowed_methods, reason = "`tokio::test` builds a runtime")]
+    async fn the_file_has_neither_the_writes_nor_the_blocks_of_the_backup_in_plain_text() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut overlay = Overlay::new(&xsan_env::os::OsRuntime::current(), dir.path()).expect("an overlay");
+        overlay.write(100, &[1; 2 * BLOCK - 100], &[(0, vec![2; BLOCK])]).expect("written");
+        assert!(overlay.read(0..2).expect("read") == [&[2; 100][..], &[1; 2 * BLOCK - 100]].concat());
+        let mut stored = vec![0; 2 * SLOT];
+        overlay.data.read_exact_at(&mut stored, 0).expect("read");
+        assert!(!stored.windows(16).any(|bytes| bytes == [1; 16] || bytes == [2; 16]));
+    }
 }
