@@ -41,6 +41,8 @@ pub(super) fn routes() -> Routes {
 
 async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<JoinToken> {
     commit::begin(&*admin.cluster).await?;
+    // A view that lacks the first pool would give a token that has already ended.
+    admin.cluster.catch_up().await;
     let token = admin.cluster.join_token(Duration::from_secs(request.seconds), request.uses).await?;
     Ok(Json(JoinToken { token }))
 }
@@ -48,11 +50,14 @@ async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<
 async fn list_tokens(admin: Admin) -> Answer<Vec<TokenInfo>> {
     admin.cluster.catch_up().await;
     let (view, now) = (admin.cluster.view(), admin.cluster.time().millis);
-    let tokens = view.hosts.tokens.iter().map(|(number, token)| TokenInfo {
-        number: number.to_string(),
-        uses_left: token.uses_left,
-        seconds_left: token.expires_millis.saturating_sub(now) / 1000,
-    });
+    let tokens =
+        view.hosts.tokens.iter().filter(|(number, _)| !view.has_token_ended(**number)).map(|(number, token)| {
+            TokenInfo {
+                number: number.to_string(),
+                uses_left: token.uses_left,
+                seconds_left: token.expires_millis.saturating_sub(now) / 1000,
+            }
+        });
     Ok(Json(tokens.collect()))
 }
 

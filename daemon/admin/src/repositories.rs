@@ -238,7 +238,7 @@ async fn restore(
         let request = CreateImport { name, source, size: None, pool, policy, encrypt, allow_plain: false };
         return crate::sources::create(admin, caller, request, labels).await;
     }
-    let pool = provision::pool(&view, &caller, request.pool.as_deref(), None)?;
+    let pool = provision::pool(&view, &caller, request.pool.as_deref(), request.policy.as_deref(), None)?;
     let (policy, size) =
         (provision::policy(&view, &caller, request.policy.as_deref())?, provision::volume_bytes(backup.size)?);
     let options: Changes =

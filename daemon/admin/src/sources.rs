@@ -38,7 +38,7 @@ async fn import(admin: Admin, caller: Caller, Json(request): Json<CreateImport>)
 /// The caller is an admin, or may restore this backup of a named repository under this name.
 pub(crate) async fn create(admin: Admin, caller: Caller, request: CreateImport, labels: Labels) -> Answer<JobInfo> {
     let (view, name) = (admin.cluster.view(), request.name.parse::<raft_meta::Name>()?);
-    let pool = provision::pool(&view, &caller, request.pool.as_deref(), None)?;
+    let pool = provision::pool(&view, &caller, request.pool.as_deref(), request.policy.as_deref(), None)?;
     let policy = provision::policy(&view, &caller, request.policy.as_deref())?;
     xsan_cluster::witness::refuse(&view, admin.cluster.own_node())?;
     if view.volume_named(name.as_str()).is_some() {
@@ -51,8 +51,9 @@ pub(crate) async fn create(admin: Admin, caller: Caller, request: CreateImport, 
         let Inspected { location, identity, backup } =
             scheduler.inspect_source(request.source.clone(), None).await.map_err(hide)?;
         let original = backup.as_ref().filter(|it| it.cluster == view.cluster).and_then(|it| view.volume(it.volume));
-        let was_encrypted = backup.as_ref().is_some_and(|it| it.provenance.was_encrypted == Some(true))
-            || original.is_some_and(|it| view.encrypts(it.id));
+        let was_encrypted = backup.as_ref().is_some_and(|it| {
+            xsan_control::backups::plain::was_encrypted(&view, original.map(|it| it.id), it.provenance.was_encrypted)
+        });
         let encrypts = request.encrypt || was_encrypted && !request.allow_plain;
         let options: Changes = encrypts.then_some((ENCRYPT, Some(1))).into_iter().collect();
         let size = volume_size(identity.bytes, request.size)?;

@@ -107,7 +107,7 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
         let volume = (original.cluster == view.cluster.to_string()).then_some(VolumeId(original.volume_id));
         provision::restored(&view, &caller, volume, Some(original.was_restricted))
     });
-    let pool = provision::pool(&view, &caller, request.pool.as_deref(), None)?;
+    let pool = provision::pool(&view, &caller, request.pool.as_deref(), request.policy.as_deref(), None)?;
     let ack = request.ack.as_deref().map(parse_ack).transpose()?;
     let size = volume_bytes(request.size)?;
     let name: Name = request.name.parse()?;

@@ -75,6 +75,7 @@ impl Site {
             assert_eq!(made.code, 0, "{made:?}");
             site.start(&[host]);
         }
+        std::fs::write(site.path("token"), site.token(1)).expect("written");
         site.ok(1, &["pool", "create", "p", scheme[0], scheme[1]]);
         site.ok(1, &["volume", "create", "v", "--size", &VOLUME_BYTES.to_string()]);
         site.wait_until_healthy(1);
@@ -537,13 +538,14 @@ fn data_disks_lack_the_secrets_of_notifications_and_a_recovery_from_them_says_so
 fn a_token_ends_with_the_first_pool_or_its_one_host_and_need_not_be_an_argument() {
     let site = Site::new(1, ["--replicas", "1"]);
     assert_eq!(site.ok(1, &["cluster", "token", "list"]), serde_json::json!([]));
-    std::fs::write(site.path("token"), format!("{}\n", site.token(1))).expect("written");
     let join = |name: &str, port: &str| {
         let mut command = site.command(1, &["node", "join", "--peer", &site.address(1), "--no-start"]);
         command.args(["--name", name, "--host", name, "--listen", "127.0.0.1:0", "--address", port]);
         command.args(["--device-size", "128MiB", "--skip-network-checks", "--dir"]).arg(site.path(name));
         command.stdin(File::open(site.path("token")).expect("the token")).output().expect("it runs")
     };
+    assert!(!join("h2", "127.0.0.1:1").status.success(), "that token is older than the pool");
+    std::fs::write(site.path("token"), format!("{}\n", site.token(1))).expect("written");
     let (first, second) = (join("h2", "127.0.0.1:1"), join("h3", "127.0.0.1:2"));
     assert!(first.status.success() && !second.status.success(), "{first:?} {second:?}");
     assert_eq!(site.ok(1, &["node", "list"]).as_array().map(Vec::len), Some(2));

@@ -201,7 +201,7 @@ impl Admitter {
         accept_data_loss: bool,
     ) -> Result<Admission, ClusterError> {
         let member = &self.member;
-        authorize(&member.group, &candidacy, is_witness || candidacy.replaces || !brought.is_empty()).await?;
+        authorize(&member.group, &candidacy, true).await?;
         member.view().check_role(&candidacy, is_witness).map_err(MetaError::from)?;
         let surplus = surplus_of_witness(
             &member.view(),
@@ -272,6 +272,10 @@ async fn authorize(consensus: &dyn Consensus, candidacy: &Candidacy, needs_newes
         // The token, or the node that it let in, may be younger than what this replica knows.
         consensus.read_barrier().await?;
         consensus.view().check_candidacy(candidacy)?;
+    }
+    let view = consensus.view();
+    if candidacy.token.is_some_and(|it| view.has_token_ended(it.number)) && view.admitted_before(candidacy).is_none() {
+        return Err(raft_meta::MetaError::TokenExpired.into());
     }
     Ok(())
 }

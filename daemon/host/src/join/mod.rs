@@ -171,7 +171,8 @@ pub(crate) async fn new_token_at(
             "hosts cannot join a development cluster that runs in a single process".into(),
         ));
     };
-    let token = JoinToken::new(cluster, &authority.certificate, env.random()).map_err(refused)?;
+    let token =
+        JoinToken::new(cluster, &authority.certificate, view.new_token_number(env.random())).map_err(refused)?;
     let expires_millis = now_millis.saturating_add(u64::try_from(good_for.as_millis()).unwrap_or(u64::MAX));
     let record = TokenRecord { secret_hash: token.secret_hash(), expires_millis, uses_left: uses };
     consensus.propose(Command::AddToken { number: token.number(), token: record, now_millis }).await?;

@@ -37,13 +37,15 @@ pub(crate) fn is_valid(offer: &Offer, has: &[PointId]) -> bool {
 }
 
 fn pool_of(view: &MetaState, peer: &str) -> Result<PoolId> {
-    let redundant = || view.pools.values().find(|pool| pool.scheme.tolerates() > 0);
     let pool = match Peer::find(view, peer)?.pool {
         Some(pool) => view.pools.get(&pool),
-        None => view.pool_named("default").or_else(redundant).or_else(|| view.pools.values().next()),
+        None => view.default_pool(),
     };
     let next_step = format!("create one, and run `{}`", command!("replication peer set {} --pool POOL", peer));
-    pool.map_or_else(|| invalid("this site has no pool for the replicas", &next_step), |pool| Ok(pool.id))
+    pool.map_or_else(
+        || invalid("this site has no default pool with redundancy for the replicas", &next_step),
+        |pool| Ok(pool.id),
+    )
 }
 
 /// Whom a replica may still admit, if it is open and its primary has become restricted.
