@@ -1,12 +1,13 @@
 //! The clients that use each volume (docs/design/ownership.md#clients). The table survives restarts and failovers.
 
 use crate::command::Outcome;
+use crate::format::DEFAULTS_SINCE;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use xsan_types::{NodeId, VolumeId};
 
-/// Most attachments of one volume. Further ones are not recorded.
+/// Most attachments of one volume. Further ones are not recorded. From feature version 26, only writers count against a writer.
 pub const ATTACHMENTS_MAX: usize = 256;
 /// Longest key or description, in bytes. An attachment with a longer one is not recorded.
 pub const ATTACHMENT_TEXT_MAX: usize = 160;
@@ -92,12 +93,15 @@ impl MetaState {
             if self.open_volume(*volume).is_err() {
                 continue;
             }
+            // A writer without a record could not be fenced.
+            let ignores_readers = !client.is_reader() && self.version() >= DEFAULTS_SINCE;
             let clients = self.attachments.get_or_insert(*volume, BTreeMap::new());
             let was_recorded = clients.contains_key(client);
             match attachment {
                 Some(attachment) => {
                     let fits = client.key.len().max(attachment.description.len()) <= ATTACHMENT_TEXT_MAX;
-                    if fits && (clients.len() < ATTACHMENTS_MAX || was_recorded) {
+                    let counted = clients.keys().filter(|it| !(ignores_readers && it.is_reader())).count();
+                    if fits && (counted < ATTACHMENTS_MAX || was_recorded) {
                         clients.insert(client.clone(), attachment.clone());
                     }
                 }

@@ -1,16 +1,19 @@
 //! The clients that have lost a volume, or the name under which they used one (docs/design/ownership.md#fencing).
 
-use crate::attachments::{ATTACHMENTS_MAX, Attachment, ClientId};
+use crate::attachments::{Attachment, ClientId};
 use crate::error::MetaError;
 use crate::format::{AUTOMATION_SINCE, DEFAULTS_SINCE, OWNERSHIP_SINCE};
 use crate::name::Name;
 use crate::records::{Record, Table, Transaction};
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use xsan_types::VolumeId;
 
-/// The most names that have fenced clients. Those that have only processes are forgotten first, and of these the oldest.
-const NAMES_MAX: usize = 1024;
+/// The most fences in the list of a volume. Older ones get a record each.
+const LISTED_MAX: usize = 256;
+/// The most records that one transaction deletes in order to forget fences.
+const FORGOTTEN_AT_ONCE: usize = 512;
 /// The most attachments that the trash keeps of a volume. They fit into one record.
 const KEPT_MAX: usize = 128;
 const KEPT_RECORD: &str = "trash";
@@ -34,7 +37,7 @@ pub fn client_name(fence: &str) -> &str {
     identity.strip_prefix(ClientId::CERTIFICATE_PREFIX).or(identity.strip_prefix(ADDRESS_PREFIX)).unwrap_or(identity)
 }
 
-/// The [fences](ClientId::fence) of a volume, the newest last.
+/// The recent [fences](ClientId::fence) of a volume, the newest last. Every new fence changes it.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fenced(pub Vec<String>);
 
@@ -51,29 +54,40 @@ impl Fenced {
         Ok(view.record(Some(volume), "")?.unwrap_or_default())
     }
 
-    /// Adds fences. The oldest processes are forgotten first: every migration leaves one that has exited.
-    fn with(mut self, fences: impl IntoIterator<Item = String>) -> Self {
-        for fence in fences {
-            self.0.retain(|known| *known != fence);
-            if self.0.len() >= ATTACHMENTS_MAX {
-                self.0.remove(self.0.iter().position(|known| !is_lasting(known)).unwrap_or(0));
-            }
-            self.0.push(fence);
-        }
-        self
+    /// Whether a client was fenced since the list was `earlier`.
+    #[must_use]
+    pub fn has_additions_since(&self, earlier: &Self) -> bool {
+        let mut earlier = earlier.0.iter();
+        !self.0.iter().all(|fence| earlier.any(|known| known == fence))
+    }
+
+    /// Adds a fence, and returns the one that must leave the list for it. Addresses and certificates stay the longest.
+    fn add(&mut self, fence: String) -> Option<String> {
+        self.0.retain(|known| *known != fence);
+        let oldest = self.0.iter().position(|known| !is_lasting(known)).unwrap_or(0);
+        let displaced = (self.0.len() >= LISTED_MAX).then(|| self.0.remove(oldest));
+        self.0.push(fence);
+        displaced
     }
 }
 
-/// The identities that may not open any volume with a name, because they know another one by it. A record of the cluster.
+/// A fence with a record of its own, so that their number has no limit. A record of a volume is one that has left its list. A record
+/// of the cluster keeps an identity from every volume with a name, because it knows another one by that name.
 #[derive(Serialize, Deserialize)]
-struct FormerClients {
-    /// The last volume that has added some.
+struct Single {
+    /// The volume that the client has lost.
     volume: VolumeId,
-    identities: Fenced,
 }
 
-impl Record for FormerClients {
+impl Record for Single {
     const TABLE: Table = Table::FencedClients;
+}
+
+impl Single {
+    /// The name of its record. `volume_name` is empty for a record of a volume.
+    fn key(volume_name: &str, fence: &str) -> String {
+        format!("{volume_name}/{fence}")
+    }
 }
 
 /// The attachments that a volume in the trash had under its name.
@@ -91,33 +105,58 @@ impl Transaction {
     /// Adds [fences](ClientId::fence) to a volume.
     pub fn fence(&mut self, view: &MetaState, volume: VolumeId, fences: impl IntoIterator<Item = String>) {
         let mut fences = fences.into_iter().peekable();
-        if fences.peek().is_some() {
-            self.put(view, Some(volume), "", &Fenced::of(view, volume).unwrap_or_default().with(fences));
+        if fences.peek().is_none() {
+            return;
+        }
+        let mut listed = Fenced::of(view, volume).unwrap_or_default();
+        for displaced in fences.filter_map(|fence| listed.add(fence)) {
+            self.put(view, Some(volume), &Single::key("", &displaced), &Single { volume });
+        }
+        self.put(view, Some(volume), "", &listed);
+    }
+
+    /// Lifts the selected fences of a volume and of its name, and returns them. It also replaces a list that cannot be decoded.
+    pub fn unfence(&mut self, view: &MetaState, volume: VolumeId, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut lifted = self.lift_own(view, volume, &is_selected);
+        let Some(name) = view.volume(volume).map(|volume| volume.name.as_str()) else { return lifted };
+        for identity in view.singles(None, name).filter(|identity| is_selected(identity)) {
+            self.delete::<Single>(view, None, &Single::key(name, identity));
+            lifted.retain(|fence| fence != identity);
+            lifted.push(identity.to_owned());
+        }
+        lifted
+    }
+
+    /// Removes the fences of a volume, or else some of all names, whose identities can never return.
+    pub fn forget_fences(&mut self, view: &MetaState, volume: Option<VolumeId>, is_gone: impl Fn(&str) -> bool) {
+        match volume {
+            Some(volume) if Fenced::of(view, volume).is_err() => {}
+            Some(volume) => {
+                // An attachment without its fence would be fenced again.
+                let is_attached = |fence: &str| view.clients_of(volume).any(|client| client.fence() == fence);
+                self.lift_own(view, volume, |fence| {
+                    is_gone(fence.trim_start_matches(ClientId::READER_PREFIX)) && !is_attached(fence)
+                });
+            }
+            None => {
+                let keys = view.records::<Single>(None).map(|(key, _)| key);
+                let gone = keys.filter(|key| key.split_once('/').is_some_and(|(_, identity)| is_gone(identity)));
+                gone.take(FORGOTTEN_AT_ONCE).for_each(|key| self.delete::<Single>(view, None, key));
+            }
         }
     }
 
-    /// Lifts the selected fences of a volume and of its name, and returns them. It also replaces records that cannot be decoded.
-    pub fn unfence(&mut self, view: &MetaState, volume: VolumeId, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
+    fn lift_own(&mut self, view: &MetaState, volume: VolumeId, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let is_invalid = Fenced::of(view, volume).is_err();
         let Fenced(mut kept) = Fenced::of(view, volume).unwrap_or_default();
         let mut lifted = Vec::from_iter(kept.extract_if(.., |fence| is_selected(fence)));
         if is_invalid || !lifted.is_empty() {
             self.put(view, Some(volume), "", &Fenced(kept));
         }
-        let Some(name) = view.volume(volume).map(|volume| volume.name.as_str()) else { return lifted };
-        match view.record::<FormerClients>(None, name) {
-            Ok(Some(mut former)) if former.identities.0.iter().any(|identity| is_selected(identity)) => {
-                for identity in former.identities.0.extract_if(.., |identity| is_selected(identity)) {
-                    lifted.retain(|fence| *fence != identity);
-                    lifted.push(identity);
-                }
-                match former.identities.0.is_empty() {
-                    true => self.delete::<FormerClients>(view, None, name),
-                    false => self.put(view, None, name, &former),
-                }
-            }
-            Ok(_) => {}
-            Err(_) => self.delete::<FormerClients>(view, None, name),
+        for fence in view.singles(Some(volume), "").filter(|fence| is_selected(fence)) {
+            self.delete::<Single>(view, Some(volume), &Single::key("", fence));
+            lifted.retain(|listed| listed != fence);
+            lifted.push(fence.to_owned());
         }
         lifted
     }
@@ -139,14 +178,16 @@ impl MetaState {
     /// Whether a client is fenced from a volume or from its name. A record that cannot be decoded fences every client.
     #[must_use]
     pub fn is_fenced(&self, volume: VolumeId, client: &ClientId) -> bool {
-        Fenced::of(self, volume).map_or(true, |Fenced(all)| all.contains(&client.fence()))
+        let fence = client.fence();
+        Fenced::of(self, volume).map_or(true, |Fenced(listed)| listed.contains(&fence))
+            || self.has_single(Some(volume), "", &fence)
             || self.is_fenced_from_name(volume, client)
     }
 
     /// Whether a client knows another volume by the name that this one has.
     #[must_use]
     pub fn is_fenced_from_name(&self, volume: VolumeId, client: &ClientId) -> bool {
-        self.former_clients(volume).map_or(true, |Fenced(all)| all.iter().any(|identity| identity == client.identity()))
+        self.volumes.get(&volume).is_some_and(|it| self.has_single(None, it.name.as_str(), client.identity()))
     }
 
     /// The fences of a volume's name, and then its own.
@@ -154,36 +195,46 @@ impl MetaState {
     /// # Errors
     /// A record cannot be decoded.
     pub fn fences(&self, volume: VolumeId) -> Result<Vec<String>, MetaError> {
-        let (Fenced(mut all), Fenced(own)) = (self.former_clients(volume)?, Fenced::of(self, volume)?);
-        all.retain(|identity| !own.contains(identity));
-        Ok([all, own].concat())
+        let Fenced(listed) = Fenced::of(self, volume)?;
+        let of_name = self.volumes.get(&volume).into_iter().flat_map(|it| self.singles(None, it.name.as_str()));
+        let others = BTreeSet::from_iter(of_name.chain(self.singles(Some(volume), "")).map(str::to_owned));
+        let others = Vec::from_iter(others.into_iter().filter(|fence| !listed.contains(fence)));
+        Ok([others, listed].concat())
     }
 
-    fn former_clients(&self, volume: VolumeId) -> Result<Fenced, MetaError> {
-        let Some(volume) = self.volumes.get(&volume) else { return Ok(Fenced::default()) };
-        Ok(self.record::<FormerClients>(None, volume.name.as_str())?.map(|it| it.identities).unwrap_or_default())
+    fn has_single(&self, volume: Option<VolumeId>, name: &str, fence: &str) -> bool {
+        !matches!(self.record::<Single>(volume, &Single::key(name, fence)), Ok(None))
+    }
+
+    fn singles<'a>(&'a self, volume: Option<VolumeId>, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        let prefix = Single::key(name, "");
+        self.records_from::<Single>(volume, &prefix).map_while(move |(key, _)| key.strip_prefix(prefix.as_str()))
+    }
+
+    /// A recovery may have discarded writes that were acknowledged to the recorded writers of a volume.
+    pub(crate) fn fence_writers(&mut self, volume: VolumeId) {
+        let writers = self.clients_of(volume).filter(|it| !it.is_reader() && self.version() >= DEFAULTS_SINCE);
+        let mut changes = Transaction::default();
+        changes.fence(self, volume, writers.map(ClientId::fence));
+        // It fails only for a volume that does not exist.
+        drop(self.apply_records(&changes));
     }
 
     /// A volume gives up its name. Its clients, and those that had lost it before, must not reach the next volume of that name.
     pub(crate) fn fence_name(&mut self, volume: VolumeId) {
-        let Some(name) = self.volumes.get(&volume).map(|it| it.name.clone()) else { return };
-        let Fenced(lost) = Fenced::of(self, volume).unwrap_or_default();
-        let lost = lost.iter().map(|fence| fence.trim_start_matches(ClientId::READER_PREFIX));
+        let Some(name) = self.volumes.get(&volume).filter(|_| self.version() >= DEFAULTS_SINCE).map(|it| &it.name)
+        else {
+            return;
+        };
+        let Fenced(listed) = Fenced::of(self, volume).unwrap_or_default();
+        let lost = listed.iter().map(String::as_str).chain(self.singles(Some(volume), ""));
+        let lost = lost.map(|fence| fence.trim_start_matches(ClientId::READER_PREFIX));
         // The writer of an incomplete volume opens it with a token, which no other volume accepts.
         let attached = self.clients_of(volume).filter(|_| !self.incomplete.contains_key(&volume));
-        let added = Vec::from_iter(lost.chain(attached.map(ClientId::identity)).map(str::to_owned));
-        if added.is_empty() || self.version() < DEFAULTS_SINCE {
-            return;
+        let identities = lost.chain(attached.map(ClientId::identity));
+        for key in Vec::from_iter(identities.map(|identity| Single::key(name.as_str(), identity))) {
+            self.insert_record(None, &key, &Single { volume });
         }
-        let identities = self.former_clients(volume).unwrap_or_default().with(added);
-        self.remove_record::<FormerClients>(None, name.as_str());
-        let rank = |former: FormerClients| (former.identities.0.iter().any(|it| is_lasting(it)), former.volume);
-        let names = Vec::from_iter(self.records::<FormerClients>(None).map(|(name, it)| (it.ok().map(rank), name)));
-        if let Some(oldest) = names.iter().min().filter(|_| names.len() >= NAMES_MAX).map(|(_, name)| name.to_string())
-        {
-            self.remove_record::<FormerClients>(None, &oldest);
-        }
-        self.insert_record(None, name.as_str(), &FormerClients { volume, identities });
     }
 
     /// Ends the attachments of a volume that goes to the trash, and keeps them for a restore.
@@ -204,15 +255,12 @@ impl MetaState {
         if kept.name != *name {
             return;
         }
-        // If another volume has added identities since, the same ones may be those of its clients.
-        if let Ok(Some(mut former)) = self.record::<FormerClients>(None, name.as_str()) {
-            let is_own = |identity: &str| former.volume == volume || !is_lasting(identity);
-            let is_back =
-                |identity: &str| is_own(identity) && kept.clients.iter().any(|it| it.0.identity() == identity);
-            former.identities.0.retain(|identity| !is_back(identity));
-            match former.identities.0.is_empty() {
-                true => self.remove_record::<FormerClients>(None, name.as_str()),
-                false => self.insert_record(None, name.as_str(), &former),
+        for identity in kept.clients.iter().map(|(client, _)| client.identity()) {
+            let key = Single::key(name.as_str(), identity);
+            // If another volume has fenced a shared identity since, it may stand for a client of that one.
+            let is_own = matches!(self.record(None, &key), Ok(Some(Single { volume: lost })) if lost == volume);
+            if is_own || !is_lasting(identity) {
+                self.remove_record::<Single>(None, &key);
             }
         }
         self.attachments.insert(volume, kept.clients.into_iter().collect());
@@ -223,8 +271,7 @@ impl MetaState {
 mod tests {
     use super::*;
     use crate::ownership::tests::{VOLUME, client, record};
-    use crate::records::RECORD_BYTES_MAX;
-    use crate::{ATTACHMENT_TEXT_MAX, Command, TrashCommand};
+    use crate::{ATTACHMENT_TEXT_MAX, ATTACHMENTS_MAX, Command, TrashCommand};
     use xsan_types::{ChangeToken, Generation, PoolId, RegisterChange};
 
     const PUT: TrashCommand = TrashCommand::Put { volume: VOLUME, now_millis: 0, seconds: 1 };
@@ -281,9 +328,9 @@ mod tests {
             assert_eq!(are_fenced(&state, next), [true, true, true, true, false], "{command:?}");
             assert_eq!(unfence.unfence(&state, next, |fence| client_name(fence) == "app"), ["client=app"]);
             state.apply(&unfence.into()).unwrap();
-            assert_eq!(state.fences(next).unwrap(), ["tcp/10.0.0.1", "guest"]);
+            assert_eq!(state.fences(next).unwrap(), ["guest", "tcp/10.0.0.1"]);
             older.apply(&command).unwrap();
-            assert!(older.records::<FormerClients>(None).next().is_none(), "replicas of 0.3.0 would differ");
+            assert!(older.records::<Single>(None).next().is_none(), "replicas of 0.3.0 would differ");
         }
     }
 
@@ -298,25 +345,61 @@ mod tests {
         }
     }
 
+    fn change(state: &mut MetaState, decide: impl FnOnce(&MetaState, &mut Transaction)) {
+        let mut changes = Transaction::default();
+        decide(state, &mut changes);
+        state.apply(&changes.into()).unwrap();
+    }
+
     #[test]
-    fn records_and_their_number_are_bounded() {
-        let key = |number: usize| format!("{number:0ATTACHMENT_TEXT_MAX$}");
-        let fenced = Fenced::default().with((0..300).chain([100]).map(key));
-        assert_eq!((fenced.0.len(), &fenced.0[0], fenced.0.last()), (ATTACHMENTS_MAX, &key(44), Some(&key(100))));
-        assert!(postcard::to_vec(&fenced).unwrap().len() <= RECORD_BYTES_MAX);
-        let mut state = cluster(DEFAULTS_SINCE);
-        for number in 0..=NAMES_MAX {
+    fn no_number_of_later_fences_or_names_lets_a_fenced_client_return() {
+        let (mut state, key) = (cluster(DEFAULTS_SINCE), |number: usize| format!("{number:0ATTACHMENT_TEXT_MAX$}"));
+        for first in (0..600).step_by(100) {
+            change(&mut state, |view, changes| changes.fence(view, VOLUME, (first..first + 100).map(key)));
+        }
+        let is_fenced = |state: &MetaState, volume, number| state.is_fenced(volume, &client(1, &key(number)));
+        assert!((0..=600).all(|number| is_fenced(&state, VOLUME, number) == (number < 600)));
+        assert_eq!(state.fences(VOLUME).unwrap().len(), 601);
+        change(&mut state, |view, changes| assert_eq!(changes.unfence(view, VOLUME, |it| it == key(1)), [key(1)]));
+        state.apply(&Command::RenameVolume { volume: VOLUME, name: name("w") }).unwrap();
+        change(&mut state, |view, changes| drop(changes.unfence(view, VOLUME, |_| true)));
+        for number in 0..1100 {
             state.apply(&Command::RenameVolume { volume: VOLUME, name: name(&format!("v{number}")) }).unwrap();
         }
-        assert_eq!(state.records::<FormerClients>(None).count(), NAMES_MAX);
+        let next = create(&mut state, "v");
+        assert_eq!([0, 1, 599].map(|number| is_fenced(&state, next, number)), [true, false, true]);
+    }
+
+    #[test]
+    fn only_the_fences_of_clients_that_are_gone_are_forgotten() {
+        let mut state = cluster(DEFAULTS_SINCE);
+        change(&mut state, |view, changes| changes.fence(view, VOLUME, ["ro/a", "guest", "b"].map(String::from)));
+        state.apply(&Command::RenameVolume { volume: VOLUME, name: name("w") }).unwrap();
+        let (next, before) = (create(&mut state, "v"), Fenced::of(&state, VOLUME).unwrap());
+        for scope in [Some(VOLUME), None] {
+            change(&mut state, |view, changes| changes.forget_fences(view, scope, |it| ["a", "guest"].contains(&it)));
+        }
+        assert_eq!(state.fences(VOLUME).unwrap(), ["tcp/10.0.0.1", "guest", "b"], "the guest is still attached");
+        assert_eq!(state.fences(next).unwrap(), ["b", "client=app", "tcp/10.0.0.1"]);
+        let after = Fenced::of(&state, VOLUME).unwrap();
+        assert!(!after.has_additions_since(&before) && before.has_additions_since(&after));
+    }
+
+    #[test]
+    fn readers_cannot_keep_a_writer_from_being_recorded_and_fenced() {
+        let mut state = cluster(DEFAULTS_SINCE);
+        (0..ATTACHMENTS_MAX).for_each(|number| record(&mut state, 1, &format!("ro/{number}"), true));
+        record(&mut state, 1, "second", true);
+        assert_eq!(state.former_writers(VOLUME, &client(1, "guest"), false), [&client(1, "second")]);
+        assert_eq!(state.clients_of(VOLUME).count(), ATTACHMENTS_MAX + 1);
     }
 
     #[test]
     fn records_have_their_specified_bytes() {
-        let fenced = || Fenced(vec!["b:1:2:3".into()]);
-        assert_eq!(postcard::to_vec(&(Fenced::TABLE, fenced())).unwrap(), b"\x0f\x01\x07b:1:2:3");
-        let former = FormerClients { volume: VolumeId(7), identities: fenced() };
-        assert_eq!(postcard::to_vec(&(FormerClients::TABLE, former)).unwrap(), b"\x0f\x07\x01\x07b:1:2:3");
+        let fenced = Fenced(vec!["b:1:2:3".into()]);
+        assert_eq!(postcard::to_vec(&(Fenced::TABLE, fenced)).unwrap(), b"\x0f\x01\x07b:1:2:3");
+        let single = (Single::TABLE, Single::key("v", "b:1:2:3"), Single { volume: VolumeId(7) });
+        assert_eq!(postcard::to_vec(&single).unwrap(), b"\x0f\x09v/b:1:2:3\x07");
         let clients = vec![(client(2, "k"), Attachment { description: "d".into(), since_millis: 5 })];
         let kept = postcard::to_vec(&(KeptClients::TABLE, KeptClients { name: name("v"), clients })).unwrap();
         assert_eq!(kept, b"\x1f\x01v\x01\x01\x02\x01k\x01d\x05");

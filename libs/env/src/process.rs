@@ -53,6 +53,12 @@ impl Process {
         Some(Self { boot: boot.to_owned(), namespace: namespace.parse().ok()?, pid, started: started.parse().ok()? })
     }
 
+    /// Whether both have run in the same boot of one machine, and in one PID namespace.
+    #[must_use]
+    pub fn is_beside(&self, other: &Self) -> bool {
+        (&self.boot, self.namespace) == (&other.boot, other.namespace)
+    }
+
     /// Whether it still runs; `None` if that is not certain.
     #[must_use]
     pub fn is_running(&self) -> Option<bool> {

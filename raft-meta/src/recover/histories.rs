@@ -297,6 +297,7 @@ impl Choice<'_> {
                 continue;
             };
             let first = first.filter(|_| state.version >= HISTORY_SINCE);
+            state.fence_writers(id);
             state.mark_suspect(id, match first {
                 Some(_) => "a recovery has discarded another history, which may have written to it",
                 None => "the disks of a discarded history may have other data in its place; if you accept one of them, copy the volume and delete it",

@@ -368,6 +368,7 @@ fn recover_volume(
     }
     if let Some(reason) = doubt {
         state.mark_suspect(id, &reason);
+        state.fence_writers(id);
     }
     let reason = state.suspicion(id).map(str::to_owned);
     let verdict = match reason {

@@ -215,14 +215,19 @@ impl Site {
         serde_json::from_str::<Value>(&self.text(&format!("out{}", hosts[0]))).expect("JSON")["plan"].clone()
     }
 
+    /// A recovery or a takeover that marks a volume suspect fences its writers, and this process may still be recorded as one.
+    fn unfence(&self, host: usize, volume: &str) {
+        self.run(host, &["volume", "unfence", volume, "--force", "--yes"]);
+    }
+
     async fn write(&mut self, host: usize) {
         write_some(self.dir(host), "v", &self.ledger, &mut self.random, 2, VOLUME_BYTES).await;
     }
 
     async fn check(&self, host: usize) {
-        // A takeover that marks the volume suspect fences its writers, and this process may still be recorded as one.
+        self.unfence(host, "v");
         drop(within(SECONDS, "the takeover", connect(&self.dir(host), "v")).await.expect("opened"));
-        self.run(host, &["volume", "unfence", "v", "--yes"]);
+        self.unfence(host, "v");
         let mut guest = within(SECONDS, "the volume opens", connect(&self.dir(host), "v")).await.expect("opened");
         read_all_back(&mut guest, &self.ledger, "after the recovery").await;
     }
@@ -271,6 +276,7 @@ fn state_of<'a>(plan: &'a Value, name: &str) -> &'a Value {
 async fn the_second_of_two_hosts_goes_on_when_the_first_is_lost_for_good() {
     let mut site = Site::new(2, ["--replicas", "2"]);
     site.write(2).await;
+    let _running_guest = connect(&site.dir(2), "v").await.expect("opened");
     assert_refused(&site.run(2, &["cluster", "recover", "--without", "h1"]), "still has quorum");
     site.kill(&[2]);
     assert_refused(&site.run(2, &["cluster", "recover", "--without", "h1"]), "a daemon of this cluster is running");
@@ -294,6 +300,8 @@ async fn the_second_of_two_hosts_goes_on_when_the_first_is_lost_for_good() {
     site.start(&[2]);
     assert!(site.run(2, &["health"]).stdout.contains("VOLUME_SUSPECT"));
     assert!(site.run(2, &["events"]).stdout.contains("volume_suspect"));
+    let mut survivor = connect(&site.dir(2), "v").await.expect("a fenced process gets an answer");
+    assert!(survivor.write(0, &[1; 4096], 0).await.is_err(), "a guest that has kept running continues");
     // The disk of h1 is given up, so the volume opens with one copy.
     site.check(2).await;
     site.write(2).await;
@@ -392,6 +400,7 @@ async fn a_volume_that_is_newer_than_all_metadata_is_held_and_can_be_salvaged() 
     for host in 1..=3 {
         site.ok(host, &["device", "add", &aside(&site, host)]);
     }
+    site.unfence(1, "v");
     assert!(within(SECONDS, "a refusal", connect(&site.dir(1), "v")).await.is_err(), "the older state is not served");
     assert_refused(&site.run(1, &["volume", "clear-suspect", "v"]), "--accept-data-loss");
     assert!(site.run(1, &["health"]).stdout.contains("xsan volume salvage v v-salvaged"));
@@ -407,6 +416,7 @@ async fn an_old_member_that_returns_is_fenced_and_rejoins_with_its_disk() {
     site.lose_directories(&[2]);
     site.recover(&[1, 2], &["--without", "h3", "--accept-data-loss"]);
     site.start(&[1, 2]);
+    site.check(2).await;
     site.write(2).await;
 
     site.spawn(3);

@@ -2,6 +2,7 @@
 
 mod discovery;
 mod first_write;
+mod forget;
 mod identity;
 mod refusals;
 mod returns;
@@ -283,8 +284,12 @@ impl Attachments {
         outcome.map(|changes| lock(&self.state).table.applied(changes))
     }
 
-    /// Records changes in the background, until it is aborted.
+    /// Records changes and forgets needless fences in the background, until it is aborted.
     pub async fn maintain(self: Arc<Self>) {
+        futures::future::join(self.record_changes(), forget::run(&self.member)).await;
+    }
+
+    async fn record_changes(&self) {
         let (env, mut applied) = (&self.member.env, self.member.group.subscribe());
         let mut cursor = Cursor::default();
         loop {
@@ -448,7 +453,7 @@ impl Connection for Tracked {
     }
 
     fn is_fenced(&self) -> bool {
-        self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
+        self.key.1.snapshot().is_none() && self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
     }
 
     fn ended(&self, departure: Departure) {

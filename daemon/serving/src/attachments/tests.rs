@@ -256,3 +256,17 @@ fn a_client_is_described_by_its_guest_or_its_program() {
     assert_eq!((of("/bin/nbdcopy -name x"), program(&[])), ("nbdcopy".into(), "process".into()));
     assert!(of(&"é".repeat(200)).len() + " (pid 4194304)".len() <= raft_meta::ATTACHMENT_TEXT_MAX);
 }
+
+#[test]
+fn a_host_forgets_only_the_fences_of_its_own_processes_that_have_exited() {
+    let own = xsan_env::process::Process::with_id(std::process::id().try_into().unwrap()).unwrap();
+    let running = own.to_string();
+    // An earlier process with the same ID, and that of another boot or host.
+    let exited = format!("{}:1", running.rsplit_once(':').unwrap().0);
+    let kept = [format!("x{exited}"), running, "tcp/10.0.0.7".into()];
+    let (mut view, mut fences) = (metadata(DEFAULTS_SINCE), raft_meta::Transaction::default());
+    fences.fence(&view, VOLUME, kept.iter().cloned().chain([exited]));
+    view.apply(&fences.into()).unwrap();
+    view.apply(&super::forget::changes(&view, Some(VOLUME), &own).into()).unwrap();
+    assert_eq!(view.fences(VOLUME).unwrap(), kept);
+}

@@ -40,6 +40,7 @@ impl Site {
     fn accept_disk(&self, host: usize) {
         self.wait_for_problem(host, &format!("xsan device add {} --accept-data-loss", self.disk(host)));
         self.ok(host, &["device", "add", &self.disk(host), "--accept-data-loss"]);
+        ["v", "big"].into_iter().for_each(|volume| self.unfence(host, volume));
     }
 
     /// Overwrites the volume, and seals that with a snapshot. Two histories that do so use the same segment names.
