@@ -424,13 +424,14 @@ pub struct FenceClients {
     pub client: Option<String>,
 }
 
-/// Lets fenced clients use a volume again.
+/// Lets fenced clients use a volume again. The caller vouches that their old guests have stopped, which the cluster cannot check.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct UnfenceClients {
-    /// A certificate name, an IP address, or the identity of a process; `None` selects all.
+    /// A certificate name, an IP address, or the identity of a process; `None` selects all certificates and addresses.
     #[serde(default)]
     pub client: Option<String>,
-    /// Also if a refused client keeps reconnecting, so that the writes of an old guest would be applied at once.
+    /// Also if a refused client keeps reconnecting, so that the writes of an old guest would be applied at once. Without
+    /// `client`, it also selects the processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }

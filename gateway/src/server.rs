@@ -150,7 +150,7 @@ impl Server {
         self.0.sessions.set_tenants(Tenants::new(owner_of, &self.0.admission, self.0.limits.gateway_bytes_max));
     }
 
-    /// Closes the connections that have lost a permission. Call it after the rules have changed.
+    /// Closes the connections that have lost a permission or are fenced. Call it after the rules have changed.
     pub fn review_access(&self) {
         self.0.sessions.review();
     }
@@ -303,7 +303,7 @@ impl Server {
         self.0.sessions.disconnect(key).await;
     }
 
-    /// As [`Server::disconnect`], only for the clients that the observer has fenced.
+    /// As [`Server::disconnect`], only for the clients that the observer has fenced. It includes [`Server::review_access`].
     pub async fn disconnect_fenced(&self, key: &str) {
         self.0.sessions.disconnect_fenced(key).await;
     }

@@ -501,10 +501,10 @@ impl Sessions {
         self.end_present(key, Order::Cut, |_, _| true).await;
     }
 
-    /// Those whose clients are fenced.
+    /// Those whose clients are fenced, after a review of all connections.
     pub(crate) async fn disconnect_fenced(&self, key: &str) {
-        let observed = |session: &Session| session.observed.get()?.upgrade();
-        self.end_present(key, Order::Cut, |session, _| observed(session).is_some_and(|it| it.is_fenced())).await;
+        self.review();
+        self.end_present(key, Order::Cut, |session, _| session.is_fenced()).await;
     }
 
     /// Checks whether the clients that may write are still there. The connection of one that is not ends within seconds.
@@ -665,7 +665,8 @@ impl Guard {
         let Some(connection) = connection else { return Ok(false) };
         let _ = self.session.observed.set(Arc::downgrade(&connection));
         let _ = self.observed.set(connection);
-        Ok(true)
+        // A review has missed a fence that was recorded during the admission.
+        if self.session.is_fenced() { Err(Turned::Ended) } else { Ok(true) }
     }
 
     /// Reports to the observer how a served connection has ended. Must precede the server's own close, to which clients react.

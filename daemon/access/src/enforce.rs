@@ -14,7 +14,7 @@ use xsan_gateway::Server;
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Applies the cluster's rules to a gateway that has no listener yet. The returned task closes connections that lose their
-/// access, and keeps the sockets of volumes in `dir`, until it is aborted.
+/// access or are fenced, and keeps the sockets of volumes in `dir`, until it is aborted.
 #[must_use]
 pub fn enforce(
     member: &Member,
@@ -40,7 +40,8 @@ async fn review_access(member: Member, gateway: Server) {
     gateway.review_access();
     while applied.changed().await.is_ok() {
         let view = member.view();
-        let is_rule = |table| matches!(table, Table::AccessSettings | Table::Clients | Table::Grants);
+        let is_rule =
+            |table| matches!(table, Table::AccessSettings | Table::Clients | Table::Grants | Table::FencedClients);
         if view.changed_records(&before).any(|key| is_rule(key.table)) {
             gateway.review_access();
         }

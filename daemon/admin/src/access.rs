@@ -59,6 +59,14 @@ fn member(cluster: &dyn Cluster) -> Result<&Member, ClusterError> {
     cluster.serving().map_or_else(|| invalid("this process does not serve volumes"), |serving| Ok(serving.member()))
 }
 
+/// Returns the outcome of a change that takes access away, once the hosts have closed the connections that it concerns.
+async fn revoked<T>(admin: &Admin, outcome: Result<T, ClusterError>) -> Result<T, ClusterError> {
+    if let (Ok(_), Some(serving)) = (&outcome, admin.cluster.serving()) {
+        Box::pin(serving.confirm_revocation()).await?;
+    }
+    outcome
+}
+
 async fn list_clients(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<Vec<ClientInfo>> {
     let clients = clients::list(&*admin.current_view().await)?.into_iter().filter(|client| caller.sees(&client.name));
     Ok(Json(query.page()?.of(clients, |client| &client.name)))
@@ -81,7 +89,8 @@ async fn create_client(admin: Admin, caller: Caller, Json(request): Json<CreateC
 }
 
 async fn delete_client(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
-    done(transact(&*admin.cluster, |view, changes| clients::delete(view, changes, &name).map(|()| Done {})).await)
+    let deleted = transact(&*admin.cluster, |view, changes| clients::delete(view, changes, &name).map(|()| Done {}));
+    done(revoked(&admin, deleted.await).await)
 }
 
 async fn rotate(
@@ -94,11 +103,13 @@ async fn rotate(
 }
 
 async fn retire(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
-    Ok(Json(transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 1)).await?))
+    let retired = transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 1));
+    Ok(Json(revoked(&admin, retired.await).await?))
 }
 
 async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
-    Ok(Json(transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 0)).await?))
+    let ended = transact(&*admin.cluster, |view, changes| clients::revoke(view, changes, &name, 0));
+    Ok(Json(revoked(&admin, ended.await).await?))
 }
 
 async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<ClusterAccess> {
@@ -117,7 +128,7 @@ async fn set_default(admin: Admin, Json(request): Json<SetDefaultAccess>) -> Ans
         grants::set_default(view, changes, request.default);
         Ok(Done {})
     });
-    done(changed.await)
+    done(revoked(&admin, changed.await).await)
 }
 
 async fn list(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
@@ -135,8 +146,13 @@ fn check_grantee(caller: &Caller, grantee: &Grantee) -> Result<(), ClusterError>
 
 async fn add(admin: Admin, caller: Caller, Path(name): Path<String>, Json(grant): Json<Grant>) -> Answer<VolumeAccess> {
     check_grantee(&caller, &grant.grantee)?;
-    let added = [grant];
-    Ok(Json(transact(&*admin.cluster, |view, changes| grants::add(view, changes, &name, &added)).await?))
+    let (mut may_revoke, added) = (grant.read_only, [grant]);
+    let outcome = transact(&*admin.cluster, |view, changes| {
+        may_revoke |= !grants::describe(view, &name)?.restricted;
+        grants::add(view, changes, &name, &added)
+    });
+    let outcome = outcome.await;
+    Ok(Json(if may_revoke { revoked(&admin, outcome).await? } else { outcome? }))
 }
 
 async fn remove(
@@ -149,11 +165,12 @@ async fn remove(
         // A tenant may remove any grant of its volume, but must not learn which other clients exist.
         grants::remove(view, changes, &name, &grantee).or_else(|error| check_grantee(&caller, &grantee).and(Err(error)))
     });
-    Ok(Json(removed.await?))
+    Ok(Json(revoked(&admin, removed.await).await?))
 }
 
 async fn reset(admin: Admin, Path(name): Path<String>) -> Answer<VolumeAccess> {
-    Ok(Json(transact(&*admin.cluster, |view, changes| grants::reset(view, changes, &name)).await?))
+    let removed = transact(&*admin.cluster, |view, changes| grants::reset(view, changes, &name));
+    Ok(Json(revoked(&admin, removed.await).await?))
 }
 
 fn find_target(view: &MetaState, (scope, name): &(Scope, String)) -> Result<Target, ClusterError> {

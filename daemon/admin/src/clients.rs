@@ -112,7 +112,7 @@ pub(super) async fn fence(
     Path(name): Path<String>,
     Query(request): Query<FenceClients>,
 ) -> Answer<ReleasedClients> {
-    let view = admin.cluster.view();
+    let view = admin.current_view().await;
     let volume = find_volume(&view, &name)?.id;
     if view.is_shared(volume) && request.node.is_none() && request.client.is_none() {
         return invalid(format!("volume {name} is shared, so name the node or the client to fence"));
@@ -128,7 +128,7 @@ pub(super) async fn fenced(admin: Admin, Path(name): Path<String>) -> Answer<Fen
     Ok(Json(serving.fenced_clients(volume)?))
 }
 
-/// Checks that no old guest waits behind the fences that are to be lifted.
+/// Fails if an old guest is seen to wait behind the fences that are to be lifted. An idle one cannot be seen, so the caller must know.
 async fn refuse_waiting(
     cluster: &dyn Cluster,
     volume: VolumeId,
@@ -151,12 +151,12 @@ pub(super) async fn unfence(
     Path(name): Path<String>,
     Json(request): Json<UnfenceClients>,
 ) -> Answer<FencedClients> {
-    let volume = find_volume(&admin.cluster.view(), &name)?.id;
+    let volume = find_volume(&*admin.current_view().await, &name)?.id;
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
     if !request.force {
         refuse_waiting(&*admin.cluster, volume, &name, request.client.as_deref()).await?;
     }
-    Ok(Json(serving.unfence_clients(volume, request.client.as_deref()).await?))
+    Ok(Json(serving.unfence_clients(volume, &request).await?))
 }
 
 pub(super) async fn admissions(admin: Admin, Path(name): Path<String>) -> Answer<Admissions> {

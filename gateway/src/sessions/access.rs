@@ -8,7 +8,7 @@ use crate::observer::{CERTIFICATE_SEPARATOR, Opened};
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use xsan_env::descriptors::Purpose;
 
 /// TCP connections that have not been permitted to open an export.
@@ -42,6 +42,12 @@ impl Access {
     fn is_revoked(&self) -> bool {
         let Some(pass) = self.pass.get() else { return false };
         self.opened().as_ref().is_some_and(|(key, permission)| pass.permission_by_key(key) < Some(*permission))
+    }
+}
+
+impl Session {
+    pub(super) fn is_fenced(&self) -> bool {
+        self.observed.get().and_then(Weak::upgrade).is_some_and(|connection| connection.is_fenced())
     }
 }
 
@@ -88,12 +94,12 @@ impl Sessions {
         let _ = self.tenants.set(tenants);
     }
 
-    /// Closes the connections that have lost a permission.
+    /// Closes the connections that have lost a permission, or whose clients are fenced.
     pub(crate) fn review(&self) {
         let sessions: Vec<_> = self.lock().open.values().map(|entry| Arc::clone(&entry.session)).collect();
-        for session in sessions.iter().filter(|session| session.access.is_revoked()) {
+        for session in sessions.iter().filter(|session| session.access.is_revoked() || session.is_fenced()) {
             if session.give(Order::Cut) {
-                tracing::warn!(peer = session.peer.address, "closing a connection whose access was revoked");
+                tracing::warn!(peer = session.peer.address, "closing a connection whose access was revoked or fenced");
                 self.left.notify_waiters();
             }
         }

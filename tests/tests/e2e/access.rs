@@ -174,10 +174,6 @@ async fn only_granted_clients_see_and_open_a_volume() {
     xsan("grant add vm1 --network 127.0.0.0/8");
     let mut writer = connect().await.expect("granted");
     xsan("grant add vm1 --network 127.0.0.0/8 --read-only");
-    eventually(30, "the downgrade closes the connection", || {
-        let volume = xsan("volume stat vm1");
-        if volume["clients"] == 0 { Ok(()) } else { Err(volume.to_string()) }
-    });
     assert!(writer.write(0, &[8; 512], 0).await.is_err());
     let mut reader = connect().await.expect("granted");
     assert!(reader.write(0, &[8; 512], 0).await.is_err());

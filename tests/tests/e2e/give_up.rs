@@ -64,7 +64,10 @@ async fn after_a_power_cut_a_volume_opens_without_a_dead_host_and_that_host_is_r
     within(120, "the volume opens", reader.read(0, 4096)).await.expect("a read");
     drop(reader);
     // This process was the guest on n3, which may have kept running.
-    assert_eq!(hosts.ok(1, &["volume", "unfence", "vm1", "--yes"])["processes"].as_array().map(Vec::len), Some(1));
+    assert_eq!(
+        hosts.ok(1, &["volume", "unfence", "vm1", "--force", "--yes"])["processes"].as_array().map(Vec::len),
+        Some(1)
+    );
     let mut guest = hosts.connect(1, "vm1").await.expect("served");
     assert_eq!(unreadable(&mut guest, 4).await, 0);
     assert!(guest.read(4 * MIB, 4096).await.expect("a read") == [9; 4096]);

@@ -40,7 +40,7 @@ async fn delete_gives_space_back_at_once() {
 
     cluster.create_volume("big", "1GiB");
     // This process was the client of the deleted volume.
-    cluster.ok(&["volume", "unfence", "big", "--yes"]);
+    cluster.ok(&["volume", "unfence", "big", "--force", "--yes"]);
     let mut guest = cluster.guest("big").await;
     assert_eq!(
         guest.read(0, 1 << 20).await.expect("a read"),

@@ -28,13 +28,13 @@ pub struct Unfence {
     /// Volume name.
     #[arg(value_parser = name)]
     name: String,
-    /// Only the client with this certificate name or IP address. `xsan volume stat` and `xsan health` show them.
+    /// Only the client with this certificate name, IP address or process identity. `xsan volume stat` and `xsan health` show them.
     #[arg(long)]
     client: Option<String>,
-    /// Also if an old guest keeps reconnecting. Its waiting writes are then applied.
+    /// Let old guests continue: those that keep reconnecting, and the fenced processes of the hosts. Their waiting writes are applied.
     #[arg(long)]
     force: bool,
-    /// Do not ask for confirmation.
+    /// Confirm that the old guests have stopped. XSAN cannot check that.
     #[arg(long, short)]
     yes: bool,
 }
@@ -59,7 +59,11 @@ pub(super) async fn fence(client: &Client, arguments: Fence, output: Output) -> 
 
 pub(super) async fn unfence(client: &Client, arguments: Unfence, output: Output) -> Result<(), Failure> {
     let Unfence { name, client: which, force, yes } = arguments;
-    consent::confirm(yes, &format!("Fenced clients that are still running can overwrite volume {name}."))?;
+    let risk = format!(
+        "XSAN cannot check that the old guests have stopped, because an idle one sends nothing. One that still runs or is \
+         paused will overwrite volume {name}. Continue only if you have seen them end on their hypervisors."
+    );
+    consent::confirm(yes, &risk)?;
     let request = UnfenceClients { client: which, force };
     let done: FencedClients = client.delete(&route!("/v1/volumes/{}/fence", name), &request).await?;
     let text = match (done.processes.len(), request.client) {
@@ -67,7 +71,8 @@ pub(super) async fn unfence(client: &Client, arguments: Unfence, output: Output)
             let text = format!("client {which:?} is not fenced from volume {name}");
             return Err(refused("not_found", text, &format!("see `{}`", command!("volume stat {}", name))));
         }
-        (0, None) => format!("volume {name} has no fenced clients"),
+        (0, None) if force => format!("volume {name} has no fenced clients"),
+        (0, None) => format!("volume {name} has no fenced certificates or addresses; a new process needs no unfence"),
         (count, _) => {
             format!("volume {name}: unfenced {}; restart any that has already got I/O errors", counted(count, "client"))
         }

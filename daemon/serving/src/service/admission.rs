@@ -86,6 +86,9 @@ impl Admission {
     /// See [`Observer::fence`].
     async fn answer_if_fenced(&self, name: &str, peer: &Peer, may_write: bool, is_device: bool) -> Option<Opened> {
         let (member, name) = (self.ownership.upgrade()?.member.clone(), crate::incomplete::without_token(name));
+        self.attachments.fenced(member.view().volume_named(name)?.id, &peer.address, may_write)?;
+        // It may just have been unfenced at another host.
+        member.env.timeout(CONFIRM_WITHIN, member.newest_view()).await;
         let view = member.view();
         let volume = view.volume_named(name)?.id;
         let client = self.attachments.fenced(volume, &peer.address, may_write)?;

@@ -3,20 +3,25 @@
 use super::Serving;
 use crate::attachments::cluster_address;
 use crate::protocol::{ClientsAction, Responses};
-use raft_meta::fences::{ADDRESS_PREFIX, client_name};
+use raft_meta::fences::{ADDRESS_PREFIX, client_name, is_lasting};
 use raft_meta::format::DEFAULTS_SINCE;
-use raft_meta::{Attachment, ClientId, MetaState};
+use raft_meta::{ATTACHMENTS_MAX, Attachment, ClientId, MetaState, NEW_VOLUME};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{ApiError, ClientState, DisconnectedClient, ErrorCode, FenceClients, FencedClients, command};
+use xsan_api::{
+    ApiError, ClientState, DisconnectedClient, ErrorCode, FenceClients, FencedClients, UnfenceClients, command,
+};
 use xsan_cluster::ClusterError;
 use xsan_cluster::mapped::remote_host;
+use xsan_cluster::maps::answers;
 use xsan_cluster::report::disconnected_client;
 use xsan_types::{ErrorKind, NodeId, VolumeId};
 
 /// How long a TCP client must stay connected under probes in order to count as responding.
 const PROBE_FOR: Duration = Duration::from_secs(8);
 const PROBE_EVERY: Duration = Duration::from_millis(500);
+/// How long a host may take to confirm that it has closed connections, or to be marked down.
+const CONFIRM_FOR: Duration = Duration::from_secs(15);
 
 type Client = (ClientId, DisconnectedClient);
 
@@ -32,6 +37,11 @@ fn recorded(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = Client> 
 fn owner(view: &MetaState, volume: VolumeId) -> Option<NodeId> {
     let taken = view.volume(volume).map(|it| it.register().generation);
     view.hosts.served.get(&volume).filter(|it| Some(it.generation) <= taken).map(|it| it.node)
+}
+
+/// Whether a node is expected to respond, and can have clients.
+fn may_serve(view: &MetaState, node: NodeId) -> bool {
+    view.node(node).is_some_and(|node| answers(node.state)) && !view.is_witness(node)
 }
 
 /// The clients that a request names.
@@ -86,7 +96,7 @@ impl Serving {
     /// Fences and releases the clients that a request names, or else those that do not respond, and returns them.
     ///
     /// # Errors
-    /// A named client, or without names any client, can still write; there is no quorum; an older host does not support it; the
+    /// A named client, or without names any client, can still use it; there is no quorum; an older host does not support it; the
     /// volume cannot be taken from a node that does not respond.
     pub async fn fence_clients(
         &self,
@@ -99,7 +109,12 @@ impl Serving {
         let named = Named::of(&view, request)?;
         if named.is_some() {
             member.permit(DEFAULTS_SINCE).await?;
+            // Another node can remove the record of a reader that is still connected. Its own node restores that now.
+            self.ask(volume, ClientsAction::Expel, |node| may_serve(&view, node)).await?;
         }
+        let view = member.newest_view().await?;
+        let is_full =
+            recorded(&view, volume).filter(|(it, _)| named.is_some() || !it.is_reader()).count() >= ATTACHMENTS_MAX;
         let nodes = BTreeSet::from_iter(recorded(&view, volume).filter_map(|(client, _)| client.node));
         // This also removes the records of the clients that have left.
         let responses = self.ask(volume, ClientsAction::Record, |node| nodes.contains(&node)).await?;
@@ -130,6 +145,15 @@ impl Serving {
         // Last, so that a repeated request completes an interrupted one.
         let ended = lost.into_iter().filter(|(client, _)| !must_fence(client) || view.can_fence(client));
         let released = self.release_unreported(volume, ended.collect()).await?;
+        if named.is_some() {
+            // A reader needs no owner on its node, so taking the volume has not stopped it.
+            self.confirm_closed(volume).await?;
+        }
+        if is_full {
+            let message = format!("volume {name} has more clients than can be recorded, and only those are fenced");
+            let next_step = "stop some of its clients or remove their grants, and repeat the command";
+            return Err(ApiError::new(ErrorKind::Invalid, message, next_step).with_code(ErrorCode::InUse).into());
+        }
         let view = member.newest_view().await?;
         let is_meant =
             |client: &Client| named.as_ref().map_or(!client.0.is_reader(), |named| named.includes(&view, client));
@@ -203,6 +227,42 @@ impl Serving {
         Ok(())
     }
 
+    /// Follows a change of grants or certificates. Returns when the connections that have lost their access are closed.
+    ///
+    /// # Errors
+    /// A host neither confirms that nor is marked down.
+    pub async fn confirm_revocation(&self) -> Result<(), ClusterError> {
+        // A host reviews all its connections, whichever volume is named. An older one closes them without a confirmation.
+        if self.member().view().version() < DEFAULTS_SINCE { Ok(()) } else { self.confirm_closed(NEW_VOLUME).await }
+    }
+
+    /// Waits until every host has closed the connections that are fenced or lack a grant, or is marked down.
+    async fn confirm_closed(&self, volume: VolumeId) -> Result<(), ClusterError> {
+        let (member, began) = (self.member(), self.member().env.now());
+        let mut due = BTreeSet::from_iter(member.view().nodes.keys().copied().filter(|node| !member.is(*node)));
+        loop {
+            let view = member.view();
+            due.retain(|node| may_serve(&view, *node));
+            let responses = self.ask(volume, ClientsAction::Expel, |node| due.contains(&node)).await;
+            if let Ok(Responses { responded, .. }) = responses {
+                due.retain(|node| !responded.contains(node));
+                if due.is_empty() {
+                    return Ok(());
+                }
+            }
+            if member.env.now().since(began) >= CONFIRM_FOR {
+                let node = due.first().and_then(|node| view.node(*node));
+                let node = node.map_or_else(|| "this node".to_owned(), |node| format!("node {}", node.name));
+                let message =
+                    format!("the change is recorded, but {node} has not confirmed it, and may still serve the clients");
+                let next_step =
+                    "see `xsan health`; that node closes their connections as soon as it learns of the change";
+                return Err(ApiError::new(ErrorKind::Unavailable, message, next_step).into());
+            }
+            member.env.sleep(PROBE_EVERY).await;
+        }
+    }
+
     pub(super) async fn record_fences(&self, volume: VolumeId, fences: Vec<String>) -> Result<(), ClusterError> {
         if fences.is_empty() {
             return Ok(());
@@ -214,12 +274,20 @@ impl Serving {
         record.await
     }
 
-    /// Lets the fenced clients with this [name](client_name) use a volume again, or all of them. Returns their fences.
+    /// Lets fenced clients use a volume again, and returns their fences. A process must be named or forced: a new one never has
+    /// its identity, so only the old guest itself would gain.
     ///
     /// # Errors
     /// There is no quorum.
-    pub async fn unfence_clients(&self, volume: VolumeId, client: Option<&str>) -> Result<FencedClients, ClusterError> {
-        let is_selected = |fence: &str| client.is_none_or(|client| client_name(fence) == client);
+    pub async fn unfence_clients(
+        &self,
+        volume: VolumeId,
+        request: &UnfenceClients,
+    ) -> Result<FencedClients, ClusterError> {
+        let is_selected = |fence: &str| match &request.client {
+            Some(client) => client_name(fence) == client,
+            None => request.force || is_lasting(fence),
+        };
         let lifted = self.member().transact(|view, transaction| Ok(transaction.unfence(view, volume, is_selected)));
         Ok(FencedClients { processes: lifted.await? })
     }

@@ -2,8 +2,10 @@
 
 use super::{advised_unfence, assert_in_use, cluster, first_byte, words};
 use crate::qemu::Qemu;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use tokio::net::UnixStream;
 use xsan_env::OsRuntime;
 use xsan_env::net::Stream;
 use xsan_gateway::client::{Client, Connect};
@@ -12,7 +14,7 @@ use xsan_mapper::mapping::{Mapping, Source};
 use xsan_mapper::relay::Obstacle;
 use xsan_mapper::server;
 use xsan_tests::tools::{installed, skipped};
-use xsan_tests::{Cluster, eventually};
+use xsan_tests::{Cluster, Hosts, eventually, within};
 
 async fn virtio_disk(dir: &Path, volume: &str) -> VirtioDisk {
     let socket = dir.join("virtio/by-name").join(volume);
@@ -47,6 +49,8 @@ async fn the_clients_of_a_node_that_responds_are_fenced_only_by_name() {
     assert_eq!(first_byte(&hosts, 2).await, 2);
     assert!(Qemu::at(&hosts, 1, "vm1").write(4), "a new process on that node");
     reader.read(0, 4096).await.expect("it is on another node");
+    // This process now reads at n2 too, which removes its record at n3 for a moment.
+    first_byte(&hosts, 2).await;
     hosts.ok(2, &words("volume fence vm1 --node n3 --yes"));
     assert!(reader.read(0, 4096).await.is_err());
     assert!(hosts.connect(3, "vm1#read-only").await.expect("an answer").read(0, 4096).await.is_err());
@@ -66,6 +70,59 @@ async fn the_clients_of_a_node_that_responds_are_fenced_only_by_name() {
     let _device = server::connect(&env, &name, &mapping, &[]).await.expect("a device");
     hosts.ok(2, &words("volume fence mapped --node n1 --yes"));
     assert!(matches!(server::connect(&env, &name, &mapping, &[]).await, Err((Obstacle::Fenced, _))));
+}
+
+/// Runs a command while n3 is frozen. It must not succeed while n3 counts as running, and must close `reader` when n3 continues.
+async fn assert_closed_despite_a_freeze(hosts: &Hosts, mut reader: Client<UnixStream>, command: &str) {
+    reader.read(0, 4096).await.expect("it has access");
+    hosts.signal(3, "STOP");
+    eventually(60, "n1 has a quorum", || {
+        Some(hosts.run(1, &words("volume set vm1 --ack persisted")))
+            .filter(|it| it.code != 0)
+            .map_or(Ok(()), |it| Err(it.stderr))
+    });
+    hosts.ok(1, &words(command));
+    assert_eq!(hosts.state(1, 3), "down");
+    hosts.signal(3, "CONT");
+    let is_closed = async {
+        while reader.read(0, 4096).await.is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    within(30, "n3 closes the connection", is_closed).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_named_fence_waits_for_a_silent_node_and_closes_its_readers_when_it_returns() {
+    let hosts = cluster();
+    hosts.ok(1, &words("volume attach vm1"));
+    let reader = hosts.connect(3, "vm1#read-only").await.expect("a reader");
+    assert_closed_despite_a_freeze(&hosts, reader, "volume fence vm1 --node n3 --yes").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revocation_succeeds_only_when_every_node_has_closed_the_connections_or_is_down() {
+    let hosts = cluster();
+    hosts.ok(1, &words("volume attach vm1"));
+    let grant = format!("vm1 --socket {}", hosts.dir(3).metadata().expect("a directory").uid());
+    hosts.ok(1, &words(&format!("grant add {grant} --read-only --yes")));
+    let socket = hosts.dir(3).join("volumes/vm1.sock");
+    eventually(30, "n3 has the socket", || socket.exists().then_some(()).ok_or("not yet".into()));
+    let stream = UnixStream::connect(socket).await.expect("a socket");
+    let reader = Client::connect(stream, &Connect::to("vm1")).await.expect("a reader");
+    assert_closed_despite_a_freeze(&hosts, reader, &format!("grant remove {grant}")).await;
+}
+
+#[tokio::test]
+async fn an_unfence_lets_a_fenced_process_continue_only_if_it_is_forced() {
+    let hosts = cluster();
+    let _guest = hosts.connect(1, "vm1").await.expect("a guest");
+    hosts.ok(1, &words("volume fence vm1 --node n1 --yes"));
+    for (command, may_write) in [("volume unfence vm1 --yes", false), ("volume unfence vm1 --force --yes", true)] {
+        hosts.ok(2, &words(command));
+        let mut guest = hosts.connect(1, "vm1").await.expect("an answer");
+        assert_eq!(guest.write(0, &[1; 4096], 0).await.is_ok(), may_write);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

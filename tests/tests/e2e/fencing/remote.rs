@@ -183,6 +183,10 @@ fn a_released_guest_is_fenced_also_from_the_next_volume_of_its_name() {
     volume.move_to(&hosts, volume.holder(&hosts) % 3 + 1);
     hosts.ok(1, &["volume", "release", &volume.name]);
     hosts.ok(1, &["volume", "delete", &volume.name, "--yes", "--now"]);
+    eventually(60, "the address is gone", || {
+        let holder = (1..=3).find(|host| hosts.network().addresses(*host).contains(&volume.address));
+        holder.map_or(Ok(()), |host| Err(format!("n{host} has it")))
+    });
     let next = Volume::create(&hosts, 1);
     assert!(next.guest(&hosts, OLD).is_refused() && !next.guest(&hosts, NEW).is_refused());
     hosts.ok(1, &words(&advised_unfence(&next.name, || hosts.status(1))));
