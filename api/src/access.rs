@@ -125,6 +125,9 @@ pub struct VolumeAccess {
     /// The granted clients that have no valid certificate, and therefore no access.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inactive_clients: Vec<String>,
+    /// An upgrade has made its grant for the shared sockets, which applies only while the default is `allow`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub inherited_local: bool,
 }
 
 /// The volume whose data a new one will get. The new volume admits nobody whom it does not admit.

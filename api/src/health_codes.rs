@@ -596,6 +596,14 @@ pub const HEALTH_CODES: &[HealthCode] = &[
         page: "recover/metadata-replica.md",
     },
     HealthCode {
+        code: "REPLICA_NOT_GRANTED",
+        severities: &["info"],
+        stalls: false,
+        meaning: "The primaries of these replicated volumes admit guests on the network, but the replicas admit none.",
+        action: "Admit the hypervisors of this site with `xsan grant add` before a failover needs them.",
+        page: "use/replication.md",
+    },
+    HealthCode {
         code: "RESERVATION_MISSED",
         severities: &["warning"],
         stalls: false,

@@ -302,7 +302,7 @@ mod tests {
         let grant = |grantee, read_only| xsan_api::Grant { grantee, read_only };
         let backup = grant(Grantee::Client { name: "backup".into() }, true);
         let mut access =
-            VolumeAccess { inactive_clients: Vec::new(), volume: "vm1".into(), restricted: true, grants: vec![backup] };
+            VolumeAccess { volume: "vm1".into(), restricted: true, grants: vec![backup], ..VolumeAccess::default() };
         assert_eq!(choose(&access, |_| true).ok(), Some((Way::AddressWithTls, true)));
         assert!(choose(&access, |way| way == Way::SharedSocket).is_err());
         access.grants.push(grant(Grantee::Local, false));

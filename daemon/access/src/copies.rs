@@ -3,10 +3,41 @@
 use crate::grants::resolve;
 use crate::names::Names;
 use crate::records::{Grant, Grantee, Grants, SINGLE};
-use raft_meta::{MetaState, Transaction};
+use raft_meta::{MetaState, Record, Table, Transaction};
+use serde::{Deserialize, Serialize};
 use xsan_api as api;
 use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
+
+const REMOTE_NAME: &str = "remote";
+
+/// The primary of a replica admits clients over TCP (docs/format/access.md).
+#[derive(Serialize, Deserialize)]
+struct RemoteGuests;
+
+impl Record for RemoteGuests {
+    const TABLE: Table = Table::Grants;
+}
+
+fn has_remote_guests(view: &MetaState, replica: VolumeId) -> bool {
+    matches!(view.record(Some(replica), REMOTE_NAME), Ok(Some(RemoteGuests)))
+}
+
+/// Remembers for health whether the guests of a replica's primary, which has these grants, write over TCP.
+pub fn note_primary(view: &MetaState, changes: &mut Transaction, replica: VolumeId, grants: &[api::Grant]) {
+    let is_remote = |it: &api::Grant| matches!(it.grantee, api::Grantee::Client { .. } | api::Grantee::Network { .. });
+    match (has_remote_guests(view, replica), grants.iter().any(|grant| is_remote(grant) && !grant.read_only)) {
+        (false, true) => changes.put(view, Some(replica), REMOTE_NAME, &RemoteGuests),
+        (true, false) => changes.delete::<RemoteGuests>(view, Some(replica), REMOTE_NAME),
+        _ => {}
+    }
+}
+
+/// Whether a replica lets nobody write over TCP, although its primary does.
+pub(crate) fn lacks_remote_grant(view: &MetaState, replica: VolumeId) -> bool {
+    let admits = |it: &Grant| matches!(it.grantee, Grantee::Client(_) | Grantee::Network(_)) && !it.read_only;
+    has_remote_guests(view, replica) && !Audience::of(view, replica).0.is_some_and(|all| all.iter().any(admits))
+}
 
 /// The grants of the original of a copy; `None` if that is not restricted.
 #[derive(Clone, Debug)]

@@ -1,6 +1,7 @@
 //! Lists and changes the grants of volumes. Changes are added to a transaction.
 
 use crate::names::Names;
+use crate::records::upgrade::{inherited, inherits_local, set_inherits_local};
 use crate::records::{Grant, Grantee, Grants, SINGLE, Settings};
 use crate::{boundary, clients, refused};
 use raft_meta::{MetaState, Transaction};
@@ -30,7 +31,11 @@ pub(crate) fn resolve(view: &MetaState, grantee: &api::Grantee) -> Result<Grante
 /// # Errors
 /// It does not exist; a record is damaged.
 pub fn describe(view: &MetaState, volume: &str) -> Result<VolumeAccess, ClusterError> {
-    Ok(Names::of(view)?.describe(volume, Grants::in_force(view, find_volume(view, volume)?)?.as_ref()))
+    describe_one(view, &Names::of(view)?, volume, find_volume(view, volume)?)
+}
+
+fn describe_one(view: &MetaState, names: &Names<'_>, name: &str, id: VolumeId) -> Result<VolumeAccess, ClusterError> {
+    Ok(names.describe(name, Grants::in_force(view, id)?.as_ref(), inherits_local(view, id)))
 }
 
 /// Who may open each volume.
@@ -45,7 +50,7 @@ pub fn describe_some<'a>(
     let default = if Settings::of(view)?.deny_by_default { DefaultAccess::Deny } else { DefaultAccess::Allow };
     let mut volumes = Vec::new();
     for (name, id) in selected {
-        volumes.push(names.describe(name, Grants::in_force(view, id)?.as_ref()));
+        volumes.push(describe_one(view, &names, name, id)?);
     }
     Ok(ClusterAccess { default, volumes })
 }
@@ -68,7 +73,9 @@ fn edit(
     let added = change(&mut grants.0)?;
     view.volume(id).inspect(|volume| boundary::confirm(view, changes, &names, volume, &grants.0, &added));
     changes.put(view, Some(id), SINGLE, &grants);
-    Ok(names.describe(volume, Some(&grants)))
+    let inherits = inherits_local(view, id) && !added.contains(&Grantee::Local);
+    set_inherits_local(view, changes, id, inherits);
+    Ok(names.describe(volume, Some(&grants), inherits))
 }
 
 /// Adds grants, or replaces those of the same grantees. The volume is restricted from then on.
@@ -133,13 +140,14 @@ pub fn remove(
 /// The volume does not exist, or its recorded clients would get their grants back.
 pub fn reset(view: &MetaState, changes: &mut Transaction, volume: &str) -> Result<VolumeAccess, ClusterError> {
     let (id, restricted) = (find_volume(view, volume)?, Settings::of(view)?.deny_by_default);
-    if !restricted && crate::records::upgrade::inherited(view, id).is_some() {
+    if !restricted && inherited(view, id).is_some() {
         let message =
             format!("volume {volume} has clients on the network, and would admit them again until the upgrade ends");
         let next = "remove their grants with `xsan grant remove`, or run `xsan cluster upgrade finalize` first";
         return Err(refused(Invalid, message, next));
     }
     changes.delete::<Grants>(view, Some(id), SINGLE);
+    set_inherits_local(view, changes, id, false);
     Ok(VolumeAccess { volume: volume.to_owned(), restricted, ..VolumeAccess::default() })
 }
 
@@ -156,6 +164,7 @@ pub fn has_grants(view: &MetaState, volume: VolumeId) -> bool {
 pub fn copy(view: &MetaState, changes: &mut Transaction, old: VolumeId, new: VolumeId) -> Result<(), ClusterError> {
     changes.require::<Grants>(view, Some(old), SINGLE);
     boundary::copy(view, changes, old, new);
+    set_inherits_local(view, changes, new, has_grants(view, old) && inherits_local(view, old));
     match Grants::of(view, old)? {
         Some(grants) => changes.put(view, Some(new), SINGLE, &grants),
         None => changes.delete::<Grants>(view, Some(new), SINGLE),

@@ -46,7 +46,7 @@ fn refusal(view: &MetaState, refused: &[&RefusedClient]) -> Option<Problem> {
 /// These never change the exit code.
 #[must_use]
 pub fn notices(facts: &Facts) -> Vec<Problem> {
-    open_ports(facts).into_iter().chain(invalid_clients(&facts.view)).collect()
+    open_ports(facts).into_iter().chain(invalid_clients(&facts.view)).chain(closed_replicas(&facts.view)).collect()
 }
 
 fn notice(code: &str, message: String, advice: &str) -> Problem {
@@ -69,6 +69,19 @@ fn open_ports(facts: &Facts) -> Option<Problem> {
     let (count, volumes) = (counted(open.len(), "volume"), names(&open));
     let message = format!("anyone who reaches {} over NBD can read and overwrite {count} ({volumes})", names(&older));
     (!open.is_empty()).then(|| notice("NBD_OPEN", message, "upgrade these hosts; see docs/operate/upgrade.md"))
+}
+
+/// The replicas whose guests would be refused after a failover.
+pub(crate) fn closed_replicas(view: &MetaState) -> Option<Problem> {
+    let replicas = view.volume_names.iter().filter(|(_, id)| view.is_replica(**id));
+    let closed = replicas.filter(|(_, id)| crate::copies::lacks_remote_grant(view, **id));
+    let closed: Vec<&str> = closed.map(|(name, _)| name.as_str()).collect();
+    let add = command!("grant add {} --client CLIENT", closed.first()?);
+    let (count, volumes) = (counted(closed.len(), "replica"), names(&closed));
+    let message =
+        format!("no guest on the network could use {count} ({volumes}) after a failover, unlike at the primary");
+    let advice = format!("admit the hypervisors of this site to each, for example with `{add}`, or with --network");
+    Some(notice("REPLICA_NOT_GRANTED", message, &advice))
 }
 
 pub(crate) fn invalid_clients(view: &MetaState) -> Option<Problem> {

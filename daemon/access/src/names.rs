@@ -32,7 +32,7 @@ impl<'a> Names<'a> {
         Some(api::Grant { grantee, read_only: grant.read_only })
     }
 
-    pub(crate) fn describe(&self, volume: &str, grants: Option<&Grants>) -> VolumeAccess {
+    pub(crate) fn describe(&self, volume: &str, grants: Option<&Grants>, inherits_local: bool) -> VolumeAccess {
         let shown = grants.iter().flat_map(|grants| &grants.0).filter_map(|grant| self.show(grant)).collect();
         let clients = grants.iter().flat_map(|grants| &grants.0).filter_map(|grant| match &grant.grantee {
             Grantee::Client(id) => self.0.get(id),
@@ -40,6 +40,8 @@ impl<'a> Names<'a> {
         });
         let inactive_clients =
             clients.filter(|(_, is_active)| !is_active).map(|(name, _)| (*name).to_owned()).collect();
-        VolumeAccess { volume: volume.to_owned(), restricted: grants.is_some(), grants: shown, inactive_clients }
+        let inherited_local = inherits_local && grants.is_some_and(|grants| grants.0.contains(&Grant::LOCAL));
+        let (volume, restricted) = (volume.to_owned(), grants.is_some());
+        VolumeAccess { volume, restricted, grants: shown, inactive_clients, inherited_local }
     }
 }

@@ -107,6 +107,9 @@ impl Grants {
     /// The grants that apply to a volume; `None` if it is open to the shared sockets, and to nobody else.
     pub(crate) fn in_force(view: &MetaState, volume: VolumeId) -> Result<Option<Self>, MetaError> {
         Ok(match Self::of(view, volume)? {
+            Some(Self(grants)) if upgrade::inherits_local(view, volume) && Settings::of(view)?.deny_by_default => {
+                Some(Self(grants.into_iter().filter(|grant| *grant != Grant::LOCAL).collect()))
+            }
             Some(grants) => Some(grants),
             None if Settings::of(view)?.deny_by_default => Some(Self::default()),
             None => upgrade::inherited(view, volume),

@@ -188,6 +188,44 @@ fn an_upgrade_admits_the_recorded_clients_and_no_others() {
 }
 
 #[test]
+fn the_local_grant_of_an_upgrade_ends_with_the_default_unless_it_is_confirmed() {
+    for is_stored in [false, true] {
+        let mut state = cluster();
+        attach(&mut state, VM1, 1, "tcp/10.0.0.1#0", true);
+        if is_stored {
+            let mut changes = Transaction::default();
+            records::upgrade::step(&state, Some(NodeId(1)), &mut changes);
+            state.apply(&changes.into()).unwrap();
+        }
+        grant(&mut state, Grantee::Network { network: "10.0.0.2".into() }, false);
+        assert!(grants::describe(&state, "vm1").unwrap().inherited_local);
+        let both =
+            |state: &MetaState| [Source::SharedSocket, tcp("10.0.0.1")].map(|it| permission(state, &it, None, VM1));
+        let mut changes = Transaction::default();
+        grants::set_default(&state, &mut changes, DefaultAccess::Deny);
+        state.apply(&changes.into()).unwrap();
+        assert_eq!(both(&state), [None, Some(ReadWrite)]);
+        grant(&mut state, Grantee::Local, false);
+        assert_eq!(both(&state), [Some(ReadWrite); 2]);
+    }
+}
+
+#[test]
+fn health_names_a_replica_until_it_admits_guests_on_the_network_as_its_primary_does() {
+    let (mut state, mut changes) = (cluster(), Transaction::default());
+    let mark = raft_meta::replicated::Replicated { group: "g".into(), is_replica: true, roots: [].into() };
+    let network = || Grantee::Network { network: "10.0.0.1".into() };
+    for (volume, grantee) in [(VM1, network()), (VM2, Grantee::Local)] {
+        changes.put(&state, Some(volume), "", &mark);
+        crate::copies::note_primary(&state, &mut changes, volume, &[Grant { grantee, read_only: false }]);
+    }
+    state.apply(&changes.into()).unwrap();
+    assert_eq!(health::closed_replicas(&state).unwrap().code, "REPLICA_NOT_GRANTED");
+    grant(&mut state, network(), false);
+    assert!(health::closed_replicas(&state).is_none());
+}
+
+#[test]
 fn a_certificate_is_valid_until_it_is_retired_or_revoked_or_the_cluster_is_recovered() {
     let mut state = cluster();
     let first = create_client(&mut state, 1);

@@ -10,6 +10,7 @@ use xsan_cluster::Member;
 use xsan_types::{NodeId, VolumeId};
 
 const NAME: &str = "network";
+const LOCAL_NAME: &str = "local";
 /// The volumes of one transaction. So many fit into a command, whatever their clients.
 const VOLUMES_AT_ONCE: usize = 128;
 /// The least time between two searches for clients.
@@ -21,6 +22,27 @@ struct Finished;
 
 impl Record for Finished {
     const TABLE: Table = Table::AccessSettings;
+}
+
+/// The volume has [`Grant::LOCAL`] only because the default was `allow`, and loses it with that (docs/format/access.md).
+#[derive(Serialize, Deserialize)]
+struct InheritedLocal;
+
+impl Record for InheritedLocal {
+    const TABLE: Table = Table::Grants;
+}
+
+/// Whether the grant of a volume for the shared sockets, if it has one, depends on the default.
+pub(crate) fn inherits_local(view: &MetaState, volume: VolumeId) -> bool {
+    !matches!(view.record::<InheritedLocal>(Some(volume), LOCAL_NAME), Ok(None))
+        || Grants::of(view, volume) == Ok(None) && inherited(view, volume).is_some()
+}
+
+pub(crate) fn set_inherits_local(view: &MetaState, changes: &mut Transaction, volume: VolumeId, inherits: bool) {
+    match inherits {
+        true => changes.put(view, Some(volume), LOCAL_NAME, &InheritedLocal),
+        false => changes.delete::<InheritedLocal>(view, Some(volume), LOCAL_NAME),
+    }
 }
 
 fn is_finished(view: &MetaState) -> bool {
@@ -73,6 +95,7 @@ pub(crate) fn step(view: &MetaState, own: Option<NodeId>, changes: &mut Transact
     let inherited = open.filter_map(|(volume, _)| Some((*volume, Grants::in_force(view, *volume).ok()??)));
     for (volume, grants) in inherited.filter(|(_, grants)| !grants.0.is_empty()).take(VOLUMES_AT_ONCE) {
         changes.put(view, Some(volume), SINGLE, &grants);
+        set_inherits_local(view, changes, volume, true);
     }
     if is_last && changes.is_empty() {
         changes.put(view, None, NAME, &Finished);

@@ -11,7 +11,7 @@ use raft_meta::options::{ENCRYPT, Target};
 use raft_meta::replicated::Replicated;
 use raft_meta::{Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction};
 use std::collections::BTreeSet;
-use xsan_access::copies::Audience;
+use xsan_access::copies::{Audience, note_primary};
 use xsan_access::defaults::{self, Content};
 use xsan_api::command;
 use xsan_types::{BLOCK_BYTES, ErrorKind, PoolId, VolumeId};
@@ -142,6 +142,9 @@ impl Runner {
         for (key, member) in &mut group.members {
             let offered = offer.volumes.iter().find(|offered| offered.key == *key);
             member.is_selected = offered.is_some();
+            if let Some(offered) = offered {
+                note_primary(view, &mut records, member.volume, offered.grants.as_deref().unwrap_or_default());
+            }
             let labels = offered
                 .map(|it| Labels { description: it.labels.description.clone(), labels: it.labels.labels.clone() });
             if let Some(labels) = labels.filter(|labels| *labels != view.labels(member.volume, None)) {

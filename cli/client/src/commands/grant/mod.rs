@@ -190,7 +190,9 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
                 let _: Done = client.patch("/v1/access", &request).await?;
             }
             output::done(output, &request, describe(default));
-            let is_local = |volume: &&VolumeAccess| volume.grants.iter().any(|grant| grant.grantee == Grantee::Local);
+            let is_local = |volume: &&VolumeAccess| {
+                !volume.inherited_local && volume.grants.iter().any(|grant| grant.grantee == Grantee::Local)
+            };
             let local: Vec<&str> =
                 before.volumes.iter().filter(is_local).map(|volume| volume.volume.as_str()).collect();
             if default == DefaultAccess::Deny && before.default != default && !local.is_empty() {
@@ -216,11 +218,15 @@ fn is_in_use(volume: &VolumeInfo) -> bool {
 
 async fn confirm_denial(client: &Client, access: &ClusterAccess) -> Result<(), Failure> {
     let status = client.status().await?;
-    let is_open = |name: &&str| access.volumes.iter().any(|volume| volume.volume == *name && !volume.restricted);
+    let is_open = |name: &&str| {
+        access.volumes.iter().any(|volume| volume.volume == *name && (!volume.restricted || volume.inherited_local))
+    };
     let in_use = status.volumes.iter().filter(|volume| is_in_use(volume)).map(|volume| volume.name.as_str());
     let affected: Vec<&str> = in_use.filter(is_open).collect();
-    let question =
-        format!("Volumes without grants are in use ({}). Their clients will be disconnected.", names(&affected));
+    let question = format!(
+        "Volumes that rely on the default are in use ({}). Their guests on the hosts will be disconnected.",
+        names(&affected)
+    );
     confirm(affected.is_empty(), &question)
 }
 
@@ -247,7 +253,11 @@ fn table(volumes: &[VolumeAccess]) {
             (true, grants) => grants.iter().for_each(|grant| {
                 let is_inactive =
                     matches!(&grant.grantee, Grantee::Client { name } if access.inactive_clients.contains(name));
-                row(grant.grantee.to_string(), if is_inactive { "none: no valid certificate" } else { mode(grant) });
+                let origin = if access.inherited_local && grant.grantee == Grantee::Local { " (default)" } else { "" };
+                row(
+                    format!("{}{origin}", grant.grantee),
+                    if is_inactive { "none: no valid certificate" } else { mode(grant) },
+                );
             }),
         }
     }
