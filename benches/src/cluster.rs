@@ -4,6 +4,7 @@
 use crate::devices::Kind;
 use crate::process::{Background, Result, Scratch, retry, run};
 use serde_json::Value;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
@@ -29,6 +30,9 @@ pub struct Program {
     /// The daemon that joins as the witness. It gets no settings, and so no cluster key.
     #[arg(skip)]
     pub witness: Option<usize>,
+    /// The other daemons also serve NBD on a port of the loopback interface.
+    #[arg(skip)]
+    pub serves_tcp: bool,
 }
 
 impl Program {
@@ -61,6 +65,8 @@ pub struct Testbed {
 pub struct Cluster {
     program: Program,
     daemons: Daemons,
+    /// The NBD ports of the daemons, if they [serve TCP](Program::serves_tcp).
+    pub nbd_addresses: Vec<SocketAddr>,
     /// Removed after the daemons are killed.
     _dir: Scratch,
 }
@@ -69,7 +75,8 @@ impl Cluster {
     /// Starts one daemon for each blank device, in a new directory in `parent`, and creates a pool with the flags `scheme`.
     pub fn start(program: &Program, parent: &Path, devices: &[PathBuf], scheme: &str) -> Result<Self> {
         let dir = Scratch::create(parent, "nodes")?;
-        let mut cluster = Self { program: program.clone(), daemons: Daemons::new(dir.path().to_owned()), _dir: dir };
+        let daemons = Daemons::new(dir.path().to_owned());
+        let mut cluster = Self { program: program.clone(), daemons, nbd_addresses: Vec::new(), _dir: dir };
         let mut invitation = None;
         for (node, device) in devices.iter().enumerate() {
             let listen = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
@@ -94,9 +101,14 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn apply_settings(&self, node: usize) -> Result<()> {
+    fn apply_settings(&mut self, node: usize) -> Result<()> {
         let key = |line: &str| line.split('=').next().unwrap_or_default().trim().to_owned();
-        let (file, settings) = (self.daemons.config(node), &self.program.settings);
+        let (file, mut settings) = (self.daemons.config(node), self.program.settings.clone());
+        if self.program.serves_tcp {
+            let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+            settings.push(format!("nbd = \"{address}\""));
+            self.nbd_addresses.push(address);
+        }
         let text = std::fs::read_to_string(&file)?;
         let kept = text.lines().filter(|line| settings.iter().all(|setting| key(setting) != key(line)));
         let lines: Vec<&str> = kept.chain(settings.iter().map(String::as_str)).collect();

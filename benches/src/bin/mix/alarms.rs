@@ -39,10 +39,13 @@ pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
         .filter(|problem| problem["code"] != "JOB_FAILED")
         // True while a client has paused the copies. Its step waits for their end.
         .filter(|problem| problem["code"] != "VOLUME_FETCH_WAITS")
-        // True from the return of a fenced device until its step deletes the volume.
+        // True of the strangers.
+        .filter(|problem| problem["code"] != "CLIENT_REFUSED")
+        // True from the return of a fenced device or TCP guest until the end of its step.
         .filter(|problem| {
-            problem["code"] != "CLIENT_FENCED"
-                || problem["subject"].as_str().is_none_or(|it| !it.starts_with("mapped-"))
+            let is_device = problem["subject"].as_str().is_some_and(|it| it.starts_with("mapped-"));
+            let is_remote = problem["advice"].as_str().is_some_and(|it| it.contains("--client 127.0.0.1"));
+            problem["code"] != "CLIENT_FENCED" || !(is_device || is_remote)
         })
         .cloned()
         .collect())

@@ -91,7 +91,7 @@ impl Xsan<'_> {
                 world.xsan(self.actor, host, format!("volume release {volume}")).run()?;
                 // All guests are this one process.
                 let name = volume.split_whitespace().next().unwrap_or_default();
-                world.xsan(self.actor, host, format!("volume unfence {name} --yes")).run()?;
+                world.xsan(self.actor, host, format!("volume unfence {name} --force --yes")).run()?;
                 continue;
             }
             let is_leftover = was_repeated && self.undo.is_some() && kind == "exists";

@@ -77,6 +77,19 @@ impl<'a> Guest<'a> {
         }
     }
 
+    /// Runs requests once, on a new TCP connection unless one is open. It keeps that connection if they succeed.
+    pub fn try_tcp(&mut self, requests: impl AsyncFn(&mut Connection) -> Answered<()>) -> Result<Answered<()>> {
+        let (open, address) = (self.connection.take(), self.world.nbd_addresses[self.host]);
+        let attempt = async {
+            let mut connection = match open {
+                Some((connection, _)) => connection,
+                None => Client::connect(Stream::connect_tcp(address).await?, &self.how).await?,
+            };
+            requests(&mut connection).await.map(|()| connection)
+        };
+        Ok(self.supervise(attempt)?.map(|connection| self.connection = Some((connection, Instant::now()))))
+    }
+
     /// Gives `work` up if the host is frozen, and fails if it hangs.
     fn supervise<T>(&self, work: impl Future<Output = Answered<T>>) -> Result<Answered<T>> {
         let (mut work, began) = (std::pin::pin!(work), Instant::now());

@@ -113,7 +113,7 @@ fn mix(mut options: Options) -> Result<()> {
 
 fn start(options: &mut Options, dir: &Scratch) -> Result<Cluster> {
     let (hosts, program) = (options.hosts(), &mut options.program);
-    program.witness = options.witness.then_some(hosts);
+    (program.witness, program.serves_tcp) = (options.witness.then_some(hosts), true);
     let scheme = if options.witness { "--replicas 2" } else { "--ec 2+1" };
     let key = world::key_file(dir.path());
     process::run(Command::new(&program.path).args(["key", "generate"]).arg(&key))?;

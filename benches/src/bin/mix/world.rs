@@ -29,6 +29,8 @@ pub struct World {
     pub dir: PathBuf,
     /// The nodes that serve volumes. A witness comes after them.
     pub hosts: usize,
+    /// The NBD port of each host.
+    pub nbd_addresses: Vec<std::net::SocketAddr>,
     host_dirs: Vec<PathBuf>,
     cores: Option<f64>,
     keeps_going: bool,
@@ -90,6 +92,7 @@ impl World {
             program: options.program.path.clone(),
             dir: dir.to_owned(),
             hosts: options.hosts(),
+            nbd_addresses: cluster.nbd_addresses.clone(),
             host_dirs: (0..cluster.pids().len()).map(|host| cluster.dir(host)).collect(),
             cores: options.cores,
             keeps_going: options.keep_going,

@@ -56,6 +56,8 @@ pub const STEPS: &[Step] = &[
     step("instant-import", 1, instant::import),
     step("replicate", 2, replication::replicate),
     step("read-only-client", 2, access::read_only_client),
+    step("stranger", 2, access::stranger),
+    step("fence", 2, access::fence),
 ];
 
 /// Creates and deletes things, so that every step finds volumes and the amount of data stays constant.

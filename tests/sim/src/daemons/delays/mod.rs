@@ -1,5 +1,6 @@
 //! Requests that are delayed until guests use their volumes again (docs/design/ownership.md#commands).
 
+mod fences;
 mod in_flight;
 mod no_quorum;
 
@@ -76,6 +77,8 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
         story.guest_is_displaced().await;
         story.exclusion_is_missed("recorded", "unix:guest").await;
         story.exclusion_is_missed("unrecorded", "guest").await;
+        story.node_is_fenced(false).await;
+        story.node_is_fenced(true).await;
         Report::default()
     })
 }
