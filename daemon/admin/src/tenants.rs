@@ -114,7 +114,12 @@ async fn create(admin: Admin, Json(request): Json<CreateTenant>) -> Answer<Tenan
         let pools = view.default_pool().map(|pool| pool.id).into_iter().collect();
         store(view, records, Tenant { pools, ..tenant }, &request.settings)
     });
-    Ok(Json(created.await?))
+    let created = created.await?;
+    // The first tenant changes the default to deny.
+    if let Some(serving) = admin.cluster.serving() {
+        Box::pin(serving.confirm_revocation()).await?;
+    }
+    Ok(Json(created))
 }
 
 async fn change(admin: Admin, Path(name): Path<String>, Json(request): Json<TenantSettings>) -> Answer<TenantInfo> {

@@ -158,7 +158,8 @@ pub enum ClientsAction {
     Record,
     /// Probes the TCP clients that may write. It needs feature version 26.
     Probe,
-    /// Closes the connections of fenced clients, and responds when their requests have ended. It needs feature version 26.
+    /// Closes all connections that are fenced or lack a grant, and records the clients of the others. It responds when the
+    /// requests of the volume's fenced clients have ended. It needs feature version 26.
     Expel,
 }
 

@@ -46,7 +46,7 @@ pub struct Grant {
 
 impl Grant {
     fn is_fenced(&self, view: &MetaState, volume: VolumeId) -> bool {
-        Fenced::of(view, volume).ok() != self.fenced
+        Fenced::of(view, volume).ok().zip(self.fenced.as_ref()).is_none_or(|(now, then)| now.has_additions_since(then))
     }
 }
 

@@ -107,7 +107,7 @@ async fn a_flushed_write_is_there(rule: &'static str) -> bool {
         outcome => Err(outcome.stderr),
     });
     // A takeover that marks the volume suspect fences its writer, which is this process.
-    let _ = hosts.run(other, &["volume", "unfence", "vm1", "--yes"]);
+    let _ = hosts.run(other, &["volume", "unfence", "vm1", "--force", "--yes"]);
     let mut guest = hosts.connect(other, "vm1").await.expect("served");
     let found = guest.read(0, 4096).await.expect("a read");
     hosts.stop();

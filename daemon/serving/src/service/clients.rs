@@ -45,6 +45,7 @@ impl Serving {
             (ClientsAction::Probe, Some(gateway)) => gateway.probe_writers(&export_key(volume)),
             (ClientsAction::Expel, Some(gateway)) => {
                 member.env.timeout(RESPOND_WITHIN, gateway.disconnect_fenced(&export_key(volume))).await?;
+                member.env.timeout(RESPOND_WITHIN, attachments.record(false)).await?.ok()?;
             }
             _ => {}
         }
