@@ -13,24 +13,20 @@ use xsan_types::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum WireVersion {
-    /// The first: all calls of `NodeApi`, opaque services.
-    V1 = 1,
-    /// The same messages. Under TLS, payloads have no CRC.
-    V2 = 2,
-    /// The server has `append_with` and `append_shard_with`.
+    /// That of release 0.3.0.
     V3 = 3,
 }
 
 impl WireVersion {
     /// The oldest version this build speaks.
-    pub const OLDEST: Self = Self::V1;
+    pub const OLDEST: Self = Self::V3;
     /// The newest.
     pub const NEWEST: Self = Self::V3;
 
     /// The version of that number, if this build speaks it.
     #[must_use]
     pub fn from_number(number: u16) -> Option<Self> {
-        [Self::V1, Self::V2, Self::V3].into_iter().find(|version| version.number() == number)
+        [Self::V3].into_iter().find(|version| version.number() == number)
     }
 
     /// Its number.

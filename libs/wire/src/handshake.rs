@@ -147,7 +147,7 @@ impl Refusal {
     /// Its bytes.
     pub fn put(self, out: &mut Vec<u8>) {
         let (number, first, second) = self.numbers();
-        let mut out = Writer::new(out, WireVersion::V1);
+        let mut out = Writer::new(out, WireVersion::V3);
         out.put(&number);
         out.put(&first);
         out.put(&second);
@@ -158,7 +158,7 @@ impl Refusal {
     /// # Errors
     /// [`Malformed`]: too short.
     pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut input = Reader::new(bytes, WireVersion::V1);
+        let mut input = Reader::new(bytes, WireVersion::V3);
         Ok(Self::from_numbers(input.get()?, input.get()?, input.get()?))
     }
 }
@@ -181,7 +181,7 @@ structures! {
 impl Hello {
     /// Its bytes.
     pub fn put(&self, out: &mut Vec<u8>) {
-        Writer::new(out, WireVersion::V1).put(self);
+        Writer::new(out, WireVersion::V3).put(self);
     }
 
     /// Reads one; what follows is skipped.
@@ -189,7 +189,7 @@ impl Hello {
     /// # Errors
     /// [`Malformed`]: too short, or an unknown class.
     pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        Reader::new(bytes, WireVersion::V1).get()
+        Reader::new(bytes, WireVersion::V3).get()
     }
 
     /// Judges a hello as the node `node` of `cluster`. `certified`: the node that the client's certificate names, if
@@ -220,7 +220,7 @@ fn common_version((oldest, newest): (u16, u16)) -> Option<WireVersion> {
 impl Welcome {
     /// Its bytes.
     pub fn put(&self, out: &mut Vec<u8>) {
-        Writer::new(out, WireVersion::V1).put(self);
+        Writer::new(out, WireVersion::V3).put(self);
     }
 
     /// Reads one; what follows is skipped.
@@ -228,7 +228,7 @@ impl Welcome {
     /// # Errors
     /// [`Malformed`]: too short.
     pub fn get(bytes: &[u8]) -> Result<Self, Malformed> {
-        Reader::new(bytes, WireVersion::V1).get()
+        Reader::new(bytes, WireVersion::V3).get()
     }
 }
 
@@ -240,7 +240,7 @@ mod tests {
 
     fn hello() -> Hello {
         Hello {
-            versions: (1, 1),
+            versions: (3, 3),
             cluster: CLUSTER,
             node: NodeId(2),
             instance: 99,
@@ -253,11 +253,10 @@ mod tests {
     #[test]
     fn the_newest_common_version_is_chosen_and_a_peer_outside_the_range_refused() {
         let judge = |versions| Hello { versions, ..hello() }.judge(CLUSTER, NodeId(5), None);
-        assert_eq!(judge((1, 1)), Ok(WireVersion::V1));
-        assert_eq!(judge((0, 1)), Ok(WireVersion::V1));
+        assert_eq!(judge((1, 3)), Ok(WireVersion::V3));
         assert_eq!(judge((1, 9)), Ok(WireVersion::V3));
-        for outside in [(0, 0), (4, 9), (9, 2), (u16::MAX, u16::MAX)] {
-            assert_eq!(judge(outside), Err(Refusal::Version(1, 3)), "{outside:?}");
+        for outside in [(0, 0), (1, 2), (4, 9), (9, 2), (u16::MAX, u16::MAX)] {
+            assert_eq!(judge(outside), Err(Refusal::Version(3, 3)), "{outside:?}");
         }
     }
 
@@ -266,7 +265,7 @@ mod tests {
         assert_eq!(hello().judge(ClusterId(8), NodeId(5), None), Err(Refusal::Cluster));
         assert_eq!(hello().judge(CLUSTER, NodeId(6), None), Err(Refusal::Target(6)));
         assert_eq!(hello().judge(CLUSTER, NodeId(5), Some(NodeId(3))), Err(Refusal::Certificate(3)));
-        assert_eq!(hello().judge(CLUSTER, NodeId(5), Some(NodeId(2))), Ok(WireVersion::V1));
+        assert_eq!(hello().judge(CLUSTER, NodeId(5), Some(NodeId(2))), Ok(WireVersion::V3));
     }
 
     #[test]

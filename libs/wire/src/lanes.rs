@@ -1,10 +1,9 @@
 //! The links of one class to one peer (docs/design/scheduling.md#lanes). A thread uses the same one for as long as the peer's process runs,
 //! so its calls keep their order.
 
-use crate::codec::WireVersion;
 use crate::config::Endpoint;
 use crate::handshake::Class;
-use crate::link::{Allowance, Link, LinkState, PeerVersion, SharedWindow, Siblings};
+use crate::link::{Allowance, Link, LinkState, SharedWindow, Siblings};
 use crate::route::Route;
 use crate::transport::Connect;
 use std::sync::{Arc, OnceLock};
@@ -33,16 +32,10 @@ impl Lanes {
         target: NodeId,
         class: Class,
         connect: &Arc<dyn Connect>,
-        peer_version: &Arc<PeerVersion>,
         window: &Arc<SharedWindow>,
         route: &Arc<Route>,
     ) -> Self {
-        let siblings = Siblings {
-            peer_version: Arc::clone(peer_version),
-            queued_bytes: Arc::default(),
-            window: Arc::clone(window),
-            route: Arc::clone(route),
-        };
+        let siblings = Siblings { queued_bytes: Arc::default(), window: Arc::clone(window), route: Arc::clone(route) };
         let (endpoint, connect) = (endpoint.clone(), Arc::clone(connect));
         Self { endpoint, target, class, connect, siblings, links: OnceLock::new() }
     }
@@ -56,9 +49,7 @@ impl Lanes {
             .links
             .get_or_init(|| (0..lane_count(workers, self.endpoint.peers())).map(|_| OnceLock::new()).collect());
         let peer = self.target.0 as usize;
-        // A peer of wire version 1 may be limited to 1,024 open files, so all workers share one lane.
-        let worker = env.current_worker().filter(|_| self.siblings.peer_version.is_at_least(WireVersion::V2));
-        let lane = lane_of(worker.unwrap_or(peer) % workers, links.len(), workers);
+        let lane = lane_of(env.current_worker().unwrap_or(peer) % workers, links.len(), workers);
         links[lane].get_or_init(|| {
             let mut endpoint = self.endpoint.clone();
             endpoint.env =

@@ -24,7 +24,7 @@ use outbox::{Outbox, Request};
 pub(crate) use outbox::{SMALL_BYTES_MAX, Waiting};
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -56,21 +56,9 @@ pub enum LinkState {
     },
 }
 
-/// The wire version of the latest handshake of any class with a peer. It changes only before a process of the peer has answered
-/// anything, and every append follows such an answer.
-#[derive(Default)]
-pub(crate) struct PeerVersion(AtomicU16);
-
-impl PeerVersion {
-    pub(crate) fn is_at_least(&self, version: WireVersion) -> bool {
-        self.0.load(Ordering::Relaxed) >= version.number()
-    }
-}
-
 /// What a link shares with the other links to its peer.
 #[derive(Default)]
 pub(crate) struct Siblings {
-    pub(crate) peer_version: Arc<PeerVersion>,
     /// The bytes in the queues of all lanes of the link's class.
     pub(crate) queued_bytes: Arc<AtomicU64>,
     /// What all links of the class borrow from.
@@ -84,8 +72,6 @@ struct State {
     link: LinkState,
     /// Attempts and connections that failed in a row, without any answer in between.
     failures: u32,
-    /// The peer has shown that it lacks the node calls from this one on; until the next connection.
-    first_unknown: u16,
     /// The link's task was started.
     running: bool,
     /// The last handle is gone.
@@ -100,7 +86,6 @@ struct Shared {
     number: u64,
     connect: Arc<dyn Connect>,
     route: Arc<Route>,
-    peer_version: Arc<PeerVersion>,
     /// Divided by the number of peers, it limits the window that the server offers.
     allowance: Allowance,
     state: Mutex<State>,
@@ -146,7 +131,6 @@ impl Link {
             outbox: Outbox::new(&endpoint.limits, siblings),
             link: LinkState::Idle,
             failures: 0,
-            first_unknown: u16::MAX,
             running: false,
             closed: false,
         };
@@ -157,7 +141,6 @@ impl Link {
             number: endpoint.env.random(),
             connect: Arc::clone(connect),
             route: Arc::clone(&siblings.route),
-            peer_version: Arc::clone(&siblings.peer_version),
             allowance,
             state: Mutex::new(state),
             task: AtomicWaker::new(),
@@ -190,11 +173,6 @@ impl Link {
     /// Whether calls fail at once because the last attempt to connect failed.
     pub(crate) fn is_backing_off(&self) -> bool {
         matches!(self.0.state().link, LinkState::Down { until, .. } if until > self.0.endpoint.env.now())
-    }
-
-    /// Whether the peer is known to lack a node call.
-    pub(crate) fn lacks(&self, operation: u16) -> bool {
-        operation >= self.0.state().first_unknown
     }
 
     /// Queues a frame; `meta` writes its fixed part. Frames for one device leave in the order of these calls.
@@ -257,7 +235,7 @@ impl Shared {
                 Some(Ok((transport, input, welcome))) => {
                     {
                         let mut state = self.state();
-                        (state.link, state.first_unknown) = (LinkState::Up, u16::MAX);
+                        state.link = LinkState::Up;
                     }
                     tracing::info!(node = %self.target, class = ?self.class, version = welcome.version, "connected");
                     connection::run(&self, transport, input, &welcome, via).await
@@ -332,8 +310,7 @@ impl Shared {
             None => self.connect.connect().await,
         };
         let (transport, mut input, welcome) = self.shake(stream.map_err(ConnectError::Connect)?, self.target).await?;
-        let version = WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
-        self.peer_version.0.store(version.number(), Ordering::Relaxed);
+        WireVersion::from_number(welcome.version).ok_or(ConnectError::Version(welcome.version))?;
         input.set_bounds(Bounds::PEERS);
         Ok((transport, input, welcome))
     }

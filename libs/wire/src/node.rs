@@ -50,9 +50,6 @@ pub enum NodeError {
     /// The request breaks a rule (unaligned, gap too far, too large).
     #[error("the request violates the protocol")]
     Invalid,
-    /// The node's release has no such call; nothing was begun.
-    #[error("the node's release does not support this request")]
-    NotOffered,
 }
 
 impl NodeError {
@@ -60,9 +57,7 @@ impl NodeError {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            Self::Unavailable | Self::DeviceFailed | Self::StaleEpoch { .. } | Self::NotOffered => {
-                ErrorKind::Unavailable
-            }
+            Self::Unavailable | Self::DeviceFailed | Self::StaleEpoch { .. } => ErrorKind::Unavailable,
             Self::Closed | Self::NotLive { .. } => ErrorKind::Fenced,
             Self::NotFound => ErrorKind::NotFound,
             Self::NoSpace => ErrorKind::NoSpace,
@@ -91,7 +86,7 @@ pub struct AppendMode {
 }
 
 /// The answer of a node that cannot flush with an append.
-pub(crate) fn unflushed(length: NodeResult<u64>) -> NodeResult<Appended> {
+fn unflushed(length: NodeResult<u64>) -> NodeResult<Appended> {
     Box::pin(async move { length.await.map(Appended::unflushed) })
 }
 

@@ -4,7 +4,7 @@ use crate::config::Endpoint;
 use crate::error::CallError;
 use crate::handshake::Class;
 use crate::lanes::Lanes;
-use crate::link::{Call, Link, LinkState, PeerVersion, Waiting};
+use crate::link::{Call, Link, LinkState, Waiting};
 use crate::payload::Payload;
 use crate::route::{Relay, Route};
 use crate::service::ServiceId;
@@ -32,7 +32,6 @@ pub struct Peer {
     is_isolated: AtomicBool,
     route: Arc<Route>,
     backoff_ended: Notify,
-    pub(crate) version: Arc<PeerVersion>,
 }
 
 impl fmt::Debug for Peer {
@@ -45,13 +44,13 @@ impl Peer {
     /// The node `node`, reached by `connect`. Nothing is connected yet.
     #[must_use]
     pub fn new(endpoint: &Endpoint, node: NodeId, connect: &Arc<dyn Connect>) -> Arc<Self> {
-        let (version, route, is_isolated, backoff_ended) = Default::default();
+        let (route, is_isolated, backoff_ended) = Default::default();
         let (guest_window, bulk_window) = (Arc::default(), Arc::default());
         // Control links never borrow.
         let window = |class| if class == Class::Bulk { &bulk_window } else { &guest_window };
-        let lanes = |class| Lanes::new(endpoint, node, class, connect, &version, window(class), &route);
+        let lanes = |class| Lanes::new(endpoint, node, class, connect, window(class), &route);
         let (links, bypass) = (Class::ALL.map(lanes), lanes(Class::Guest));
-        Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated, route, backoff_ended, version })
+        Arc::new(Self { endpoint: endpoint.clone(), node, links, bypass, is_isolated, route, backoff_ended })
     }
 
     /// Which node it is.
@@ -97,7 +96,7 @@ impl Peer {
         self.route.may_be_congested.store(true, Ordering::Relaxed);
     }
 
-    /// Compresses the journal records that are sent from now on. The peer must support that; release 0.2.0 does not.
+    /// Compresses the journal records that are sent from now on.
     pub fn compress_appends(&self) {
         self.route.compresses.store(true, Ordering::Relaxed);
     }

@@ -8,7 +8,7 @@ use crate::link::{Call, SMALL_BYTES_MAX, Waiting};
 use crate::message::{NodeAnswer, NodeRequest, operation};
 use crate::node::{
     AppendMode, CreateMember, CreatedMember, DeviceStatus, HoldShard, NodeApi, NodeError, NodeResult, Priority,
-    PutShard, Room, ShardInfo, unflushed,
+    PutShard, Room, ShardInfo,
 };
 use crate::peer::Peer;
 use crate::service::ServiceId;
@@ -65,12 +65,6 @@ impl RemoteNode {
             }
             _ => self.peer.link(class),
         };
-        let mut older = request.older();
-        while let Some(known) = older.take_if(|_| link.lacks(request.operation())) {
-            request = known;
-            older = request.older();
-        }
-        let older = older.map(|older| Box::new((self.clone(), older)));
         let (sender, receiver) = oneshot::channel();
         let operation = request.operation();
         let mut payload = request.take_payload();
@@ -86,22 +80,15 @@ impl RemoteNode {
             patience: self.peer.endpoint.limits.call_for(class),
             waiting: Some(Waiting::Node { operation, sender }),
         };
-        // All versions lay out requests alike. The connection's version is not known yet: a call may precede it.
+        // A call may precede the handshake, so requests are written in the oldest version.
         let put = |out: &mut Vec<u8>| {
-            let out = &mut Writer::new(out, WireVersion::V1);
+            let out = &mut Writer::new(out, WireVersion::OLDEST);
             envelope.inspect(|envelope| envelope.put(out));
             request.put(out);
         };
         match link.call(call, put) {
             Ok(()) => Box::pin(async move {
-                let answer = match (receiver.await.unwrap_or(Err(NodeError::Unavailable)), older) {
-                    (Err(NodeError::NotOffered), Some(older)) => {
-                        let (node, older) = *older;
-                        node.call(older, Some).await?
-                    }
-                    (Err(NodeError::NotOffered), None) => return Err(NodeError::Unavailable),
-                    (answer, _) => answer?,
-                };
+                let answer = receiver.await.unwrap_or(Err(NodeError::Unavailable))?;
                 // The answer was read as one to this call.
                 pick(answer).ok_or(NodeError::Unavailable)
             }),
@@ -120,11 +107,6 @@ impl RemoteNode {
 
     fn appended(&self, request: NodeRequest) -> NodeResult<Appended> {
         self.call(request, |answer| if let NodeAnswer::Appended(appended) = answer { Some(appended) } else { None })
-    }
-
-    /// Other new calls are repeated in their older form when a peer refuses them. That would reorder appends.
-    fn flushes_appends(&self) -> bool {
-        self.peer.version.is_at_least(WireVersion::V3)
     }
 
     /// A read that answers with other than the wanted bytes' number is no answer.
@@ -181,10 +163,7 @@ impl NodeApi for RemoteNode {
         data: Buf,
         mode: AppendMode,
     ) -> NodeResult<Appended> {
-        match self.flushes_appends() {
-            true => self.appended(NodeRequest::AppendWith { member, segment, offset, data, mode }),
-            false => unflushed(self.append(member, segment, offset, data, mode.room)),
-        }
+        self.appended(NodeRequest::AppendWith { member, segment, offset, data, mode })
     }
 
     fn flush(&self, request: FlushRequest) -> NodeResult<()> {
@@ -254,7 +233,6 @@ impl NodeApi for RemoteNode {
         length: u32,
         priority: Priority,
     ) -> NodeResult<Buf> {
-        // The older call that replaces it must use the bulk connection too.
         Self::bulk(Arc::clone(&self.peer)).read(NodeRequest::ReadShardWith { device, shard, offset, length, priority })
     }
 
@@ -311,10 +289,7 @@ impl NodeApi for RemoteNode {
         data: Vec<Buf>,
         mode: AppendMode,
     ) -> NodeResult<Appended> {
-        match self.flushes_appends() {
-            true => self.appended(NodeRequest::AppendShardWith { device, incarnation, shard, offset, data, mode }),
-            false => unflushed(self.append_shard(device, incarnation, shard, offset, data, mode.room)),
-        }
+        self.appended(NodeRequest::AppendShardWith { device, incarnation, shard, offset, data, mode })
     }
 
     fn finish_shard(

@@ -1,6 +1,5 @@
 //! The byte stream under a connection: plain, or TLS over it. Made here on both sides, up to and including the first frame.
 
-use crate::codec::WireVersion;
 use crate::config::Endpoint;
 use crate::error::ConnectError;
 use crate::frame::{Frame, Input, Output, PayloadCheck};
@@ -194,10 +193,10 @@ impl Transport {
         matches!(self.pipe, Pipe::Tls(_))
     }
 
-    /// How payloads are checked once `version` is negotiated.
-    pub(crate) fn payload_check(&self, version: WireVersion) -> PayloadCheck {
+    /// How payloads are checked after the handshake.
+    pub(crate) fn payload_check(&self) -> PayloadCheck {
         match self.pipe {
-            Pipe::Tls(_) if version >= WireVersion::V2 => PayloadCheck::Tls,
+            Pipe::Tls(_) => PayloadCheck::Tls,
             _ => PayloadCheck::Crc,
         }
     }

@@ -7,7 +7,7 @@ use crate::error::{CallError, ConnectError};
 use crate::frame::{Frame, FrameError, Header, Input, Kind, Output};
 use crate::handshake::{Class, Welcome};
 use crate::identity::Validity;
-use crate::message::{NodeAnswer, get_error, operation};
+use crate::message::{NodeAnswer, get_error};
 use crate::node::NodeError;
 use crate::payload::Payload;
 use crate::service::{ServiceId, Status};
@@ -34,7 +34,7 @@ pub(super) async fn run(
     relay: Option<NodeId>,
 ) -> Option<ConnectError> {
     let version = WireVersion::from_number(welcome.version).unwrap_or(WireVersion::OLDEST);
-    let check = transport.payload_check(version);
+    let check = transport.payload_check();
     input.set_check(check);
     let mut connection = Connection {
         shared,
@@ -309,10 +309,6 @@ fn answer(shared: &Shared, frame: Frame<'_>, version: WireVersion) -> Result<(),
         None => {}
         Some(Waiting::Node { operation, sender }) => {
             let outcome = node_outcome(status, operation, frame, version, &shared.endpoint.pool)?;
-            if matches!(outcome, Err(NodeError::NotOffered)) {
-                let mut state = shared.state();
-                state.first_unknown = state.first_unknown.min(operation::first_of_its_release(operation));
-            }
             // The caller may have gone.
             drop(sender.send(outcome));
         }
@@ -341,9 +337,7 @@ fn node_outcome(
     Ok(match status {
         Status::Done => Ok(NodeAnswer::get(operation, input, frame.payload, pool)?),
         Status::Failed => Err(get_error(input)?),
-        Status::NotOffered => Err(NodeError::NotOffered),
-        Status::Malformed if operation::is_later(operation) => Err(NodeError::NotOffered),
-        Status::Unavailable => Err(NodeError::Unavailable),
+        Status::NotOffered | Status::Unavailable => Err(NodeError::Unavailable),
         Status::Malformed | Status::TooLarge => Err(NodeError::Invalid),
     })
 }

@@ -104,7 +104,7 @@ impl NodeAnswer {
 pub fn put_error(error: &NodeError, out: &mut Writer<'_>) {
     let (number, detail): (u8, Option<u64>) = match error {
         // (Who has the call does not say that it has not.)
-        NodeError::Unavailable | NodeError::NotOffered => (1, None),
+        NodeError::Unavailable => (1, None),
         NodeError::Closed => (2, None),
         NodeError::NotLive { current } => (3, Some(current.0)),
         NodeError::NotFound => (4, None),

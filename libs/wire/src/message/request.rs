@@ -44,17 +44,6 @@ pub mod operation {
     pub const APPEND_SHARD_WITH: u16 = 27;
     /// Another call, with a compressed payload.
     pub const COMPRESSED: u16 = 28;
-
-    /// The first call of the release that introduced a later call. A node that lacks `operation` lacks all from that one on.
-    pub(crate) fn first_of_its_release(operation: u16) -> u16 {
-        if operation < PUT_SHARD_WITH { APPEND_RESERVE } else { PUT_SHARD_WITH }
-    }
-
-    /// Whether the first release lacks the call. It answers bulk bytes of a call that it does not know with "not understood".
-    #[must_use]
-    pub fn is_later(operation: u16) -> bool {
-        operation > HOLD_SHARD
-    }
 }
 
 /// A call of `NodeApi` with its arguments. Each variant is the call of that name.
@@ -268,27 +257,6 @@ impl NodeRequest {
             | Self::AppendShardWith { device, .. }
             | Self::FinishShard { device, .. } => Some(*device),
         }
-    }
-
-    /// The call that stands for this one where it is not known: older releases lack priorities, and the first one the reserve.
-    #[must_use]
-    pub fn older(&self) -> Option<Self> {
-        let mut older = match self {
-            Self::Append { room: Room::Reserve, .. }
-            | Self::AppendShard { room: Room::Reserve, .. }
-            | Self::PutShard(PutShard { room: Room::Free, .. }) => self.clone(),
-            Self::PutShardWith(request, _) => return Some(Self::PutShard(request.clone())),
-            &Self::ReadShardWith { device, shard, offset, length, .. } => {
-                return Some(Self::ReadShard { device, shard, offset, length });
-            }
-            _ => return None,
-        };
-        match &mut older {
-            Self::Append { room, .. } | Self::AppendShard { room, .. } => *room = Room::Free,
-            Self::PutShard(request) => request.room = Room::Reserve,
-            _ => {}
-        }
-        Some(older)
     }
 
     /// Takes the bulk bytes out; what is left is what [`NodeRequest::put`] writes.

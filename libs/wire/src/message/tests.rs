@@ -247,12 +247,12 @@ fn errors(number: u64) -> Vec<NodeError> {
 
 fn bytes_of(put: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put(&mut Writer::new(&mut bytes, WireVersion::V1));
+    put(&mut Writer::new(&mut bytes, WireVersion::V3));
     bytes
 }
 
 fn reader(bytes: &[u8]) -> Reader<'_> {
-    Reader::new(bytes, WireVersion::V1)
+    Reader::new(bytes, WireVersion::V3)
 }
 
 fn content(payload: &Payload) -> Vec<u8> {

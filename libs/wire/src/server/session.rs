@@ -64,7 +64,7 @@ pub(super) async fn run(
     mut input: Input,
     peer: PeerInfo,
 ) -> Result<(), ConnectError> {
-    let check = transport.payload_check(peer.version);
+    let check = transport.payload_check();
     input.set_check(check);
     let mut session = Session {
         shared,

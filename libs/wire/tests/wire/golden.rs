@@ -136,7 +136,7 @@ fn answers() -> Vec<(u16, NodeAnswer)> {
 
 fn laid_out(put: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put(&mut Writer::new(&mut bytes, WireVersion::V1));
+    put(&mut Writer::new(&mut bytes, WireVersion::V3));
     bytes
 }
 
@@ -300,7 +300,7 @@ fn version_1_is_read_as_frozen() {
         input.filled(bytes.len());
         let frame = input.next_frame().expect("sound").expect("all of it");
         assert_eq!(frame.header, golden.header, "{name}");
-        let read = Reader::new(frame.meta, WireVersion::V1);
+        let read = Reader::new(frame.meta, WireVersion::V3);
         let said = match (frame.header.kind, frame.header.code) {
             (Kind::Request, code) => {
                 format!("{:?}", NodeRequest::get(code, read, frame.payload, &pool).expect("sound").expect("known"))

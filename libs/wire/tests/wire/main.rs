@@ -12,7 +12,6 @@ mod join;
 mod lanes;
 mod losses;
 mod real;
-mod releases;
 mod rotation;
 mod services;
 mod strangers;

@@ -222,13 +222,13 @@ fn hello(versions: (u16, u16)) -> Vec<u8> {
 fn an_old_protocol_version_is_refused_with_what_is_spoken_here() {
     run(|env| async move {
         let far = pair(&env);
-        for outside in [(0, 0), (4, 9)] {
-            assert_eq!(refusal_in(&stranger(&env, &far, &hello(outside)).await), Refusal::Version(1, 3));
+        for outside in [(1, 2), (4, 9)] {
+            assert_eq!(refusal_in(&stranger(&env, &far, &hello(outside)).await), Refusal::Version(3, 3));
         }
         // A frame of another layout cannot even be read: it is told the same.
-        let mut other_layout = hello((1, 1));
+        let mut other_layout = hello((3, 3));
         other_layout[4] = 2;
-        assert_eq!(refusal_in(&stranger(&env, &far, &other_layout).await), Refusal::Version(1, 3));
+        assert_eq!(refusal_in(&stranger(&env, &far, &other_layout).await), Refusal::Version(3, 3));
     });
 }
 
@@ -240,7 +240,7 @@ fn garbage_on_the_port_is_hung_up_on() {
             assert_eq!(stranger(&env, &far, garbage).await, b"");
         }
         // A sound beginning, then nothing sensible.
-        let mut damaged = hello((1, 1));
+        let mut damaged = hello((3, 3));
         damaged[50] ^= 1;
         assert_eq!(stranger(&env, &far, &damaged).await, b"");
         assert_eq!(refusal_in(&stranger(&env, &far, &frame(&Header::of(Kind::Ping), &[])).await), Refusal::Malformed);
@@ -267,7 +267,7 @@ fn an_oversize_frame_ends_the_connection_before_or_after_the_handshake() {
         let long = frame(&Header::of(Kind::Hello), &[0; 5000]);
         assert_eq!(stranger(&env, &far, &long).await, b"");
         // A peer whose frame claims more than there may be.
-        let mut bytes = hello((1, 1));
+        let mut bytes = hello((3, 3));
         let mut request = frame(&Header { service: 1, code: 1, ..Header::of(Kind::Request) }, &[]);
         request[24..28].copy_from_slice(&(META_BYTES_MAX + 1).to_le_bytes());
         bytes.extend(request);
@@ -284,7 +284,7 @@ fn an_oversize_frame_ends_the_connection_before_or_after_the_handshake() {
 fn a_request_that_makes_no_sense_is_answered_and_the_connection_goes_on() {
     run(|env| async move {
         let far = pair(&env);
-        let mut bytes = hello((1, 1));
+        let mut bytes = hello((3, 3));
         for (service, code, meta) in [(1, 3, &b"short"[..]), (1, 999, b""), (77, 1, b"")] {
             bytes.extend(frame(&Header { service, code, id: 5, ..Header::of(Kind::Request) }, meta));
         }
@@ -316,7 +316,7 @@ fn a_request_behind_the_goodbye_is_refused_and_what_was_begun_is_answered() {
         let (ours, theirs) = Stream::memory_pair(1 << 16);
         far.server.accept(theirs);
         let devices = |id| frame(&Header { service: 1, code: 1, id, ..Header::of(Kind::Request) }, &[]);
-        ours.write_all(&[hello((1, 1)), devices(5)].concat()).await.expect("written");
+        ours.write_all(&[hello((3, 3)), devices(5)].concat()).await.expect("written");
         far.node.begun(1).await;
         let server = far.server.clone();
         let stop = env.spawn("stop", async move { server.stop(PATIENCE).await });

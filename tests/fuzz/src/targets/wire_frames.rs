@@ -122,10 +122,10 @@ fn laid_out(check: PayloadCheck, header: &Header, payload: Payload, meta: &[u8])
 /// The shape of a frame's message, which must have one spelling.
 fn said(frame: Frame<'_>, pool: &BufPool) -> u64 {
     let (header, meta) = (frame.header, frame.meta);
-    let read = Reader::new(meta, WireVersion::V1);
+    let read = Reader::new(meta, WireVersion::V3);
     let written = |put: &dyn Fn(&mut Writer<'_>)| {
         let mut bytes = Vec::new();
-        put(&mut Writer::new(&mut bytes, WireVersion::V1));
+        put(&mut Writer::new(&mut bytes, WireVersion::V3));
         assert!(bytes == meta, "a message has one spelling: {header:?}");
     };
     match (header.kind, header.code) {
