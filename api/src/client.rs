@@ -211,7 +211,7 @@ impl Client {
     }
 
     /// A client whose change of a volume cannot harm a client that opens it from now on, however long the request is delayed.
-    /// If the counter cannot be read, the change itself reports why, or the daemon is too old.
+    /// If the counter cannot be read, the change itself reports why.
     pub async fn unless_opened(&self, volume: &str) -> Self {
         let counter = self.get::<crate::Admissions>(&crate::route!("/v1/volumes/{}/admissions", volume)).await;
         Self { admissions: counter.ok().and_then(|counter| counter.admissions), ..self.clone() }
@@ -283,22 +283,10 @@ impl Client {
         Ok(self.volume_details(name).await?.volume)
     }
 
-    /// The status of one volume, and facts about its pool. Only an older daemon is asked for the status of the entire cluster.
+    /// The status of one volume, and facts about its pool.
     pub async fn volume_details(&self, name: &str) -> Result<VolumeDetails, ClientError> {
-        match self.get::<Option<VolumeDetails>>(&crate::route!("/v1/volumes/{}/status", name)).await {
-            Err(ClientError::Older) => {}
-            other => return Ok(other?.ok_or_else(|| ApiError::not_found("volume", name))?),
-        }
-        let status = self.status().await?;
-        let volume = status.volume(name)?.clone();
-        let pool = status.pool(&volume.pool)?;
-        Ok(VolumeDetails {
-            pool_usable_bytes: pool.room.usable_bytes,
-            pool_tolerates: pool.tolerates,
-            redundant_pool: status.pools.iter().find(|pool| pool.tolerates > 0).map(|pool| pool.name.clone()),
-            nodes: status.nodes.len(),
-            volume,
-        })
+        let details: Option<VolumeDetails> = self.get(&crate::route!("/v1/volumes/{}/status", name)).await?;
+        Ok(details.ok_or_else(|| ApiError::not_found("volume", name))?)
     }
 
     /// All policies.
@@ -320,13 +308,6 @@ impl Client {
     /// Predicts the effect of losing these nodes.
     pub async fn what_if(&self, lose: Vec<String>) -> Result<Outlook, ClientError> {
         self.post("/v1/what-if", &WhatIf { lose }).await
-    }
-
-    /// Fails unless the daemon knows this field of a request type. Older releases ignore unknown fields, so a client must check
-    /// before it relies on a new one.
-    pub async fn require_field(&self, request: &str, field: &str) -> Result<(), ClientError> {
-        let document: serde_json::Value = self.get("/v1/openapi.json").await?;
-        document["components"]["schemas"][request]["properties"].get(field).map(drop).ok_or(ClientError::Older)
     }
 
     /// Sends a request with any method.

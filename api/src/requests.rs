@@ -281,20 +281,6 @@ pub enum RemovedDevice {
     Removed,
 }
 
-/// The response to the removal of a node.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
-#[non_exhaustive]
-pub struct RemovedNode {
-    /// Its devices are given up, but the feature version keeps it until their data is rebuilt. Repeat the request afterwards.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub leaving: bool,
-}
-
-impl RemovedNode {
-    /// The node is still part of the cluster.
-    pub const LEAVING: Self = Self { leaving: true };
-}
-
 /// Stops a node of a test cluster.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct StopNode {

@@ -24,7 +24,7 @@ pub struct DeletedVolume {
     pub kept_seconds: Option<u64>,
     /// Its pool is low on free space, so the volume may be purged within seconds.
     pub is_short_of_room: bool,
-    /// It was deleted permanently because these hosts run an older release, which has no trash.
+    /// Always null.
     pub older_hosts: Option<String>,
     /// The descriptions of the clients that used it when it was deleted with `force`.
     pub clients: Vec<String>,

@@ -20,6 +20,8 @@ pub const LOG_VERSION: u16 = 1;
 pub const SNAPSHOT_VERSION: u16 = 19;
 /// Newest feature version that this release supports (docs/design/metadata.md#feature-versions).
 pub const FEATURE_VERSION: u16 = DEFAULTS_SINCE;
+/// The feature version of the previous release. A host serves nothing below it (docs/design/metadata.md#older-clusters).
+pub const FEATURE_VERSION_MIN: u16 = 25;
 /// The version of hosts that report none (docs/design/metadata.md#feature-versions). Nothing is written in an older version.
 pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
 /// The version that brought shared volumes.
@@ -95,8 +97,6 @@ pub const HISTORY_SINCE: u16 = 25;
 pub const OWNERSHIP_SINCE: u16 = 25;
 /// The feature version of scheduled verifications, and of schedules for all guests.
 pub const BACKUP_TASKS_SINCE: u16 = 25;
-/// Every node accepts compressed appends.
-pub const COMPRESSED_APPENDS_SINCE: u16 = 25;
 /// The feature version of pools with several copies in each zone.
 pub const ZONES_SINCE: u16 = 25;
 /// Every leader answers the fetches of an observer.

@@ -84,10 +84,10 @@ impl MetaState {
         self.record(Some(volume), "").ok().flatten().unwrap_or_else(initial)
     }
 
-    /// The admission counter of a volume; `None` if the feature version has none.
+    /// The admission counter of a volume.
     #[must_use]
-    pub fn admissions(&self, volume: VolumeId) -> Option<u64> {
-        (self.version() >= OWNERSHIP_SINCE).then(|| self.admissions_of(volume).counter)
+    pub fn admissions(&self, volume: VolumeId) -> u64 {
+        self.admissions_of(volume).counter
     }
 
     /// The recorded clients of a volume, without those of its snapshots.
@@ -298,8 +298,8 @@ pub(crate) mod tests {
     #[test]
     fn a_step_fails_after_a_writer_has_come_and_gone() {
         let mut state = cluster();
-        let initial = state.admissions(VOLUME).unwrap();
-        assert_ne!(state.admissions(VolumeId(2)), Some(initial), "a later volume of the same name");
+        let initial = state.admissions(VOLUME);
+        assert_ne!(state.admissions(VolumeId(2)), initial, "a later volume of the same name");
         let holds = |state: &mut MetaState, admitted: u64, is_unused| {
             let admissions = initial + admitted;
             state.apply(&OwnershipCommand::Expect { volume: VOLUME, admissions, is_unused }.into()).is_ok()

@@ -5,7 +5,7 @@ use xsan_api::client::Client;
 use xsan_api::text::name_of_time;
 use xsan_api::{Done, SnapshotInfo, command, route};
 use xsan_backup::{Place, snapshot_number};
-use xsan_types::ErrorKind::{NotFound, Unavailable};
+use xsan_types::ErrorKind::NotFound;
 
 /// The start of the names of all snapshots for a place.
 pub fn prefix(place: &Place) -> String {
@@ -15,10 +15,6 @@ pub fn prefix(place: &Place) -> String {
 /// The snapshots of all volumes; those of one volume in the order of their creation.
 pub async fn list(client: &Client) -> Result<Vec<SnapshotInfo>, Error> {
     let mut snapshots: Vec<SnapshotInfo> = client.get("/v1/snapshots").await?;
-    if snapshots.iter().any(|snapshot| snapshot.id.is_empty()) {
-        let text = "this host runs an older release that does not support backups";
-        return Err(error(Unavailable, text, "upgrade it, or run the command on another host"));
-    }
     snapshots.sort_by_key(|snapshot| snapshot_number(&snapshot.id));
     Ok(snapshots)
 }

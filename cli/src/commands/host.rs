@@ -259,10 +259,10 @@ async fn enter(
     }
     preflight::check_joining(env, place, token, peers, args.node.intent(args.replace)).await?.iter().for_each(warn);
     let options = JoinOptions { replaces: args.replace, accept_data_loss: args.accept_data_loss };
-    let joined = match join::join_as(args.witness, env, place, token, peers, options).await {
+    let joined = match join::join(args.witness, env, place, token, peers, options).await {
         Err(ClusterError::WouldLoseData(loss)) => {
             super::consent::accept_data_loss(&loss)?;
-            join::join_as(args.witness, env, place, token, peers, JoinOptions { accept_data_loss: true, ..options })
+            join::join(args.witness, env, place, token, peers, JoinOptions { accept_data_loss: true, ..options })
                 .await?
         }
         joined => joined?,
@@ -317,7 +317,20 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     let https = settings.admin_listen.map(|address| (address, Some(settings.admin_certificate_source())));
     let web = https.into_iter().chain(args.console.map(|address| (address, None))).collect();
     let limits = Limits { tcp_multi_conn: settings.nbd_multi_conn, ..Limits::default() };
-    let host = Host::open(&env, &dir, settings, HostOptions::default()).await?;
+    let mut stdin = Box::pin(async {
+        match args.until_stdin_ends {
+            true => stdin_ends(&env).await,
+            false => std::future::pending().await,
+        }
+    });
+    let stop = async {
+        tokio::select! {
+            biased;
+            () = signals.wait() => {}
+            () = &mut stdin => {}
+        }
+    };
+    let Some(host) = Host::open(&env, &dir, settings, HostOptions::default(), stop).await? else { return Ok(()) };
     host.set_settings_file(config.clone());
     drop(env.spawn("memory", xsan_env::allocator::release_regularly(env.clone(), host.buffers().clone())));
     let gateway = Server::new(env.clone(), host.buffers().clone(), host.serving().clone(), limits);
@@ -338,12 +351,6 @@ pub(super) async fn run(args: RunArgs) -> Result<(), Failure> {
     serving.introduce();
     let readiness = env.spawn("readiness", manager.clone().notify_when_ready(Arc::clone(&host)));
     let mut replica = host.group().status();
-    let stdin = async {
-        match args.until_stdin_ends {
-            true => stdin_ends(&env).await,
-            false => std::future::pending().await,
-        }
-    };
     let refused_setting = async {
         let applied = settings::changes::apply(host.member(), host.node_id(), host.settings(), host.dir()).await;
         unfinished::clear(&dir);

@@ -78,9 +78,6 @@ impl Sockets {
             give_to_qemu(&socket);
         }
         let alias = xsan_api::socket_alias::nbd_socket(&self.dir);
-        if let Some(serving) = cluster.serving() {
-            serving.discover_guests([&socket, &alias].map(|path| path.display().to_string()).into()).await;
-        }
         let mut listening = vec![gateway.listen(listener, Tls::off())];
         let virtio = virtio::keep(Arc::clone(&cluster), gateway.clone(), self.dir.clone(), self.unix, self.for_qemu);
         listening.push(env.spawn("virtio sockets", virtio));

@@ -5,7 +5,6 @@ use crate::cluster::Cluster;
 use crate::commit;
 use crate::paths::Path;
 use axum::Json;
-use raft_meta::format::CLASSES_SINCE;
 use raft_meta::{ClassCommand, Command, MetaState, Name, NodeState};
 use std::time::Duration;
 use xsan_api::{ClassPlan, NO_CLASS, Role, SetDeviceClass, SetPoolClasses};
@@ -40,12 +39,8 @@ pub(super) fn of_device(text: &str) -> Result<Name, ClusterError> {
         .map_or_else(|| invalid(format!("a class cannot be called {text:?}; use nvme, ssd, hdd or another name")), Ok)
 }
 
-/// Raises the feature version, because a refused command stays in the log without raising it. Detection begins with that version.
-pub(super) async fn enable(cluster: &dyn Cluster) -> Result<(), ClusterError> {
-    cluster.check_all_know(CLASSES_SINCE).await?;
-    if let Some(raise) = cluster.view().raise_command(CLASSES_SINCE) {
-        cluster.propose(raise).await?;
-    }
+/// Waits briefly until the classes of all devices are recorded.
+pub(super) async fn wait_until_detected(cluster: &dyn Cluster) {
     let is_pending = |view: &MetaState| {
         view.data_nodes().any(|node| match node.state {
             NodeState::Up => view.devices_of(node.id).any(|device| view.class_of(device.id).is_none()),
@@ -58,21 +53,6 @@ pub(super) async fn enable(cluster: &dyn Cluster) -> Result<(), ClusterError> {
         }
     };
     cluster.env().timeout(DETECTED_WITHIN, detected).await;
-    Ok(())
-}
-
-/// The facts as they will be when the detected classes are recorded. An inquiry must not raise the feature version.
-pub(super) async fn facts_with_detected(cluster: &dyn Cluster) -> Result<Facts, ClusterError> {
-    let facts = cluster.facts().await;
-    let detected = facts.nodes.iter().flat_map(|node| {
-        facts
-            .view
-            .devices_of(node.id)
-            .filter_map(|device| Some((device.id, node.detected_class(device.id)?.parse().ok()?)))
-    });
-    let mut view = MetaState::clone(&facts.view);
-    view.apply(&ClassCommand::Detected(detected.collect()).into())?;
-    Ok(Facts { view: view.into(), ..facts })
 }
 
 /// Waits briefly for nodes that are up but not connected yet, because their disks would count as offline.
@@ -89,9 +69,8 @@ async fn complete_facts(cluster: &dyn Cluster) -> Facts {
 }
 
 async fn change(cluster: &dyn Cluster, command: Command, is_dry_run: bool) -> Answer<ClassPlan> {
-    match is_dry_run {
-        true => cluster.check_all_know(CLASSES_SINCE).await?,
-        false => enable(cluster).await?,
+    if !is_dry_run {
+        wait_until_detected(cluster).await;
     }
     let (facts, trial) = (complete_facts(cluster).await, command.clone());
     let plan = move || {

@@ -217,13 +217,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn check_address(&self, _name: String, _place: ServiceAddress) -> Done<'_, ()> {
         refuse(ONLY_HOSTS)
     }
-    /// Adds a blank disk of this host as a device, and returns its id. Only hosts can.
-    fn add_device(&self, _path: PathBuf) -> Done<'_, DeviceId> {
+    /// Adds a blank disk of this host as a device, and returns its id. With `accepts_copy`, an older copy of a missing device
+    /// becomes that device. Only hosts can.
+    fn add_device(&self, _path: PathBuf, _accepts_copy: bool) -> Done<'_, DeviceId> {
         refuse(ONLY_HOSTS)
-    }
-    /// As [`Cluster::add_device`], but also accepts an older copy of a missing device as that device.
-    fn add_device_or_copy(&self, path: PathBuf) -> Done<'_, DeviceId> {
-        self.add_device(path)
     }
     /// Creates a token with which hosts can join. Only hosts can.
     fn join_token(&self, _good_for: Duration, _uses: u32) -> Done<'_, String> {

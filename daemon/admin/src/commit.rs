@@ -5,7 +5,6 @@
 
 use crate::cluster::Cluster;
 use crate::reservations::{self, Checked, Increases};
-use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::receipts::{NewReceipt, Receipt, StoredResponse};
 use raft_meta::{
     Batch, Command, MetaError, MetaState, Name, Outcome, PinId, Quota, SnapshotCommand, Transaction, Volume,
@@ -58,11 +57,10 @@ impl Conditions {
     }
 
     /// The step that keeps `batch` from reaching a later snapshot of the bound name. Records never refer to one by name.
-    fn expectation(&self, view: &MetaState, batch: &Batch) -> Option<Command> {
+    fn expectation(&self, batch: &Batch) -> Option<Command> {
         let (name, pin) = self.snapshot.get()?.clone();
         let may_use_name = batch.steps().any(|step| !matches!(step, Command::Records(_)));
-        (may_use_name && view.version() >= AUTOMATION_SINCE)
-            .then_some(Command::Snapshot(SnapshotCommand::Expect { pin, name }))
+        may_use_name.then_some(Command::Snapshot(SnapshotCommand::Expect { pin, name }))
     }
 
     /// Whether this execution of the request has stored its receipt.
@@ -184,11 +182,10 @@ async fn propose(
     if batch.steps().next().is_none() && !has_receipt {
         return Ok(Outcome::Done);
     }
-    let expectation = conditions.expectation(&cluster.view(), &batch);
+    let expectation = conditions.expectation(&batch);
     let command = Command::from(expectation.into_iter().chain([batch.into()]).collect::<Batch>());
     // The version is raised first, because a refused command stays in the log without raising it.
-    let raise = cluster.view().raise_command(command.version()).filter(|_| command.version() >= AUTOMATION_SINCE);
-    if let Some(raise) = raise {
+    if let Some(raise) = cluster.view().raise_command(command.version()) {
         cluster.propose(raise).await?;
     }
     conditions.is_storing_receipt.store(has_receipt, Ordering::Relaxed);
@@ -209,7 +206,7 @@ fn check_tenants(view: &MetaState, command: &Command) -> Result<(), ClusterError
 /// Proposes a command, unless it crosses the boundary of a tenant or raises space reservations beyond what fits.
 async fn propose_if_it_fits(cluster: &dyn Cluster, command: Command) -> Result<Outcome, ClusterError> {
     check_tenants(&cluster.view(), &command)?;
-    if !reservations::is_concerned(&cluster.view(), &command) {
+    if !reservations::is_concerned(&command) {
         return cluster.propose(command).await;
     }
     let (is_tenant, mut facts) = (Conditions::current().quota.is_some(), None);

@@ -1,6 +1,6 @@
 //! Adding, replacing and removing devices.
 
-use super::give_up::{self, LossQuery, check_fit, check_version, finish_removal, give_up, is_unusable, unless_pending};
+use super::give_up::{self, LossQuery, check_fit, finish_removal, give_up, is_unusable, unless_pending};
 use super::handler::{Admin, Answer, Routes, detached, find_device, invalid};
 use super::{classes, commit, jobs};
 use crate::disks::AddDisk;
@@ -43,7 +43,7 @@ async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<Adde
         if node.is_some_and(|node| before.is_witness(node)) {
             return invalid(raft_meta::WitnessError::HoldsNoData.to_string());
         }
-        classes::enable(&*cluster).await?;
+        classes::wait_until_detected(&*cluster).await;
     }
     // Pools may depend on the class of the old disk.
     let class = class.or_else(|| before.class_of(replaced.filter(|_| before.uses_classes())?));
@@ -146,7 +146,6 @@ async fn remove_device(
         } else if lost || is_discarded && accept_data_loss {
             give_up(&admin, &facts, &devices, accept_data_loss).await?;
         } else if !is_draining {
-            check_version(&facts, &devices)?;
             check_failed(&facts, device, accept_data_loss)?;
             check_fit(&facts, &devices)?;
             commit::set(&*admin.cluster, Command::SetDeviceState { device, state: DeviceState::Out }).await?;

@@ -68,8 +68,7 @@ impl AddDisk {
         match node.filter(|node| cluster.own_node().is_some_and(|own| own != *node)) {
             Some(_) if self.path.is_relative() => invalid("the path of another host's disk must be absolute"),
             Some(node) => Ok(call(cluster, node, &self, ADD_TIMEOUT).await??),
-            None if self.accepts_copy => cluster.add_device_or_copy(self.path).await,
-            None => cluster.add_device(self.path).await,
+            None => cluster.add_device(self.path, self.accepts_copy).await,
         }
     }
 }

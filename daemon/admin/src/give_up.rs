@@ -2,7 +2,6 @@
 
 use super::handler::Admin;
 use crate::commit;
-use raft_meta::format::GIVE_UP_SINCE;
 use raft_meta::{Command, NodeState};
 use std::collections::BTreeSet;
 use xsan_api::{ApiError, ErrorCode};
@@ -34,7 +33,6 @@ pub(super) fn data_loss(
 ) -> Result<Vec<AtRisk>, ClusterError> {
     if query.for_removal {
         check_quorum(facts)?;
-        check_version(facts, devices)?;
     }
     Ok(survival::data_loss(facts, devices))
 }
@@ -50,16 +48,6 @@ pub(super) fn check_quorum(facts: &Facts) -> Result<(), ClusterError> {
         next_step: "start the hosts that are down; if they are permanently lost, see `xsan cluster recover --help`"
             .to_owned(),
     })
-}
-
-/// Below [`GIVE_UP_SINCE`], the data must fit on the other devices, because only a rebuild lets the devices be removed. Consent
-/// does not change that, so this is checked before consent is requested.
-pub(super) fn check_version(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Result<(), ClusterError> {
-    let is_needed = |device: &DeviceId| facts.view.is_in_use(*device) && !facts.view.is_given_up(*device);
-    match facts.view.version() < GIVE_UP_SINCE && devices.iter().any(is_needed) {
-        true => check_fit(facts, devices),
-        false => Ok(()),
-    }
 }
 
 /// The refusal to lose the data of `devices`. It tells the caller to retry if volumes only have to be checked first.
@@ -81,7 +69,6 @@ pub(super) async fn give_up(
     accept_data_loss: bool,
 ) -> Result<(), ClusterError> {
     check_quorum(facts)?;
-    check_version(facts, devices)?;
     survival::check_consent(facts, devices, accept_data_loss).map_err(|error| unless_pending(facts, devices, error))?;
     if !accept_data_loss {
         check_fit(facts, devices)?;
@@ -97,38 +84,19 @@ pub(super) async fn give_up(
 pub(super) async fn finish_removal(admin: &Admin, device: DeviceId) -> Result<bool, ClusterError> {
     let view = admin.cluster.view();
     let is_rebuilt = |pool| view.is_on(pool, device) && headroom::misfit(&view, pool).is_none();
-    Ok(view.is_given_up(device) && !view.pools.values().any(is_rebuilt) && remove_lost(admin, device).await?)
-}
-
-/// Removes a device that was given up, whether or not tables and journal sets name it. Below [`GIVE_UP_SINCE`], it returns false
-/// until they no longer do.
-pub(super) async fn remove_lost(admin: &Admin, device: DeviceId) -> Result<bool, ClusterError> {
-    let view = admin.cluster.view();
-    let command = match view.version() {
-        GIVE_UP_SINCE.. => Command::RemoveLostDevice { device },
-        _ if !view.is_in_use(device) => Command::RemoveDevice { device },
-        version => {
-            let mut pools = view.pools.values().filter(|pool| view.is_on(pool, device));
-            let Some(why) = pools.find_map(|pool| headroom::misfit(&view, pool)) else { return Ok(false) };
-            return Err(ClusterError::Invalid(format!(
-                "device {device} is given up, but feature version {version} keeps it until its data is rebuilt, and {why}. \
-                 Add hosts or devices, or run `xsan cluster upgrade finalize`; then repeat the command"
-            )));
-        }
-    };
-    commit::set(&*admin.cluster, command).await.map(|_| true)
+    let is_finished = view.is_given_up(device) && !view.pools.values().any(is_rebuilt);
+    if is_finished {
+        commit::set(&*admin.cluster, Command::RemoveLostDevice { device }).await?;
+    }
+    Ok(is_finished)
 }
 
 /// Checks that the data of `devices` fits on the others. The refusal names the option that continues regardless.
 pub(super) fn check_fit(facts: &Facts, devices: &BTreeSet<DeviceId>) -> Result<(), ClusterError> {
     let force = if devices.iter().all(|device| is_unusable(facts, *device)) { "" } else { "--force " };
     headroom::check_without(facts, devices).map_err(|error| {
-        ClusterError::Invalid(match facts.view.version() {
-            GIVE_UP_SINCE.. => format!("{error}. To discard the disk and continue with less redundancy, pass {force}--accept-data-loss"),
-            _ => format!(
-                "{error}. Or replace the host with `xsan node join --replace`, or the disk with `xsan device replace`. To \
-                 continue with less redundancy instead, first run `xsan cluster upgrade finalize`"
-            ),
-        })
+        ClusterError::Invalid(format!(
+            "{error}. To discard the disk and continue with less redundancy, pass {force}--accept-data-loss"
+        ))
     })
 }

@@ -44,7 +44,7 @@ async fn run(guard: Guard, admin: Admin, request: Request, next: Next) -> Result
         let Path(names) = Path::<Value>::from_request_parts(&mut head, &admin).await?;
         let view = admin.cluster.view();
         let volume = names.get(0).unwrap_or(&names).as_str().and_then(|name| Some(view.volume_named(name)?.id));
-        expected = volume.filter(|it| view.admissions(*it).is_some()).map(|it| guard::Guard::new(it, admissions));
+        expected = volume.map(|it| guard::Guard::new(it, admissions));
     }
     let cluster = admin.cluster.clone();
     let execution = async move {

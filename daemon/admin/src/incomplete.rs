@@ -3,7 +3,6 @@
 use super::handler::{Admin, Answer, Routes, find_volume, invalid};
 use crate::paths::Path;
 use axum::Json;
-use raft_meta::format::INCOMPLETE_SINCE;
 use raft_meta::{Incomplete, IncompleteCommand, MetaState};
 use xsan_api::{Done, MarkComplete, MarkIncomplete, Role, command};
 use xsan_cluster::error::ClusterError;
@@ -20,26 +19,17 @@ pub(super) fn routes() -> Routes {
     )
 }
 
-/// The requested mark; `None` if some host may not support it. Imports must keep working during an upgrade.
-pub(super) async fn supported(
-    admin: &Admin,
-    asked: Option<MarkIncomplete>,
-) -> Result<Option<Incomplete>, ClusterError> {
-    let Some(MarkIncomplete { token, operation, process, .. }) = asked else { return Ok(None) };
+/// The requested mark, whose writer is expected from now on.
+pub(super) fn requested(admin: &Admin, asked: MarkIncomplete) -> Result<Incomplete, ClusterError> {
+    let MarkIncomplete { token, operation, process, .. } = asked;
     // It becomes part of the advice in health.
     if operation.len() > OPERATION_BYTES_MAX
         || !operation.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, ' ' | '-'))
     {
         return invalid(format!("an operation has at most {OPERATION_BYTES_MAX} letters, digits, spaces and hyphens"));
     }
-    match admin.cluster.check_all_know(INCOMPLETE_SINCE).await {
-        Err(ClusterError::OlderHosts(_) | ClusterError::SilentHosts(_)) => Ok(None),
-        Err(error) => Err(error),
-        Ok(()) => {
-            expect_writer(admin, token, process.as_deref());
-            Ok(Some(Incomplete { token, operation }))
-        }
-    }
+    expect_writer(admin, token, process.as_deref());
+    Ok(Incomplete { token, operation })
 }
 
 /// Call it before the mark changes, so that no status sees the mark without its writer.
@@ -52,7 +42,7 @@ fn expect_writer(admin: &Admin, token: u64, process: Option<&str>) {
 async fn mark(admin: Admin, Path(name): Path<String>, Json(request): Json<MarkIncomplete>) -> Answer<Done> {
     let (volume, replaces) = (find_volume(&admin.cluster.view(), &name)?.id, request.replaces);
     xsan_cluster::replicas::refuse(&admin.cluster.view(), volume)?;
-    let Some(mark) = supported(&admin, Some(request)).await? else { return Ok(Json(Done {})) };
+    let mark = requested(&admin, request)?;
     admin.apply(IncompleteCommand::Mark { volume, mark, replaces }.into()).await
 }
 

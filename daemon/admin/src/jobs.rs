@@ -2,7 +2,6 @@
 
 use crate::cluster::Cluster;
 use crate::commit::transact_batch;
-use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::{
     BackupAttempt, Batch, Command, HomeCommand, MetaState, Record, SnapshotCommand, Table, Transaction, Volume,
 };
@@ -418,7 +417,7 @@ pub(crate) fn busy(message: String) -> ClusterError {
         .into()
 }
 
-/// Commits `commands` with the job that follows their work. While older hosts may run, there is no job.
+/// Commits `commands` with the job that follows their work.
 pub(crate) async fn track(
     cluster: &dyn Cluster,
     caller: &Caller,
@@ -426,12 +425,6 @@ pub(crate) async fn track(
     subject: &str,
     commands: Vec<Command>,
 ) -> Result<Started, ClusterError> {
-    if cluster.view().version() < AUTOMATION_SINCE {
-        for command in commands {
-            cluster.propose(command).await?;
-        }
-        return Ok(Started::default());
-    }
     let started = transact_batch(cluster, |view, records, batch| {
         commands.iter().for_each(|command| batch.push(command.clone()));
         Ok(Started { job: Some(add(cluster, view, records, caller, work.clone(), subject)?) })

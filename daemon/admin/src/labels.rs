@@ -22,7 +22,7 @@ pub(super) fn routes() -> Routes {
         .for_tenants()
 }
 
-/// Sets the labels of a volume, or of its snapshot with this root. If nothing changes, older hosts support the transaction.
+/// Sets the labels of a volume, or of its snapshot with this root.
 pub(crate) fn put(view: &MetaState, records: &mut Transaction, volume: VolumeId, root: Option<u64>, new: Labels) {
     let (name, is_empty) = (raft_meta::Labels::name(root), new.is_empty());
     match (raft_meta::Labels { description: new.description, labels: new.labels }) {

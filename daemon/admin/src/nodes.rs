@@ -1,6 +1,6 @@
 //! Nodes, and the tokens that let new ones join.
 
-use super::give_up::{self, LossQuery, check_version, give_up, remove_lost};
+use super::give_up::{self, LossQuery, give_up};
 use super::handler::{Admin, Answer, Routes, detached, done, invalid, require};
 use crate::paths::Path;
 use crate::{commit, jobs};
@@ -10,8 +10,8 @@ use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{
-    ApiError, Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, MovingJournals, RemovedNode, RenameNode,
-    Role, Started, StopNode, TokenInfo, command,
+    ApiError, Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, MovingJournals, RenameNode, Role, Started,
+    StopNode, TokenInfo, command,
 };
 use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
@@ -98,7 +98,7 @@ struct RemoveQuery {
     accept_data_loss: bool,
 }
 
-async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<RemovedNode> {
+async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<Done> {
     admin.cluster.catch_up().await;
     let (node, facts) = (find_node(&admin, &name)?, admin.cluster.facts().await);
     give_up::check_quorum(&facts)?;
@@ -109,29 +109,16 @@ async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query
     if query.accept_data_loss {
         give_up(&admin, &facts, &devices, true).await?;
     } else {
-        check_version(&facts, &devices)?;
         survival::check_consent(&facts, &devices, false)?;
     }
     let view = admin.cluster.view();
     if devices.iter().all(|device| view.is_given_up(*device)) {
         for device in devices {
-            if remove_lost(&admin, device).await? {
-                continue;
-            }
-            // Clients that predate `leaving` never send the query, and would take any success for the removal.
-            return match query.accept_data_loss {
-                true => Ok(Json(RemovedNode::LEAVING)),
-                false => invalid(format!(
-                    "the devices of node {name} are given up, but feature version {} keeps the node until their data is \
-                     rebuilt; to wait for that, run `{}`",
-                    view.version(),
-                    command!("node remove {} --accept-data-loss", name)
-                )),
-            };
+            commit::set(&*admin.cluster, Command::RemoveLostDevice { device }).await?;
         }
     }
     commit::commit(&*admin.cluster, Command::SetNodeState { node, state: NodeState::Removed }, &Done {}).await?;
-    Ok(Json(RemovedNode::default()))
+    Ok(Json(Done {}))
 }
 
 async fn drain_node(
@@ -149,10 +136,7 @@ async fn drain_node(
     let commands: Vec<_> = view.devices_of(node).map(|it| Command::SetDeviceState { device: it.id, state }).collect();
     if request.cancel {
         // The job must not see only some of the devices return.
-        let has_jobs = view.version() >= raft_meta::format::AUTOMATION_SINCE;
-        for command in if has_jobs { vec![raft_meta::Batch::from_iter(commands).into()] } else { commands } {
-            commit::set(&*admin.cluster, command).await?;
-        }
+        commit::set(&*admin.cluster, raft_meta::Batch::from_iter(commands).into()).await?;
         return Ok(Json(Started::default()));
     }
     check_drain(&admin.cluster.facts().await, node, &name)?;

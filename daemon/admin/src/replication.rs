@@ -65,7 +65,6 @@ async fn invite(admin: Admin, Json(request): Json<InviteSite>) -> Answer<SiteInv
 }
 
 async fn accept(admin: Admin, Json(request): Json<AcceptSite>) -> Answer<SiteInfo> {
-    admin.cluster.check_all_know(raft_meta::format::HISTORY_SINCE).await?;
     peers::present(site(&admin)?, &request).await?;
     Ok(Json(transact(&*admin.cluster, |view, records| peers::accept(view, records, &request)).await?))
 }

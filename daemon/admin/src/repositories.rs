@@ -10,7 +10,6 @@ use crate::provision::{self, NewVolume};
 use crate::{incomplete, options, paths, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
-use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::options::{Changes, ENCRYPT};
 use raft_meta::{Creation, Incomplete, MetaState, NEW_VOLUME, Name, NewObject};
 use xsan_api::text::name_of_time;
@@ -94,7 +93,6 @@ fn check_new(view: &MetaState, name: &str) -> Result<(), ClusterError> {
 async fn create(admin: Admin, caller: Caller, Json(request): Json<CreateRepository>) -> Answer<RepositoryInfo> {
     // Preparing it may create it, so refusals come first.
     check_new(&admin.cluster.view(), &request.name)?;
-    admin.cluster.check_all_know(AUTOMATION_SINCE).await?;
     detached(admin.clone(), async move {
         let repository = scheduler(&admin)?.prepare(&request.place, request.key_file).await?;
         let created = transact(&*admin.cluster, |view, records| {

@@ -60,13 +60,13 @@ pub(crate) enum Checked {
     Announced(Transaction),
 }
 
-/// Whether a command could raise a reservation, possibly one that `view` does not have yet.
-pub(crate) fn is_concerned(view: &MetaState, command: &Command) -> bool {
+/// Whether a command could raise a reservation.
+pub(crate) fn is_concerned(command: &Command) -> bool {
     match command {
-        Command::Batch(batch) => batch.steps().any(|step| is_concerned(view, step)),
+        Command::Batch(batch) => batch.steps().any(is_concerned),
         Command::Records(records) if !records.names(Table::ReservedSizes) => false,
         Command::RaiseVersion { .. } => false,
-        _ => command.version().max(view.version()) >= SPACE_SINCE,
+        _ => true,
     }
 }
 

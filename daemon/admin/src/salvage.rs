@@ -7,7 +7,6 @@ use axum::extract::Query;
 use axum::{Extension, Json};
 use lsm_block::VolumeError;
 use lsm_block::volume::salvage::{DoubtfulRanges, Salvage, SalvageProgress};
-use raft_meta::format::SAFEGUARDS_SINCE;
 use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -170,7 +169,7 @@ async fn salvage(
     // A client on any host may have it at once.
     attached.keep_until(cluster.env().now());
     let is_exact = report.is_exact();
-    if !is_exact && cluster.view().version() >= SAFEGUARDS_SINCE {
+    if !is_exact {
         let reason = format!("it was salvaged from volume {}, and has doubtful ranges", request.source);
         cluster.propose(Command::Safeguard(SafeguardCommand::MarkSuspect { volume: target.id, reason })).await?;
     }

@@ -4,7 +4,6 @@ use crate::cluster::Cluster;
 use crate::handler::{Admin, Answer, Routes, detached, invalid};
 use axum::Json;
 use futures::future::join_all;
-use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::{Batch, Command, Node};
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,14 +118,11 @@ impl Coordinator {
     /// A node that is already down keeps its own time to a rebuild.
     async fn begin_maintenance(&self, hosts: &[Participant], seconds: u32) -> bool {
         let online = hosts.iter().filter(|host| answers(host.node.state));
-        let mut commands: Vec<_> = online.map(|host| Command::SetMaintenance { node: host.node.id, seconds }).collect();
+        let commands = online.map(|host| Command::SetMaintenance { node: host.node.id, seconds });
         // One by one, journals and service addresses would begin to move to the hosts that come later.
-        if self.cluster.view().version() >= AUTOMATION_SINCE {
-            commands = vec![Batch::from_iter(commands).into()];
-        }
-        let commands = join_all(commands.into_iter().map(|command| self.cluster.propose(command)).collect::<Vec<_>>());
-        let outcomes = self.cluster.env().timeout(MAINTENANCE_WITHIN.min(self.limit / 3), commands).await;
-        seconds > 0 && outcomes.is_some_and(|outcomes| outcomes.iter().all(Result::is_ok))
+        let proposal = self.cluster.propose(commands.collect::<Batch>().into());
+        let outcome = self.cluster.env().timeout(MAINTENANCE_WITHIN.min(self.limit / 3), proposal).await;
+        seconds > 0 && matches!(outcome, Some(Ok(_)))
     }
 
     /// Lets a host take a step, and waits until it has, or the time for that step is over.

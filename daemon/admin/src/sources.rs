@@ -8,7 +8,6 @@ use crate::options;
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
 use axum::Json;
-use raft_meta::format::HISTORY_SINCE;
 use raft_meta::options::{Changes, ENCRYPT};
 use raft_meta::{Command, Creation, MetaState, NEW_VOLUME, NewObject, SafeguardCommand};
 use xsan_access::defaults::Content;
@@ -44,7 +43,6 @@ pub(crate) async fn create(admin: Admin, caller: Caller, request: CreateImport, 
     if view.volume_named(name.as_str()).is_some() {
         return Err(ClusterError::VolumeExists(request.name).into());
     }
-    admin.cluster.check_all_know(HISTORY_SINCE).await?;
     detached(admin.clone(), async move {
         let (cluster, scheduler) = (&*admin.cluster, scheduler(&admin)?);
         let hide = |error: ClusterError| crate::visibility::repository_error(&caller, error.into());

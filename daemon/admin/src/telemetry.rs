@@ -7,7 +7,6 @@ use crate::{clients, policies, pools, snapshots, status, trash};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::MetaState;
-use raft_meta::format::CLASSES_SINCE;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -193,12 +192,8 @@ async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Qu
     if failure_domain == Some(FailureDomain::Device) {
         return invalid("the failure domain of a pool must be node, host, rack or zone");
     }
-    let mut snapshot = snapshot(&admin).await;
+    let snapshot = snapshot(&admin).await;
     let class = crate::classes::of_pool(class.as_deref())?;
-    if class.is_some() && snapshot.facts.view.version() < CLASSES_SINCE {
-        let facts = crate::classes::facts_with_detected(&*admin.cluster).await?;
-        snapshot = Arc::new(Snapshot::new(snapshot.taken, facts, snapshot.overview.clone(), None));
-    }
     let view = &snapshot.facts.view;
     if let Some(class) =
         class.as_ref().filter(|class| !view.devices.keys().any(|id| view.is_in_class(*id, Some(class))))

@@ -5,7 +5,6 @@ use crate::cluster::Cluster;
 use crate::commit;
 use crate::paths::Path;
 use axum::Json;
-use raft_meta::format::TRASH_SINCE;
 use raft_meta::{Command, Tier};
 use xsan_api::{Done, Role};
 pub use xsan_api::{SetTier, TierInfo, TierTrouble};
@@ -52,7 +51,6 @@ pub async fn set(
     place: Option<String>,
     cold_after_seconds: u32,
 ) -> Result<(), ClusterError> {
-    cluster.check_all_know(TRASH_SINCE).await?;
     let view = cluster.view();
     let pool = find_pool(&view, name)?.id;
     let before = view.tiers.get(&pool).map(|tier| tier.place.clone());

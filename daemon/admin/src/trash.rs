@@ -11,7 +11,6 @@ use crate::paths::Path;
 use crate::{incomplete, jobs, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
-use raft_meta::format::TRASH_SINCE;
 use raft_meta::options::{SPACE_RESERVATION, Target};
 use raft_meta::{Batch, MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
 use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role, command};
@@ -65,13 +64,9 @@ pub(super) async fn delete_volume(
         let error = ApiError::from(error);
         visibility::deletion_error(&caller, ApiError { next_step: advice.or(error.next_step), ..error })
     })?;
-    let (kept_seconds, older_hosts) = match deleted {
-        Deleted::ForNow(seconds) => (Some(seconds), None),
-        Deleted::ForGood => (None, None),
-        Deleted::OlderHosts(hosts) => (None, Some(hosts)),
-    };
+    let kept_seconds = if let Deleted::ForNow(seconds) = deleted { Some(seconds) } else { None };
     let is_short_of_room = kept_seconds.is_some() && is_short_of_room(&admin, &name).await;
-    Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts, clients }))
+    Ok(Json(DeletedVolume { kept_seconds, is_short_of_room, older_hosts: None, clients }))
 }
 
 /// Of the pool of a volume in the trash.
@@ -229,8 +224,6 @@ pub enum Deleted {
     ForNow(u64),
     /// It is gone.
     ForGood,
-    /// The same, though nobody asked for it: these hosts are of an older release, which has no trash.
-    OlderHosts(String),
 }
 
 /// Deletes a volume: into the trash, or for good.
@@ -265,15 +258,7 @@ async fn trash_or_retire(
     if how.now {
         return delete_for_good(cluster, volume, how).await.map(|()| Deleted::ForGood);
     }
-    match cluster.check_all_know(TRASH_SINCE).await {
-        Ok(()) => put(cluster, view, volume, how).await.map(Deleted::ForNow),
-        Err(ClusterError::OlderHosts(hosts)) => {
-            delete_for_good(cluster, volume, how).await.map(|()| Deleted::OlderHosts(hosts))
-        }
-        // Nobody is to lose a volume because a host is away.
-        Err(ClusterError::SilentHosts(hosts)) => Err(ClusterError::NoTrashYet { name: volume.name.to_string(), hosts }),
-        Err(error) => Err(error),
-    }
+    put(cluster, view, volume, how).await.map(Deleted::ForNow)
 }
 
 async fn delete_for_good(cluster: &dyn Cluster, volume: &Volume, how: Deletion) -> Result<(), ClusterError> {

@@ -1,17 +1,16 @@
 //! Creating, changing and attaching volumes. Deleting is in `trash`.
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
-use super::{clients, creation, jobs, options, tenants, trash};
+use super::{clients, jobs, options, tenants, trash};
 use crate::guards::{Guard, GuardedRoutes};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
 use crate::{commit, lease};
 use axum::Json;
-use raft_meta::format::{CREATION_SINCE, RESERVATIONS_SINCE};
 use raft_meta::options::{Changes, ENCRYPT, QUOTA, SHARED, SPACE_RESERVATION, Tag, Target};
 use raft_meta::{
-    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, PolicyCommand,
-    ServiceAddress, Term,
+    AckPolicy, AddressCommand, Command, Creation, HomeCommand, MetaError, MetaState, Name, NewObject, ServiceAddress,
+    Term,
 };
 use std::sync::Arc;
 use xsan_access::defaults::Content;
@@ -112,7 +111,7 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     let size = volume_bytes(request.size)?;
     let name: Name = request.name.parse()?;
     let is_new = view.volume_named(name.as_str()).is_none();
-    let mut policy = provision::policy(&view, &caller, request.policy.as_deref())?;
+    let policy = provision::policy(&view, &caller, request.policy.as_deref())?;
     let mut changes = Changes::from([
         options::checked(SHARED, Some(request.shared.into()))?,
         options::checked(QUOTA, request.quota_bytes)?,
@@ -120,10 +119,6 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
         (ENCRYPT, request.encrypt.then_some(1)),
     ]);
     changes.retain(|_, value| value.is_some());
-    if request.encrypt {
-        // A key would not help at a lower feature version, so the version is checked first.
-        admin.cluster.check_all_know(CREATION_SINCE).await?;
-    }
     if is_new {
         options::check_supported(&*admin.cluster, &changes).await?;
     }
@@ -136,20 +131,13 @@ async fn create_volume(admin: Admin, caller: Caller, Json(request): Json<CreateV
     if request.incomplete.as_ref().is_some_and(|mark| crate::jobs::has_token(&view, mark.token)) {
         return invalid("this token belongs to a restore job; choose a random one");
     }
-    let mark = super::incomplete::supported(&admin, request.incomplete).await?;
-    // Older hosts do not support the command that creates a volume with its policy.
-    let later_policy = policy.take_if(|_| view.version() < RESERVATIONS_SINCE);
+    let mark = request.incomplete.map(|asked| super::incomplete::requested(&admin, asked)).transpose()?;
     let object = NewObject::Volume { pool, size, ack, policy, mark, address: place };
     let (cluster, creation) = (Arc::clone(&admin.cluster), Creation { name, object, options: changes });
     detached(admin, async move {
         let grants = request.address.map(|asked| asked.grants).unwrap_or_default();
         let new = NewVolume { creation, content, grants, backup: None, labels: request.labels };
-        let created = new.create(&*cluster).await?;
-        if let (volume, policy @ Some(_)) = (VolumeId(created.id), later_policy) {
-            let assigned = cluster.propose(PolicyCommand::OfVolume { volume, policy }.into()).await;
-            assigned.map_err(|error| creation::unfinished(&new.creation, &error))?;
-        }
-        Ok(Json(created))
+        Ok(Json(new.create(&*cluster).await?))
     })
     .await
 }
@@ -313,11 +301,6 @@ async fn change_volume(
         ClusterError::Invalid(text).with_code(ErrorCode::InUse)
     };
     let rename = async {
-        // Older hosts report their clients only here.
-        if let Some(clients @ 1..) = admin.cluster.facts_of(&|_| Some(id)).await.volume(id).map(|report| report.clients)
-        {
-            return Err(in_use(clients));
-        }
         let new_name: Name = new.parse()?;
         refuse_known(&view, &new_name)?;
         resize.await?;

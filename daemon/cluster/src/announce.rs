@@ -4,7 +4,6 @@ use crate::member::Member;
 use crate::report::DeviceReport;
 use futures::future::join_all;
 use raft_meta::NodeState;
-use raft_meta::format::SCALE_SINCE;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -56,10 +55,6 @@ fn is_news(before: &[DeviceReport], elapsed: Duration, now: &[DeviceReport]) -> 
 impl Announcer {
     /// Takes in the current state of the devices. Returns whether it will be announced.
     pub fn observe(&self, member: &Member, devices: &[DeviceReport]) -> bool {
-        // Until then some hosts do not know the request, and all of them poll.
-        if member.view().version() < SCALE_SINCE {
-            return false;
-        }
         let (mut announced, now) = (self.announced.lock().unwrap_or_else(PoisonError::into_inner), member.env.now());
         let is_due = announced.as_ref().is_none_or(|(before, at)| is_news(before, now.since(*at), devices));
         if is_due {

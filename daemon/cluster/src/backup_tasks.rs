@@ -166,11 +166,9 @@ impl AllowPlain {
         view.record(None, &key(schedule, "plain")).unwrap_or(Some(Self(false)))
     }
 
-    /// Sets or removes it, if the cluster has the table.
+    /// Sets or removes it.
     pub fn set(view: &MetaState, records: &mut Transaction, schedule: u32, value: Option<Self>) {
-        if view.version() >= raft_meta::format::BACKUP_TASKS_SINCE {
-            set(view, records, &key(schedule, "plain"), value.as_ref());
-        }
+        set(view, records, &key(schedule, "plain"), value.as_ref());
     }
 }
 

@@ -132,17 +132,6 @@ pub enum ClusterError {
         /// The name that it would have.
         taken: String,
     },
-    /// Some hosts may be of an older release, which would stop at the trash.
-    #[error(
-        "volume {name:?} cannot be moved to the trash: these hosts are not responding and may run an older release: \
-         {hosts}"
-    )]
-    NoTrashYet {
-        /// Which.
-        name: String,
-        /// Their names.
-        hosts: String,
-    },
     /// Nobody said that a volume may lose its end.
     #[error(
         "shrinking volume {name:?} from {} to {} would discard the data beyond the new size",
@@ -439,7 +428,7 @@ impl ClusterError {
             Self::Disconnected { .. } => ErrorKind::Invalid,
             Self::NotInTrash(_) => ErrorKind::NotFound,
             Self::RestoreExists { .. } => ErrorKind::Exists,
-            Self::OlderHosts(_) | Self::SilentHosts(_) | Self::NoTrashYet { .. } => ErrorKind::Unavailable,
+            Self::OlderHosts(_) | Self::SilentHosts(_) => ErrorKind::Unavailable,
             Self::PoolInUse { .. } | Self::PoolIsLeft { .. } | Self::PoolHasTrash { .. } | Self::Shrinks { .. } => {
                 ErrorKind::Invalid
             }
@@ -476,10 +465,6 @@ impl ClusterError {
     #[must_use]
     pub fn deletion_advice(&self, given: DeleteVolume, is_in_trash: bool) -> Option<String> {
         let (name, advice, DeleteVolume { force, with_snapshots, now }) = match self {
-            Self::NoTrashYet { name, .. } => {
-                let advice = "bring the hosts back and try again, or delete the volume permanently:";
-                (name, advice.to_owned(), DeleteVolume { now: true, ..given })
-            }
             Self::HasSnapshots { name, .. } => {
                 (name, "to delete the snapshots too, run".to_owned(), DeleteVolume { with_snapshots: true, ..given })
             }
@@ -515,7 +500,7 @@ impl ClusterError {
             Self::RestoreExists { name, .. } => {
                 format!("restore it under another name: `{}`", command!("volume restore {} --as NEW", name))
             }
-            Self::NoTrashYet { .. } | Self::HasSnapshots { .. } | Self::HasClones { .. } | Self::InUse { .. } => {
+            Self::HasSnapshots { .. } | Self::HasClones { .. } | Self::InUse { .. } => {
                 return self.deletion_advice(DeleteVolume::default(), false);
             }
             Self::HasTrashedClones { clones, .. } => {

@@ -20,7 +20,6 @@ pub mod labels;
 pub mod mapped;
 pub mod maps;
 pub mod member;
-pub mod older_texts;
 pub mod peers;
 pub mod probe;
 pub mod rebuild;

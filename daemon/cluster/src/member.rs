@@ -5,7 +5,6 @@ use crate::maps::answers;
 use crate::peers::Peers;
 use crate::report::NodeReport;
 use crate::rpc::{self, Operation, Request};
-use raft_meta::format::{FEATURE_VERSION, TURN_BACK_SINCE};
 use raft_meta::{Command, Consensus, MetaError, MetaState, Outcome, RaftGroup, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -150,9 +149,6 @@ impl Member {
 
     /// As [`Member::report_of`], but the report may cover only the volumes of `request`.
     pub async fn partial_report_of(&self, node: NodeId, request: &PartialReport) -> Option<NodeReport> {
-        if self.view().version() < raft_meta::format::SCALE_SINCE {
-            return self.report_of(node).await;
-        }
         self.call(node, request, REPORT_TIMEOUT).await
     }
 
@@ -169,18 +165,4 @@ impl Member {
         let name = self.view().nodes.get(&node).map(|node| format!("node {}", node.name));
         ClusterError::NoAnswer(name.unwrap_or_else(|| node.to_string()))
     }
-}
-
-/// The highest version that passes `check_all_know`; `None` if a host does not respond or is older than release 8acb475.
-pub async fn supported_version<F>(check_all_know: impl Fn(u16) -> F) -> Option<u16>
-where
-    F: Future<Output = Result<(), ClusterError>>,
-{
-    for version in (TURN_BACK_SINCE..=FEATURE_VERSION).rev() {
-        match check_all_know(version).await {
-            Err(ClusterError::OlderHosts(_) | ClusterError::Held { .. }) => {}
-            result => return result.ok().map(|()| version),
-        }
-    }
-    None
 }

@@ -36,15 +36,9 @@ pub fn late_by(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> 
     (late > LATE_SECONDS + u64::from(schedule.every_seconds) / 4).then_some(late)
 }
 
-/// The unlocked snapshots that a schedule in UTC no longer keeps.
-#[must_use]
-pub fn outdated(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Vec<Name> {
-    outdated_in(&Zone::default(), schedule, snapshots, &ClusterTime::of_clock(now_millis))
-}
-
 /// The unlocked snapshots that a schedule no longer keeps. Its days and weeks are those of `zone`.
 #[must_use]
-pub fn outdated_in(zone: &Zone, schedule: &Schedule, snapshots: &[Snapshot], time: &ClusterTime) -> Vec<Name> {
+pub fn outdated(zone: &Zone, schedule: &Schedule, snapshots: &[Snapshot], time: &ClusterTime) -> Vec<Name> {
     let own = || snapshots.iter().filter(|one| one.is_scheduled);
     let kept = kept_at(time, zone, schedule, &own().map(|one| (one.created_millis, &one.name)).collect::<Vec<_>>());
     let is_outdated = |one: &&Snapshot| !kept.contains(&one.name) && one.locked_until_millis <= time.confirmed_millis;
@@ -116,6 +110,10 @@ pub fn kept_in_order<T: Copy + Ord>(schedule: &Schedule, oldest_first: Vec<(u64,
 mod tests {
     use super::*;
 
+    fn in_utc(schedule: &Schedule, snapshots: &[Snapshot], now_millis: u64) -> Vec<Name> {
+        super::outdated(&Zone::default(), schedule, snapshots, &ClusterTime::of_clock(now_millis))
+    }
+
     const HOUR: u64 = 3600 * 1000;
 
     fn made(millis: u64) -> Snapshot {
@@ -144,7 +142,7 @@ mod tests {
         for hour in 0..60 * 24 {
             let now = first + hour * HOUR;
             snapshots.push(made(now));
-            let outdated = outdated(&schedule, &snapshots, now);
+            let outdated = in_utc(&schedule, &snapshots, now);
             snapshots.retain(|one| !outdated.contains(&one.name));
         }
         let hours: Vec<u64> = snapshots[1..].iter().map(|one| (one.created_millis - first) / HOUR).collect();
@@ -164,7 +162,7 @@ mod tests {
         assert_eq!(due_in(&schedule, &all[..2], 2 * HOUR), 0);
         assert_eq!(due_in(&schedule, &all[..3], 2 * HOUR), HOUR);
         assert_eq!(due_in(&schedule, &all[..3], 2 * HOUR - 5), HOUR + 5, "hosts differ a little");
-        assert_eq!(outdated(&schedule, &all, 3 * HOUR), [made(HOUR).name, made(9 * HOUR).name]);
+        assert_eq!(in_utc(&schedule, &all, 3 * HOUR), [made(HOUR).name, made(9 * HOUR).name]);
         assert_eq!(late_by(&schedule, &all, 5 * HOUR), Some(3600));
     }
 
@@ -186,7 +184,7 @@ mod tests {
             if due_in(&schedule, snapshots, clock) == 0 {
                 snapshots.push(made(clock));
                 let time = ClusterTime { latest_millis: now, ..ClusterTime::of_clock(clock) };
-                let outdated = outdated_in(&Zone::default(), &schedule, snapshots, &time);
+                let outdated = outdated(&Zone::default(), &schedule, snapshots, &time);
                 snapshots.retain(|one| !outdated.contains(&one.name));
             }
         };
@@ -211,16 +209,16 @@ mod tests {
     fn nothing_is_outdated_while_no_clock_is_confirmed() {
         let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 0, weekly: 0 };
         let time = ClusterTime { jumps: None, ..ClusterTime::of_clock(9 * HOUR) };
-        assert!(outdated_in(&Zone::default(), &schedule, &[made(HOUR), made(9 * HOUR)], &time).is_empty());
+        assert!(outdated(&Zone::default(), &schedule, &[made(HOUR), made(9 * HOUR)], &time).is_empty());
     }
 
     #[test]
     fn days_end_at_midnight_in_the_time_zone() {
         let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 2, weekly: 0 };
         let all = [14, 23, 24].map(|hour| made(20_000 * DAY_MILLIS + hour * HOUR));
-        assert_eq!(outdated(&schedule, &all, 0), [all[0].name.clone()]);
+        assert_eq!(in_utc(&schedule, &all, 0), [all[0].name.clone()]);
         let tokyo = Zone::parse("Asia/Tokyo").expect("a zone");
-        assert_eq!(outdated_in(&tokyo, &schedule, &all, &ClusterTime::of_clock(0)), [all[1].name.clone()]);
+        assert_eq!(outdated(&tokyo, &schedule, &all, &ClusterTime::of_clock(0)), [all[1].name.clone()]);
     }
 
     #[test]
@@ -235,7 +233,7 @@ mod tests {
         let schedule = Schedule { every_seconds: 3600, keep: 1, daily: 0, weekly: 0 };
         let locked = Snapshot { locked_until_millis: 9 * HOUR, ..made(HOUR) };
         let all = [locked, made(2 * HOUR), made(3 * HOUR)];
-        assert_eq!(outdated(&schedule, &all, 3 * HOUR), [made(2 * HOUR).name]);
-        assert_eq!(outdated(&schedule, &all, 9 * HOUR).len(), 2);
+        assert_eq!(in_utc(&schedule, &all, 3 * HOUR), [made(2 * HOUR).name]);
+        assert_eq!(in_utc(&schedule, &all, 9 * HOUR).len(), 2);
     }
 }

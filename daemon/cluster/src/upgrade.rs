@@ -6,22 +6,14 @@
 use crate::error::ClusterError;
 use crate::maps::answers;
 use crate::member::{Member, TRANSACTION_ATTEMPTS};
-use raft_meta::format::{
-    CLOCKS_SINCE, FEATURE_VERSION, HISTORY_SINCE, RECORDS_SINCE, SNAPSHOT_VERSION_UNTOLD, TURN_BACK_SINCE,
-};
+use raft_meta::format::{FEATURE_VERSION, FEATURE_VERSION_MIN};
 use raft_meta::{MetaError, MetaState, NodeState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_api::command;
 use xsan_types::ErrorKind;
 
-/// The earlier releases, oldest first, each with the highest feature version that it supports.
-const RELEASES: &[(u16, &str)] = &[
-    (SNAPSHOT_VERSION_UNTOLD, "0.1.0 (8ec7a24)"),
-    (TURN_BACK_SINCE, "0.1.0 (8acb475)"),
-    (RECORDS_SINCE, "0.1.0 (c4a0cf54)"),
-    (CLOCKS_SINCE, "0.2.0"),
-    (HISTORY_SINCE, "0.3.0"),
-];
+/// The release that supports feature versions up to [`FEATURE_VERSION_MIN`].
+const PREVIOUS_RELEASE: &str = "0.3.0";
 
 const NAME: &str = "upgrade";
 
@@ -35,8 +27,7 @@ enum Gate {
 }
 
 impl Record for Gate {
-    // A table of its own would need a feature version above the one that is to be held. Release c4a0cf54 reads only the empty
-    // name of this table.
+    // A table of its own would need a feature version above the one that is to be held.
     const TABLE: Table = Table::AccessSettings;
 }
 
@@ -73,8 +64,7 @@ pub fn pending_version(view: &MetaState) -> Option<u16> {
 /// The oldest release that supports a feature version.
 #[must_use]
 pub fn oldest_release(version: u16) -> &'static str {
-    let earlier = RELEASES.iter().find(|(supported, _)| *supported >= version);
-    earlier.map_or(env!("CARGO_PKG_VERSION"), |(_, release)| release)
+    if version <= FEATURE_VERSION_MIN { PREVIOUS_RELEASE } else { env!("CARGO_PKG_VERSION") }
 }
 
 fn check_not_held(view: &MetaState, needed: u16) -> Result<(), ClusterError> {
@@ -90,20 +80,12 @@ fn raising(view: &MetaState, version: u16) -> Transaction {
 }
 
 fn holding(view: &MetaState) -> Result<Transaction, ClusterError> {
-    let version = view.version();
-    let (message, next_step) = match pending_version(view) {
-        Some(next) => (
-            format!("it is too late for a hold: a host has begun to raise the feature version to {next}"),
-            "upgrade all hosts, then run `xsan cluster upgrade finalize`",
-        ),
-        // The record itself would raise the version.
-        None if version < RECORDS_SINCE => (
-            format!("feature version {version} cannot be held, because a hold needs feature version {RECORDS_SINCE}"),
-            "to be able to downgrade, keep one host on the previous release; see docs/operate/upgrade.md",
-        ),
-        None => return Ok(Gate::Held.store(view)),
-    };
-    Err(ClusterError::Refused { kind: ErrorKind::Invalid, message, next_step: next_step.to_owned() })
+    let Some(next) = pending_version(view) else { return Ok(Gate::Held.store(view)) };
+    Err(ClusterError::Refused {
+        kind: ErrorKind::Invalid,
+        message: format!("it is too late for a hold: a host has begun to raise the feature version to {next}"),
+        next_step: "upgrade all hosts, then run `xsan cluster upgrade finalize`".to_owned(),
+    })
 }
 
 /// `supported`: the name of each host, and its highest feature version if it responds.
@@ -147,8 +129,7 @@ impl Member {
     /// A host is older or does not respond; the version is held; there is no quorum.
     pub async fn permit(&self, version: u16) -> Result<(), ClusterError> {
         self.check_all_know(version).await?;
-        // Nothing below the version of records can be held.
-        if version <= self.view().version().max(RECORDS_SINCE) {
+        if version <= self.view().version().max(FEATURE_VERSION_MIN) {
             return Ok(());
         }
         self.change_gate(|view| match version > view.version() {
@@ -161,7 +142,7 @@ impl Member {
     /// Holds the feature version until [`Member::finalize_upgrade`].
     ///
     /// # Errors
-    /// The version is being raised, or is too low for a hold; there is no quorum.
+    /// The version is being raised; there is no quorum.
     pub async fn hold_feature_version(&self) -> Result<(), ClusterError> {
         self.change_gate(holding).await
     }
@@ -248,10 +229,10 @@ mod tests {
 
     #[test]
     fn of_a_concurrent_hold_and_raise_only_the_first_succeeds() {
-        let before = state(RECORDS_SINCE);
+        let before = state(FEATURE_VERSION_MIN);
         let hold = Command::from(holding(&before).expect("allowed"));
         let raise = Command::from(raising(&before, FEATURE_VERSION));
-        assert_eq!([hold.version(), raise.version()], [RECORDS_SINCE; 2], "the previous release can apply both");
+        assert!(hold.version().max(raise.version()) <= FEATURE_VERSION_MIN, "the previous release can apply both");
 
         let mut held = before.clone();
         held.apply(&hold).expect("first");
@@ -268,25 +249,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_never_raises_the_feature_version() {
-        assert!(holding(&state(RECORDS_SINCE - 1)).is_err());
-    }
-
-    #[test]
     fn the_record_keeps_its_bytes() {
         for (gate, value) in [(Gate::Held, &[1, 1, 0][..]), (Gate::Raising(24), &[1, 2, 1, 24][..])] {
-            let command = raft_meta::format::encode_command(&gate.store(&state(RECORDS_SINCE)).into());
+            let command = raft_meta::format::encode_command(&gate.store(&state(FEATURE_VERSION_MIN)).into());
             // No volume, table 0, the name, no expected value; then the new value with its length.
             assert!(command.ends_with(&[&b"\0\0\x07upgrade\0"[..], value].concat()), "{command:?}");
         }
-    }
-
-    #[test]
-    fn the_oldest_release_is_the_first_that_supports_the_version() {
-        assert_eq!(oldest_release(TURN_BACK_SINCE + 1), "0.1.0 (c4a0cf54)");
-        assert_eq!(oldest_release(RECORDS_SINCE), "0.1.0 (c4a0cf54)");
-        assert_eq!([RECORDS_SINCE + 1, CLOCKS_SINCE].map(oldest_release), ["0.2.0"; 2]);
-        assert_eq!(oldest_release(HISTORY_SINCE), "0.3.0");
-        assert_eq!(oldest_release(HISTORY_SINCE + 1), env!("CARGO_PKG_VERSION"));
     }
 }

@@ -1,7 +1,7 @@
 //! The progress of an upgrade (docs/design/metadata.md#holding-the-feature-version).
 
 use raft_meta::MetaState;
-use raft_meta::format::{FEATURE_VERSION, SNAPSHOT_VERSION_UNTOLD};
+use raft_meta::format::FEATURE_VERSION;
 use xsan_api::{NodeRelease, Problem, UpgradeStatus};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::Facts;
@@ -13,7 +13,7 @@ pub fn status(facts: &Facts) -> UpgradeStatus {
     let view = &facts.view;
     let nodes = facts.nodes.iter().map(|node| {
         let report = node.told();
-        let supported = report.map(|report| report.metadata_version.max(SNAPSHOT_VERSION_UNTOLD));
+        let supported = report.map(|report| report.metadata_version);
         NodeRelease::new(node_name(view, node.id), report.and_then(|report| report.version.clone()), supported)
     });
     // The log may already contain a command of a pending version.

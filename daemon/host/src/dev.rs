@@ -117,6 +117,7 @@ impl DevCluster {
         for node in cluster.nodes() {
             cluster.restore(node, &options).await?;
         }
+        cluster.host.reach_minimum_version().await?;
         if cluster.view().pools.is_empty() {
             create_pool(&cluster, "default", default_scheme(cluster.nodes().len()), None, None).await?;
         }

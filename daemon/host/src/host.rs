@@ -22,7 +22,7 @@ use crate::settings::devices::SettingsFile;
 use crate::{certificates, events, leader};
 use lsm_block::Tuning;
 use raft_meta::detector::Options;
-use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
+use raft_meta::{Command, Consensus, MetaState, NodeState, Outcome, RaftGroup};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
@@ -60,9 +60,6 @@ use xsan_telemetry::Telemetry;
 use xsan_types::{DeviceId, NodeId};
 use xsan_wire::node::NodeApi;
 use xsan_wire::{Endpoint, Server};
-
-/// Hosts look after volumes that nobody serves since the release that brought this version of the metadata.
-const CARE_SINCE: u16 = 5;
 
 /// A running daemon.
 pub struct Host {
@@ -111,16 +108,19 @@ struct NodeInputs {
 }
 
 impl Host {
-    /// Starts the daemon of the node in `dir`. It serves other nodes when this returns.
+    /// Starts the daemon of the node in `dir`. It serves other nodes when this returns. In a cluster of an older release, that needs
+    /// a quorum; if `stop` completes first, the result is `None`.
     ///
     /// # Errors
-    /// `dir` belongs to no cluster, another process uses it, or a component cannot be opened.
+    /// `dir` belongs to no cluster, another process uses it, a component cannot be opened, or the cluster is too old for a rolling
+    /// upgrade.
     pub async fn open(
         env: &Env,
         dir: &Path,
         settings: Settings,
         options: HostOptions,
-    ) -> Result<Arc<Self>, ClusterError> {
+        stop: impl Future<Output = ()>,
+    ) -> Result<Option<Arc<Self>>, ClusterError> {
         crate::settings::check_block_cache(settings.block_cache_bytes()?)?;
         let parts = Parts::of_machine(env, dir, settings, options).await?;
         let stored = events::open(env, dir).await?;
@@ -128,13 +128,29 @@ impl Host {
         let HostOptions { page_cache_bytes, tuning, .. } = options;
         let (host, inputs) = Self::assemble(env, parts, stored, new_addresses, None, page_cache_bytes, tuning)?;
         host.start_node_tasks(inputs);
+        let outcome = tokio::select! {
+            biased;
+            reached = host.reach_minimum_version() => reached.map(|()| Some(Arc::clone(&host))),
+            () = follow(Arc::clone(&host)) => Err(raft_meta::MetaError::NoAnswer.into()),
+            () = stop => Ok(None),
+        };
+        if !matches!(outcome, Ok(Some(_))) {
+            host.abandon_start().await;
+            return outcome;
+        }
         host.start();
         host.start_disk_checks();
         host.add_tasks([env.spawn("new addresses", Arc::clone(&host.membership).retire_new_addresses())]);
-        Ok(host)
+        outcome
     }
 
-    /// Assembles a daemon and starts it. Its audit log and its events are kept only in memory.
+    /// Must precede [`Host::start`], and every client.
+    pub(crate) async fn reach_minimum_version(&self) -> Result<(), ClusterError> {
+        gate::reach_minimum(&self.member, self.links(), self.node_id()).await
+    }
+
+    /// Assembles a daemon and starts it. Its audit log and its events are kept only in memory. Its cluster must have
+    /// [`FEATURE_VERSION_MIN`](raft_meta::format::FEATURE_VERSION_MIN).
     ///
     /// # Errors
     /// A pool of the metadata cannot be served.
@@ -696,18 +712,6 @@ impl Leader for Host {
     fn tell(&self, news: News) {
         publisher(&self.member, &self.events)(news);
     }
-    fn stands_in(&self, leader: ReplicaId) -> BoxFuture<'_, bool> {
-        Box::pin(async move {
-            let view = self.view();
-            let leads = |node: &NodeId| view.hosts.nodes.get(node).is_some_and(|record| record.replica == leader.0);
-            let reports = Leader::reports(self, Arc::clone(&view)).await.nodes;
-            let looks_after = |report: &NodeReport| report.metadata_version >= CARE_SINCE;
-            let is_older = reports.iter().any(|(node, report)| leads(node) && !looks_after(report));
-            // One is enough.
-            let first = reports.iter().find(|(_, report)| looks_after(report)).map(|(node, _)| *node);
-            is_older && first == Some(self.node_id())
-        })
-    }
 }
 
 impl Cluster for Host {
@@ -767,17 +771,14 @@ impl Cluster for Host {
     fn check_address(&self, name: String, place: raft_meta::ServiceAddress) -> Done<'_, ()> {
         Box::pin(async move { self.serving.addresses().check(&name, place).await })
     }
-    fn add_device(&self, path: PathBuf) -> Done<'_, DeviceId> {
-        Box::pin(async move { self.devices.add(&path, false).await })
-    }
-    fn add_device_or_copy(&self, path: PathBuf) -> Done<'_, DeviceId> {
-        Box::pin(async move { self.devices.add(&path, true).await })
+    fn add_device(&self, path: PathBuf, accepts_copy: bool) -> Done<'_, DeviceId> {
+        Box::pin(async move { self.devices.add(&path, accepts_copy).await })
     }
     fn join_token(&self, good_for: Duration, uses: u32) -> Done<'_, String> {
         Box::pin(async move {
             let Member { env, consensus, .. } = &self.member;
             let (cluster, now_millis) = (self.identity().cluster, self.member.time().millis);
-            Ok(crate::join::new_token_at(env, &**consensus, cluster, now_millis, good_for, uses).await?.to_string())
+            Ok(crate::join::new_token(env, &**consensus, cluster, now_millis, good_for, uses).await?.to_string())
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::join::identity::Identity;
 use crate::lazy_directory::LazyDirectory;
-use crate::membership::rejoin;
+use crate::membership::{gate, rejoin};
 use crate::settings::{Settings, changes};
 use lsm_block::Tuning;
 use raft_meta::{Consensus, FormatError, GroupOptions, MetaState, RaftGroup};
@@ -143,8 +143,16 @@ impl Parts {
             }
         }
         changes::warn(&settings);
-        let checked = refuse_clone(env, &links, &group.view(), &identity, &settings).await;
-        if let Err(error) = checked.and_then(|()| changes::check(&group.view(), identity.node, &settings, dir)) {
+        let view = group.view();
+        let checks = async {
+            refuse_clone(env, &links, &view, &identity, &settings).await?;
+            changes::check(&view, identity.node, &settings, dir)?;
+            for (&node, record) in view.hosts.nodes.iter().filter(|(node, _)| **node != identity.node) {
+                links.learn_address(node, &record.address);
+            }
+            gate::refuse_older_hosts(&links, &view, identity.node).await
+        };
+        if let Err(error) = checks.await {
             group.close().await;
             return Err(error);
         }

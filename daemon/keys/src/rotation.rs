@@ -213,10 +213,9 @@ impl Keyring {
     /// Must precede turning encryption on: checks that all online hosts have the cluster key. The first call chooses that key.
     ///
     /// # Errors
-    /// A host lacks the key or runs an older release; there is no quorum.
+    /// A host lacks the key; there is no quorum.
     pub async fn enable(self: &Arc<Self>) -> Result<(), ClusterError> {
         xsan_cluster::witness::refuse(&self.member.view(), self.member.own())?;
-        self.member.check_all_know(raft_meta::format::RECORDS_SINCE).await?;
         let hosts = self.survey(false).await;
         let choose = |view: &MetaState, transaction: &mut Transaction| {
             if let Some(keys) = KeysInUse::of(view)? {

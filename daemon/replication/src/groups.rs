@@ -156,14 +156,14 @@ pub async fn check_unused(site: &Site, name: &str) -> Result<Unused> {
     }
     let (selected, view, mut counters) = (select(site, name, &group).await?, site.member().view(), BTreeMap::new());
     for volume in selected.volumes.iter().filter_map(|volume| view.volume(*volume)) {
-        counters.insert(volume.id, view.admissions(volume.id).ok_or_else(overtaken)?);
+        counters.insert(volume.id, view.admissions(volume.id));
         let in_use = |clients| {
             let message = format!("volume {} is in use by {}", volume.name, xsan_api::text::counted(clients, "client"));
             let next_step =
                 format!("shut its guest down first; `{}` shows its clients", command!("volume stat {}", volume.name));
             refused(ErrorKind::Invalid, message, &next_step).with_code(ErrorCode::InUse)
         };
-        site.serving.run_if_unused(volume, in_use, || true, async { Ok(()) }).await?;
+        site.serving.run_if_unused(volume, in_use, async { Ok(()) }).await?;
     }
     Ok(Unused(Some(selected), counters))
 }

@@ -1,7 +1,6 @@
 //! While this process leads, starts the attempts and verifications that are due and deletes the snapshots that no schedule needs.
 
 use raft_meta::Consensus;
-use raft_meta::format::BACKUP_SCHEDULES_SINCE;
 use std::time::Duration;
 use xsan_cluster::{ClusterError, Member};
 use xsan_control::backups::snapshots::Orphans;
@@ -11,7 +10,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Proposes the next command, if there is one. Returns how long to wait for a change of the metadata.
 async fn advance(member: &Member, orphans: &mut Orphans) -> Result<Option<Duration>, ClusterError> {
-    while member.leads() && member.view().version() >= BACKUP_SCHEDULES_SINCE {
+    while member.leads() {
         let time = member.recorded_time().await?;
         let (view, one_process) = (member.view(), member.own().is_none());
         let command = match next_step(&view, time.millis, one_process) {

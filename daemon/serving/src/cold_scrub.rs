@@ -4,7 +4,6 @@
 use crate::volumes::VolumeManager;
 use lsm_block::volume::ColdSegments;
 use lsm_block::{StoreError, VolumeError};
-use raft_meta::format::CLOCKS_SINCE;
 use raft_meta::{Consensus, Job, MetaState, Transaction, Volume};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -30,7 +29,7 @@ const BUCKET_TRIES: u64 = xsan_tier::LOST_AFTER.as_secs() / RETRY_AFTER.as_secs(
 const FULL_REPEATS: u32 = 2;
 
 fn is_enabled(view: &MetaState) -> bool {
-    !view.tiers.is_empty() && view.version() >= CLOCKS_SINCE
+    !view.tiers.is_empty()
 }
 
 /// A pass that could not check a volume is repeated after ten times its duration. The delay doubles with each of `repeats`.

@@ -33,9 +33,9 @@ impl Guard {
         GUARD.try_with(|guard| *guard).ok().filter(|guard| guard.volume == volume)
     }
 
-    /// That of the running command, or else one that begins with `view`. `None` if the feature version has no counter.
-    pub(crate) fn of(view: &MetaState, volume: VolumeId) -> Option<Self> {
-        Self::current(volume).or_else(|| Some(Self::new(volume, view.admissions(volume)?)))
+    /// That of the running command, or else one that begins with `view`.
+    pub(crate) fn of(view: &MetaState, volume: VolumeId) -> Self {
+        Self::current(volume).unwrap_or_else(|| Self::new(volume, view.admissions(volume)))
     }
 
     /// Also expects that the volume has no client.

@@ -17,7 +17,6 @@
 //! | [`snapshots`] | snapshot schedules, releasing pins, flattening clones |
 //! | [`data_loss`], [`rebuild`] | finds lost ranges; rebuilds shards for other hosts |
 //! | [`protocol`] | the requests to the owner of a volume |
-//! | `older_hosts` | what hosts of release 0.2.0 expect of owners, clients and commands |
 //! | `attachments`, `fenced` | the clients that use volumes, also while they are disconnected; those that have lost one |
 //! | `ownership` | claims and handovers between hosts |
 //! | `remote`, `routine` | reads and operations that go to the owner, and follow the volume when it moves |
@@ -38,7 +37,6 @@ pub mod group_snapshot;
 pub mod guard;
 mod incomplete;
 pub mod lease;
-mod older_hosts;
 mod ownership;
 pub mod pools;
 pub mod power_cut;
@@ -54,7 +52,6 @@ pub mod sources;
 pub mod standby;
 pub mod volumes;
 
-pub use older_hosts::intent;
 pub use service::Serving;
 pub use volumes::VolumeManager;
 

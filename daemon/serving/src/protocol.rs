@@ -17,15 +17,15 @@ const MOVED: &str = "the volume has just moved to another node; try again";
 
 /// The error for a request that reached a former owner.
 pub(crate) fn moved() -> ClusterError {
-    failure(MOVED.into(), None)
+    failure(MOVED.into(), Some(kind_name(ErrorKind::Fenced)))
 }
 
-/// The error that a response describes. Older hosts send no `kind`.
+/// The error that a response describes. One without a `kind` is invalid.
 pub(crate) fn failure(message: String, kind: Option<&str>) -> ClusterError {
     use ErrorKind::{Closed, Corrupt, Exists, Fenced, Internal, Invalid, NoSpace, NotFound, Unavailable};
     let kinds = [NotFound, Exists, NoSpace, Unavailable, Fenced, Corrupt, Closed, Internal];
     let known = kinds.into_iter().find(|known| kind == Some(kind_name(*known)));
-    match known.unwrap_or(if xsan_cluster::older_texts::is_from_former_owner(&message) { Fenced } else { Invalid }) {
+    match known.unwrap_or(Invalid) {
         Invalid => ClusterError::Invalid(message),
         // That host is shutting down, not this one.
         Closed => moved(),
@@ -52,7 +52,7 @@ pub struct Release {
     pub volume: VolumeId,
     /// Whether to disconnect its clients instead of refusing.
     pub force: bool,
-    /// Whether read-only clients count as a reason to refuse. Older hosts always count them.
+    /// Whether read-only clients count as a reason to refuse.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub counts_readers: bool,
     /// The sender has a running guest that was disconnected from the volume. Clients that came later and have not written yield to it.
@@ -91,7 +91,7 @@ impl Request for ChangeSize {
 pub(crate) struct Guarded<R> {
     #[serde(flatten)]
     pub request: R,
-    /// See [`Confirmations`](crate::guard::Confirmations). Hosts before release 0.2.0 ignore it.
+    /// See [`Confirmations`](crate::guard::Confirmations).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub intent: Option<u64>,
     /// The admission counter of the volume must not be higher.
@@ -139,16 +139,6 @@ request!(Clients -> KnownClients);
 pub enum ClientsAction {
     /// None.
     List,
-    /// New clients wait for a limited time, which a repetition extends. It is needed below feature version 25.
-    Exclude {
-        /// A random number that identifies the command.
-        ticket: u64,
-    },
-    /// Ends an exclusion.
-    Admit {
-        /// That of the exclusion.
-        ticket: u64,
-    },
     /// Releases disconnected clients. The response lists only those.
     Release {
         /// The ID of one; `None` selects all.
@@ -178,8 +168,6 @@ pub(crate) const RESPOND_WITHIN: Duration = Duration::from_secs(3);
 /// The responses of all hosts to [`Clients`].
 pub(crate) struct Responses {
     pub known: KnownClients,
-    /// Every host has responded.
-    pub is_complete: bool,
     /// The nodes that have responded, including this one.
     pub responded: BTreeSet<NodeId>,
     /// The recorded clients of the hosts that did not respond.
@@ -315,7 +303,7 @@ pub enum Reply {
         /// The number of its clients.
         clients: usize,
     },
-    /// The volume is being opened or handed over; ask again. Older hosts take this for no response, and do the same.
+    /// The volume is being opened or handed over; ask again.
     Busy,
     /// It failed.
     Failed {
@@ -394,11 +382,11 @@ mod tests {
         let received = |bytes| Pin::decode(bytes).expect("a response").into_result().expect_err("an error").kind();
         let timed_out = Pinned::of(Err(lsm_block::VolumeError::TimedOut.into()));
         assert_eq!(received(Pin::encode(timed_out).expect("JSON")), ErrorKind::Unavailable);
-        assert_eq!(received(format!(r#"{{"failed":{{"message":"{MOVED}"}}}}"#).into_bytes()), ErrorKind::Fenced);
+        assert_eq!(received(Pin::encode(Pinned::of(Err(moved()))).expect("JSON")), ErrorKind::Fenced);
     }
 
     #[test]
-    fn older_hosts_and_guarded_requests_understand_each_other() {
+    fn guarded_requests_keep_their_bytes() {
         let (old, new) = (r#"{"volume":7,"force":true}"#, r#"{"volume":7,"force":true,"intent":0}"#);
         let Guarded::<Release> { request, intent, admissions } = serde_json::from_str(old).expect("a request");
         assert_eq!(

@@ -10,7 +10,7 @@ use std::time::Duration;
 use xsan_api::text::name_of_time;
 use xsan_cluster::clock::ClusterTime;
 use xsan_cluster::mapped::snapshot_device;
-use xsan_cluster::schedule::{due_in, outdated_in};
+use xsan_cluster::schedule::{due_in, outdated};
 use xsan_cluster::zone::Zone;
 use xsan_cluster::{ClusterError, Member};
 use xsan_env::{Env, Moment};
@@ -216,7 +216,7 @@ async fn snapshot_on_schedule(
     let is_unmapped = |name: &Name| snapshot_device(&meta.view(), volume, Some(name.as_str())).is_none();
     let unneeded = match repeated(volumes, volume, &known).await?.filter(is_unmapped) {
         Some(name) => vec![name],
-        None => outdated_in(&Zone::of_snapshots(&view, volume), &schedule, &known, &time),
+        None => outdated(&Zone::of_snapshots(&view, volume), &schedule, &known, &time),
     };
     for name in unneeded.into_iter().filter(is_unmapped) {
         meta.propose(Command::Snapshot(view.delete_snapshot_command(volume, name, now_millis))).await?;

@@ -10,7 +10,6 @@ use crate::remote::read_at_owner;
 use crate::volumes::{Attached, may_read_cold_data};
 use raft_meta::MetaState;
 use raft_meta::fences::{ADDRESS_PREFIX, Fenced};
-use raft_meta::format::ATTACHMENTS_SINCE;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -161,7 +160,7 @@ impl Session {
     /// A source that is only disconnected keeps its record.
     fn has_source_left(&self) -> bool {
         let (view, own) = (self.member().view(), self.member().own());
-        view.version() >= ATTACHMENTS_SINCE && view.clients_of(self.volume).all(|it| it.is_reader() || it.node == own)
+        view.clients_of(self.volume).all(|it| it.is_reader() || it.node == own)
     }
 
     /// Opens the volume as for a new client, which never takes it from other clients.

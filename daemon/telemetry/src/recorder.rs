@@ -6,7 +6,6 @@ use crate::lock;
 use crate::os::Smartctl;
 use crate::shared::Shared;
 use crate::snapshot::{self, Snapshot};
-use raft_meta::format::CLASSES_SINCE;
 use raft_meta::{BackupSchedule, MetaState, NodeState};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -205,17 +204,14 @@ impl Telemetry {
         }
     }
 
-    /// Records the class of each open device that has none, until it is aborted. While the feature version is too low, it only reports it.
+    /// Records the class of each open device that has none, until it is aborted.
     pub async fn detect_classes(self: Arc<Self>, source: Arc<dyn Source>) {
         let (env, mut applied) = (&self.member.env, self.member.consensus.subscribe());
         loop {
             applied.borrow_and_update();
             let view = self.member.view();
             let own = view.devices.values().filter(|device| self.member.own().is_none_or(|own| device.node == own));
-            let may_record = view.version() >= CLASSES_SINCE;
-            let is_reported = |id| lock(&self.disks).get(&id).is_some_and(|disk| disk.class.is_some());
-            let own =
-                own.filter(|device| view.class_of(device.id).is_none() && (may_record || !is_reported(device.id)));
+            let own = own.filter(|device| view.class_of(device.id).is_none());
             let pending: Vec<DeviceId> =
                 own.filter(|device| !view.is_witness(device.node)).map(|device| device.id).collect();
             drop(view);
@@ -230,7 +226,7 @@ impl Telemetry {
                 classes.extend(class.and_then(|class| Some((id, class.parse().ok()?))));
             }
             if classes.is_empty()
-                || may_record && self.member.propose(raft_meta::ClassCommand::Detected(classes).into()).await.is_err()
+                || self.member.propose(raft_meta::ClassCommand::Detected(classes).into()).await.is_err()
             {
                 env.sleep(DETECT_AGAIN_AFTER).await;
             }

@@ -31,14 +31,6 @@ impl BlockCount {
     }
 }
 
-impl Lba {
-    /// Byte offset of the block in its volume.
-    #[must_use]
-    pub fn byte_offset(self) -> u64 {
-        self.0 * BLOCK_BYTES
-    }
-}
-
 impl fmt::Display for Lba {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "b{}", self.0)

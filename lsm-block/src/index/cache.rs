@@ -15,7 +15,7 @@ use super::packed::Packed;
 use hashbrown::HashMap;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
-use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use xsan_types::{Crc32c, SegmentName};
 
@@ -197,8 +197,6 @@ impl Entries {
 #[repr(align(128))]
 struct Shard {
     entries: RwLock<Entries>,
-    hits: AtomicU64,
-    misses: AtomicU64,
 }
 
 impl Shard {
@@ -261,14 +259,6 @@ impl PageCache {
         self.shards.iter().map(|shard| shard.read().bytes_of(Class::Resident)).sum()
     }
 
-    /// Look-ups of pages that were there, and that were not.
-    #[must_use]
-    pub fn hits_and_misses(&self) -> (u64, u64) {
-        let add =
-            |sum: (u64, u64), shard: &Shard| (sum.0 + shard.hits.load(Relaxed), sum.1 + shard.misses.load(Relaxed));
-        self.shards.iter().fold((0, 0), add)
-    }
-
     /// Makes `bytes` available to others, or takes them back if negative.
     pub(crate) fn lend(&self, bytes: isize) {
         self.lent.fetch_add(bytes, Relaxed);
@@ -308,9 +298,7 @@ impl PageCache {
     }
 
     pub(super) fn get(&self, key: &PageKey) -> Option<Arc<Page>> {
-        let (found, shard) = (self.find(Kind::Page, key), self.shard(key));
-        (if found.is_some() { &shard.hits } else { &shard.misses }).fetch_add(1, Relaxed);
-        let Value::Page(page) = found? else { return None };
+        let Value::Page(page) = self.find(Kind::Page, key)? else { return None };
         Some(page)
     }
 

@@ -4,7 +4,7 @@ use crate::canary::Canary;
 use crate::gateway::Gateway;
 use crate::world::{Running, World};
 use futures::FutureExt;
-use raft_meta::{Command, Consensus, MetaState, Outcome, RaftGroup, ReplicaId};
+use raft_meta::{Command, Consensus, MetaState, Outcome, RaftGroup};
 use std::sync::Arc;
 use xsan_cluster::Done;
 use xsan_cluster::events::News;
@@ -46,9 +46,6 @@ impl Leader for Replica {
     }
     fn tell(&self, _: News) {
         // Nobody reads events here.
-    }
-    fn stands_in(&self, _: ReplicaId) -> BoxFuture<'_, bool> {
-        Box::pin(std::future::ready(false))
     }
 }
 

@@ -138,5 +138,4 @@ fn a_new_cluster_knows_its_classes_before_its_first_pool() {
     });
     ok(&hosts, "pool schemes --class ssd");
     assert!(refusal(&hosts, "pool schemes --class hdd").contains("no device has the class hdd"));
-    assert!(hosts.status(1)["feature_version"].as_u64() < Some(24), "older hosts can still join");
 }

@@ -1,20 +1,11 @@
-//! Marks of volumes; and what is new in the metadata waits until all hosts know it.
+//! Marks and options of volumes.
 
 use std::process::Command;
+use xsan_tests::Hosts;
 use xsan_tests::cluster::{outcome, program};
-use xsan_tests::tools::skipped;
-use xsan_tests::{Hosts, Outcome, eventually};
 
-fn assert_waits_for(refused: &Outcome, hosts: &[&str]) {
-    assert_eq!(refused.code, 7, "later: {refused:?}");
-    for name in ["n1", "n2", "n3"] {
-        assert_eq!(refused.stderr.contains(name), hosts.contains(&name), "{name} is in the way: {refused:?}");
-    }
-}
-
-/// The cluster's pool was made by a new command: all hosts have said then that they know it.
 #[test]
-fn a_volume_is_shared_though_a_host_is_away_that_has_said_that_it_knows_how() {
+fn a_volume_is_shared_though_a_host_is_away() {
     let mut hosts = Hosts::started(3);
     let shared = |hosts: &Hosts| hosts.ok(2, &["volume", "stat", "vm1"])["shared"].clone();
     hosts.kill(3);
@@ -54,34 +45,4 @@ fn the_option_command_and_the_flags_change_the_same_settings() {
     assert!(printed.contains("burst = never"), "an implied change is shown: {printed}");
     let gold = ok("policy show gold");
     assert!(gold["burst_seconds"].is_null() && gold["compress"] == true, "the burst goes with the last limit: {gold}");
-}
-
-/// A host that is away may run an older release. Without it nobody knows whether there is a trash.
-#[test]
-fn no_volume_is_lost_because_a_host_is_away_that_may_know_no_trash() {
-    let mut hosts = match Hosts::in_network_without_pool(3, 0) {
-        Ok(hosts) => hosts,
-        Err(error) => return skipped(&format!("no network namespaces here: {error}")),
-    };
-    eventually(60, "the metadata can do without a host", || match hosts.ok(1, &["node", "list"]).to_string() {
-        told if told.contains("learner") => Err(told),
-        _ => Ok(()),
-    });
-    // Else it would say what it knows when the pool is made.
-    hosts.kill(3);
-    let warnings = hosts.ok(1, &["pool", "create", "--replicas", "2"])["warnings"].to_string();
-    assert!(warnings.contains("run `xsan pool set replica-2 --rebuild-after 10m`"), "{warnings}");
-    hosts.ok(1, &["volume", "create", "vm1", "--size", "1GiB"]);
-    hosts.ok(1, &["volume", "create", "vm2", "--size", "1GiB"]);
-    let refused = hosts.run(1, &["volume", "delete", "vm1", "--yes"]);
-    assert_waits_for(&refused, &["n3"]);
-    assert!(refused.stderr.contains("--now"), "what to type: {refused:?}");
-    hosts.ok(1, &["volume", "delete", "vm1", "--yes", "--now"]);
-    hosts.restart(3);
-    hosts.wait_until_whole(1, 60);
-    assert_eq!(hosts.ok(1, &["volume", "delete", "vm2", "--yes"])["kept_seconds"], 24 * 3600);
-    hosts.ok(1, &["pool", "set", "replica-2", "--rebuild-after", "10m"]);
-    hosts.kill(3);
-    hosts.ok(1, &["volume", "restore", "vm2"]);
-    hosts.ok(1, &["volume", "delete", "vm2", "--yes"]);
 }

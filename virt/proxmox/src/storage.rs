@@ -192,7 +192,7 @@ impl Storage {
             name: disk.volume(&self.prefix)?,
             size,
             pool: self.pool.clone(),
-            labels: self.labels().await?,
+            labels: self.labels()?,
             ..Default::default()
         };
         let _: Done = self.client.post("/v1/volumes", &request).await?;
@@ -206,11 +206,8 @@ impl Storage {
         }
         let disk = Disk { template: snapshot.is_none().then(|| source.name()), ..self.new_disk(guest, None).await? };
         let (volume, snapshot) = (self.claim(source).await?, snapshot_name(snapshot.unwrap_or(TEMPLATE_SNAPSHOT))?);
-        let request = CloneSnapshot {
-            name: disk.volume(&self.prefix)?,
-            labels: self.labels().await?,
-            ..CloneSnapshot::default()
-        };
+        let request =
+            CloneSnapshot { name: disk.volume(&self.prefix)?, labels: self.labels()?, ..CloneSnapshot::default() };
         let _: Done =
             self.client.post(&route!("/v1/volumes/{}/snapshots/{}/clone", volume, snapshot), &request).await?;
         Ok(disk)

@@ -63,11 +63,7 @@ pub async fn open(volume: &VolumeInfo, export: &str) -> Result<Disk, Error> {
 
 /// Like [`open`], but the connection does not keep the volume from a guest.
 pub(super) async fn open_read_only(volume: &VolumeInfo, export: &str) -> Result<Disk, Error> {
-    match open(volume, &format!("{export}{READ_ONLY_SUFFIX}")).await {
-        // An older daemon does not know the suffix.
-        Err(Error::Refused(refusal)) if refusal.kind == "not_found" => open(volume, export).await,
-        opened => opened,
-    }
+    open(volume, &format!("{export}{READ_ONLY_SUFFIX}")).await
 }
 
 /// Like [`open`], with further options for the negotiation.

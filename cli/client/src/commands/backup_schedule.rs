@@ -215,13 +215,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
 }
 
 async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failure> {
-    if args.guest.is_some() || args.freeze.is_some() {
-        client.require_field("SetBackupSchedule", "guest").await?;
-    }
     let excluded_guests = Some(args.excluded).filter(|guests| args.exclude_none || !guests.is_empty());
-    if args.all_guests || excluded_guests.is_some() || args.verify_every.is_some() || args.verify_depth.is_some() {
-        client.require_field("SetBackupSchedule", "all_guests").await?;
-    }
     let reset = args.keep_all.then_some(0);
     let (location, named_key) = match args.place {
         None => (None, None),
@@ -259,7 +253,6 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         let (before, after) = (old.time_zone.as_deref(), set.schedule.time_zone.as_deref());
         super::retention::warn_if_zone_changed("backups", &command, rule(&old), before, after);
     }
-    super::retention::check_time_zone(request.time_zone.as_deref(), set.schedule.time_zone.as_deref())?;
     output::show(output, &set, || show(&set.schedule));
     super::warnings::warn_of(client, "BACKUP_UNENCRYPTED", &args.name).await;
     if args.all_guests && set.schedule.key_file.is_none() && !set.schedule.allow_plain {
@@ -319,7 +312,6 @@ async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun
 }
 
 async fn verify(client: &Client, name: &str, wait: bool, output: Output) -> Result<(), Failure> {
-    client.require_field("SetBackupSchedule", "verify_depth").await?;
     let requested: BackupRequested = client.post(&route!("/v1/backup-schedules/{}/verify", name), &Done {}).await?;
     if !wait {
         let state = if requested.already_running { "is running" } else { "will run now" };

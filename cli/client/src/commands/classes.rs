@@ -8,17 +8,6 @@ use xsan_api::text::counted;
 use xsan_api::{ClassPlan, PlannedMove};
 use xsan_types::format_bytes;
 
-/// Refuses a daemon of an older release, which would ignore a class.
-pub(super) async fn check_supported(client: &Client, is_needed: bool) -> Result<(), Failure> {
-    if is_needed && client.status().await?.classes.is_none() {
-        return Err(Failure::Usage(
-            "the daemon does not support device classes".into(),
-            Some("upgrade all hosts first".into()),
-        ));
-    }
-    Ok(())
-}
-
 /// Shows the plan of a change, and applies it after a confirmation if data moves. `request` gets the value of `dry_run`.
 pub(super) async fn change<R: Serialize + Sync>(
     client: &Client,
@@ -26,7 +15,6 @@ pub(super) async fn change<R: Serialize + Sync>(
     request: impl Fn(bool) -> R,
     yes: bool,
 ) -> Result<ClassPlan, Failure> {
-    check_supported(client, true).await?;
     let plan: ClassPlan = client.post(route, &request(true)).await?;
     for PlannedMove { pool, percent, bytes, devices, usable_bytes } in &plan.moves {
         let (bytes, disks, usable) = (format_bytes(*bytes), counted(*devices, "disk"), format_bytes(*usable_bytes));

@@ -129,7 +129,6 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
             output::done(output, &plan, &format!("the class of {devices} is {class}{}", classes::progress_note(&plan)));
         }
         DeviceCommand::Add { path, accept_data_loss, class, node } => {
-            classes::check_supported(client, class.is_some()).await?;
             let added = add(client, AddDevice { node, path, replaces: None, class, accept_data_loss }).await?;
             let found = find(client, &added.device).await.ok();
             let is_witness = found.as_ref().is_some_and(|(node, _)| node.witness);
@@ -202,8 +201,6 @@ async fn uses_classes(client: &Client) -> bool {
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
     if request.node.is_some() {
-        // An older daemon would take its own disk of that name.
-        client.require_field("AddDevice", "node").await?;
         return Ok(client.post("/v1/devices", &request).await?);
     }
     // The daemon has another working directory.

@@ -22,14 +22,8 @@ pub struct NewLabels {
 }
 
 impl NewLabels {
-    /// Older daemons would ignore them.
-    pub(super) async fn checked(self, client: &Client) -> Result<Labels, Failure> {
-        let labels =
-            Labels { description: self.description.unwrap_or_default(), labels: self.labels.into_iter().collect() };
-        if !labels.is_empty() {
-            client.require_field("CreateVolume", "labels").await?;
-        }
-        Ok(labels)
+    pub(super) fn labels(self) -> Labels {
+        Labels { description: self.description.unwrap_or_default(), labels: self.labels.into_iter().collect() }
     }
 }
 

@@ -6,11 +6,11 @@ use super::{Failure, Output, moves, output, warnings};
 use clap::Subcommand;
 use serde::Serialize;
 use std::time::Duration;
-use xsan_api::client::{Client, ClientError};
+use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, MovingJournals, Outlook, RemovedNode,
-    RenameNode, StopNode, VolumeInfo, command, route,
+    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, MovingJournals, Outlook, RenameNode,
+    StopNode, VolumeInfo, command, route,
 };
 use xsan_env::os;
 
@@ -92,7 +92,7 @@ pub enum NodeCommand {
         /// Give up the node's disks, even if that loses data. `--yes` alone does not allow this.
         #[arg(long)]
         accept_data_loss: bool,
-        /// During an upgrade, return without waiting for the rebuild. Run the command again later to finish.
+        /// Has no effect: the command never waits for the rebuild.
         #[arg(long, requires = "accept_data_loss")]
         no_wait: bool,
     },
@@ -135,8 +135,8 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
             let done: Done = client.patch(&route!("/v1/nodes/{}", name), &request).await?;
             output::done(output, &done, &format!("node {name} renamed to {new_name}"));
         }
-        NodeCommand::Remove { name, yes, accept_data_loss, no_wait } => {
-            remove(client, &name, yes, accept_data_loss, no_wait, output).await?
+        NodeCommand::Remove { name, yes, accept_data_loss, no_wait: _ } => {
+            remove(client, &name, yes, accept_data_loss, output).await?
         }
         NodeCommand::Maintenance { name, time, allow_waiting, end: _ } => {
             let request = Maintenance { seconds: time.unwrap_or(0), allow_waiting };
@@ -183,14 +183,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
     Ok(())
 }
 
-async fn remove(
-    client: &Client,
-    name: &str,
-    yes: bool,
-    accepted: bool,
-    no_wait: bool,
-    output: Output,
-) -> Result<(), Failure> {
+async fn remove(client: &Client, name: &str, yes: bool, accepted: bool, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
     let holds_data =
         |node: &xsan_api::NodeStatus| node.state == "down" && node.devices.iter().any(|it| it.state != "empty");
@@ -203,24 +196,7 @@ async fn remove(
     };
     confirm(yes || accepted, &format!("Remove node {name} permanently? It cannot rejoin the cluster."))?;
     let path = route!("/v1/nodes/{}", name) + if accepted { "?accept_data_loss=true" } else { "" };
-    let mut done: RemovedNode = client.delete(&path, &Done {}).await?;
-    if done.leaving {
-        let text = format!(
-            "the devices of node {name} are given up. During an upgrade, the node stays in the cluster until their data is \
-             rebuilt; `xsan job list` shows the progress"
-        );
-        if no_wait {
-            output::done(output, &done, &format!("{text}. Run this command again later to finish"));
-            return Ok(());
-        }
-        output::remark(&format!("{text}. If you interrupt this command, run it again later to finish"));
-        warnings::warn_of(client, "JOB_PAUSED", "moves").await;
-    }
-    while done.leaving {
-        os::OsRuntime::current().sleep(moves::POLL_EVERY).await;
-        moves::wait_for_evacuation(client, |node, _| node.name == name).await?;
-        done = client.delete(&path, &Done {}).await?;
-    }
+    let done: Done = client.delete(&path, &Done {}).await?;
     let rest = if holds_data && !status.node(name).is_ok_and(|node| node.witness) {
         moves::redundancy_caveat(&client.status().await?)
     } else {
@@ -235,11 +211,7 @@ async fn wait_for_journals(client: &Client, name: &str) -> Result<MovingJournals
     let env = os::OsRuntime::current();
     let (mut least, mut since) = (usize::MAX, env.now());
     loop {
-        let moving: MovingJournals = match client.get(&route!("/v1/nodes/{}/journals", name)).await {
-            // It moves no journals.
-            Err(ClientError::Older) => MovingJournals::default(),
-            moving => moving?,
-        };
+        let moving: MovingJournals = client.get(&route!("/v1/nodes/{}/journals", name)).await?;
         if moving.volumes == 0 || moving.volumes >= least && env.now().since(since) >= STALLED_AFTER {
             return Ok(moving);
         }

@@ -161,22 +161,9 @@ pub struct CreatePoolArgs {
     journal_class: Option<String>,
 }
 
-/// An older daemon ignores the field that it does not know.
-async fn check_reserve_is_on(client: &Client, pool: &str) -> Result<(), Failure> {
-    if client.status().await?.pool(pool)?.rebuild_reserve {
-        return Ok(());
-    }
-    let advice = format!("upgrade all hosts, then run `{}`", command!("pool set {} --rebuild-reserve", pool));
-    Err(Failure::Usage(
-        format!("pool {pool} has no rebuild reserve, because the daemon does not support it; {advice}"),
-        None,
-    ))
-}
-
 pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Result<(), Failure> {
     match command {
         PoolCommand::Schemes { failure_domain, class } => {
-            classes::check_supported(client, class.is_some()).await?;
             outlook::schemes(client, failure_domain, class, output).await?;
         }
         PoolCommand::List => {
@@ -196,9 +183,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
             };
             let CreatePoolArgs { name, failure_domain, on_full, unprotected_writes, encrypt, rebuild_reserve, .. } =
                 args;
-            policy::check_can_encrypt(client, encrypt).await?;
             let rebuild_after_seconds = args.rebuild_after;
-            classes::check_supported(client, args.class.is_some()).await?;
             let request = CreatePool {
                 class: args.class,
                 journal_class: args.journal_class,
@@ -212,9 +197,6 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 rebuild_reserve,
             };
             let made: CreatedPool = client.post("/v1/pools", &request).await?;
-            if rebuild_reserve {
-                check_reserve_is_on(client, &made.name).await?;
-            }
             outlook::pool_created(client, &request, &made, output).await?;
         }
         PoolCommand::Set {
@@ -235,7 +217,6 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
             journal_class,
             yes,
         } => {
-            policy::check_can_encrypt(client, encrypt).await?;
             let mut placed = None;
             if class.is_some() || journal_class.is_some() {
                 let request =
@@ -254,9 +235,6 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 rebuild_reserve,
             };
             let done: Done = client.patch(&route!("/v1/pools/{}", name), &request).await?;
-            if rebuild_reserve == Some(true) {
-                check_reserve_is_on(client, &name).await?;
-            }
             let cold = match no_tier || place.is_some() || cold_after.is_some() {
                 true => Some(tier::set(client, &name, place, cold_after.filter(|_| !no_tier), no_tier).await?),
                 false => None,

@@ -1,6 +1,6 @@
 //! What `xsan snapshot schedule` and `xsan backup schedule set` tell users about a change.
 
-use super::{Failure, output, refused};
+use super::output;
 use xsan_api::SetSchedule;
 use xsan_api::text::exact_duration;
 
@@ -55,15 +55,6 @@ pub(super) fn warn_if_zone_changed(
             old.unwrap_or("UTC")
         ));
     }
-}
-
-/// Fails if a daemon of an older release has ignored the time zone of a request.
-pub(super) fn check_time_zone(requested: Option<&str>, stored: Option<&str>) -> Result<(), Failure> {
-    if requested.is_none_or(|name| stored.is_some() || name.eq_ignore_ascii_case("UTC")) {
-        return Ok(());
-    }
-    let message = "the schedule was set in UTC, because the daemon does not support time zones".to_owned();
-    Err(refused("unavailable", message, "upgrade all hosts, then repeat the command"))
 }
 
 #[cfg(test)]

@@ -153,7 +153,7 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
                 volumes: volumes.clone(),
                 name,
                 lock_seconds: lock.unwrap_or(0).into(),
-                labels: labels.checked(client).await?,
+                labels: labels.labels(),
             };
             let created: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
             let of: Vec<String> = volumes.iter().map(|volume| format!("{volume}@{}", created.name)).collect();
@@ -238,7 +238,6 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
             zone.as_deref(),
         );
     }
-    retention::check_time_zone(request.time_zone.as_deref(), zone.as_deref())?;
     let SetSchedule { every_seconds, keep, daily, weekly } = new;
     let text = format!(
         "volume {volume} now gets a snapshot every {}; the latest {keep}, {daily} daily and {weekly} weekly snapshots are kept ({})",
@@ -262,9 +261,6 @@ pub(super) async fn make_clone(
     request: CloneSnapshot,
     output: Output,
 ) -> Result<(), Failure> {
-    if request.size.is_some() || request.pool.is_some() || request.policy.is_some() {
-        client.require_field("CloneSnapshot", "size").await?;
-    }
     let text = format!("volume {} created as a clone of {which}", request.name);
     let done: serde_json::Value = client.post(&path(which, "/clone"), &request).await?;
     output::done(output, &done, &text);

@@ -63,9 +63,6 @@ fn token_name(text: &str) -> Result<String, String> {
 pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Result<(), Failure> {
     match command {
         TokenCommand::Create { name, role, seconds, tenant } => {
-            if tenant.is_some() {
-                client.require_field("CreateApiToken", "tenant").await?;
-            }
             let request = CreateApiToken { name, role, seconds: seconds.into(), tenant };
             let created: CreatedApiToken = client.post("/v1/api-tokens", &request).await?;
             output::show(output, &created, || {

@@ -34,23 +34,20 @@ pub(super) async fn delete(
 
 /// Describes the result of a deletion, and how to undo it.
 fn describe(name: &str, deleted: &DeletedVolume) -> String {
-    match (deleted.kept_seconds.map(in_words), &deleted.older_hosts) {
-        (Some(_), _) if deleted.is_short_of_room => format!(
+    match deleted.kept_seconds.map(in_words) {
+        Some(_) if deleted.is_short_of_room => format!(
             "volume {name} moved to the trash; its pool is low on free space, so it may be purged within seconds\n  \
              to restore it before then:  {}",
             command!("volume restore {}", name)
         ),
-        (Some(time), _) => format!(
+        Some(time) => format!(
             "volume {name} moved to the trash; it is kept for {time}, unless its pool runs low on free space\n  \
              to restore it:          {}\n  \
              to free its space now:  {}",
             command!("volume restore {}", name),
             command!("volume delete {} --now", name)
         ),
-        (None, Some(hosts)) => format!(
-            "volume {name} deleted permanently: the trash is unavailable while hosts run an older release ({hosts})"
-        ),
-        (None, None) => format!("volume {name} deleted permanently"),
+        None => format!("volume {name} deleted permanently"),
     }
 }
 

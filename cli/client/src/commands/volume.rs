@@ -417,13 +417,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             encrypt,
             labels,
         } => {
-            if encrypt {
-                client.require_field("CreateVolume", "encrypt").await?;
-            }
-            if space_reservation.is_some() {
-                client.require_field("CreateVolume", "space_reservation_percent").await?;
-            }
-            let grants = admitted.grants(client).await?;
+            let grants = admitted.grants();
             let address = address.map(|address| SetAddress { address: Some(address), interface, grants });
             let is_default_pool = pool.is_none() && policy.is_none();
             let request = CreateVolume {
@@ -439,7 +433,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 incomplete: None,
                 encrypt,
                 copy_of: None,
-                labels: labels.checked(client).await?,
+                labels: labels.labels(),
             };
             let _: Done = client.post("/v1/volumes", &request).await?;
             let volume = warnings::find_and_warn(client, &name).await?;
@@ -574,7 +568,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
         VolumeCommand::Fence(arguments) => super::fence::fence(client, arguments, output).await?,
         VolumeCommand::Unfence(arguments) => super::fence::unfence(client, arguments, output).await?,
         VolumeCommand::Clone { which, name, size, pool, policy, labels } => {
-            let request = xsan_api::CloneSnapshot { name, size, pool, policy, labels: labels.checked(client).await? };
+            let request = xsan_api::CloneSnapshot { name, size, pool, policy, labels: labels.labels() };
             super::snapshot::make_clone(client, &which, request, output).await?;
         }
         VolumeCommand::Flatten { name } => super::snapshot::flatten(client, &name, output).await?,

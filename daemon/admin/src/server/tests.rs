@@ -42,8 +42,6 @@ struct Host {
     fails_after_commit: Mutex<bool>,
     /// What other hosts commit before the next command arrives.
     overtaking: Mutex<Vec<Command>>,
-    /// Another host misses the version check of the next change of options.
-    has_slow_peer: Mutex<bool>,
 }
 
 impl Cluster for Host {
@@ -80,11 +78,6 @@ impl Cluster for Host {
         Box::pin(async move { is_current })
     }
     fn propose(&self, command: Command) -> Done<'_, Outcome> {
-        if matches!(command, Command::SetOptions { .. })
-            && std::mem::take(&mut *self.has_slow_peer.lock().expect("locked"))
-        {
-            return Box::pin(async { Err(ClusterError::SilentHosts("n2".into())) });
-        }
         let apply = || -> Result<Outcome, MetaError> {
             let (mut left, mut quorum) = (self.proposals.lock().expect("locked"), self.quorum.lock().expect("locked"));
             *left = left.checked_sub(1).ok_or(MetaError::NoAnswer)?;
@@ -127,7 +120,9 @@ impl Cluster for Host {
 impl Host {
     /// Returns the host, and a client without a token.
     fn start() -> (Arc<Self>, Client) {
-        let state = Arc::new(MetaState::new(ClusterId(1), false));
+        let mut state = MetaState::new(ClusterId(1), false);
+        state.apply(&Command::RaiseVersion { version: raft_meta::format::FEATURE_VERSION_MIN }).expect("raised");
+        let state = Arc::new(state);
         let (replica, quorum) = (Mutex::new(Arc::clone(&state)), Mutex::new(Some(state)));
         let (env, registry, events) = (OsRuntime::current(), Registry::new(), Events::default());
         let host = Arc::new(Self {
@@ -139,7 +134,6 @@ impl Host {
             proposals: Mutex::new(0),
             fails_after_commit: Mutex::new(false),
             overtaking: Mutex::default(),
-            has_slow_peer: Mutex::default(),
         });
         let client = site(Admin { cluster: host.clone(), nbd: Arc::default() }).client(Origin::default());
         (host, client)

@@ -10,7 +10,6 @@ use super::handler::{find_snapshot, find_volume, invalid};
 use crate::cluster::Cluster;
 use crate::commit::{commit, preview};
 use locks::locked;
-use raft_meta::format::SNAPSHOTS_SINCE;
 use raft_meta::register::PINS_MAX;
 use raft_meta::{
     Batch, Command, MetaError, MetaState, Name, NewSchedule, Outcome, Schedule, ScheduleId, Snapshot, SnapshotCommand,
@@ -70,7 +69,6 @@ async fn create_labeled(
     labels: &Labels,
 ) -> Result<CreatedSnapshot, ClusterError> {
     crate::labels::check(labels)?;
-    cluster.check_all_know(SNAPSHOTS_SINCE).await?;
     let (view, now) = (cluster.view(), cluster.time().millis);
     let known: BTreeSet<&String> = volumes.iter().collect();
     let given = wanted.name.map(|name| name.parse::<Name>()).transpose()?;
@@ -271,16 +269,11 @@ pub async fn flatten(cluster: &dyn Cluster, name: &str) -> Result<(), ClusterErr
 /// The shortest time between two scheduled snapshots.
 const EVERY_SECONDS_MIN: u32 = 60;
 
-/// Has a volume snapshotted regularly; `None`: not any more. What was made stays.
+/// Has a volume snapshotted regularly; `None`: not any more. What was made stays. It sets the time zone if one is given.
 ///
 /// # Errors
 /// It is not there; the schedule keeps nothing, or more than a volume can have.
-pub async fn set_schedule(cluster: &dyn Cluster, name: &str, schedule: Option<Schedule>) -> Result<(), ClusterError> {
-    set_schedule_in(cluster, name, schedule, None).await
-}
-
-/// As [`set_schedule`], and sets the time zone if one is given.
-async fn set_schedule_in(
+async fn set_schedule(
     cluster: &dyn Cluster,
     name: &str,
     schedule: Option<Schedule>,
@@ -296,7 +289,6 @@ async fn set_schedule_in(
             );
             return invalid(text);
         }
-        cluster.check_all_know(SNAPSHOTS_SINCE).await?;
     }
     let Some((schedule, zone)) = schedule.zip(zone) else {
         return propose(cluster, SnapshotCommand::SetSchedule { volume, schedule }).await.map(drop);

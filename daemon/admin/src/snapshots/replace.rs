@@ -45,13 +45,8 @@ pub(super) async fn replace(cluster: &dyn Cluster, which: &Which) -> Result<Stri
     let mut commands = Vec::from_iter(Guard::current(old).map(Guard::condition));
     commands.extend(move_settings(&view, old, new));
     commands.push(Command::RenameVolume { volume: old, name: kept.parse()? });
-    if view.version() >= raft_meta::format::AUTOMATION_SINCE {
-        // A repetition would not find a setting that has left the old volume.
-        commands = vec![raft_meta::Batch::from_iter(commands).into()];
-    }
-    for command in commands {
-        cluster.propose(command).await?;
-    }
+    // A repetition would not find a setting that has left the old volume.
+    cluster.propose(raft_meta::Batch::from_iter(commands).into()).await?;
     cluster.renamed(old, &kept);
     take_over(cluster, old, new, &which.volume).await?;
     Ok(kept)

@@ -4,7 +4,6 @@ use super::timers::{Change, Clocks, Timers};
 use super::{ClusterTime, READING_EVERY, READING_TRIES, jumps, schedule_rules};
 use crate::error::ClusterError;
 use crate::member::Member;
-use raft_meta::format::CLOCKS_SINCE;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, MetaError, MetaState, Transaction};
 use serde::{Deserialize, Serialize};
@@ -31,7 +30,7 @@ impl Member {
     pub async fn recorded_time(&self) -> Result<ClusterTime, ClusterError> {
         let view = self.view();
         let (timers, clocks, change) = self.compared(&view);
-        if view.version() < CLOCKS_SINCE || (change.is_none() && clocks.are_confirmed()) {
+        if change.is_none() && clocks.are_confirmed() {
             return Ok(timers.time(&clocks));
         }
         if self.stores_timers(&view) {
@@ -113,9 +112,9 @@ impl Member {
         }
     }
 
-    /// A background task must not raise the feature version, and hosts must not take the timers from each other.
+    /// Hosts must not take the timers from each other.
     fn stores_timers(&self, view: &MetaState) -> bool {
-        view.version() >= CLOCKS_SINCE && (self.leads() || !self.has_peers(view))
+        self.leads() || !self.has_peers(view)
     }
 
     /// Returns whether any timer runs.
@@ -136,9 +135,6 @@ impl Member {
 
     /// The timers as they should be stored now; `None` if none is stored or needed.
     fn updated_timers(&self, view: &MetaState) -> Option<Timers> {
-        if view.version() < CLOCKS_SINCE {
-            return None;
-        }
         let (mut timers, clocks, _) = self.compared(view);
         let mut is_needed = !Timers::stored(view).is_empty();
         // A lock has no timer yet if it was set at an earlier feature version.

@@ -11,7 +11,6 @@ pub use keeper::RecordedTime;
 
 use crate::error::ClusterError;
 use crate::member::Member;
-use raft_meta::format::CLOCKS_SINCE;
 use raft_meta::{MetaState, NodeState, Schedule, Transaction};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -124,9 +123,7 @@ impl Member {
     }
 
     fn clocks(&self, view: &MetaState) -> Clocks {
-        // Below that version, the other hosts may never report a clock.
-        let expects_readings = view.version() >= CLOCKS_SINCE && self.has_peers(view);
-        Clocks::new(self.env.wall_millis(), self.peers.clocks(self.env.now()), expects_readings)
+        Clocks::new(self.env.wall_millis(), self.peers.clocks(self.env.now()), self.has_peers(view))
     }
 
     /// The stored timers after a comparison with the clocks, those clocks, and what the comparison has shown.
@@ -185,11 +182,6 @@ impl Member {
     /// No clock of a peer is known, the clocks have no majority, or the timer cannot be stored.
     pub async fn start_lock(&self, for_millis: u64) -> Result<u64, ClusterError> {
         self.check_clocks_for_lock().await?;
-        let view = self.view();
-        // A lock is no new feature, so it must work during an upgrade. It gets its timer once the version has risen.
-        if view.version() < CLOCKS_SINCE {
-            return Ok(self.time().latest_millis.saturating_add(for_millis));
-        }
         let start = |view: &MetaState, changes: &mut Transaction| {
             let (before, clocks, _) = self.compared(view);
             let mut timers = before.clone();

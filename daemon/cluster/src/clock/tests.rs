@@ -2,7 +2,7 @@
 
 use super::timers::{Clocks, Timers};
 use super::{ClusterTime, FUTURE_MILLIS_MAX, Jumps, SKEW_MILLIS_MAX, jumps};
-use crate::schedule::{due_in, outdated_in};
+use crate::schedule::{due_in, outdated};
 use crate::zone::Zone;
 use raft_meta::{Name, Schedule, Snapshot};
 use std::collections::BTreeMap;
@@ -98,8 +98,8 @@ impl History {
         self.snapshots.push(Snapshot { name, created_millis: time.millis, locked_until_millis: 0, is_scheduled: true });
         let is_early = |name: &Name| self.true_millis < self.promises[name].0 + self.promises[name].1;
         let unaware = ClusterTime { jumps: time.jumps.map(|_| Jumps::default()), ..*time };
-        self.has_saved[1] |= outdated_in(&Zone::default(), &RULE, &self.snapshots, &unaware).iter().any(is_early);
-        for name in outdated_in(&Zone::default(), &RULE, &self.snapshots, time) {
+        self.has_saved[1] |= outdated(&Zone::default(), &RULE, &self.snapshots, &unaware).iter().any(is_early);
+        for name in outdated(&Zone::default(), &RULE, &self.snapshots, time) {
             assert!(!is_early(&name), "seed {}: {name} was deleted early", self.seed);
             self.snapshots.retain(|one| one.name != name);
         }

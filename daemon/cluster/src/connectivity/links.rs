@@ -184,6 +184,16 @@ impl Links {
         }
     }
 
+    /// Whether a process responds as `node`, and supports a lower feature version than this release.
+    pub async fn runs_older_release(&self, node: NodeId, patience: Duration) -> bool {
+        let peer = self.peer_on(node, None);
+        if let Some(report) = crate::rpc::call(&peer, &crate::member::Report, patience).await {
+            return report.metadata_version < raft_meta::format::FEATURE_VERSION;
+        }
+        let LinkState::Down { error, .. } = peer.state(Class::Control) else { return false };
+        matches!(*error, ConnectError::Refused(Refusal::Version(..)))
+    }
+
     /// Whether another node refuses this one as removed. No node refuses one that has just joined.
     #[must_use]
     pub fn is_removed(&self) -> bool {

@@ -80,9 +80,7 @@ pub(super) async fn watch(member: &Member, links: &Links) {
         };
         // A journal has no other place than the witness, so a broken connection would only have it copied again.
         links.peer(witness).tolerate_congestion();
-        if member.view().version() >= raft_meta::format::COMPRESSED_APPENDS_SINCE {
-            links.peer(witness).compress_appends();
-        }
+        links.peer(witness).compress_appends();
         env.sleep(LOOK_EVERY).await;
         let needed = journal_bytes(&member.view(), own) / PAUSE_MAX.as_secs();
         if needed > 0

@@ -262,13 +262,13 @@ pub struct VolumeReport {
     /// Its quota has rejected the last write of new data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exceeds_quota: bool,
-    /// A write was refused lately because its pool is full. Older releases say that only in `reason`.
+    /// A write was refused lately because its pool is full.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_refused: bool,
     /// How far it is if it moves to another pool.
     #[serde(default)]
     pub home_move: Option<HomeMove>,
-    /// Read it with [`VolumeReport::waits_for`]: older releases send only `reason`.
+    /// Why its requests wait or fail; see [`VolumeReport::waits_for`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub causes: Option<BTreeSet<WaitCause>>,
 }
@@ -277,10 +277,7 @@ impl VolumeReport {
     /// Whether its requests wait or fail for this cause, among others.
     #[must_use]
     pub fn waits_for(&self, cause: WaitCause) -> bool {
-        match (&self.causes, &self.reason) {
-            (Some(causes), _) => causes.contains(&cause),
-            (None, reason) => reason.as_deref().and_then(crate::older_texts::wait_cause) == Some(cause),
-        }
+        self.causes.as_ref().is_some_and(|causes| causes.contains(&cause))
     }
 
     /// Adds a cause, and makes it the reason that is shown.

@@ -9,8 +9,8 @@ use crate::view::widgets::command;
 use crate::view::words;
 use maud::html;
 use xsan_api::{
-    ApiError, AtRisk, ClassPlan, ConfirmedHistory, CreateToken, Done, JoinToken, RemovedNode, Role, SetDeviceClass,
-    ShutDown, ShutdownReport, route,
+    ApiError, AtRisk, ClassPlan, ConfirmedHistory, CreateToken, Done, JoinToken, Role, SetDeviceClass, ShutDown,
+    ShutdownReport, route,
 };
 
 pub(crate) const ADD: Action = Action::new("add-host", "Add host", Role::Admin, Section::Hosts, |cx| Box::pin(add(cx)));
@@ -83,12 +83,8 @@ async fn remove(cx: &Context) -> Planned<'_> {
     let gives_up = has_data || !at_risk.is_empty();
     let command = Command::new("node remove").argument(name).flag("accept-data-loss", gives_up);
     let plan = Plan::new(format!("Remove host {name}"), html! {}, command, "/hosts", async move {
-        let removed: RemovedNode =
-            cx.client.delete(&route!("/v1/nodes/{}?accept_data_loss={}", name, gives_up), &Done {}).await?;
-        Ok(format!(
-            "node {name} {}",
-            if removed.leaving { "is given up; remove it again after its rebuild" } else { "removed" }
-        ))
+        let Done {} = cx.client.delete(&route!("/v1/nodes/{}?accept_data_loss={}", name, gives_up), &Done {}).await?;
+        Ok(format!("node {name} removed"))
     });
     Ok(plan.losing(&confirmation, text))
 }

@@ -271,7 +271,6 @@ fn another_reason_does_not_hide_blocked_reads() {
     check_consent(&facts, &devices(&[3]), false).expect_err("refused");
 }
 
-/// The report is that of an older host.
 #[test]
 fn a_host_that_reads_are_waiting_for_is_not_discarded_without_consent() {
     let cluster = Cluster { down: vec![3], ..Cluster::new(3, "2+1") };
@@ -279,7 +278,7 @@ fn a_host_that_reads_are_waiting_for_is_not_discarded_without_consent() {
     let mut facts = cluster.facts();
     let served = facts.nodes[0].report.as_mut().and_then(|report| report.volumes.get_mut(&cluster.volume));
     let error = lsm_block::store::StoreError::TooFew { found: 1, needed: 2 };
-    served.expect("served").reason = Some(format!("1 read waits: {error}"));
+    served.expect("served").wait_for(xsan_cluster::report::WaitCause::TooFewShards, &format!("1 read waits: {error}"));
     assert_eq!(assess(&facts, &Scenario::default()).volumes[&cluster.volume].waits_for, devices(&[3]));
     assert_eq!(outlook(&facts, &[NodeId(3)].into()).survives, Some(false));
     let refusal = check_consent(&facts, &devices(&[3]), false).expect_err("refused");

@@ -20,6 +20,16 @@ impl Host {
         &self.shutdown
     }
 
+    /// Stops a daemon that has served nothing.
+    pub(super) async fn abandon_start(&self) {
+        abort_all(&self.tasks);
+        self.follower.end();
+        self.devices.stop_probes();
+        self.server.stop(STOP_FOR).await;
+        self.node.close().await;
+        self.member.group.close().await;
+    }
+
     /// Hands the volumes over, notifies the leader, and stops.
     pub async fn close(&self) {
         let (env, gate) = (self.env(), &self.shutdown);

@@ -6,7 +6,7 @@ use super::messages::{
 };
 use super::plan::{Plan, inherited, plan, surplus_of_witness};
 use super::refused;
-use raft_meta::format::{SAFEGUARDS_SINCE, SNAPSHOT_VERSION_UNTOLD};
+use raft_meta::format::SNAPSHOT_VERSION_UNTOLD;
 use raft_meta::{
     Candidacy, Command, Consensus, DiskCommand, MetaError, Name, NodeState, Outcome, SafeguardCommand, ShownToken,
 };
@@ -216,9 +216,8 @@ impl Admitter {
             refuse_left_out(&member.view(), &candidacy.name)?;
         }
         let Plan { blank, moved, warnings } = plan;
-        // While older releases may run, a replacement is not recorded.
-        let is_recorded = !moved.is_empty() || !blank.is_empty() && member.view().version() >= SAFEGUARDS_SINCE;
-        let blank_stamp = blank.values().copied().max().filter(|_| is_recorded).unwrap_or(0);
+        let is_recorded = !moved.is_empty() || !blank.is_empty();
+        let blank_stamp = blank.values().copied().max().unwrap_or(0);
         let name = candidacy.name.clone();
         let command = match is_recorded {
             true => Command::Safeguard(SafeguardCommand::Disk(DiskCommand::Admit {
@@ -229,11 +228,6 @@ impl Admitter {
             false if is_witness => Command::AdmitWitness(candidacy),
             false => Command::AdmitNode(candidacy),
         };
-        member.check_all_know(command.version()).await?;
-        // A refused command stays in the log without raising the version.
-        if let Some(raise) = member.view().raise_command(command.version()).filter(|_| is_witness) {
-            member.propose(raise).await?;
-        }
         let node = propose_node(&member.group, &name, command).await?;
         // Only now, because a refusal must change nothing.
         for device in surplus {

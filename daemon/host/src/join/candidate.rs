@@ -60,37 +60,9 @@ pub struct Joined {
 /// node of its name, which is down. What is wrong with its disks is found before the cluster is asked.
 ///
 /// # Errors
-/// The directory is a member's; nobody answers; the cluster refuses; a disk is neither blank nor of this cluster.
+/// The directory is a member's; nobody answers; the cluster refuses; a disk is neither blank nor of this cluster. `WouldLoseData`:
+/// nothing was changed.
 pub async fn join(
-    env: &Env,
-    place: &Place,
-    token: &JoinToken,
-    peers: &[String],
-    replaces: bool,
-) -> Result<NodeId, ClusterError> {
-    let options = JoinOptions { replaces, ..JoinOptions::default() };
-    Ok(join_with(env, place, token, peers, options).await?.node)
-}
-
-/// As [`join`], with all options.
-///
-/// # Errors
-/// As [`join`]. `WouldLoseData`: nothing was changed.
-pub async fn join_with(
-    env: &Env,
-    place: &Place,
-    token: &JoinToken,
-    peers: &[String],
-    options: JoinOptions,
-) -> Result<Joined, ClusterError> {
-    join_as(false, env, place, token, peers, options).await
-}
-
-/// As [`join_with`], for a host or for the witness.
-///
-/// # Errors
-/// As [`join_with`].
-pub async fn join_as(
     is_witness: bool,
     env: &Env,
     place: &Place,
@@ -130,9 +102,7 @@ pub async fn join_as(
         accept_data_loss,
     };
     let admitted = match is_witness {
-        true => {
-            ask_peers(env, token, peers, &WitnessRequest { witness: &request }).await.map_err(explain_old_release)?
-        }
+        true => ask_peers(env, token, peers, &WitnessRequest { witness: &request }).await?,
         false => ask_peers(env, token, peers, &request).await?,
     };
     if joining.node.is_some_and(|node| node != admitted.node) {
@@ -156,14 +126,6 @@ pub async fn join_as(
     discard(&place.dir.join(JOINING_FILE))?;
     let kept = request.brought.iter().map(|disk| disk.device).filter(|device| admitted.devices.contains(device));
     Ok(Joined { node: admitted.node, kept: kept.collect(), warnings: admitted.warnings })
-}
-
-/// Releases without witnesses have no other way to say so.
-fn explain_old_release(error: ClusterError) -> ClusterError {
-    match xsan_cluster::older_texts::is_unknown_request(&error.to_string()) {
-        true => refused("the cluster's release does not support a witness: upgrade its hosts first"),
-        false => error,
-    }
 }
 
 /// A host that reaches nobody where the cluster says that its nodes are would wait for them for ever.

@@ -17,7 +17,7 @@ pub mod preflight;
 pub mod unfinished;
 
 pub use admission::{Admission, Admitter, read_request};
-pub use candidate::{JoinOptions, Joined, join, join_as, join_with};
+pub use candidate::{JoinOptions, Joined, join};
 pub use messages::BroughtDisk;
 
 use crate::settings;
@@ -120,7 +120,7 @@ pub async fn found(env: &Env, place: &Place, single_host: bool, uses: u32) -> Re
         return Err(ClusterError::Invalid("the metadata returned an unexpected result".into()));
     };
     assert_eq!(admitted, node, "the first node of a cluster");
-    let token = new_token(env, &group, cluster, TOKEN_FOR, uses).await?;
+    let token = new_token(env, &group, cluster, env.wall_millis(), TOKEN_FOR, uses).await?;
     group.close().await;
     let identity = Identity {
         cluster,
@@ -142,22 +142,8 @@ fn earlier_cluster(dir: &Path) -> Option<ClusterId> {
     Some(decode_raft_snapshot(&snapshot).ok()?.state.cluster)
 }
 
-/// Creates a token that is valid from the time of this host's clock.
-///
-/// # Errors
-/// No majority of the metadata answers.
-pub async fn new_token(
-    env: &Env,
-    consensus: &dyn Consensus,
-    cluster: ClusterId,
-    good_for: Duration,
-    uses: u32,
-) -> Result<JoinToken, ClusterError> {
-    new_token_at(env, consensus, cluster, env.wall_millis(), good_for, uses).await
-}
-
 /// Creates a token that is valid from `now_millis`.
-pub(crate) async fn new_token_at(
+pub(crate) async fn new_token(
     env: &Env,
     consensus: &dyn Consensus,
     cluster: ClusterId,

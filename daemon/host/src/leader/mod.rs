@@ -7,7 +7,7 @@ pub mod repair;
 pub(crate) mod space;
 pub mod trash;
 
-use raft_meta::{Command, MetaState, NodeState, Outcome, RaftGroup, ReplicaId};
+use raft_meta::{Command, MetaState, NodeState, Outcome, RaftGroup};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use xsan_cluster::Done;
@@ -22,9 +22,6 @@ use xsan_env::{Env, Moment};
 use xsan_serving::volumes::VolumeManager;
 use xsan_types::{DeviceId, NodeId};
 
-/// A process, and the highest feature version in its report; `None` while the report is being fetched.
-pub(crate) type Release = (u64, Option<u16>);
-
 /// What a leader keeps in memory between its checks.
 #[derive(Default)]
 pub struct LeaderState {
@@ -32,12 +29,7 @@ pub struct LeaderState {
     pub(crate) rebuilds: Mutex<Rebuilds>,
     pub(crate) reports: ReportCache,
     pub(crate) space: space::State,
-    /// Of the nodes whose heartbeats name no feature version.
-    pub(crate) releases: Mutex<BTreeMap<NodeId, Release>>,
 }
-
-// As in release 0.2.0. Its channels hold no invariant that a panic could break.
-impl std::panic::RefUnwindSafe for LeaderState {}
 
 impl LeaderState {
     /// For how many seconds devices have been offline; empty unless this process leads.
@@ -71,8 +63,6 @@ pub trait Leader: Send + Sync + 'static {
     }
     /// Sends events to all nodes.
     fn tell(&self, news: News);
-    /// Whether this process repairs idle volumes in place of `leader`, whose release is too old to do it.
-    fn stands_in(&self, leader: ReplicaId) -> BoxFuture<'_, bool>;
 }
 
 /// The nodes that may respond. One that is marked down may still serve guests.

@@ -3,7 +3,6 @@
 
 use super::{Leader, absence, cached_reports, rebalance, report_versions};
 use lsm_block::SegmentStore;
-use raft_meta::format::TURN_BACK_SINCE;
 use raft_meta::raft::Status;
 use raft_meta::{Consensus, ReplicaId};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,39 +27,18 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// How long devices may take to list their shards of a volume.
 const ASKED_WITHIN: Duration = Duration::from_secs(600);
 
-/// Waits until this process is responsible for idle volumes, and returns the leader; `None` when the metadata shuts down.
-/// The substitute for an older leader changes with the map.
-async fn wait_until_responsible(process: &dyn Leader) -> Option<ReplicaId> {
-    let (mut status, mut applied) = (process.group().status(), process.group().subscribe());
-    loop {
-        let epoch = process.group().view().epoch;
-        // Finding a substitute fetches all reports on every host. No older leader exists once this version is in use.
-        let may_be_older = process.group().view().version() < TURN_BACK_SINCE;
-        let leader = status.borrow_and_update().leader;
-        if let Some(leader) = leader
-            && (leader == process.group().replica() || may_be_older && process.stands_in(leader).await)
-        {
-            return Some(leader);
-        }
-        let is_same = |status: &Status| status.leader == leader && process.group().view().epoch == epoch;
-        while is_same(&status.borrow_and_update()) {
-            let changed = tokio::select! {
-                biased;
-                changed = status.changed() => changed,
-                changed = applied.changed() => changed,
-            };
-            changed.ok()?;
-        }
-    }
+/// Waits until this process leads, and returns its replica; `None` when the metadata shuts down.
+async fn wait_until_leader(process: &dyn Leader) -> Option<ReplicaId> {
+    process.group().status().wait_for(Status::leads).await.ok()?.leader
 }
 
-/// Repairs idle volumes while this process is responsible for them. Runs until it is aborted.
+/// Repairs idle volumes while this process leads. Runs until it is aborted.
 pub async fn run(process: Arc<dyn Leader>) {
     let mut applied = process.group().subscribe();
     let queue = Arc::new(Mutex::new(RepairQueue::default()));
     let (mut watch, mut silence) = (Watch::default(), SilentNodes::default());
     let mut cursor = Cursor::default();
-    while let Some(leader) = wait_until_responsible(&*process).await {
+    while let Some(leader) = wait_until_leader(&*process).await {
         applied.borrow_and_update();
         cursor.advance(&process.group().view());
         let Checked { repeats, has_new_limits, versions } = check(&*process, &queue, &mut watch, &mut silence).await;

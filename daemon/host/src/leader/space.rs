@@ -1,7 +1,6 @@
 //! Answers the hosts' requests for budgets, as [`xsan_control::space`] decides.
 
 use super::Leader;
-use raft_meta::format::SPACE_SINCE;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -41,8 +40,7 @@ pub(crate) async fn ask(process: &dyn Leader, member: &Member, request: SpaceBud
         let status = member.group.status().borrow().clone();
         let leader = status.leader.and_then(|leader| status.members.get(&leader));
         let verdict = async { member.call(leader?.node, &request, REQUEST_TIMEOUT).await }.await;
-        // Older hosts would never recount.
-        if verdict.is_some() || member.view().version() < SPACE_SINCE {
+        if verdict.is_some() {
             return verdict;
         }
     }

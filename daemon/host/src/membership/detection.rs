@@ -1,7 +1,6 @@
 //! Failure detection: the metadata leader derives the states of nodes from their heartbeats (docs/design/hosts.md#failure-detection).
 //! Hosts and the simulator run the same code.
 
-use super::releases;
 use crate::leader::Leader;
 use raft_meta::detector::{Beat, Detector, Observed, Options};
 use raft_meta::raft::Status;
@@ -29,7 +28,7 @@ pub struct Heartbeat {
     pub unreachable: Vec<NodeId>,
     /// It is shutting down.
     pub leaving: bool,
-    /// The version of its report. Older releases send none.
+    /// The version of its report, if it is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<ReportVersion>,
     /// The highest feature version that it supports. Older releases send none.
@@ -122,10 +121,11 @@ async fn listen(
     let has_suspect = view.nodes.values().any(|node| node.state == NodeState::Suspect);
     let is_up = |node| view.node(node).is_some_and(|node| matches!(node.state, NodeState::Up | NodeState::Draining));
     let mut hear = |Heard { from, instance, at, beat }| {
-        if !releases::admits(process, &view, from, instance, beat.feature_version) {
+        let Heartbeat { disk_silent_millis, unreachable, leaving, report, feature_version } = beat;
+        // Such a host ignores a snapshot that it cannot decode, and keeps running with stale metadata, so it must stay down.
+        if feature_version < Some(view.version()) {
             return true;
         }
-        let Heartbeat { disk_silent_millis, unreachable, leaving, report, .. } = beat;
         process.memory().reports.heard(from, instance, report, at);
         let disk_silent_for = Duration::from_millis(disk_silent_millis);
         detector.heard(from, Beat { instance, disk_silent_for, unreachable, leaving }, at);

@@ -8,7 +8,6 @@ mod history;
 mod introduction;
 pub(crate) mod new_addresses;
 pub(crate) mod rejoin;
-mod releases;
 
 pub use introduction::NewAddress;
 

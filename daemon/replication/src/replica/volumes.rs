@@ -62,7 +62,7 @@ impl Runner {
             serving.roll_back(record.name.as_str(), to, pinned.size, kept).await
         };
         let in_use = |clients| ClusterError::RollbackInUse { name: record.name.to_string(), clients };
-        serving.run_if_unused(record, in_use, || true, Box::pin(rollback)).await?;
+        serving.run_if_unused(record, in_use, Box::pin(rollback)).await?;
         self.open(volume).await
     }
 

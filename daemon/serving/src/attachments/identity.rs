@@ -1,7 +1,6 @@
 //! Recognizes the client behind a connection (docs/design/ownership.md#clients).
 
 use raft_meta::fences::{ADDRESS_PREFIX, LOCAL_PREFIX};
-use raft_meta::format::OWNERSHIP_SINCE;
 use raft_meta::{ClientId, MetaState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -28,8 +27,7 @@ impl Identity {
     /// That of a client of `volume` at the node `own`; `None` for one in this process, which does not outlive it.
     pub fn of(view: &MetaState, own: Option<NodeId>, volume: VolumeId, peer: &str) -> Option<Self> {
         if let Some((source, certificate)) = tcp_peer(peer) {
-            // An older host would neither fence the certificate, nor find the address in the key.
-            let identity = match certificate.filter(|_| view.version() >= OWNERSHIP_SINCE) {
+            let identity = match certificate {
                 Some(name) => format!("{CERTIFICATE_SEPARATOR}{name}"),
                 None => {
                     let host = source.and_then(|it| address_of_host(view, own, volume, it).filter(|host| *host != it));

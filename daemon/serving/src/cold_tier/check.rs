@@ -3,7 +3,6 @@
 
 use super::ColdTiers;
 use futures::future::join_all;
-use raft_meta::format::CLOCKS_SINCE;
 use raft_meta::{Consensus, MetaState, Transaction};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -159,8 +158,7 @@ impl ColdTiers {
 pub(crate) async fn watch(member: Member, tiers: Arc<ColdTiers>) {
     let (mut status, mut applied, mut checks) = (member.group.status(), member.group.subscribe(), BTreeMap::new());
     while member.own().is_some() {
-        let has_work = |view: &MetaState| view.version() >= CLOCKS_SINCE && !view.tiers.is_empty();
-        if member.leads() && (has_work(&member.view()) || !checks.is_empty()) {
+        if member.leads() && (!member.view().tiers.is_empty() || !checks.is_empty()) {
             let has_failed = tiers.check_all(&member, &mut checks).await;
             member.env.sleep(if has_failed { EVERY.1 } else { EVERY.0 }).await;
             continue;

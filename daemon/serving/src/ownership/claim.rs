@@ -4,10 +4,10 @@ use super::phases::{Phase, Transition};
 use super::rules::{Attempt, Demand, Owner, Step};
 use super::{NEWEST_FOR, Ownership, POLL_EVERY, find};
 use crate::guard::Guard;
-use crate::older_hosts::{self, intent::Intent, intent::RevokedBy};
 use crate::protocol::{Prepare, Release, Reply};
 use crate::volumes::{Attached, TakeCondition};
-use raft_meta::{MetaError, MetaState, Served};
+use raft_meta::ownership::OwnershipCommand;
+use raft_meta::{Command, MetaError, MetaState, Served};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_cluster::ClusterError;
@@ -19,12 +19,6 @@ const BUSY_MAX: Duration = Duration::from_secs(15);
 const PREPARE_FOR: Duration = Duration::from_secs(5);
 /// How long a moved volume stays here without clients. QEMU reconnects 7 s after it was disconnected, then 15 s after.
 const KEPT_FOR: Duration = Duration::from_secs(6);
-
-/// What keeps a late step from disconnecting a client that has arrived meanwhile.
-struct Protection {
-    guard: Option<Guard>,
-    intent: Option<Intent>,
-}
 
 impl Ownership {
     /// Serves a volume that is asked for here. Fails if it stays with another node.
@@ -87,11 +81,11 @@ impl Ownership {
                 return Ok((attached, transition));
             }
             let name = view.volume(id).ok_or_else(|| ClusterError::NoVolume(id.to_string()))?.name.to_string();
-            let protection = self.protect(&view, id, demand, is_wanted).await?;
+            let guard = self.protect(&view, id, demand, is_wanted).await?;
             let owner = Owner::of(&view, id, self.member.own());
             let mut step = attempt.begin(owner, env.now());
             if let Step::Ask(node, timeout) = step {
-                let reply = self.ask(id, node, demand, protection.guard, timeout, is_wanted).await;
+                let reply = self.ask(id, node, demand, guard, timeout, is_wanted).await;
                 step = attempt.answered(owner, reply.as_ref(), env.now());
                 if step == Step::Claim && reply != Some(Reply::Done) {
                     is_wanted().then_some(()).ok_or(ClusterError::Left)?;
@@ -103,7 +97,7 @@ impl Ownership {
                     let node = view.node(node).map(|node| node.name.to_string()).unwrap_or_default();
                     return Err(ClusterError::ServedElsewhere { name, node });
                 }
-                Step::Claim => match self.claim(&view, id, &protection).await {
+                Step::Claim => match self.claim(&view, id, guard).await {
                     // Another host or a client came first.
                     Err(error) if error.kind() == ErrorKind::Fenced => drop(self.member.newest_view().await?),
                     claimed => return Ok((claimed?, transition)),
@@ -118,23 +112,22 @@ impl Ownership {
         }
     }
 
+    /// The guard that keeps a late step from disconnecting a client that has arrived meanwhile.
     async fn protect(
         &self,
         view: &MetaState,
         id: VolumeId,
         demand: Demand,
         is_wanted: &impl Fn() -> bool,
-    ) -> Result<Protection, ClusterError> {
+    ) -> Result<Guard, ClusterError> {
         let guard = Guard::of(view, id);
-        guard.map_or(Ok(()), |guard| guard.check(view))?;
-        let intent = match guard {
-            _ if demand != Demand::Forced => None,
+        guard.check(view)?;
+        if demand == Demand::Forced {
             // A host that has just been frozen learns only now that the caller has left.
-            Some(_) => self.member.newest_view().await.map(|_| None)?,
-            None => Intent::declare(&self.member, id, RevokedBy::Writers).await?,
-        };
-        // In this order, the protection covers every client that arrives after the caller has left.
-        is_wanted().then_some(Protection { guard, intent }).ok_or(ClusterError::Left)
+            self.member.newest_view().await?;
+        }
+        // In this order, the guard covers every client that arrives after the caller has left.
+        is_wanted().then_some(guard).ok_or(ClusterError::Left)
     }
 
     async fn ask(
@@ -142,7 +135,7 @@ impl Ownership {
         volume: VolumeId,
         owner: NodeId,
         demand: Demand,
-        guard: Option<Guard>,
+        guard: Guard,
         timeout: Duration,
         is_wanted: &impl Fn() -> bool,
     ) -> Option<Reply> {
@@ -159,16 +152,14 @@ impl Ownership {
     }
 
     /// Takes a volume and records this node as its owner, unless its generation or its owner differ from those in `view`.
-    async fn claim(
-        &self,
-        view: &MetaState,
-        id: VolumeId,
-        protection: &Protection,
-    ) -> Result<Arc<Attached>, ClusterError> {
+    async fn claim(&self, view: &MetaState, id: VolumeId, guard: Guard) -> Result<Arc<Attached>, ClusterError> {
         let seen = view.volume(id).map(|volume| volume.register().generation).unwrap_or_default();
-        let record = |generation| Some(older_hosts::claim(view, id, Served { node: self.member.own()?, generation }));
-        let before = protection.guard.map_or(Intent::condition(protection.intent.as_ref()).into(), Guard::condition);
-        let condition = TakeCondition { seen: Some(seen), before: vec![before], claim: record(seen.next()) };
+        let expected = view.hosts.served.get(&id).copied();
+        let record = |generation| {
+            let owner = Served { node: self.member.own()?, generation };
+            Some(Command::from(OwnershipCommand::Claim { volume: id, owner, expected }))
+        };
+        let condition = TakeCondition { seen: Some(seen), before: vec![guard.condition()], claim: record(seen.next()) };
         let attached = self.volumes.attach_as(id, false, condition).await.inspect_err(|_| {
             // Other hosts need not ask one that has failed to open the volume.
             let own = self.member.own().map(|node| Served { node, generation: seen.next() });

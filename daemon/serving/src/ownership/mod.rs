@@ -13,7 +13,6 @@ use self::rules::Owner;
 use crate::attachments::Attachments;
 use crate::export::export_key;
 use crate::guard::{Confirmations, Guard};
-use crate::older_hosts;
 use crate::protocol::{Guarded, GuardedReply, Reply};
 use crate::volumes::{Attached, VolumeCursor, VolumeManager};
 use raft_meta::{Consensus, MetaState};
@@ -81,7 +80,7 @@ impl Ownership {
     }
 
     fn owned(&self, view: &MetaState, id: VolumeId) -> Option<Arc<Attached>> {
-        let is_owner = self.member.own().is_none() || self.is_recorded(view, id) || older_hosts::may_overwrite(view);
+        let is_owner = self.member.own().is_none() || self.is_recorded(view, id);
         self.volumes.serving(id).filter(|attached| is_owner && !attached.is_for_repair() && !view.is_trashed(id))
     }
 
@@ -163,11 +162,11 @@ impl Ownership {
         &self,
         owner: NodeId,
         request: R,
-        guard: Option<Guard>,
+        guard: Guard,
         timeout: Duration,
         is_wanted: impl Fn() -> bool,
     ) -> Option<Reply> {
-        let (admissions, deadline) = (guard.map(|guard| guard.admissions), self.env().now().after(timeout));
+        let (admissions, deadline) = (Some(guard.admissions), self.env().now().after(timeout));
         let mut guarded = Guarded { request, intent: Some(Confirmations::NONE), admissions };
         while is_wanted() && self.env().now() < deadline {
             match self.member.call(owner, &guarded, deadline.since(self.env().now())).await? {
@@ -181,7 +180,7 @@ impl Ownership {
     /// Checks the condition of a request at the owner. The error is the response.
     pub fn check_guarded<R>(&self, volume: VolumeId, guarded: &Guarded<R>) -> Result<(), GuardedReply> {
         // This replica may be behind the sender's, but it has the records of all clients that were served here.
-        if guarded.admissions.is_some_and(|named| self.member.view().admissions(volume) > Some(named)) {
+        if guarded.admissions.is_some_and(|named| self.member.view().admissions(volume) > named) {
             return Err(GuardedReply::Executed(Reply::of(Err(crate::guard::opened()))));
         }
         self.attachments.confirm(volume, guarded.intent).map_err(|intent| GuardedReply::Confirm { intent })

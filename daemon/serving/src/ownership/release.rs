@@ -6,9 +6,9 @@ use super::{Ownership, POLL_EVERY};
 use crate::attachments::RECORD_FOR;
 use crate::export::export_key;
 use crate::guard::Guard;
+use crate::lock;
 use crate::protocol::{Release, Reply};
 use crate::volumes::Attached;
-use crate::{lock, older_hosts};
 use raft_meta::{Command, Consensus, MetaState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -127,8 +127,6 @@ impl Ownership {
                 if let Some(volume) = view.volume(id) {
                     self.volumes.renamed(id, volume.name.as_str());
                 }
-                let serves = move || this.phase(id).is_none() && this.volumes.serving(id).is_some_and(is_for_clients);
-                older_hosts::correct_records(&self.member, view, id, status.generation, serves);
                 continue;
             }
             let Some(attached) = self.volumes.evict(id) else { continue };
@@ -161,8 +159,4 @@ impl Ownership {
         let records = served.iter().map(|it| self.record_successor(it.id, it.volume.status().generation, None));
         self.env().timeout(RECORD_FOR, futures::future::join_all(records)).await;
     }
-}
-
-fn is_for_clients(attached: Arc<Attached>) -> bool {
-    !attached.is_for_repair()
 }

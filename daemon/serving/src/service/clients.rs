@@ -4,15 +4,11 @@ use super::Serving;
 use crate::attachments::RECORD_FOR;
 use crate::export::export_key;
 use crate::guard::Guard;
-use crate::older_hosts::exclusion;
-use crate::older_hosts::intent::{Intent, RevokedBy};
 use crate::ownership::{DOWN_RESPOND_WITHIN, Demand, POLL_EVERY};
 use crate::protocol::{Clients, ClientsAction, KnownClients, RESPOND_WITHIN, Responses};
 use crate::routine;
-use raft_meta::format::AUTOMATION_SINCE;
 use raft_meta::{ClientId, MetaError, Node, NodeState};
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use xsan_api::{DisconnectedClient, command};
 use xsan_cluster::ClusterError;
@@ -30,17 +26,7 @@ impl Serving {
     /// Handles [`Clients`]. Returns `None` without a quorum, because this node may not know all its clients then.
     pub(super) async fn clients_here(&self, Clients { volume, action }: Clients) -> Option<KnownClients> {
         let (attachments, member) = (&self.attachments, self.member());
-        if let ClientsAction::Exclude { ticket } = action {
-            attachments.older_hosts.exclude(volume, ticket);
-        }
-        let is_current = matches!(member.env.timeout(2 * RECORD_FOR, member.newest_view()).await, Some(Ok(_)));
-        if let ClientsAction::Admit { ticket } = action {
-            // After the barrier, so that the waiting clients see the command's result.
-            attachments.older_hosts.end_exclusion(volume, ticket);
-        }
-        if !is_current {
-            return None;
-        }
+        member.env.timeout(2 * RECORD_FOR, member.newest_view()).await?.ok()?;
         match (&action, self.ownership.gateway.get()) {
             (ClientsAction::Probe, Some(gateway)) => gateway.probe_writers(&export_key(volume)),
             (ClientsAction::Expel, Some(gateway)) => {
@@ -52,7 +38,7 @@ impl Serving {
         // In this order, a connection that is interrupted meanwhile is counted twice instead of never.
         let connected = self.clients(volume).max(attachments.connections(volume));
         let mut disconnected = attachments.disconnected(volume);
-        if connected == 0 && matches!(action, ClientsAction::Exclude { .. } | ClientsAction::Record) {
+        if connected == 0 && matches!(action, ClientsAction::Record) {
             // The record of a client that has left would stop the command, or admit that client again.
             attachments.record_volume(volume).await.ok()?;
         }
@@ -64,11 +50,6 @@ impl Serving {
             member.env.timeout(RECORD_FOR, attachments.record(true)).await;
         }
         Some(KnownClients { connected, disconnected: disconnected.into_iter().map(|(_, shown)| shown).collect() })
-    }
-
-    /// After an upgrade, finds the idle guests that use one of the NBD `sockets`, because the older daemon did not record them.
-    pub async fn discover_guests(&self, sockets: Vec<String>) {
-        self.attachments.discover(sockets).await;
     }
 
     /// Sends a request to all hosts, including this one.
@@ -105,7 +86,6 @@ impl Serving {
         let calls = futures::future::join_all(calls);
         let (here, others) = futures::future::join(self.clients_here(request.clone()), calls).await;
         let (mut known, mut responded) = (here.ok_or(MetaError::NoAnswer)?, BTreeSet::from_iter(member.own()));
-        let is_complete = others.iter().all(Option::is_some);
         for (node, KnownClients { connected, disconnected }) in others.into_iter().flatten() {
             responded.insert(node);
             known.connected += connected;
@@ -114,11 +94,10 @@ impl Serving {
         let view = member.view();
         let unreported = unreported_clients(&view, volume, |node| responded.contains(&node) || !is_selected(node));
         let unreported = unreported.map(|(client, shown)| (client.clone(), shown)).collect();
-        Ok(Responses { known, is_complete, responded, unreported })
+        Ok(Responses { known, responded, unreported })
     }
 
-    /// Runs a command if a volume has no clients. Its steps fail once one has arrived. See
-    /// [`Serving::while_unused_and_awaited`] for `is_awaited`.
+    /// Runs a command if a volume has no clients. Its steps fail once one has arrived.
     ///
     /// # Errors
     /// `in_use` of the number of connected clients; `Disconnected`; there is no quorum; those of `command`.
@@ -126,12 +105,9 @@ impl Serving {
         &self,
         volume: &raft_meta::Volume,
         in_use: impl FnOnce(usize) -> ClusterError,
-        is_awaited: impl Fn() -> bool,
         command: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
-        let Some(guard) = Guard::of(&self.member().view(), volume.id) else {
-            return self.while_unused_and_awaited(volume, in_use, is_awaited, command).await;
-        };
+        let guard = Guard::of(&self.member().view(), volume.id);
         let responses = self.ask_all(volume.id, ClientsAction::Record).await?;
         // This includes the removals with which the nodes have responded.
         responses.refuse_clients(&*self.member().newest_view().await?, volume, in_use)?;
@@ -148,18 +124,14 @@ impl Serving {
         command: impl Future<Output = Result<T, ClusterError>>,
     ) -> Result<T, ClusterError> {
         let view = self.member().view();
-        match Guard::of(&view, volume) {
-            Some(guard) => {
-                // A client that has just left must not be fenced with those that the command cuts off.
-                let has_clients = |node| view.clients_of(volume).any(|client| client.node == Some(node));
-                let is_up = |node| view.node(node).is_some_and(|node| node.state == NodeState::Up);
-                if view.clients_of(volume).next().is_some() {
-                    self.ask(volume, ClientsAction::Record, |node| has_clients(node) && is_up(node)).await?;
-                }
-                self.run_guarded(guard, command).await
-            }
-            None => self.without_new_clients(volume, command).await,
+        let guard = Guard::of(&view, volume);
+        // A client that has just left must not be fenced with those that the command cuts off.
+        let has_clients = |node| view.clients_of(volume).any(|client| client.node == Some(node));
+        let is_up = |node| view.node(node).is_some_and(|node| node.state == NodeState::Up);
+        if view.clients_of(volume).next().is_some() {
+            self.ask(volume, ClientsAction::Record, |node| has_clients(node) && is_up(node)).await?;
         }
+        self.run_guarded(guard, command).await
     }
 
     async fn run_guarded<T>(
@@ -172,62 +144,6 @@ impl Serving {
             Err(error) if error.kind() == ErrorKind::Fenced => guard.check(&self.member().view()).and(Err(error)),
             outcome => outcome,
         }
-    }
-
-    /// Runs `operation` if a volume has no clients, and makes new ones wait until it has finished. It is dropped if they can
-    /// no longer be kept out.
-    ///
-    /// # Errors
-    /// `in_use` of the number of connected clients; `Disconnected`; there is no quorum; those of `operation`.
-    pub async fn while_unused<T>(
-        &self,
-        volume: &raft_meta::Volume,
-        in_use: impl FnOnce(usize) -> ClusterError,
-        operation: impl Future<Output = Result<T, ClusterError>>,
-    ) -> Result<T, ClusterError> {
-        self.while_unused_and_awaited(volume, in_use, || true, operation).await
-    }
-
-    /// As [`Serving::while_unused`]. If a host has missed the exclusion, the operation also stops when `is_awaited` becomes false:
-    /// a client of that host could come and go between two of its steps.
-    ///
-    /// # Errors
-    /// As [`Serving::while_unused`].
-    pub async fn while_unused_and_awaited<T>(
-        &self,
-        volume: &raft_meta::Volume,
-        in_use: impl FnOnce(usize) -> ClusterError,
-        is_awaited: impl Fn() -> bool,
-        operation: impl Future<Output = Result<T, ClusterError>>,
-    ) -> Result<T, ClusterError> {
-        let ask_all = |action| self.ask_all(volume.id, action);
-        exclusion::while_unused(&self.attachments.older_hosts, volume, ask_all, in_use, is_awaited, operation).await
-    }
-
-    /// As [`Serving::while_unused`], regardless of the clients that the volume already has.
-    ///
-    /// # Errors
-    /// There is no quorum; those of `operation`.
-    pub async fn without_new_clients<T>(
-        &self,
-        volume: VolumeId,
-        operation: impl Future<Output = Result<T, ClusterError>>,
-    ) -> Result<T, ClusterError> {
-        let ask_all = |action| self.ask_all(volume, action);
-        exclusion::run(&self.attachments.older_hosts, volume, ask_all, &AtomicBool::default(), |_| operation).await
-    }
-
-    /// Precedes the last step of a command that keeps new clients out, because that step can outlast the exclusion. A volume in the
-    /// trash needs no intent, and neither does a command that has a guard.
-    ///
-    /// # Errors
-    /// There is no quorum.
-    pub async fn declare_intent(&self, volume: VolumeId) -> Result<Option<Intent>, ClusterError> {
-        let member = self.member();
-        if member.view().is_trashed(volume) || Guard::current(volume).is_some() {
-            return Ok(None);
-        }
-        Intent::declare(member, volume, RevokedBy::AnyClient).await
     }
 
     /// Checks that no client uses a volume without a connection.
@@ -290,7 +206,7 @@ impl Serving {
         }
         // Without their records, no later write would fence them. A node that is only slow records its clients again.
         let view = self.member().view();
-        if view.version() >= AUTOMATION_SINCE && !view.is_shared(volume) {
+        if !view.is_shared(volume) {
             let is_down = |node| view.node(node).is_none_or(|node| !answers(node.state));
             let is_lost = |client: &&ClientId| client.is_process() && client.node.is_some_and(is_down);
             let writers = selected.iter().map(|it| &it.0).filter(|client| !client.is_reader());

@@ -272,27 +272,16 @@ impl Exports for Serving {
     }
 }
 
-/// Checks that no delayed step has renamed, deleted or taken a volume while it was being opened, and that none can follow.
-async fn confirm_opened(
-    attachments: &Attachments,
-    attached: &Attached,
-    name: &str,
-    demand: Demand,
-) -> Result<Arc<MetaState>, OpenError> {
-    let may_write = demand == Demand::Writer;
-    let view = attachments
-        .older_hosts
-        .revoke_intents(attached.id, may_write)
-        .await
-        .map_err(|error| OpenError::NotYet(error.to_string()))?;
+/// Checks that no delayed step has renamed, deleted or taken a volume while it was being opened.
+fn confirm_opened(view: &MetaState, attached: &Attached, name: &str, demand: Demand) -> Result<(), OpenError> {
     let volume = view.volume_named(name).ok_or(OpenError::NotFound)?;
     let status = attached.volume.status();
-    if may_write
+    if demand == Demand::Writer
         && (volume.id != attached.id || volume.register().generation > status.generation || status.health.is_final())
     {
         return Err(OpenError::NotYet(crate::protocol::moved().to_string()));
     }
-    Ok(view)
+    Ok(())
 }
 
 impl Serving {
@@ -303,7 +292,6 @@ impl Serving {
         demand: Demand,
     ) -> BoxFuture<'static, Result<Arc<dyn Export>, OpenError>> {
         let (ownership, standby, name) = (Arc::clone(&self.ownership), Arc::clone(&self.standby), name.to_owned());
-        let attachments = Arc::clone(&self.attachments);
         Box::pin(async move {
             let member = &ownership.member;
             member
@@ -318,15 +306,11 @@ impl Serving {
                 };
             }
             let (export, name) = (&name, crate::incomplete::admit(member, &name).await?);
-            // The rollback of an older host keeps the volume, and the client would be refused.
-            if let Some(volume) = member.view().volume_named(&name).map(|volume| volume.id) {
-                attachments.older_hosts.wait_for_exclusion(volume).await;
-            }
             let opened = ownership.open_named(&name, demand).await;
-            let view = match &opened {
-                Ok(attached) => confirm_opened(&attachments, attached, &name, demand).await?,
-                Err(_) => member.view(),
-            };
+            let view = member.view();
+            if let Ok(attached) = &opened {
+                confirm_opened(&view, attached, &name, demand)?;
+            }
             // Opening fetches the newest metadata, in which the volume may be marked.
             crate::incomplete::check(&view, export)?;
             let error = match opened {

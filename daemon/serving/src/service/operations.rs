@@ -6,7 +6,6 @@ use crate::attachments::RECORD_FOR;
 use crate::data_loss::{KnownLoss, find_unreadable};
 use crate::export::{ANSWERED_WITHIN, reconnect_clients};
 use crate::guard::Guard;
-use crate::older_hosts::intent::Intent;
 use crate::ownership::Demand;
 use crate::protocol::{
     FindUnreadable, Guarded, GuardedReply, IsUnchanged, Lost, Pin, Pinned, Prepare, Read, Reconnect, Release, Reply,
@@ -350,11 +349,10 @@ impl Serving {
         self.ownership.vacate(volume, force).await
     }
 
-    /// Permanently deletes a vacated volume.
+    /// Permanently deletes a vacated volume. Unless that is in the trash, the command must have a [`Guard`].
     pub async fn retire(&self, volume: VolumeId) -> Result<(), ClusterError> {
-        let intent = self.declare_intent(volume).await?;
-        let condition = Guard::current(volume).map_or(Intent::condition(intent.as_ref()).into(), Guard::condition);
-        match self.volumes().delete_if(volume, vec![condition]).await {
+        let conditions = Vec::from_iter(Guard::current(volume).map(Guard::condition));
+        match self.volumes().delete_if(volume, conditions).await {
             Err(error) if error.kind() == ErrorKind::Fenced => return Err(crate::guard::opened()),
             deleted => deleted?,
         }

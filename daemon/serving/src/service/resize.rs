@@ -27,7 +27,7 @@ impl Serving {
 
     /// Changes the size of a volume, if it still has this name.
     pub async fn change_size(&self, name: &str, request: ChangeSize) -> Result<(), ClusterError> {
-        let guard = Guard::of(&self.member().view(), request.volume).filter(|_| !request.only_grows);
+        let guard = Guard::of(&self.member().view(), request.volume);
         let attempt = || async {
             let (volume, owner) = self.ownership.locate(name).await?;
             if volume != request.volume {
@@ -36,7 +36,9 @@ impl Serving {
             let Some(owner) = owner else {
                 let attached = self.open_for_routine(volume).await?;
                 let turn = Arc::clone(&attached.resizing).lock_owned().await;
-                guard.map_or(Ok(()), |guard| guard.check(&self.member().view()))?;
+                if !request.only_grows {
+                    guard.check(&self.member().view())?;
+                }
                 return self.resize_attached(&attached, turn, request).await;
             };
             let call = async {

@@ -6,12 +6,11 @@ use crate::lock;
 use crate::power_cut::Witness;
 use lsm_block::Registers;
 use lsm_block::store::Outage;
-use raft_meta::format::{AUTOMATION_SINCE, SAFEGUARDS_SINCE};
 use raft_meta::{
     Batch, ClientId, Command, Consensus, MetaError, MetaState, RegisterClient, SafeguardCommand, Transaction,
 };
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use xsan_env::Env;
 use xsan_env::runtime::BoxFuture;
 use xsan_pool::{HomeStore, Pools};
@@ -87,9 +86,7 @@ impl Registers for MetaRegisters {
             self.take_only_if.seen.filter(|_| takes).map_or((generation, version), |seen| (seen, 1));
         let is_guarded = takes || matches!(change, RegisterChange::RollBack { .. });
         let before = if is_guarded { self.take_only_if.before.clone() } else { Vec::new() };
-        let mut claim = self.take_only_if.claim.clone().filter(|_| takes);
-        // Older feature versions have no batches.
-        let later_claim = claim.take_if(|_| self.meta.view().version() < AUTOMATION_SINCE);
+        let claim = self.take_only_if.claim.clone().filter(|_| takes);
         let has_steps = !before.is_empty() || claim.is_some();
         let client = RegisterClient::new(Arc::clone(&self.meta));
         let guarded = client.clone().between(before, claim.into_iter().collect());
@@ -100,17 +97,12 @@ impl Registers for MetaRegisters {
             let register = match answer.await {
                 // The change may be a repetition of one that was applied before its steps began to fail. The register knows.
                 Err(RegisterError::NewerOwner { .. })
-                    if has_steps
-                        && meta.view().version() >= AUTOMATION_SINCE
-                        && meta.view().volume(volume).is_some_and(|it| has_changed(it.register())) =>
+                    if has_steps && meta.view().volume(volume).is_some_and(|it| has_changed(it.register())) =>
                 {
                     client.change(volume, generation, version, token, change).await?
                 }
                 answer => answer?,
             };
-            if let Some(claim) = later_claim {
-                drop(meta.propose(claim).await);
-            }
             // The volume may have migrated while the proposal was pending, and its former pool may be gone.
             if takes && !follow_pool(&store, &pools, &meta.view(), volume) {
                 // The engine repeats the request.
@@ -133,17 +125,9 @@ impl Registers for MetaRegisters {
 
     fn mark_suspect(&self, volume: VolumeId, reason: &str) -> BoxFuture<'static, Result<(), RegisterError>> {
         let command = Command::Safeguard(SafeguardCommand::MarkSuspect { volume, reason: reason.to_owned() });
-        // An older host would stop at the command (docs/design/metadata.md#feature-versions).
-        // The view is current: the taker has just read the register.
-        if self.meta.view().version() < SAFEGUARDS_SINCE {
-            drop(self.env.spawn("mark-suspect", propose_after_upgrade(Arc::downgrade(&self.meta), command)));
-            return Box::pin(async { Err(RegisterError::Invalid) });
-        }
         // A client that has kept running would continue without writes that were acknowledged to it.
         let (view, mut fences) = (self.meta.view(), Transaction::default());
-        if view.version() >= AUTOMATION_SINCE {
-            fences.fence(&view, volume, outage::survivors(&view, volume, &lock(&self.lost_power)).map(ClientId::fence));
-        }
+        fences.fence(&view, volume, outage::survivors(&view, volume, &lock(&self.lost_power)).map(ClientId::fence));
         let answer = self.meta.propose(Batch::from_iter([command, fences.into()]).into());
         Box::pin(async move {
             match answer.await {
@@ -152,22 +136,6 @@ impl Registers for MetaRegisters {
                 Err(_) => Err(RegisterError::NoAnswer),
             }
         })
-    }
-}
-
-/// Proposes a command of version 18 once every host knows it. It does not keep the metadata open meanwhile.
-async fn propose_after_upgrade(meta: Weak<dyn Consensus>, command: Command) {
-    let Some(mut changes) = meta.upgrade().map(|meta| meta.subscribe()) else { return };
-    loop {
-        let upgraded = meta.upgrade().filter(|meta| meta.view().version() >= SAFEGUARDS_SINCE);
-        if let Some(answer) = upgraded.map(|meta| meta.propose(command.clone()))
-            && !matches!(answer.await, Err(MetaError::NoAnswer))
-        {
-            return;
-        }
-        if changes.changed().await.is_err() {
-            return;
-        }
     }
 }
 

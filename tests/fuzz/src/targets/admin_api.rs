@@ -240,7 +240,7 @@ impl Cluster for Paper {
     fn check_address(&self, _: String, _: ServiceAddress) -> Doing<'_, ()> {
         now(Ok(()))
     }
-    fn add_device(&self, _: PathBuf) -> Doing<'_, DeviceId> {
+    fn add_device(&self, _: PathBuf, _: bool) -> Doing<'_, DeviceId> {
         now(Ok(DeviceId(0x99)))
     }
     fn join_token(&self, _: Duration, _: u32) -> Doing<'_, String> {

@@ -1,7 +1,6 @@
 //! Explicit-state models of the protocol in docs/protocol.md, small enough to look through every state.
 #![forbid(unsafe_code)]
 
-pub mod attachments;
 pub mod balance;
 pub mod bits;
 pub mod check;

@@ -4,7 +4,6 @@
 
 use std::process::ExitCode;
 use std::time::Instant;
-use xsan_model::attachments::Attachments;
 use xsan_model::balance::Balance;
 use xsan_model::check::{Outcome, Report, Walks, search, walk};
 use xsan_model::delays::Delays;
@@ -69,7 +68,6 @@ fn main() -> ExitCode {
         Witness::NAME => run::<Witness>(&request),
         StandIns::NAME => run::<StandIns>(&request),
         Replication::NAME => run::<Replication>(&request),
-        Attachments::NAME => run::<Attachments>(&request),
         Ownership::NAME => run::<Ownership>(&request),
         Delays::NAME => run::<Delays>(&request),
         History::NAME => run::<History>(&request),
@@ -136,7 +134,6 @@ fn help() {
     help_for::<History>();
     help_for::<Observer>();
     help_for::<Recovery>();
-    help_for::<Attachments>();
     help_for::<Replication>();
     help_for::<Ownership>();
     help_for::<Delays>();

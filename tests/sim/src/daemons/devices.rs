@@ -156,10 +156,6 @@ async fn fail_over(fleet: &Arc<Fleet>, story: &mut Story, old: &Machine, pid: u6
 
 pub(super) async fn run(mut story: Story, faults: u64) {
     let fleet = Arc::clone(&story.fleet);
-    // Releases before that version have neither mapped devices nor fences.
-    if let Some(raise) = fleet.view().raise_command(raft_meta::format::MAPPINGS_SINCE) {
-        fleet.command(raise).await;
-    }
     let id = fleet.make_volume(NAME, PIECES * PIECE_BYTES).await;
     let mut device = Device::map(&fleet, story.host(), 1).await;
     device.fill().await;

@@ -63,7 +63,7 @@ pub(super) struct Fleet {
     pub disks_per_host: u64,
     /// The hardware, if it is modelled.
     rack: Option<Rack>,
-    /// Its pool was made by a release that knew less commands.
+    /// It begins with the feature version of the previous release.
     pub is_upgraded: bool,
     /// The directory for backups, if the daemons run schedules.
     pub share: Option<Arc<Share>>,

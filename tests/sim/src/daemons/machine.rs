@@ -286,6 +286,10 @@ impl Machine {
             false => RaftGroup::join(env, files, Arc::new(Mute), options, CLUSTER).await,
         };
         let group = made.expect("an empty directory");
+        if is_first {
+            let raise = raft_meta::Command::RaiseVersion { version: raft_meta::format::FEATURE_VERSION_MIN };
+            raft_meta::Consensus::propose(&group, raise).await.expect("it is the only voter");
+        }
         let candidacy = Candidacy {
             token: None,
             now_millis: 0,

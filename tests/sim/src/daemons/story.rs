@@ -7,7 +7,6 @@ use crate::canary::Canary;
 use crate::executor::Dice;
 use crate::world::Tally;
 use raft_meta::NodeState;
-use raft_meta::format::REDIRECT_SINCE;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,8 +23,6 @@ const GOES_ON_WITHIN: Duration = Duration::from_secs(40);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// All that was missed meanwhile is there again.
 const WHOLE_WITHIN: Duration = Duration::from_secs(120);
-/// After an upgrade, as long as all hosts are there.
-const USED_WITHIN: Duration = Duration::from_secs(15 * 60);
 /// How long something is away, at most, in milliseconds.
 const AWAY_MS: u64 = 20_000;
 /// Hosts at the end.
@@ -56,22 +53,6 @@ impl Story {
             self.no_link_is_blamed(what).await;
             let rest = self.some_time();
             self.fleet.env.sleep(rest).await;
-        }
-        self.can_heal().await;
-    }
-
-    /// All hosts use what a rebuild needs while all are there: when it is needed one is gone, and cannot be asked
-    /// (docs/design/metadata.md#feature-versions).
-    async fn can_heal(&self) {
-        let known = || self.fleet.any().is_some_and(|daemon| daemon.host.view().version() >= REDIRECT_SINCE);
-        let is_used = async {
-            while !known() {
-                self.fleet.env.sleep(LOOK_EVERY * 100).await;
-            }
-        };
-        let limit = if self.fleet.is_upgraded { USED_WITHIN } else { Duration::ZERO };
-        if !known() && self.fleet.env.timeout(limit, is_used).await.is_none() {
-            self.fleet.executor.fail(format!("commands that heal the cluster are not used within {limit:?}"));
         }
     }
 

@@ -8,7 +8,7 @@ use super::story::Story;
 use crate::canary::Canary;
 use crate::executor::{Dice, Executor};
 use crate::run::{Failure, Options, Report, run_one};
-use raft_meta::format::{FEATURE_VERSION, SPACE_SINCE};
+use raft_meta::format::{FEATURE_VERSION, FEATURE_VERSION_MIN};
 use raft_meta::{Command, NodeState};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -17,8 +17,6 @@ use std::time::Duration;
 use xsan_api::ApiError;
 use xsan_cluster::upgrade::is_held;
 
-/// The feature version of the previous release.
-const HELD: u16 = SPACE_SINCE - 1;
 /// Without a hold, the leader raises the version within this time.
 const RAISED_WITHIN: Duration = Duration::from_secs(11 * 60);
 const DONE_WITHIN: Duration = Duration::from_secs(60);
@@ -37,11 +35,9 @@ pub fn simulate_hold(seed: u64, options: Options) -> Result<Report, Box<Failure>
 pub(super) async fn run(executor: Executor, seed: u64, options: Options) -> Report {
     let mut dice = Dice::new(seed);
     let fleet = Fleet::upgraded(&executor, &mut dice).await;
-    fleet.command(Command::RaiseVersion { version: HELD }).await;
     if options.canary != Canary::HoldIsIgnored {
         fleet.request("POST /v1/upgrade/hold", json!({})).await;
     }
-    fleet.request("POST /v1/policies", json!({ "name": "thick" })).await;
     // Before the guests start, because their I/O would make the wait expensive.
     if dice.chance(250) {
         executor.note(|| format!("the cluster idles for {RAISED_WITHIN:?}"));
@@ -77,7 +73,9 @@ fn daemons(fleet: &Fleet) -> Vec<Daemon> {
 
 /// The version never drops, so this covers all time before the call.
 fn check_held(fleet: &Fleet, when: &str) {
-    if let Some(version) = daemons(fleet).iter().map(|it| it.host.view().version()).find(|version| *version > HELD) {
+    if let Some(version) =
+        daemons(fleet).iter().map(|it| it.host.view().version()).find(|version| *version > FEATURE_VERSION_MIN)
+    {
         fleet.executor.fail(format!("the held feature version has risen to {version} {when}"));
     }
 }
@@ -126,14 +124,11 @@ async fn ask(fleet: &Fleet, daemon: &Daemon, route: &str, body: &Value) -> Resul
     }
 }
 
-/// A random host uses a newer feature and creates a pool. Without a hold, each raises the version.
+/// A random host proposes a newer command and creates a pool. Without a hold, each raises the version.
 async fn try_to_raise(story: &mut Story, round: u64) {
     let (fleet, daemon) = (Arc::clone(&story.fleet), story.machine().daemon().expect("all daemons run"));
-    let set = ask(&fleet, &daemon, "PATCH /v1/options/policy/thick", &json!({ "space-reservation": 100 })).await;
-    check_held(&fleet, "when a newer option was set");
-    if !set.as_ref().is_err_and(|error| error.message.contains("is held")) {
-        fleet.executor.fail(format!("a newer option is not refused because of the hold: {set:?}"));
-    }
+    drop(daemon.host.propose(Command::RaiseVersion { version: FEATURE_VERSION }).await);
+    check_held(&fleet, "when a newer command was proposed");
     let (name, scheme) = (format!("later{round}"), xsan_types::Scheme::replica(2).expect("a scheme"));
     let created = xsan_admin::pools::create_pool(&*daemon.host, &name, scheme, None, None).await;
     story.note(|| format!("pool {name} is created: {created:?}"));

@@ -1,6 +1,6 @@
 //! Upgrades from the release that `XSAN_BIN_BEFORE` names, and downgrades to it.
 
-use super::{assert_held, feature_version, finalize, roll, when_available};
+use super::{HELD, NEW_FEATURE, assert_held, feature_version, finalize, roll, when_available};
 use crate::encryption::{add_setting, generate_key};
 use crate::qemu::Qemu;
 use std::collections::BTreeMap;
@@ -9,13 +9,12 @@ use std::sync::mpsc::{TryRecvError, channel};
 use std::sync::{Arc, Mutex};
 use xsan_tests::cluster::{outcome, previous_program};
 use xsan_tests::load::{read_all_back, write_some};
+use xsan_tests::tools::skipped;
 use xsan_tests::{Hosts, Ledger, Outcome, Random, eventually};
 
 const MIB: u64 = 1 << 20;
 /// The size of the volumes whose content the test keeps.
 const BYTES: u64 = 4 * MIB;
-/// A command that needs a higher feature version than the previous release supports.
-const NEW_FEATURE: [&str; 5] = ["volume", "fence", "idle", "--node=n1", "--yes"];
 
 /// Runs a command of the previous release against a node.
 fn run_previous(hosts: &Hosts, node: usize, arguments: &[&str]) -> Outcome {
@@ -249,6 +248,38 @@ async fn an_upgraded_host_gives_an_older_one_what_it_missed() {
     read_all_back(&mut guest, &ledger, "from an upgraded host and an older one").await;
     drop(guest);
     hosts.restart(3);
+    hosts.stop();
+}
+
+#[test]
+#[ignore = "needs the previous release: run scripts/test-upgrade"]
+fn a_cluster_below_the_previous_feature_version_is_upgraded_only_with_all_hosts_stopped() {
+    let mut hosts = match Hosts::in_network_before_upgrade(3, 0) {
+        Ok(hosts) => hosts,
+        Err(error) => return skipped(&format!("no network namespaces here: {error}")),
+    };
+    // Before its first pool, a cluster has only the feature version that it has needed.
+    when_available(&hosts, 1, &["api-token", "create", "first", "--role", "viewer"]);
+    when_available(&hosts, 1, &["cluster", "upgrade", "hold"]);
+    hosts.ok(1, &["pool", "create", "p", "--replicas", "3"]);
+    hosts.ok(1, &["volume", "create", "vm1", "--size", "4MiB"]);
+    let before = feature_version(&hosts, 1);
+    assert!(before < HELD, "{before:?}");
+
+    hosts.signal(3, "TERM");
+    hosts.reap(3);
+    hosts.restart(3);
+    assert!(!hosts.runs(3), "it has joined a cluster that is too old");
+    hosts.reap(3);
+    let log = std::fs::read_to_string(hosts.dir(3).join("xsan.log")).expect("a log");
+    assert!(log.contains("xsan cluster upgrade finalize"), "{log}");
+    assert_eq!(feature_version(&hosts, 1), before);
+
+    hosts.stop();
+    hosts.start_together();
+    hosts.wait_until_whole(1, 60);
+    assert_eq!(feature_version(&hosts, 1), HELD);
+    hosts.ok(1, &["volume", "attach", "vm1"]);
     hosts.stop();
 }
 

@@ -4,11 +4,8 @@ use super::{STATUS_TIMEOUT, Storage};
 use crate::names::{Disk, OWNER_LABEL as LABEL, invalid};
 use crate::os::Installation;
 use std::collections::BTreeSet;
-use xsan_api::{ApiError, ChangeLabels, Labels, UpgradeStatus, VolumeSummary, command, route};
+use xsan_api::{ApiError, ChangeLabels, Labels, VolumeSummary, command, route};
 use xsan_env::quote;
-
-/// The feature version that introduced labels.
-const LABELS_SINCE: u16 = 24;
 
 fn owner_of(volume: &VolumeSummary) -> Option<&String> {
     volume.labels.labels.get(LABEL)
@@ -55,16 +52,10 @@ impl Storage {
         Ok(self.client.get(&route!("/v1/volumes/{}", volume)).await?)
     }
 
-    async fn supports_labels(&self) -> Result<bool, ApiError> {
-        Ok(self.client.get::<UpgradeStatus>("/v1/upgrade").await?.feature_version >= LABELS_SINCE)
-    }
-
     /// The labels of a new volume.
-    pub(super) async fn labels(&self) -> Result<Labels, ApiError> {
+    pub(super) fn labels(&self) -> Result<Labels, ApiError> {
         let mut labels = Labels::default();
-        if let Some(installation) = &self.installation
-            && self.supports_labels().await?
-        {
+        if let Some(installation) = &self.installation {
             labels.labels.insert(LABEL.to_owned(), self.owner(installation)?);
         }
         Ok(labels)
@@ -92,7 +83,6 @@ impl Storage {
         let reason = match owner_of(&self.summary(&name).await?) {
             Some(owner) if Some(owner) == installation.owner()?.as_ref() => return Ok(false),
             Some(_) => "belongs to another storage",
-            None if !self.supports_labels().await? => return Ok(false),
             None if installation.configured_disks()?.contains(&disk.name()) => return Ok(true),
             None => "has no owner, and no guest here has it",
         };
@@ -109,7 +99,7 @@ impl Storage {
         let name = disk.volume(&self.prefix)?;
         // A guest does not depend on the label, because its configuration names the disk. The next use tries again.
         if self.check_owner(disk).await?
-            && let Ok(Labels { labels, .. }) = self.labels().await
+            && let Ok(Labels { labels, .. }) = self.labels()
         {
             let labels = labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
             let request = ChangeLabels { labels, ..ChangeLabels::default() };

@@ -21,16 +21,11 @@ pub struct Admitted {
 }
 
 impl Admitted {
-    /// The grants, if the daemon can add them.
-    pub async fn grants(self, client: &Client) -> Result<Vec<Grant>, Failure> {
+    pub fn grants(self) -> Vec<Grant> {
         let clients = self.clients.into_iter().map(|name| Grantee::Client { name });
         let networks = self.networks.into_iter().map(|network| Grantee::Network { network });
         let all = clients.chain(networks).chain(self.local.then_some(Grantee::Local));
-        let grants: Vec<Grant> = all.map(|grantee| Grant { grantee, read_only: false }).collect();
-        if !grants.is_empty() {
-            client.require_field("SetAddress", "grants").await?;
-        }
-        Ok(grants)
+        all.map(|grantee| Grant { grantee, read_only: false }).collect()
     }
 
     /// As [`Admitted::grants`], for a volume that may have guests.
@@ -39,7 +34,7 @@ impl Admitted {
         if !keeps_guests {
             super::confirm_first_grant(client, volume, yes).await?;
         }
-        self.grants(client).await
+        Ok(self.grants())
     }
 }
 

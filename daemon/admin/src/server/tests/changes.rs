@@ -1,7 +1,6 @@
 //! A change applies all that it names, and nothing else.
 
 use super::*;
-use raft_meta::format::RECORDS_SINCE;
 use raft_meta::options::ENCRYPT;
 use raft_meta::{AckPolicy, Creation, Name, NewObject, NodeState};
 use xsan_types::{DeviceId, NodeId, PoolId, Scheme, VolumeId};
@@ -25,7 +24,6 @@ pub(super) async fn host_with_pool(proposals: usize) -> (Arc<Host>, Client) {
     for command in commands {
         host.propose(command).await.expect("applied");
     }
-    assert_eq!(host.view().version(), RECORDS_SINCE);
     (host, client)
 }
 
@@ -33,22 +31,13 @@ pub(super) async fn host_with_pool(proposals: usize) -> (Arc<Host>, Client) {
 async fn a_lost_quorum_leaves_no_plain_volume_in_place_of_an_encrypted_one() {
     let object = NewObject::Volume { pool: PoolId(1), size: 4096, ack: None, policy: None, mark: None, address: None };
     let creation = Creation { name: name("v"), object, options: [(ENCRYPT, Some(1))].into() };
-    for proposals in 0..=2 {
+    for proposals in 0..=1 {
         let (host, _) = host_with_pool(proposals).await;
         let is_created = crate::creation::create_with(&*host, &creation, Transaction::default(), &()).await.is_ok();
         let view = host.view();
         assert_eq!(view.volume_named("v").map(|volume| view.encrypts(volume.id)), is_created.then_some(true));
-        assert_eq!(is_created, proposals == 2);
+        assert_eq!(is_created, proposals == 1);
     }
-}
-
-#[tokio::test]
-async fn before_an_upgrade_is_complete_a_partial_creation_is_reported() {
-    let (host, client) = host_with_pool(1).await;
-    let request = json!({ "name": "v", "size": 4096, "quota_bytes": 4096 });
-    let error = client.call::<Value>(Method::POST, "/v1/volumes", &request).await.expect_err("no quorum");
-    assert!(error.to_string().contains("volume v was created, but"), "{error}");
-    assert_eq!(host.view().version(), RECORDS_SINCE, "a downgrade is still possible");
 }
 
 #[tokio::test]
@@ -64,12 +53,4 @@ async fn a_new_service_address_keeps_the_interface_unless_it_names_one() {
         assert_eq!(outcome(&client, route, &body).await, "");
         assert_eq!(interface().as_deref(), expected, "{body}");
     }
-}
-
-#[tokio::test]
-async fn a_creation_in_several_steps_outlasts_a_slow_host() {
-    let (host, client) = host_with_pool(10).await;
-    *host.has_slow_peer.lock().expect("locked") = true;
-    assert_eq!(outcome(&client, "POST /v1/volumes", &json!({ "name": "v", "size": 1, "shared": true })).await, "");
-    assert!(host.view().is_shared(VolumeId(1)) && !*host.has_slow_peer.lock().expect("locked"));
 }

@@ -157,8 +157,8 @@ fn a_rebuild_keeps_its_progress_while_the_devices_are_checked_again() {
 fn a_rebuild_waits_for_stranded_rows_and_a_takeover_is_advised_only_if_no_disk_can_return() {
     let (mut facts, volume) = rebuilding();
     let served = report(&mut facts, 1).volumes.get_mut(&volume).expect("served");
-    (served.state, served.reason, served.engine.repair_rate) =
-        ("waiting".into(), Some(lsm_block::volume::STRANDED.into()), 0);
+    (served.state, served.engine.repair_rate) = ("waiting".into(), 0);
+    served.wait_for(xsan_cluster::report::WaitCause::Stranded, lsm_block::volume::STRANDED);
     assert_eq!(blocked(&facts).1, "follow the advice for VOLUME_WAITS");
     let is_advised =
         |facts: &Facts| status(facts).problems.iter().any(|it| it.advice.contains("`xsan volume attach v`"));

@@ -1,7 +1,6 @@
 //! Every rule of every model is needed: without it a promise breaks, with all of them none does, in every state within
 //! the bounds. Larger bounds: `cargo run --release -p xsan-model -- --help`.
 
-use xsan_model::attachments::Attachments;
 use xsan_model::balance::Balance;
 use xsan_model::check::search;
 use xsan_model::delays::Delays;
@@ -90,11 +89,6 @@ fn every_rule_of_ownership_is_needed() {
 #[test]
 fn every_rule_of_replication_is_needed() {
     every_rule_is_needed::<Replication>();
-}
-
-#[test]
-fn every_rule_of_attachments_is_needed() {
-    every_rule_is_needed::<Attachments>();
 }
 
 #[test]

@@ -8,11 +8,11 @@ use crate::daemons::story::Story;
 use futures::future::{join, poll_fn};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use raft_meta::{Command, MetaState, Table};
+use raft_meta::Command;
 use serde_json::{Value, json};
 use std::task::Poll;
 use std::time::Duration;
-use xsan_types::VolumeId;
+use xsan_serving::guard::Guard;
 
 /// Each operation has taken effect after so many steps.
 const STEPS: u32 = 14;
@@ -45,7 +45,6 @@ impl Story {
         for kind in 1..KINDS.len() {
             request_is_late(fleet, coordinator, home, kind).await;
         }
-        intent_is_abandoned(fleet, home).await;
         self.all_is_whole("after late steps").await;
     }
 }
@@ -61,7 +60,10 @@ async fn each_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, o
         let run = async {
             match operation {
                 Operation::Shrink => drop(serving.resize(name, BYTES as u64).await),
-                Operation::Retire => drop(serving.retire(volume).await),
+                Operation::Retire => {
+                    let guard = Guard::new(volume, coordinator.host.view().admissions(volume));
+                    drop(guard.apply_to(serving.retire(volume)).await);
+                }
                 Operation::Attach | Operation::Takeover => drop(serving.attach(name).await),
             }
         };
@@ -95,7 +97,7 @@ async fn last_step_is_late(fleet: &Fleet, coordinator: &Daemon, home: &Daemon) {
     };
     let view = serving.member().newest_view().await.expect("there is a quorum");
     let volume = view.volume(id).expect("it was created");
-    let outcome = serving.run_if_unused(volume, |_| panic!("it has no client yet"), || true, deletion).await;
+    let outcome = serving.run_if_unused(volume, |_| panic!("it has no client yet"), deletion).await;
     assert!(outcome.is_err_and(|error| error.to_string().contains("a client has opened")), "the step is applied");
 }
 
@@ -129,17 +131,4 @@ async fn rename_overtakes_a_client(fleet: &Fleet, home: &Daemon, name: &str) {
         home.host.serving().member().propose(rename).await.expect("it is renamed");
     };
     assert!(join(home.open_as("unix:guest", name), rename).await.0.is_err(), "a client uses a former name");
-}
-
-async fn intent_is_abandoned(fleet: &Fleet, home: &Daemon) {
-    let (volume, before) = (fleet.make_volume("intended", BYTES as u64).await, fleet.view());
-    home.host.serving().attach("intended").await.expect("it opens");
-    let _intent = home.host.serving().declare_intent(volume).await.expect("there is a quorum");
-    assert!(has_intent(&home.host.view(), &before, volume));
-    fleet.env.sleep(32 * SECOND).await;
-    assert!(!has_intent(&fleet.view(), &before, volume), "an abandoned intent stays");
-}
-
-fn has_intent(view: &MetaState, before: &MetaState, volume: VolumeId) -> bool {
-    view.changed_records(before).any(|key| key.table == Table::Intents && key.volume == Some(volume))
 }

@@ -99,7 +99,7 @@ async fn report_as_unused(fleet: &Fleet, coordinator: &Daemon, home: &Daemon, na
     fleet.env.sleep(SECOND / 100).await;
     let view = home.host.view();
     let volume = view.volume_named(name).expect("it exists");
-    let command = coordinator.host.serving().while_unused(volume, |_| panic!("it has no client"), async { Ok(()) });
+    let command = coordinator.host.serving().run_if_unused(volume, |_| panic!("it has no client"), async { Ok(()) });
     command.await.expect("it is unused");
 }
 
@@ -108,8 +108,6 @@ async fn requests_are_abandoned(fleet: &Fleet, coordinator: &Daemon, name: &str)
     let volume = view.volume_named(name).expect("it exists");
     let is_kept = || coordinator.host.view().hosts.served.get(&volume.id) == view.hosts.served.get(&volume.id);
     assert!(serving.attach_if(name, || false).await.is_err(), "an abandoned attach continues");
-    let command = serving.while_unused_and_awaited(volume, |_| panic!("it has no client"), || false, async { Ok(()) });
-    assert!(command.await.is_err(), "an abandoned command continues without an exclusion");
     fleet.env.sleep(SECOND).await;
     assert!(is_kept(), "an abandoned attach has removed the owner record");
 }
