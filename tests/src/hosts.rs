@@ -475,13 +475,27 @@ impl Hosts {
         self.start_by(node, command);
     }
 
-    fn start_by(&mut self, node: usize, mut command: Command) {
+    fn start_by(&mut self, node: usize, command: Command) {
+        self.spawn(node, command);
+        self.wait_until_started(node);
+    }
+
+    /// Starts all hosts of a network without waiting in between: those of an older cluster finish their start together.
+    pub fn start_together(&mut self) {
+        (1..=self.count()).for_each(|node| self.spawn(node, self.network().on(node, &program())));
+        (1..=self.count()).for_each(|node| self.wait_until_started(node));
+    }
+
+    fn spawn(&mut self, node: usize, mut command: Command) {
         assert!(self.pid(node).is_none(), "n{node} runs already");
         if let Some(dir) = &self.cluster.working_dir {
             command.current_dir(dir);
         }
         self.daemons.spawn(node, command).expect("the program starts");
-        // Until then it counts as one that does not run: a second one could be started, and the wrong one waited for.
+    }
+
+    /// Until then it counts as one that does not run: a second one could be started, and the wrong one waited for.
+    fn wait_until_started(&mut self, node: usize) {
         eventually(UP_SECONDS, "a started node has its number, or has ended", || {
             let ended = self.daemons.process(node).and_then(Background::ended);
             match (ended, self.pid(node)) {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use xsan_api::client::{Client, ClientError};
+use xsan_api::client::Client;
 use xsan_api::{ClusterStatus, Grantee, VolumeAccess, VolumeInfo, command, route, socket_alias, volume_socket};
 use xsan_env::{os, quote};
 use xsan_gateway::vhost::QUEUES_MAX;
@@ -92,12 +92,9 @@ pub fn on_io_thread(element: String, thread: Option<u32>) -> String {
     element.replacen("<driver name='qemu'", &format!("<driver name='qemu' iothread='{thread}'"), 1)
 }
 
-/// Who may open a volume. A daemon of an older release admits everyone.
+/// Who may open a volume.
 pub(crate) async fn access(client: &Client, name: &str) -> Result<VolumeAccess, Error> {
-    match client.get(&route!("/v1/volumes/{}/grants", name)).await {
-        Err(ClientError::Older) => Ok(VolumeAccess { volume: name.to_owned(), ..VolumeAccess::default() }),
-        access => Ok(access?),
-    }
+    client.get(&route!("/v1/volumes/{}/grants", name)).await
 }
 
 /// How a guest reaches its volume, in rising order of preference.

@@ -17,7 +17,6 @@ use xsan_api::{
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::disconnected_client;
 use xsan_serving::guard::{self, Guard};
-use xsan_serving::intent::Intent;
 use xsan_types::VolumeId;
 
 /// See [`Serving::run_if_unused`](xsan_serving::Serving::run_if_unused).
@@ -34,7 +33,7 @@ pub(super) async fn while_unused<T>(
         lease::check_awaited(cluster)?;
         operation.await
     };
-    serving.run_if_unused(volume, in_use, || lease::check_awaited(cluster).is_ok(), if_awaited).await
+    serving.run_if_unused(volume, in_use, if_awaited).await
 }
 
 /// As [`commit`], unless a client opens the volume before the command is applied.
@@ -44,12 +43,8 @@ pub(super) async fn commit_unless_opened(
     command: Command,
     response: &(impl Serialize + Sync),
 ) -> Result<(), ClusterError> {
-    let intent = match cluster.serving() {
-        Some(serving) => serving.declare_intent(volume).await?,
-        None => None,
-    };
-    let condition = Guard::current(volume).map_or(Intent::condition(intent.as_ref()).into(), Guard::condition);
-    match commit(cluster, Batch::from_iter([condition, command]), response).await {
+    let steps = Guard::current(volume).map(Guard::condition).into_iter().chain([command]);
+    match commit(cluster, steps.collect::<Batch>(), response).await {
         Err(ClusterError::Meta(MetaError::RecordChanged)) => Err(guard::opened()),
         outcome => outcome.map(drop),
     }
@@ -161,5 +156,5 @@ pub(super) async fn unfence(
 
 pub(super) async fn admissions(admin: Admin, Path(name): Path<String>) -> Answer<Admissions> {
     let view = admin.current_view().await;
-    Ok(Json(Admissions { admissions: view.admissions(find_volume(&view, &name)?.id) }))
+    Ok(Json(Admissions { admissions: Some(view.admissions(find_volume(&view, &name)?.id)) }))
 }

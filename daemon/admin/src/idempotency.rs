@@ -9,7 +9,7 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use raft_meta::format::{AUTOMATION_SINCE, DEFAULTS_SINCE};
+use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::receipts::{NewReceipt, RESPONSE_BYTES_MAX, Receipt, StoredResponse};
 use raft_meta::{Batch, MetaState, Transaction};
 use serde_json::Value;
@@ -45,9 +45,6 @@ pub(crate) async fn apply(admin: Admin, caller: Caller, request: Request, next: 
     let cluster = Arc::clone(&admin.cluster);
     if let Some(response) = replay(&cluster.view(), &receipt)? {
         return Ok(response);
-    }
-    if let Some(raise) = cluster.view().raise_command(AUTOMATION_SINCE) {
-        cluster.propose(raise).await?;
     }
     let shared = Arc::clone(&conditions);
     let finished = async move { Ok(Json(finish(&*cluster, execution.await, &shared, receipt).await?)) };

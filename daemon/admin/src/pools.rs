@@ -6,14 +6,13 @@ use crate::cluster::Cluster;
 use crate::commit::{commit, preview};
 use crate::paths::Path;
 use axum::Json;
-use raft_meta::format::ABSENCE_SINCE;
+use raft_meta::format::FEATURE_VERSION;
 use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, REBUILD_RESERVE, Target, UNPROTECTED_WRITES};
 use raft_meta::{AckPolicy, Classes, Command, Creation, MetaError, MetaState, Name, NewObject, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{ChangePool, CreatePool, Done, ErrorCode, PoolSummary, Role, command};
 use xsan_cluster::error::ClusterError;
-use xsan_cluster::member::supported_version;
 use xsan_placement::{FailureDomain, PlacementError};
 use xsan_types::Scheme;
 
@@ -53,8 +52,7 @@ async fn create(admin: Admin, Json(request): Json<CreatePool>) -> Answer<PoolSum
     let (on_full, encrypt, rebuild_reserve) = (Some(on_full), Some(request.encrypt), Some(request.rebuild_reserve));
     let mut changes =
         changes_of(ChangePool { on_full, unprotected_writes, rebuild_after_seconds, encrypt, rebuild_reserve })?;
-    // Older hosts need not support an option that keeps its default. They never rebuild by default, though.
-    changes.retain(|tag, value| value.is_some() || *tag == REBUILD_AFTER);
+    changes.retain(|_, value| value.is_some());
     detached(admin.clone(), async move {
         create_with_options(&*admin.cluster, &name, scheme, failure_domain, classes, changes).await?;
         Ok(Json(summary(&admin.cluster.view(), &name)?))
@@ -97,21 +95,16 @@ async fn create_with_options(
     scheme: Scheme,
     failure_domain: Option<FailureDomain>,
     classes: Classes,
-    mut changes: Changes,
+    changes: Changes,
 ) -> Result<(), ClusterError> {
     let name: Name = name.parse()?;
     if cluster.view().pool_named(name.as_str()).is_some() {
         return Err(ClusterError::PoolExists(name.to_string()));
     }
     options::check_supported(cluster, &changes).await?;
-    // Below version 19, a pool does not start with this default.
-    if cluster.check_all_know(ABSENCE_SINCE).await.is_ok() {
-        changes.entry(REBUILD_AFTER).or_insert(None);
-    }
-    let lacks_default = !changes.contains_key(&REBUILD_AFTER);
     let has_classes = classes != Classes::default();
     if has_classes {
-        classes::enable(cluster).await?;
+        classes::wait_until_detected(cluster).await;
     }
     let object = match shared_zones(&cluster.view(), scheme, failure_domain) {
         Some(zones) => NewObject::PoolInZones { scheme, zones, classes },
@@ -122,20 +115,12 @@ async fn create_with_options(
     reserve::check_new_pool(cluster, &pool).await?;
     create_when_joined(cluster, &pool).await?;
     // Repair needs features when a host is gone and cannot be asked, so they are enabled now (docs/design/metadata.md#feature-versions).
-    let supported = supported_version(|version| cluster.check_all_know(version)).await;
-    if let Some(command) = supported.and_then(|version| cluster.view().raise_command(version))
+    if let Some(command) = cluster.view().raise_command(FEATURE_VERSION)
+        && cluster.check_all_know(FEATURE_VERSION).await.is_ok()
         && let Err(error) = cluster.propose(command).await
     {
         // The pool exists, so its creation has not failed.
         tracing::warn!(%error, "cannot raise the cluster's feature version now; the leader will retry");
-    }
-    // Hosts that were still starting may respond by now.
-    if lacks_default && let Err(error) = enable_rebuilds(cluster, name.as_str()).await {
-        tracing::warn!(
-            %error,
-            "pool {name} will not rebuild automatically; once all hosts are upgraded and online, run `{}`",
-            command!("option reset pool {} rebuild-after", name)
-        );
     }
     cluster.follow_pools().await
 }
@@ -146,11 +131,6 @@ fn shared_zones(view: &MetaState, scheme: Scheme, domain: Option<FailureDomain>)
     let zones: BTreeSet<Name> = nodes.map(|node| node.zone.clone()).collect::<Option<_>>()?;
     let is_shared = (2..scheme.width()).contains(&zones.len()) && scheme.width().is_multiple_of(zones.len());
     (domain == Some(FailureDomain::Zone) && scheme.is_replica() && is_shared).then_some(zones)
-}
-
-async fn enable_rebuilds(cluster: &dyn Cluster, pool: &str) -> Result<(), ClusterError> {
-    let target = Target::Pool(find_pool(&cluster.view(), pool)?.id);
-    options::set(cluster, target, [(REBUILD_AFTER, None)].into()).await
 }
 
 /// Creates a pool, and waits for joining nodes if it needs them.

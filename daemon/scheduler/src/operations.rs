@@ -6,7 +6,6 @@ use crate::leader;
 use crate::runner::{Destination, Runner};
 use crate::verifier::Verifier;
 use crate::worker::Worker;
-use raft_meta::format::{BACKUP_SCHEDULES_SINCE, BACKUP_TASKS_SINCE, CLOCKS_SINCE};
 use raft_meta::{
     BackupCommand, BackupSchedule, BackupSettings, MetaState, Name, NewSchedule, Node, ScheduleId, Transaction,
 };
@@ -183,7 +182,6 @@ impl Scheduler {
         condition: Transaction,
     ) -> Result<BackupScheduleSet, ClusterError> {
         let (name, env): (Name, _) = (name.parse()?, &self.member.env);
-        self.member.check_all_know(BACKUP_SCHEDULES_SINCE).await?;
         let view = self.member.newest_view().await?;
         let old = view.backup_schedules.get(&name);
         // Otherwise an unmounted share would be replaced by an empty repository.
@@ -193,16 +191,10 @@ impl Scheduler {
         let (guest, found) = self.merge_guest(&view, old, &mut request).await?;
         let now_millis = self.member.time().millis;
         let (mut verify_every, verify_depth) = (request.verify_every_seconds, request.verify_depth);
-        if verification::merge(None, verify_every, verify_depth, now_millis)?.is_some() {
-            self.member.check_all_know(BACKUP_TASKS_SINCE).await?;
-        } else if old.is_none() && view.version() >= BACKUP_TASKS_SINCE {
+        if verification::merge(None, verify_every, verify_depth, now_millis)?.is_none() && old.is_none() {
             verify_every.get_or_insert(verification::DEFAULT_EVERY_SECONDS);
         }
         let new_zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
-        if new_zone.as_ref().and_then(Zone::name).is_some() {
-            // The check of the repository below may create it, so a refusal must come first.
-            self.member.check_all_know(CLOCKS_SINCE).await?;
-        }
         let zone = new_zone.clone().or_else(|| old.map(|old| Zone::of_backups(&view, old.id))).unwrap_or_default();
         let allow_plain = request.allow_plain;
         let mut settings = settings::merge(&view, old.map(|old| &old.settings), request, zone.local(now_millis))?;
@@ -275,7 +267,6 @@ impl Scheduler {
         if has_own {
             return invalid("a schedule that has all guests cannot have volumes or a guest of its own");
         }
-        self.member.check_all_know(BACKUP_TASKS_SINCE).await?;
         if known.is_none() {
             guests::list(&self.member, &**self.runner()?).await?;
         }
@@ -304,7 +295,6 @@ impl Scheduler {
             None => (known.map(|known| known.domain), None),
             Some(domain) if domain.is_empty() => (None, None),
             Some(domain) => {
-                self.member.check_all_know(CLOCKS_SINCE).await?;
                 let found = guests::find(&self.member, &**self.runner()?, &domain, &[]).await;
                 let found = found.map_err(|error| ClusterError::Refused {
                     kind: ErrorKind::NotFound,

@@ -163,7 +163,9 @@ async fn hosts_open(release: &str) {
     let mut cluster = Cluster::new(&["--processes"]);
     let Some(mut stored) = Stored::unpack(&mut cluster, &format!("{release}-hosts")) else { return };
     let mut hosts = Hosts::of(cluster, Some(network));
-    hosts.start();
+    hosts.start_together();
+    hosts.wait_until_whole(1, 2 * READY_SECONDS);
+    assert!(hosts.status(1)["feature_version"].as_u64() >= Some(raft_meta::format::FEATURE_VERSION_MIN.into()));
     stored.compare_and_write().await;
     hosts.kill_all();
     hosts.start();

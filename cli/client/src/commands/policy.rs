@@ -2,12 +2,12 @@
 
 use super::arguments::{count, erasure_scheme, failure_domain, is_word, name, rate, seconds};
 use super::reservable::ReservableArgs;
-use super::{Failure, Output, classes, output, reservable};
+use super::{Failure, Output, output, reservable};
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, KeyStatus, PolicyInfo, PolicyTerms,
+    ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, PolicyInfo, PolicyTerms,
     PoolStatus, SetPolicy, missing_rebuild_default, parse_percent, route,
 };
 use xsan_types::{Scheme, format_bytes};
@@ -147,17 +147,8 @@ fn seconds_or_none(text: &str) -> Result<u64, String> {
 
 impl TermArgs {
     async fn terms(self, client: &Client) -> Result<PolicyTerms, Failure> {
-        if self.min_iops.is_some_and(|least| least != NONE) {
-            // A host of an older release would leave it out without a word. It refuses this question.
-            client.reservable().await?;
-        }
-        check_can_encrypt(client, self.encrypt).await?;
-        if self.space_reservation.is_some() {
-            client.require_field("PolicyTerms", "space_reservation_percent").await?;
-        }
         let copies = self.replicas.map(Scheme::replica).transpose();
         let scheme = copies.map_err(|error| Failure::Usage(error.to_string(), None))?.or(self.ec);
-        classes::check_supported(client, self.class.is_some()).await?;
         let pool = match (scheme, self.failure_domain, self.class.map(|class| class.to_ascii_lowercase())) {
             (Some(scheme), domain, class) => Some(pool_with(client, scheme, domain, class).await?),
             (None, Some(_), _) => {
@@ -177,17 +168,6 @@ impl TermArgs {
             compress: (self.compress || self.no_compress).then_some(self.compress),
             encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
         })
-    }
-}
-
-/// Refuses a daemon of an older release, which would ignore a request to encrypt.
-pub(super) async fn check_can_encrypt(client: &Client, encrypt: bool) -> Result<(), Failure> {
-    if !encrypt {
-        return Ok(());
-    }
-    match client.get::<KeyStatus>("/v1/keys").await {
-        Err(error) => Err(Failure::from(error).and("--encrypt needs a daemon that supports encryption")),
-        Ok(_) => Ok(()),
     }
 }
 

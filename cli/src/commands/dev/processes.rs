@@ -174,7 +174,15 @@ async fn make(
         };
         let peer = Settings::read(&node_dir(dir, 1).join(settings::FILE))?.address;
         for number in members.max(1) + 1..=count {
-            join::join(env, &place(number, ports)?, &token, std::slice::from_ref(&peer), false).await?;
+            join::join(
+                false,
+                env,
+                &place(number, ports)?,
+                &token,
+                std::slice::from_ref(&peer),
+                join::JoinOptions::default(),
+            )
+            .await?;
             children.push(spawn(dir, number, wanted.console)?);
         }
     }

@@ -150,7 +150,7 @@ async fn set_schedule(admin: Admin, Path(name): Path<String>, Json(request): Jso
     let zone = request.time_zone.as_deref().map(Zone::parse).transpose()?;
     let SetSchedule { every_seconds, keep, daily, weekly } = new;
     let schedule = (new != SetSchedule::default()).then_some(Schedule { every_seconds, keep, daily, weekly });
-    done(snapshots::set_schedule_in(&*admin.cluster, &name, schedule, zone).await)
+    done(snapshots::set_schedule(&*admin.cluster, &name, schedule, zone).await)
 }
 
 async fn flatten(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Started> {

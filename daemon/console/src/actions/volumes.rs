@@ -184,9 +184,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
                 Some(seconds) => {
                     format!("volume {name} moved to the trash, where it is kept for {}", in_words(seconds))
                 }
-                None => format!(
-                    "volume {name} deleted permanently: the trash is unavailable while hosts run an older release"
-                ),
+                None => format!("volume {name} deleted permanently"),
             };
             if !deleted.clients.is_empty() {
                 message += ". Its clients can reconnect to any volume of that name: stop them before you reuse it";

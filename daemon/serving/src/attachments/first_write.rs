@@ -2,9 +2,9 @@
 
 use super::table::Key;
 use super::{Attachments, RECORD_FOR, RETRY_AFTER};
-use crate::{lock, older_hosts};
+use crate::lock;
 use raft_meta::fences::is_lasting;
-use raft_meta::format::AUTOMATION_SINCE;
+use raft_meta::ownership::OwnershipCommand;
 use raft_meta::{Batch, ClientId, Consensus, MetaError, MetaState, Transaction};
 use xsan_gateway::ExportError;
 use xsan_types::VolumeId;
@@ -29,14 +29,15 @@ impl Attachments {
         };
         let next = self.displaced_elsewhere(&view, volume, writer, &former);
         let (volume, former) = next.unwrap_or((volume, former));
-        if former.is_empty() || view.version() < AUTOMATION_SINCE {
+        if former.is_empty() {
             return Ok(true);
         }
         let mut batch = Batch::default();
         if self.member.own().is_some() {
             // A former owner must not fence the clients of its successor.
             let owner = view.hosts.served.get(&volume).filter(|owner| self.member.is(owner.node));
-            batch.push(older_hosts::claim(&view, volume, *owner.ok_or(ExportError::Moved)?));
+            let owner = *owner.ok_or(ExportError::Moved)?;
+            batch.push(OwnershipCommand::Claim { volume, owner, expected: Some(owner) });
         }
         let mut records = Transaction::default();
         records.fence(&view, volume, former.clone());

@@ -1,6 +1,5 @@
 //! Remembers the clients of volumes across lost connections, restarts and failovers (docs/design/ownership.md#clients).
 
-mod discovery;
 mod first_write;
 mod forget;
 mod identity;
@@ -18,7 +17,6 @@ use self::returns::Returns;
 use self::table::{Key, Table};
 use crate::guard::Confirmations;
 use crate::lock;
-use crate::older_hosts::OlderHosts;
 use raft_meta::ownership::OwnershipCommand;
 use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -84,7 +82,6 @@ type Proposal = BoxFuture<'static, Result<Vec<AttachmentChange>, MetaError>>;
 /// The attachments of this process's clients.
 pub(crate) struct Attachments {
     member: Member,
-    pub older_hosts: Arc<OlderHosts>,
     state: Mutex<State>,
     /// The one proposal in flight. It outlives its caller, because Raft could apply an abandoned one after its successor.
     proposing: AsyncMutex<Option<Proposal>>,
@@ -95,7 +92,7 @@ impl Attachments {
     pub fn new(member: &Member) -> Arc<Self> {
         let (conflicts, refusals, returns, confirmations, proposing, changed) = Default::default();
         let state = Mutex::new(State { table: Table::new(member.own()), conflicts, refusals, returns, confirmations });
-        Arc::new(Self { member: member.clone(), older_hosts: OlderHosts::new(member), state, proposing, changed })
+        Arc::new(Self { member: member.clone(), state, proposing, changed })
     }
 
     /// The number of connections to a volume, including those that are about to be served.
@@ -261,7 +258,7 @@ impl Attachments {
             }
             batch.push(Command::Attachments(changes.clone()));
             for AttachmentChange { volume, client, .. } in changes.iter().cloned() {
-                if view.admissions(volume).is_some() && lock(&self.state).table.is_standby(&(volume, client.clone())) {
+                if lock(&self.state).table.is_standby(&(volume, client.clone())) {
                     batch.push(OwnershipCommand::Standby { volume, client });
                 }
             }
@@ -339,14 +336,11 @@ impl Attachments {
         let opened = state_in(&self.member.view());
         let connection = self.track(volume, peer, is_migrating, usage).await?;
         // Recording the client has brought the view up to date.
-        let Ok(view) = self.older_hosts.revoke_intents(volume, may_write).await else {
-            self.member.env.sleep(DELAY).await;
-            return None;
-        };
+        let view = self.member.view();
         (state_in(&view) == opened && !(may_write && view.is_replica(volume))).then_some(connection)
     }
 
-    /// Returns `None` after it has waited for the end of an exclusion or in vain for the record, and for a fenced client or a deleted
+    /// Returns `None` after it has waited in vain for the record, and for a fenced client or a deleted
     /// snapshot, which the next attempt refuses.
     async fn track(
         self: &Arc<Self>,
@@ -374,22 +368,15 @@ impl Attachments {
             return None;
         }
         let env = &self.member.env;
-        // Under the lock, so that a command of an older host either counts this client or keeps it out.
-        let admitted = {
+        let (key, is_recorded) = {
             let mut state = lock(&self.state);
-            self.older_hosts.excluded_for(volume).is_none().then(|| {
-                state.refusals.admit(volume, identity.peer());
-                let attachment = Attachment { description, since_millis: env.wall_millis() };
-                let connected = state.table.connect(&self.member.view(), volume, identity, attachment);
-                if is_migrating {
-                    state.table.mark_standby(&connected.0);
-                }
-                connected
-            })
-        };
-        let Some((key, is_recorded)) = admitted else {
-            self.older_hosts.wait_for_exclusion(volume).await;
-            return None;
+            state.refusals.admit(volume, identity.peer());
+            let attachment = Attachment { description, since_millis: env.wall_millis() };
+            let connected = state.table.connect(&self.member.view(), volume, identity, attachment);
+            if is_migrating {
+                state.table.mark_standby(&connected.0);
+            }
+            connected
         };
         let connection =
             Arc::new(Tracked { attachments: Arc::clone(self), key, is_migrating, has_written: AtomicBool::new(false) });

@@ -10,6 +10,10 @@ use xsan_tests::load::{Shared, read_all_back, write_some};
 use xsan_tests::tools::skipped;
 use xsan_tests::{Hosts, Ledger, Random, eventually};
 
+/// A command that needs a higher feature version than the previous release supports.
+const NEW_FEATURE: [&str; 5] = ["volume", "fence", "idle", "--node=n1", "--yes"];
+const HELD: (u64, bool) = (raft_meta::format::FEATURE_VERSION_MIN as u64, true);
+
 /// Stops each host and starts it with `start`, while a guest of the next host writes `bytes` to `vm1`.
 async fn roll(
     hosts: &mut Hosts,
@@ -80,48 +84,30 @@ fn a_held_feature_version_rises_only_when_the_upgrade_is_finalized() {
         Ok(hosts) => hosts,
         Err(error) => return skipped(&format!("no network namespaces here: {error}")),
     };
-    let (hold, before) = (["cluster", "upgrade", "hold"], feature_version(&hosts, 1));
-    assert_eq!(hosts.run(1, &hold).code, 2, "the record of a hold would raise this version");
-    assert_eq!(feature_version(&hosts, 1), before);
-    hosts.ok(1, &["api-token", "create", "first", "--role", "viewer"]);
-    assert_eq!(hosts.ok(1, &hold)["oldest_release"], "0.1.0 (c4a0cf54)");
-
+    assert_eq!(hosts.ok(1, &["cluster", "upgrade", "hold"])["oldest_release"], "0.3.0");
     hosts.ok(1, &["pool", "create", "p", "--replicas", "1"]);
-    hosts.ok(1, &["volume", "create", "vm1", "--size", "4MiB", "--quota", "4MiB"]);
-    hosts.ok(1, &["snapshot", "create", "vm1@locked", "--lock", "1d"]);
+    hosts.ok(1, &["volume", "create", "idle", "--size", "4MiB", "--quota", "4MiB"]);
     hosts.stop();
     hosts.start();
-    let option = ["option", "set", "pool", "p", "boot-wait=1m"];
-    assert_held(&hosts, 1, &option);
-    assert_held(&hosts, 1, &["snapshot", "schedule", "vm1", "--every", "1d", "--time-zone", "Europe/Berlin"]);
-    // The version is named before a key is requested, or a repository is created.
-    assert_held(&hosts, 1, &["volume", "create", "vm2", "--size", "4MiB", "--encrypt"]);
-    assert_held(&hosts, 1, &["option", "set", "pool", "p", "encrypt=true", "boot-wait=1m"]);
-    let repository = hosts.dir(1).with_file_name("backups");
-    std::fs::create_dir(&repository).expect("a directory");
-    let backups = ["backup", "schedule", "set", "b", "vm1", "--every", "1d", "--time-zone", "Europe/Berlin", "--to"];
-    assert_held(&hosts, 1, &[&backups[..], &[repository.to_str().expect("UTF-8")]].concat());
-    assert_eq!(repository.read_dir().expect("listed").count(), 0);
-    let (status, health) = (hosts.status(1), hosts.run(1, &["health"]).stdout);
-    assert!(status["feature_version"] == 22 && health.contains("UPGRADE_HELD"), "{status}");
+    assert_held(&hosts, 1, &NEW_FEATURE);
+    assert!(hosts.run(1, &["health"]).stdout.contains("UPGRADE_HELD"));
     assert_eq!(hosts.run(1, &["cluster", "upgrade", "finalize"]).code, 2, "it needs a confirmation");
-    assert_eq!(feature_version(&hosts, 1), (22, true));
+    assert_eq!(feature_version(&hosts, 1), HELD);
 
     let finalized = finalize(&hosts, 1);
     assert_eq!(finalized["feature_version"], finalized["nodes"][0]["supported_feature_version"]);
     assert!(!hosts.run(1, &["health"]).stdout.contains("UPGRADE_HELD"));
-    hosts.ok(1, &option);
+    hosts.ok(1, &NEW_FEATURE);
     let audit = hosts.ok(1, &["audit"]).to_string();
     assert!(audit.contains("POST /v1/upgrade/hold") && audit.contains("POST /v1/upgrade/finalize"), "{audit}");
 }
 
 #[test]
-fn a_host_that_dies_during_a_hold_can_be_given_up_with_or_without_a_spare() {
+fn a_host_that_dies_during_a_hold_can_be_given_up_or_left_out() {
     let mut hosts = match Hosts::in_network_without_pool(4, 0) {
         Ok(hosts) => hosts,
         Err(error) => return skipped(&format!("no network namespaces here: {error}")),
     };
-    when_available(&hosts, 1, &["api-token", "create", "first", "--role", "viewer"]);
     when_available(&hosts, 1, &["cluster", "upgrade", "hold"]);
     hosts.ok(1, &["pool", "create", "p", "--replicas", "3"]);
     let lose = |hosts: &mut Hosts, node: usize| {
@@ -135,23 +121,19 @@ fn a_host_that_dies_during_a_hold_can_be_given_up_with_or_without_a_spare() {
         eventually(120, "the host is down", || if hosts.state(1, node) == "down" { Ok(()) } else { Err("up".into()) });
     };
 
-    // The data fits on the other hosts, so the command waits for the rebuild.
     lose(&mut hosts, 4);
     when_available(&hosts, 1, &["node", "remove", "n4", "--accept-data-loss"]);
     assert_eq!(hosts.status(1)["nodes"].as_array().map(Vec::len), Some(3));
 
     lose(&mut hosts, 3);
-    let remove = ["node", "remove", "n3", "--accept-data-loss"];
     let advises = |command: &[&str], advice: &str| {
         eventually(60, advice, || match hosts.run(1, command) {
             refused if refused.code != 0 && refused.stderr.contains(advice) => Ok(()),
             other => Err(format!("{other:?}")),
         });
     };
-    advises(&remove, "`xsan cluster upgrade finalize`");
     advises(&["cluster", "upgrade", "finalize", "--yes"], "finalize --without n3`");
     advises(&["cluster", "upgrade", "finalize", "--yes", "--without", "n1"], "is not down");
-    assert_eq!(feature_version(&hosts, 1), (22, true));
+    assert_eq!(feature_version(&hosts, 1), HELD);
     when_available(&hosts, 1, &["cluster", "upgrade", "finalize", "--yes", "--without", "n3"]);
-    when_available(&hosts, 1, &remove);
 }

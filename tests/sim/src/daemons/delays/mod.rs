@@ -12,7 +12,7 @@ use super::story::Story;
 use crate::executor::Dice;
 use crate::run::{Failure, Report, run_one};
 use futures::FutureExt;
-use futures::future::{join, join_all, join3, pending};
+use futures::future::{join, join_all, join3};
 use raft_meta::Command;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -68,15 +68,11 @@ pub fn simulate_delayed_requests(seed: u64) -> Result<Report, Box<Failure>> {
         story.steps_are_late().await;
         story.proposal_is_cut_off().await;
         story.shrink_is_abandoned().await;
-        story.exclusion_is_dropped().await;
         story.fence_is_abandoned().await;
         story.caller_outlasts_a_freeze().await;
-        story.takeover_is_abandoned().await;
         story.takeover_is_late().await;
         story.owner_loses_the_leader().await;
         story.guest_is_displaced().await;
-        story.exclusion_is_missed("recorded", "unix:guest").await;
-        story.exclusion_is_missed("unrecorded", "guest").await;
         story.node_is_fenced(false).await;
         story.node_is_fenced(true).await;
         Report::default()
@@ -87,14 +83,10 @@ impl Story {
     pub(super) async fn requests_are_delayed(&mut self) {
         let (kind, seconds) = (self.dice.below(KINDS.len() as u64), self.dice.between(2, 40));
         let fault = FAULTS[self.dice.below(FAULTS.len() as u64) as usize];
-        // This outlasts an exclusion. After 30 s, the guests of a host that is cut off get errors by design.
+        // After 30 s, the guests of a host that is cut off get errors by design.
         let seconds =
             if matches!(fault, Fault::Partition | Fault::BrokenLeaderLink) { seconds.min(16) } else { seconds };
         self.delay(kind as usize, fault, Duration::from_secs(seconds)).await;
-        if self.fleet.is_upgraded {
-            // Below feature version 25, only the destination of a migration fences at its first write.
-            self.fleet.request("POST /v1/upgrade/finalize", json!({})).await;
-        }
         self.guest_is_displaced().await;
     }
 
@@ -187,7 +179,7 @@ impl Story {
     async fn fence_is_abandoned(&mut self) {
         let (fleet, hosts) = (&*self.fleet, followers(&self.fleet));
         let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
-        let volume = fleet.make_volume("unfenced", BYTES as u64).await;
+        fleet.make_volume("unfenced", BYTES as u64).await;
         let mut client = home.open_as("unix:guest", "unfenced").await.expect("it opens");
         client.write(0, &[1; BYTES], 0).await.expect("a write");
         fleet.env.sleep(SECOND).await;
@@ -196,21 +188,10 @@ impl Story {
         fleet.env.timeout(SECOND / 2, fence()).await;
         fleet.env.sleep(7 * SECOND).await;
         client.write(0, &[2; BYTES], 0).await.expect("the fence has ended with its caller");
-        // One that an older host has stopped later leaves this record.
-        let generation = fleet.view().volume(volume).expect("it exists").register().generation.next();
-        fleet.command(Command::VolumeServed { volume, generation, node: Some(hosts[0].node()) }).await;
         fence().await.expect("it is repeated");
         assert!(client.write(0, &[3; BYTES], 0).await.is_err(), "a fenced client writes");
         fleet.cables.mend();
         self.all_is_whole("after an abandoned fence").await;
-    }
-
-    async fn exclusion_is_dropped(&self) {
-        let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
-        let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
-        let volume = fleet.make_volume("dropped", BYTES as u64).await;
-        fleet.env.timeout(SECOND, coordinator.host.serving().without_new_clients::<()>(volume, pending())).await;
-        assert!(matches!(fleet.env.timeout(SECOND, home.open("dropped")).await, Some(Ok(_))), "clients still wait");
     }
 
     async fn caller_outlasts_a_freeze(&mut self) {
@@ -236,27 +217,6 @@ impl Story {
         self.all_is_whole("after a short freeze").await;
     }
 
-    async fn exclusion_is_missed(&self, name: &str, client: &str) {
-        let (fleet, hosts) = (&*self.fleet, followers(&self.fleet));
-        let [coordinator, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
-        let (id, view) = (fleet.make_volume(name, BYTES as u64).await, fleet.view());
-        fleet.cables.break_link(&hosts[0].address(), &hosts[1].address(), Breakage::Unrelayed);
-        let operation = async {
-            let _client = home.open_as(client, name).await.expect("its host knows no exclusion");
-            // Only a renewal finds a client that has no record.
-            if !client.starts_with("unix:") {
-                fleet.cables.mend();
-            }
-            fleet.env.sleep(6 * SECOND).await;
-            Ok(())
-        };
-        let volume = view.volume(id).expect("it was created");
-        let outcome =
-            coordinator.host.serving().while_unused(volume, |_| panic!("it has no client yet"), operation).await;
-        assert!(outcome.is_err_and(|error| error.to_string().contains("a client has opened")), "the command continues");
-        fleet.cables.mend();
-    }
-
     async fn takeover_is_late(&self) {
         let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
         let [slow, home] = &[0, 1].map(|at| hosts[at].daemon().expect("it runs"));
@@ -269,19 +229,6 @@ impl Story {
         }
         home.host.serving().attach("late").await.expect("it moves");
         assert!(takeover.await.is_err(), "a late takeover has fenced the first owner");
-    }
-
-    /// A host of release 0.2.0 records itself before its take.
-    async fn takeover_is_abandoned(&self) {
-        let (fleet, hosts) = (&*self.fleet, self.fleet.hosts());
-        let volume = fleet.make_volume("abandoned", BYTES as u64).await;
-        let _client = hosts[0].daemon().expect("it runs").open("abandoned").await.expect("it opens");
-        fleet.env.sleep(SECOND).await;
-        let owner = || fleet.view().hosts.served.get(&volume).copied().expect("it has an owner");
-        let (before, node) = (owner(), Some(hosts[1].node()));
-        fleet.command(Command::VolumeServed { volume, generation: before.generation.next(), node }).await;
-        fleet.env.sleep(4 * SECOND).await;
-        assert_eq!(owner(), before, "the owner does not restore its record");
     }
 }
 
