@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, PolicyInfo, PolicyTerms,
-    PoolStatus, SetPolicy, missing_rebuild_default, parse_percent, route,
+    ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus,
+    SetPolicy, missing_rebuild_default, parse_percent, route,
 };
 use xsan_types::{Scheme, format_bytes};
 
