@@ -1,5 +1,6 @@
 //! Entries of the event log.
 
+use crate::{HealthCode, Severity};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -46,9 +47,11 @@ pub enum NodeChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct EventProblem {
     /// Its health code.
-    pub code: String,
+    #[schemars(with = "String")]
+    pub code: HealthCode,
     /// Its severity, as in `xsan health`.
-    pub severity: String,
+    #[schemars(with = "String")]
+    pub severity: Severity,
     /// The ID of the device, if it concerns exactly one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub device: Option<String>,
@@ -91,9 +94,9 @@ impl Event {
                 EventSeverity::Warning
             }
             "node_state" if self.node_change() != Some(NodeChange::Other) => EventSeverity::Warning,
-            "problem_began" => match self.problem.as_ref().map(|problem| problem.severity.as_str()) {
-                Some("info" | "notice") => EventSeverity::Info,
-                Some("warning") => EventSeverity::Warning,
+            "problem_began" => match self.problem.as_ref().map(|problem| problem.severity) {
+                Some(Severity::Info | Severity::Notice) => EventSeverity::Info,
+                Some(Severity::Warning) => EventSeverity::Warning,
                 _ => EventSeverity::Error,
             },
             _ => EventSeverity::Info,

@@ -1,40 +1,10 @@
 //! Groups problems into incidents, so that one failure is shown and reported once (docs/design/notifications.md#incidents).
 
+use crate::health::{DISKS, OUTAGE, Role, SPACE};
 use crate::text::{counted, names};
-use crate::{ObjectKind, Problem, VolumeInfo};
+use crate::{HealthCode, ObjectKind, Problem, Severity, VolumeInfo};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The key of the incident of all hosts, links and disks that have failed.
-pub const OUTAGE: &str = "outage";
-const SPACE: &str = "space";
-
-const OUTAGE_CAUSES: [&str; 8] = [
-    "DEVICE_FAILED",
-    "DEVICE_INDEX_FAILED",
-    "DEVICE_MISSING",
-    "LINK_BROKEN",
-    "METADATA_DIVERGED",
-    "METADATA_ROLLED_BACK",
-    "NODE_DOWN",
-    "NODE_SILENT",
-];
-
-/// Their problems can block guests without stalling the cluster.
-const MAY_BLOCK: [&str; 12] = [
-    "ADDRESS_FAULT",
-    "CLIENT_FENCED",
-    "CLIENT_REFUSED",
-    "DEVICE_SLOW",
-    "GUEST_FROZEN",
-    "KEY_MISSING",
-    "QUOTA_REACHED",
-    "RESERVATION_MISSED",
-    "TIER_SILENT",
-    "TWO_WRITERS",
-    "VOLUME_LOCKED_OUT",
-    "VOLUME_SUSPECT",
-];
 
 /// Problems with a common origin. It has at least one.
 #[derive(Debug)]
@@ -49,67 +19,40 @@ pub struct Incident<'a> {
 
 /// What exists besides a problem, and may explain it.
 struct Context<'a> {
-    codes: BTreeSet<&'a str>,
-    has_outage: bool,
+    /// The incidents that have a cause.
+    caused: BTreeSet<&'a str>,
+    has_full_pool: bool,
     offline_devices: BTreeSet<&'a String>,
 }
 
 impl<'a> Context<'a> {
     fn of(problems: &[&'a Problem]) -> Self {
-        let outages = || problems.iter().filter(|problem| OUTAGE_CAUSES.contains(&problem.code.as_str()));
+        let cause = |problem: &&'a Problem| match problem.code.description().role {
+            Role::CauseOf(key) if problem.affects_health() => Some((key, *problem)),
+            _ => None,
+        };
+        let causes = || problems.iter().filter_map(cause);
+        let outages = causes().filter(|(key, _)| *key == OUTAGE);
         Self {
-            codes: problems.iter().filter(|it| it.affects_health()).map(|it| it.code.as_str()).collect(),
-            has_outage: outages().next().is_some(),
-            offline_devices: outages().flat_map(|problem| &problem.objects.devices).collect(),
+            caused: causes().map(|(key, _)| key).collect(),
+            has_full_pool: causes().any(|(_, problem)| problem.code == HealthCode::POOL_FULL),
+            offline_devices: outages.flat_map(|(_, problem)| &problem.objects.devices).collect(),
         }
     }
 
     /// The incident of a problem, and whether the problem is a cause.
     fn classify(&self, problem: &'a Problem) -> (&'a str, bool) {
-        let has = |code| self.codes.contains(code);
         let is_offline = || problem.objects.devices.iter().any(|device| self.offline_devices.contains(device));
-        match problem.code.as_str() {
-            code if OUTAGE_CAUSES.contains(&code) => (OUTAGE, true),
-            "JOURNAL_SHORT"
-            | "METADATA_SILENT"
-            | "POOL_STALLED"
-            | "POSITIONS_MISSING"
-            | "POSITIONS_UNCHECKED"
-            | "SINGLE_COPY"
-            | "VOLUME_UNAVAILABLE"
-            | "VOLUME_UNSERVED"
-            | "WRITES_UNPROTECTED"
-            | "WRITES_WAIT_FOR_REDUNDANCY" => (OUTAGE, false),
-            "NEARFULL" | "POOL_FULL" => (SPACE, true),
-            "VOLUME_WAITS" if has("POOL_FULL") => (SPACE, false),
-            "ADDRESS_FAULT"
-            | "HISTORY_UNCONFIRMED"
-            | "JOURNAL_MISPLACED"
-            | "METADATA_COPY_STALE"
-            | "MOVE_WAITS"
-            | "REBUILD_SPACE_LOW"
-            | "RETENTION_PAUSED"
-            | "VOLUME_WAITS"
-            | "WITNESS_IN_USE"
-                if self.has_outage =>
-            {
-                (OUTAGE, false)
+        let alone = (problem.code.as_str(), true);
+        match problem.code.description().role {
+            _ if problem.code == HealthCode::VOLUME_WAITS && self.has_full_pool => (SPACE, false),
+            Role::CauseOf(DISKS) if is_offline() => (OUTAGE, false),
+            Role::CauseOf(key) => (key, true),
+            Role::ConsequenceOf(key) => (key, false),
+            Role::MayFollow(keys) => {
+                keys.iter().find(|key| self.caused.contains(**key)).map_or(alone, |key| (key, false))
             }
-            "CAPACITY_UNUSABLE"
-            | "DEVICE_FULL"
-            | "METADATA_COPY_STALE"
-            | "NODE_DRAINED"
-            | "REBUILD_SPACE_LOW"
-            | "VOLUME_WAITS"
-                if has("NEARFULL") || has("POOL_FULL") =>
-            {
-                (SPACE, false)
-            }
-            "DEVICE_ERRORS" | "DEVICE_FAILING" | "DEVICE_SLOW" if is_offline() => (OUTAGE, false),
-            "DEVICE_ERRORS" | "DEVICE_FAILING" | "DEVICE_SLOW" => ("disks", true),
-            "BACKUP_FAILED" | "BACKUP_LATE" | "BACKUP_NO_NODE" => ("backups", true),
-            "REPLICATION_FAILED" | "REPLICATION_LATE" => ("replication", true),
-            code => (code, true),
+            Role::Alone => alone,
         }
     }
 }
@@ -117,7 +60,7 @@ impl<'a> Context<'a> {
 /// What a cause is about. It stays the same when its code changes, as from `NODE_SILENT` to `NODE_DOWN`.
 #[must_use]
 pub fn object_of(cause: &Problem) -> (&str, Option<&str>) {
-    let device = cause.objects.devices.first().filter(|_| cause.code.starts_with("DEVICE_"));
+    let device = cause.objects.devices.first().filter(|_| cause.code.as_str().starts_with("DEVICE_"));
     (&cause.subject, device.map(String::as_str))
 }
 
@@ -165,7 +108,7 @@ impl<'a> Incident<'a> {
     pub fn title(&self) -> String {
         let (head, worst) = (self.head(), self.worst());
         let more = if self.causes.len() > 1 { format!(" (and {} more)", self.causes.len() - 1) } else { String::new() };
-        let error = Some(worst).filter(|it| it.severity == "error" && head.severity != "error");
+        let error = Some(worst).filter(|it| it.severity == Severity::Error && head.severity != Severity::Error);
         format!("{}{more}{}", head.title(), error.map(|it| format!("; {}", it.label())).unwrap_or_default())
     }
 
@@ -177,28 +120,36 @@ impl<'a> Incident<'a> {
             let all = problems.iter().flat_map(|problem| problem.objects.of(ObjectKind::Volume));
             (!problems.is_empty()).then(|| these(&all.map(String::as_str).collect()))
         };
-        let with = |codes: &[&str]| concerned(&|problem| codes.contains(&problem.code.as_str()));
-        let is_blocking = |it: &Problem| it.stalls() && !it.is_data_loss() && it.code != "METADATA_SILENT";
+        let with = |codes: &[HealthCode]| concerned(&|problem| codes.contains(&problem.code));
+        let is_blocking = |it: &Problem| it.stalls() && !it.is_data_loss() && it.code != HealthCode::METADATA_SILENT;
         let has_lost_clients = |volume: &&VolumeInfo| self.key == OUTAGE && !volume.disconnected_clients.is_empty();
         let disconnected: BTreeSet<&str> = volumes.iter().filter(has_lost_clients).map(|it| it.name.as_str()).collect();
         let effects = [
             concerned(&Problem::is_data_loss).map(|these| format!("reads of {these} can fail")),
             concerned(&is_blocking).map(|these| format!("I/O to {these} is blocked or fails")),
-            with(&["METADATA_SILENT"])
+            with(&[HealthCode::METADATA_SILENT])
                 .map(|_| "on hosts without a quorum, no guest can start, and running ones may be blocked".to_owned()),
-            with(&["POOL_FULL"]).map(|_| "writes of new data fail or wait".to_owned()),
+            with(&[HealthCode::POOL_FULL]).map(|_| "writes of new data fail or wait".to_owned()),
             (!disconnected.is_empty()).then(|| format!("the guests of {} are disconnected", these(&disconnected))),
-            with(&["VOLUME_UNSERVED"])
+            with(&[HealthCode::VOLUME_UNSERVED])
                 .filter(|_| disconnected.is_empty())
                 .map(|these| format!("no host is serving {these} yet")),
-            with(&MAY_BLOCK).filter(|_| !self.worst().stalls()).map(|_| "some guests may be affected".to_owned()),
+            concerned(&|it| it.code.description().may_block)
+                .filter(|_| !self.worst().stalls())
+                .map(|_| "some guests may be affected".to_owned()),
         ];
         let mut effects: Vec<String> = effects.into_iter().flatten().collect();
         if effects.is_empty() {
-            let when_full = with(&["NEARFULL"]).map(|_| "when no space is free, writes of new data fail or wait");
+            let when_full =
+                with(&[HealthCode::NEARFULL]).map(|_| "when no space is free, writes of new data fail or wait");
             effects.push(when_full.unwrap_or("this blocks no I/O").to_owned());
         }
-        let degraded = with(&["POSITIONS_MISSING", "JOURNAL_SHORT", "SINGLE_COPY", "WRITES_UNPROTECTED"]);
+        let degraded = with(&[
+            HealthCode::POSITIONS_MISSING,
+            HealthCode::JOURNAL_SHORT,
+            HealthCode::SINGLE_COPY,
+            HealthCode::WRITES_UNPROTECTED,
+        ]);
         effects.extend(degraded.map(|these| format!("the redundancy of {these} is reduced")));
         effects.join("; ")
     }
@@ -216,8 +167,10 @@ fn these(volumes: &BTreeSet<&str>) -> String {
 mod tests {
     use super::*;
 
-    fn problems(all: &[(&str, &str, &str)]) -> Vec<Problem> {
-        all.iter().map(|(code, severity, subject)| Problem::new(code, severity, subject, String::new(), "")).collect()
+    fn problems(all: &[(HealthCode, Severity, &str)]) -> Vec<Problem> {
+        all.iter()
+            .map(|(code, severity, subject)| Problem::new(code.clone(), *severity, subject, String::new(), ""))
+            .collect()
     }
 
     fn summaries(problems: &[Problem]) -> Vec<String> {
@@ -227,18 +180,21 @@ mod tests {
     #[test]
     fn a_failure_is_one_incident_whatever_follows_from_it() {
         let mut all = problems(&[
-            ("POSITIONS_MISSING", "warning", "p"),
-            ("MOVE_WAITS", "warning", "d"),
-            ("NODE_DOWN", "warning", "h3"),
-            ("BACKUP_LATE", "warning", "daily"),
-            ("BACKUP_FAILED", "warning", "daily"),
+            (HealthCode::POSITIONS_MISSING, Severity::Warning, "p"),
+            (HealthCode::MOVE_WAITS, Severity::Warning, "d"),
+            (HealthCode::NODE_DOWN, Severity::Warning, "h3"),
+            (HealthCode::BACKUP_LATE, Severity::Warning, "daily"),
+            (HealthCode::BACKUP_FAILED, Severity::Warning, "daily"),
         ]);
         let degraded = "the redundancy of some volumes is reduced";
         assert_eq!(
             summaries(&all),
             [format!("node h3: down | this blocks no I/O; {degraded}"), "backup late | this blocks no I/O".to_owned()]
         );
-        all.extend(problems(&[("NODE_SILENT", "warning", "h2"), ("VOLUME_WAITS", "error", "vm1")]));
+        all.extend(problems(&[
+            (HealthCode::NODE_SILENT, Severity::Warning, "h2"),
+            (HealthCode::VOLUME_WAITS, Severity::Error, "vm1"),
+        ]));
         assert_eq!(
             summaries(&all)[0],
             format!("node h3: down (and 1 more); I/O blocked | I/O to volume vm1 is blocked or fails; {degraded}")
@@ -248,23 +204,14 @@ mod tests {
     #[test]
     fn a_full_pool_explains_blocked_writes_also_during_an_outage() {
         let all = problems(&[
-            ("NODE_DOWN", "warning", "h3"),
-            ("NEARFULL", "warning", "p"),
-            ("DEVICE_FULL", "warning", "devices"),
-            ("VOLUME_WAITS", "error", "vm1"),
-            ("POOL_FULL", "error", "p"),
+            (HealthCode::NODE_DOWN, Severity::Warning, "h3"),
+            (HealthCode::NEARFULL, Severity::Warning, "p"),
+            (HealthCode::DEVICE_FULL, Severity::Warning, "devices"),
+            (HealthCode::VOLUME_WAITS, Severity::Error, "vm1"),
+            (HealthCode::POOL_FULL, Severity::Error, "p"),
         ]);
         let found = incidents(&all);
         assert_eq!(Vec::from_iter(found.iter().map(|it| (it.key, it.causes.len()))), [(SPACE, 1), (OUTAGE, 1)]);
-        assert_eq!(found[0].head().code, "POOL_FULL");
-    }
-
-    #[test]
-    fn every_code_that_is_named_here_exists() {
-        let source = include_str!("incidents.rs");
-        let is_code = |word: &&str| word.len() > 7 && word.bytes().all(|it| it.is_ascii_uppercase() || it == b'_');
-        for code in source.split('"').filter(is_code) {
-            assert!(crate::health_codes::HEALTH_CODES.iter().any(|known| known.code == code), "{code}");
-        }
+        assert_eq!(found[0].head().code, HealthCode::POOL_FULL);
     }
 }

@@ -1,8 +1,7 @@
 //! The problems that `xsan health` reports, the objects that they concern, and the conditions that follow from them
 //! (docs/design/management.md#problems-and-conditions).
 
-use crate::health_codes::HEALTH_CODES;
-use crate::problem_labels::LABELS;
+use crate::{HealthCode, Severity};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -36,8 +35,8 @@ impl ObjectKind {
     }
 
     /// The kind with whose name a health code begins, as in `NODE_DOWN`.
-    fn of_code(code: &str) -> Option<Self> {
-        let (prefix, _) = code.split_once('_')?;
+    fn of_code(code: &HealthCode) -> Option<Self> {
+        let (prefix, _) = code.as_str().split_once('_')?;
         Self::ALL.into_iter().find(|kind| prefix.eq_ignore_ascii_case(kind.in_text()))
     }
 }
@@ -58,7 +57,7 @@ pub struct ProblemObjects {
 
 impl ProblemObjects {
     /// The subject of a code that begins with the kind of an object. The subject of a device's problem is its node.
-    fn implied_by(code: &str, subject: &str) -> Self {
+    fn implied_by(code: &HealthCode, subject: &str) -> Self {
         let mut objects = Self::default();
         if let Some(kind) = ObjectKind::of_code(code) {
             objects.set(if kind == ObjectKind::Device { ObjectKind::Node } else { kind }, [subject]);
@@ -96,10 +95,11 @@ impl ProblemObjects {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ObjectCondition {
     /// The code of that problem.
-    pub code: String,
+    #[schemars(with = "String")]
+    pub code: HealthCode,
     /// Its severity.
-    #[schemars(extend("enum" = ["info", "notice", "warning", "error"]))]
-    pub severity: String,
+    #[schemars(with = "String", extend("enum" = ["info", "notice", "warning", "error"]))]
+    pub severity: Severity,
     /// What it means for this object, in a few words.
     pub label: String,
     /// Its message.
@@ -113,11 +113,12 @@ pub(crate) const POSSIBLE_LOSS: &str = "data possibly lost";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
     /// A code such as `NODE_DOWN`. All are listed in the manual.
-    pub code: String,
+    #[schemars(with = "String")]
+    pub code: HealthCode,
     /// `info` (a permanent limit of the configuration; the cluster is still `ok`), `notice` (a temporary state that needs no action),
     /// `warning` (redundancy is reduced, or I/O may soon fail) or `error` (some I/O waits or fails, or data is at risk).
-    #[schemars(extend("enum" = ["info", "notice", "warning", "error"]))]
-    pub severity: String,
+    #[schemars(with = "String", extend("enum" = ["info", "notice", "warning", "error"]))]
+    pub severity: Severity,
     /// What it concerns, for example a node, pool or volume.
     pub subject: String,
     /// A description for users.
@@ -142,9 +143,15 @@ impl Problem {
     /// A problem with this code and severity. If the code begins with `NODE_`, `POOL_` or `VOLUME_`, it concerns the object that
     /// `subject` names, and with `DEVICE_`, that node. [`Problem::about`] names other objects.
     #[must_use]
-    pub fn new(code: &str, severity: &str, subject: &str, message: String, advice: impl Into<String>) -> Self {
-        let objects = ProblemObjects::implied_by(code, subject);
-        let [code, severity, subject] = [code, severity, subject].map(str::to_owned);
+    pub fn new(
+        code: HealthCode,
+        severity: Severity,
+        subject: &str,
+        message: String,
+        advice: impl Into<String>,
+    ) -> Self {
+        let objects = ProblemObjects::implied_by(&code, subject);
+        let subject = subject.to_owned();
         let (next_step, unconfirmed, job) = Default::default();
         Self { code, severity, subject, message, advice: advice.into(), next_step, objects, unconfirmed, job }
     }
@@ -159,25 +166,28 @@ impl Problem {
     #[must_use]
     pub fn blocks_restart_of(&self, node: &str) -> bool {
         self.subject == node
-            && matches!(self.code.as_str(), "RESTART_BLOCKED" | "SYSTEM_DISK_FULL" | "SYSTEM_DISK_FAILED")
+            && matches!(
+                self.code,
+                HealthCode::RESTART_BLOCKED | HealthCode::SYSTEM_DISK_FULL | HealthCode::SYSTEM_DISK_FAILED
+            )
     }
 
     /// Whether it keeps the cluster from being `ok`.
     #[must_use]
     pub fn affects_health(&self) -> bool {
-        self.severity != "info"
+        self.severity != Severity::Info
     }
 
     /// Whether requests wait or fail because of it. Other errors put data at risk while it is served.
     #[must_use]
     pub fn stalls(&self) -> bool {
-        self.severity == "error" && HEALTH_CODES.iter().any(|known| known.code == self.code && known.stalls)
+        self.severity == Severity::Error && self.code.description().stalls
     }
 
     /// Whether it reports lost data, confirmed or not.
     #[must_use]
     pub fn is_data_loss(&self) -> bool {
-        matches!(self.code.as_str(), "VOLUME_LOST" | "COLD_DATA_LOST")
+        matches!(self.code, HealthCode::VOLUME_LOST | HealthCode::COLD_DATA_LOST)
     }
 
     /// The same problem, concerning these objects of one kind.
@@ -193,12 +203,12 @@ impl Problem {
         self.objects.of(kind).iter().any(|own| own == name)
     }
 
-    /// Greater for worse problems. An unknown severity counts as an error.
+    /// Greater for worse problems.
     #[must_use]
     pub fn rank(&self) -> impl Ord + Copy + use<> {
-        let severity = ["info", "notice", "warning"].iter().position(|known| *known == self.severity).unwrap_or(3);
-        let place = LABELS.iter().position(|(code, _)| *code == self.code).unwrap_or(LABELS.len());
-        (severity, self.stalls(), Reverse(place), !self.unconfirmed)
+        let labeled = HealthCode::ALL.iter().take_while(|code| code.description().label.is_some());
+        let place = labeled.take_while(|code| **code != self.code).count();
+        (self.severity, self.stalls(), Reverse(place), !self.unconfirmed)
     }
 
     /// The problem in a few words. A code without a label is spelled out.
@@ -207,10 +217,10 @@ impl Problem {
         if self.unconfirmed {
             return POSSIBLE_LOSS.to_owned();
         }
-        if let Some((_, label)) = LABELS.iter().find(|(code, _)| *code == self.code) {
-            return (*label).to_owned();
+        if let Some(label) = self.code.description().label {
+            return label.to_owned();
         }
-        let words = self.code.split('_').skip(usize::from(ObjectKind::of_code(&self.code).is_some()));
+        let words = self.code.as_str().split('_').skip(usize::from(ObjectKind::of_code(&self.code).is_some()));
         words.collect::<Vec<_>>().join(" ").to_lowercase()
     }
 
@@ -231,7 +241,7 @@ impl Problem {
             (ObjectKind::Device, Some(ObjectKind::Node)) => "offline".to_owned(),
             _ => self.label(),
         };
-        let (code, severity, message) = (self.code.clone(), self.severity.clone(), self.message.clone());
+        let (code, severity, message) = (self.code.clone(), self.severity, self.message.clone());
         ObjectCondition { code, severity, label, message }
     }
 }

@@ -1,6 +1,6 @@
 //! The status of the cluster, its pools and its jobs.
 
-use crate::{ApiError, DeviceInfo, NodeStatus, Problem, ProcessCounters, VolumeInfo, command};
+use crate::{ApiError, DeviceInfo, HealthCode, NodeStatus, Problem, ProcessCounters, VolumeInfo, command};
 use raft_meta::{OnFull, UnprotectedWrites};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -85,7 +85,9 @@ impl ClusterStatus {
         match self.problems.iter().filter(|problem| problem.is_data_loss()).map(|problem| problem.unconfirmed).min() {
             Some(false) => Some("data lost"),
             Some(true) => Some(crate::problems::POSSIBLE_LOSS),
-            None => self.problems.iter().any(|problem| problem.code == "VOLUME_SUSPECT").then_some("data suspect"),
+            None => {
+                self.problems.iter().any(|problem| problem.code == HealthCode::VOLUME_SUSPECT).then_some("data suspect")
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Where the latency of a volume goes, computed from two statuses.
 
-use crate::{ApiError, ClusterStatus, DeviceIo, EngineStatus, Problem, VolumeInfo, command};
+use crate::{ApiError, ClusterStatus, DeviceIo, EngineStatus, HealthCode, Problem, VolumeInfo, command};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -172,11 +172,13 @@ impl Problem {
     /// Whether it keeps the clients of a volume from being served.
     #[must_use]
     pub fn stops(&self, volume: &VolumeInfo) -> bool {
-        match self.code.as_str() {
-            "METADATA_SILENT" | "METADATA_DIVERGED" => true,
-            "POOL_STALLED" | "TIER_SILENT" => volume.has_data_in(&self.subject),
-            "VOLUME_WAITS" | "VOLUME_LOST" | "QUOTA_REACHED" => self.subject == volume.name,
-            "VOLUME_UNAVAILABLE" => {
+        match self.code {
+            HealthCode::METADATA_SILENT | HealthCode::METADATA_DIVERGED => true,
+            HealthCode::POOL_STALLED | HealthCode::TIER_SILENT => volume.has_data_in(&self.subject),
+            HealthCode::VOLUME_WAITS | HealthCode::VOLUME_LOST | HealthCode::QUOTA_REACHED => {
+                self.subject == volume.name
+            }
+            HealthCode::VOLUME_UNAVAILABLE => {
                 volume.redundancy == "waiting" && (self.subject == volume.name || self.subject == volume.pool)
             }
             _ => self.stalls() && self.concerns(crate::ObjectKind::Volume, &volume.name),

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{CreateToken, Done, JoinToken, TokenInfo, command, route};
+use xsan_api::{CreateToken, Done, HealthCode, JoinToken, TokenInfo, command, route};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::shutdown::Step;
 use xsan_env::net::UnixOptions;
@@ -276,7 +276,7 @@ async fn enter(
 
 /// A host that replaces another one has its share of the data, and its drain.
 async fn warn_of_inheritance(client: &Client, name: &str) {
-    warnings::warn_of(client, "DEVICE_SMALL", name).await;
+    warnings::warn_of(client, HealthCode::DEVICE_SMALL, name).await;
     let nodes = client.status().await.map(|status| status.nodes).unwrap_or_default();
     if nodes.iter().any(|node| node.name == name && node.state == "draining") {
         output::remark(&format!(

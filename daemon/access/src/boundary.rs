@@ -7,7 +7,7 @@ use crate::{refused, tenants};
 use raft_meta::{MetaState, Record, Table, Transaction, Volume};
 use serde::{Deserialize, Serialize};
 use xsan_api::text::{counted, names};
-use xsan_api::{ObjectKind, Problem, command};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::ClusterError;
 use xsan_types::{ErrorKind, VolumeId};
 
@@ -121,5 +121,8 @@ pub(crate) fn problem(view: &MetaState) -> Option<Problem> {
         command!("grant remove {} --client {}", volume, client),
         command!("grant list {}", volume)
     );
-    Some(Problem::new("GRANT_CROSSES_TENANTS", "warning", "grants", message, advice).about(ObjectKind::Volume, volumes))
+    Some(
+        Problem::new(HealthCode::GRANT_CROSSES_TENANTS, Severity::Warning, "grants", message, advice)
+            .about(ObjectKind::Volume, volumes),
+    )
 }

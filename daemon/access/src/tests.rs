@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::{CreateClient, DefaultAccess, Grant, Grantee, IssuedCertificate};
+use xsan_api::{CreateClient, DefaultAccess, Grant, Grantee, HealthCode, IssuedCertificate};
 use xsan_cluster::ClusterError;
 use xsan_gateway::gate::Permission::{self, ReadOnly, ReadWrite};
 use xsan_types::{ClusterId, DeviceId, NodeId, PoolId, VolumeId};
@@ -220,7 +220,7 @@ fn health_names_a_replica_until_it_admits_guests_on_the_network_as_its_primary_d
         crate::copies::note_primary(&state, &mut changes, volume, &[Grant { grantee, read_only: false }]);
     }
     state.apply(&changes.into()).unwrap();
-    assert_eq!(health::closed_replicas(&state).unwrap().code, "REPLICA_NOT_GRANTED");
+    assert_eq!(health::closed_replicas(&state).unwrap().code, HealthCode::REPLICA_NOT_GRANTED);
     grant(&mut state, network(), false);
     assert!(health::closed_replicas(&state).is_none());
 }
@@ -238,7 +238,7 @@ fn a_certificate_is_valid_until_it_is_retired_or_revoked_or_the_cluster_is_recov
 
     state.hosts.authority = new_authority();
     assert_eq!(with(&state, &second, VM1), None);
-    assert_eq!(health::invalid_clients(&state).unwrap().code, "CLIENTS_INVALID");
+    assert_eq!(health::invalid_clients(&state).unwrap().code, HealthCode::CLIENTS_INVALID);
     let third = rotate(&mut state);
     assert_eq!((with(&state, &third, VM1), health::invalid_clients(&state).is_some()), (Some(ReadWrite), false));
 

@@ -10,7 +10,9 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::MetaState;
 use std::time::Duration;
-use xsan_api::{ApiError, Caller, ClusterStatus, JobInfo, JobKind, JobState, JobStatus, MoveStatus, Problem, Role};
+use xsan_api::{
+    ApiError, Caller, ClusterStatus, HealthCode, JobInfo, JobKind, JobState, JobStatus, MoveStatus, Problem, Role,
+};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_types::ErrorKind;
@@ -82,7 +84,7 @@ fn parts(view: &MetaState, status: &ClusterStatus, work: &Work) -> Vec<JobStatus
 
 /// The problem that keeps a job from making progress.
 fn obstacle(status: &ClusterStatus, job: &Job) -> Option<String> {
-    let is_pause = |problem: &Problem, of: &str| problem.code == "JOB_PAUSED" && problem.subject == of;
+    let is_pause = |problem: &Problem, of: &str| problem.code == HealthCode::JOB_PAUSED && problem.subject == of;
     let stops = |problem: &&Problem| match job.work {
         Work::Drain { .. } | Work::RemoveDevice { .. } => is_pause(problem, "moves"),
         Work::Scrub { .. } => is_pause(problem, "scrub"),

@@ -2,7 +2,7 @@
 
 use crate::jobs::{self, Job, Work};
 use raft_meta::MetaState;
-use xsan_api::{ClusterStatus, JobInfo, JobStatus, ObjectKind, Problem, command};
+use xsan_api::{ClusterStatus, HealthCode, JobInfo, JobStatus, ObjectKind, Problem, Severity, command};
 use xsan_cluster::Facts;
 use xsan_control::survival::data_loss;
 
@@ -59,25 +59,30 @@ pub(crate) fn failures(view: &MetaState) -> Vec<Problem> {
             _ => false,
         };
         // A tenant's request must not make the cluster unhealthy.
-        let severity = if is_harmless || job.tenant.is_some() { "info" } else { "warning" };
+        let severity = if is_harmless || job.tenant.is_some() { Severity::Info } else { Severity::Warning };
         let advice = format!(
             "{}; then repeat the job, or run `{}` if it is no longer needed",
             error.and_then(|error| error.next_step).as_deref().unwrap_or("correct the cause"),
             command!("job dismiss {}", id)
         );
-        Problem::new("JOB_FAILED", severity, id, describe_failure(view, id, &job), advice)
+        Problem::new(HealthCode::JOB_FAILED, severity, id, describe_failure(view, id, &job), advice)
     };
     jobs::unresolved(view).into_iter().map(problem).collect()
 }
 
 fn resolves(view: &MetaState, id: &str, work: &Work, problem: &Problem) -> bool {
     let is_about = |kind, name: &str| problem.objects.of(kind) == [name];
-    match (work, problem.code.as_str()) {
+    match (work, &problem.code) {
         (
             Work::RemoveDevice { device },
-            "DEVICE_ERRORS" | "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING",
+            HealthCode::DEVICE_ERRORS
+            | HealthCode::DEVICE_FAILED
+            | HealthCode::DEVICE_FAILING
+            | HealthCode::DEVICE_MISSING
+            | HealthCode::DEVICE_SLOW
+            | HealthCode::SMART_WARNING,
         ) => is_about(ObjectKind::Device, &device.to_string()),
-        (Work::Restore { token, .. }, "VOLUME_IMPORTING" | "VOLUME_INCOMPLETE") => {
+        (Work::Restore { token, .. }, HealthCode::VOLUME_IMPORTING | HealthCode::VOLUME_INCOMPLETE) => {
             jobs::restore_target(view, id, *token)
                 .is_some_and(|volume| is_about(ObjectKind::Volume, volume.name.as_str()))
         }

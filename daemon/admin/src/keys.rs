@@ -8,7 +8,7 @@ use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Volume};
 use std::sync::Arc;
-use xsan_api::{Done, KeyRotation, KeyStatus, Role, RotateKey};
+use xsan_api::{Done, HealthCode, KeyRotation, KeyStatus, Role, RotateKey, Severity};
 use xsan_cluster::ClusterError;
 use xsan_keys::Keyring;
 
@@ -49,8 +49,8 @@ pub(super) fn waiting_conversions(volumes: &[xsan_api::VolumeInfo]) -> Option<xs
     let (first, message) =
         (names.first()?, format!("encryption is required, but not complete for {}", xsan_api::text::names(&names)));
     Some(xsan_api::Problem::new(
-        "ENCRYPTION_WAITS",
-        "info",
+        HealthCode::ENCRYPTION_WAITS,
+        Severity::Info,
         first,
         message,
         format!("volume {first}: {}", reasons.first()?),

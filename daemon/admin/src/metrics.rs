@@ -175,7 +175,7 @@ impl Told {
     fn problems(&mut self, problems: &[Problem]) {
         let mut counts: BTreeMap<(&str, &str), u64> = BTreeMap::new();
         for problem in problems {
-            *counts.entry((&problem.code, &problem.severity)).or_default() += 1;
+            *counts.entry((problem.code.as_str(), problem.severity.as_str())).or_default() += 1;
         }
         for ((code, severity), count) in counts {
             let labels = [("code", code), ("severity", severity)];

@@ -3,7 +3,7 @@
 use crate::jobs;
 use raft_meta::MetaState;
 use xsan_api::text::in_words;
-use xsan_api::{ClusterStatus, JobStatus, Problem, SourceInfo, SourceLocation, command};
+use xsan_api::{ClusterStatus, HealthCode, JobStatus, Problem, Severity, SourceInfo, SourceLocation, command};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::sources::{Source, job_of};
 use xsan_types::{VolumeId, format_bytes};
@@ -53,7 +53,7 @@ fn problem(name: &str, location: &SourceLocation, info: &SourceInfo) -> Problem 
         let eta = info.eta_seconds.map(|seconds| format!("; about {} left", in_words(seconds))).unwrap_or_default();
         let advice =
             format!("keep the source available and unchanged until `{}` returns", command!("job wait {}", info.job));
-        return Problem::new("VOLUME_FETCHING", "notice", name, message + &eta, advice);
+        return Problem::new(HealthCode::VOLUME_FETCHING, Severity::Notice, name, message + &eta, advice);
     };
     let relocate = match location {
         SourceLocation::Backup { .. } => command!("volume source set {} --from PLACE", name),
@@ -64,5 +64,5 @@ fn problem(name: &str, location: &SourceLocation, info: &SourceInfo) -> Problem 
          if it is lost, `{}` makes the rest zeroes",
         command!("volume source give-up {}", name)
     );
-    Problem::new("VOLUME_FETCH_WAITS", "warning", name, format!("{message}, and {reason}"), advice)
+    Problem::new(HealthCode::VOLUME_FETCH_WAITS, Severity::Warning, name, format!("{message}, and {reason}"), advice)
 }

@@ -12,7 +12,7 @@ use raft_meta::{Command, Job};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::socket_alias::nbd_socket;
-use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, Role, ScrubStarted, WhatIf};
+use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, Role, ScrubStarted, Severity, WhatIf};
 use xsan_cluster::Facts;
 use xsan_cluster::maps::node_name;
 use xsan_control::status::{self, Observation};
@@ -104,10 +104,11 @@ fn add_problems(status: &mut ClusterStatus, warnings: Vec<xsan_api::Problem>) {
         return;
     }
     // The worst problems come last.
-    let (infos, mut warnings): (Vec<_>, Vec<_>) = warnings.into_iter().partition(|problem| problem.severity == "info");
-    warnings.sort_by_key(|problem| problem.severity == "error");
+    let (infos, mut warnings): (Vec<_>, Vec<_>) =
+        warnings.into_iter().partition(|problem| problem.severity == Severity::Info);
+    warnings.sort_by_key(|problem| problem.severity == Severity::Error);
     status.problems.splice(..0, infos);
-    let at = status.problems.iter().take_while(|problem| problem.severity != "error").count();
+    let at = status.problems.iter().take_while(|problem| problem.severity != Severity::Error).count();
     status.problems.splice(at..at, warnings);
     status::apply_problems(status);
 }

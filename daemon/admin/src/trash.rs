@@ -13,7 +13,7 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::options::{SPACE_RESERVATION, Target};
 use raft_meta::{Batch, MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
-use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role, command};
+use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role, Severity, command};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -182,7 +182,7 @@ async fn data_error(admin: &Admin, name: &str) -> Option<String> {
     let facts = admin.cluster.facts_of(&|view| Some(view.volume_named(name)?.id)).await;
     let known = Known::new(&facts.view, facts.reports());
     let condition = trash_condition(&facts.view, &known, facts.view.volume_named(name)?)?;
-    (condition.severity == "error").then_some(condition.message)
+    (condition.severity == Severity::Error).then_some(condition.message)
 }
 
 async fn purge_volume(

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use xsan_access::defaults::Content;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{
-    Caller, ChangeVolume, CreateVolume, Done, ErrorCode, Role, SetAck, SetAddress, SetPool, SetQuota, ShareVolume,
-    Started, VolumeDetails, VolumeSummary, command,
+    Caller, ChangeVolume, CreateVolume, Done, ErrorCode, HealthCode, Role, SetAck, SetAddress, SetPool, SetQuota,
+    ShareVolume, Started, VolumeDetails, VolumeSummary, command,
 };
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -83,7 +83,7 @@ async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -
     let pool = facts.view.volume_named(&name).and_then(|volume| facts.view.pools.get(&volume.pool));
     let room = pool.map(|pool| Room::of(&facts.view, &Known::new(&facts.view, facts.reports()), pool));
     let seems_full = room.is_some_and(|room| room.taken_percent() >= MAY_BE_FULL_PERCENT)
-        || found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == "POOL_FULL");
+        || found.iter().flat_map(|found| &found.volume.condition).any(|it| it.code == HealthCode::POOL_FULL);
     let mut found = if seems_full { details(&admin.cluster.facts().await) } else { found };
     if let Some(found) = &mut found {
         found.volume.source =

@@ -34,7 +34,8 @@ pub(crate) async fn save(env: &Env, events: &Events, file: &LogFile) {
 pub fn page(events: &Events, query: &EventQuery) -> EventPage {
     let matches = |event: &&Event| {
         let contains = |text: &String| event.subject.contains(text.as_str()) || event.message.contains(text.as_str());
-        let has_kind = |kind: &String| event.kind == *kind || event.problem.as_ref().is_some_and(|it| it.code == *kind);
+        let has_kind =
+            |kind: &String| event.kind == *kind || event.problem.as_ref().is_some_and(|it| it.code.as_str() == kind);
         query.before.is_none_or(|before| event.number < before)
             && query.since_millis.is_none_or(|since| event.at_millis >= since)
             && query.kind.as_ref().is_none_or(has_kind)

@@ -27,7 +27,7 @@ fn key(event: &Event) -> Option<(&str, &str, Option<&str>)> {
 fn beginning(problem: &Problem) -> Event {
     let device = Some(&problem.objects.devices).filter(|devices| devices.len() == 1).map(|devices| devices[0].clone());
     let message = format!("{} ({}): {:.MESSAGE_CHARS_MAX$}", problem.code, problem.subject, problem.message);
-    let (subject, code, severity) = (problem.subject.clone(), problem.code.clone(), problem.severity.clone());
+    let (subject, code, severity) = (problem.subject.clone(), problem.code.clone(), problem.severity);
     let problem = Some(EventProblem { code, severity, device });
     Event { kind: BEGAN.to_owned(), subject, message, problem, ..Event::default() }
 }
@@ -47,14 +47,14 @@ impl CurrentProblems {
         let mut by_code: BTreeMap<(&str, bool), Vec<&Problem>> = BTreeMap::new();
         for problem in problems {
             // The failed jobs of a tenant must not hide a warning.
-            by_code.entry((&problem.code, problem.affects_health())).or_default().push(problem);
+            by_code.entry((problem.code.as_str(), problem.affects_health())).or_default().push(problem);
         }
         let of_code = |mut problems: Vec<&Problem>| {
             problems.sort_by_key(|problem| problem.rank());
             match problems[..] {
                 [.., worst] if problems.len() > PER_CODE_MAX => {
                     let message = format!("{} objects are affected, for example: {}", problems.len(), worst.message);
-                    vec![beginning(&Problem::new(&worst.code, &worst.severity, MANY, message, ""))]
+                    vec![beginning(&Problem::new(worst.code.clone(), worst.severity, MANY, message, ""))]
                 }
                 _ => problems.into_iter().map(beginning).collect(),
             }
@@ -83,10 +83,11 @@ impl CurrentProblems {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use xsan_api::{EventSeverity, ObjectKind};
+    use xsan_api::{EventSeverity, HealthCode, ObjectKind, Severity};
 
-    fn missing(device: &str, severity: &str, message: &str) -> Problem {
-        Problem::new("DEVICE_MISSING", severity, "n1", message.to_owned(), "").about(ObjectKind::Device, [device])
+    fn missing(device: &str, severity: Severity, message: &str) -> Problem {
+        Problem::new(HealthCode::DEVICE_MISSING, severity, "n1", message.to_owned(), "")
+            .about(ObjectKind::Device, [device])
     }
 
     fn follow(log: &mut VecDeque<Event>, problems: &[Problem]) -> Vec<(String, EventSeverity)> {
@@ -100,22 +101,22 @@ mod tests {
         use EventSeverity::{Error, Info, Warning};
         let log = &mut VecDeque::new();
         let event = |message: &str, severity| vec![(message.to_owned(), severity)];
-        assert_eq!(follow(log, &[missing("a", "warning", "1 s")]), event("DEVICE_MISSING (n1): 1 s", Warning));
-        assert_eq!(follow(log, &[missing("a", "warning", "9 s")]), []);
-        let second = missing("b", "warning", "b");
+        assert_eq!(follow(log, &[missing("a", Severity::Warning, "1 s")]), event("DEVICE_MISSING (n1): 1 s", Warning));
+        assert_eq!(follow(log, &[missing("a", Severity::Warning, "9 s")]), []);
+        let second = missing("b", Severity::Warning, "b");
         assert_eq!(
-            follow(log, &[missing("a", "warning", ""), second.clone()]),
+            follow(log, &[missing("a", Severity::Warning, ""), second.clone()]),
             event("DEVICE_MISSING (n1): b", Warning)
         );
         assert_eq!(follow(log, &[second]), event("DEVICE_MISSING (n1, device a) has ended", Info));
-        assert_eq!(follow(log, &[missing("b", "error", "worse")]), event("DEVICE_MISSING (n1): worse", Error));
+        assert_eq!(follow(log, &[missing("b", Severity::Error, "worse")]), event("DEVICE_MISSING (n1): worse", Error));
         assert_eq!(follow(log, &[]).len(), 1);
         assert_eq!(follow(log, &[]), []);
     }
 
     #[test]
     fn thousands_of_problems_with_one_code_are_one_event() {
-        let problems = Vec::from_iter((0..5000).map(|number| missing(&number.to_string(), "warning", "gone")));
+        let problems = Vec::from_iter((0..5000).map(|number| missing(&number.to_string(), Severity::Warning, "gone")));
         let log = &mut VecDeque::new();
         follow(log, &problems[..1]);
         assert_eq!(

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use xsan_api::{HostKeys, KeyRotation, KeyStatus, Problem, SUPPLY_KEY};
+use xsan_api::{HealthCode, HostKeys, KeyRotation, KeyStatus, Problem, SUPPLY_KEY, Severity};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_types::{DeviceId, ErrorKind, NodeId, VolumeId};
@@ -57,7 +57,7 @@ impl Host {
         let (name, file) = (&self.name, xsan_env::quote::shell(self.checked.as_ref()?.exposed.as_ref()?));
         let (message, advice) =
             (format!("all users of {name} can read its key file"), format!("run `chmod 600 {file}` there"));
-        Some(Problem::new("KEY_EXPOSED", "info", name, message, advice))
+        Some(Problem::new(HealthCode::KEY_EXPOSED, Severity::Info, name, message, advice))
     }
 
     /// Why its source lacks one of `needed`. `None` also if it did not respond.
@@ -103,7 +103,7 @@ fn source_problem(host: &Host, needed: &BTreeSet<KeyId>) -> Option<Problem> {
     let subject = if host.id.is_some() { name.as_str() } else { "cluster" };
     let message = format!("{name} still holds the cluster key, but would restart without it: {why}");
     Some(
-        Problem::new("KEY_MISSING", "warning", subject, message, SUPPLY_KEY)
+        Problem::new(HealthCode::KEY_MISSING, Severity::Warning, subject, message, SUPPLY_KEY)
             .about(xsan_api::ObjectKind::Node, host.id.map(|_| name)),
     )
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use std::fmt::Write;
 use xsan_api::incidents::Incident;
 use xsan_api::text::{in_words, sentence, time_of};
-use xsan_api::{NotificationKind, ObjectKind, Problem, ProblemObjects, VolumeInfo};
+use xsan_api::{NotificationKind, ObjectKind, Problem, ProblemObjects, Severity, VolumeInfo};
 
 const TITLE_CHARS_MAX: usize = 120;
 /// The causes that the text describes, and the problems and objects that the JSON form lists.
@@ -30,10 +30,10 @@ pub enum Change {
 }
 
 /// What a message says about its incident.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Description {
     pub title: String,
-    severity: String,
+    severity: Severity,
     text: String,
     problems: Vec<Problem>,
 }
@@ -70,7 +70,7 @@ impl Description {
         );
         Self {
             title: line(&incident.title(), TITLE_CHARS_MAX),
-            severity: incident.worst().severity.clone(),
+            severity: incident.worst().severity,
             text,
             problems: incident.problems().take(LISTED_MAX).map(abridged).collect(),
         }
@@ -83,12 +83,12 @@ impl Description {
             Some(rest) => format!("The error has ended, but a warning remains. {lasted}\n\n{}", rest.text),
             None => format!("This problem and its consequences have ended. {lasted}"),
         };
-        Self { title: title.to_owned(), severity: "info".to_owned(), text, problems: Vec::new() }
+        Self { title: title.to_owned(), severity: Severity::Info, text, problems: Vec::new() }
     }
 
     pub fn test(name: &str, node: &str) -> Self {
         let text = format!("Target {name} can be reached from {node}.");
-        Self { title: format!("message from {node}"), severity: "info".to_owned(), text, problems: Vec::new() }
+        Self { title: format!("message from {node}"), severity: Severity::Info, text, problems: Vec::new() }
     }
 }
 
@@ -105,8 +105,8 @@ pub struct Message {
     pub incident: String,
     /// Why it is sent.
     pub change: Change,
-    /// `info`, `warning` or `error`.
-    pub severity: String,
+    /// That of the incident.
+    pub severity: Severity,
     /// One line.
     pub title: String,
     /// Plain text.
@@ -144,10 +144,12 @@ impl Message {
         let (Origin { cluster, node, at_millis }, Description { title, severity, text, problems }) =
             (origin, description);
         let (kind, introduction) = match change {
-            Change::Began => (severity.to_uppercase(), ""),
-            Change::Worsened => (format!("{}, worse", severity.to_uppercase()), "The situation has become worse.\n\n"),
+            Change::Began => (severity.as_str().to_uppercase(), ""),
+            Change::Worsened => {
+                (format!("{}, worse", severity.as_str().to_uppercase()), "The situation has become worse.\n\n")
+            }
             Change::Improved => ("Improved".to_owned(), "A part of the problem has ended. This remains:\n\n"),
-            Change::Reminder => (format!("{}, still", severity.to_uppercase()), "This problem continues.\n\n"),
+            Change::Reminder => (format!("{}, still", severity.as_str().to_uppercase()), "This problem continues.\n\n"),
             Change::Resolved => ("Resolved".to_owned(), ""),
             Change::Test => ("Test".to_owned(), ""),
         };
@@ -167,9 +169,9 @@ impl Message {
     pub(crate) fn post(&self, kind: NotificationKind) -> Post {
         let end = (0..=self.text.len().min(TEXT_BYTES_MAX)).rfind(|at| self.text.is_char_boundary(*at));
         let (title, text) = (&self.title, &self.text[..end.unwrap_or(0)]);
-        let by_severity = |[info, warning, error]: [u8; 3]| match self.severity.as_str() {
-            "info" => info,
-            "warning" => warning,
+        let by_severity = |[info, warning, error]: [u8; 3]| match self.severity {
+            Severity::Info => info,
+            Severity::Warning => warning,
             _ => error,
         };
         let body = match kind {

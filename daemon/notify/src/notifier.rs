@@ -4,7 +4,7 @@ use crate::message::{Change, Description, Message, Origin};
 use crate::outbox::Outbox;
 use crate::plan::Rules;
 use crate::records::{Failure, Sent, Stored, Target};
-use crate::settings::{self, FAILED};
+use crate::settings;
 use crate::transport::{Network, Transport};
 use crate::watch::Check;
 use futures::FutureExt;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
-use xsan_api::{ClusterStatus, NodeStatus, NotificationKind, NotificationTest};
+use xsan_api::{ClusterStatus, HealthCode, NodeStatus, NotificationKind, NotificationTest};
 use xsan_cluster::rpc::Operation;
 use xsan_cluster::{ClusterError, Member, duties};
 use xsan_env::lock;
@@ -119,7 +119,7 @@ impl Notifier {
         let (view, now, now_millis) = (self.member.view(), self.member.env.now(), self.member.time().millis);
         let channels: Vec<_> = lock(&self.channels).values().cloned().collect();
         // A removed host knows nothing of the cluster, and only the leader knows all of it.
-        let is_removed = status.problems.iter().any(|problem| problem.code == "NODE_REMOVED");
+        let is_removed = status.problems.iter().any(|problem| problem.code == HealthCode::NODE_REMOVED);
         if channels.is_empty() || is_removed || has_quorum && !self.member.leads() {
             return;
         }
@@ -139,7 +139,9 @@ impl Notifier {
         let stagger = (!has_quorum).then(|| STAGGER * before.count() as u32);
         for channel in channels.iter().filter(|channel| channel.target.kind != NotificationKind::Heartbeat) {
             let (Channel { name, target, .. }, mut outbox) = (&**channel, lock(&channel.outbox));
-            outbox.watch.add(now, &check, |problem| problem.code == FAILED && problem.subject == *name);
+            outbox.watch.add(now, &check, |problem| {
+                problem.code == HealthCode::NOTIFICATION_FAILED && problem.subject == *name
+            });
             outbox.learn(Sent::find(&view, name).unwrap_or_default());
             let delay = Duration::from_secs(target.seconds.into());
             outbox.plan(Rules { delay, errors_only: target.errors_only, stagger, now_millis }, || self.origin());

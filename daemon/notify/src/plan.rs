@@ -5,7 +5,7 @@ use crate::records::{Entry, Open, Sent, Sign};
 use crate::watch::{Finding, Watch};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::incidents::OUTAGE;
+use xsan_api::health::OUTAGE;
 
 const REMIND_AFTER: Duration = Duration::from_secs(24 * 3600);
 

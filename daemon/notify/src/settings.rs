@@ -6,11 +6,10 @@ use lettre::message::Mailbox;
 use raft_meta::copy::lost_targets;
 use raft_meta::{MetaState, Name, Transaction};
 use reqwest::Url;
-use xsan_api::health_codes::HEALTH_CODES;
 use xsan_api::text::time_of;
 use xsan_api::{
-    ApiError, CreateNotificationTarget, MailSecurity, MailSettings, MuteInfo, MuteProblem, NotificationKind,
-    NotificationTargetInfo, Problem, command,
+    ApiError, CreateNotificationTarget, HealthCode, MailSecurity, MailSettings, MuteInfo, MuteProblem,
+    NotificationKind, NotificationTargetInfo, Problem, Severity, command,
 };
 use xsan_cluster::ClusterError;
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound};
@@ -25,8 +24,6 @@ const DELAY_SECONDS: u32 = 20;
 const HEARTBEAT_SECONDS: u32 = 60;
 const SECONDS_MAX: u32 = 3600;
 const MUTE_SECONDS_MAX: u32 = 365 * 86_400;
-
-pub(crate) const FAILED: &str = "NOTIFICATION_FAILED";
 
 fn invalid<T>(message: impl Into<String>, next_step: &str) -> Result<T, ApiError> {
     Err(ApiError::new(Invalid, message.into(), next_step))
@@ -170,7 +167,7 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
             "check the receiver and the network, then run `{}`; XSAN retries by itself",
             command!("notify test {} --all-hosts", name)
         );
-        Problem::new(FAILED, "warning", name, message, advice)
+        Problem::new(HealthCode::NOTIFICATION_FAILED, Severity::Warning, name, message, advice)
     };
     let lost = |name: &str| {
         let message = format!(
@@ -180,7 +177,7 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
             "add it again under the same name (see `xsan notify --help`), or run `{}`",
             command!("notify remove {}", name)
         );
-        Problem::new(FAILED, "warning", name, message, advice)
+        Problem::new(HealthCode::NOTIFICATION_FAILED, Severity::Warning, name, message, advice)
     };
     let failing = Failure::all(view).filter(|(name, _)| Target::find(view, name).is_some());
     // A host whose replica is being repaired also uses a copy.
@@ -209,7 +206,7 @@ pub fn mute(
     now_millis: u64,
 ) -> Result<MuteInfo, ApiError> {
     let (code, shown) = (code.to_ascii_uppercase(), subject.as_deref().unwrap_or_default());
-    if HEALTH_CODES.iter().all(|known| known.code != code) {
+    if HealthCode::ALL.iter().all(|known| known.as_str() != code) {
         return invalid(format!("{:?} is not a health code", format!("{code:.80}")), "`xsan health` shows the codes");
     }
     if shown.len() > SUBJECT_BYTES_MAX || shown.contains(char::is_control) {

@@ -10,7 +10,7 @@ use Change::{Began, Improved, Reminder, Resolved, Worsened};
 use raft_meta::{MetaState, Transaction};
 use serde_json::json;
 use std::time::Duration;
-use xsan_api::{MailSecurity, MuteInfo, NotificationKind, Problem};
+use xsan_api::{HealthCode, MailSecurity, MuteInfo, NotificationKind, Problem, Severity};
 use xsan_env::Moment;
 use xsan_types::{ClusterId, Random};
 
@@ -39,7 +39,12 @@ impl Sender {
     fn during(&mut self, seconds: u64, problems: &[&str]) -> Vec<Change> {
         let problem = |text: &&str| {
             let (code, subject) = text.split_once(' ').expect("a subject");
-            let severity = if matches!(code, "METADATA_SILENT" | "POOL_FULL") { "error" } else { "warning" };
+            let code: HealthCode = serde_json::from_value(code.into()).expect("a code");
+            let severity = if matches!(code, HealthCode::METADATA_SILENT | HealthCode::POOL_FULL) {
+                Severity::Error
+            } else {
+                Severity::Warning
+            };
             Problem::new(code, severity, subject, format!("{subject} has failed"), "repair it")
         };
         self.check.problems = problems.iter().map(problem).collect();

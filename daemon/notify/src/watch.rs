@@ -2,11 +2,11 @@
 
 use crate::message::Description;
 use crate::records::Sign;
-use crate::settings::FAILED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_api::incidents::{Incident, OUTAGE, incidents, object_of};
-use xsan_api::{MuteInfo, Problem, VolumeInfo};
+use xsan_api::health::{BACKUPS, OUTAGE};
+use xsan_api::incidents::{Incident, incidents, object_of};
+use xsan_api::{HealthCode, MuteInfo, Problem, Severity, VolumeInfo};
 use xsan_env::Moment;
 
 /// The least age of a sign that is expected after planned work.
@@ -42,7 +42,13 @@ pub(crate) struct Finding {
 }
 
 /// Only the metadata decides about these incidents. Others can vanish because the host or disk that reports them is offline.
-const INDEPENDENT_OF_HOSTS: [&str; 5] = [OUTAGE, "backups", "GRANT_CROSSES_TENANTS", "JOB_FAILED", FAILED];
+const INDEPENDENT_OF_HOSTS: [&str; 5] = [
+    OUTAGE,
+    BACKUPS,
+    HealthCode::GRANT_CROSSES_TENANTS.as_str(),
+    HealthCode::JOB_FAILED.as_str(),
+    HealthCode::NOTIFICATION_FAILED.as_str(),
+];
 /// A sign that has returned more often than this takes four times as long to end with each further return.
 const RETURNS_MAX: u32 = 2;
 
@@ -75,7 +81,7 @@ pub(crate) struct Watch {
 impl Check {
     fn is_muted(&self, problem: &Problem) -> bool {
         let covers = |mute: &MuteInfo| mute.subject.as_ref().is_none_or(|subject| *subject == problem.subject);
-        self.mutes.iter().any(|mute| mute.code == problem.code && covers(mute))
+        self.mutes.iter().any(|mute| mute.code == problem.code.as_str() && covers(mute))
     }
 
     /// The signs of an incident, each with the least age at which it is reported; `None` if it is muted or planned.
@@ -89,18 +95,18 @@ impl Check {
         for &cause in &causes {
             let age = match incident.key == OUTAGE && self.planned.contains(&cause.subject) {
                 false => Some(Duration::ZERO),
-                true if cause.code.starts_with("NODE_") => None,
+                true if cause.code.as_str().starts_with("NODE_") => None,
                 // The disk may be being exchanged, or nobody has ended the maintenance.
                 true => Some(PATIENCE),
             };
-            let ((subject, device), is_link) = (object_of(cause), cause.code == "LINK_BROKEN");
+            let ((subject, device), is_link) = (object_of(cause), cause.code == HealthCode::LINK_BROKEN);
             let name = format!("cause/{subject}/{}", device.unwrap_or(if is_link { "link" } else { "" }));
             if causes.len() > CAUSES_MAX {
                 add(Sign::many(), cause, age);
                 continue;
             }
             add(Sign::named(&name), cause, age);
-            if cause.severity == "error" {
+            if cause.severity == Severity::Error {
                 add(Sign::named(&format!("{name}/error")), cause, age);
             }
         }
@@ -109,7 +115,7 @@ impl Check {
             if problem.stalls() {
                 add(Sign::stall(), problem, Some(error_age));
             }
-            if problem.severity == "error" {
+            if problem.severity == Severity::Error {
                 add(Sign::error(), problem, Some(error_age));
             } else if causes.is_empty() {
                 add(Sign::aftermath(), problem, Some(PATIENCE));
@@ -120,7 +126,7 @@ impl Check {
 }
 
 fn is_serious(problem: &Problem) -> bool {
-    !matches!(problem.severity.as_str(), "info" | "notice")
+    problem.severity >= Severity::Warning
 }
 
 impl Watch {

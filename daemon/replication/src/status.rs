@@ -5,7 +5,8 @@ use crate::records::{Fault, Group, Named, Peer, Point, Role, Selection, name_at,
 use raft_meta::MetaState;
 use xsan_api::text::in_words;
 use xsan_api::{
-    ClusterStatus, JobStatus, Problem, RecoveryPoint, ReplicationInfo, ReplicationRole, ReplicationTransfer, command,
+    ClusterStatus, HealthCode, JobStatus, Problem, RecoveryPoint, ReplicationInfo, ReplicationRole,
+    ReplicationTransfer, Severity, command,
 };
 use xsan_types::format_bytes;
 
@@ -133,7 +134,13 @@ pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> 
     let mut problems = Vec::new();
     for (name, peer) in Peer::all(view) {
         if let Some(Fault { message, next_step, is_lasting: true }) = peer.fault {
-            problems.push(Problem::new("REPLICATION_FAILED", "warning", name, message, next_step.unwrap_or_default()));
+            problems.push(Problem::new(
+                HealthCode::REPLICATION_FAILED,
+                Severity::Warning,
+                name,
+                message,
+                next_step.unwrap_or_default(),
+            ));
         }
     }
     for (name, group) in Group::all(view) {
@@ -164,7 +171,8 @@ pub fn add_to(status: &mut ClusterStatus, view: &MetaState, now_millis: u64) -> 
 pub(crate) fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault>, now_millis: u64) -> Option<Problem> {
     let ReplicationInfo { name, peer, .. } = info;
     let demote = command!("replication demote {}", name);
-    let conflict = |message, advice| Some(Problem::new("REPLICATION_CONFLICT", "error", name, message, advice));
+    let conflict =
+        |message, advice| Some(Problem::new(HealthCode::REPLICATION_CONFLICT, Severity::Error, name, message, advice));
     if group.role == Role::Primary && info.peer_role == Some(ReplicationRole::Primary) {
         let later = if group.seen.as_ref()?.epoch > group.epoch { peer } else { "this one" };
         return conflict(
@@ -186,10 +194,10 @@ pub(crate) fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault
     let is_late =
         info.age_seconds.unwrap_or(seconds_since(group.created_millis, now_millis)) > info.warn_seconds.into();
     let (code, severity) = match (&fault, info.age_seconds) {
-        (Some(Fault { is_lasting: true, .. }), _) => ("REPLICATION_FAILED", "warning"),
-        (Some(_), _) | (_, Some(_)) if is_late => ("REPLICATION_LATE", "warning"),
-        _ if info.role == ReplicationRole::Demoted => ("REPLICATION_LATE", "notice"),
-        (_, None) => ("REPLICATION_LATE", "info"),
+        (Some(Fault { is_lasting: true, .. }), _) => (HealthCode::REPLICATION_FAILED, Severity::Warning),
+        (Some(_), _) | (_, Some(_)) if is_late => (HealthCode::REPLICATION_LATE, Severity::Warning),
+        _ if info.role == ReplicationRole::Demoted => (HealthCode::REPLICATION_LATE, Severity::Notice),
+        (_, None) => (HealthCode::REPLICATION_LATE, Severity::Info),
         _ => return None,
     };
     let replica = if info.role == ReplicationRole::Replica { "this site" } else { peer };

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use xsan_api::health_codes::HEALTH_CODES;
+use xsan_api::HealthCode;
 use xsan_tests::cluster::{outcome, program};
 use xsan_tests::{Cluster, Hosts, eventually};
 
@@ -71,7 +71,7 @@ async fn alerts_and_dashboard_ask_only_for_what_is_told() {
     let codes: Vec<&str> = codes.filter(|word| word.len() > 3).collect();
     assert!(codes.len() > 3, "{codes:?}");
     for code in &codes {
-        assert!(HEALTH_CODES.iter().any(|entry| entry.code == *code), "no problem has the code {code}");
+        assert!(HealthCode::ALL.iter().any(|known| known.as_str() == *code), "no problem has the code {code}");
     }
     let (_, others) = RULES.split_once("code!~").expect("a rule for all other errors");
     for code in words(others.lines().next().expect("a line"), is_of_code).filter(|word| word.len() > 3) {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use xsan_api::health_codes::HEALTH_CODES;
+use xsan_api::HealthCode;
 use xsan_tests::{Cluster, eventually};
 
 const HEALTH_INTRODUCTION: &str = "\
 # Health codes
 
-<!-- Generated from api/src/health_codes.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
+<!-- Generated from api/src/health_table.rs. To update: XSAN_GOLDEN=write cargo test --workspace --test e2e reference -->
 
 `xsan health` reports each problem with a code, a severity, a message and advice for the specific case. Scripts and alerts should
 match the code, because messages can change.
@@ -102,11 +102,7 @@ fn source_lines(path: &Path) -> Vec<String> {
         let entries = std::fs::read_dir(path).expect("a directory");
         return entries.flat_map(|entry| source_lines(&entry.expect("an entry").path())).collect();
     }
-    if path.extension().is_none_or(|extension| extension != "rs")
-        || path.ends_with("health_codes.rs")
-        || path.ends_with("problem_labels.rs")
-        || path.ends_with("tests.rs")
-    {
+    if path.extension().is_none_or(|extension| extension != "rs") || path.ends_with("tests.rs") {
         return Vec::new();
     }
     let text = read(path);
@@ -139,27 +135,24 @@ fn quoted_words(lines: &[String]) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn every_health_code_has_an_entry() {
-    let mut lines = daemon_lines();
-    // The names of environment variables look like codes.
-    lines.retain(|line| !["env!(", "var(", "var_os(", "\"XSAN_"].iter().any(|marker| line.contains(marker)));
-    let is_code = |word: &&str| word.len() > 6 && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
-    let reported: BTreeSet<&str> = quoted_words(&lines).filter(is_code).filter(|word| !word.ends_with('_')).collect();
-    let listed: BTreeSet<&str> = HEALTH_CODES.iter().map(|entry| entry.code).collect();
-    let different: Vec<_> = reported.symmetric_difference(&listed).collect();
-    assert!(different.is_empty(), "api/src/health_codes.rs lacks these codes, or nothing reports them: {different:?}");
-    assert!(HEALTH_CODES.is_sorted_by(|one, next| one.code < next.code), "the codes are not in alphabetical order");
+fn every_health_code_is_used() {
+    let source = daemon_lines().concat();
+    let unused = Vec::from_iter(HealthCode::ALL.iter().filter(|code| !source.contains(&format!("HealthCode::{code}"))));
+    assert!(unused.is_empty(), "nothing reports {unused:?}");
 }
 
 #[test]
 fn the_page_of_health_codes_is_current() {
-    let rows = HEALTH_CODES.iter().map(|entry| {
-        let severity = format!("{}{}", entry.severities.join(" or "), if entry.stalls { ", stalled" } else { "" });
-        let (code, meaning, action, page) = (entry.code, entry.meaning, entry.action, entry.page);
+    let rows = HealthCode::ALL.iter().map(|code| {
+        let entry = code.description();
+        let severities = Vec::from_iter(entry.severities.iter().map(ToString::to_string));
+        let severity = format!("{}{}", severities.join(" or "), if entry.stalls { ", stalled" } else { "" });
+        let (meaning, action, page) = (entry.meaning, entry.action, entry.page);
         assert!(repository("docs").join(page).is_file(), "{code} refers to docs/{page}, which does not exist");
         format!("| `{code}` | {severity} | {meaning} | {action} | [{}](../{page}) |\n", page.trim_end_matches(".md"))
     });
-    let rows: Vec<String> = rows.collect();
+    let mut rows: Vec<String> = rows.collect();
+    rows.sort_by_key(|row| row.replace('`', " "));
     assert_current("docs/reference/health-codes.md", &format!("{HEALTH_INTRODUCTION}{}", rows.concat()));
 }
 

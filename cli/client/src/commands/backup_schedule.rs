@@ -9,8 +9,8 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, in_words, time_of};
 use xsan_api::{
-    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, ScheduledGuestInfo,
-    SetBackupSchedule, VerificationInfo, VerificationResult, VerifyDepth, command, route,
+    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, HealthCode,
+    ScheduledGuestInfo, SetBackupSchedule, VerificationInfo, VerificationResult, VerifyDepth, command, route,
 };
 use xsan_backup_client::Commands;
 use xsan_env::os;
@@ -254,7 +254,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         super::retention::warn_if_zone_changed("backups", &command, rule(&old), before, after);
     }
     output::show(output, &set, || show(&set.schedule));
-    super::warnings::warn_of(client, "BACKUP_UNENCRYPTED", &args.name).await;
+    super::warnings::warn_of(client, HealthCode::BACKUP_UNENCRYPTED, &args.name).await;
     if args.all_guests && set.schedule.key_file.is_none() && !set.schedule.allow_plain {
         output::remark(
             "note: without --key-file or --allow-plain, guests with a TPM or an encrypted volume are not backed up",

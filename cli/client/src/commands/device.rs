@@ -6,7 +6,9 @@ use super::{Failure, Output, classes, consent, moves, output, warnings};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, RemoveDevice, RemovedDevice, SetDeviceClass, route};
+use xsan_api::{
+    AddDevice, AddedDevice, ApiError, DeviceInfo, HealthCode, RemoveDevice, RemovedDevice, SetDeviceClass, route,
+};
 use xsan_api::{DiskHealth, NodeStatus, Overview, command, latency_in_words};
 use xsan_env::os;
 
@@ -116,7 +118,7 @@ pub struct ScanArgs {
 
 pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Result<(), Failure> {
     if !matches!(command, DeviceCommand::List | DeviceCommand::Health) {
-        warnings::warn_of(client, "JOB_PAUSED", "moves").await;
+        warnings::warn_of(client, HealthCode::JOB_PAUSED, "moves").await;
     }
     match command {
         DeviceCommand::Scan(_) => unreachable!("done without a client"),

@@ -7,7 +7,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{Done, Job, JobStatus, NodeStatus, PauseJob, ScrubStarted, command, route};
+use xsan_api::{Done, HealthCode, Job, JobStatus, NodeStatus, PauseJob, ScrubStarted, command, route};
 use xsan_env::os;
 use xsan_types::format_bytes;
 
@@ -110,7 +110,7 @@ pub async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Re
     match command {
         ScrubCommand::Start => {
             let started: ScrubStarted = client.post("/v1/scrub", &Done {}).await?;
-            warnings::warn_of(client, "JOB_PAUSED", "scrub").await;
+            warnings::warn_of(client, HealthCode::JOB_PAUSED, "scrub").await;
             let silent = match started.silent.is_empty() {
                 true => String::new(),
                 false => format!(" except on {} (offline, or running an older release)", started.silent.join(", ")),
@@ -125,7 +125,11 @@ pub async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Re
             output::show(output, &reports, || {
                 report(nodes);
                 tiers.iter().for_each(|one| line!("cold tier of pool {}: {}", one.pool, tier::scrub(one)));
-                status.problems.iter().filter(|it| it.code == "COLD_DATA_LOST").for_each(|it| line!("{}", it.message));
+                status
+                    .problems
+                    .iter()
+                    .filter(|it| it.code == HealthCode::COLD_DATA_LOST)
+                    .for_each(|it| line!("{}", it.message));
             });
         }
     }

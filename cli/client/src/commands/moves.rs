@@ -5,7 +5,7 @@ use std::io::{IsTerminal, Write};
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{ClusterStatus, DeviceInfo, MoveStatus, NodeStatus};
+use xsan_api::{ClusterStatus, DeviceInfo, HealthCode, MoveStatus, NodeStatus};
 use xsan_env::os;
 use xsan_types::format_bytes;
 
@@ -34,7 +34,7 @@ pub(super) async fn wait_for_evacuation(
         }
         let is_own = |id: &str| status.devices().any(|(node, device)| device.id == id && is_selected(node, device));
         let (own, others): (Vec<_>, Vec<_>) = status.moves.iter().partition(|it| is_own(&it.device));
-        let line = match status.problems.iter().find(|it| it.code == "JOB_PAUSED" && it.subject == "moves") {
+        let line = match status.problems.iter().find(|it| it.code == HealthCode::JOB_PAUSED && it.subject == "moves") {
             _ if !own.is_empty() => progress_line(&own),
             Some(paused) => format!("waiting: {}; {}", paused.message, paused.advice),
             None if others.is_empty() => "waiting for the cluster to plan the move".to_owned(),

@@ -9,8 +9,8 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ClusterStatus, Done, DrainNode, EncryptionState, KeyStatus, Maintenance, MovingJournals, Outlook, RenameNode,
-    StopNode, VolumeInfo, command, route,
+    ClusterStatus, Done, DrainNode, EncryptionState, HealthCode, KeyStatus, Maintenance, MovingJournals, Outlook,
+    RenameNode, StopNode, VolumeInfo, command, route,
 };
 use xsan_env::os;
 
@@ -144,7 +144,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
             match time {
                 Some(_) => {
                     // The node starts without it, but may then refuse HTTPS.
-                    warnings::warn_of(client, "CERTIFICATE_INVALID", &name).await;
+                    warnings::warn_of(client, HealthCode::CERTIFICATE_INVALID, &name).await;
                     may_stop(client, &name, output).await?;
                 }
                 None => output::done(output, &done, &format!("node {name} is no longer in maintenance mode")),
@@ -152,9 +152,9 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
         }
         NodeCommand::Drain { name, cancel, no_wait } => {
             let done: Done = client.post(&route!("/v1/nodes/{}/drain", name), &DrainNode { cancel }).await?;
-            warnings::warn_of(client, "JOB_PAUSED", "moves").await;
+            warnings::warn_of(client, HealthCode::JOB_PAUSED, "moves").await;
             if !cancel {
-                warnings::warn_of(client, "NODE_DOWN", &name).await;
+                warnings::warn_of(client, HealthCode::NODE_DOWN, &name).await;
             }
             let text = if cancel {
                 format!("drain of node {name} cancelled; the cluster rebalances data back while the node is up")
@@ -244,9 +244,10 @@ async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Fai
     let unknown = |node: &String| format!("node {node} did not report whether its journals have left");
     outlook.reasons.extend(journals.silent.iter().map(unknown));
     let on_witness =
-        status.problems.iter().filter(|problem| problem.code == "WITNESS_IN_USE" && problem.subject != name);
+        status.problems.iter().filter(|problem| problem.code == HealthCode::WITNESS_IN_USE && problem.subject != name);
     outlook.reasons.extend(on_witness.map(|problem| problem.message.clone()));
-    let lacks_witness = |problem: &xsan_api::Problem| problem.code == "WITNESS_INSUFFICIENT" && problem.subject != name;
+    let lacks_witness =
+        |problem: &xsan_api::Problem| problem.code == HealthCode::WITNESS_INSUFFICIENT && problem.subject != name;
     for problem in status.problems.iter().filter(|problem| problem.blocks_restart_of(name) || lacks_witness(problem)) {
         may_stop = false;
         outlook.reasons.push(format!("{} ({})", problem.message, problem.advice));

@@ -253,7 +253,8 @@ async fn mute(client: &Client, problem: ProblemArgs, seconds: u32, output: Outpu
     output::done(output, &mute, &format!("{} is {state}", muted(&mute)));
     if seconds > 0 && mute.subject.is_some() {
         let problems = client.status().await?.problems;
-        let subjects = Vec::from_iter(problems.iter().filter(|it| it.code == mute.code).map(|it| it.subject.as_str()));
+        let subjects =
+            Vec::from_iter(problems.iter().filter(|it| it.code.as_str() == mute.code).map(|it| it.subject.as_str()));
         if subjects.is_empty() {
             output::remark("note: this problem does not exist at present, so its subject could not be checked");
         } else if !subjects.contains(&mute.subject.as_deref().unwrap_or_default()) {

@@ -5,8 +5,8 @@ use serde::Serialize;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ClusterStatus, CreatePool, CreatedPool, FailureDomain, PoolStatus, SchemeOutlook, Schemes, VolumeInfo, command,
-    route,
+    ClusterStatus, CreatePool, CreatedPool, FailureDomain, HealthCode, PoolStatus, SchemeOutlook, Schemes, VolumeInfo,
+    command, route,
 };
 use xsan_api::{missing_rebuild_default, unusable_capacity};
 use xsan_types::format_bytes;
@@ -73,7 +73,7 @@ pub(super) async fn pool_created(
 
 /// Why guests survive less than one might expect of a pool.
 fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
-    let single_voter = status.problems.iter().find(|problem| problem.code == "SINGLE_VOTER");
+    let single_voter = status.problems.iter().find(|problem| problem.code == HealthCode::SINGLE_VOTER);
     let warning = match (single_voter, pool.quorum_survives) {
         _ if pool.tolerates == 0 => "the pool has no redundancy: a disk failure loses data".to_owned(),
         (Some(problem), _) => format!("{}; {}", problem.message, problem.advice),

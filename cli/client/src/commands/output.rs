@@ -5,8 +5,8 @@ pub use crate::line;
 pub use crate::output::*;
 use xsan_api::text::{counted, time_of};
 use xsan_api::{
-    ClusterStatus, DeviceInfo, Event, Labels, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus, Problem,
-    RepairWait, SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
+    ClusterStatus, DeviceInfo, Event, HealthCode, Labels, MoveStatus, NodeStatus, ObjectCondition, Outlook, PoolStatus,
+    Problem, RepairWait, SetSchedule, SnapshotInfo, TokenInfo, VolumeInfo,
 };
 use xsan_api::{command, unusable_capacity};
 use xsan_types::format_bytes;
@@ -20,21 +20,21 @@ fn headline(status: &ClusterStatus) -> String {
 }
 
 /// The problems that the text of a state already describes, in more detail than their label.
-const DESCRIBED: [&str; 14] = [
-    "DATA_DAMAGED",
-    "DEVICE_FAILED",
-    "DEVICE_MISSING",
-    "NODE_DOWN",
-    "NODE_JOINING",
-    "NODE_SILENT",
-    "POOL_STALLED",
-    "POSITIONS_MISSING",
-    "POSITIONS_UNCHECKED",
-    "VOLUME_IMPORTING",
-    "VOLUME_INCOMPLETE",
-    "VOLUME_LOST",
-    "VOLUME_UNAVAILABLE",
-    "VOLUME_UNSERVED",
+const DESCRIBED: [HealthCode; 14] = [
+    HealthCode::DATA_DAMAGED,
+    HealthCode::DEVICE_FAILED,
+    HealthCode::DEVICE_MISSING,
+    HealthCode::NODE_DOWN,
+    HealthCode::NODE_JOINING,
+    HealthCode::NODE_SILENT,
+    HealthCode::POOL_STALLED,
+    HealthCode::POSITIONS_MISSING,
+    HealthCode::POSITIONS_UNCHECKED,
+    HealthCode::VOLUME_IMPORTING,
+    HealthCode::VOLUME_INCOMPLETE,
+    HealthCode::VOLUME_LOST,
+    HealthCode::VOLUME_UNAVAILABLE,
+    HealthCode::VOLUME_UNSERVED,
 ];
 
 /// The state of an object with its condition. Only an object without a problem is called healthy.
@@ -42,9 +42,7 @@ fn with_condition(state: String, condition: Option<&ObjectCondition>) -> String 
     let Some(ObjectCondition { code, label, .. }) = condition else { return state };
     match state.strip_prefix("healthy") {
         Some(rest) => format!("{label}{rest}"),
-        None if DESCRIBED.contains(&code.as_str()) && state.contains([' ', ',']) || state.contains(label.as_str()) => {
-            state
-        }
+        None if DESCRIBED.contains(code) && state.contains([' ', ',']) || state.contains(label.as_str()) => state,
         None => format!("{state}, {label}"),
     }
 }
@@ -150,7 +148,7 @@ pub(super) fn problems(problems: &[Problem]) {
         line!("healthy: no problems found");
     }
     for problem in problems {
-        line!("{} {}: {}", problem.severity.to_uppercase(), problem.code, problem.message);
+        line!("{} {}: {}", problem.severity.as_str().to_uppercase(), problem.code, problem.message);
         line!("  {}", problem.advice);
     }
 }

@@ -27,12 +27,12 @@ pub(super) fn wrap(start: &str, text: &str) -> String {
 }
 
 fn print_incident(status: &ClusterStatus, incident: &Incident<'_>) {
-    let (head, severity) = (incident.head(), incident.worst().severity.as_str());
+    let (head, severity) = (incident.head(), incident.worst().severity);
     let shown = incident.causes.len().clamp(1, CAUSES_MAX);
     for (number, problem) in incident.problems().take(shown).enumerate() {
-        line!("{}", wrap(&format!("  {:11}", if number == 0 { severity } else { "" }), &problem.message));
+        line!("{}", wrap(&format!("  {:11}", if number == 0 { severity.as_str() } else { "" }), &problem.message));
     }
-    if severity != "notice" {
+    if severity != xsan_api::Severity::Notice {
         line!("{}", wrap("  guests     ", &incident.effect(&status.volumes)));
     }
     line!("{}", wrap("  next step  ", head.first_step()));

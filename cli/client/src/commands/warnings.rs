@@ -6,7 +6,7 @@ use xsan_api::{Reservable, VolumeDetails, VolumeInfo};
 use xsan_types::format_bytes;
 
 /// Prints the problems of `xsan health` that have this code and subject.
-pub async fn warn_of(client: &Client, code: &str, subject: &str) {
+pub async fn warn_of(client: &Client, code: xsan_api::HealthCode, subject: &str) {
     let problems = client.status().await.map(|status| status.problems).unwrap_or_default();
     for problem in problems.iter().filter(|problem| problem.code == code && problem.subject == subject) {
         output::remark(&format!("warning: {}\n  {}", problem.message, problem.advice));

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use xsan_api::HealthCode;
 use xsan_api::client::Client;
 use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, input, os};
@@ -171,14 +172,17 @@ pub(super) fn refuse_interrupted(dir: &Path) -> Result<(), Failure> {
 
 async fn refuse_running(dir: &Path) -> Result<(), Failure> {
     let Ok(status) = node_dir::client(dir).status().await else { return Ok(()) };
-    let (message, next) =
-        match status.problems.iter().any(|problem| matches!(&*problem.code, "METADATA_SILENT" | "METADATA_DIVERGED")) {
-            true => (
-                "the daemon is running on this host",
-                "stop it on every surviving host (`systemctl stop xsan`), then run this command again",
-            ),
-            false => ("the cluster still has quorum and needs no recovery", "see `xsan health`"),
-        };
+    let (message, next) = match status
+        .problems
+        .iter()
+        .any(|problem| matches!(problem.code, HealthCode::METADATA_SILENT | HealthCode::METADATA_DIVERGED))
+    {
+        true => (
+            "the daemon is running on this host",
+            "stop it on every surviving host (`systemctl stop xsan`), then run this command again",
+        ),
+        false => ("the cluster still has quorum and needs no recovery", "see `xsan health`"),
+    };
     Err(Failure::Usage(message.to_owned(), Some(next.to_owned())))
 }
 

@@ -2,8 +2,8 @@
 
 use super::{Which, name_of_time};
 use crate::cluster::Cluster;
-use xsan_api::Problem;
 use xsan_api::text::{counted, in_words};
+use xsan_api::{HealthCode, Problem, Severity};
 use xsan_cluster::error::ClusterError;
 use xsan_types::ErrorKind;
 
@@ -46,5 +46,5 @@ pub(crate) fn prolonged(cluster: &dyn Cluster) -> Option<Problem> {
     let (cause, advice) = cause(cluster, last.locked_until_millis);
     let (subject, count) = (format!("{}@{}", volume.name, last.name), counted(held.len(), "snapshot"));
     let message = format!("the lock of {count} holds beyond its date, longest for {subject}: {cause}");
-    Some(Problem::new("LOCK_PROLONGED", "info", &subject, message, advice))
+    Some(Problem::new(HealthCode::LOCK_PROLONGED, Severity::Info, &subject, message, advice))
 }

@@ -12,7 +12,7 @@ use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{
     ApiError, ChangeVolume, CreateVolume, DeleteVolume, DeletedVolume, Done, PurgeVolume, RestoreVolume,
-    RestoredVolume, Role, SetPolicy, TrashedVolume, VolumeInfo, route,
+    RestoredVolume, Role, SetPolicy, Severity, TrashedVolume, VolumeInfo, route,
 };
 use xsan_types::{BLOCK_BYTES, ErrorKind, format_bytes};
 
@@ -204,7 +204,7 @@ async fn trashed(cx: &Context) -> Result<TrashedVolume, ClientError> {
 
 async fn restore(cx: &Context) -> Planned<'_> {
     let TrashedVolume { name, condition, .. } = trashed(cx).await?;
-    let error = condition.filter(|condition| condition.severity == "error");
+    let error = condition.filter(|condition| condition.severity == Severity::Error);
     let field = match cx.status.volume(&name) {
         Ok(_) => Input::required("name", "New name", "Another volume has the old name now."),
         Err(_) => Input::optional("name", "New name", "Leave it empty to keep the name."),

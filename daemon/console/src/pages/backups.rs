@@ -21,7 +21,7 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
     let all = cx.repositories().await?;
     let obstacle = all.is_empty().then_some("Needs a repository");
     let body = html! {
-        (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.starts_with("BACKUP_") || it.code.starts_with("REPLICATION_")).collect()))
+        (super::problems::section(cx, cx.status.problems.iter().filter(|it| it.code.as_str().starts_with("BACKUP_") || it.code.as_str().starts_with("REPLICATION_")).collect()))
         (card("repositories", "Repositories", html! {}, repositories(cx, &all)))
         (card("schedules", "Schedules", actions::CREATE_SCHEDULE.unless(cx, obstacle, &[]), schedules(cx, &all)))
         (card("replication", "Replication", html! {}, replication(cx)))

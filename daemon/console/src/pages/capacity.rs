@@ -6,7 +6,7 @@ use crate::view::widgets::bar;
 use crate::view::words::{bytes, percent};
 use maud::{Markup, html};
 use xsan_api::text::in_words;
-use xsan_api::{ObjectKind, PoolStatus, Problem};
+use xsan_api::{HealthCode, ObjectKind, PoolStatus, Problem};
 use xsan_types::format_bytes;
 
 /// The raw space of all disks.
@@ -45,10 +45,11 @@ pub(super) fn render(cx: &Context, pool: &PoolStatus) -> Markup {
     let capacity = room.usable_bytes.map(|usable| usable.min(room.limit_bytes.unwrap_or(u64::MAX)));
     let forecast = cx.forecasts.iter().find(|forecast| forecast.pool == pool.name);
     let is_of_space = |problem: &&Problem| {
-        matches!(problem.code.as_str(), "NEARFULL" | "POOL_FULL") && problem.concerns(ObjectKind::Pool, &pool.name)
+        matches!(problem.code, HealthCode::NEARFULL | HealthCode::POOL_FULL)
+            && problem.concerns(ObjectKind::Pool, &pool.name)
     };
     let shortage =
-        cx.status.problems.iter().filter(is_of_space).map(|problem| states::severity(&problem.severity).0).max();
+        cx.status.problems.iter().filter(is_of_space).map(|problem| states::severity(problem.severity).0).max();
     let shares = |other: &&PoolStatus| {
         other.name != pool.name && other.class.as_ref().zip(pool.class.as_ref()).is_none_or(|(a, b)| a == b)
     };

@@ -7,7 +7,7 @@ use crate::view::widgets::{Tone, badge, bar, card, empty, loaded, paged, table, 
 use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::text::{counted, in_words};
-use xsan_api::{JobInfo, JobKind, JobState, JobStatus, route};
+use xsan_api::{HealthCode, JobInfo, JobKind, JobState, JobStatus, route};
 
 /// Background work beyond this number is only counted.
 const LISTED_MAX: usize = 20;
@@ -25,7 +25,7 @@ pub(super) async fn page(cx: &Context) -> Page {
         .status
         .problems
         .iter()
-        .any(|it| it.code == "JOB_PAUSED" && it.subject == job)
+        .any(|it| it.code == HealthCode::JOB_PAUSED && it.subject == job)
     {
         true => {
             html! { (badge((Tone::Warning, "Paused"))) (actions::RESUME.in_row(cx, &format!("Resume {noun}"), &[("id", job)])) }

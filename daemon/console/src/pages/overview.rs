@@ -55,7 +55,7 @@ fn verdict(overview: &Overview) -> (Tone, String, Vec<String>) {
     };
     let first = incidents(&status.problems).into_iter().next();
     let worst = first.as_ref().map(Incident::worst);
-    let (headline, survival) = match worst.filter(|problem| states::severity(&problem.severity).0 >= Tone::Warning) {
+    let (headline, survival) = match worst.filter(|problem| states::severity(problem.severity).0 >= Tone::Warning) {
         Some(problem) => {
             let title = first.as_ref().map(Incident::title).unwrap_or_default();
             (words::capitalized(&title), (!problem.stalls()).then(|| format!("{survival}.")))

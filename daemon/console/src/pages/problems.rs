@@ -7,7 +7,7 @@ use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::incidents::{Incident, incidents};
 use xsan_api::text::{counted, names};
-use xsan_api::{ClusterStatus, ObjectKind, Problem, route};
+use xsan_api::{ClusterStatus, HealthCode, ObjectKind, Problem, route};
 
 /// Problems beyond this number are only counted.
 const LISTED_MAX: usize = 20;
@@ -42,13 +42,13 @@ pub(crate) fn list(cx: &Context, problems: Vec<&Problem>) -> Markup {
 
 /// The cause, its effect and the next step. Consequences and other remedies are folded away.
 fn incident(cx: &Context, incident: &Incident<'_>) -> Markup {
-    let (head, is_serious) = (incident.head(), states::severity(&incident.worst().severity).0 >= Tone::Warning);
+    let (head, is_serious) = (incident.head(), states::severity(incident.worst().severity).0 >= Tone::Warning);
     let rest: Vec<&Problem> = incident.problems().skip(1).collect();
     let has_remedies = head.first_step() != head.advice;
     let mute = [("subject", head.subject.as_str()), ("id", head.code.as_str())];
     html! {
         li.problem data-key=(incident.key) {
-            (badge(states::severity(&incident.worst().severity)))
+            (badge(states::severity(incident.worst().severity)))
             div {
                 h3 { (words::sentence(&head.message)) }
                 @if incident.causes.len() > 1 {
@@ -113,44 +113,59 @@ fn links(cx: &Context, problem: &Problem) -> Markup {
 fn remedy(cx: &Context, problem: &Problem) -> Option<Markup> {
     let first = |field, kind| Some([(field, problem.objects.of(kind).first()?.as_str())]);
     let id = [("id", problem.subject.as_str())];
-    Some(match problem.code.as_str() {
+    Some(match problem.code {
         _ if problem.job.is_some() => html! { a.button.small href="/jobs" { "Show the job" } },
-        "DEVICE_ERRORS" | "DEVICE_FAILED" | "DEVICE_FAILING" | "DEVICE_MISSING" | "DEVICE_SLOW" | "SMART_WARNING" => {
+        HealthCode::DEVICE_ERRORS
+        | HealthCode::DEVICE_FAILED
+        | HealthCode::DEVICE_FAILING
+        | HealthCode::DEVICE_MISSING
+        | HealthCode::DEVICE_SLOW
+        | HealthCode::SMART_WARNING => {
             hosts::REPLACE_DISK.in_row(cx, "Replace disk", &first("device", ObjectKind::Device)?)
         }
-        "ADDRESS_FAULT" => {
+        HealthCode::ADDRESS_FAULT => {
             volume_settings::SET_ADDRESS.in_row(cx, "Change address", &first("volume", ObjectKind::Volume)?)
         }
-        "NEARFULL"
-        | "POOL_FULL"
-        | "DEVICE_FULL"
-        | "REBUILD_SPACE_LOW"
-        | "SPACE_OVERBOOKED"
-        | "WRITES_UNPROTECTED"
-        | "WRITES_WAIT_FOR_REDUNDANCY" => {
+        HealthCode::NEARFULL
+        | HealthCode::POOL_FULL
+        | HealthCode::DEVICE_FULL
+        | HealthCode::REBUILD_SPACE_LOW
+        | HealthCode::SPACE_OVERBOOKED
+        | HealthCode::WRITES_UNPROTECTED
+        | HealthCode::WRITES_WAIT_FOR_REDUNDANCY => {
             html! { a.button.small href="/hosts" { "Add disks" } a.button.small href="/volumes?sort=live" { "Largest volumes" } }
         }
-        "HISTORY_UNCONFIRMED" => membership::CONFIRM_HISTORY.button(cx, &[]),
-        "WITNESS_INSUFFICIENT" => hosts::ADD_DISK.in_row(cx, "Add disk", &first("node", ObjectKind::Node)?),
-        "NODE_MAINTENANCE" => hosts::END_MAINTENANCE.in_row(cx, "End maintenance", &first("node", ObjectKind::Node)?),
-        "NODE_DRAINED" => membership::REMOVE.in_row(cx, "Remove host", &first("node", ObjectKind::Node)?),
-        "POOL_UNDERSIZED" | "SINGLE_VOTER" => membership::ADD.in_row(cx, "Add host", &[]),
-        "QUOTA_REACHED" => settings::OF_VOLUME.in_row(cx, "Change quota", &first("volume", ObjectKind::Volume)?),
-        "VOLUME_INCOMPLETE" => volumes::DELETE.in_row(cx, "Delete volume", &first("volume", ObjectKind::Volume)?),
-        "VOLUME_LOST" | "COLD_DATA_LOST" => html! { a.button.small href="/backups" { "Restore a backup" } },
-        "BACKUP_FAILED" | "BACKUP_LATE" => backups::RUN_SCHEDULE.in_row(cx, "Run now", &id),
-        "BACKUP_VERIFY_FAILED" | "BACKUP_VERIFY_LATE" => backups::VERIFY_SCHEDULE.in_row(cx, "Verify now", &id),
-        "BACKUP_GUEST_SKIPPED" | "BACKUP_UNENCRYPTED" | "BACKUP_VOLUME_SKIPPED" => {
+        HealthCode::HISTORY_UNCONFIRMED => membership::CONFIRM_HISTORY.button(cx, &[]),
+        HealthCode::WITNESS_INSUFFICIENT => hosts::ADD_DISK.in_row(cx, "Add disk", &first("node", ObjectKind::Node)?),
+        HealthCode::NODE_MAINTENANCE => {
+            hosts::END_MAINTENANCE.in_row(cx, "End maintenance", &first("node", ObjectKind::Node)?)
+        }
+        HealthCode::NODE_DRAINED => membership::REMOVE.in_row(cx, "Remove host", &first("node", ObjectKind::Node)?),
+        HealthCode::POOL_UNDERSIZED | HealthCode::SINGLE_VOTER => membership::ADD.in_row(cx, "Add host", &[]),
+        HealthCode::QUOTA_REACHED => {
+            settings::OF_VOLUME.in_row(cx, "Change quota", &first("volume", ObjectKind::Volume)?)
+        }
+        HealthCode::VOLUME_INCOMPLETE => {
+            volumes::DELETE.in_row(cx, "Delete volume", &first("volume", ObjectKind::Volume)?)
+        }
+        HealthCode::VOLUME_LOST | HealthCode::COLD_DATA_LOST => {
+            html! { a.button.small href="/backups" { "Restore a backup" } }
+        }
+        HealthCode::BACKUP_FAILED | HealthCode::BACKUP_LATE => backups::RUN_SCHEDULE.in_row(cx, "Run now", &id),
+        HealthCode::BACKUP_VERIFY_FAILED | HealthCode::BACKUP_VERIFY_LATE => {
+            backups::VERIFY_SCHEDULE.in_row(cx, "Verify now", &id)
+        }
+        HealthCode::BACKUP_GUEST_SKIPPED | HealthCode::BACKUP_UNENCRYPTED | HealthCode::BACKUP_VOLUME_SKIPPED => {
             backups::CHANGE_SCHEDULE.in_row(cx, "Change schedule", &id)
         }
-        "JOB_FAILED" => jobs::DISMISS.in_row(cx, "Dismiss", &id),
-        "JOB_PAUSED" => jobs::RESUME.in_row(cx, "Resume", &id),
-        "COLD_SCRUB_INCOMPLETE" => jobs::SCRUB.in_row(cx, "Start scrub", &[]),
-        "NOTIFICATION_FAILED" => notifications::TEST.in_row(cx, "Send test", &id),
-        "CLIENT_REFUSED" => grants::ADD.in_row(cx, "Grant access", &first("volume", ObjectKind::Volume)?),
-        "OVERBOOKED" => settings::RESERVABLE.in_row(cx, "Set reservable IOPS", &[]),
-        "UPGRADE_HELD" => settings::FINALIZE.in_row(cx, "Finalize the upgrade", &[]),
-        "KEY_MISSING" => html! { a.button.small href="/settings#keys" { "Check the keys" } },
+        HealthCode::JOB_FAILED => jobs::DISMISS.in_row(cx, "Dismiss", &id),
+        HealthCode::JOB_PAUSED => jobs::RESUME.in_row(cx, "Resume", &id),
+        HealthCode::COLD_SCRUB_INCOMPLETE => jobs::SCRUB.in_row(cx, "Start scrub", &[]),
+        HealthCode::NOTIFICATION_FAILED => notifications::TEST.in_row(cx, "Send test", &id),
+        HealthCode::CLIENT_REFUSED => grants::ADD.in_row(cx, "Grant access", &first("volume", ObjectKind::Volume)?),
+        HealthCode::OVERBOOKED => settings::RESERVABLE.in_row(cx, "Set reservable IOPS", &[]),
+        HealthCode::UPGRADE_HELD => settings::FINALIZE.in_row(cx, "Finalize the upgrade", &[]),
+        HealthCode::KEY_MISSING => html! { a.button.small href="/settings#keys" { "Check the keys" } },
         _ => return None,
     })
 }

@@ -2,7 +2,7 @@
 
 use super::widgets::Tone;
 use super::words::capitalized;
-use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, VolumeInfo};
+use xsan_api::{ComplianceState, DeviceInfo, NodeStatus, ObjectCondition, Overview, PoolStatus, Severity, VolumeInfo};
 
 pub(crate) fn cluster(overview: &Overview) -> (Tone, &str) {
     let losses = || overview.status.problems.iter().filter(|problem| problem.is_data_loss());
@@ -19,12 +19,12 @@ pub(crate) fn cluster(overview: &Overview) -> (Tone, &str) {
     }
 }
 
-pub(crate) fn severity(severity: &str) -> (Tone, &'static str) {
+pub(crate) fn severity(severity: Severity) -> (Tone, &'static str) {
     match severity {
-        "info" => (Tone::Neutral, "Info"),
-        "notice" => (Tone::Busy, "Notice"),
-        "warning" => (Tone::Warning, "Warning"),
-        _ => (Tone::Bad, "Error"),
+        Severity::Info => (Tone::Neutral, "Info"),
+        Severity::Notice => (Tone::Busy, "Notice"),
+        Severity::Warning => (Tone::Warning, "Warning"),
+        Severity::Error => (Tone::Bad, "Error"),
     }
 }
 
@@ -34,7 +34,7 @@ fn condition_or(condition: Option<&ObjectCondition>, (tone, text): (Tone, &str))
 }
 
 pub(crate) fn condition(condition: &ObjectCondition) -> (Tone, String) {
-    (severity(&condition.severity).0, capitalized(&condition.label))
+    (severity(condition.severity).0, capitalized(&condition.label))
 }
 
 pub(crate) fn node(node: &NodeStatus) -> (Tone, String) {

@@ -4,7 +4,7 @@ use super::{due_millis, skip_reason};
 use raft_meta::{BackupSchedule, BackupSuccess, MetaState};
 use std::collections::BTreeSet;
 use xsan_api::text::{counted, names};
-use xsan_api::{BackupScheduleInfo, Problem, ScheduledGuestInfo, command};
+use xsan_api::{BackupScheduleInfo, HealthCode, Problem, ScheduledGuestInfo, Severity, command};
 use xsan_cluster::backup_tasks::GuestRun;
 use xsan_cluster::maps::node_name;
 use xsan_types::VolumeId;
@@ -98,12 +98,15 @@ pub(super) fn skipped(info: &BackupScheduleInfo) -> Option<Problem> {
     let parts = parts.iter().filter(|(_, guests)| !guests.is_empty());
     let parts = Vec::from_iter(parts.map(|(verb, guests)| format!("{verb} {}", list(guests))));
     let (severity, advice) = match without.as_slice() {
-        [] => ("info", format!("back those parts up by other means; `{show}` lists all guests")),
+        [] => (Severity::Info, format!("back those parts up by other means; `{show}` lists all guests")),
         _ => {
             let exclude = exclusion(info, without.iter().map(|guest| guest.name.as_str()));
-            ("warning", format!("move their disks to this cluster, or back them up by other means and run `{exclude}`"))
+            (
+                Severity::Warning,
+                format!("move their disks to this cluster, or back them up by other means and run `{exclude}`"),
+            )
         }
     };
     let message = format!("backup schedule {name} {}", parts.join("; it "));
-    (!parts.is_empty()).then(|| Problem::new("BACKUP_GUEST_SKIPPED", severity, name, message, advice))
+    (!parts.is_empty()).then(|| Problem::new(HealthCode::BACKUP_GUEST_SKIPPED, severity, name, message, advice))
 }

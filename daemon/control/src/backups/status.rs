@@ -4,7 +4,10 @@ use super::{NoNode, choose_node, has_work, late_seconds, live_attempt, retention
 use super::{guests, verification};
 use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Name};
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{BackupRun, BackupScheduleInfo, CommandLine, JobStatus, ObjectKind, Problem, SkippedVolume, command};
+use xsan_api::{
+    BackupRun, BackupScheduleInfo, CommandLine, HealthCode, JobStatus, ObjectKind, Problem, Severity, SkippedVolume,
+    command,
+};
 use xsan_cluster::backup_guests::ScheduledGuest;
 use xsan_cluster::backup_tasks::{AllGuests, scheduled_volumes};
 use xsan_cluster::maps::node_name;
@@ -176,14 +179,15 @@ fn skipped(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
             format!("back replicas up at their primary; here, {command}, or wait until this site is the primary again")
         }
     };
-    (!reasons.is_empty()).then(|| Problem::new("BACKUP_VOLUME_SKIPPED", "warning", name, message, advice))
+    (!reasons.is_empty())
+        .then(|| Problem::new(HealthCode::BACKUP_VOLUME_SKIPPED, Severity::Warning, name, message, advice))
 }
 
 fn no_node(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
     let name = &info.name;
     view.backup_schedules.get(name.as_str()).filter(|schedule| has_no_node(view, schedule))?;
     let message = format!("backup schedule {name} can never run: {NODES_REMOVED} ({})", info.nodes.join(", "));
-    let problem = Problem::new("BACKUP_NO_NODE", "warning", name, message, node_advice(name));
+    let problem = Problem::new(HealthCode::BACKUP_NO_NODE, Severity::Warning, name, message, node_advice(name));
     Some(problem.about(ObjectKind::Volume, &info.volumes))
 }
 
@@ -216,7 +220,10 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
     };
     let of_guests = Vec::from_iter(failed_guests().flat_map(|guest| guest.volumes.clone()));
     let volumes = if failed_guests().next().is_some() { &of_guests } else { &info.volumes };
-    Some(Problem::new("BACKUP_FAILED", "warning", name, message, advice).about(ObjectKind::Volume, volumes))
+    Some(
+        Problem::new(HealthCode::BACKUP_FAILED, Severity::Warning, name, message, advice)
+            .about(ObjectKind::Volume, volumes),
+    )
 }
 
 fn waiting_advice(info: &BackupScheduleInfo, reason: &str) -> String {
@@ -241,7 +248,10 @@ fn late(info: &BackupScheduleInfo, now_millis: u64) -> Option<Problem> {
         (None, None) => format!("see `{}` for the last error", command!("backup schedule show {}", name)),
     };
     let message = format!("backup schedule {name} is {late} late; {newest}");
-    Some(Problem::new("BACKUP_LATE", "warning", name, message, advice).about(ObjectKind::Volume, &info.volumes))
+    Some(
+        Problem::new(HealthCode::BACKUP_LATE, Severity::Warning, name, message, advice)
+            .about(ObjectKind::Volume, &info.volumes),
+    )
 }
 
 /// Adds the events between two states: kind, subject and text.

@@ -1,6 +1,6 @@
 use super::*;
 use raft_meta::{AckPolicy, Command, Name, TrashCommand};
-use xsan_api::SetBackupSchedule;
+use xsan_api::{HealthCode, SetBackupSchedule};
 use xsan_types::{ClusterId, DeviceId, PoolId, Scheme};
 
 const HOUR: u64 = 3_600_000;
@@ -53,7 +53,7 @@ impl World {
         self.apply(BackupCommand::Finish { id: 1, number, seconds: 0, sent_bytes: is_ok.then_some(1), error });
     }
 
-    fn codes(&self, now_millis: u64) -> Vec<String> {
+    fn codes(&self, now_millis: u64) -> Vec<HealthCode> {
         status::problems(&self.0, now_millis).into_iter().map(|problem| problem.code).collect()
     }
 }
@@ -87,7 +87,7 @@ fn a_schedule_shows_its_time_of_day_and_that_its_retention_is_paused() {
     assert_eq!(code(&world, &paused), None);
     world.daily(1, "/nas", Some(7200));
     assert_eq!(status::infos(&world.0, NOON)[0].at_seconds, Some(7200));
-    assert_eq!([code(&world, &time), code(&world, &paused)], [None, Some("RETENTION_PAUSED".to_owned())]);
+    assert_eq!([code(&world, &time), code(&world, &paused)], [None, Some(HealthCode::RETENTION_PAUSED)]);
 }
 
 #[test]
@@ -115,10 +115,10 @@ fn a_verification_is_due_after_its_interval_resumes_on_another_node_and_delays_n
     let node = first.running.unwrap().node;
     world.apply(Command::SetNodeState { node, state: NodeState::Down });
     assert_eq!(step(&mut world, due + HOUR).running, None);
-    assert_eq!(world.codes(due + HOUR), ["BACKUP_VERIFY_FAILED"]);
+    assert_eq!(world.codes(due + HOUR), [HealthCode::BACKUP_VERIFY_FAILED]);
     let second = step(&mut world, due + HOUR + 10_000);
     assert!(second.running.unwrap().node != node && second.pass == first.pass);
-    assert_eq!(world.codes(due + 7 * HOUR), ["BACKUP_VERIFY_FAILED", "BACKUP_VERIFY_LATE"]);
+    assert_eq!(world.codes(due + 7 * HOUR), [HealthCode::BACKUP_VERIFY_FAILED, HealthCode::BACKUP_VERIFY_LATE]);
     world.apply(BackupCommand::Remove { name: "s1".parse().unwrap() });
     assert_eq!(Verification::of(&world.0, 1), None);
 }
@@ -177,7 +177,7 @@ fn a_failure_is_reported_and_retried_on_another_node_after_a_growing_delay() {
         let next = world.start(now).unwrap().1;
         assert_ne!(std::mem::replace(&mut node, next), next);
     }
-    assert_eq!(world.codes(now), ["BACKUP_FAILED"]);
+    assert_eq!(world.codes(now), [HealthCode::BACKUP_FAILED]);
     world.finish(false);
     world.apply(BackupCommand::Request { name: "s1".parse().unwrap() });
     assert!(world.start(now).is_some(), "a request does not wait");
@@ -196,8 +196,8 @@ fn an_attempt_on_a_failed_node_is_replaced_and_one_that_hangs_becomes_late() {
     world.apply(failure);
     assert_eq!(world.start(NOON), None, "the backup may have crashed the node");
     assert_ne!(world.start(NOON + 10_000).unwrap().1, node);
-    assert_eq!(world.codes(NOON + 6 * HOUR), ["BACKUP_FAILED"]);
-    assert_eq!(world.codes(NOON + 7 * HOUR), ["BACKUP_FAILED", "BACKUP_LATE"]);
+    assert_eq!(world.codes(NOON + 6 * HOUR), [HealthCode::BACKUP_FAILED]);
+    assert_eq!(world.codes(NOON + 7 * HOUR), [HealthCode::BACKUP_FAILED, HealthCode::BACKUP_LATE]);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn a_volume_in_the_trash_is_skipped_and_reported() {
     world.daily(1, "/nas", None);
     world.apply(TrashCommand::Put { volume: VolumeId(1), now_millis: NOON, seconds: 1 });
     assert_eq!(next_step(&world.0, NOON, false), Step::Wait(None));
-    assert_eq!(world.codes(NOON + 99 * HOUR), ["BACKUP_VOLUME_SKIPPED"]);
+    assert_eq!(world.codes(NOON + 99 * HOUR), [HealthCode::BACKUP_VOLUME_SKIPPED]);
     world.apply(Command::CreateVolume { name: "vm1".parse().unwrap(), pool: PoolId(1), size: 4096, ack: None });
     assert!(status::problems(&world.0, NOON)[0].advice.contains("`xsan backup schedule set s1 vm1`"));
 }
@@ -241,7 +241,7 @@ fn a_schedule_whose_nodes_were_all_removed_is_reported_at_once() {
     world.0.backup_schedules.values_mut().for_each(|schedule| schedule.settings.nodes = [NodeId(3)].into());
     assert!(world.codes(NOON).is_empty());
     world.0.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Removed;
-    assert_eq!(world.codes(NOON), ["BACKUP_NO_NODE"]);
+    assert_eq!(world.codes(NOON), [HealthCode::BACKUP_NO_NODE]);
     assert_eq!(status::infos(&world.0, NOON)[0].next_millis, None);
 }
 

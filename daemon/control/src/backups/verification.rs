@@ -7,7 +7,8 @@ use raft_meta::{BackupAttempt, BackupSchedule, MetaState, Transaction};
 use std::time::Duration;
 use xsan_api::text::{counted, in_words, time_of};
 use xsan_api::{
-    BackupRun, BackupScheduleInfo, JobStatus, Problem, VerificationInfo, VerificationResult, VerifyDepth, command,
+    BackupRun, BackupScheduleInfo, HealthCode, JobStatus, Problem, Severity, VerificationInfo, VerificationResult,
+    VerifyDepth, command,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_tasks::{Pass, Verdict, Verification};
@@ -206,7 +207,7 @@ pub(super) fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
             (format!("the verification of backup schedule {name} failed on node {node}: {}", error.as_ref()?), advice)
         }
     };
-    Some(Problem::new("BACKUP_VERIFY_FAILED", "warning", name, message, advice))
+    Some(Problem::new(HealthCode::BACKUP_VERIFY_FAILED, Severity::Warning, name, message, advice))
 }
 
 pub(super) fn late(info: &BackupScheduleInfo) -> Option<Problem> {
@@ -224,5 +225,5 @@ pub(super) fn late(info: &BackupScheduleInfo) -> Option<Problem> {
         (None, Some(_)) => format!("see `{}` for the last error", command!("backup schedule show {}", name)),
         (None, None) => "it needs a node that is online and runs no other verification: see `xsan job list`".to_owned(),
     };
-    Some(Problem::new("BACKUP_VERIFY_LATE", "warning", name, message, advice))
+    Some(Problem::new(HealthCode::BACKUP_VERIFY_LATE, Severity::Warning, name, message, advice))
 }

@@ -3,7 +3,7 @@
 use raft_meta::{ClassCommand, Classes, MetaState, Pool, Volume};
 use std::collections::BTreeSet;
 use xsan_api::text::names;
-use xsan_api::{CommandLine, ObjectKind, Problem, command};
+use xsan_api::{CommandLine, HealthCode, ObjectKind, Problem, Severity, command};
 
 const FLASH: [&str; 2] = ["nvme", "ssd"];
 
@@ -31,7 +31,10 @@ fn mixed(view: &MetaState, pool: &Pool) -> Option<Problem> {
         }
         false => format!("run {}; the command shows its plan first", commands.join(" or ")),
     };
-    Some(Problem::new("POOL_MIXED_CLASSES", "info", name, message, advice).about(ObjectKind::Pool, [name]))
+    Some(
+        Problem::new(HealthCode::POOL_MIXED_CLASSES, Severity::Info, name, message, advice)
+            .about(ObjectKind::Pool, [name]),
+    )
 }
 
 fn slow_journal_class(view: &MetaState, pool: &Pool) -> Option<Problem> {
@@ -39,7 +42,10 @@ fn slow_journal_class(view: &MetaState, pool: &Pool) -> Option<Problem> {
     let is_slow = classes.journal?.as_str() == "hdd" && FLASH.contains(&classes.data?.as_str());
     let message = format!("pool {name} is on SSDs, but its writes wait for journals on hard disks");
     let advice = format!("run `{}`", command!("pool set {} --journal-class none", name));
-    is_slow.then(|| Problem::new("POOL_MIXED_CLASSES", "info", name, message, advice).about(ObjectKind::Pool, [name]))
+    is_slow.then(|| {
+        Problem::new(HealthCode::POOL_MIXED_CLASSES, Severity::Info, name, message, advice)
+            .about(ObjectKind::Pool, [name])
+    })
 }
 
 fn misplaced_journals(view: &MetaState, pool: &Pool) -> Option<Problem> {
@@ -60,8 +66,10 @@ fn misplaced_journals(view: &MetaState, pool: &Pool) -> Option<Problem> {
         pool.scheme.tolerates() + 1,
         pool.failure_domain
     );
-    (!volumes.is_empty())
-        .then(|| Problem::new("JOURNAL_MISPLACED", "info", name, message, advice).about(ObjectKind::Pool, [name]))
+    (!volumes.is_empty()).then(|| {
+        Problem::new(HealthCode::JOURNAL_MISPLACED, Severity::Info, name, message, advice)
+            .about(ObjectKind::Pool, [name])
+    })
 }
 
 /// The command that adds a disk for a pool. It names the class if only one helps.

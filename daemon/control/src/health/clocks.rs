@@ -3,7 +3,7 @@
 
 use raft_meta::{MetaState, Schedule};
 use xsan_api::text::{counted, in_words};
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
 use xsan_cluster::clock::{ClusterTime, schedule_rules};
 use xsan_cluster::report::Facts;
 
@@ -15,7 +15,7 @@ pub(super) fn problems(facts: &Facts) -> impl Iterator<Item = Problem> {
         let advice = format!(
             "check the time on {name} with `timedatectl`, and synchronize all hosts with NTP; see docs/operate/clocks.md"
         );
-        Some(Problem::new("CLOCK_SKEW", "warning", name, message, advice).about(ObjectKind::Node, [name]))
+        Some(Problem::new(HealthCode::CLOCK_SKEW, Severity::Warning, name, message, advice).about(ObjectKind::Node, [name]))
     })
 }
 
@@ -28,7 +28,7 @@ pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
             "schedules delete no old snapshots or backups, because no other host has confirmed this host's clock";
         let advice = "bring another host online, or remove each host that will not return with \
                       `xsan node remove NAME`; see docs/operate/clocks.md";
-        return Some(Problem::new("RETENTION_PAUSED", "info", "cluster", message.to_owned(), advice));
+        return Some(Problem::new(HealthCode::RETENTION_PAUSED, Severity::Info, "cluster", message.to_owned(), advice));
     }
     // A short reboot of a single host adds one, which is not worth a message.
     let is_extended = |rule: &&Schedule| {
@@ -44,6 +44,6 @@ pub fn retention(view: &MetaState, time: &ClusterTime) -> Option<Problem> {
         );
         let advice = "check the time with `timedatectl`; the additional snapshots and backups are deleted \
                       automatically; see docs/operate/clocks.md";
-        Problem::new("RETENTION_EXTENDED", "info", "cluster", message, advice)
+        Problem::new(HealthCode::RETENTION_EXTENDED, Severity::Info, "cluster", message, advice)
     })
 }

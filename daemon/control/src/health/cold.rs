@@ -3,7 +3,7 @@
 use crate::survival::offline::is_readable_by_guests;
 use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::{counted, names, time_of};
-use xsan_api::{ObjectKind, Problem, command};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::cold::{COLD_LOSSES_MAX, ColdLosses, ColdScrub};
 use xsan_cluster::cold_readers::Unshared;
 use xsan_types::NodeId;
@@ -38,7 +38,10 @@ fn unshared(view: &MetaState, pool: &Pool) -> Option<Problem> {
             named(&holders)
         );
     }
-    Some(Problem::new("TIER_UNSHARED", "warning", &name, message, advice).about(ObjectKind::Pool, [&name]))
+    Some(
+        Problem::new(HealthCode::TIER_UNSHARED, Severity::Warning, &name, message, advice)
+            .about(ObjectKind::Pool, [&name]),
+    )
 }
 
 fn unchecked(view: &MetaState) -> Option<Problem> {
@@ -47,7 +50,7 @@ fn unchecked(view: &MetaState) -> Option<Problem> {
     let message = format!("the scrub of the cold tier that ended at {ended} could not check {volumes}");
     let advice = "check that the metadata leader reaches the buckets; its log names each volume and the cause \
                   (\"cannot scrub the cold data\"); then run `xsan scrub start`";
-    Some(Problem::new("COLD_SCRUB_INCOMPLETE", "warning", "cold tier", message, advice))
+    Some(Problem::new(HealthCode::COLD_SCRUB_INCOMPLETE, Severity::Warning, "cold tier", message, advice))
 }
 
 pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
@@ -71,7 +74,10 @@ pub(crate) fn lost(view: &MetaState, volume: &Volume) -> Option<Problem> {
     };
     let advice = format!("restore the objects in the bucket and run `xsan scrub start`; otherwise {otherwise}");
     // Only the owner of the volume checks whether the missing blocks are in use, and reports that as `VOLUME_LOST`.
-    let problem = Problem { unconfirmed: true, ..Problem::new("COLD_DATA_LOST", "error", &name, message, advice) };
+    let problem = Problem {
+        unconfirmed: true,
+        ..Problem::new(HealthCode::COLD_DATA_LOST, Severity::Error, &name, message, advice)
+    };
     Some(problem.about(ObjectKind::Volume, (!view.is_trashed(volume.id)).then_some(&name)))
 }
 

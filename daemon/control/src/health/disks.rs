@@ -4,7 +4,10 @@
 use super::Seen;
 use std::collections::BTreeMap;
 use xsan_api::text::{counted, names};
-use xsan_api::{DeviceInfo, DiskHealth, DiskKind, ObjectKind, Problem, Smart, SmartState, command, latency_in_words};
+use xsan_api::{
+    DeviceInfo, DiskHealth, DiskKind, HealthCode, ObjectKind, Problem, Severity, Smart, SmartState, command,
+    latency_in_words,
+};
 use xsan_cluster::maps::node_name;
 use xsan_cluster::report::{BusyMinute, DiskErrors, DiskReport, Facts};
 use xsan_types::DeviceId;
@@ -122,26 +125,30 @@ pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
             _ => format!("run `{}` to finish removing it", command!("device remove {}", device)),
         };
         let is_reported =
-            |problem: &Problem| problem.code == "DEVICE_SLOW" && problem.concerns(ObjectKind::Device, device);
+            |problem: &Problem| problem.code == HealthCode::DEVICE_SLOW && problem.concerns(ObjectKind::Device, device);
         if let Some(why) = disk.slow.as_ref().filter(|_| !problems.iter().any(is_reported)) {
             let text = format!("device {device} of node {node} is much slower than its peers: {why}");
             let advice =
                 format!("check the disk, its cable and other programs that use it; to replace it: {}", replace());
-            problems
-                .push(Problem::new("DEVICE_SLOW", "warning", node, text, advice).about(ObjectKind::Device, [device]));
+            problems.push(
+                Problem::new(HealthCode::DEVICE_SLOW, Severity::Warning, node, text, advice)
+                    .about(ObjectKind::Device, [device]),
+            );
         }
         if let Some(errors) = disk.errors_in_words().filter(|_| growing.contains(device)) {
             let text = format!("the errors of device {device} of node {node} are growing: {errors}");
             let advice = format!("check the disk and its cable with `dmesg`; to replace it: {}", replace());
-            problems
-                .push(Problem::new("DEVICE_ERRORS", "warning", node, text, advice).about(ObjectKind::Device, [device]));
+            problems.push(
+                Problem::new(HealthCode::DEVICE_ERRORS, Severity::Warning, node, text, advice)
+                    .about(ObjectKind::Device, [device]),
+            );
         }
         let reason = smart.reason.as_deref().unwrap_or_default();
         match smart.state {
             SmartState::Failing => {
                 let text = format!("the SMART data of device {device} of node {node} predicts a failure: {reason}");
                 problems.push(
-                    Problem::new("DEVICE_FAILING", "warning", node, text, replace())
+                    Problem::new(HealthCode::DEVICE_FAILING, Severity::Warning, node, text, replace())
                         .about(ObjectKind::Device, [device]),
                 );
             }
@@ -149,7 +156,8 @@ pub(super) fn add_to(problems: &mut Vec<Problem>, seen: &Seen<'_>) {
                 let text = format!("the SMART data of device {device} of node {node} has a warning: {reason}");
                 let advice = format!("check the cooling of a hot disk; to replace a worn one: {}", replace());
                 problems.push(
-                    Problem::new("SMART_WARNING", "info", node, text, advice).about(ObjectKind::Device, [device]),
+                    Problem::new(HealthCode::SMART_WARNING, Severity::Info, node, text, advice)
+                        .about(ObjectKind::Device, [device]),
                 );
             }
             SmartState::NotChecked if smart.checked_millis.is_some() => unchecked.push(disk),
@@ -187,7 +195,10 @@ fn without_io_uring(facts: &Facts) -> Option<Problem> {
     );
     let advice = "allow io_uring (`sysctl kernel.io_uring_disabled=0`; in a container, also its seccomp profile), leave \
          XSAN_IO_BACKEND unset, and restart the daemon";
-    Some(Problem::new("IO_URING_UNAVAILABLE", "info", subject, text, advice).about(ObjectKind::Node, &nodes))
+    Some(
+        Problem::new(HealthCode::IO_URING_UNAVAILABLE, Severity::Info, subject, text, advice)
+            .about(ObjectKind::Node, &nodes),
+    )
 }
 
 /// One problem for all disks on which `smartctl` was tried in vain, because they usually share the cause.
@@ -199,7 +210,7 @@ fn not_checked(disks: &[&DiskHealth]) -> Option<Problem> {
     let text = format!("the SMART data of {count} on {} was not checked: {reason}", names(&nodes));
     let advice = "`xsan device health` shows the reason for each disk; the daemon needs the package smartmontools and the \
          rights of root, and tries again every 5 min";
-    Some(Problem::new("SMART_NOT_CHECKED", "info", subject, text, advice))
+    Some(Problem::new(HealthCode::SMART_NOT_CHECKED, Severity::Info, subject, text, advice))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Pools with several shards of a segment in one failure domain (docs/design/disks.md#moved-and-replaced-disks).
 
 use raft_meta::MetaState;
-use xsan_api::{Problem, ProblemObjects};
+use xsan_api::{HealthCode, Problem, ProblemObjects, Severity};
 
 /// Warns of pools in which a moved disk has put two shards of a segment into one failure domain.
 pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
@@ -12,8 +12,8 @@ pub fn shared_domains(view: &MetaState) -> impl Iterator<Item = Problem> {
             _ => ("copies of some segments in the wrong zone".to_owned(), format!("enough {domain}s of each zone")),
         };
         Problem {
-            code: "FAILURE_DOMAIN_SHARED".into(),
-            severity: "warning".into(),
+            code: HealthCode::FAILURE_DOMAIN_SHARED,
+            severity: Severity::Warning,
             subject: name.to_string(),
             unconfirmed: false,
             job: None,

@@ -5,7 +5,7 @@ use crate::headroom::{domains, misfit};
 use crate::survival::offline::{names_of_away, offline_devices};
 use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::counted;
-use xsan_api::{DeviceInfo, NodeStatus, command};
+use xsan_api::{DeviceInfo, HealthCode, NodeStatus, command};
 
 /// The command that gives up a node that is down.
 pub(super) fn node_command(node: &str) -> String {
@@ -178,7 +178,7 @@ impl Found {
                  rebuild starts automatically; or {smaller}",
                 super::classes::add_device(view, pool.name.as_str())
             );
-            self.warn("POOL_UNDERSIZED", name, text, advice);
+            self.warn(HealthCode::POOL_UNDERSIZED, name, text, advice);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Guests that a backup may have left frozen (docs/design/guest-backups.md#guests).
 
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
 use xsan_cluster::report::{Facts, FrozenGuest};
 use xsan_env::quote;
 
@@ -21,5 +21,5 @@ fn frozen(node: &str, FrozenGuest { domain, cause, record, thaw }: &FrozenGuest)
          was restarted or is not frozen, run `rm {}` there",
         quote::shell(record)
     );
-    Problem::new("GUEST_FROZEN", "warning", domain, message, advice).about(ObjectKind::Node, [node])
+    Problem::new(HealthCode::GUEST_FROZEN, Severity::Warning, domain, message, advice).about(ObjectKind::Node, [node])
 }

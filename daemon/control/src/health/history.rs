@@ -4,7 +4,7 @@ use super::Seen;
 use raft_meta::NodeState;
 use std::collections::BTreeSet;
 use xsan_api::text::names;
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
 use xsan_cluster::maps::node_name;
 
 const RECOVER: &str = "stop the guests, stop the daemon on every host (`systemctl stop xsan`), and run `xsan cluster recover \
@@ -16,8 +16,8 @@ pub(super) fn divergence(seen: &Seen<'_>) -> Option<Problem> {
     let message = "the metadata has two different histories, probably because a host was restored from an image or a backup. \
          This host has stopped all I/O, so that neither history overwrites the other";
     let problem = Problem::new(
-        "METADATA_DIVERGED",
-        "error",
+        HealthCode::METADATA_DIVERGED,
+        Severity::Error,
         "metadata",
         message.to_owned(),
         format!("do not wipe any disk; {RECOVER}"),
@@ -46,13 +46,14 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
         true => RECOVER.to_owned(),
         false => format!("start {}; if that is impossible, {RECOVER}", silent.join(", ")),
     };
-    for symptom in problems.iter_mut().filter(|problem| problem.code == "METADATA_SILENT") {
+    for symptom in problems.iter_mut().filter(|problem| problem.code == HealthCode::METADATA_SILENT) {
         "the metadata has no leader (METADATA_ROLLED_BACK); this report may be out of date"
             .clone_into(&mut symptom.message);
         symptom.advice.clone_from(&advice);
     }
     problems.push(
-        Problem::new("METADATA_ROLLED_BACK", "error", "metadata", message, advice).about(ObjectKind::Node, &behind),
+        Problem::new(HealthCode::METADATA_ROLLED_BACK, Severity::Error, "metadata", message, advice)
+            .about(ObjectKind::Node, &behind),
     );
 }
 
@@ -82,14 +83,18 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
         let pool = seen.volumes.iter().find(|it| it.name == volume).map(|it| it.pool.as_str());
         seen.filling.iter().any(|filling| filling.is_full && Some(filling.pool) == pool)
     };
-    let lacks_space = |problem: &&mut Problem| match problem.code.as_str() {
-        "NEARFULL" | "POOL_FULL" | "DEVICE_FULL" | "WRITES_UNPROTECTED" | "WRITES_WAIT_FOR_REDUNDANCY" => true,
-        "VOLUME_WAITS" => is_in_full_pool(&problem.subject),
+    let lacks_space = |problem: &&mut Problem| match problem.code {
+        HealthCode::NEARFULL
+        | HealthCode::POOL_FULL
+        | HealthCode::DEVICE_FULL
+        | HealthCode::WRITES_UNPROTECTED
+        | HealthCode::WRITES_WAIT_FOR_REDUNDANCY => true,
+        HealthCode::VOLUME_WAITS => is_in_full_pool(&problem.subject),
         _ => false,
     };
     for problem in problems.iter_mut().filter(lacks_space) {
         problem.advice = format!("deleting frees no space now (HISTORY_UNCONFIRMED): {advice}");
     }
-    let problem = Problem::new("HISTORY_UNCONFIRMED", "warning", "metadata", message, advice);
+    let problem = Problem::new(HealthCode::HISTORY_UNCONFIRMED, Severity::Warning, "metadata", message, advice);
     problems.push(problem.about(ObjectKind::Node, unmet));
 }

@@ -3,7 +3,7 @@
 use super::subject;
 use std::collections::BTreeMap;
 use xsan_api::text::counted;
-use xsan_api::{BENCHMARK, BENCHMARK_SETUP, ObjectKind, Problem, VolumeInfo};
+use xsan_api::{BENCHMARK, BENCHMARK_SETUP, HealthCode, ObjectKind, Problem, Severity, VolumeInfo};
 
 /// Whether it is a temporary volume of `xsan bench`, which no guest uses.
 pub(super) fn is_benchmarks(volume: &VolumeInfo) -> bool {
@@ -43,6 +43,10 @@ pub fn problems(volumes: &[VolumeInfo]) -> Vec<Problem> {
 }
 
 fn problem(is_running: bool, subject: &str, message: String, advice: String) -> Problem {
-    let (code, severity) = if is_running { ("VOLUME_IMPORTING", "info") } else { ("VOLUME_INCOMPLETE", "warning") };
+    let (code, severity) = if is_running {
+        (HealthCode::VOLUME_IMPORTING, Severity::Info)
+    } else {
+        (HealthCode::VOLUME_INCOMPLETE, Severity::Warning)
+    };
     Problem::new(code, severity, subject, message, advice)
 }

@@ -3,7 +3,7 @@
 use crate::backups::plain;
 use raft_meta::options::{POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Name};
-use xsan_api::{ObjectKind, Problem, SUPPLY_KEY, command};
+use xsan_api::{HealthCode, ObjectKind, Problem, SUPPLY_KEY, Severity, command};
 use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::maps::answers;
 
@@ -26,9 +26,15 @@ fn missing_keys(view: &MetaState) -> Vec<Problem> {
     let problem = |subject: &str, message| {
         let pools =
             view.pools.values().filter(|pool| !closed.is_empty() && view.flag(Target::Pool(pool.id), POOL_ENCRYPT));
-        Problem::new("KEY_MISSING", if closed.is_empty() { "warning" } else { "error" }, subject, message, SUPPLY_KEY)
-            .about(ObjectKind::Volume, &closed)
-            .about(ObjectKind::Pool, pools.map(|pool| &pool.name))
+        Problem::new(
+            HealthCode::KEY_MISSING,
+            if closed.is_empty() { Severity::Warning } else { Severity::Error },
+            subject,
+            message,
+            SUPPLY_KEY,
+        )
+        .about(ObjectKind::Volume, &closed)
+        .about(ObjectKind::Pool, pools.map(|pool| &pool.name))
     };
     if let Some(why) = view.missing_key(None) {
         return vec![problem("cluster", format!("encrypted volumes cannot be used without the cluster key: {why}"))];
@@ -64,7 +70,7 @@ fn plain_backups(view: &MetaState) -> impl Iterator<Item = Problem> {
             .filter(|id| plain::is_secret(view, *id) && !view.is_trashed(*id));
         let named = named.filter_map(|id| Some(&view.volume(id)?.name));
         Some(
-            Problem::new("BACKUP_UNENCRYPTED", "warning", name.as_str(), message, advice)
+            Problem::new(HealthCode::BACKUP_UNENCRYPTED, Severity::Warning, name.as_str(), message, advice)
                 .about(ObjectKind::Volume, named),
         )
     })

@@ -5,14 +5,16 @@ use raft_meta::NodeState;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use xsan_api::text::names;
-use xsan_api::{ObjectKind, Problem, command};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::report::{Facts, LinkFault, NodeFacts, SlowDisk, Slowness};
 use xsan_types::NodeId;
 
 /// Adds `LINK_BROKEN` and `DEVICE_SLOW`, and corrects the advice for nodes that are down or silent because of them.
 pub fn add_to(problems: &mut Vec<Problem>, facts: &Facts) {
     let causes = causes(facts);
-    for problem in problems.iter_mut().filter(|problem| ["NODE_DOWN", "NODE_SILENT"].contains(&problem.code.as_str())) {
+    for problem in
+        problems.iter_mut().filter(|problem| [HealthCode::NODE_DOWN, HealthCode::NODE_SILENT].contains(&problem.code))
+    {
         let node = facts.view.nodes.values().filter(|node| node.name.as_str() == problem.subject);
         if let Some(advice) = node.filter_map(|node| advice_among(&causes, facts, node.id)).next() {
             problem.advice = advice;
@@ -102,7 +104,13 @@ fn broken(facts: &Facts, fault: LinkFault, node: NodeId, mut peers: Vec<NodeId>)
     let is_relayed = peers.iter().all(|peer| is_bypassed(facts, [node, *peer]));
     let effect = if is_relayed { "; another host relays their traffic" } else { "" };
     let message = format!("the link between {host} and {others} is broken: {symptom}{effect}");
-    let problem = Problem::new("LINK_BROKEN", "warning", host, message, format!("{advice} (docs/recover/network.md)"));
+    let problem = Problem::new(
+        HealthCode::LINK_BROKEN,
+        Severity::Warning,
+        host,
+        message,
+        format!("{advice} (docs/recover/network.md)"),
+    );
     peers.push(node);
     let problem = problem.about(ObjectKind::Node, peers.iter().map(|end| name(facts, *end)));
     Cause { nodes: peers, problem }
@@ -125,6 +133,7 @@ fn slow_disk(facts: &Facts, node: &NodeFacts, disk: &SlowDisk) -> Cause {
     );
     Cause {
         nodes: vec![node.id],
-        problem: Problem::new("DEVICE_SLOW", "warning", host, message, advice).about(ObjectKind::Device, [device]),
+        problem: Problem::new(HealthCode::DEVICE_SLOW, Severity::Warning, host, message, advice)
+            .about(ObjectKind::Device, [device]),
     }
 }

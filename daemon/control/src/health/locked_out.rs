@@ -1,7 +1,7 @@
 //! Guests that cannot open their volume, because they are fenced or it is in use on another node (docs/design/ownership.md).
 
 use raft_meta::fences::{client_name, is_lasting};
-use xsan_api::{ClientState, ObjectKind, Problem, command};
+use xsan_api::{ClientState, HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::report::{Facts, LockedOut, NodeReport};
 use xsan_types::{NodeId, VolumeId};
 
@@ -27,7 +27,7 @@ fn fenced(name: &str, client: &str, node: &str, fence: &str) -> Problem {
              the old disk, run `{unfence}`, and attach the volume again"
         ),
     };
-    Problem::new("CLIENT_FENCED", "warning", name, message, advice).about(ObjectKind::Volume, [name])
+    Problem::new(HealthCode::CLIENT_FENCED, Severity::Warning, name, message, advice).about(ObjectKind::Volume, [name])
 }
 
 /// A warning for each fenced client that has returned, and for each refused one while the volume is in use elsewhere.
@@ -47,7 +47,7 @@ pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
              run `{}` on {node}; for the destination of a live migration, add --standby",
             command!("volume attach {}", name)
         );
-        Some(Problem::new("VOLUME_LOCKED_OUT", "warning", &name, message, advice))
+        Some(Problem::new(HealthCode::VOLUME_LOCKED_OUT, Severity::Warning, &name, message, advice))
     };
     let refused = reports().flat_map(|(node, report)| report.locked_out.iter().map(move |client| (node, client)));
     refused.filter_map(problem).collect()

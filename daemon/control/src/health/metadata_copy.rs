@@ -1,6 +1,6 @@
 //! Reports copies that cannot be written: a recovery would find old metadata on those disks.
 
-use xsan_api::{ObjectKind, Problem, command};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::report::NodeReport;
 
 /// The warnings for the node `name`. A failed device is reported as that.
@@ -15,7 +15,7 @@ pub(crate) fn stale_copies(name: &str, report: &NodeReport) -> Vec<Problem> {
             "free space on the device, or on the file system that holds it; `{}` lists its usage",
             command!("node show {}", name)
         );
-        let problem = Problem::new("METADATA_COPY_STALE", "warning", name, message, advice);
+        let problem = Problem::new(HealthCode::METADATA_COPY_STALE, Severity::Warning, name, message, advice);
         problem.about(ObjectKind::Node, [name]).about(ObjectKind::Device, [device])
     };
     stale.map(|device| problem(device.id)).collect()

@@ -31,8 +31,8 @@ use std::collections::BTreeMap;
 use xsan_api::text::in_words;
 use xsan_api::text::{counted, names};
 use xsan_api::{
-    DeviceInfo, Event, MoveStatus, NodeStatus, ObjectKind, PoolStatus, Problem, ProblemObjects, Rebuild, Reservable,
-    TierInfo, VolumeInfo, command,
+    DeviceInfo, Event, HealthCode, MoveStatus, NodeStatus, ObjectKind, PoolStatus, Problem, ProblemObjects, Rebuild,
+    Reservable, Severity, TierInfo, VolumeInfo, command,
 };
 use xsan_cluster::capacity::NEARFULL_PERCENT;
 use xsan_cluster::report::{Facts, Growth, KeptOut, is_full};
@@ -338,8 +338,8 @@ impl Found {
     /// Returns the objects of the new problem, so that more can be named.
     fn add(
         &mut self,
-        code: &str,
-        severity: &str,
+        code: HealthCode,
+        severity: Severity,
         subject: &str,
         message: String,
         advice: impl Into<String>,
@@ -349,8 +349,14 @@ impl Found {
         &mut self.0[at].objects
     }
 
-    fn warn(&mut self, code: &str, subject: &str, message: String, advice: impl Into<String>) -> &mut ProblemObjects {
-        self.add(code, "warning", subject, message, advice)
+    fn warn(
+        &mut self,
+        code: HealthCode,
+        subject: &str,
+        message: String,
+        advice: impl Into<String>,
+    ) -> &mut ProblemObjects {
+        self.add(code, Severity::Warning, subject, message, advice)
     }
 
     fn node(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
@@ -360,24 +366,33 @@ impl Found {
         let objects = match node.state.as_str() {
             _ if serves(node) => return,
             "joining" => {
-                let severity = if seconds.is_none_or(|seconds| seconds < JOINS_FOR) { "notice" } else { "warning" };
+                let severity = if seconds.is_none_or(|seconds| seconds < JOINS_FOR) {
+                    Severity::Notice
+                } else {
+                    Severity::Warning
+                };
                 let text = format!("node {name} has been joining for {since} and holds no data yet");
                 let advice = "wait one minute, then check the node's log: it may have failed to open its devices";
-                self.add("NODE_JOINING", severity, name, text, advice)
+                self.add(HealthCode::NODE_JOINING, severity, name, text, advice)
             }
             "down" => {
                 let (reason, advice) =
                     crate::upgrade::why_down(seen.facts, node.id).unwrap_or_else(|| seen.why_down(node));
                 let text = format!("node {name} has been marked down for {since} ({reason}); {}", fate(node, seen));
-                self.warn("NODE_DOWN", name, text, advice.unwrap_or_else(|| outage::advice_for_down(node, seen)))
+                self.warn(
+                    HealthCode::NODE_DOWN,
+                    name,
+                    text,
+                    advice.unwrap_or_else(|| outage::advice_for_down(node, seen)),
+                )
             }
             state if !seen.metadata_answers => {
                 let text = format!("node {name} is not responding; it was {state} when the metadata last had quorum");
-                self.warn("NODE_SILENT", name, text, "restart the node, or check its host and network")
+                self.warn(HealthCode::NODE_SILENT, name, text, "restart the node, or check its host and network")
             }
             state => {
                 let text = format!("node {name} is marked {state} but is not responding");
-                self.warn("NODE_SILENT", name, text, "check the node's host and network")
+                self.warn(HealthCode::NODE_SILENT, name, text, "check the node's host and network")
             }
         };
         name_offline(objects, seen, node, None);
@@ -406,7 +421,7 @@ impl Found {
                 ),
                 false => advice_for_maintenance(name, node.rebuild.as_ref(), has_quorum),
             };
-            self.add("NODE_MAINTENANCE", "notice", name, text, advice);
+            self.add(HealthCode::NODE_MAINTENANCE, Severity::Notice, name, text, advice);
         }
     }
 
@@ -418,8 +433,8 @@ impl Found {
                 Job::Fetch => "instant restores and imports are paused: their volumes keep depending on their sources",
             };
             self.add(
-                "JOB_PAUSED",
-                "notice",
+                HealthCode::JOB_PAUSED,
+                Severity::Notice,
                 &job.to_string(),
                 text.to_owned(),
                 format!("run `{}`", command!("job resume {}", job)),
@@ -432,7 +447,7 @@ impl Found {
             format!("this host (node {name}) was removed from the cluster: it serves no volumes and cannot reconnect");
         let advice = "stop the daemon; keep the disks while `xsan health` on another host reports a problem, because they may \
              hold needed data; to reuse the host, see docs/operate/hosts-and-disks.md, \"Removing a host\"";
-        self.add("NODE_REMOVED", "error", name, text, advice);
+        self.add(HealthCode::NODE_REMOVED, Severity::Error, name, text, advice);
     }
 
     fn devices(&mut self, node: &NodeStatus, seen: &Seen<'_>) {
@@ -442,7 +457,7 @@ impl Found {
             let text = format!("node {name} cannot open a configured disk{why}");
             let advice =
                 "run `xsan device add PATH` when the disk is available, or remove it from the node's xsan.toml";
-            self.warn("DEVICE_MISSING", name, text, advice);
+            self.warn(HealthCode::DEVICE_MISSING, name, text, advice);
         }
         let are_opening = !why.is_empty() && node.unopened.iter().all(|disk| disk.seconds_left.is_some());
         for missing in node.devices.iter().filter(|device| device.missing) {
@@ -455,7 +470,7 @@ impl Found {
             } else {
                 seen.advice_for_disk(node, missing)
             };
-            name_offline(self.warn("DEVICE_MISSING", name, text, advice), seen, node, Some(id.as_str()));
+            name_offline(self.warn(HealthCode::DEVICE_MISSING, name, text, advice), seen, node, Some(id.as_str()));
         }
         for DeviceInfo { id, .. } in node.devices.iter().filter(|device| seen.has_failed_index(device)) {
             let text = format!(
@@ -466,7 +481,7 @@ impl Found {
                 "free space on the system disk of {name}, or repair it; the device then returns by itself, after repeated \
                  faults within 15 minutes"
             );
-            name_offline(self.warn("DEVICE_INDEX_FAILED", name, text, advice), seen, node, Some(id.as_str()));
+            name_offline(self.warn(HealthCode::DEVICE_INDEX_FAILED, name, text, advice), seen, node, Some(id.as_str()));
         }
         let has_failed = |device: &&DeviceInfo| device.failed && !seen.has_failed_index(device);
         for failed @ DeviceInfo { id, state, path, .. } in node.devices.iter().filter(has_failed) {
@@ -475,7 +490,7 @@ impl Found {
             let text =
                 format!("device {id} of node {name} has failed: it rejects writes or cannot be read{rest}{path}");
             let advice = seen.advice_for_disk(node, failed);
-            name_offline(self.warn("DEVICE_FAILED", name, text, advice), seen, node, Some(id.as_str()));
+            name_offline(self.warn(HealthCode::DEVICE_FAILED, name, text, advice), seen, node, Some(id.as_str()));
         }
         for full in node.devices.iter().filter(|device| device.lacks_room) {
             let text = format!(
@@ -484,7 +499,7 @@ impl Found {
             );
             let advice = "free space on that file system, which must have enough for the device's full size, or run `xsan \
                  device remove DEVICE`";
-            self.warn("DEVICE_FULL", name, text, advice).set(ObjectKind::Device, [&full.id]);
+            self.warn(HealthCode::DEVICE_FULL, name, text, advice).set(ObjectKind::Device, [&full.id]);
         }
         let gets_data = node.devices.iter().filter(|device| device.state == "in" && !node.witness);
         for small in gets_data.filter(|device| device.capacity < device.weight / 100 * SMALL_PERCENT) {
@@ -498,7 +513,7 @@ impl Found {
                      restart the daemon",
                 command!("device replace {} PATH", id)
             );
-            self.warn("DEVICE_SMALL", name, text, advice).set(ObjectKind::Device, [id]);
+            self.warn(HealthCode::DEVICE_SMALL, name, text, advice).set(ObjectKind::Device, [id]);
         }
     }
 
@@ -511,7 +526,7 @@ impl Found {
             [only] => (format!("a device of node {only} is full"), only),
             _ => (format!("devices of {} nodes ({}) are full", full.len(), names(&full)), "devices"),
         };
-        self.warn("DEVICE_FULL", subject, format!("{who}: new writes go to other devices or wait"), advice)
+        self.warn(HealthCode::DEVICE_FULL, subject, format!("{who}: new writes go to other devices or wait"), advice)
             .set(ObjectKind::Node, &full)
             .set(ObjectKind::Device, nodes.iter().flat_map(full_devices));
     }
@@ -522,7 +537,7 @@ impl Found {
         for NodeStatus { name, .. } in nodes.iter().filter(is_spare) {
             let text = format!("node {name} is drained and stores no data, although free space is low");
             self.warn(
-                "NODE_DRAINED",
+                HealthCode::NODE_DRAINED,
                 name,
                 text,
                 format!("to use the node again, run `{}`", command!("node drain {} --cancel", name)),
@@ -547,8 +562,13 @@ impl Found {
             };
             let percent = filling.percent();
             let reserve = if filling.excludes_reserve { ", not counting its rebuild reserve" } else { "" };
-            self.warn("NEARFULL", pool, format!("pool {pool} is {percent} % full{reserve}{forecast}{garbage}"), advice)
-                .set(ObjectKind::Pool, [pool]);
+            self.warn(
+                HealthCode::NEARFULL,
+                pool,
+                format!("pool {pool} is {percent} % full{reserve}{forecast}{garbage}"),
+                advice,
+            )
+            .set(ObjectKind::Pool, [pool]);
         }
     }
 
@@ -569,7 +589,7 @@ impl Found {
             );
             let advice = "check that these hosts can reach the bucket and write to it, and that it has free space; XSAN \
                  retries automatically";
-            self.warn("TIER_SILENT", &tier.pool, text, advice).set(ObjectKind::Pool, [&tier.pool]);
+            self.warn(HealthCode::TIER_SILENT, &tier.pool, text, advice).set(ObjectKind::Pool, [&tier.pool]);
         }
     }
 
@@ -579,7 +599,7 @@ impl Found {
             let text = format!("{reserved_iops} IOPS are reserved, but only {iops} IOPS are reservable");
             let advice = "lower the reservations (see `xsan policy list`), or raise the reservable IOPS (see `xsan policy \
                  reservable --help`)";
-            self.warn("OVERBOOKED", "policies", text, advice);
+            self.warn(HealthCode::OVERBOOKED, "policies", text, advice);
         }
         let missed: Vec<&VolumeInfo> = volumes.iter().filter(|volume| volume.reservation_missed).collect();
         if let Some(VolumeInfo { name, .. }) = missed.first() {
@@ -592,7 +612,7 @@ impl Found {
                  policy list`)",
                 command!("explain {}", name)
             );
-            self.warn("RESERVATION_MISSED", subject(&missed), text, advice)
+            self.warn(HealthCode::RESERVATION_MISSED, subject(&missed), text, advice)
                 .set(ObjectKind::Volume, missed.iter().map(|volume| &volume.name));
         }
     }
@@ -607,7 +627,7 @@ impl Found {
                     "check the log of the node that serves the volume; the usual causes are a full pool and offline hosts"
                 }
             };
-            self.warn("SNAPSHOT_LATE", name, text, advice).set(ObjectKind::Volume, [name]);
+            self.warn(HealthCode::SNAPSHOT_LATE, name, text, advice).set(ObjectKind::Volume, [name]);
         }
     }
 
@@ -618,23 +638,23 @@ impl Found {
             let text = format!("volume {}: service address {} is not working: {fault}", volume.name, told.address);
             let advice = "check the daemon's privileges, the network interface for that subnet, and that the nodes are up; \
                  see docs/use/failover.md, \"Service addresses\"";
-            self.warn("ADDRESS_FAULT", &volume.name, text, advice).set(ObjectKind::Volume, [&volume.name]);
+            self.warn(HealthCode::ADDRESS_FAULT, &volume.name, text, advice).set(ObjectKind::Volume, [&volume.name]);
         }
     }
 
     fn moves(&mut self, seen: &Seen<'_>) {
         // A wait of some seconds is a part of every move; it is one for somebody only if somebody is away, or room lacks.
-        let severity = if seen.nodes.iter().all(serves) { "notice" } else { "warning" };
+        let severity = if seen.nodes.iter().all(serves) { Severity::Notice } else { Severity::Warning };
         for told in seen.moves {
             let Some(reason) = &told.waits_for else { continue };
             let (pool, device, node) = (&told.pool, &told.device, &told.node);
             let text = format!("pool {pool}: data migration from device {device} of node {node} is waiting: {reason}");
-            let severity = if told.lacks_room { "warning" } else { severity };
+            let severity = if told.lacks_room { Severity::Warning } else { severity };
             let advice = told.remedy.as_deref().unwrap_or(
                 "XSAN retries automatically; if the wait persists, check `xsan device list` for failed disks, and the \
                  node's log",
             );
-            self.add("MOVE_WAITS", severity, &told.device, text, advice);
+            self.add(HealthCode::MOVE_WAITS, severity, &told.device, text, advice);
         }
     }
 
@@ -647,7 +667,7 @@ impl Found {
                  writers, run `{}`",
                 command!("volume set-shared {}", name)
             );
-            self.warn("TWO_WRITERS", name, text, advice).set(ObjectKind::Volume, [name]);
+            self.warn(HealthCode::TWO_WRITERS, name, text, advice).set(ObjectKind::Volume, [name]);
         }
     }
 
@@ -673,7 +693,7 @@ impl Found {
                 }
                 false => "bring the offline nodes back; new connections are blocked until the metadata has quorum",
             };
-            self.warn("VOLUME_UNSERVED", subject(&group), text, advice)
+            self.warn(HealthCode::VOLUME_UNSERVED, subject(&group), text, advice)
                 .set(ObjectKind::Volume, group.iter().map(|volume| &volume.name));
         }
     }
@@ -701,8 +721,8 @@ impl Found {
             );
             let volumes = seen.volumes.iter().filter(|volume| volume.has_data_in(name));
             self.add(
-                "POOL_STALLED",
-                "error",
+                HealthCode::POOL_STALLED,
+                Severity::Error,
                 name,
                 text,
                 format!(
@@ -720,7 +740,8 @@ impl Found {
             let advice = outage::advice_for_quorum(seen);
             // These cannot be opened.
             let closed = seen.volumes.iter().filter(|volume| volume.engine.is_none()).map(|volume| &volume.name);
-            self.add("METADATA_SILENT", "error", "metadata", text.to_owned(), advice).set(ObjectKind::Volume, closed);
+            self.add(HealthCode::METADATA_SILENT, Severity::Error, "metadata", text.to_owned(), advice)
+                .set(ObjectKind::Volume, closed);
         }
     }
 
@@ -745,8 +766,8 @@ impl Found {
                 command!("volume lost {} --read", name),
                 command!("volume salvage {} {}-salvaged", name, name)
             );
-            let problem =
-                Problem::new("VOLUME_LOST", "error", name, text, advice).about(ObjectKind::Pool, [&volume.pool]);
+            let problem = Problem::new(HealthCode::VOLUME_LOST, Severity::Error, name, text, advice)
+                .about(ObjectKind::Pool, [&volume.pool]);
             self.0.push(Problem { unconfirmed: volume.loss_unconfirmed, ..problem });
         }
     }

@@ -10,7 +10,7 @@ use crate::survival::{AtRisk, Verdict, data_loss};
 use raft_meta::detector::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::in_words;
-use xsan_api::{Fate, NodeChange, NodeStatus, VolumeInfo};
+use xsan_api::{Fate, HealthCode, NodeChange, NodeStatus, Severity, VolumeInfo};
 use xsan_api::{command, unusable_capacity};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
@@ -230,7 +230,7 @@ impl Found {
                 let give_up = seen.or_give_up(|device| devices.iter().any(|id| id.to_string() == device.id));
                 format!("bring {names} back online, and do not wipe their disks; waiting does not lose data{give_up}")
             });
-            self.add("VOLUME_UNAVAILABLE", "error", subject(&group), text, advice)
+            self.add(HealthCode::VOLUME_UNAVAILABLE, Severity::Error, subject(&group), text, advice)
                 .set(xsan_api::ObjectKind::Volume, group.iter().map(|volume| &volume.name))
                 .set(xsan_api::ObjectKind::Pool, [&group[0].pool]);
         }
@@ -261,7 +261,7 @@ impl Found {
                  host is down"
                 }
             };
-            self.add("SINGLE_VOTER", "info", &voter.name, text, advice);
+            self.add(HealthCode::SINGLE_VOTER, Severity::Info, &voter.name, text, advice);
         }
     }
 
@@ -274,7 +274,7 @@ impl Found {
                     pool.failure_domain,
                     super::classes::add_device(&seen.facts.view, &pool.name)
                 );
-                self.add("CAPACITY_UNUSABLE", "info", &pool.name, text, advice);
+                self.add(HealthCode::CAPACITY_UNUSABLE, Severity::Info, &pool.name, text, advice);
             }
         }
     }

@@ -5,7 +5,7 @@ use super::{Found, Seen, serves, subject, these, volume_names};
 use crate::survival::offline::check_blocked_by;
 use std::collections::BTreeMap;
 use xsan_api::text::counted;
-use xsan_api::{NodeStatus, ObjectKind, RepairWait, VolumeInfo, command};
+use xsan_api::{HealthCode, NodeStatus, ObjectKind, RepairWait, Severity, VolumeInfo, command};
 use xsan_types::VolumeId;
 
 /// What to do about shards that are missing on these nodes, if some of them are offline.
@@ -83,7 +83,7 @@ impl Found {
             let on = if lacks.is_empty() { String::new() } else { format!(" on {}", lacks.join(", ")) };
             let text = format!("{} {verb} degraded: shards are {state}{on}; {repair}", these(&group));
             let advice = repair_advice(seen, &group, &lacks, wait);
-            self.add_for_data(seen, "POSITIONS_MISSING", "warning", &group, text, advice);
+            self.add_for_data(seen, HealthCode::POSITIONS_MISSING, Severity::Warning, &group, text, advice);
         }
         let is_short =
             |volume: &&VolumeInfo| volume.engine.as_ref().is_some_and(|engine| engine.members < engine.members_wanted);
@@ -100,7 +100,7 @@ impl Found {
                     "bring the offline hosts or disks back, or replace them; the journal then uses them automatically"
                 }
             };
-            self.add_for_data(seen, "JOURNAL_SHORT", "warning", &short, text, advice);
+            self.add_for_data(seen, HealthCode::JOURNAL_SHORT, Severity::Warning, &short, text, advice);
         }
     }
 
@@ -132,7 +132,7 @@ impl Found {
                     )
                 }
             };
-            self.add_for_data(seen, "POSITIONS_UNCHECKED", "notice", &group, text, advice);
+            self.add_for_data(seen, HealthCode::POSITIONS_UNCHECKED, Severity::Notice, &group, text, advice);
         }
     }
 
@@ -161,7 +161,7 @@ impl Found {
                  `{}` to see whether you must restore from a backup",
                 command!("volume lost {} --read", name)
             );
-            self.add("DATA_DAMAGED", "error", name, text, advice)
+            self.add(HealthCode::DATA_DAMAGED, Severity::Error, name, text, advice)
                 .set(ObjectKind::Volume, readers.iter().map(|reader| &reader.name))
                 .set(ObjectKind::Pool, [&volume.pool]);
         }
@@ -171,8 +171,8 @@ impl Found {
     fn add_for_data(
         &mut self,
         seen: &Seen<'_>,
-        code: &str,
-        severity: &str,
+        code: HealthCode,
+        severity: Severity,
         group: &[&VolumeInfo],
         message: String,
         advice: impl Into<String>,

@@ -3,7 +3,7 @@
 use super::classes::add_device;
 use super::{Filling, Seen, more_space};
 use raft_meta::MetaState;
-use xsan_api::{FailureDomain, ObjectKind, PoolStatus, Problem, VolumeInfo, command};
+use xsan_api::{FailureDomain, HealthCode, ObjectKind, PoolStatus, Problem, Severity, VolumeInfo, command};
 use xsan_cluster::report::Facts;
 use xsan_types::{VolumeId, format_bytes};
 
@@ -29,7 +29,7 @@ pub(super) fn full_pools<'a>(seen: &'a Seen<'_>) -> impl Iterator<Item = Problem
                 more_space(&seen.facts.view, [filling]),
             ),
         };
-        let problem = Problem::new("POOL_FULL", "error", pool, message, advice + &reservation_advice(seen, pool));
+        let problem = Problem::new(HealthCode::POOL_FULL, Severity::Error, pool, message, advice + &reservation_advice(seen, pool));
         (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, volumes))
     })
 }
@@ -48,7 +48,7 @@ pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Probl
     if pool.volumes == 0 || pool.tolerates == 0 {
         return None;
     }
-    let severity = if pool.rebuild_reserve { "warning" } else { "info" };
+    let severity = if pool.rebuild_reserve { Severity::Warning } else { Severity::Info };
     let add_domain =
         || format!("bring offline hosts back, or add a {domain}; the widest pool needs one more than it has shards");
     let (severity, message, advice) = match (room.rebuildable_loss(), room.rebuild_shortfall_bytes) {
@@ -67,7 +67,7 @@ pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Probl
             add_domain(),
         ),
         _ if room.rebuild_covers == Some(FailureDomain::Device) => (
-            "info",
+            Severity::Info,
             format!(
                 "pool {name} could be rebuilt after the loss of a disk, but not of a {domain}: there is no spare {domain}"
             ),
@@ -75,7 +75,7 @@ pub(super) fn rebuild_space(view: &MetaState, pool: &PoolStatus) -> Option<Probl
         ),
         _ => return None,
     };
-    Some(Problem::new("REBUILD_SPACE_LOW", severity, name, message, advice).about(ObjectKind::Pool, [name]))
+    Some(Problem::new(HealthCode::REBUILD_SPACE_LOW, severity, name, message, advice).about(ObjectKind::Pool, [name]))
 }
 
 /// A warning for a pool whose space reservations no longer fit.
@@ -87,7 +87,10 @@ pub(super) fn overbooked(view: &MetaState, pool: &PoolStatus) -> Option<Problem>
         "add devices (`{}`), delete data, or lower reservations (`xsan volume set NAME --space-reservation PERCENT`)",
         add_device(view, name)
     );
-    Some(Problem::new("SPACE_OVERBOOKED", "warning", name, message, advice).about(ObjectKind::Pool, [name]))
+    Some(
+        Problem::new(HealthCode::SPACE_OVERBOOKED, Severity::Warning, name, message, advice)
+            .about(ObjectKind::Pool, [name]),
+    )
 }
 
 /// A warning for a volume near its quota, or an error if it is known to reject new data.
@@ -101,14 +104,14 @@ pub(super) fn quota(facts: &Facts, volume: &VolumeInfo) -> Option<Problem> {
     }
     let quota = format_bytes(quota);
     let (severity, message) = if has_rejected && percent >= QUOTA_PERCENT {
-        ("error", format!("volume {name} has reached its {quota} quota: writes of new data are rejected"))
+        (Severity::Error, format!("volume {name} has reached its {quota} quota: writes of new data are rejected"))
     } else {
         (
-            "warning",
+            Severity::Warning,
             format!("volume {name} uses {percent} % of its {quota} quota: writes that would exceed it are rejected"),
         )
     };
     let advice =
         format!("run fstrim in the guest, or raise the quota with `{}`", command!("volume set {} --quota SIZE", name));
-    Some(Problem::new("QUOTA_REACHED", severity, name, message, advice).about(ObjectKind::Volume, [name]))
+    Some(Problem::new(HealthCode::QUOTA_REACHED, severity, name, message, advice).about(ObjectKind::Volume, [name]))
 }

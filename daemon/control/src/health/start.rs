@@ -1,7 +1,7 @@
 //! Hosts that would not survive a restart, and their HTTPS certificates (docs/design/hosts.md#restarts-and-new-addresses).
 
 use xsan_api::text::time_of;
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
 use xsan_cluster::report::{CertificateReport, CertificateState, Facts, Obstacle};
 
 /// A certificate is reported in the last sixth of its lifetime, because automatic renewal usually begins in the last third.
@@ -22,13 +22,19 @@ pub(super) fn problems(facts: &Facts, now_millis: u64) -> Vec<Problem> {
 
 fn obstacle(name: &str, Obstacle { cause, remedy }: &Obstacle) -> Problem {
     let message = format!("node {name} would not survive a restart: {cause}");
-    Problem::new("RESTART_BLOCKED", "warning", name, message, format!("before you stop {name}, {remedy}"))
+    Problem::new(
+        HealthCode::RESTART_BLOCKED,
+        Severity::Warning,
+        name,
+        message,
+        format!("before you stop {name}, {remedy}"),
+    )
 }
 
 fn certificate(name: &str, CertificateReport { path, state }: &CertificateReport, now_millis: u64) -> Option<Problem> {
     let (code, fault, remedy) = match state {
         CertificateState::Unusable(reason) => (
-            "CERTIFICATE_INVALID",
+            HealthCode::CERTIFICATE_INVALID,
             format!("cannot be loaded, so HTTPS is down or will be after the next restart: {reason}"),
             "correct the files of `admin_certificate` and `admin_key`",
         ),
@@ -38,19 +44,19 @@ fn certificate(name: &str, CertificateReport { path, state }: &CertificateReport
             let ends = periods.iter().filter(|period| is_ending(**period, now_millis)).map(|period| period.1);
             match ends.min() {
                 Some(until) if until < now_millis => {
-                    ("CERTIFICATE_INVALID", format!("({path}) expired at {}", time_of(until)), renew)
+                    (HealthCode::CERTIFICATE_INVALID, format!("({path}) expired at {}", time_of(until)), renew)
                 }
                 _ if from > now_millis => (
-                    "CERTIFICATE_INVALID",
+                    HealthCode::CERTIFICATE_INVALID,
                     format!("({path}) is not valid before {}", time_of(from)),
                     "check the hosts' clocks, or install a certificate that is valid now",
                 ),
-                until => ("CERTIFICATE_EXPIRING", format!("({path}) expires at {}", time_of(until?)), renew),
+                until => (HealthCode::CERTIFICATE_EXPIRING, format!("({path}) expires at {}", time_of(until?)), renew),
             }
         }
     };
     let advice = format!("{remedy}; {name} reads replaced files without a restart");
-    Some(Problem::new(code, "warning", name, format!("the HTTPS certificate of node {name} {fault}"), advice))
+    Some(Problem::new(code, Severity::Warning, name, format!("the HTTPS certificate of node {name} {fault}"), advice))
 }
 
 /// Whether a certificate has expired, or should have been renewed by now.
@@ -63,7 +69,7 @@ mod tests {
     use super::*;
 
     /// The code for a chain whose periods are given in hours from now.
-    fn code(hours: &[(i64, i64)]) -> Option<String> {
+    fn code(hours: &[(i64, i64)]) -> Option<HealthCode> {
         let now: u64 = 1_800_000_000_000;
         let at = |hours: i64| now.saturating_add_signed(hours * 3_600_000);
         let state = CertificateState::Loaded(hours.iter().map(|(from, until)| (at(*from), at(*until))).collect());
@@ -72,7 +78,7 @@ mod tests {
 
     #[test]
     fn each_certificate_of_a_chain_is_reported_relative_to_its_own_lifetime() {
-        let (expiring, invalid) = (Some("CERTIFICATE_EXPIRING"), Some("CERTIFICATE_INVALID"));
+        let (expiring, invalid) = (Some(&HealthCode::CERTIFICATE_EXPIRING), Some(&HealthCode::CERTIFICATE_INVALID));
         for (chain, expected) in [
             (&[(-1, 23)][..], None),
             (&[(-17, 7)], None),
@@ -83,7 +89,7 @@ mod tests {
             (&[(-1, 23), (-24, -1)], invalid),
             (&[(1, 25)], invalid),
         ] {
-            assert_eq!(code(chain).as_deref(), expected, "{chain:?}");
+            assert_eq!(code(chain).as_ref(), expected, "{chain:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Suspect volumes: they may lack flushed writes although every read succeeds.
 
 use raft_meta::MetaState;
-use xsan_api::{Problem, VolumeInfo, command};
+use xsan_api::{HealthCode, Problem, Severity, VolumeInfo, command};
 
 /// Advice for a volume whose newer data would be discarded.
 #[must_use]
@@ -34,6 +34,6 @@ pub fn problems(volumes: &[VolumeInfo]) -> impl Iterator<Item = Problem> {
                 command!("volume clear-suspect {}", name)
             ),
         };
-        Some(Problem::new("VOLUME_SUSPECT", "error", name, describe(name, reason), advice))
+        Some(Problem::new(HealthCode::VOLUME_SUSPECT, Severity::Error, name, describe(name, reason), advice))
     })
 }

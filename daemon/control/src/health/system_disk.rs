@@ -1,6 +1,6 @@
 //! Problems of a host's system disk and of the metadata replica on it (docs/design/metadata.md#the-system-disk).
 
-use xsan_api::{ObjectKind, Problem};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity};
 use xsan_cluster::report::{Facts, SystemDiskReport};
 use xsan_types::format_bytes;
 
@@ -15,16 +15,20 @@ fn disk_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
         let advice = format!(
             "on {name}, see `dmesg`, and repair the disk or its file system; the node then resumes automatically"
         );
-        return Some(Problem::new("SYSTEM_DISK_FAILED", "error", name, message, advice));
+        return Some(Problem::new(HealthCode::SYSTEM_DISK_FAILED, Severity::Error, name, message, advice));
     }
     let (code, severity, message) = match report.low_space {
-        _ if report.replica.is_out_of_space => ("SYSTEM_DISK_FULL", "error", format!("{disk} is full: {CONSEQUENCE}")),
-        Some((0, _)) => {
-            ("SYSTEM_DISK_FULL", "warning", format!("{disk} is full: its metadata replica is about to stop"))
+        _ if report.replica.is_out_of_space => {
+            (HealthCode::SYSTEM_DISK_FULL, Severity::Error, format!("{disk} is full: {CONSEQUENCE}"))
         }
+        Some((0, _)) => (
+            HealthCode::SYSTEM_DISK_FULL,
+            Severity::Warning,
+            format!("{disk} is full: its metadata replica is about to stop"),
+        ),
         Some((free, total)) => {
             let (free, total) = (format_bytes(free), format_bytes(total));
-            ("SYSTEM_DISK_LOW", "warning", format!("{disk} has only {free} of {total} free"))
+            (HealthCode::SYSTEM_DISK_LOW, Severity::Warning, format!("{disk} has only {free} of {total} free"))
         }
         None => return None,
     };
@@ -45,7 +49,7 @@ fn replica_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
     );
     let advice = "start the other hosts, and finish any upgrade in progress; if too many replicas are lost to reach \
              quorum, see docs/recover/metadata-replica.md for `xsan cluster recover`";
-    Some(Problem::new("REPLICA_DAMAGED", "warning", name, message, advice.to_owned()))
+    Some(Problem::new(HealthCode::REPLICA_DAMAGED, Severity::Warning, name, message, advice.to_owned()))
 }
 
 /// Adds the problems of all system disks, and corrects other problems that are only their symptoms.
@@ -58,12 +62,12 @@ pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
         let stopped = disk.as_ref().filter(|_| report.replica.is_out_of_space || report.replica.write_error.is_some());
         if let Some(cause) = stopped.or(replica.as_ref()) {
             for symptom in problems.iter_mut() {
-                match symptom.code.as_str() {
+                match symptom.code {
                     // The daemon runs: without its replica it only does not know where to send heartbeats.
-                    "NODE_DOWN" if symptom.subject == name => {
+                    HealthCode::NODE_DOWN if symptom.subject == name => {
                         symptom.advice = format!("the node's daemon is running; see {}: {}", cause.code, cause.advice);
                     }
-                    "METADATA_SILENT" if stopped.is_some() => {
+                    HealthCode::METADATA_SILENT if stopped.is_some() => {
                         symptom.message = format!(
                             "the metadata has no quorum, and the system disk of node {name} {state}; this report \
                              may be out of date"

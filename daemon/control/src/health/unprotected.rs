@@ -4,7 +4,7 @@ use crate::survival::offline::offline_devices;
 use raft_meta::{MetaState, Pool, UnprotectedWrites, Volume};
 use std::collections::BTreeMap;
 use xsan_api::text::names;
-use xsan_api::{ObjectKind, Problem, command};
+use xsan_api::{HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::report::{Facts, Protection};
 use xsan_types::{Generation, VolumeId};
 
@@ -56,8 +56,8 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
             let affected: Vec<&str> = own.filter(applies).map(|volume| volume.name.as_str()).collect();
             (!affected.is_empty()).then(|| (names(&affected), affected))
         };
-        let error = |code: &str, affected: Vec<&str>, message, advice: String| {
-            let problem = Problem::new(code, "error", name.as_str(), message, advice);
+        let error = |code, affected: Vec<&str>, message, advice: String| {
+            let problem = Problem::new(code, Severity::Error, name.as_str(), message, advice);
             problem.about(ObjectKind::Pool, [name]).about(ObjectKind::Volume, affected)
         };
         let remedy = remedy(&facts.view, pool);
@@ -79,7 +79,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                 }
                 UnprotectedWrites::Wait => remedy,
             };
-            problems.push(error("WRITES_UNPROTECTED", affected, message, advice));
+            problems.push(error(HealthCode::WRITES_UNPROTECTED, affected, message, advice));
         }
         if let Some((volumes, affected)) = volumes(|known| known.is_waiting) {
             let message = format!(
@@ -87,7 +87,7 @@ pub fn problems(facts: &Facts) -> Vec<Problem> {
                  writes to {volumes} are stopped"
             );
             let advice = advice_for_waiting(&facts.view, pool);
-            problems.push(error("WRITES_WAIT_FOR_REDUNDANCY", affected, message, advice));
+            problems.push(error(HealthCode::WRITES_WAIT_FOR_REDUNDANCY, affected, message, advice));
         }
     }
     problems

@@ -3,7 +3,7 @@
 use super::{Found, Seen, give_up, more_space, serves, unprotected};
 use crate::survival::links::just_returned;
 use raft_meta::OnFull;
-use xsan_api::{PoolStatus, VolumeInfo, command};
+use xsan_api::{HealthCode, PoolStatus, Severity, VolumeInfo, command};
 use xsan_cluster::report::WaitCause;
 
 /// What guests notice of a volume that does not go on.
@@ -107,7 +107,7 @@ impl Found {
                      volume"
                 }
             };
-            self.add("VOLUME_WAITS", "error", &volume.name, text, advice);
+            self.add(HealthCode::VOLUME_WAITS, Severity::Error, &volume.name, text, advice);
         }
     }
 }

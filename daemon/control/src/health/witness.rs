@@ -3,7 +3,7 @@
 use super::{Seen, serves, these};
 use raft_meta::Volume;
 use xsan_api::text::{counted, in_words, names};
-use xsan_api::{NodeStatus, ObjectKind, Problem, VolumeInfo, command};
+use xsan_api::{HealthCode, NodeStatus, ObjectKind, Problem, Severity, VolumeInfo, command};
 use xsan_cluster::connectivity::throughput::{PAUSE_MAX, journal_bytes};
 use xsan_cluster::maps::{domain, node_name};
 use xsan_types::{NodeId, VolumeId, format_bytes};
@@ -40,7 +40,8 @@ fn in_use(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
     let advice = format!(
         "do not stop {name}; this ends by itself when both hosts are online, connected and not in maintenance mode"
     );
-    (serves(witness) && !volumes.is_empty()).then(|| Problem::new("WITNESS_IN_USE", "info", name, message, advice))
+    (serves(witness) && !volumes.is_empty())
+        .then(|| Problem::new(HealthCode::WITNESS_IN_USE, Severity::Info, name, message, advice))
 }
 
 fn too_small(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
@@ -91,7 +92,8 @@ fn slow_link(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
         "give the witness a link of more than {}; a planned stop after `xsan node maintenance` copies no journal",
         megabits(bytes / PAUSE_MAX.as_secs())
     );
-    let problem = Problem::new("WITNESS_LINK_SLOW", "warning", name, message, advice).about(ObjectKind::Node, [name]);
+    let problem = Problem::new(HealthCode::WITNESS_LINK_SLOW, Severity::Warning, name, message, advice)
+        .about(ObjectKind::Node, [name]);
     is_needed(seen, witness).then_some(problem)
 }
 
@@ -117,7 +119,8 @@ fn shared_domain(seen: &Seen<'_>, witness: &NodeStatus) -> Option<Problem> {
 }
 
 fn insufficient(name: &str, message: String, advice: String) -> Problem {
-    Problem::new("WITNESS_INSUFFICIENT", "warning", name, message, advice).about(ObjectKind::Node, [name])
+    Problem::new(HealthCode::WITNESS_INSUFFICIENT, Severity::Warning, name, message, advice)
+        .about(ObjectKind::Node, [name])
 }
 
 fn single_copies(seen: &Seen<'_>) -> Option<Problem> {
@@ -133,7 +136,7 @@ fn single_copies(seen: &Seen<'_>) -> Option<Problem> {
         format!("some data has only one copy: {}", names(&amounts.iter().map(String::as_str).collect::<Vec<_>>()));
     let advice = "keep the online hosts running until the data is repaired; `xsan volume list` shows the amount of each \
          volume that is not in the trash, and the host that lacks it";
-    let problem = Problem::new("SINGLE_COPY", "warning", super::subject(&volumes), message, advice);
+    let problem = Problem::new(HealthCode::SINGLE_COPY, Severity::Warning, super::subject(&volumes), message, advice);
     let listed = volumes.iter().filter(|volume| !view.is_trashed(VolumeId(volume.id)));
     (!volumes.is_empty()).then(|| problem.about(ObjectKind::Volume, listed.map(|volume| &volume.name)))
 }

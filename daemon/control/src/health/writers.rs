@@ -1,7 +1,7 @@
 //! Writes to a volume whose guest was disconnected but is still running (docs/design/ownership.md#fencing).
 
 use raft_meta::MetaState;
-use xsan_api::{ClientState, ObjectKind, Problem, command};
+use xsan_api::{ClientState, HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::report::{NodeReport, WriteConflict, disconnected_client};
 
 /// Whether the node of the disconnected client confirms that it is running, or it has reconnected there.
@@ -38,7 +38,10 @@ pub(crate) fn problems(view: &MetaState, reports: &[&NodeReport]) -> Vec<Problem
              done no harm: stop it, and open `{name}#read-only` next time",
             command!("volume release {} --client {}", name, client.id)
         );
-        Some(Problem::new("TWO_WRITERS", "warning", &name, message, advice).about(ObjectKind::Volume, [&name]))
+        Some(
+            Problem::new(HealthCode::TWO_WRITERS, Severity::Warning, &name, message, advice)
+                .about(ObjectKind::Volume, [&name]),
+        )
     };
     conflicts.filter(|conflict| is_running(view, reports, conflict)).filter_map(problem).collect()
 }

@@ -2,7 +2,7 @@
 //! (docs/design/management.md#problems-and-conditions).
 
 use std::collections::BTreeMap;
-use xsan_api::{ClusterStatus, ObjectKind, Problem};
+use xsan_api::{ClusterStatus, ObjectKind, Problem, Severity};
 
 /// Sets everything that follows from `status.problems`. Call it again after adding a problem.
 pub fn apply_problems(status: &mut ClusterStatus) {
@@ -11,7 +11,7 @@ pub fn apply_problems(status: &mut ClusterStatus) {
     *reasons = relevant().map(|problem| problem.message.clone()).collect();
     let state = match relevant().max_by_key(|problem| problem.rank()) {
         Some(worst) if worst.stalls() => "stalled",
-        Some(worst) if worst.severity == "notice" => "settling",
+        Some(worst) if worst.severity == Severity::Notice => "settling",
         Some(_) => "degraded",
         None => "ok",
     };
@@ -37,7 +37,7 @@ pub fn apply_problems(status: &mut ClusterStatus) {
     }
     for volume in volumes {
         volume.condition = condition(ObjectKind::Volume, &volume.name);
-        let error = volume.condition.as_ref().filter(|condition| condition.severity == "error");
+        let error = volume.condition.as_ref().filter(|condition| condition.severity == Severity::Error);
         volume.reason = volume.reason.take().or_else(|| error.map(|error| error.message.clone()));
     }
 }

@@ -7,7 +7,7 @@ use crate::survival::offline::{
 use lsm_block::volume::STRANDED;
 use raft_meta::{Job, Pool, Volume};
 use std::collections::BTreeSet;
-use xsan_api::{EngineStatus, MoveStatus, command};
+use xsan_api::{EngineStatus, HealthCode, MoveStatus, command};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::{Condition, Known, lacks_nothing_at};
@@ -164,9 +164,9 @@ impl Moves<'_> {
     fn bring_back(&self, devices: &BTreeSet<DeviceId>) -> Option<String> {
         let devices: &BTreeSet<_> = &devices.iter().copied().filter(|id| !self.facts.view.is_given_up(*id)).collect();
         let code = |device: &DeviceId| match (self.facts.is_missing(*device), self.facts.has_failed(*device)) {
-            (true, _) => "DEVICE_MISSING",
-            (_, true) => "DEVICE_FAILED",
-            _ => "NODE_DOWN",
+            (true, _) => HealthCode::DEVICE_MISSING.as_str(),
+            (_, true) => HealthCode::DEVICE_FAILED.as_str(),
+            _ => HealthCode::NODE_DOWN.as_str(),
         };
         let codes = Vec::from_iter(BTreeSet::from_iter(devices.iter().map(code))).join(" and ");
         let names = names_of_away(self.facts, devices).join(", ");

@@ -4,7 +4,7 @@ use crate::survival::tests::Cluster;
 use raft_meta::options::{ENCRYPT, QUOTA, Target};
 use raft_meta::{Command, MissingKey, NodeState, Outcome, SnapshotCommand, Transaction, TrashCommand};
 use serde_json::json;
-use xsan_api::{ObjectCondition, ObjectKind, Problem};
+use xsan_api::{HealthCode, ObjectCondition, ObjectKind, Problem, Severity};
 use xsan_cluster::report::{FaultReport, LinkFault, NodeReport, Space, VolumeReport};
 use xsan_types::{
     ChangeToken, CheckpointRef, Crc32c, DeviceId, Generation, NodeId, PgId, RegisterChange, SegmentName, VolumeId,
@@ -14,8 +14,8 @@ fn status(facts: &Facts) -> ClusterStatus {
     cluster_status(&Observation { facts, events: &[], now_millis: 0, nbd: &[], nbd_socket: Path::new("nbd.sock") })
 }
 
-fn codes(status: &ClusterStatus) -> Vec<&str> {
-    status.problems.iter().map(|problem| problem.code.as_str()).collect()
+fn codes(status: &ClusterStatus) -> Vec<HealthCode> {
+    status.problems.iter().map(|problem| problem.code.clone()).collect()
 }
 
 fn label(condition: &Option<ObjectCondition>) -> &str {
@@ -194,8 +194,14 @@ fn every_object_takes_the_condition_of_its_worst_problem() {
         [&node.condition, &node.devices[0].condition, &pool.condition, &volume.condition].map(|it| label(it).to_owned())
     };
     assert_eq!(labels(&status), ["down", "offline", "degraded", "degraded"]);
-    status.problems.insert(0, Problem::new("VOLUME_NEW_TROUBLE", "error", "v", "why".into(), ""));
-    status.problems.push(Problem::new("OTHER", "notice", "p", String::new(), "").about(ObjectKind::Pool, ["p"]));
+    status.problems.insert(
+        0,
+        Problem::new(HealthCode::Other("VOLUME_NEW_TROUBLE".into()), Severity::Error, "v", "why".into(), ""),
+    );
+    status.problems.push(
+        Problem::new(HealthCode::Other("OTHER".into()), Severity::Notice, "p", String::new(), "")
+            .about(ObjectKind::Pool, ["p"]),
+    );
     apply_problems(&mut status);
     assert_eq!(labels(&status), ["down", "offline", "degraded", "new trouble"]);
     assert_eq!(status.volumes[0].reason.as_deref(), Some("why"));
@@ -216,11 +222,11 @@ fn an_unanswered_request_does_not_prove_that_guests_are_blocked() {
     let mut cluster = Cluster::new(3, "2+1");
     cluster.down = vec![2, 3];
     let mut facts = cluster.facts();
-    assert!(codes(&status(&facts)).contains(&"POOL_STALLED"));
+    assert!(codes(&status(&facts)).contains(&HealthCode::POOL_STALLED));
     facts.nodes[1].state = NodeState::Up;
     let status = status(&facts);
     assert_eq!((status.health.as_str(), status.pools[0].survives), ("degraded", Some(0)), "{:?}", status.reasons);
-    assert!(codes(&status).contains(&"NODE_SILENT"));
+    assert!(codes(&status).contains(&HealthCode::NODE_SILENT));
 }
 
 #[test]
@@ -237,7 +243,7 @@ fn the_writer_of_an_incomplete_volume_is_not_called_a_guest() {
         };
         report(&mut facts, 1).volumes.clear();
         report(&mut facts, 1).disconnected.insert(cluster.volume, vec![client]);
-        status(&facts).problems.into_iter().find(|it| it.code == "VOLUME_UNSERVED").expect("reported").advice
+        status(&facts).problems.into_iter().find(|it| it.code == HealthCode::VOLUME_UNSERVED).expect("reported").advice
     };
     assert!(advice(&cluster).contains("restart them"));
     let mark = raft_meta::Incomplete { token: 1, operation: "restore".into() };
@@ -251,7 +257,7 @@ fn a_clean_handover_is_not_reported_as_a_failure() {
     let cluster = Cluster::new(3, "2+1");
     let mut facts = cluster.facts();
     report(&mut facts, 1).volumes.clear();
-    assert!(codes(&status(&facts)).contains(&"VOLUME_UNSERVED"));
+    assert!(codes(&status(&facts)).contains(&HealthCode::VOLUME_UNSERVED));
     report(&mut facts, 1).in_transition.insert(cluster.volume);
     assert_eq!(status(&facts).health, "settling");
     // It has ended after the metadata was read.
@@ -265,7 +271,7 @@ fn a_clean_handover_is_not_reported_as_a_failure() {
 fn no_link_is_broken_because_a_host_was_frozen() {
     let mut facts = Cluster::new(3, "2+1").facts();
     report(&mut facts, 1).links.faults.insert(NodeId(3), FaultReport { fault: LinkFault::Unreachable, seconds: 20 });
-    assert_eq!(codes(&status(&facts)), ["LINK_BROKEN"]);
+    assert_eq!(codes(&status(&facts)), [HealthCode::LINK_BROKEN]);
     report(&mut facts, 3).links.has_resumed = true;
     assert_eq!(status(&facts).health, "ok");
     report(&mut facts, 3).links.has_resumed = false;
@@ -316,10 +322,10 @@ fn damage_on_a_failed_device_is_not_reported_again() {
     let (device, volume, left) = (DeviceId(2), cluster.volume, Some("unreadable".to_owned()));
     let damage = vec![xsan_api::Damage { at_millis: 0, device, volume, shard: String::new(), id: None, left }];
     report(&mut facts, 2).scrub = Some(xsan_api::ScrubReport { damage, ..Default::default() });
-    assert!(codes(&status(&facts)).contains(&"DATA_DAMAGED"));
+    assert!(codes(&status(&facts)).contains(&HealthCode::DATA_DAMAGED));
     report(&mut facts, 2).devices[0].failed = true;
     let status = status(&facts);
-    assert!(!codes(&status).contains(&"DATA_DAMAGED"), "{:?}", status.reasons);
+    assert!(!codes(&status).contains(&HealthCode::DATA_DAMAGED), "{:?}", status.reasons);
     assert_eq!(status.volumes[0].redundancy, "lacking");
 }
 
@@ -329,7 +335,7 @@ fn the_advice_for_an_undersized_pool_names_the_next_step() {
     remove_third_disk(&mut cluster);
     let advises = |cluster: &Cluster, command: &str| {
         let problems = status(&cluster.facts()).problems;
-        problems.iter().any(|problem| problem.code == "POOL_UNDERSIZED" && problem.advice.contains(command))
+        problems.iter().any(|problem| problem.code == HealthCode::POOL_UNDERSIZED && problem.advice.contains(command))
     };
     assert!(advises(&cluster, "--pool NEW"));
     put_in_trash(&mut cluster);
@@ -373,7 +379,7 @@ fn a_loss_raises_the_alarm_at_once_and_is_stated_as_a_fact_only_when_confirmed()
     for (is_unconfirmed, expected, pool) in cases {
         let status = status(&with_loss(&cluster, is_unconfirmed));
         let volume = &status.volumes[0];
-        assert!(codes(&status).contains(&"VOLUME_LOST"));
+        assert!(codes(&status).contains(&HealthCode::VOLUME_LOST));
         assert_eq!((status.health.as_str(), volume.redundancy.as_str()), ("stalled", "lost"));
         assert_eq!((status.data_alarm(), label(&volume.condition)), (Some(expected), expected));
         assert_eq!((volume.loss_unconfirmed, status.pools[0].state.as_str()), (is_unconfirmed, pool));
@@ -408,7 +414,7 @@ fn a_cluster_of_three_hosts_is_not_told_to_add_a_third() {
     for (hosts, is_told) in [(2, true), (3, false)] {
         let mut facts = Cluster::new(hosts, "2").facts();
         facts.nodes[1..].iter_mut().for_each(|node| node.metadata = Some(xsan_api::MetadataRole::Learner));
-        let problem = status(&facts).problems.into_iter().find(|problem| problem.code == "SINGLE_VOTER");
+        let problem = status(&facts).problems.into_iter().find(|problem| problem.code == HealthCode::SINGLE_VOTER);
         assert_eq!(problem.expect("one voter").advice.contains("add a third host"), is_told);
     }
 }
@@ -446,7 +452,7 @@ fn only_failures_count_as_flapping() {
         };
         let events = [1, 2, 3].map(event);
         let seen = Observation { facts: &facts, events: &events, now_millis: 0, nbd: &[], nbd_socket: Path::new("") };
-        let down = cluster_status(&seen).problems.into_iter().find(|problem| problem.code == "NODE_DOWN");
+        let down = cluster_status(&seen).problems.into_iter().find(|problem| problem.code == HealthCode::NODE_DOWN);
         assert_eq!(down.expect("n3 is down").message.contains("flapping"), is_flapping);
     }
 }
@@ -458,7 +464,7 @@ fn no_advice_brings_back_a_host_whose_disks_were_given_up() {
     let advises_return = |cluster: &Cluster| {
         let is_return = |advice: &str| advice.starts_with("bring ") || advice.starts_with("run `xsan node start");
         let problems = status(&cluster.facts()).problems;
-        problems.iter().any(|problem| problem.code == "POSITIONS_MISSING" && is_return(&problem.advice))
+        problems.iter().any(|problem| problem.code == HealthCode::POSITIONS_MISSING && is_return(&problem.advice))
     };
     assert!(advises_return(&cluster));
     cluster.state.apply(&Command::LoseDevice { device: DeviceId(4) }).expect("given up");
@@ -466,7 +472,7 @@ fn no_advice_brings_back_a_host_whose_disks_were_given_up() {
 
     let mut facts = cluster.facts();
     facts.nodes.iter_mut().for_each(|node| node.address = "192.0.2.1:7000".into());
-    let down = status(&facts).problems.into_iter().find(|problem| problem.code == "NODE_DOWN");
+    let down = status(&facts).problems.into_iter().find(|problem| problem.code == HealthCode::NODE_DOWN);
     assert!(down.expect("n4 is down").advice.starts_with("its disks were given up"));
 }
 
@@ -486,10 +492,10 @@ fn a_dead_host_is_not_blamed_for_a_wait_that_another_one_has_caused() {
     let served = report(&mut facts, 1).volumes.get_mut(&cluster.volume).expect("served");
     served.wait_for(xsan_cluster::report::WaitCause::TooFewShards, "any wording");
     served.state = "waiting".into();
-    assert!(codes(&status(&facts)).contains(&"VOLUME_UNAVAILABLE"));
+    assert!(codes(&status(&facts)).contains(&HealthCode::VOLUME_UNAVAILABLE));
     report(&mut facts, 2).links.has_resumed = true;
     let status = status(&facts);
-    assert!(!codes(&status).contains(&"VOLUME_UNAVAILABLE"));
-    let waits = status.problems.iter().find(|problem| problem.code == "VOLUME_WAITS").expect("it waits");
+    assert!(!codes(&status).contains(&HealthCode::VOLUME_UNAVAILABLE));
+    let waits = status.problems.iter().find(|problem| problem.code == HealthCode::VOLUME_WAITS).expect("it waits");
     assert!(!waits.message.contains("n3") && !waits.advice.contains("--accept-data-loss"), "{waits:?}");
 }

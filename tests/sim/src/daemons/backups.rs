@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_admin::Cluster;
 use xsan_admin::status::cluster_status;
-use xsan_api::{ApiError, BackupScheduleSet, Done, SetBackupSchedule, VerifyDepth};
+use xsan_api::{ApiError, BackupScheduleSet, Done, HealthCode, SetBackupSchedule, VerifyDepth};
 use xsan_cluster::backup_tasks::Verification;
 use xsan_control::backups::retention::{Retention, Stored};
 use xsan_control::backups::snapshots;
@@ -214,7 +214,9 @@ async fn is_late_and_failed(fleet: &Fleet) -> bool {
     let leader = fleet.machines().iter().filter_map(|machine| machine.daemon()).find(|it| it.host.member().leads());
     let Some(leader) = leader else { return false };
     let problems = cluster_status(&*leader.host, &[]).await.problems;
-    ["BACKUP_LATE", "BACKUP_FAILED"].iter().all(|code| problems.iter().any(|problem| problem.code == *code))
+    [HealthCode::BACKUP_LATE, HealthCode::BACKUP_FAILED]
+        .iter()
+        .all(|code| problems.iter().any(|problem| problem.code == *code))
 }
 
 /// Sets a schedule for all volumes.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_admin::status::cluster_status;
-use xsan_api::ClusterStatus;
+use xsan_api::{ClusterStatus, HealthCode};
 
 const DAY_SECONDS: u64 = 86_400;
 const YEAR_MILLIS: i64 = 365 * 86_400_000;
@@ -69,10 +69,10 @@ pub(super) async fn checked_status(fleet: &Fleet, daemon: &Daemon) -> ClusterSta
     let knew_all_clocks = all_clocks_are_known(fleet);
     let mut status = cluster_status(&*daemon.host, &[]).await;
     let skewed: Vec<String> =
-        status.problems.extract_if(.., |it| it.code == "CLOCK_SKEW").map(|it| it.subject).collect();
+        status.problems.extract_if(.., |it| it.code == HealthCode::CLOCK_SKEW).map(|it| it.subject).collect();
     // The run itself pauses the copies.
     let is_paused = daemon.host.view().is_paused(raft_meta::Job::Fetch);
-    status.problems.retain(|it| !is_paused || it.code != "VOLUME_FETCH_WAITS");
+    status.problems.retain(|it| !is_paused || it.code != HealthCode::VOLUME_FETCH_WAITS);
     xsan_control::status::apply_problems(&mut status);
     let machines = fleet.machines();
     let clocks = Vec::from_iter(machines.iter().filter_map(|it| Some((it.daemon()?.env.wall_millis(), it.name()))));
@@ -154,7 +154,8 @@ async fn expect_skew(fleet: &Fleet, nodes: &[String]) {
     fleet.env.sleep(READ_WITHIN).await;
     for daemon in daemons(fleet) {
         let problems = cluster_status(&*daemon.host, &[]).await.problems;
-        let skewed = problems.iter().filter(|problem| problem.code == "CLOCK_SKEW").map(|problem| &problem.subject);
+        let skewed =
+            problems.iter().filter(|problem| problem.code == HealthCode::CLOCK_SKEW).map(|problem| &problem.subject);
         assert!(skewed.eq(nodes), "expected the clocks of {nodes:?} in {problems:?}");
     }
 }
@@ -168,7 +169,7 @@ async fn no_clock_ends_the_lock(fleet: &Fleet, volume: &str) {
         let deleted = delete_locked(&daemon, volume).await;
         assert!(deleted.as_ref().is_err_and(|message| message.contains("is locked")), "{deleted:?}");
         let problems = cluster_status(&*daemon.host, &[]).await.problems;
-        assert_eq!(problems.iter().filter(|problem| problem.code == "CLOCK_SKEW").count(), 1, "{problems:?}");
+        assert_eq!(problems.iter().filter(|problem| problem.code == HealthCode::CLOCK_SKEW).count(), 1, "{problems:?}");
         set(fleet, &machine, 0);
     }
 }

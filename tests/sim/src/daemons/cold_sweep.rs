@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use xsan_admin::tiers;
+use xsan_api::Severity;
 use xsan_cluster::cold::{ColdLosses, ColdScrub};
 use xsan_env::runtime::BoxFuture;
 use xsan_env::{Env, Moment, Stream};
@@ -272,7 +273,7 @@ pub fn simulate_returning_objects(seed: u64) -> Result<Report, Box<Failure>> {
         site.recall().await;
         site.check(BYTES).await;
         site.until("health reports no error", || async {
-            site.fleet.status().await.problems.iter().all(|it| it.severity != "error")
+            site.fleet.status().await.problems.iter().all(|it| it.severity != Severity::Error)
         })
         .await;
         Report::default()

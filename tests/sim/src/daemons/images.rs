@@ -15,7 +15,7 @@ use raft_meta::Consensus;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::{ClusterStatus, Problem};
+use xsan_api::{ClusterStatus, HealthCode, Problem};
 
 const CLUSTERS: [&[Role]; 4] =
     [&[Role::Host; 2], &[Role::Host, Role::Host, Role::Witness], &[Role::Host; 3], &[Role::Host; 5]];
@@ -248,7 +248,8 @@ impl Restores {
                 return;
             }
             assert!(fleet.env.now() < deadline, "the advice does not help:{}", describe(&status));
-            let needs_recovery = |it: &&Problem| ["METADATA_ROLLED_BACK", "METADATA_DIVERGED"].contains(&&*it.code);
+            let needs_recovery =
+                |it: &&Problem| [HealthCode::METADATA_ROLLED_BACK, HealthCode::METADATA_DIVERGED].contains(&it.code);
             if let Some(problem) = status.problems.iter().find(needs_recovery) {
                 let keep = self.newer_history.as_ref().unwrap_or_else(|| panic!("a false alarm:{}", describe(&status)));
                 self.story.note(|| format!("the operator follows {}", problem.code));
@@ -268,8 +269,8 @@ impl Restores {
     async fn follow(&mut self, machine: &Machine, status: &ClusterStatus, problem: &Problem) {
         let (path, subject) = (machine.chassis().bays[0].path(), &problem.subject);
         let is_refused = status.nodes.iter().any(|node| node.name == machine.name() && !node.unopened.is_empty());
-        let (route, body) = match problem.code.as_str() {
-            "DEVICE_MISSING" if *subject == machine.name() && is_refused => {
+        let (route, body) = match problem.code {
+            HealthCode::DEVICE_MISSING if *subject == machine.name() && is_refused => {
                 let body = match argument_of(&problem.advice, "xsan device replace") {
                     Some(old) if self.story.dice.chance(500) => {
                         machine.storage.replace(machine.storage.spare());
@@ -280,11 +281,11 @@ impl Restores {
                 ("POST /v1/devices".to_owned(), body)
             }
             // `xsan device replace` ends with the removal.
-            "DEVICE_MISSING" if *subject == machine.name() => {
+            HealthCode::DEVICE_MISSING if *subject == machine.name() => {
                 let Some((_, old)) = status.devices().find(|(_, device)| device.missing) else { return };
                 (format!("DELETE /v1/devices/{}", old.id), json!({"lost": true}))
             }
-            "VOLUME_SUSPECT" if suggests(problem, "xsan volume clear-suspect") => {
+            HealthCode::VOLUME_SUSPECT if suggests(problem, "xsan volume clear-suspect") => {
                 let consent = suggests(problem, "--accept-data-loss");
                 (format!("DELETE /v1/volumes/{subject}/suspect?accept_data_loss={consent}"), json!({}))
             }

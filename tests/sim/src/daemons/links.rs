@@ -8,7 +8,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_admin::status::cluster_status;
-use xsan_api::Problem;
+use xsan_api::{HealthCode, Problem};
 
 /// Every link has been probed by then, and found broken.
 const NAMED_WITHIN: Duration = Duration::from_secs(25);
@@ -52,7 +52,7 @@ impl Story {
     async fn blamed(&self) -> Vec<Vec<Problem>> {
         let daemons: Vec<_> = self.fleet.machines().iter().filter_map(|machine| machine.daemon()).collect();
         let statuses = join_all(daemons.iter().map(|daemon| cluster_status(&*daemon.host, &[]))).await;
-        let is_of_link = |problem: &Problem| problem.code == "LINK_BROKEN";
+        let is_of_link = |problem: &Problem| problem.code == HealthCode::LINK_BROKEN;
         statuses.into_iter().map(|status| status.problems.into_iter().filter(is_of_link).collect()).collect()
     }
 

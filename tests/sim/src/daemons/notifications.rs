@@ -8,6 +8,7 @@ use crate::run::{Failure, Report, run_one};
 use serde_json::json;
 use std::sync::Mutex;
 use std::time::Duration;
+use xsan_api::HealthCode;
 use xsan_env::lock;
 use xsan_env::runtime::BoxFuture;
 use xsan_notify::{Change, Message, Target, Transport};
@@ -77,7 +78,7 @@ pub fn simulate_notifications(seed: u64) -> Result<Report, Box<Failure>> {
         }
         killed.extend(leader().filter(|_| story.dice.below(3) > 0).inspect(|second| second.kill(&executor)));
         let names_all = |message: &Message| {
-            let causes = message.problems.iter().filter(|problem| problem.code.starts_with("NODE_"));
+            let causes = message.problems.iter().filter(|problem| problem.code.as_str().starts_with("NODE_"));
             causes.count() == killed.len()
         };
         told(&fleet, TOLD_WITHIN, "these hosts have failed", names_all).await;
@@ -92,7 +93,10 @@ pub fn simulate_notifications(seed: u64) -> Result<Report, Box<Failure>> {
         fleet.env.sleep(5 * TOLD_WITHIN).await;
         assert_eq!(fleet.inbox.about_outages().len(), count, "{:#?}", fleet.inbox.about_outages());
         let problems = fleet.status().await.problems;
-        assert!(problems.iter().any(|it| it.code == "NOTIFICATION_FAILED" && it.subject == "a"), "{problems:?}");
+        assert!(
+            problems.iter().any(|it| it.code == HealthCode::NOTIFICATION_FAILED && it.subject == "a"),
+            "{problems:?}"
+        );
         Report::default()
     })
 }

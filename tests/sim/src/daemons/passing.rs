@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::{ClusterStatus, Problem};
+use xsan_api::{ClusterStatus, HealthCode, Problem, Severity};
 use xsan_env::memory::{Keep, Operation};
 use xsan_storage::devices::DeviceSettings;
 use xsan_types::DeviceId;
@@ -83,8 +83,8 @@ pub(super) async fn tell(mut story: Story, layout: Layout, faults: u64) {
 /// Whether health is `ok`, apart from warnings that are true of these clusters.
 pub(super) fn is_healthy(status: &ClusterStatus) -> bool {
     // Failed reads are counted for a day, and the disks are much smaller than real ones.
-    let lasting = ["DEVICE_ERRORS", "WITNESS_INSUFFICIENT", "REBUILD_SPACE_LOW"];
-    let is_harmless = |it: &Problem| !["warning", "error"].contains(&&*it.severity) || lasting.contains(&&*it.code);
+    let lasting = [HealthCode::DEVICE_ERRORS, HealthCode::WITNESS_INSUFFICIENT, HealthCode::REBUILD_SPACE_LOW];
+    let is_harmless = |it: &Problem| it.severity < Severity::Warning || lasting.contains(&it.code);
     status.problems.iter().all(is_harmless) && status.moves.is_empty()
 }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use xsan_api::ApiError;
+use xsan_api::{ApiError, HealthCode};
 use xsan_backup::{Change, GIVEN_UP_AFTER, NewBackup, Source};
 use xsan_backup_client::{Location, Store};
 use xsan_cluster::sources::job_of;
@@ -212,7 +212,7 @@ async fn source_is_away(story: &mut Story) {
     fleet.command(pause(false)).await;
     let is_reported = || async {
         let problems = fleet.status().await.problems;
-        problems.iter().any(|it| it.code == "VOLUME_FETCH_WAITS" && it.message.contains("connection refused"))
+        problems.iter().any(|it| it.code == HealthCode::VOLUME_FETCH_WAITS && it.message.contains("connection refused"))
     };
     story.wait_for(NOTICED_WITHIN, "health reports the source", is_reported).await;
     fleet.command(pause(true)).await;

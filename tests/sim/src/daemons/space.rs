@@ -13,6 +13,7 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::HealthCode;
 use xsan_env::Stream;
 use xsan_gateway::client::{Client, ClientError};
 use xsan_gateway::nbd::proto::command;
@@ -244,7 +245,7 @@ impl Watch {
     /// Applies the oracle until health says that guests wait for the end of the outage.
     async fn until_writes_wait(&self) {
         let fleet = &self.fleet;
-        while fleet.status().await.problems.iter().all(|it| it.code != "WRITES_WAIT_FOR_REDUNDANCY") {
+        while fleet.status().await.problems.iter().all(|it| it.code != HealthCode::WRITES_WAIT_FOR_REDUNDANCY) {
             self.oracle.check(fleet).await;
             fleet.env.sleep(CHECKED_EVERY).await;
         }
@@ -364,7 +365,7 @@ impl Scenario {
         if self.percent() <= PROTECTED_PERCENT {
             let problems = self.fleet.status().await.problems;
             assert!(
-                problems.iter().all(|it| it.code != "WRITES_UNPROTECTED"),
+                problems.iter().all(|it| it.code != HealthCode::WRITES_UNPROTECTED),
                 "stand-ins fit; {}",
                 describe(&self.fleet).await
             );
@@ -490,7 +491,7 @@ impl Scenario {
         }
         let began = self.fleet.env.now();
         while self.percent() <= RESTORED_PERCENT
-            && self.fleet.status().await.problems.iter().any(|it| it.code == "WRITES_UNPROTECTED")
+            && self.fleet.status().await.problems.iter().any(|it| it.code == HealthCode::WRITES_UNPROTECTED)
         {
             assert!(
                 self.fleet.env.now().since(began) < HEALED_WITHIN,

@@ -13,6 +13,7 @@ use raft_meta::{Candidacy, NodeState};
 use serde_json::json;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use xsan_api::{HealthCode, Severity};
 use xsan_types::{Generation, PgId, Scheme, SegmentName, ShardIndex};
 use xsan_wire::node::{NodeApi, PutShard, Room};
 
@@ -65,7 +66,7 @@ impl Story {
             let status = self.fleet.status().await;
             let voters = self.fleet.any().map(|it| it.host.group().status().borrow().configuration.voters.len());
             // The simulator's segments are much smaller than those for which health sizes the witness.
-            let is_harmless = |problem: &xsan_api::Problem| problem.code == "WITNESS_INSUFFICIENT";
+            let is_harmless = |problem: &xsan_api::Problem| problem.code == HealthCode::WITNESS_INSUFFICIENT;
             status.problems.iter().all(is_harmless) && status.jobs.is_empty() && voters == Some(3)
         };
         self.wait_for(SETTLED_WITHIN, "the cluster is healthy", is_healthy).await;
@@ -127,7 +128,8 @@ impl Story {
             status = later => status,
         };
         assert!(status.volumes.iter().all(|volume| volume.redundancy != "lost"), "{:?}", status.problems);
-        let names_it = |it: &xsan_api::Problem| it.severity == "error" && format!("{it:?}").contains(&current.name());
+        let names_it =
+            |it: &xsan_api::Problem| it.severity == Severity::Error && format!("{it:?}").contains(&current.name());
         assert!(status.problems.iter().any(names_it), "health does not name the host: {:?}", status.problems);
         fleet.start(&current).await;
         self.is_healthy().await;
@@ -358,7 +360,8 @@ async fn pause_of(story: &mut Story, volume: xsan_types::VolumeId, stop: Stop) -
     let (daemon, other) = (hosts[0].daemon().expect("it runs"), &hosts[1]);
     let mut client = daemon.open("vm").await.expect("it opens");
     if matches!(stop, Stop::Maintenance) {
-        let warns = || async { fleet.status().await.problems.iter().any(|it| it.code == "WITNESS_LINK_SLOW") };
+        let warns =
+            || async { fleet.status().await.problems.iter().any(|it| it.code == HealthCode::WITNESS_LINK_SLOW) };
         story.wait_for(SETTLED_WITHIN, "health warns of the slow link", warns).await;
     }
     let engine = Arc::clone(&daemon.host.volumes().serving(volume).expect("it is served").volume);

@@ -1,7 +1,7 @@
 use crate::status::{Observation, cluster_status};
 use raft_meta::{AckPolicy, Command, MetaState, NodeState, Outcome};
 use serde_json::json;
-use xsan_api::{ClusterStatus, EngineStatus, JobStatus, MetadataRole};
+use xsan_api::{ClusterStatus, EngineStatus, HealthCode, JobStatus, MetadataRole};
 use xsan_cluster::report::{DeviceReport, Facts, NodeFacts, NodeReport, Reports, Space};
 use xsan_placement::DeviceState;
 use xsan_types::{
@@ -79,7 +79,8 @@ fn blocked(facts: &Facts) -> (String, String) {
     let JobStatus { job, state, rate, eta_seconds, reason, .. } = status.jobs[0].clone();
     assert_eq!((job.as_str(), state.as_str(), rate, eta_seconds), ("rebuild", "waits", None, None), "{reason:?}");
     assert!(!status.moves[0].gives_way);
-    let problem = status.problems.iter().find(|problem| problem.code == "MOVE_WAITS").expect("it is reported");
+    let problem =
+        status.problems.iter().find(|problem| problem.code == HealthCode::MOVE_WAITS).expect("it is reported");
     let reason = reason.expect("a reason");
     assert!(reason.ends_with(&problem.advice), "{reason}");
     (reason, problem.advice.clone())

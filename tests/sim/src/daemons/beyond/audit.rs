@@ -8,7 +8,7 @@ use raft_meta::{MetaState, Volume};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::ClusterStatus;
+use xsan_api::{ClusterStatus, HealthCode};
 use xsan_env::Moment;
 use xsan_types::{Scheme, SegmentName, ShardIndex, VolumeId};
 
@@ -29,7 +29,7 @@ impl Audit {
     /// No guest may be writing.
     pub(super) async fn check(&mut self, fleet: &Fleet, volumes: &[Arc<Tracked>], status: &ClusterStatus) {
         // Such a status says that it may be out of date.
-        if status.problems.iter().any(|problem| problem.code == "METADATA_SILENT") {
+        if status.problems.iter().any(|problem| problem.code == HealthCode::METADATA_SILENT) {
             return self.running.clear();
         }
         self.check_jobs(fleet, status);

@@ -15,7 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use xsan_admin::Cluster;
-use xsan_api::{ApiError, ClusterStatus, Done, DrainNode, Problem, RemoveDevice, RemovedDevice, VolumeInfo};
+use xsan_api::{
+    ApiError, ClusterStatus, Done, DrainNode, HealthCode, Problem, RemoveDevice, RemovedDevice, VolumeInfo,
+};
 use xsan_cluster::error::ClusterError;
 use xsan_control::survival::data_loss;
 use xsan_env::Moment;
@@ -143,7 +145,8 @@ impl Operator {
     fn is_hardware_settled(&self, view: &MetaState, status: &ClusterStatus) -> bool {
         let machines = self.fleet.machines();
         let works = |device: &DeviceId| machines.iter().any(|it| it.has_disk() && it.device() == *device);
-        let is_of_hosts = |it: &Problem| ["NODE_", "METADATA_", "LINK_"].iter().any(|code| it.code.starts_with(code));
+        let is_of_hosts =
+            |it: &Problem| ["NODE_", "METADATA_", "LINK_"].iter().any(|code| it.code.as_str().starts_with(code));
         self.are_all_running()
             && self.drained.is_none()
             && view.devices.keys().all(works)
@@ -251,19 +254,19 @@ impl Operator {
         let is_retiring = self.retiring.as_ref().is_some_and(|machine| machine.name() == problem.subject)
             || is_dead && !self.has_spares();
         let stopped = machine.clone().filter(|machine| machine.daemon().is_none());
-        match (problem.code.as_str(), stopped) {
-            ("LINK_BROKEN", _) => self.fleet.cables.mend(),
-            ("HISTORY_UNCONFIRMED", _) if self.stopped().is_empty() => {
+        match (&problem.code, stopped) {
+            (HealthCode::LINK_BROKEN, _) => self.fleet.cables.mend(),
+            (HealthCode::HISTORY_UNCONFIRMED, _) if self.stopped().is_empty() => {
                 daemon.call::<Value>("POST /v1/cluster/confirm-history", &json!({})).await?;
             }
-            ("NODE_DOWN" | "NODE_SILENT", Some(machine)) if is_retiring => {
+            (HealthCode::NODE_DOWN | HealthCode::NODE_SILENT, Some(machine)) if is_retiring => {
                 return self.retire(daemon, machine, problem).await;
             }
-            ("NODE_DOWN" | "NODE_SILENT", Some(machine)) if machine.has_system_disk() => {
+            (HealthCode::NODE_DOWN | HealthCode::NODE_SILENT, Some(machine)) if machine.has_system_disk() => {
                 self.fleet.start(&machine).await
             }
             // If only its removal is suggested, the operator has decided against that.
-            ("NODE_DOWN" | "NODE_JOINING", Some(machine))
+            (HealthCode::NODE_DOWN | HealthCode::NODE_JOINING, Some(machine))
                 if suggests(problem, "xsan node join --replace")
                     || suggests(problem, "xsan node remove")
                     || self.joins.contains_key(&machine.number) =>
@@ -271,25 +274,27 @@ impl Operator {
                 return Ok(self.replace(&daemon.host, &machine).await);
             }
             // Without a third host, nobody can tell a blocked link from a dead peer.
-            ("NODE_SILENT", None) if self.has_waited(NAMED_WITHIN) && !self.fleet.cables.is_mended() => {
+            (HealthCode::NODE_SILENT, None) if self.has_waited(NAMED_WITHIN) && !self.fleet.cables.is_mended() => {
                 self.fleet.cables.mend();
             }
-            ("METADATA_SILENT", _) => match self.stopped().first() {
+            (HealthCode::METADATA_SILENT, _) => match self.stopped().first() {
                 Some(machine) => self.fleet.start(machine).await,
                 None if suggests(problem, "xsan cluster recover") && self.has_waited(QUORUM_WITHIN) => {
                     self.recover().await;
                 }
                 None => return Ok(false),
             },
-            ("DEVICE_MISSING" | "DEVICE_FAILED", None) => {
+            (HealthCode::DEVICE_MISSING | HealthCode::DEVICE_FAILED, None) => {
                 let is_advised = suggests(problem, "xsan device replace") || suggests(problem, "xsan device remove");
                 let Some(machine) = machine.filter(|_| is_advised) else { return Ok(false) };
                 return self.replace_device(&machine, status).await;
             }
-            ("VOLUME_LOST", _) if self.goal == Goal::Healthy => return delete(daemon, &problem.subject).await,
-            ("VOLUME_LOST", _) if self.has_spares() => return self.salvage(daemon, problem).await,
-            ("VOLUME_SUSPECT", _) => return self.clear_suspect(daemon, problem).await,
-            ("VOLUME_WAITS", _)
+            (HealthCode::VOLUME_LOST, _) if self.goal == Goal::Healthy => {
+                return delete(daemon, &problem.subject).await;
+            }
+            (HealthCode::VOLUME_LOST, _) if self.has_spares() => return self.salvage(daemon, problem).await,
+            (HealthCode::VOLUME_SUSPECT, _) => return self.clear_suspect(daemon, problem).await,
+            (HealthCode::VOLUME_WAITS, _)
                 if suggests(problem, "xsan volume attach") && self.has_waited(Duration::from_secs(60)) =>
             {
                 let view = daemon.host.view();
@@ -299,7 +304,9 @@ impl Operator {
                 }
                 return request(daemon, format!("POST /v1/volumes/{}/attach", problem.subject), json!({})).await;
             }
-            ("MOVE_WAITS", _) if suggests(problem, "xsan volume delete") && self.has_waited(RETIRED_WITHIN) => {
+            (HealthCode::MOVE_WAITS, _)
+                if suggests(problem, "xsan volume delete") && self.has_waited(RETIRED_WITHIN) =>
+            {
                 return self.delete_blocking(daemon, problem).await;
             }
             _ if suggests(problem, "xsan volume restore") && self.has_waited(RETIRED_WITHIN) => {

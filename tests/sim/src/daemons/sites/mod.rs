@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use xsan_api::{ReplicationInfo, ReplicationRole};
+use xsan_api::{ReplicationInfo, ReplicationRole, Severity};
 use xsan_env::lock;
 use xsan_gateway::nbd::proto::command;
 
@@ -200,7 +200,9 @@ impl Sites {
 
     async fn is_whole(&self, site: usize) -> Result<(), String> {
         let problems = self.fleets[site].status().await.problems;
-        let problem = problems.into_iter().find(|it| !it.code.starts_with("REPLICATION_") && it.severity != "info");
+        let problem = problems
+            .into_iter()
+            .find(|it| !it.code.as_str().starts_with("REPLICATION_") && it.severity != Severity::Info);
         problem.map_or(Ok(()), |problem| Err(problem.message))
     }
 

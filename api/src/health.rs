@@ -1,0 +1,149 @@
+//! What a health code says about its problems (docs/design/management.md#problems-and-conditions).
+
+pub use crate::health_table::HealthCode;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The incident of all hosts, links and disks that have failed. Notifications store the keys of incidents.
+pub const OUTAGE: &str = "outage";
+pub(crate) const SPACE: &str = "space";
+pub(crate) const DISKS: &str = "disks";
+/// The incident of backups that fail or are late.
+pub const BACKUPS: &str = "backups";
+pub(crate) const REPLICATION: &str = "replication";
+
+/// How bad a problem is, the mildest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// A permanent limit of the configuration.
+    Info,
+    /// A temporary state that needs no action.
+    Notice,
+    /// Redundancy is reduced, or I/O may soon fail.
+    Warning,
+    /// Some I/O waits or fails, or data is at risk. A severity of a newer release counts as this.
+    #[serde(other)]
+    Error,
+}
+
+impl Severity {
+    /// Its name in JSON and in text.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        ["info", "notice", "warning", "error"][self as usize]
+    }
+}
+
+impl fmt::Display for Severity {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.pad(self.as_str())
+    }
+}
+
+/// The part that a problem has in an incident (docs/design/notifications.md#incidents).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// It is an incident of its own.
+    Alone,
+    CauseOf(&'static str),
+    ConsequenceOf(&'static str),
+    /// It is a consequence of the first of these incidents that has a cause, and otherwise alone.
+    MayFollow(&'static [&'static str]),
+}
+
+/// What is known about a health code.
+pub struct Description {
+    /// What has happened.
+    pub meaning: &'static str,
+    /// The severities with which it is reported.
+    pub severities: &'static [Severity],
+    /// What the administrator should do.
+    pub action: &'static str,
+    /// The page of the manual, relative to docs/.
+    pub page: &'static str,
+    /// Requests wait or fail when it is an error, which makes the cluster `stalled`.
+    pub stalls: bool,
+    /// It can block guests without stalling the cluster.
+    pub(crate) may_block: bool,
+    /// What lists show. Without one, the code is spelled out: `NEW_CODE` becomes "new code".
+    pub(crate) label: Option<&'static str>,
+    pub(crate) role: Role,
+}
+
+impl Description {
+    pub(crate) const UNKNOWN: Self = Self {
+        meaning: "",
+        severities: &[],
+        action: "",
+        page: "",
+        stalls: false,
+        may_block: false,
+        label: None,
+        role: Role::Alone,
+    };
+}
+
+/// Declares the codes. The comment of each is its meaning, and the fields are those of [`Description`].
+macro_rules! health_codes {
+    ($($(#[doc = $meaning:literal])+ $code:ident { $($field:ident: $value:expr,)+ })+) => {
+        /// The kind of a problem.
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
+        #[expect(non_camel_case_types, reason = "a search for a code of the manual finds its uses")]
+        pub enum HealthCode {
+            $($(#[doc = $meaning])+ $code,)+
+            /// A code of another release.
+            #[serde(untagged)]
+            Other(String),
+        }
+
+        impl HealthCode {
+            /// The codes of this release.
+            pub const ALL: &[Self] = &[$(Self::$code),+];
+
+            /// The code as users see it.
+            #[must_use]
+            pub const fn as_str(&self) -> &str {
+                match self {
+                    $(Self::$code => stringify!($code),)+
+                    Self::Other(code) => code.as_str(),
+                }
+            }
+
+            /// Its row of the table.
+            #[must_use]
+            pub fn description(&self) -> $crate::health::Description {
+                use $crate::health::Description;
+                match self {
+                    $(Self::$code => Description {
+                        meaning: concat!($($meaning),+).trim_ascii_start(),
+                        $($field: $value,)+
+                        ..Description::UNKNOWN
+                    },)+
+                    Self::Other(_) => Description::UNKNOWN,
+                }
+            }
+        }
+    };
+}
+pub(crate) use health_codes;
+
+impl fmt::Display for HealthCode {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.pad(self.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_and_severities_of_a_newer_release_are_read() {
+        let text = r#"[["NODE_DOWN","warning"],["NEW_CODE","fatal"]]"#;
+        let read: [(HealthCode, Severity); 2] = serde_json::from_str(text).expect("valid");
+        let new = HealthCode::Other("NEW_CODE".into());
+        assert_eq!(read, [(HealthCode::NODE_DOWN, Severity::Warning), (new, Severity::Error)]);
+        assert_eq!(serde_json::to_string(&read).expect("valid"), text.replace("fatal", "error"));
+    }
+}
