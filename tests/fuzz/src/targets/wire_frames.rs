@@ -17,12 +17,20 @@ use xsan_wire::payload::Payload;
 /// See the module. (A payload of 64 MiB may be announced by whoever is let in.)
 pub const TARGET: Target = Target { name: "wire_frames", sample, repair, run, memory_max: 80 << 20 };
 
-/// The frozen frames of version 1 with their names.
+/// The frozen frames with their names. Those of the handshake are changed to name a version that is still spoken.
 pub static GOLDEN: LazyLock<Vec<(&str, Vec<u8>)>> = LazyLock::new(|| {
     let text = include_str!("../../../../libs/wire/tests/golden/v1.txt");
     let byte = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).expect("hex"), 16).expect("hex");
     let lines = text.lines().filter_map(|line| line.split_once(' ')).filter(|(name, _)| *name != "#");
-    lines.map(|(name, digits)| (name, digits.as_bytes().chunks(2).map(byte).collect())).collect()
+    let frame = |(name, digits): (&'static str, &str)| {
+        let mut bytes: Vec<u8> = digits.as_bytes().chunks(2).map(byte).collect();
+        let versions = usize::from(name == "welcome") + 2 * usize::from(name == "hello");
+        bytes[HEADER_BYTES..][..2 * versions]
+            .copy_from_slice(&WireVersion::NEWEST.number().to_le_bytes().repeat(versions));
+        repair_frames(&mut bytes);
+        (name, bytes)
+    };
+    lines.map(frame).collect()
 });
 
 /// Some frames whose names begin so.
@@ -49,7 +57,7 @@ pub fn repair_frames(bytes: &mut [u8]) {
     repair_frames_for(PayloadCheck::Crc, bytes);
 }
 
-/// A quarter of the inputs come from a connection of version 2 under TLS.
+/// A quarter of the inputs come from a connection under TLS.
 fn check_of(cuts: &mut Dice) -> PayloadCheck {
     if cuts.roll(4) == 0 { PayloadCheck::Tls } else { PayloadCheck::Crc }
 }
