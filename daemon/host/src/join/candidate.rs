@@ -24,6 +24,9 @@ use xsan_wire::join::JoinToken;
 pub(super) const JOIN_FOR: Duration = Duration::from_secs(30);
 /// How long a node of the cluster has to show itself to a host that was let in.
 const FOUND_WITHIN: Duration = Duration::from_secs(2);
+/// How long the search is repeated. One call fails after a short silence, which a busy node can cause.
+const SEARCH_FOR: Duration = Duration::from_secs(15);
+const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 const JOINING_FILE: &str = "joining.json";
 
 /// What a host on its way in must remember.
@@ -132,13 +135,17 @@ pub async fn join(
 async fn find_others(env: &Env, identity: &Identity) -> Result<(), ClusterError> {
     let endpoint = Endpoint::new(env, BufPool::new(0, 4 << 20), identity.cluster, identity.node);
     let endpoint = endpoint.with_tls(identity.tls(env)?);
-    for (&node, address) in &identity.peers {
-        let Ok(host) = Resolved::look_up(env, address).await else { continue };
-        let links = Links::new(endpoint.clone(), Arc::new(host));
-        links.learn_address(node, address);
-        if links.is_there(env, node, FOUND_WITHIN).await {
-            return Ok(());
+    let deadline = env.now().after(SEARCH_FOR);
+    while env.now() < deadline {
+        for (&node, address) in &identity.peers {
+            let Ok(host) = Resolved::look_up(env, address).await else { continue };
+            let links = Links::new(endpoint.clone(), Arc::new(host));
+            links.learn_address(node, address);
+            if links.is_there(env, node, FOUND_WITHIN).await {
+                return Ok(());
+            }
         }
+        env.sleep(SEARCH_PAUSE).await;
     }
     let known: Vec<&str> = identity.peers.values().map(String::as_str).collect();
     Err(refused(format!(
