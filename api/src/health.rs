@@ -1,6 +1,5 @@
 //! What a health code says about its problems (docs/design/management.md#problems-and-conditions).
 
-pub use crate::health_table::HealthCode;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -127,23 +126,3 @@ macro_rules! health_codes {
     };
 }
 pub(crate) use health_codes;
-
-impl fmt::Display for HealthCode {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.pad(self.as_str())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn codes_and_severities_of_a_newer_release_are_read() {
-        let text = r#"[["NODE_DOWN","warning"],["NEW_CODE","fatal"]]"#;
-        let read: [(HealthCode, Severity); 2] = serde_json::from_str(text).expect("valid");
-        let new = HealthCode::Other("NEW_CODE".into());
-        assert_eq!(read, [(HealthCode::NODE_DOWN, Severity::Warning), (new, Severity::Error)]);
-        assert_eq!(serde_json::to_string(&read).expect("valid"), text.replace("fatal", "error"));
-    }
-}

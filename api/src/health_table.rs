@@ -5,6 +5,7 @@
 use crate::health::Role::{CauseOf, ConsequenceOf, MayFollow};
 use crate::health::Severity::{Error, Info, Notice, Warning};
 use crate::health::{BACKUPS, DISKS, OUTAGE, REPLICATION, SPACE, health_codes};
+use std::fmt;
 
 health_codes! {
     /// Too few shards of some segments remain. The message says whether a block that the volume uses is unreadable.
@@ -767,5 +768,25 @@ health_codes! {
         action: "Bring offline hosts and disks back, or add devices.",
         page: "recover/outage-writes.md",
         role: ConsequenceOf(OUTAGE),
+    }
+}
+
+impl fmt::Display for HealthCode {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.pad(self.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_and_severities_of_a_newer_release_are_read() {
+        let text = r#"[["NODE_DOWN","warning"],["NEW_CODE","fatal"]]"#;
+        let read: [(HealthCode, crate::health::Severity); 2] = serde_json::from_str(text).expect("valid");
+        let new = HealthCode::Other("NEW_CODE".into());
+        assert_eq!(read, [(HealthCode::NODE_DOWN, Warning), (new, Error)]);
+        assert_eq!(serde_json::to_string(&read).expect("valid"), text.replace("fatal", "error"));
     }
 }
