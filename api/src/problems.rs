@@ -109,6 +109,27 @@ pub struct ObjectCondition {
 /// The label of a loss that is not confirmed.
 pub(crate) const POSSIBLE_LOSS: &str = "data possibly lost";
 
+/// What to do about a problem.
+pub struct Advice {
+    text: String,
+    first_step: Option<String>,
+}
+
+impl Advice {
+    /// A step that usually suffices, followed by `rest`, which is only needed if that does not help.
+    #[must_use]
+    pub fn steps(first: impl Into<String>, rest: impl AsRef<str>) -> Self {
+        let first = first.into();
+        Self { text: format!("{first}{}", rest.as_ref()), first_step: Some(first) }
+    }
+}
+
+impl<T: Into<String>> From<T> for Advice {
+    fn from(text: T) -> Self {
+        Self { text: text.into(), first_step: None }
+    }
+}
+
 /// A problem that `xsan health` reports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Problem {
@@ -148,18 +169,23 @@ impl Problem {
         severity: Severity,
         subject: &str,
         message: String,
-        advice: impl Into<String>,
+        advice: impl Into<Advice>,
     ) -> Self {
         let objects = ProblemObjects::implied_by(&code, subject);
         let subject = subject.to_owned();
-        let (next_step, unconfirmed, job) = Default::default();
-        Self { code, severity, subject, message, advice: advice.into(), next_step, objects, unconfirmed, job }
+        let (Advice { text: advice, first_step: next_step }, (unconfirmed, job)) = (advice.into(), Default::default());
+        Self { code, severity, subject, message, advice, next_step, objects, unconfirmed, job }
     }
 
-    /// What to do first. It is all of the advice unless that begins with [`Problem::next_step`].
+    /// Replaces its advice.
+    pub fn advise(&mut self, advice: impl Into<Advice>) {
+        Advice { text: self.advice, first_step: self.next_step } = advice.into();
+    }
+
+    /// What to do first.
     #[must_use]
     pub fn first_step(&self) -> &str {
-        self.next_step.as_deref().filter(|step| self.advice.starts_with(step)).unwrap_or(&self.advice)
+        self.next_step.as_deref().unwrap_or(&self.advice)
     }
 
     /// Whether it keeps the daemon of this node from starting again.

@@ -15,7 +15,7 @@ pub(crate) fn add_to(status: &mut ClusterStatus, facts: &Facts) {
         for problem in status.problems.iter_mut().filter(|problem| resolves(view, id, &job.work, problem)) {
             problem.job = Some(id.to_owned());
             if let Some(advice) = advice(facts, id, &job) {
-                problem.advice = advice;
+                problem.advise(advice);
             }
         }
         if job.work.repository().is_some() {

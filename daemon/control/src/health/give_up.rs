@@ -5,7 +5,7 @@ use crate::headroom::{domains, misfit};
 use crate::survival::offline::{names_of_away, offline_devices};
 use raft_meta::{MetaState, Pool, Volume};
 use xsan_api::text::counted;
-use xsan_api::{DeviceInfo, HealthCode, NodeStatus, command};
+use xsan_api::{Advice, DeviceInfo, HealthCode, NodeStatus, command};
 
 /// The command that gives up a node that is down.
 pub(super) fn node_command(node: &str) -> String {
@@ -92,13 +92,6 @@ impl Seen<'_> {
         }
     }
 
-    /// The starts of [`Self::advice_for_disk`] that can stand alone.
-    pub(super) fn first_steps_for_disk(&self, node: &NodeStatus, device: &DeviceInfo) -> Vec<String> {
-        let (back, name, id) = (self.step_to_bring_back(node, device), &node.name, &device.id);
-        let replace = replace_step(id);
-        vec![format!("keep the disk: {back}"), format!("{back}, or {replace}"), check_or_replace(name, &replace)]
-    }
-
     fn step_to_bring_back(&self, NodeStatus { name, .. }: &NodeStatus, device: &DeviceInfo) -> String {
         match device.missing {
             true if self.is_stalled(device) => format!(
@@ -111,13 +104,14 @@ impl Seen<'_> {
     }
 
     /// What to do about a disk that is missing or has failed.
-    pub(super) fn advice_for_disk(&self, node: &NodeStatus, device: &DeviceInfo) -> String {
+    pub(super) fn advice_for_disk(&self, node: &NodeStatus, device: &DeviceInfo) -> Advice {
         let (name, id) = (&node.name, &device.id);
         if device.given_up {
             return format!(
                 "the device was marked lost and cannot be added again; run `{}` to finish removing it",
                 command!("device remove {}", id)
-            );
+            )
+            .into();
         }
         let replace = replace_step(id);
         let give_up = device_command(id);
@@ -125,7 +119,7 @@ impl Seen<'_> {
             let or_replace = if self.loss_without(id).is_none() { format!(", or {replace}") } else { String::new() };
             return format!(
                 "{accept} to use this copy and rebuild what it lacks{or_replace}; but if the current disk still exists, add that instead"
-            );
+            ).into();
         }
         let back = self.step_to_bring_back(node, device);
         if let Some(loss) = self.loss_without(id) {
@@ -133,21 +127,23 @@ impl Seen<'_> {
             let has_others = self.nodes.iter().any(|other| other.name != *name && has_disk_to_return(other));
             let first =
                 if has_others { "first bring back all other hosts and disks that can return; only then " } else { "" };
-            return format!(
-                "keep the disk: {back}. If it is destroyed, {first}give it up with {give_up}{copy}. That can cause permanent data loss: {loss}"
+            let rest = format!(
+                ". If it is destroyed, {first}give it up with {give_up}{copy}. That can cause permanent data loss: {loss}"
             );
+            return Advice::steps(format!("keep the disk: {back}"), rest);
         }
         let remove = match self.or_remove(id) {
             remove if remove.is_empty() => format!(", or {give_up} to continue with less redundancy"),
             remove => remove,
         };
         match device.state.as_str() {
-            _ if device.missing => format!("{back}, or {replace}{remove}"),
-            "in" => check_or_replace(name, &replace) + &remove,
+            _ if device.missing => Advice::steps(format!("{back}, or {replace}"), remove),
+            "in" => Advice::steps(check_or_replace(name, &replace), remove),
             _ => format!(
                 "run `{}` to finish removing it; if that waits, give the disk up with {give_up}",
                 command!("device remove {}", id)
-            ),
+            )
+            .into(),
         }
     }
 }

@@ -49,7 +49,7 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     for symptom in problems.iter_mut().filter(|problem| problem.code == HealthCode::METADATA_SILENT) {
         "the metadata has no leader (METADATA_ROLLED_BACK); this report may be out of date"
             .clone_into(&mut symptom.message);
-        symptom.advice.clone_from(&advice);
+        symptom.advise(&advice);
     }
     problems.push(
         Problem::new(HealthCode::METADATA_ROLLED_BACK, Severity::Error, "metadata", message, advice)
@@ -93,7 +93,7 @@ pub(super) fn add_unconfirmed(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
         _ => false,
     };
     for problem in problems.iter_mut().filter(lacks_space) {
-        problem.advice = format!("deleting frees no space now (HISTORY_UNCONFIRMED): {advice}");
+        problem.advise(format!("deleting frees no space now (HISTORY_UNCONFIRMED): {advice}"));
     }
     let problem = Problem::new(HealthCode::HISTORY_UNCONFIRMED, Severity::Warning, "metadata", message, advice);
     problems.push(problem.about(ObjectKind::Node, unmet));

@@ -17,7 +17,7 @@ pub fn add_to(problems: &mut Vec<Problem>, facts: &Facts) {
     {
         let node = facts.view.nodes.values().filter(|node| node.name.as_str() == problem.subject);
         if let Some(advice) = node.filter_map(|node| advice_among(&causes, facts, node.id)).next() {
-            problem.advice = advice;
+            problem.advise(advice);
         }
     }
     // Causes come before their effects.

@@ -13,7 +13,6 @@ mod keys;
 pub mod links;
 mod locked_out;
 mod metadata_copy;
-mod next_steps;
 mod outage;
 mod redundancy;
 mod space;
@@ -31,8 +30,8 @@ use std::collections::BTreeMap;
 use xsan_api::text::in_words;
 use xsan_api::text::{counted, names};
 use xsan_api::{
-    DeviceInfo, Event, HealthCode, MoveStatus, NodeStatus, ObjectKind, PoolStatus, Problem, ProblemObjects, Rebuild,
-    Reservable, Severity, TierInfo, VolumeInfo, command,
+    Advice, DeviceInfo, Event, HealthCode, MoveStatus, NodeStatus, ObjectKind, PoolStatus, Problem, ProblemObjects,
+    Rebuild, Reservable, Severity, TierInfo, VolumeInfo, command,
 };
 use xsan_cluster::capacity::NEARFULL_PERCENT;
 use xsan_cluster::report::{Facts, Growth, KeptOut, is_full};
@@ -342,7 +341,7 @@ impl Found {
         severity: Severity,
         subject: &str,
         message: String,
-        advice: impl Into<String>,
+        advice: impl Into<Advice>,
     ) -> &mut ProblemObjects {
         let at = self.0.len();
         self.0.push(Problem::new(code, severity, subject, message, advice));
@@ -354,7 +353,7 @@ impl Found {
         code: HealthCode,
         subject: &str,
         message: String,
-        advice: impl Into<String>,
+        advice: impl Into<Advice>,
     ) -> &mut ProblemObjects {
         self.add(code, Severity::Warning, subject, message, advice)
     }
@@ -383,7 +382,7 @@ impl Found {
                     HealthCode::NODE_DOWN,
                     name,
                     text,
-                    advice.unwrap_or_else(|| outage::advice_for_down(node, seen)),
+                    advice.map_or_else(|| outage::advice_for_down(node, seen), Advice::from),
                 )
             }
             state if !seen.metadata_answers => {
@@ -466,7 +465,7 @@ impl Found {
             let text = format!("device {id} of node {name} is offline{why}; {fate}");
             let wait = "wait: the node serves the disk as soon as it is open; a restart of the daemon repeats the scan";
             let advice = if are_opening && !seen.is_stalled(missing) {
-                wait.to_owned()
+                wait.into()
             } else {
                 seen.advice_for_disk(node, missing)
             };
@@ -793,7 +792,6 @@ pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
     problems.extend(unprotected::problems(facts));
     history::add_rollback(seen, &mut problems);
     history::add_unconfirmed(seen, &mut problems);
-    next_steps::mark(seen, &mut problems);
     problems
 }
 

@@ -10,7 +10,7 @@ use crate::survival::{AtRisk, Verdict, data_loss};
 use raft_meta::detector::Reason;
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_api::text::in_words;
-use xsan_api::{Fate, HealthCode, NodeChange, NodeStatus, Severity, VolumeInfo};
+use xsan_api::{Advice, Fate, HealthCode, NodeChange, NodeStatus, Severity, VolumeInfo};
 use xsan_api::{command, unusable_capacity};
 use xsan_types::{DeviceId, NodeId, VolumeId};
 
@@ -118,7 +118,7 @@ impl Seen<'_> {
 }
 
 /// The first step for most nodes that are down.
-pub(super) fn restart_step(seen: &Seen<'_>) -> &'static str {
+fn restart_step(seen: &Seen<'_>) -> &'static str {
     // Only `xsan dev --processes` runs all nodes on one host.
     match seen.facts.view.single_host {
         true => "restart the node (`xsan node run --config FILE`, with the xsan.toml in its directory)",
@@ -127,15 +127,15 @@ pub(super) fn restart_step(seen: &Seen<'_>) -> &'static str {
 }
 
 /// What to do about a node that is down. It names only commands that would be accepted now.
-pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
+pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> Advice {
     let name = &node.name;
     // A node that shares this process has no address of its own.
     if node.address.is_empty() {
-        return format!("run `{}`", command!("node start {}", name));
+        return format!("run `{}`", command!("node start {}", name)).into();
     }
     let restart = restart_step(seen);
     if !seen.metadata_answers {
-        return format!("{restart}; it cannot be replaced or removed while the metadata has no quorum");
+        return Advice::steps(restart, "; it cannot be replaced or removed while the metadata has no quorum");
     }
     let (devices, replace, give_up) = (seen.devices_of(node), seen.replace_command(node), node_command(name));
     let is_unneeded = node.devices.iter().all(|device| device.given_up || device.state == "empty");
@@ -151,30 +151,33 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
         return format!(
             "keep its daemon stopped, delete identity.json from its node directory if it is still there, and join it again \
              with its data disks: {replace}{consent}; if it will not return, run {remove}"
-        );
+        ).into();
     }
     if is_given_up(node) {
         return format!(
             "its disks were given up, so starting it restores no data; run `{}`, or, to keep the host, \
              {restart} and add a blank disk (`xsan device add PATH`)",
             command!("node remove {}", name)
-        );
+        )
+        .into();
     }
     if is_unneeded {
-        return format!("{restart}; if it will not return, run `{}`", command!("node remove {}", name));
+        return Advice::steps(restart, format!("; if it will not return, run `{}`", command!("node remove {}", name)));
     }
     let at_risk = data_loss(seen.facts, &devices);
     if let Some(loss) = AtRisk::describe(&at_risk) {
-        return format!(
-            "{restart}, and keep its data disks; if its system disk is lost, join again with those disks: \
+        let rest = format!(
+            "; if its system disk is lost, join again with those disks: \
              {replace}. Do not use blank disks instead. If its data disks are destroyed, give it up with {give_up}; {loss}"
         );
+        return Advice::steps(format!("{restart}, and keep its data disks"), rest);
     }
     if node.witness {
-        return format!(
-            "{restart}; if it will not return, run this on a new machine: {replace}. To continue without a witness, run `{}`",
+        let rest = format!(
+            "; if it will not return, run this on a new machine: {replace}. To continue without a witness, run `{}`",
             command!("node remove {}", name)
         );
+        return Advice::steps(restart, rest);
     }
     let rebuild = if node.devices.iter().all(|device| device.state != "in") {
         format!("remove it after its rebuild (`{}`), or ", command!("node remove {}", name))
@@ -183,28 +186,28 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> String {
     } else {
         String::new()
     };
-    format!(
-        "{restart}; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}. To remove it at \
+    let rest = format!(
+        "; if it will not return, {rebuild}replace it, using its data disks or blank disks: {replace}. To remove it at \
          once, without a replacement, run {give_up}"
-    )
+    );
+    Advice::steps(restart, rest)
 }
 
-pub(super) const START_HOSTS: &str = "start the hosts that are down";
-
 /// What to do while the metadata has no quorum.
-pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> String {
+pub(super) fn advice_for_quorum(seen: &Seen<'_>) -> Advice {
     let effect = "without quorum, open volumes keep working unless a host of their journal fails, new connections are \
          blocked, and the configuration cannot be changed";
     if !broken_links(seen.facts).is_empty() {
-        return format!("repair the broken links, and start the hosts that are down; {effect}");
+        return format!("repair the broken links, and start the hosts that are down; {effect}").into();
     }
     let view = &seen.facts.view;
     let is_shut_down = view.data_nodes().all(|node| view.maintenance(node.id).is_some());
     let cause = if is_shut_down { " (all are in maintenance mode, as after `xsan cluster shutdown`)" } else { "" };
-    format!(
-        "{START_HOSTS}{cause}; {effect}. If they are permanently lost, or all have new addresses, stop the \
+    let rest = format!(
+        "{cause}; {effect}. If they are permanently lost, or all have new addresses, stop the \
          daemon on every surviving host, then run `xsan cluster recover --dry-run` on one of them (docs/recover/quorum.md)"
-    )
+    );
+    Advice::steps("start the hosts that are down", rest)
 }
 
 impl Found {

@@ -65,14 +65,14 @@ pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
                 match symptom.code {
                     // The daemon runs: without its replica it only does not know where to send heartbeats.
                     HealthCode::NODE_DOWN if symptom.subject == name => {
-                        symptom.advice = format!("the node's daemon is running; see {}: {}", cause.code, cause.advice);
+                        symptom.advise(format!("the node's daemon is running; see {}: {}", cause.code, cause.advice));
                     }
                     HealthCode::METADATA_SILENT if stopped.is_some() => {
                         symptom.message = format!(
                             "the metadata has no quorum, and the system disk of node {name} {state}; this report \
                              may be out of date"
                         );
-                        symptom.advice = format!("{}. If that does not help: {}", cause.advice, symptom.advice);
+                        symptom.advise(format!("{}. If that does not help: {}", cause.advice, symptom.advice));
                     }
                     _ => {}
                 }
