@@ -1,16 +1,17 @@
 //! No request moves a volume to a weaker pool unless it says so (docs/use/policies.md#moving-a-volume-to-another-pool).
 
 use raft_meta::options::{Changes, POOL};
-use raft_meta::{MetaState, Name, Pool, Volume};
+use raft_meta::{MetaState, Name, Volume};
 use xsan_api::text::counted;
 use xsan_api::{CommandLine, command};
 use xsan_cluster::ClusterError;
-use xsan_types::{ErrorKind, PoolId};
+use xsan_placement::FailureDomain;
+use xsan_types::{ErrorKind, PoolId, Scheme};
 
 /// Whether some loss that `from` survives could destroy data in `to`.
-fn is_weaker(to: &Pool, from: &Pool) -> bool {
-    let tolerated = from.scheme.tolerates();
-    to.scheme.tolerates() < tolerated || tolerated > 0 && to.failure_domain < from.failure_domain
+fn is_weaker(to: (Scheme, FailureDomain), from: (Scheme, FailureDomain)) -> bool {
+    let tolerated = from.0.tolerates();
+    to.0.tolerates() < tolerated || tolerated > 0 && to.1 < from.1
 }
 
 /// Refuses to move a volume to a weaker pool. `retry` is the command that asks for the move.
@@ -21,7 +22,11 @@ pub(crate) fn check_move(
     retry: &CommandLine,
 ) -> Result<(), ClusterError> {
     let pools = view.pools.get(&to).zip(view.pools.get(&volume.pool));
-    let Some((to, from)) = pools.filter(|(to, from)| is_weaker(to, from)) else { return Ok(()) };
+    let Some((to, from)) =
+        pools.filter(|(to, from)| is_weaker((to.scheme, to.failure_domain), (from.scheme, from.failure_domain)))
+    else {
+        return Ok(());
+    };
     let [after, before] = [to, from].map(|pool| counted(pool.scheme.tolerates(), pool.failure_domain));
     Err(ClusterError::Refused {
         kind: ErrorKind::Invalid,
@@ -40,4 +45,17 @@ pub(crate) fn check_policy(view: &MetaState, policy: &Name, changes: &Changes) -
     let retry = command!("policy set {} --pool {}", policy, pool.name);
     let own = view.policies.of_volumes.iter().filter(|(_, name)| *name == policy);
     own.filter_map(|(id, _)| view.volume(*id)).try_for_each(|volume| check_move(view, volume, pool.id, &retry))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use FailureDomain::{Host, Rack};
+
+    #[test]
+    fn more_copies_do_not_make_up_for_a_smaller_failure_domain() {
+        let [one, two, three] = [1, 2, 3].map(|copies| Scheme::replica(copies).expect("valid"));
+        assert!(is_weaker((three, Host), (two, Rack)) && is_weaker((two, Rack), (three, Host)));
+        assert!(!is_weaker((two, Rack), (two, Host)) && !is_weaker((one, Host), (one, Rack)));
+    }
 }

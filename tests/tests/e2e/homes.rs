@@ -116,17 +116,16 @@ fn no_pool_or_policy_weakens_a_volume_without_consent() {
     let run = |line: &str| cluster.run(&line.split(' ').collect::<Vec<_>>());
     for line in [
         "pool create fewer --replicas 2",
-        "pool create disks --replicas 3 --failure-domain device",
         "policy create weak --pool fewer",
         "policy create strong --pool default",
         "volume create vm1 --size 8MiB",
         "volume create vm2 --size 8MiB --policy strong",
+        "volume create vm3 --size 8MiB",
     ] {
         assert_eq!(run(line).code, 0, "{line}");
     }
-    assert_eq!(run("volume set vm1 --pool disks").code, 2, "the same number of smaller failure domains");
     assert_eq!(run("option set policy strong pool=fewer").code, 2);
-    for line in ["volume set vm1 --policy weak", "policy set strong --pool fewer"] {
+    for line in ["volume set vm3 --pool fewer", "volume set vm1 --policy weak", "policy set strong --pool fewer"] {
         let (refused, consenting) = (run(line), format!("{line} --allow-less-redundancy"));
         assert!(refused.code == 2 && format!("{refused:?}").contains(&consenting), "{refused:?}");
         assert_eq!(run(&consenting).code, 0, "{consenting}");
