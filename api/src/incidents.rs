@@ -151,6 +151,8 @@ impl<'a> Incident<'a> {
             HealthCode::WRITES_UNPROTECTED,
         ]);
         effects.extend(degraded.map(|these| format!("the redundancy of {these} is reduced")));
+        let exposed = with(&[HealthCode::WRITES_UNPROTECTED]);
+        effects.extend(exposed.map(|these| format!("another failure can destroy recent writes to {these}")));
         effects.join("; ")
     }
 }

@@ -40,7 +40,7 @@ pub(crate) fn pool(
     match (asked, tenants::of(view, caller)?) {
         (Some(name), _) => tenants::usable_pool(view, caller, name),
         (None, None) => {
-            let pool = inherited.or_else(|| Some(view.default_pool()?.id)).or_else(|| view.pool_selected_by(policy?));
+            let pool = inherited.or_else(|| view.pool_selected_by(policy?)).or_else(|| Some(view.default_pool()?.id));
             let message = "the default pool has no redundancy, so a disk failure would lose the volume";
             let next_step = "name a pool with --pool; `xsan pool list` shows them";
             Ok(pool.ok_or_else(|| ApiError::new(ErrorKind::Invalid, message, next_step))?)

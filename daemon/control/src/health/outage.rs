@@ -172,6 +172,11 @@ pub(super) fn advice_for_down(node: &NodeStatus, seen: &Seen<'_>) -> Advice {
         );
         return Advice::steps(format!("{restart}, and keep its data disks"), rest);
     }
+    let offline_for = node.seconds_in_state(seen.now_millis).unwrap_or(0);
+    if node.maintenance_seconds.is_some_and(|planned| offline_for < planned) {
+        let end = command!("node maintenance {} --end", name);
+        return Advice::steps(restart, format!("; if it will not return, run `{end}`, and then `xsan health` again"));
+    }
     if node.witness {
         let rest = format!(
             "; if it will not return, run this on a new machine: {replace}. To continue without a witness, run `{}`",

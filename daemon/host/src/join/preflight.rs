@@ -253,10 +253,12 @@ impl Checker<'_> {
             match self.ask(peer, None).await {
                 Ok(Some(CheckAnswer::Members(members))) => return Ok(Some(members)),
                 Ok(Some(CheckAnswer::Denied { message, retry })) => {
-                    failures.push(format!("{peer} refuses: {message}"));
                     if !retry {
-                        break;
+                        return Err(refused(format!(
+                            "{peer} refuses: {message}. `xsan cluster token` creates a new token"
+                        )));
                     }
+                    failures.push(format!("{peer} refuses: {message}"));
                 }
                 Ok(_) => return Ok(None),
                 Err(failure) => failures.push(failure),
