@@ -424,13 +424,16 @@ pub struct FenceClients {
     pub client: Option<String>,
 }
 
+/// How long an unfence that is not forced waits for an old guest to show itself. QEMU reconnects at least every 16 s.
+pub const UNFENCE_WATCHES_FOR: std::time::Duration = std::time::Duration::from_secs(20);
+
 /// Lets fenced clients use a volume again. The caller vouches that their old guests have stopped, which the cluster cannot check.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct UnfenceClients {
     /// A certificate name, an IP address, or the identity of a process; `None` selects all certificates and addresses.
     #[serde(default)]
     pub client: Option<String>,
-    /// Also if a refused client keeps reconnecting, so that the writes of an old guest would be applied at once. Without
+    /// Do not watch for 20 s whether an old guest reconnects, whose waiting writes would be applied at once. Without
     /// `client`, it also selects the processes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,

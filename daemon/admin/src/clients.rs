@@ -10,14 +10,18 @@ use axum::extract::Query;
 use raft_meta::fences::{client_name, is_lasting};
 use raft_meta::{Batch, Command, MetaError, Volume};
 use serde::Serialize;
+use std::time::Duration;
 use xsan_api::text::counted;
 use xsan_api::{
-    Admissions, ApiError, ClientState, FenceClients, FencedClients, ReleaseClients, ReleasedClients, UnfenceClients,
+    Admissions, ApiError, ClientState, FenceClients, FencedClients, ReleaseClients, ReleasedClients,
+    UNFENCE_WATCHES_FOR, UnfenceClients,
 };
 use xsan_cluster::error::ClusterError;
-use xsan_cluster::report::disconnected_client;
+use xsan_cluster::report::{LockedOut, disconnected_client};
 use xsan_serving::guard::{self, Guard};
 use xsan_types::VolumeId;
+
+const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 /// See [`Serving::run_if_unused`](xsan_serving::Serving::run_if_unused).
 pub(super) async fn while_unused<T>(
@@ -123,22 +127,30 @@ pub(super) async fn fenced(admin: Admin, Path(name): Path<String>) -> Answer<Fen
     Ok(Json(serving.fenced_clients(volume)?))
 }
 
-/// Fails if an old guest is seen to wait behind the fences that are to be lifted. An idle one cannot be seen, so the caller must know.
-async fn refuse_waiting(
-    cluster: &dyn Cluster,
-    volume: VolumeId,
-    name: &str,
-    client: Option<&str>,
-) -> Result<(), ApiError> {
-    let facts = cluster.facts_of(&|_| Some(volume)).await;
-    let is_selected = |fence: &str| is_lasting(fence) && client.is_none_or(|client| client_name(fence) == client);
-    let mut refused = facts.reports().flat_map(|report| &report.locked_out).filter(|it| it.volume == volume);
-    let Some(waiting) = refused.find(|it| it.is_waiting && it.fence.as_deref().is_some_and(is_selected)) else {
-        return Ok(());
-    };
-    let message = format!("{} keeps reconnecting to volume {name}; its old writes would be applied", waiting.client);
-    let next_step = "stop that guest, wait 20 seconds, and repeat the command; to let it continue instead, add --force";
-    Err(ApiError::new(xsan_types::ErrorKind::Invalid, message, next_step).with_code(xsan_api::ErrorCode::InUse))
+/// Fails if a client with one of these fences tries to connect within [`UNFENCE_WATCHES_FOR`]. An idle guest does not, so the caller
+/// must know that it has stopped.
+async fn watch(cluster: &dyn Cluster, volume: VolumeId, name: &str, fences: &[String]) -> Result<(), ClusterError> {
+    let (env, began) = (cluster.env(), cluster.env().now());
+    loop {
+        env.sleep(WATCH_EVERY).await;
+        let watched = env.now().since(began);
+        let facts = cluster.facts_of(&|_| Some(volume)).await;
+        let has_tried = |it: &&LockedOut| {
+            let is_meant = |fence: &String| fences.iter().any(|it| client_name(it) == client_name(fence));
+            it.volume == volume
+                && it.fence.as_ref().is_some_and(is_meant)
+                && it.tried_millis_ago.is_some_and(|ago| Duration::from_millis(ago) < watched)
+        };
+        if let Some(LockedOut { client, .. }) = facts.reports().flat_map(|report| &report.locked_out).find(has_tried) {
+            let message = format!("{client} keeps reconnecting to volume {name}; its old writes would be applied");
+            let next_step = "stop that guest, and repeat the command; to let it continue instead, add --force";
+            let refusal = ApiError::new(xsan_types::ErrorKind::Invalid, message, next_step);
+            return Err(refusal.with_code(xsan_api::ErrorCode::InUse).into());
+        }
+        if watched >= UNFENCE_WATCHES_FOR {
+            return Ok(());
+        }
+    }
 }
 
 pub(super) async fn unfence(
@@ -148,10 +160,20 @@ pub(super) async fn unfence(
 ) -> Answer<FencedClients> {
     let volume = find_volume(&*admin.current_view().await, &name)?.id;
     let Some(serving) = admin.cluster.serving() else { return Ok(Json(FencedClients::default())) };
-    if !request.force {
-        refuse_waiting(&*admin.cluster, volume, &name, request.client.as_deref()).await?;
+    // A process must be named or forced: a new one never has its identity, so only the old guest itself would gain.
+    let is_selected = |fence: &str| match &request.client {
+        Some(client) => client_name(fence) == client,
+        None => request.force || is_lasting(fence),
+    };
+    if request.force {
+        return Ok(Json(serving.unfence_clients(volume, is_selected).await?));
     }
-    Ok(Json(serving.unfence_clients(volume, &request).await?))
+    let mut fences = serving.fenced_clients(volume)?.processes;
+    fences.retain(|fence| is_selected(fence));
+    if fences.iter().any(|fence| is_lasting(fence)) {
+        lease::cancellable(&*admin.cluster, watch(&*admin.cluster, volume, &name, &fences)).await?;
+    }
+    Ok(Json(serving.unfence_clients(volume, |fence| fences.iter().any(|it| it == fence)).await?))
 }
 
 pub(super) async fn admissions(admin: Admin, Path(name): Path<String>) -> Answer<Admissions> {

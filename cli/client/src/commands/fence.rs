@@ -64,6 +64,10 @@ pub(super) async fn unfence(client: &Client, arguments: Unfence, output: Output)
          paused will overwrite volume {name}. Continue only if you have seen them end on their hypervisors."
     );
     consent::confirm(yes, &risk)?;
+    if !force {
+        let seconds = xsan_api::UNFENCE_WATCHES_FOR.as_secs();
+        output::remark(&format!("checking for up to {seconds} s that no old guest reconnects"));
+    }
     let request = UnfenceClients { client: which, force };
     let done: FencedClients = client.delete(&route!("/v1/volumes/{}/fence", name), &request).await?;
     let text = match (done.processes.len(), request.client) {

@@ -28,9 +28,9 @@ pub struct LockedOut {
     /// Its fence, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence: Option<String>,
-    /// It is fenced, and keeps reconnecting as a guest does whose requests wait.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_waiting: bool,
+    /// The time since the last attempt of a fenced client.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tried_millis_ago: Option<u64>,
 }
 
 /// An attachment as the admin API shows it.

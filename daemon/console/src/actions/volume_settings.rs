@@ -275,7 +275,7 @@ async fn fence(cx: &Context) -> Planned<'_> {
 
 async fn unfence(cx: &Context) -> Planned<'_> {
     let name = &cx.status.volume(cx.fields.text("volume"))?.name;
-    let form = html! { p { "This admits the fenced certificates and addresses. First make sure that their old guests have stopped; XSAN cannot check that." } };
+    let form = html! { p { "This admits the fenced certificates and addresses. First make sure that their old guests have stopped. XSAN watches for 20 s whether one reconnects, but cannot see an idle one." } };
     let run = async move {
         let (route, all) = (route!("/v1/volumes/{}/fence", name), xsan_api::UnfenceClients::default());
         let done: xsan_api::FencedClients = cx.client.delete(&route, &all).await?;

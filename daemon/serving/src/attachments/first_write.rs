@@ -5,9 +5,12 @@ use super::{Attachments, RECORD_FOR, RETRY_AFTER};
 use crate::lock;
 use raft_meta::fences::is_lasting;
 use raft_meta::ownership::OwnershipCommand;
-use raft_meta::{Batch, ClientId, Consensus, MetaError, MetaState, Transaction};
+use raft_meta::{Batch, ClientId, Command, Consensus, MetaError, MetaState, Transaction};
+use std::time::Duration;
 use xsan_gateway::ExportError;
 use xsan_types::VolumeId;
+
+const LIFT_WITHIN: Duration = Duration::from_secs(5);
 
 impl Attachments {
     /// Takes one step, and returns whether the client may write now.
@@ -20,12 +23,10 @@ impl Attachments {
         let former = {
             let table = &mut lock(&self.state).table;
             // It gets its final answer when it reconnects.
-            if table.is_fenced(&view, key) || table.is_overtaken(key) {
+            if view.is_fenced(volume, writer) || table.is_overtaken(key) {
                 return Err(ExportError::Moved);
             }
-            let former = view.former_writers(volume, writer, is_migrating);
-            table.overtake(volume, &former);
-            table.displaced(&view, volume, former)
+            table.overtake(&view, volume, view.former_writers(volume, writer, is_migrating))
         };
         let next = self.displaced_elsewhere(&view, volume, writer, &former);
         let (volume, former) = next.unwrap_or((volume, former));
@@ -53,16 +54,19 @@ impl Attachments {
         Ok(false)
     }
 
-    /// Records the fences of overtaken clients. That must precede the removal of their attachments.
-    pub(super) async fn record_lost(&self) -> Result<(), MetaError> {
+    /// Lifts the fences of overtaken clients that have closed their volume. Each gets one attempt, because a late one could lift a
+    /// newer fence, and a fence that stays is safe.
+    pub async fn lift_needless(&self) {
+        let _turn = self.lifting.lock().await;
         loop {
-            let Some((volume, fence)) = lock(&self.state).table.lost.first().cloned() else { return Ok(()) };
+            let Some(((volume, fence), owner)) = lock(&self.state).table.needless.pop_first() else { return };
             let mut records = Transaction::default();
-            records.fence(&self.member.view(), volume, [fence.clone()]);
-            match self.member.group.propose(records.into()).await {
-                Ok(_) | Err(MetaError::NoVolume(_)) => drop(lock(&self.state).table.lost.remove(&(volume, fence))),
-                Err(MetaError::RecordChanged) => {}
-                Err(error) => return Err(error),
+            records.unfence(&self.member.view(), volume, |known| known == fence);
+            let claim =
+                owner.map(|owner| Command::from(OwnershipCommand::Claim { volume, owner, expected: Some(owner) }));
+            let lift = self.member.group.propose(Batch::from_iter(claim.into_iter().chain([records.into()])).into());
+            if !matches!(self.member.env.timeout(LIFT_WITHIN, lift).await, Some(Ok(_))) {
+                tracing::warn!(%volume, fence, "a client has closed its volume, but stays fenced");
             }
         }
     }

@@ -25,7 +25,7 @@ pub(super) enum Identity {
 
 impl Identity {
     /// That of a client of `volume` at the node `own`; `None` for one in this process, which does not outlive it.
-    pub fn of(view: &MetaState, own: Option<NodeId>, volume: VolumeId, peer: &str) -> Option<Self> {
+    pub fn of(view: &MetaState, own: Option<NodeId>, volume: VolumeId, peer: &str, is_device: bool) -> Option<Self> {
         if let Some((source, certificate)) = tcp_peer(peer) {
             let identity = match certificate {
                 Some(name) => format!("{CERTIFICATE_SEPARATOR}{name}"),
@@ -43,7 +43,8 @@ impl Identity {
         if let Some(process) = process_of(peer) {
             return Some(Self::Process(process.to_string()));
         }
-        let pidfd = peer.strip_prefix("unix:")?.split(',').find(|part| part.starts_with("pidfd="));
+        // A device outlives its mapper, so the next one must have the same identity.
+        let pidfd = peer.strip_prefix("unix:")?.split(',').find(|part| part.starts_with("pidfd=") && !is_device);
         let node = local_identity(own);
         Some(Self::Anonymous(pidfd.map_or_else(|| node.clone(), |pidfd| format!("{node},{pidfd}"))))
     }

@@ -85,14 +85,16 @@ pub(crate) struct Attachments {
     state: Mutex<State>,
     /// The one proposal in flight. It outlives its caller, because Raft could apply an abandoned one after its successor.
     proposing: AsyncMutex<Option<Proposal>>,
+    /// Held while a fence is lifted, so that a client that returns at once can wait for that.
+    lifting: AsyncMutex<()>,
     changed: Notify,
 }
 
 impl Attachments {
     pub fn new(member: &Member) -> Arc<Self> {
-        let (conflicts, refusals, returns, confirmations, proposing, changed) = Default::default();
+        let (conflicts, refusals, returns, confirmations, proposing, lifting, changed) = Default::default();
         let state = Mutex::new(State { table: Table::new(member.own()), conflicts, refusals, returns, confirmations });
-        Arc::new(Self { member: member.clone(), state, proposing, changed })
+        Arc::new(Self { member: member.clone(), state, proposing, lifting, changed })
     }
 
     /// The number of connections to a volume, including those that are about to be served.
@@ -162,17 +164,22 @@ impl Attachments {
     /// Remembers a client that was refused because the volume with this name is in use on another node.
     pub async fn refuse(&self, name: &str, peer: &str) {
         let Some(volume) = self.member.view().volume_named(name).map(|volume| volume.id) else { return };
-        if let Some(identity) = self.identify(volume, peer) {
+        if let Some(identity) = self.identify(volume, peer, false) {
             let description = describe(&self.member.env, peer, None).await;
             lock(&self.state).refusals.refuse(volume, identity.peer(), description, self.member.env.now());
         }
     }
 
     /// The client behind a peer, if it is fenced from a volume.
-    pub fn fenced(&self, volume: VolumeId, peer: &str, may_write: bool) -> Option<ClientId> {
-        let identity = self.identify(volume, peer)?;
-        let key = (volume, if may_write { identity } else { identity.read_only() }.client(self.member.own()));
-        lock(&self.state).table.is_fenced(&self.member.view(), &key).then_some(key.1)
+    pub fn fenced(&self, volume: VolumeId, peer: &str, may_write: bool, is_device: bool) -> Option<ClientId> {
+        let identity = self.identify(volume, peer, is_device)?;
+        let client = if may_write { identity } else { identity.read_only() }.client(self.member.own());
+        self.member.view().is_fenced(volume, &client).then_some(client)
+    }
+
+    /// Lets no overtaken client of a volume keep its connection.
+    pub fn condemn_overtaken(&self, volume: VolumeId) {
+        lock(&self.state).table.condemn(volume, |_| true);
     }
 
     /// Reports a fenced client in health, at least for as long as the result is kept.
@@ -187,7 +194,8 @@ impl Attachments {
         let (State { table, refusals, returns, .. }, member) = (&mut *lock(&self.state), &self.member);
         let (view, now, has_exited) = (member.view(), member.env.now(), |key: &str| is_running(key) == Some(false));
         let exists = |volume| view.volume(volume).is_some() && !view.is_trashed(volume);
-        let fenced = returns.report(now, |key| exists(key.0) && table.is_fenced(&view, key) && !has_exited(&key.1.key));
+        let fenced =
+            returns.report(now, |key| exists(key.0) && view.is_fenced(key.0, &key.1) && !has_exited(&key.1.key));
         [refusals.locked_out(&view, member.own(), table, now, has_exited), fenced].concat()
     }
 
@@ -248,9 +256,6 @@ impl Attachments {
             if with_own_removals && self.member.group.status().borrow().leader.is_none() {
                 return Err(MetaError::NoAnswer.into());
             }
-            if with_own_removals {
-                self.record_lost().await?;
-            }
             let (view, mut batch) = (self.member.view(), Batch::default());
             let changes = lock(&self.state).table.changes(&view, with_own_removals);
             if changes.is_empty() {
@@ -303,6 +308,7 @@ impl Attachments {
                 }
             }
             env.sleep(DELAY).await;
+            self.lift_needless().await;
             if self.record(true).await.is_err() {
                 tracing::debug!("cannot record the clients of volumes; retrying");
                 self.changed.notify_one();
@@ -310,8 +316,8 @@ impl Attachments {
         }
     }
 
-    fn identify(&self, volume: VolumeId, peer: &str) -> Option<Identity> {
-        Identity::of(&self.member.view(), self.member.own(), volume, peer)
+    fn identify(&self, volume: VolumeId, peer: &str, is_device: bool) -> Option<Identity> {
+        Identity::of(&self.member.view(), self.member.own(), volume, peer, is_device)
     }
 
     /// Returns `None` if the client must open the volume again: it has no record yet, or a command may have changed the volume.
@@ -355,7 +361,7 @@ impl Attachments {
             Usage::MappedVolume { may_write } => (may_write, device_of(None)),
             Usage::MappedSnapshot { root } => (false, device_of(Some(root))),
         };
-        let Some(identity) = self.identify(volume, &peer) else { return Some(Arc::new(Untracked)) };
+        let Some(identity) = self.identify(volume, &peer, device.is_some()) else { return Some(Arc::new(Untracked)) };
         let description = describe(&self.member.env, &peer, device.as_deref()).await;
         let identity = match usage {
             Usage::MappedSnapshot { root } => identity.of_snapshot(root),
@@ -364,7 +370,7 @@ impl Attachments {
         };
         // A claim has just fetched the newest metadata, which the check before it may have lacked.
         let client = identity.client(self.member.own());
-        if client.snapshot().is_none() && lock(&self.state).table.is_fenced(&self.member.view(), &(volume, client)) {
+        if client.snapshot().is_none() && self.member.view().is_fenced(volume, &client) {
             return None;
         }
         let env = &self.member.env;
@@ -440,7 +446,9 @@ impl Connection for Tracked {
     }
 
     fn is_fenced(&self) -> bool {
-        self.key.1.snapshot().is_none() && self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
+        self.key.1.snapshot().is_none()
+            && self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
+            && !lock(&self.attachments.state).table.is_overtaken(&self.key)
     }
 
     fn ended(&self, departure: Departure) {

@@ -56,7 +56,7 @@ impl Refusals {
                 volume: *volume,
                 client: client.clone(),
                 fence: None,
-                is_waiting: false,
+                tried_millis_ago: None,
             })
             .collect()
     }

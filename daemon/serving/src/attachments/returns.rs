@@ -12,10 +12,6 @@ use xsan_env::Moment;
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 /// How long a process may run before it is reported. The source of a migration reconnects in order to quit.
 const EXITS_WITHIN: Duration = Duration::from_secs(5);
-/// QEMU reconnects at least every 16 s while it has requests.
-const RETRIES_WITHIN: Duration = Duration::from_secs(20);
-/// So many attempts in a row are not those of an operator who starts a new guest.
-const WAITING_FROM: u32 = 4;
 /// The most clients that are remembered. The oldest attempt is forgotten first.
 const CLIENTS_MAX: usize = 256;
 
@@ -23,8 +19,6 @@ struct Return {
     description: String,
     first: Moment,
     last: Moment,
-    /// The attempts without a longer pause than [`RETRIES_WITHIN`].
-    attempts: u32,
     /// Each of its connections holds a clone.
     presence: Arc<()>,
 }
@@ -43,9 +37,8 @@ impl Returns {
             let oldest = self.0.iter().min_by_key(|(_, it)| it.last).map(|(key, _)| key.clone());
             self.0.retain(|key, _| Some(key) != oldest.as_ref());
         }
-        let new = || Return { description, first: now, last: now, attempts: 0, presence: Arc::default() };
+        let new = || Return { description, first: now, last: now, presence: Arc::default() };
         let known = self.0.entry(key).or_insert_with(new);
-        known.attempts = if now.since(known.last) < RETRIES_WITHIN { known.attempts.saturating_add(1) } else { 1 };
         known.last = now;
         Arc::clone(&known.presence)
     }
@@ -59,7 +52,7 @@ impl Returns {
             volume: *volume,
             client: it.description.clone(),
             fence: Some(client.fence()),
-            is_waiting: it.attempts >= WAITING_FROM && now.since(it.last) < RETRIES_WITHIN,
+            tried_millis_ago: Some(now.since(it.last).as_millis() as u64),
         })
         .collect()
     }

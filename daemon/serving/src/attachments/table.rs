@@ -4,7 +4,7 @@
 
 use super::identity::Identity;
 use raft_meta::format::{ATTACHMENTS_SINCE, DEFAULTS_SINCE};
-use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState};
+use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState, Served};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_cluster::mapped::READER_PREFIX;
 use xsan_gateway::observer::Departure;
@@ -31,7 +31,7 @@ struct Entry {
     /// It is a process that came while one of another node was attached.
     came_second: bool,
     has_written: bool,
-    /// A later client has written while this one was connected. It may close its connection, but has lost the volume otherwise.
+    /// A later client has fenced it while it was connected. It keeps its connection, and closing the volume lifts that fence.
     is_overtaken: bool,
     /// It came while a migration to this node was expected.
     is_standby: bool,
@@ -50,8 +50,8 @@ impl Entry {
 pub(super) struct Table {
     own: Option<NodeId>,
     entries: BTreeMap<Key, Entry>,
-    /// The fences of overtaken clients that the metadata does not have yet.
-    pub lost: BTreeSet<(VolumeId, String)>,
+    /// The fences of overtaken clients that have closed their volume, each with the owner that has seen that.
+    pub needless: BTreeMap<(VolumeId, String), Option<Served>>,
 }
 
 fn recorded(view: &MetaState, volume: VolumeId) -> impl Iterator<Item = (&ClientId, &Attachment)> {
@@ -68,7 +68,7 @@ fn origin(client: &ClientId) -> Option<&str> {
 
 impl Table {
     pub fn new(own: Option<NodeId>) -> Self {
-        Self { own, entries: BTreeMap::new(), lost: BTreeSet::new() }
+        Self { own, entries: BTreeMap::new(), needless: BTreeMap::new() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -88,11 +88,6 @@ impl Table {
     /// Whether a client uses a volume, with or without a connection.
     pub fn is_attached(&self, view: &MetaState, key: &Key) -> bool {
         self.entries.get(key).map_or(is_recorded(view, key), Entry::is_attached)
-    }
-
-    /// Whether a client has lost a volume.
-    pub fn is_fenced(&self, view: &MetaState, (volume, client): &Key) -> bool {
-        view.is_fenced(*volume, client) || self.lost.contains(&(*volume, client.fence()))
     }
 
     pub fn is_overtaken(&self, key: &Key) -> bool {
@@ -117,11 +112,23 @@ impl Table {
         former.into_iter().map(ClientId::fence).collect()
     }
 
-    /// Marks the `former` writers that are still connected. The link of one that is not a process may have failed unnoticed.
-    pub fn overtake(&mut self, volume: VolumeId, former: &[&ClientId]) {
-        for client in former.iter().filter(|client| !client.is_process()) {
-            self.entries.entry((volume, (*client).clone())).and_modify(|it| it.is_overtaken |= it.connections > 0);
+    /// The fences of all `former` writers but the processes that are still connected. The link of any other client may have failed
+    /// unnoticed. Such a client is marked, unless a lost connection of its identity makes the fence final.
+    pub fn overtake(&mut self, view: &MetaState, volume: VolumeId, former: Vec<&ClientId>) -> Vec<String> {
+        let (displaced, mut overtaken) = (self.displaced(view, volume, former.clone()), BTreeSet::new());
+        for client in former.into_iter().filter(|client| !client.is_process() && !displaced.contains(&client.fence())) {
+            if let Some(entry) = self.entries.get_mut(&(volume, client.clone())).filter(|it| it.connections > 0) {
+                entry.is_overtaken = true;
+                overtaken.insert(client.fence());
+            }
         }
+        displaced.into_iter().chain(overtaken).collect()
+    }
+
+    /// Makes the fences of the selected overtaken clients final.
+    pub fn condemn(&mut self, volume: VolumeId, is_selected: impl Fn(&ClientId) -> bool) {
+        let entries = self.entries.iter_mut().filter(|((of, client), _)| *of == volume && is_selected(client));
+        entries.for_each(|(_, entry)| entry.is_overtaken = false);
     }
 
     /// The volumes to which a client has a connection here.
@@ -295,7 +302,6 @@ impl Table {
         for ((_, client), entry) in self.entries.iter_mut().filter(|((of, client), _)| of == volume && is_same(client))
         {
             entry.has_written |= client == writer;
-            entry.is_overtaken = false;
             if entry.connections > 0 && entry.is_unconfirmed && (!is_shared || client == writer) {
                 (entry.is_unconfirmed, entry.is_held) = (false, false);
             }
@@ -318,9 +324,16 @@ impl Table {
             departure == Departure::Interrupted && can_hold && self.unconnected(view, key.0).len() < ATTACHMENTS_MAX;
         let Some(entry) = self.entries.get_mut(key) else { return };
         entry.is_held = is_held || entry.is_unconfirmed;
-        if std::mem::take(&mut entry.is_overtaken) && entry.is_held {
-            entry.is_held = false;
-            self.lost.insert((key.0, key.1.fence()));
+        if !std::mem::take(&mut entry.is_overtaken) {
+            return;
+        }
+        let (volume, fence) = (key.0, key.1.fence());
+        if entry.is_held || departure == Departure::Interrupted {
+            // Until the fence is recorded, the attachment must make the writer repeat it.
+            entry.is_held &= !view.is_fenced(volume, &key.1);
+            self.condemn(volume, |client| client.fence() == fence);
+        } else if !self.of(volume).any(|(client, entry)| entry.is_overtaken && client.fence() == fence) {
+            self.needless.insert((volume, fence), view.hosts.served.get(&volume).copied());
         }
     }
 

@@ -210,17 +210,19 @@ fn before_the_feature_version_a_process_is_remembered_in_memory_and_recorded_lat
 
 #[test]
 fn a_connected_address_that_a_later_writer_has_overtaken_is_fenced_unless_it_closes_the_volume() {
-    for (departure, is_fenced) in [(Left, false), (Interrupted, true)] {
+    for (departures, is_lifted) in [([Left, Left], true), ([Interrupted, Left], false), ([Left, Interrupted], false)] {
         let (mut view, mut table) = (metadata(DEFAULTS_SINCE), table(1));
-        let earlier = connect(&mut table, &view, remote());
+        let earlier = [(); 2].map(|()| connect(&mut table, &view, remote()));
         record(&mut table, &mut view);
         let writer = connect(&mut table, &view, process());
         record(&mut table, &mut view);
-        let former = view.former_writers(VOLUME, &writer.1, false);
-        table.overtake(VOLUME, &former);
-        assert!(table.displaced(&view, VOLUME, former).is_empty() && table.is_overtaken(&earlier));
-        end(&mut table, &view, &earlier, departure);
-        assert_eq!(table.is_fenced(&view, &earlier), is_fenced);
+        let fences = table.overtake(&view, VOLUME, view.former_writers(VOLUME, &writer.1, false));
+        assert_eq!(fences, [earlier[0].1.fence()], "a crash of the daemon must not lose the fence");
+        for (key, departure) in earlier.iter().zip(departures) {
+            assert!(table.needless.is_empty());
+            end(&mut table, &view, key, departure);
+        }
+        assert_eq!(table.needless.len(), usize::from(is_lifted));
     }
 }
 
@@ -243,7 +245,7 @@ fn a_client_at_localhost_has_the_identity_of_its_host() {
         node,
         raft_meta::HostRecord { address, public_key: Vec::new(), replica: 1, since_millis: 0, reason: String::new() },
     );
-    let of = |peer| Identity::of(&view, Some(node), VOLUME, peer).unwrap().client(Some(node)).fence();
+    let of = |peer| Identity::of(&view, Some(node), VOLUME, peer, false).unwrap().client(Some(node)).fence();
     let peers =
         ["tcp:127.0.0.1:5", "tcp:[::ffff:10.0.0.7]:5", "tcp:127.0.0.1:5,client=app", "unix:pid=0,uid=0,pidfd=b:9"];
     assert_eq!(peers.map(of), ["tcp/10.0.0.1", "tcp/10.0.0.7", "client=app", "pidfd=b:9"]);
@@ -269,4 +271,14 @@ fn a_host_forgets_only_the_fences_of_its_own_processes_that_have_exited() {
     view.apply(&fences.into()).unwrap();
     view.apply(&super::forget::changes(&view, Some(VOLUME), &own).into()).unwrap();
     assert_eq!(view.fences(VOLUME).unwrap(), kept);
+}
+
+#[test]
+fn the_mappers_that_a_daemon_cannot_see_share_their_fence() {
+    let (view, node) = (metadata(DEFAULTS_SINCE), Some(NodeId(1)));
+    let fences = |is_device| {
+        let of = |peer| Identity::of(&view, node, VOLUME, peer, is_device).unwrap().client(node).fence();
+        ["unix:pid=0,pidfd=b:1", "unix:pid=0,pidfd=b:2"].map(of)
+    };
+    assert!(fences(true)[0] == fences(true)[1] && fences(false)[0] != fences(false)[1]);
 }

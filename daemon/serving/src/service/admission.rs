@@ -86,12 +86,13 @@ impl Admission {
     /// See [`Observer::fence`].
     async fn answer_if_fenced(&self, name: &str, peer: &Peer, may_write: bool, is_device: bool) -> Option<Opened> {
         let (member, name) = (self.ownership.upgrade()?.member.clone(), crate::incomplete::without_token(name));
-        self.attachments.fenced(member.view().volume_named(name)?.id, &peer.address, may_write)?;
-        // It may just have been unfenced at another host.
+        self.attachments.fenced(member.view().volume_named(name)?.id, &peer.address, may_write, is_device)?;
+        // It may just have closed the volume here, or have been unfenced at another host.
+        self.attachments.lift_needless().await;
         member.env.timeout(CONFIRM_WITHIN, member.newest_view()).await;
         let view = member.view();
         let volume = view.volume_named(name)?.id;
-        let client = self.attachments.fenced(volume, &peer.address, may_write)?;
+        let client = self.attachments.fenced(volume, &peer.address, may_write, is_device)?;
         let (fence, was_its_volume) = (client.fence(), !view.is_fenced_from_name(volume, &client));
         tracing::warn!(volume = name, peer = peer.address, "a fenced client gets no access to the volume");
         let presence = self.attachments.note_return((volume, client), &peer.address, is_device).await;

@@ -30,6 +30,7 @@ impl Serving {
         match (&action, self.ownership.gateway.get()) {
             (ClientsAction::Probe, Some(gateway)) => gateway.probe_writers(&export_key(volume)),
             (ClientsAction::Expel, Some(gateway)) => {
+                attachments.condemn_overtaken(volume);
                 member.env.timeout(RESPOND_WITHIN, gateway.disconnect_fenced(&export_key(volume))).await?;
                 member.env.timeout(RESPOND_WITHIN, attachments.record(false)).await?.ok()?;
             }

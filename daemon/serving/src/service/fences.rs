@@ -3,14 +3,12 @@
 use super::Serving;
 use crate::attachments::cluster_address;
 use crate::protocol::{ClientsAction, Responses};
-use raft_meta::fences::{ADDRESS_PREFIX, client_name, is_lasting};
+use raft_meta::fences::{ADDRESS_PREFIX, client_name};
 use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::{ATTACHMENTS_MAX, Attachment, ClientId, MetaState, NEW_VOLUME};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{
-    ApiError, ClientState, DisconnectedClient, ErrorCode, FenceClients, FencedClients, UnfenceClients, command,
-};
+use xsan_api::{ApiError, ClientState, DisconnectedClient, ErrorCode, FenceClients, FencedClients, command};
 use xsan_cluster::ClusterError;
 use xsan_cluster::mapped::remote_host;
 use xsan_cluster::maps::answers;
@@ -274,20 +272,15 @@ impl Serving {
         record.await
     }
 
-    /// Lets fenced clients use a volume again, and returns their fences. A process must be named or forced: a new one never has
-    /// its identity, so only the old guest itself would gain.
+    /// Lifts these fences, and returns those that existed.
     ///
     /// # Errors
     /// There is no quorum.
     pub async fn unfence_clients(
         &self,
         volume: VolumeId,
-        request: &UnfenceClients,
+        is_selected: impl Fn(&str) -> bool + Copy,
     ) -> Result<FencedClients, ClusterError> {
-        let is_selected = |fence: &str| match &request.client {
-            Some(client) => client_name(fence) == client,
-            None => request.force || is_lasting(fence),
-        };
         let lifted = self.member().transact(|view, transaction| Ok(transaction.unfence(view, volume, is_selected)));
         Ok(FencedClients { processes: lifted.await? })
     }

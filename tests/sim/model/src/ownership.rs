@@ -4,7 +4,7 @@
 //! and client 1 on the second. Every step of a claim or of the deletion can be late by any time. A write takes effect only in the
 //! newest generation (P2). Progress: from every state, the system's own steps answer each waiting client.
 //!
-//! A client stands for an identity. A host that restarts first records the fences of its overtaken clients.
+//! A client stands for an identity.
 
 use crate::check::{Model, Steps};
 use crate::rules::{Ruled, Rules, read_words, rules};
@@ -26,7 +26,7 @@ rules! {
         KeepDevice = "keep-device", "a mapped device stays attached while it has no mapper";
         SpareLater = "spare-later", "a first write spares a TCP client that was admitted later";
         KeepNumber = "keep-number", "a TCP client that is recorded again keeps its admission number";
-        FenceOvertaken = "fence-overtaken", "an earlier TCP client that is still connected is fenced when it writes or is interrupted";
+        FenceOvertaken = "fence-overtaken", "a first write also fences an earlier TCP client that is still connected";
         Expel = "expel", "the command fence waits until the client's host has closed its connection";
         FenceName = "fence-name", "a forced deletion fences the volume's clients from its name";
         InheritFences = "inherit-fences", "the name also gets the fences of the volume";
@@ -108,7 +108,7 @@ pub struct State {
     has_opened: [bool; CLIENTS],
     /// Another client has written since this one lost the volume.
     is_stale: [bool; CLIENTS],
-    /// A later TCP client has written while this one was connected.
+    /// A later TCP client has fenced this one, which keeps its connection. Only its host knows that.
     is_overtaken: [bool; CLIENTS],
     /// The first admission number of each TCP client.
     arrivals: [u8; CLIENTS],
@@ -233,9 +233,7 @@ impl State {
 
     fn interrupt(&mut self, client: usize) {
         self.clients[client] = Client::Waiting;
-        if std::mem::take(&mut self.is_overtaken[client]) {
-            (self.metadata.fenced[client], self.hosts[home(client)].view.fenced[client]) = (true, true);
-        }
+        self.is_overtaken[client] = false;
     }
 
     fn fence_recorded(&mut self) {
@@ -450,18 +448,20 @@ impl Ownership {
         let is_former = |client: &usize| {
             let rule = if self.over_tcp { OwnershipRule::SpareLater } else { OwnershipRule::SpareStandby };
             let is_spared = self.is_spared(&view, *client, writer) && self.hold(rule);
+            let is_earlier = self.over_tcp && view.numbers[*client] < view.numbers[writer];
+            let is_overtaken = is_earlier && self.hold(OwnershipRule::FenceOvertaken);
             view.numbers[*client] > 0
                 && !view.fenced[*client]
                 && !is_spared
-                && before.served(host).all(|it| it != *client)
+                && (is_overtaken || before.served(host).all(|it| it != *client))
         };
         let former: Vec<usize> = (0..CLIENTS).filter(is_former).filter(|_| self.hold(OwnershipRule::Fence)).collect();
         if former.is_empty() {
-            for client in before.served(host).filter(|client| view.numbers[*client] < view.numbers[writer]) {
-                next.is_overtaken[client] |= self.over_tcp && self.hold(OwnershipRule::FenceOvertaken);
-            }
             next.clients[writer] = Client::Served { is_prepared: true };
             return (next, "may write");
+        }
+        for client in before.served(host).filter(|client| former.contains(client)) {
+            next.is_overtaken[client] = true;
         }
         if next.is_current(host) || !self.hold(OwnershipRule::ConfirmOwner) {
             for client in former {

@@ -167,6 +167,40 @@ async fn no_client_of_a_deleted_volume_reaches_a_new_one_of_its_name() {
     over_tcp().await.expect("it is admitted again");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connected_client_that_a_successor_has_overtaken_returns_only_if_it_has_closed_the_volume() {
+    if !installed(&["qemu-io"]) {
+        return;
+    }
+    let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
+    cluster.start();
+    let over_tcp =
+        async |name| Client::connect(Stream::connect_tcp(address).await.expect("a socket"), &Connect::to(name)).await;
+    let overtaken = async |name| {
+        cluster.create_volume(name, "16MiB");
+        cluster.ok(&words(&format!("grant add {name} --network 127.0.0.1")));
+        cluster.ok(&words(&format!("grant add {name} --local")));
+        let (old, mut successor) = (over_tcp(name).await.expect("a client"), Qemu::in_dir(&cluster.dir(), name));
+        assert!(successor.write(2));
+        (old, successor)
+    };
+    let (source, _destination) = overtaken("migrated").await;
+    source.disconnect().await.expect("it leaves");
+    eventually(30, "its fence is lifted", || {
+        match cluster.ok(&words("volume stat migrated"))["fenced_addresses"].take() {
+            fenced if fenced == serde_json::json!([]) => Ok(()),
+            fenced => Err(fenced.to_string()),
+        }
+    });
+    over_tcp("migrated").await.expect("the guest may migrate back");
+
+    let _clients = overtaken("replaced").await;
+    cluster.kill();
+    cluster.start();
+    assert!(over_tcp("replaced").await.is_err(), "the crash has lost its fence");
+}
+
 #[test]
 fn the_guest_of_a_restored_volume_continues_until_a_successor_writes() {
     if !installed(&["qemu-io"]) {

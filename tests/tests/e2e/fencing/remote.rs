@@ -108,10 +108,10 @@ async fn a_hypervisor_that_was_cut_off_never_overwrites_the_successor_of_its_gue
 
     let (volume, old, _) = guests.swap_remove(0);
     let unfence = advised_unfence(&volume.name, || hosts.status(1));
-    assert!((0..4).all(|_| volume.guest(&hosts, OLD).is_refused()), "a new guest cannot be told from the old one");
+    assert!(volume.guest(&hosts, OLD).is_refused(), "a new guest cannot be told from the old one");
     assert_in_use(&hosts.run(1, &words(&unfence)));
     old.kill();
-    hosts.ok(1, &words(&format!("{unfence} --force")));
+    hosts.ok(1, &words(&unfence));
     let mut new = volume.guest(&hosts, OLD);
     assert!(new.reads(3) && new.write(4));
 }
