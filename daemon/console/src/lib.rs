@@ -11,6 +11,7 @@ mod pages;
 mod prefix;
 mod server;
 mod session;
+mod submissions;
 mod view;
 
 pub use server::router;

@@ -4,6 +4,7 @@ use crate::actions::Outcome;
 use crate::context::Context;
 use crate::fields::Fields;
 use crate::session::{self, Jar, Slot};
+use crate::submissions::{self, Submissions};
 use crate::view::layout::{self, Notice, Page, Section};
 use crate::view::widgets::{Tone, callout, command, failure};
 use crate::{actions, pages, prefix};
@@ -40,7 +41,7 @@ pub fn router(env: Env) -> Router {
     let assets = ASSETS.into_iter().fold(Router::new(), |router, (path, kind, text)| {
         router.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }))
     });
-    let router = assets.fallback_service(get(serve).post(serve).with_state(env));
+    let router = assets.fallback_service(get(serve).post(serve).with_state((env, Submissions::default())));
     router.layer(middleware::from_fn(prefix::apply)).layer(middleware::map_response(protect))
 }
 
@@ -69,7 +70,7 @@ struct Visit {
 }
 
 async fn serve(
-    State(env): State<Env>,
+    State((env, submissions)): State<(Env, Submissions)>,
     Extension(client): Extension<Client>,
     Extension(origin): Extension<Origin>,
     (method, uri, headers): (Method, Uri, HeaderMap),
@@ -78,7 +79,18 @@ async fn serve(
     let (jar, is_foreign) = (Jar::new(&headers, origin.is_tls), session::is_foreign(&headers));
     let is_refresh = headers.contains_key("x-refresh");
     let visit = Visit { env, client, jar, is_post: method == Method::POST, is_foreign, is_refresh };
-    let response = visit.respond(&uri, Fields(fields));
+    let is_action = visit.is_post && fields.iter().any(|(name, _)| name == submissions::FIELD);
+    match visit.jar.get(Slot::Session).filter(|_| is_action && !visit.is_foreign) {
+        Some(session) => {
+            let (env, key) = (visit.env.clone(), (session, uri.path().to_owned(), fields.clone()));
+            submissions.once(&env, key, answer(visit, uri, Fields(fields))).await
+        }
+        None => answer(visit, uri, Fields(fields)).await,
+    }
+}
+
+async fn answer(visit: Visit, uri: Uri, fields: Fields) -> Response {
+    let response = visit.respond(&uri, fields);
     // An action is not abandoned halfway.
     let response = if visit.is_post { Some(response.await) } else { visit.env.timeout(PAGE_TIMEOUT, response).await };
     let late =

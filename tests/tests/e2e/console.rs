@@ -53,6 +53,23 @@ fn is_green(browser: &mut Browser) -> bool {
 }
 
 #[test]
+fn a_double_click_runs_an_action_once() {
+    let cluster = Cluster::started();
+    cluster.create_volume("vm1", "16MiB");
+    let Some(mut browser) = Browser::start(&cluster.home()) else { return };
+    log_in(&mut browser, || cluster.log());
+    for snapshots in 1..=2 {
+        browser.open("/actions/create-snapshot?volume=vm1");
+        let script = "{ const form = document.querySelector('form.action');
+            const body = new URLSearchParams(new FormData(form));
+            Promise.all([1, 2].map(() => fetch(form.getAttribute('action'), { method: 'POST', body })))
+                .then(all => all.every(one => one.ok && one.redirected)) }";
+        assert_eq!(browser.evaluate(script), true);
+        assert_eq!(cluster.ok(&["snapshot", "list", "vm1"]).as_array().map(Vec::len), Some(snapshots));
+    }
+}
+
+#[test]
 fn the_console_follows_a_failure_and_is_never_green_when_stale() {
     let mut hosts = Hosts::started(3);
     let Some(mut browser) = Browser::start(hosts.dir(1).parent().expect("the cluster's directory")) else { return };

@@ -161,6 +161,7 @@ fn form(cx: &Context, action: &Action, plan: &Plan<'_>) -> Page {
     let body = html! {
         form.card.action method="post" action={ "/actions/" (action.name) } data-live {
             input type="hidden" name="csrf" value=(cx.csrf);
+            input type="hidden" name=(crate::submissions::FIELD) value=(cx.env.random());
             @for name in SUBJECTS {
                 @for value in cx.fields.all(name) { input type="hidden" name=(name) value=(value) data-key=(value); }
             }
