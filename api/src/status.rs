@@ -319,18 +319,6 @@ impl PoolRoom {
 /// A pool is reported if it cannot use this much of its devices, in percent.
 const UNUSABLE_PERCENT: u64 = 20;
 
-/// A warning if a pool that was just created with the default `rebuild-after` has not received it. The default needs a feature
-/// version that every host must confirm.
-#[must_use]
-pub fn missing_rebuild_default(pool: &PoolStatus) -> Option<String> {
-    (pool.tolerates > 0 && pool.rebuild_after_seconds.is_none()).then(|| {
-        let name = &pool.name;
-        format!(
-            "pool {name} will not rebuild automatically, because a host did not respond or runs an older release; when all \
-             hosts are online and upgraded, run `{}`", command!("pool set {} --rebuild-after 10m", name))
-    })
-}
-
 /// A warning if a pool cannot use a large part of its devices. Each shard of a segment needs a failure domain of its own.
 #[must_use]
 pub fn unusable_capacity(pool: &PoolStatus) -> Option<String> {

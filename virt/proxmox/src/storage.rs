@@ -375,12 +375,10 @@ impl Storage {
         Ok(Activation { fenced, unfenced })
     }
 
-    /// Ends this host's permission to migrate a volume here. With an older daemon, it only expires.
+    /// Ends this host's permission to migrate a volume here.
     async fn end_standby(&self, volume: &str) -> Result<(), ApiError> {
-        match self.client.delete(&route!("/v1/volumes/{}/standby", volume), &Done {}).await {
-            Ok(Done {}) | Err(ClientError::Older) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+        let Done {} = self.client.delete(&route!("/v1/volumes/{}/standby", volume), &Done {}).await?;
+        Ok(())
     }
 
     /// Ends this host's use of a disk, and a migration to it that has failed or was cancelled.

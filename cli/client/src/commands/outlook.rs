@@ -4,11 +4,11 @@ use super::{Failure, Output, output};
 use serde::Serialize;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
+use xsan_api::unusable_capacity;
 use xsan_api::{
-    ClusterStatus, CreatePool, CreatedPool, FailureDomain, HealthCode, PoolStatus, SchemeOutlook, Schemes, VolumeInfo,
-    command, route,
+    ClusterStatus, CreatedPool, FailureDomain, HealthCode, PoolStatus, SchemeOutlook, Schemes, VolumeInfo, command,
+    route,
 };
-use xsan_api::{missing_rebuild_default, unusable_capacity};
 use xsan_types::format_bytes;
 
 /// Prints what a new pool of each common scheme would offer.
@@ -41,12 +41,7 @@ pub(super) async fn schemes(
 }
 
 /// Prints what a new pool survives.
-pub(super) async fn pool_created(
-    client: &Client,
-    request: &CreatePool,
-    made: &CreatedPool,
-    output: Output,
-) -> Result<(), Failure> {
+pub(super) async fn pool_created(client: &Client, made: &CreatedPool, output: Output) -> Result<(), Failure> {
     #[derive(Serialize)]
     struct Answer<'a> {
         name: &'a str,
@@ -56,8 +51,7 @@ pub(super) async fn pool_created(
     let pool = status.pool(name)?;
     let (domain, limit) = (pool.failure_domain, limit(&status, pool));
     let subject = if limit.is_some() { "its data " } else { "" };
-    let no_rebuild = missing_rebuild_default(pool).filter(|_| request.rebuild_after_seconds.is_none());
-    let warnings: Vec<String> = limit.into_iter().chain(unusable_capacity(pool)).chain(no_rebuild).collect();
+    let warnings: Vec<String> = limit.into_iter().chain(unusable_capacity(pool)).collect();
     let survives = match pool.tolerates {
         0 => String::new(),
         1 => format!(", {subject}survives the loss of any {domain}"),

@@ -8,7 +8,7 @@ use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
     ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus,
-    SetPolicy, missing_rebuild_default, parse_percent, route,
+    SetPolicy, parse_percent, route,
 };
 use xsan_types::{Scheme, format_bytes};
 
@@ -206,9 +206,6 @@ async fn pool_with(
     }
     let made: CreatedPool =
         client.post("/v1/pools", &CreatePool { class, ..CreatePool::new(None, scheme, domain) }).await?;
-    if let Some(warning) = missing_rebuild_default(client.status().await?.pool(&made.name)?) {
-        output::remark(&format!("warning: {warning}"));
-    }
     Ok(made.name)
 }
 

@@ -197,7 +197,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 rebuild_reserve,
             };
             let made: CreatedPool = client.post("/v1/pools", &request).await?;
-            outlook::pool_created(client, &request, &made, output).await?;
+            outlook::pool_created(client, &made, output).await?;
         }
         PoolCommand::Set {
             name,

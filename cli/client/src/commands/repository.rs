@@ -93,8 +93,7 @@ pub(super) async fn named(client: &Client, text: &str) -> Result<Option<(String,
     }
     let found: RepositoryInfo = match client.get(&route!("/v1/repositories/{}", text)).await {
         Ok(found) => found,
-        // An older release has no named repositories, and refuses the route.
-        Err(ClientError::Refused(error)) if matches!(error.kind.as_str(), "not_found" | "invalid") => {
+        Err(ClientError::Refused(error)) if error.kind == "not_found" => {
             if !Path::new(text).is_dir() {
                 output::remark(&format!(
                     "note: no repository is named {text} (see `xsan backup repository list`), so it is taken as a directory"

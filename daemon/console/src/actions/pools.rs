@@ -13,7 +13,7 @@ use xsan_api::client::ClientError;
 use xsan_api::text::counted;
 use xsan_api::{
     ApiError, ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, NO_TERM, PolicyInfo, PolicyTerms, Role,
-    Schemes, SetPolicy, missing_rebuild_default, route,
+    Schemes, SetPolicy, route,
 };
 use xsan_types::{ErrorKind, Scheme, parse_count, parse_rate};
 
@@ -90,11 +90,7 @@ async fn create(cx: &Context) -> Planned<'_> {
                 ..request
             };
             let created: CreatedPool = cx.client.post("/v1/pools", &request).await?;
-            // The pool exists, even if its status cannot be read.
-            let status = cx.client.status().await.ok();
-            let warning = status.and_then(|status| missing_rebuild_default(status.pool(&created.name).ok()?));
-            let warning = warning.map(|warning| format!("; {warning}")).unwrap_or_default();
-            done(format!("pool {} created{warning}", created.name), POOLS)
+            done(format!("pool {} created", created.name), POOLS)
         }),
     })
 }

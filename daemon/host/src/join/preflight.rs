@@ -69,12 +69,7 @@ pub async fn check_joining(
     let _lock = begin(env, place).await?;
     let listener = check_sockets(place).await?;
     let checker = Checker { env, token, public_key: joining_key(&place.dir)?.public };
-    let Some(members) = checker.members(peers).await? else {
-        if !intent.skip_network {
-            call_self(env, &place.settings, &listener).await?;
-        }
-        return Ok(vec!["the peer runs an older release, so host names and links were not checked".into()]);
-    };
+    let members = checker.members(peers).await?;
     let mut warnings = Vec::new();
     if !intent.replaces {
         warnings.extend(choose_names(env, &mut place.settings, &members, intent).await?);
@@ -98,7 +93,7 @@ pub async fn copy_witness_names(
 ) -> Result<(), ClusterError> {
     let _lock = begin(env, place).await?;
     let checker = Checker { env, token, public_key: joining_key(&place.dir)?.public };
-    let witness = checker.members(peers).await?.into_iter().flatten().find(|member| member.is_witness);
+    let witness = checker.members(peers).await?.into_iter().find(|member| member.is_witness);
     let Member { name, host, rack, zone, .. } =
         witness.ok_or_else(|| refusal("the cluster has no witness to replace".into(), "omit --replace".into()))?;
     place.settings = Settings { name, host, rack, zone, ..place.settings.clone() };
@@ -226,33 +221,29 @@ struct Checker<'a> {
 /// The result of checking the link to one member.
 enum Link {
     Works,
-    /// It was reached, but runs a release that cannot call back.
-    OneWay,
-    Broken {
-        problem: String,
-        advice: String,
-    },
+    Broken { problem: String, advice: String },
 }
 
 impl Checker<'_> {
-    /// `None`: the member runs an older release.
-    async fn ask(&self, peer: &str, call_back: Option<CallBack>) -> Result<Option<CheckAnswer>, String> {
+    async fn ask(&self, peer: &str, call_back: Option<CallBack>) -> Result<CheckAnswer, String> {
         let (number, secret, public_key) = (self.token.number(), self.token.secret(), self.public_key.clone());
         // The member must look up a name before it can call back.
         let is_quick = call_back.as_ref().is_some_and(|call| call.address.parse::<SocketAddr>().is_ok());
         let patience = if is_quick { 3 * STEP_WITHIN } else { JOIN_FOR };
         let request = CheckRequest { check: Check { number, secret, public_key, call_back } };
         let body = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
-        Ok(serde_json::from_slice(&exchange(self.env, self.token, peer, &body, patience).await?).ok())
+        let answer = exchange(self.env, self.token, peer, &body, patience).await?;
+        serde_json::from_slice(&answer)
+            .map_err(|_| format!("{peer} does not support this release's checks; upgrade it"))
     }
 
-    /// The members, according to the first of `peers` that answers. `None`: it runs an older release.
-    async fn members(&self, peers: &[String]) -> Result<Option<Vec<Member>>, ClusterError> {
+    /// The members, according to the first of `peers` that answers.
+    async fn members(&self, peers: &[String]) -> Result<Vec<Member>, ClusterError> {
         let mut failures = Vec::new();
         for peer in peers {
             match self.ask(peer, None).await {
-                Ok(Some(CheckAnswer::Members(members))) => return Ok(Some(members)),
-                Ok(Some(CheckAnswer::Denied { message, retry })) => {
+                Ok(CheckAnswer::Members(members)) => return Ok(members),
+                Ok(CheckAnswer::Denied { message, retry }) => {
                     if !retry {
                         return Err(refused(format!(
                             "{peer} refuses: {message}. `xsan cluster token` creates a new token"
@@ -260,7 +251,7 @@ impl Checker<'_> {
                     }
                     failures.push(format!("{peer} refuses: {message}"));
                 }
-                Ok(_) => return Ok(None),
+                Ok(CheckAnswer::CalledBack(_)) => failures.push(format!("{peer} has not named the members")),
                 Err(failure) => failures.push(failure),
             }
         }
@@ -281,14 +272,11 @@ impl Checker<'_> {
         let checks = stream::iter(&running).map(|member| self.link(settings, member, nonce)).buffered(CHECKS_AT_ONCE);
         let links: Vec<Link> = answering(self.env, listener, nonce, checks.collect()).await;
         let not_checked = |member: &&Member| format!("{} is not up, so the link to it was not checked", member.name);
-        let mut warnings: Vec<String> = offline.iter().map(not_checked).collect();
+        let warnings: Vec<String> = offline.iter().map(not_checked).collect();
         let (mut problems, mut steps) = (Vec::new(), Vec::new());
-        for (link, Member { name, .. }) in links.into_iter().zip(running) {
+        for link in links {
             match link {
                 Link::Works => {}
-                Link::OneWay => {
-                    warnings.push(format!("{name} runs an older release, so only the way to it was checked"))
-                }
                 Link::Broken { problem, advice } => {
                     problems.push(problem);
                     if !steps.contains(&advice) {
@@ -310,17 +298,16 @@ impl Checker<'_> {
         let own = &settings.address;
         let call_back = can_be_called(settings).then(|| CallBack { address: own.clone(), nonce });
         let (problem, advice) = match self.ask(address, call_back).await {
-            Ok(Some(CheckAnswer::CalledBack(None) | CheckAnswer::Members(_))) => return Link::Works,
-            Ok(None) => return Link::OneWay,
-            Ok(Some(CheckAnswer::CalledBack(Some(failure @ CallFailure::LargePacketsLost)))) => (
+            Ok(CheckAnswer::CalledBack(None) | CheckAnswer::Members(_)) => return Link::Works,
+            Ok(CheckAnswer::CalledBack(Some(failure @ CallFailure::LargePacketsLost))) => (
                 format!("between {name} and this host, {failure}"),
                 "set the same MTU on the hosts and on the switch ports between them".to_owned(),
             ),
-            Ok(Some(CheckAnswer::CalledBack(Some(failure)))) => (
+            Ok(CheckAnswer::CalledBack(Some(failure))) => (
                 format!("{name} cannot reach this host at {own}: {failure}"),
                 format!("correct --address, or open TCP port {} in this host's firewall", settings.listen.port()),
             ),
-            Ok(Some(CheckAnswer::Denied { message, .. })) => {
+            Ok(CheckAnswer::Denied { message, .. }) => {
                 (format!("{name} refuses: {message}"), format!("run `xsan health` on {name}"))
             }
             Err(failure) => (

@@ -3,7 +3,7 @@
 //! An entry overrides the metadata. It exists while its client is connected, or while the two may differ.
 
 use super::identity::Identity;
-use raft_meta::format::{ATTACHMENTS_SINCE, DEFAULTS_SINCE};
+use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::{ATTACHMENTS_MAX, Attachment, AttachmentChange, ClientId, MetaState, Served};
 use std::collections::{BTreeMap, BTreeSet};
 use xsan_cluster::mapped::READER_PREFIX;
@@ -318,10 +318,7 @@ impl Table {
 
     /// Records how a connection that was served has ended.
     pub fn ended(&mut self, view: &MetaState, key: &Key, departure: Departure) {
-        // Without the metadata, no other node could replace an anonymous client.
-        let can_hold = view.version() >= ATTACHMENTS_SINCE || origin(&key.1).is_none();
-        let is_held =
-            departure == Departure::Interrupted && can_hold && self.unconnected(view, key.0).len() < ATTACHMENTS_MAX;
+        let is_held = departure == Departure::Interrupted && self.unconnected(view, key.0).len() < ATTACHMENTS_MAX;
         let Some(entry) = self.entries.get_mut(key) else { return };
         entry.is_held = is_held || entry.is_unconfirmed;
         if !std::mem::take(&mut entry.is_overtaken) {
@@ -371,7 +368,7 @@ impl Table {
             }
             let (is_due, attachment) = match entry.is_attached() {
                 true if entry.is_recorded => return entry.connections > 0,
-                true => (view.version() >= ATTACHMENTS_SINCE, entry.attachment.as_ref()),
+                true => (true, entry.attachment.as_ref()),
                 false if !entry.is_proposed && !is_recorded(view, key) => return false,
                 false => (with_own_removals || client.node != self.own, None),
             };

@@ -197,18 +197,6 @@ fn a_connected_client_that_another_node_has_released_is_recorded_again() {
 }
 
 #[test]
-fn before_the_feature_version_a_process_is_remembered_in_memory_and_recorded_later() {
-    let (mut view, mut table) = (metadata(ATTACHMENTS_SINCE - 1), table(1));
-    for identity in [process(), remote()] {
-        let key = connect(&mut table, &view, identity);
-        end(&mut table, &view, &key, Interrupted);
-    }
-    assert_eq!((record(&mut table, &mut view), table.disconnected(&view, VOLUME).len()), (0, 1));
-    view.apply(&Command::RaiseVersion { version: ATTACHMENTS_SINCE }).unwrap();
-    assert_eq!(record(&mut table, &mut view), 1);
-}
-
-#[test]
 fn a_connected_address_that_a_later_writer_has_overtaken_is_fenced_unless_it_closes_the_volume() {
     for (departures, is_lifted) in [([Left, Left], true), ([Interrupted, Left], false), ([Left, Interrupted], false)] {
         let (mut view, mut table) = (metadata(DEFAULTS_SINCE), table(1));

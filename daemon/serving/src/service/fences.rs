@@ -279,7 +279,7 @@ impl Serving {
     pub async fn unfence_clients(
         &self,
         volume: VolumeId,
-        is_selected: impl Fn(&str) -> bool + Copy,
+        is_selected: impl Fn(&str) -> bool + Copy + Send + Sync,
     ) -> Result<FencedClients, ClusterError> {
         let lifted = self.member().transact(|view, transaction| Ok(transaction.unfence(view, volume, is_selected)));
         Ok(FencedClients { processes: lifted.await? })
