@@ -5,7 +5,7 @@ use crate::redundancy::{Condition, Known};
 use crate::report::Space;
 use crate::usage::{Usage, without_overhead};
 use raft_meta::{MetaState, Pool, UnprotectedWrites};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use xsan_types::DeviceId;
 use xsan_wire::node::room_bytes;
 
@@ -123,6 +123,17 @@ impl Room {
     pub fn taken_percent(&self) -> u64 {
         self.taken_bytes().saturating_mul(100).checked_div(self.usable_bytes).unwrap_or(0)
     }
+}
+
+/// What fits, garbage included, before the devices of a pool that are not `offline` are full. It grows when only they get disks.
+#[must_use]
+pub fn online_bytes(view: &MetaState, known: &Known<'_>, pool: &Pool, offline: &BTreeSet<DeviceId>) -> u64 {
+    let capacity = |id| known.device(id).map(|it| it.capacity).or_else(|| Some(view.devices.get(&id)?.capacity));
+    let devices = pool.places().positions.iter().flatten().flatten().filter(|id| !view.is_given_up(**id));
+    let mut room = BTreeMap::from_iter(devices.map(|id| (*id, room_bytes(capacity(*id).unwrap_or(0), 0))));
+    let unlimited = room.values().sum();
+    room.iter_mut().filter(|(id, _)| offline.contains(id)).for_each(|(_, room)| *room = unlimited);
+    fitting_bytes(pool, &room)
 }
 
 /// How much fits if each device takes what `room` says. Segments go to all placement groups alike, and to none that has a full device.

@@ -81,7 +81,7 @@ impl Count {
         let budget = of_reserve.filter(|budget| budget.limit_bytes < room.budget.limit_bytes).unwrap_or(room.budget);
         let mut count =
             Self { budget, is_partial: !usage.is_complete, are_devices_online: room.all_answer, ..Self::default() };
-        count.with_stand_ins = with_stand_ins(view, known, usage, pool, &room);
+        count.with_stand_ins = with_stand_ins(view, known, usage, pool);
         (count.is_degraded, count.frees_nothing) =
             (!room.all_answer || count.with_stand_ins.is_some(), known.frees_nothing());
         count.has_trash = view.trashed().any(|(volume, it)| volume.pool == pool.id && may_go_early(view, volume, it));

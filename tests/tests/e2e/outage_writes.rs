@@ -183,3 +183,25 @@ async fn a_pool_that_forbids_unprotected_writes_keeps_all_data_redundant() {
     hosts.restart(3);
     within(120, "the waiting write", writes).await.expect("no write has failed");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disks_that_the_online_hosts_get_during_an_outage_protect_its_writes() {
+    const MIBS: u64 = 128;
+    let (mut hosts, mut guest) = cluster("128MiB").await;
+    write(&mut guest, 1, 0..MIBS).await;
+    stop(&mut hosts, 3);
+    let is_unprotected = || hosts.run(1, &["health"]).stdout.contains("WRITES_UNPROTECTED");
+    within(120, "new data goes without stand-ins", async {
+        while !is_unprotected() {
+            write(&mut guest, 2, MIBS..MIBS + 8).await;
+        }
+    })
+    .await;
+    for node in [1, 2] {
+        let disk = hosts.dir(node).join("new.img");
+        std::fs::File::create(&disk).and_then(|file| file.set_len(256 << 20)).expect("a blank file");
+        hosts.ok(node, &["device", "add", &disk.to_string_lossy()]);
+    }
+    eventually(180, "the stand-ins are written", || if is_unprotected() { Err(String::new()) } else { Ok(()) });
+    compare(&hosts, 1, 2, MIBS..MIBS + 8).await;
+}

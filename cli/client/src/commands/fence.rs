@@ -69,6 +69,7 @@ pub(super) async fn unfence(client: &Client, arguments: Unfence, output: Output)
         output::remark(&format!("checking for up to {seconds} s that no old guest reconnects"));
     }
     let request = UnfenceClients { client: which, force };
+    let client = client.clone().on_slow_response(|| {});
     let done: FencedClients = client.delete(&route!("/v1/volumes/{}/fence", name), &request).await?;
     let text = match (done.processes.len(), request.client) {
         (0, Some(which)) => {

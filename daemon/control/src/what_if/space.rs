@@ -2,7 +2,7 @@
 
 use raft_meta::{DeviceRecord, MetaState, NodeState, Pool, UnprotectedWrites};
 use std::collections::BTreeSet;
-use xsan_cluster::capacity::Room;
+use xsan_cluster::capacity::online_bytes;
 use xsan_cluster::maps::domain;
 use xsan_cluster::redundancy::Known;
 use xsan_cluster::reserve::Usage;
@@ -64,13 +64,7 @@ pub(crate) struct WithStandIns {
 }
 
 /// `None`: the pool needs no stand-ins.
-pub(crate) fn with_stand_ins(
-    view: &MetaState,
-    known: &Known<'_>,
-    usage: &Usage,
-    pool: &Pool,
-    room: &Room,
-) -> Option<WithStandIns> {
+pub(crate) fn with_stand_ins(view: &MetaState, known: &Known<'_>, usage: &Usage, pool: &Pool) -> Option<WithStandIns> {
     // One missing report is no outage.
     let is_late = |it: &DeviceRecord| {
         known.device(it.id).is_none() && view.node(it.node).is_some_and(|node| node.state == NodeState::Up)
@@ -79,16 +73,17 @@ pub(crate) fn with_stand_ins(
         view.devices.values().filter(|it| !known.is_present(it.id) && !is_late(it)).map(|it| it.id).collect();
     let shards = Some(Shards::of(view, pool, &offline)).filter(|shards| shards.stand_ins > 0);
     shards.map(|shards| {
+        let capacity = online_bytes(view, known, pool, &offline);
         let own = Usage::of_volumes(view, known, view.live_volumes().filter(|it| it.pool == pool.id));
         let percent = |needed: fn(&Usage, &Pool) -> u64| {
             let [own, all] = [&own, usage].map(|usage| needed(usage, pool).saturating_sub(usage.unfilled_bytes(pool)));
-            let fitting = shards.fitting(room.with_headroom().saturating_sub(all), shards.stand_ins);
+            let fitting = shards.fitting(capacity.saturating_sub(all), shards.stand_ins);
             own.saturating_mul(100).div_ceil(fitting.max(1))
         };
         let least_percent = percent(|usage, pool| usage.needed_bounds(pool).0);
         let findings = view.volumes_in(pool.id).filter_map(|volume| known.finding(volume));
         let taken: u64 = findings.map(|finding| finding.protection.stand_in_bytes).sum();
-        let has_taken_share = taken >= room.with_headroom().saturating_sub(usage.needed_bytes(pool)) / SHARE_DIVISOR;
+        let has_taken_share = taken >= capacity.saturating_sub(usage.needed_bytes(pool)) / SHARE_DIVISOR;
         WithStandIns { least_percent, percent: percent(Usage::needed_bytes), has_taken_share }
     })
 }
@@ -110,9 +105,8 @@ pub(super) fn during_outage(
     relies_on_witness: bool,
 ) -> Option<Prediction> {
     let shards = Some(Shards::of(view, pool, offline)).filter(|shards| shards.missing > 0)?;
-    let (room, stored) = (Room::of(view, known, pool), usage.stored_bytes(pool));
-    let capacity = room.with_headroom();
-    let usable = room.usable_bytes.min(capacity / 100 * FITS_PERCENT);
+    let (capacity, stored) = (online_bytes(view, known, pool, offline), usage.stored_bytes(pool));
+    let usable = capacity / 100 * FITS_PERCENT;
     // Reservations that are not filled need no stand-ins.
     let (needed, fitting) = (usage.needed_bytes(pool).min(stored), shards.with_stand_ins(usable));
     let [data, space] = [needed, fitting].map(format_bytes);
@@ -145,9 +139,9 @@ pub(super) fn during_outage(
         let text = "would fit on the remaining disks with extra shards, but the usage of some volumes is unknown";
         (format!("{space} {text}"), false)
     };
-    // At worst no segment gains from being cleaned. At best all garbage is in segments that need no copy.
-    let writable = |bytes: u64| if allows { bytes - bytes / SHARE_DIVISOR } else { shards.with_stand_ins(bytes) };
-    let bounds = [capacity.saturating_sub(stored), left].map(writable);
+    // At worst no segment gains from being cleaned, and guests outrun the waiver. At best all garbage is in segments that need no copy.
+    let most = if allows { left - left / SHARE_DIVISOR } else { shards.with_stand_ins(left) };
+    let bounds = [shards.with_stand_ins(capacity.saturating_sub(stored)).min(most), most];
     let [least, most] = bounds.map(format_bytes);
     let amount = if least == most { least } else { format!("{least} to {most}") };
     let end =
