@@ -134,7 +134,8 @@ pub(super) fn during_outage(
         }
     } else if usage.is_complete {
         let text = "its data would fit on the remaining disks with extra shards";
-        (format!("{text} ({data} of {space}), so overwrites stay protected"), false)
+        let growth = format!("if it grows by more than {}, guests may wait", format_bytes(fitting - needed));
+        (format!("{text} ({data} of {space}), so overwrites stay protected; {growth}"), false)
     } else {
         let text = "would fit on the remaining disks with extra shards, but the usage of some volumes is unknown";
         (format!("{space} {text}"), false)
