@@ -227,6 +227,22 @@ fn a_volume_that_nobody_uses_is_snapshotted_with_others_at_once() {
 }
 
 #[test]
+fn short_holds_in_a_row_are_no_stall() {
+    in_jumping_time(async |env| {
+        let rig = Rig::new(&env, 1, Scheme::rs(4, 2).unwrap(), false, AckPolicy::Replicated);
+        let volume = rig.open().await;
+        for round in 0..10 {
+            let mut hold = volume.hold();
+            assert!(hold.held().await);
+            env.sleep(Duration::from_millis(600)).await;
+            assert_eq!(volume.status().health, lsm_block::volume::Health::Serving, "round {round}");
+            drop(hold);
+            env.sleep(Duration::from_millis(300)).await;
+        }
+    });
+}
+
+#[test]
 fn snapshots_never_change_and_a_volume_can_go_back_to_them() {
     let rounds = crate::rig::seeds(4);
     let (mut made, mut rollbacks, mut cold) = (0, 0, 0);

@@ -34,16 +34,21 @@ impl Stall {
 impl Writer {
     /// Whether a request waits, or would if there were one: nobody else wakes the writer for it.
     fn is_held_up(&self, backpressure: Backpressure) -> bool {
-        !self.takes_requests(backpressure)
-            || self.shared.has_requests()
+        !self.in_flight.is_empty()
             || !self.backlog.is_empty()
             || !self.parked.is_empty()
-            || !self.in_flight.is_empty()
             || !self.flushing.is_idle()
+            || self.shared.has_requests()
+            || !self.takes_requests(backpressure)
     }
 
     pub fn start_stall_timer(&mut self, backpressure: Backpressure) {
-        if self.stall.timer || !(self.stall.stalled || self.is_held_up(backpressure)) {
+        let waits = self.stall.stalled || self.is_held_up(backpressure);
+        if self.stall.timer && !waits {
+            // The timer must not take a later wait for the same one.
+            self.note_progress();
+        }
+        if self.stall.timer || !waits {
             return;
         }
         self.stall.timer = true;
