@@ -147,7 +147,7 @@ pub fn problems(view: &MetaState, now_millis: u64) -> Vec<Problem> {
     infos
         .iter()
         .flat_map(|info| {
-            let of_backups = [skipped(view, info), no_node(view, info), failed(info), late(info, now_millis)];
+            let of_backups = [skipped(view, info), no_node(view, info), failed(view, info), late(info, now_millis)];
             of_backups.into_iter().chain([guests::skipped(info), verification::failed(info), verification::late(info)])
         })
         .flatten()
@@ -191,7 +191,7 @@ fn no_node(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
     Some(problem.about(ObjectKind::Volume, &info.volumes))
 }
 
-fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
+fn failed(view: &MetaState, info: &BackupScheduleInfo) -> Option<Problem> {
     let (name, failure) = (&info.name, info.last_failure.as_ref()?);
     let repeated = if info.failures > 1 { format!(" ({} failures in a row)", info.failures) } else { String::new() };
     let message =
@@ -218,8 +218,12 @@ fn failed(info: &BackupScheduleInfo) -> Option<Problem> {
             format!("correct the cause, then run `{}`{others}{next}", command!("backup schedule run {} --wait", name))
         }
     };
-    let of_guests = Vec::from_iter(failed_guests().flat_map(|guest| guest.volumes.clone()));
-    let volumes = if failed_guests().next().is_some() { &of_guests } else { &info.volumes };
+    let mut left_out = Vec::from_iter(failed_guests().flat_map(|guest| guest.volumes.clone()));
+    if info.last_success.as_ref().is_some_and(|success| success.attempt == failure.attempt) {
+        let withheld = super::plain::withheld(view, view.backup_schedules.get(name.as_str())?);
+        left_out.extend(withheld.into_iter().filter_map(|id| Some(view.volume(id)?.name.to_string())));
+    }
+    let volumes = if left_out.is_empty() && failed_guests().next().is_none() { &info.volumes } else { &left_out };
     Some(
         Problem::new(HealthCode::BACKUP_FAILED, Severity::Warning, name, message, advice)
             .about(ObjectKind::Volume, volumes),

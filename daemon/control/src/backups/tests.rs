@@ -252,3 +252,25 @@ fn a_restore_is_plain_only_if_its_original_is_known_to_be() {
     assert!(!encrypts(existing, None) && !encrypts(gone, Some(false)));
     assert!(encrypts(existing, Some(true)) && encrypts(gone, None) && encrypts(None, None));
 }
+
+#[test]
+fn a_schedule_that_withholds_a_volume_has_failed_only_for_that_one() {
+    use raft_meta::options::{ENCRYPT, Target};
+    let (mut world, mut records) = (World::new(), raft_meta::Transaction::default());
+    if let Some(raise) = world.0.raise_command(raft_meta::format::BACKUP_TASKS_SINCE) {
+        world.apply(raise);
+    }
+    world.apply(Command::CreateVolume { name: "vm2".parse().unwrap(), pool: PoolId(1), size: 4096, ack: None });
+    world.daily(1, "/nas", None);
+    let (name, mut settings) = ("s1".parse::<Name>().unwrap(), world.0.backup_schedules["s1"].settings.clone());
+    settings.volumes.insert(VolumeId(2));
+    world.apply(BackupCommand::Set { name: name.clone(), id: 1, settings, now_millis: NOON });
+    plain::record_inherited(&world.0, &mut records, &name);
+    world.apply(records);
+    world.apply(Command::SetOptions { target: Target::Volume(VolumeId(2)), changes: [(ENCRYPT, Some(1))].into() });
+    let now = NOON + 24 * HOUR;
+    world.start(now).expect("it is due");
+    world.apply(BackupCommand::Finish { id: 1, number: 1, seconds: 0, sent_bytes: Some(1), error: Some("no".into()) });
+    let failed = status::problems(&world.0, now).into_iter().find(|it| it.code == HealthCode::BACKUP_FAILED);
+    assert_eq!(failed.expect("it is reported").objects.volumes, ["vm2"]);
+}
