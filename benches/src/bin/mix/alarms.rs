@@ -39,6 +39,11 @@ pub fn problems(world: &World, host: usize) -> Result<Vec<Value>> {
         .filter(|problem| problem["code"] != "JOB_FAILED")
         // True while a client has paused the copies. Its step waits for their end.
         .filter(|problem| problem["code"] != "VOLUME_FETCH_WAITS")
+        // True between the promotion and the deletion of a group at the second site.
+        .filter(|problem| {
+            let is_offer = problem["advice"].as_str().is_some_and(|it| it.contains("xsan replication invite"));
+            problem["code"] != "REPLICATION_FAILED" || !is_offer
+        })
         // True of the strangers.
         .filter(|problem| problem["code"] != "CLIENT_REFUSED")
         // True from the return of a fenced device or TCP guest until the end of its step.
