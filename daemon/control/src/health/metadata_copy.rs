@@ -12,7 +12,7 @@ pub(crate) fn stale_copies(name: &str, report: &NodeReport) -> Vec<Problem> {
              may miss recent changes"
         );
         let advice = format!(
-            "free space on the device, or on the file system that holds it; `{}` lists its usage",
+            "check that the device, and the file system that holds it, have free space and no errors: `{}`",
             command!("node show {}", name)
         );
         let problem = Problem::new(HealthCode::METADATA_COPY_STALE, Severity::Warning, name, message, advice);

@@ -104,13 +104,12 @@ impl Copies {
                 }
                 self.record(device, |progress| progress.has_failed = true);
                 self.env.timeout(RETRY_AFTER, devices.changed()).await;
-                match error {
-                    _ if !self.node.has_device(device) => break,
-                    NodeError::NoSpace => continue,
-                    // The device was closed. If it is open again, it needs a new writer.
-                    NodeError::Unavailable => break,
-                    _ => {}
+                // The device was closed. If it is open again, it needs a new writer.
+                if matches!(error, NodeError::Unavailable) {
+                    break;
                 }
+                // A fault can pass without a change of the metadata or of the devices.
+                continue;
             }
             // The senders live as long as `self`. A closed device can be reopened only when its writer is dropped.
             tokio::select! {
