@@ -31,6 +31,8 @@ impl Serving {
             (ClientsAction::Probe, Some(gateway)) => gateway.probe_writers(&export_key(volume)),
             (ClientsAction::Expel, Some(gateway)) => {
                 attachments.condemn_overtaken(volume);
+                // A lift that came later would undo the fence that the command is about to confirm.
+                attachments.lift_needless().await;
                 member.env.timeout(RESPOND_WITHIN, gateway.disconnect_fenced(&export_key(volume))).await?;
                 member.env.timeout(RESPOND_WITHIN, attachments.record(false)).await?.ok()?;
             }

@@ -195,6 +195,11 @@ async fn a_connected_client_that_a_successor_has_overtaken_returns_only_if_it_ha
     });
     over_tcp("migrated").await.expect("the guest may migrate back");
 
+    let (source, _destination) = overtaken("named").await;
+    source.disconnect().await.expect("it leaves");
+    let fence = cluster.run(&words("volume fence named --client 127.0.0.1 --yes"));
+    assert_eq!(over_tcp("named").await.is_err(), fence.code == 0, "a fence that succeeds holds: {fence:?}");
+
     let _clients = overtaken("replaced").await;
     cluster.kill();
     cluster.start();
