@@ -223,6 +223,8 @@ pub fn promote(
     }
     let seen = group.seen.as_ref().map(|seen| (seen.role, seen.epoch));
     match (group.role, seen) {
+        // The conflict is reported again when the peer answers.
+        (Role::Primary, Some((Role::Primary, _))) if request.force => group.seen = None,
         (Role::Primary, _) => {}
         (Role::Demoted { .. }, _) if !request.force && !group.may_resume() => {
             let message = format!("site {peer} has been a primary of group {name} too, and may have newer data");

@@ -173,12 +173,17 @@ pub(crate) fn problem(group: &Group, info: &ReplicationInfo, fault: Option<Fault
     let demote = command!("replication demote {}", name);
     let conflict =
         |message, advice| Some(Problem::new(HealthCode::REPLICATION_CONFLICT, Severity::Error, name, message, advice));
-    if group.role == Role::Primary && info.peer_role == Some(ReplicationRole::Primary) {
-        let later = if group.seen.as_ref()?.epoch > group.epoch { peer } else { "this one" };
+    // A peer that stops responding may still run its guests.
+    if let Some(seen) = group.seen.as_ref().filter(|seen| group.role == Role::Primary && seen.role == Role::Primary) {
+        let later = if seen.epoch > group.epoch { peer } else { "this one" };
+        let force = command!("replication promote {} --force", name);
+        let if_lost =
+            info.peer_role.is_none().then(|| format!("; {peer} does not respond: if it is lost, run `{force}` here"));
         return conflict(
             format!("both this site and {peer} are the primary of group {name}; the later promotion was at {later}"),
             format!(
-                "stop the guests at the site that should follow, and run `{demote}` there; its own writes are kept as snapshots"
+                "stop the guests at the site that should follow, and run `{demote}` there; its own writes are kept as snapshots{}",
+                if_lost.unwrap_or_default()
             ),
         );
     }

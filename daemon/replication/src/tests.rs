@@ -101,6 +101,15 @@ fn messages_keep_their_form() {
 }
 
 #[test]
+fn a_conflict_outlasts_the_connection_to_the_other_primary() {
+    let group = Group { seen: Some(Seen { role: Role::Primary, epoch: 1, fault: None }), ..group(Role::Primary) };
+    let (info, fault) =
+        crate::status::info(&raft_meta::MetaState::new(xsan_types::ClusterId(1), false), "g", &group, 5);
+    let code = crate::status::problem(&group, &info, fault, 5).map(|problem| problem.code);
+    assert_eq!((info.peer_role, code), (None, Some(xsan_api::HealthCode::REPLICATION_CONFLICT)));
+}
+
+#[test]
 fn a_chunk_with_too_many_runs_is_refused() {
     let decode =
         |runs| Chunk::decode(&Chunk { runs: vec![Run::Zeroes(1); runs], data: Vec::new() }.encode(), 1 << 20, true);
