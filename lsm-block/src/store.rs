@@ -652,6 +652,8 @@ pub struct Outage {
     pub is_beyond_tolerance: bool,
     /// A client of the volume may have kept running, and so relies on writes that it has not flushed.
     pub has_surviving_clients: bool,
+    /// The volume is suspect already. Its members may be older copies, which lack flushed writes too.
+    pub is_suspect: bool,
 }
 
 /// The volume registers (P2), as an owner sees them.

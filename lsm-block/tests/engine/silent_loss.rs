@@ -277,12 +277,21 @@ async fn without_last_member<const N: usize>(
     journals: [Vec<u8>; N],
     outage: Outage,
 ) -> Option<([u8; 3], bool)> {
+    without_last_member_with(env, journals, outage, AckPolicy::Replicated).await
+}
+
+async fn without_last_member_with<const N: usize>(
+    env: &Env,
+    journals: [Vec<u8>; N],
+    outage: Outage,
+    ack: AckPolicy,
+) -> Option<([u8; 3], bool)> {
     let (mut rig, devices) = with_journals(env, journals).await;
     rig.store.power_loss_everywhere();
     rig.restart_all();
     rig.store.stop(devices[N - 1]);
     let registers = Arc::new(AfterOutage(rig.registers.clone(), outage));
-    let config = VolumeConfig { registers, ..rig.config(Rig::tuning()) }.with_keys(rig.keys.clone());
+    let config = VolumeConfig { registers, ack, ..rig.config(Rig::tuning()) }.with_keys(rig.keys.clone());
     let image = rig.read_all(&Volume::open(config).await.ok()?).await;
     Some(([0, 1, 2].map(|block| image[block * BLOCK]), rig.registers.suspicion(VOLUME).is_some()))
 }
@@ -291,11 +300,16 @@ async fn without_last_member<const N: usize>(
 fn a_silent_member_is_left_out_only_after_a_proven_power_cut_and_no_loss_goes_unnoticed() {
     in_jumping_time(async |env| {
         let (intact, cut) =
-            (|| [(); 3].map(|()| three_records()), Outage { is_beyond_tolerance: true, has_surviving_clients: false });
+            (|| [(); 3].map(|()| three_records()), Outage { is_beyond_tolerance: true, ..Outage::default() });
         assert_eq!(without_last_member(&env, intact(), Outage::default()).await, None);
         assert_eq!(without_last_member(&env, intact(), cut).await, Some(([1, 2, 3], false)));
         let survived = Outage { has_surviving_clients: true, ..cut };
         assert_eq!(without_last_member(&env, intact(), survived).await, Some(([1, 2, 3], true)));
+        for is_suspect in [false, true] {
+            let outage = Outage { is_suspect, ..survived };
+            let found = without_last_member_with(&env, intact(), outage, AckPolicy::Persisted).await;
+            assert_eq!(found, Some(([1, 2, 3], is_suspect)), "only restored members lack persisted writes");
+        }
         let pair = [three_records(), three_records()];
         assert_eq!(without_last_member(&env, pair, cut).await, Some(([1, 2, 3], true)), "one copy is left");
         let damaged = [flipped(RECORD + HEADER), flipped(RECORD + HEADER), three_records()];

@@ -20,7 +20,8 @@ pub(super) async fn assess(
     let Some(volume) = view.volume(id) else { return Default::default() };
     let extent = witness.ask_all(env, view, volume, members).await;
     let has_surviving_clients = survivors(view, id, &extent.nodes).next().is_some();
-    (Outage { is_beyond_tolerance: extent.is_beyond_tolerance, has_surviving_clients }, extent.nodes)
+    let is_suspect = view.suspicion(id).is_some();
+    (Outage { is_beyond_tolerance: extent.is_beyond_tolerance, has_surviving_clients, is_suspect }, extent.nodes)
 }
 
 /// The clients that may have outlived the hosts that have lost power. A read-only client has no writes to miss.

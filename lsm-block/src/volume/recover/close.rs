@@ -21,8 +21,8 @@ pub(super) struct Journal {
     pub silent: usize,
     /// Members whose devices no longer have the set.
     pub lost: usize,
-    /// No member has kept its power, and a client may have.
-    pub has_surviving_clients: bool,
+    /// What is known about the outage if no member has kept its power.
+    pub outage: Outage,
     pub first_close: Moment,
 }
 
@@ -104,7 +104,7 @@ impl Recovery<'_> {
                     volume = %self.config.id, set = %set.id, lost, silent,
                     "no journal member is certain to be complete: writes that were not flushed may be lost"
                 );
-                return Ok(Journal { has_surviving_clients: outage.has_surviving_clients, ..journal });
+                return Ok(Journal { outage, ..journal });
             }
             let verb = if silent == 1 { "does" } else { "do" };
             self.wait(format!("{silent} of {} journal members {verb} not answer", set.members.len())).await?;

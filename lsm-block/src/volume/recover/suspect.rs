@@ -66,7 +66,8 @@ impl Recovery<'_> {
 
     /// R7 gives up unflushed writes after a power cut. A guest that has not restarted would not expect that.
     pub(super) fn check_clients(&mut self, journal: &Journal) {
-        let may_miss_writes = journal.has_surviving_clients && self.config.ack != AckPolicy::Persisted;
+        let may_miss_writes = journal.outage.has_surviving_clients
+            && (journal.outage.is_suspect || self.config.ack != AckPolicy::Persisted);
         self.suspicion = self.suspicion.or(may_miss_writes.then_some(CLIENT_SURVIVED));
     }
 
