@@ -209,6 +209,20 @@ async fn an_encrypted_volume_leaves_the_cluster_in_plain_text_only_on_request() 
     ok("backup schedule set a --keep 3");
     ok("backup schedule run a --wait");
     refuse("backup schedule set a --to other");
+
+    if !xsan_tests::tools::installed(&["qemu-img"]) {
+        return;
+    }
+    ok("volume export secret@s image.qcow2 --allow-plain");
+    ok("volume create target --size 4MiB --encrypt");
+    let import = |options: &[&str]| {
+        let image = std::fs::File::open(outside.path().join("image.qcow2")).expect("the image");
+        let mut command = cluster.client();
+        command.args(["volume", "import", "-", "target", "--existing"]).args(options).current_dir(outside.path());
+        command.stdin(image).output().expect("it runs").status.code()
+    };
+    assert_eq!(import(&[]), Some(2), "a piped image is unpacked in plain text");
+    assert_eq!(import(&["--temp-dir", "."]), Some(0));
 }
 
 fn key_file(hosts: &Hosts, node: usize) -> PathBuf {

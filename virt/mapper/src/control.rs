@@ -119,6 +119,13 @@ async fn is_fenced(env: &Env, name: &ExportName) -> bool {
 /// belongs to another volume, or if it is fenced. Whoever still has a fenced device open keeps getting errors.
 pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info, ApiError> {
     let Request { source, read_only, persist, automatic, patience } = request;
+    if host::lvm_scans_devices().await {
+        return Err(ApiError::new(
+            ErrorKind::Invalid,
+            "LVM commands on this host would find, and could change, the volume groups inside the volume",
+            "add \"r|^/dev/nbd|\" to global_filter in /etc/lvm/lvm.conf, or \"a|^/dev/nbd|\" if they are this host's own",
+        ));
+    }
     let identity = server::identify(env, &source, name).await.map_err(|(_, error)| error)?;
     host::load_driver().await?;
     if persist && !host::has_systemd() {

@@ -28,8 +28,6 @@ pub mod relay;
 mod resize;
 pub mod server;
 
-pub use host::lvm_scans_devices;
-
 use xsan_api::ApiError;
 
 /// Converts an error of the operating system; `what` says what failed.

@@ -112,7 +112,8 @@ impl Import {
         let Self { job, copied, current } = self;
         // Unpacking can take long, so a mistake in the name is reported first.
         job.check_name(&job.options.volume).await?;
-        match job.blocking(input::open).await? {
+        let may_encrypt = job.may_encrypt().await?;
+        match job.blocking(move |options, observer| input::open(options, observer, may_encrypt)).await? {
             Opened::Image(_) if job.options.disk.is_some() => {
                 return Err(error(Invalid, "--disk applies only to an appliance (OVA or OVF)", "omit --disk"));
             }
@@ -182,6 +183,15 @@ impl Job {
             (Err(missing), None) => Err(missing.into()),
             _ => Ok(()),
         }
+    }
+
+    /// Whether the volume is encrypted, or any pool or policy would encrypt a new one.
+    async fn may_encrypt(&self) -> Result<bool, Error> {
+        if self.options.new.is_none() {
+            return Ok(self.client.volume(&self.options.volume).await?.encryption.is_on());
+        }
+        Ok(self.client.status().await?.pools.iter().any(|pool| pool.encrypt)
+            || self.client.policies().await?.iter().any(|policy| policy.terms.encrypt == Some(true)))
     }
 
     fn select<T>(&self, mut disks: Vec<T>) -> Result<Vec<T>, Error> {

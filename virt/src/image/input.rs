@@ -70,15 +70,18 @@ struct Input<'a> {
     /// Whether it comes from an appliance. `--format` and `--trusted` do not apply then.
     is_member: bool,
     is_decompressed: bool,
+    /// It is not stored anywhere yet, and may be meant for an encrypted volume.
+    is_secret: bool,
     head: Vec<u8>,
 }
 
 /// Opens the image or appliance of `options`.
-pub(super) fn open(options: &ImportOptions, observer: &Observer) -> Result<Opened, Error> {
+pub(super) fn open(options: &ImportOptions, observer: &Observer, may_encrypt: bool) -> Result<Opened, Error> {
     let (name, path) = (name_of(&options.image), options.image.as_path());
     let bytes = open_file(path, &name, observer)?;
     let mut input = Input::new(options, observer, name, &path.to_string_lossy());
     input.path = matches!(bytes, Bytes::Part(_)).then_some(path);
+    input.is_secret = may_encrypt && input.path.is_none();
     let mut bytes = input.decompress(bytes)?;
     if options.format != Some(Format::Raw) {
         if let (Some(path), Bytes::Part(part)) = (input.path, &bytes)
@@ -163,7 +166,17 @@ fn open_file(path: &Path, name: &str, observer: &Observer) -> Result<Bytes, Erro
 impl<'a> Input<'a> {
     fn new(options: &'a ImportOptions, observer: &'a Observer, name: String, file_name: &str) -> Self {
         let hint = file_name.to_ascii_lowercase();
-        Self { options, observer, name, hint, path: None, is_member: false, is_decompressed: false, head: Vec::new() }
+        Self {
+            options,
+            observer,
+            name,
+            hint,
+            path: None,
+            is_member: false,
+            is_decompressed: false,
+            is_secret: false,
+            head: Vec::new(),
+        }
     }
 
     fn failed(&self, cause: io::Error) -> Error {
@@ -226,6 +239,10 @@ impl<'a> Input<'a> {
             Bytes::Part(part) => return Ok(part),
             Bytes::Stream(reader, length) => (reader, length),
         };
+        if self.is_secret && self.options.temp_dir.is_none() {
+            let text = format!("{} must be unpacked to a plain file, but its volume may be encrypted", self.name);
+            return Err(error(Invalid, text, "pass --temp-dir DIR, best on an encrypted file system or in memory"));
+        }
         // Not /tmp, which is often in memory.
         let from_environment = || std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()).map(PathBuf::from);
         let dir = self.options.temp_dir.clone().or_else(from_environment).unwrap_or_else(|| "/var/tmp".into());

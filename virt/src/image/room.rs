@@ -22,7 +22,10 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 pub async fn spare_bytes(client: &Client, pool: &str) -> Option<u64> {
     let status = client.status().await.ok()?;
     let room = &status.pool(pool).ok()?.room;
-    Some(room.free_bytes?.saturating_sub(room.usable_bytes? / 100 * KEPT_FREE_PERCENT))
+    // While a disk is silent, only the volumes can tell.
+    let counted = || Some(room.live_bytes?.saturating_sub(room.saved_bytes? + room.cold_bytes?) + room.snapshot_bytes?);
+    let free = room.free_bytes.or_else(|| Some(room.limit_bytes.or(room.usable_bytes)?.saturating_sub(counted()?)))?;
+    Some(free.saturating_sub(room.usable_bytes? / 100 * KEPT_FREE_PERCENT))
 }
 
 /// Forwards the pieces that have data, as long as they fit.

@@ -100,15 +100,6 @@ pub async fn run(client: Result<Client, Failure>, command: MappingCommand, outpu
     let env = &OsRuntime::current();
     match command {
         MappingCommand::Map(MapArgs { name, read_only, persist, server, tls_dir }) => {
-            if xsan_mapper::lvm_scans_devices().await {
-                return Err(Failure::Usage(
-                    "LVM commands on this host would find, and could change, the volume groups inside the volume".into(),
-                    Some(
-                        "add \"r|^/dev/nbd|\" to global_filter in /etc/lvm/lvm.conf, or \"a|^/dev/nbd|\" if they are this host's own"
-                            .into(),
-                    ),
-                ));
-            }
             let source = match server {
                 Some(address) => Source::Network { address, tls_dir: tls_dir.as_deref().map(absolute).transpose()? },
                 None => Source::Node { dir: node_directory(&client?)? },

@@ -123,7 +123,7 @@ pub(super) async fn open(env: &Env, location: &SourceLocation, is_first: bool) -
     let shown = name.clone();
     let find = move || {
         check_in_place(&options.image, &shown, options.format)?;
-        input::open(&options, &(Arc::new(drop) as Observer))
+        input::open(&options, &(Arc::new(drop) as Observer), false)
     };
     let (opened, paths) = match env.blocking_in(&queue, find).await? {
         input::Opened::Image(Content::File(part)) => {
