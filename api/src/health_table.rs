@@ -725,7 +725,7 @@ health_codes! {
         page: "use/volumes.md",
     }
     /// A client that may write was refused, because the volume is in use on another node. If it is a running guest, its
-    /// I/O waits or fails.
+    /// I/O waits or fails. If a disconnected client keeps the volume, the problem lasts until that one returns or ends.
     VOLUME_LOCKED_OUT {
         severities: &[Warning],
         action: "Stop the client that should not use the volume. To move the volume to the refused client, run `xsan \

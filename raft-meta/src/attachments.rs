@@ -22,7 +22,7 @@ pub struct ClientId {
 }
 
 impl ClientId {
-    /// Precedes the root of the snapshot in the key of its device (docs/format/mappings.md).
+    /// Precedes the root of the snapshot in the key of its client (docs/format/mappings.md).
     pub const SNAPSHOT_SEPARATOR: char = '@';
 
     /// Begins the key of a client that may not write.
@@ -57,7 +57,7 @@ impl ClientId {
         [if self.is_reader() { Self::READER_PREFIX } else { "" }, self.identity()].concat()
     }
 
-    /// The root of the snapshot that it has mapped; `None` for a client of the volume itself.
+    /// The root of the snapshot that it reads; `None` for a client of the volume itself.
     #[must_use]
     pub fn snapshot(&self) -> Option<u64> {
         self.key.split_once(Self::SNAPSHOT_SEPARATOR)?.1.split('#').next()?.parse().ok()

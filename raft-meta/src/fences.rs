@@ -5,6 +5,7 @@ use crate::error::MetaError;
 use crate::format::{AUTOMATION_SINCE, DEFAULTS_SINCE, OWNERSHIP_SINCE};
 use crate::name::Name;
 use crate::records::{Record, Table, Transaction};
+use crate::snapshots::PinId;
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -115,14 +116,16 @@ impl Transaction {
         self.put(view, Some(volume), "", &listed);
     }
 
-    /// Lifts the selected fences of a volume and of its name, and returns them. It also replaces a list that cannot be decoded.
+    /// Lifts the selected fences of a volume, of its name and of its snapshots, and returns them. It also replaces a list that cannot be decoded.
     pub fn unfence(&mut self, view: &MetaState, volume: VolumeId, is_selected: impl Fn(&str) -> bool) -> Vec<String> {
         let mut lifted = self.lift_own(view, volume, &is_selected);
         let Some(name) = view.volume(volume).map(|volume| volume.name.as_str()) else { return lifted };
-        for identity in view.singles(None, name).filter(|identity| is_selected(identity)) {
-            self.delete::<Single>(view, None, &Single::key(name, identity));
-            lifted.retain(|fence| fence != identity);
-            lifted.push(identity.to_owned());
+        let of_name = view.singles(None, name).map(|identity| (identity.to_owned(), Single::key(name, identity)));
+        let of_snapshots = view.snapshot_fences(volume).into_iter().map(|(fence, key)| (fence, key.to_owned()));
+        for (fence, key) in of_name.chain(of_snapshots).filter(|(fence, _)| is_selected(fence)) {
+            self.delete::<Single>(view, None, &key);
+            lifted.retain(|known| *known != fence);
+            lifted.push(fence);
         }
         lifted
     }
@@ -175,9 +178,13 @@ impl MetaState {
             }
     }
 
-    /// Whether a client is fenced from a volume or from its name. A record that cannot be decoded fences every client.
+    /// Whether a client is fenced from a volume or from its name, or else from the name of its snapshot. A record that cannot be
+    /// decoded fences every client.
     #[must_use]
     pub fn is_fenced(&self, volume: VolumeId, client: &ClientId) -> bool {
+        if let Some(root) = client.snapshot() {
+            return self.has_lost_snapshot(PinId { volume, root }, client.identity());
+        }
         let fence = client.fence();
         Fenced::of(self, volume).map_or(true, |Fenced(listed)| listed.contains(&fence))
             || self.has_single(Some(volume), "", &fence)
@@ -190,14 +197,15 @@ impl MetaState {
         self.volumes.get(&volume).is_some_and(|it| self.has_single(None, it.name.as_str(), client.identity()))
     }
 
-    /// The fences of a volume's name, and then its own.
+    /// The fences of a volume's name and snapshots, and then its own.
     ///
     /// # Errors
     /// A record cannot be decoded.
     pub fn fences(&self, volume: VolumeId) -> Result<Vec<String>, MetaError> {
         let Fenced(listed) = Fenced::of(self, volume)?;
         let of_name = self.volumes.get(&volume).into_iter().flat_map(|it| self.singles(None, it.name.as_str()));
-        let others = BTreeSet::from_iter(of_name.chain(self.singles(Some(volume), "")).map(str::to_owned));
+        let mut others = BTreeSet::from_iter(of_name.chain(self.singles(Some(volume), "")).map(str::to_owned));
+        others.extend(self.snapshot_fences(volume).into_iter().map(|(fence, _)| fence));
         let others = Vec::from_iter(others.into_iter().filter(|fence| !listed.contains(fence)));
         Ok([others, listed].concat())
     }

@@ -53,6 +53,7 @@ pub mod safeguards;
 mod schedules;
 pub mod sharing;
 pub mod single;
+pub mod snapshot_readers;
 pub mod snapshots;
 mod space;
 mod splits;

@@ -2,7 +2,7 @@
 //! Their keys and descriptions are specified in docs/format/mappings.md.
 
 use crate::report::disconnected_client;
-use raft_meta::{Attachment, ClientId, MetaState};
+use raft_meta::{Attachment, ClientId, MetaState, PinId};
 use xsan_api::{ClientState, MappedDevice};
 use xsan_types::VolumeId;
 
@@ -13,9 +13,8 @@ const DESCRIPTION_PREFIX: &str = "mapped device /dev/xsan/";
 const NAME_BYTES_MAX: usize = 72;
 
 fn export_name(view: &MetaState, volume: VolumeId, root: Option<u64>) -> Option<String> {
-    let name = &view.volume(volume)?.name;
-    let Some(root) = root else { return Some(name.to_string()) };
-    view.snapshots_of(volume).find(|it| it.0 == root).map(|(.., snapshot)| format!("{name}@{}", snapshot.name))
+    let Some(root) = root else { return Some(view.volume(volume)?.name.to_string()) };
+    view.snapshot_export(PinId { volume, root })
 }
 
 /// Describes the device of a volume, or of its snapshot with this root.

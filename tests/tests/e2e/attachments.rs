@@ -144,6 +144,8 @@ async fn a_client_stays_attached_after_a_handover_and_the_loss_of_its_node() {
         let write_at = |node| qemu_writes(&format!("nbd+unix:///vm1?socket={}/nbd.sock", hosts.dir(node).display()));
         let refused = write_at(3);
         assert!(String::from_utf8_lossy(&refused.stderr).contains("via node n1 is still running"), "{refused:?}");
+        let health = hosts.run(3, &["health"]).stdout;
+        assert!(health.contains("VOLUME_LOCKED_OUT"), "the problem has ended with the refused process: {health}");
         assert!(write_at(2).status.success(), "the operator has moved the volume there");
         assert!(hosts.run(3, &["health"]).stdout.contains("TWO_WRITERS"));
         eventually(60, "the conflict is an event", || {

@@ -57,7 +57,7 @@ impl Identity {
         }
     }
 
-    /// That of the same peer, as the device of the snapshot with this root.
+    /// That of the same peer, as a client of the snapshot with this root.
     pub fn of_snapshot(mut self, root: u64) -> Self {
         let (Self::Process(peer) | Self::Anonymous(peer)) = &mut self;
         *peer = format!("{peer}{}{root}", ClientId::SNAPSHOT_SEPARATOR);

@@ -5,6 +5,7 @@ mod forget;
 mod identity;
 mod refusals;
 mod returns;
+mod snapshot_readers;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -15,10 +16,11 @@ use self::identity::{Identity, describe};
 use self::refusals::Refusals;
 use self::returns::Returns;
 use self::table::{Key, Table};
+use crate::export::snapshot::parts_of;
 use crate::guard::Confirmations;
 use crate::lock;
 use raft_meta::ownership::OwnershipCommand;
-use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState};
+use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState, PinId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -170,11 +172,24 @@ impl Attachments {
         }
     }
 
-    /// The client behind a peer, if it is fenced from a volume.
-    pub fn fenced(&self, volume: VolumeId, peer: &str, may_write: bool, is_device: bool) -> Option<ClientId> {
+    /// See [`Refusals::hold`].
+    pub fn hold_refusal(&self, name: &str) -> Option<Arc<()>> {
+        let volume = self.member.view().volume_named(name)?.id;
+        lock(&self.state).refusals.hold(volume)
+    }
+
+    /// The volume of an export and the client behind a peer, if that is fenced from the export.
+    pub fn fenced(&self, export: &str, peer: &str, may_write: bool, is_device: bool) -> Option<Key> {
+        let (view, parts) = (self.member.view(), parts_of(export));
+        let volume = view.volume_named(parts.map_or(export, |(volume, _)| volume))?.id;
         let identity = self.identify(volume, peer, is_device)?;
-        let client = if may_write { identity } else { identity.read_only() }.client(self.member.own());
-        self.member.view().is_fenced(volume, &client).then_some(client)
+        let identity = match parts {
+            Some((_, snapshot)) => identity.of_snapshot(view.snapshot_named(volume, snapshot)?.0.segment.number),
+            None if may_write => identity,
+            None => identity.read_only(),
+        };
+        let client = identity.client(self.member.own());
+        view.is_fenced(volume, &client).then_some((volume, client))
     }
 
     /// Lets no overtaken client of a volume keep its connection.
@@ -320,6 +335,13 @@ impl Attachments {
         Identity::of(&self.member.view(), self.member.own(), volume, peer, is_device)
     }
 
+    /// Returns `None` if the client must open the snapshot again.
+    pub async fn admit_to_snapshot(self: Arc<Self>, snapshot: PinId, peer: String) -> Option<Arc<dyn Connection>> {
+        let Some(identity) = self.identify(snapshot.volume, &peer, false) else { return Some(Arc::new(Untracked)) };
+        let client = identity.of_snapshot(snapshot.root).client(self.member.own());
+        snapshot_readers::admit(&self.member, snapshot, &client).await
+    }
+
     /// Returns `None` if the client must open the volume again: it has no record yet, or a command may have changed the volume.
     pub async fn admit(
         self: Arc<Self>,
@@ -328,7 +350,7 @@ impl Attachments {
         is_migrating: bool,
         usage: Usage,
     ) -> Option<Arc<dyn Connection>> {
-        // Of the clients of snapshots, only mapped devices are recorded.
+        // A fenced client has opened a substitute.
         let Some(volume) = volume else { return Some(Arc::new(Untracked)) };
         let may_write = matches!(usage, Usage::Volume { may_write: true } | Usage::MappedVolume { may_write: true });
         // What a command may have changed before the record. Readers follow a new owner.
@@ -370,7 +392,7 @@ impl Attachments {
         };
         // A claim has just fetched the newest metadata, which the check before it may have lacked.
         let client = identity.client(self.member.own());
-        if client.snapshot().is_none() && self.member.view().is_fenced(volume, &client) {
+        if self.member.view().is_fenced(volume, &client) {
             return None;
         }
         let env = &self.member.env;
@@ -446,8 +468,7 @@ impl Connection for Tracked {
     }
 
     fn is_fenced(&self) -> bool {
-        self.key.1.snapshot().is_none()
-            && self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
+        self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
             && !lock(&self.attachments.state).table.is_overtaken(&self.key)
     }
 

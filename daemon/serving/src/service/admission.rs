@@ -1,11 +1,13 @@
 //! Decides about each client before it opens a volume: it may be fenced, or another node may have its guest.
 
 use crate::attachments::{Attachments, Usage, process_of};
+use crate::export::snapshot::snapshot_info;
 use crate::export::{snapshot_of_key, volume_info, volume_of_key};
 use crate::fenced::FencedExport;
 use crate::ownership::Ownership;
 use crate::protocol::{Clients, ClientsAction};
 use crate::standby::Standby;
+use raft_meta::PinId;
 use raft_meta::fences::{client_name, is_lasting};
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -21,6 +23,8 @@ use xsan_types::VolumeId;
 
 /// How long a client waits for another node to confirm its guest. This delays a failover.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
+/// How often that node is asked again after a refusal.
+const CONFIRM_EVERY: Duration = Duration::from_secs(2);
 
 /// Observes the gateway. The references are weak because `Ownership` holds the gateway.
 pub(super) struct Admission {
@@ -65,6 +69,24 @@ impl Admission {
         )
     }
 
+    /// Keeps a refusal in health while the disconnected client keeps the volume, because nobody can use it until then.
+    fn follow_refusal(self: &Arc<Self>, name: String, peer: String) {
+        let Some((ownership, held)) = self.ownership.upgrade().zip(self.attachments.hold_refusal(&name)) else {
+            return;
+        };
+        let (env, this) = (ownership.member.env.clone(), Arc::downgrade(self));
+        drop(env.clone().spawn("refusal", async move {
+            let _held = held;
+            loop {
+                env.sleep(CONFIRM_EVERY).await;
+                let Some(this) = this.upgrade() else { return };
+                if this.running_elsewhere(&name, &peer).await.is_none_or(|running| running.is_empty()) {
+                    return;
+                }
+            }
+        }));
+    }
+
     /// The owner, and the node to which a guest migrates, or has migrated before the volume could follow. Clients of this node are
     /// not concerned while it has the source.
     async fn migration(&self, name: &str) -> Option<(String, String)> {
@@ -86,22 +108,23 @@ impl Admission {
     /// See [`Observer::fence`].
     async fn answer_if_fenced(&self, name: &str, peer: &Peer, may_write: bool, is_device: bool) -> Option<Opened> {
         let (member, name) = (self.ownership.upgrade()?.member.clone(), crate::incomplete::without_token(name));
-        self.attachments.fenced(member.view().volume_named(name)?.id, &peer.address, may_write, is_device)?;
+        self.attachments.fenced(name, &peer.address, may_write, is_device)?;
         // It may just have closed the volume here, or have been unfenced at another host.
         self.attachments.lift_needless().await;
         member.env.timeout(CONFIRM_WITHIN, member.newest_view()).await;
-        let view = member.view();
-        let volume = view.volume_named(name)?.id;
-        let client = self.attachments.fenced(volume, &peer.address, may_write, is_device)?;
+        let (volume, client) = self.attachments.fenced(name, &peer.address, may_write, is_device)?;
+        let (view, is_snapshot) = (member.view(), client.snapshot().is_some());
         let (fence, was_its_volume) = (client.fence(), !view.is_fenced_from_name(volume, &client));
         tracing::warn!(volume = name, peer = peer.address, "a fenced client gets no access to the volume");
         let presence = self.attachments.note_return((volume, client), &peer.address, is_device).await;
         let refusal = match is_lasting(&fence) {
             // It may be a new guest or the destination of a migration, which must fail before it runs.
             true => {
-                let unfence = command!("volume unfence {} --client {}", name, client_name(&fence));
+                let unfence = command!("volume unfence {} --client {}", view.volume(volume)?.name, client_name(&fence));
                 let why = if is_device {
                     FencedClients::REFUSAL
+                } else if is_snapshot {
+                    "a client from here has lost an earlier snapshot of this name, and is fenced"
                 } else {
                     "a client from here has lost the volume, and is fenced"
                 };
@@ -110,11 +133,19 @@ impl Admission {
             false if is_device => FencedClients::REFUSAL.to_owned(),
             // QEMU takes a refusal for an outage, and could not even quit.
             false => {
-                let info = volume_info(&view, name, peer.transport)?;
+                let info =
+                    volume_info(&view, name, peer.transport).or_else(|| snapshot_info(&view, name, peer.transport))?;
                 return Some(Ok(Arc::new(FencedExport { member, volume, info, was_its_volume, _presence: presence })));
             }
         };
         Some(Err(OpenError::Unavailable(refusal)))
+    }
+
+    fn admit_client(&self, key: &str, peer: &Peer, may_write: bool) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
+        let Some((volume, root)) = snapshot_of_key(key) else {
+            return self.admit(volume_of_key(key), peer, Usage::Volume { may_write });
+        };
+        Box::pin(Arc::clone(&self.attachments).admit_to_snapshot(PinId { volume, root }, peer.address.clone()))
     }
 
     fn admit(
@@ -150,16 +181,17 @@ impl Observer for Admission {
             let (message, advice) = (DisconnectedClient::refusal(&name, &running), DisconnectedClient::advice(&name));
             tracing::warn!(volume = name, peer, message, "refused a client");
             self.attachments.refuse(&name, &peer).await;
+            self.follow_refusal(name, peer);
             Some(format!("{message}; {advice}"))
         })
     }
 
     fn connect(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        self.admit(volume_of_key(key), peer, Usage::Volume { may_write: true })
+        self.admit_client(key, peer, true)
     }
 
     fn connect_read_only(self: Arc<Self>, key: &str, peer: &Peer) -> BoxFuture<'static, Option<Arc<dyn Connection>>> {
-        self.admit(volume_of_key(key), peer, Usage::Volume { may_write: false })
+        self.admit_client(key, peer, false)
     }
 
     fn connect_device(

@@ -168,6 +168,44 @@ async fn no_client_of_a_deleted_volume_reaches_a_new_one_of_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_reader_of_a_deleted_snapshot_reaches_a_new_one_of_its_name() {
+    let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
+    cluster.start();
+    let over_tcp =
+        async |name| Client::connect(Stream::connect_tcp(address).await.expect("a socket"), &Connect::to(name)).await;
+    cluster.create_volume("v", "16MiB");
+    let ok = |cluster: &Cluster, line: &str| drop(cluster.ok(&words(line)));
+    ok(&cluster, "grant add v --network 127.0.0.1");
+    ok(&cluster, "grant add v --local");
+    for name in ["closed", "kept", "process", "tcp"] {
+        ok(&cluster, &format!("snapshot create v --name {name}"));
+    }
+    over_tcp("v@closed").await.expect("a reader").disconnect().await.expect("it leaves");
+    let _readers = (
+        cluster.guest("v@process").await,
+        over_tcp("v@tcp").await.expect("a reader"),
+        over_tcp("v@kept").await.expect("a reader"),
+    );
+    for name in ["closed", "process", "tcp"] {
+        ok(&cluster, &format!("snapshot delete v@{name} --yes"));
+        ok(&cluster, &format!("snapshot create v --name {name}"));
+    }
+    cluster.kill();
+    cluster.start();
+    assert!(cluster.guest("v@process").await.read(0, 4096).await.is_err());
+    assert!(over_tcp("v@tcp").await.is_err());
+    for name in ["v@closed", "v@kept", "v@process", "v"] {
+        over_tcp(name).await.expect(name).read(0, 4096).await.expect(name);
+    }
+    ok(&cluster, "volume unfence v --client 127.0.0.1 --yes");
+    over_tcp("v@tcp").await.expect("it is admitted again");
+    assert!(cluster.guest("v@process").await.read(0, 4096).await.is_err());
+    ok(&cluster, &advised_unfence("v", || cluster.status()));
+    cluster.guest("v@process").await.read(0, 4096).await.expect("the advice works");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connected_client_that_a_successor_has_overtaken_returns_only_if_it_has_closed_the_volume() {
     if !installed(&["qemu-io"]) {
         return;
