@@ -3,8 +3,9 @@
 //! A repository is locked with the bytes of the first key file, so that file opens it with every release. A file with the
 //! same text in another form opens it too, because each form is tried.
 
+use encoding_rs::{UTF_8, WINDOWS_1252};
 use icu_normalizer::{ComposingNormalizerBorrowed, DecomposingNormalizerBorrowed};
-use xsan_env::input::{Encoding, decode_text, plain};
+use xsan_env::input::plain;
 
 const BOM: char = '\u{feff}';
 /// A longer file was not typed.
@@ -13,12 +14,13 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 /// The text of a file, with LF line endings and without a byte order mark or trailing line endings. `None` if it is binary.
 pub fn text(bytes: &[u8]) -> Option<String> {
     let bytes = Some(bytes).filter(|bytes| bytes.len() <= TEXT_BYTES_MAX)?;
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    // A byte order mark overrides this choice.
+    let encoding = if str::from_utf8(bytes).is_ok() { UTF_8 } else { WINDOWS_1252 };
+    let text = encoding.decode(bytes).0.replace("\r\n", "\n").replace('\r', "\n");
     // A program that knows nothing of UTF-16 may have added or removed one byte of a line ending.
-    let is_odd_utf16 = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && !bytes.len().is_multiple_of(2);
-    let text = decode_text(&bytes[..bytes.len() - usize::from(is_odd_utf16)]).ok()?;
+    let text = text.trim_end_matches(['\n', '\x1a', char::REPLACEMENT_CHARACTER]);
     let is_binary = text.chars().any(|char| char.is_control() && !char.is_whitespace());
-    (!is_binary).then(|| text.trim_end_matches('\n').to_owned())
+    (!is_binary).then(|| text.to_owned())
 }
 
 /// Files that an editor may have saved for a text, most likely first. Some may be equal. Each takes a tenth of a second to try.
@@ -29,73 +31,70 @@ pub fn forms(text: &str) -> Vec<Vec<u8>> {
     let decomposed = DecomposingNormalizerBorrowed::new_nfd().normalize(trimmed);
     let mut forms = Vec::new();
     for text in [text, trimmed, &*composed, &*decomposed, pasted.trim()] {
-        let mut add = |encoding: Encoding, text: &str| forms.extend(encoding.encode(text));
         for ending in ["\n", "\r\n"] {
             let text = text.replace('\n', ending);
-            add(Encoding::Utf8, &text);
-            add(Encoding::Utf8, &format!("{BOM}{text}"));
-            add(Encoding::Windows1252, &text);
+            forms.extend([text.as_bytes().into(), format!("{BOM}{text}").into()]);
+            if let (bytes, _, false) = WINDOWS_1252.encode(&text) {
+                forms.push(bytes.into());
+            }
             // In UTF-16, a trailing line ending is part of the key.
             for text in [format!("{text}{ending}"), text] {
-                add(Encoding::Utf16Le, &format!("{BOM}{text}"));
-                add(Encoding::Utf16Be, &format!("{BOM}{text}"));
-                add(Encoding::Utf16Le, &text);
+                let marked = format!("{BOM}{text}");
+                forms.push(marked.encode_utf16().flat_map(u16::to_le_bytes).collect());
+                forms.push(marked.encode_utf16().flat_map(u16::to_be_bytes).collect());
+                forms.push(text.encode_utf16().flat_map(u16::to_le_bytes).collect());
             }
         }
-        add(Encoding::Utf8, &text.replace('\n', "\r"));
+        forms.push(text.replace('\n', "\r").into());
         // The Windows command `echo TEXT > FILE` adds a space.
-        add(Encoding::Utf8, &format!("{} ", text.trim()));
+        forms.push(format!("{} ", text.trim()).into());
     }
     forms
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Encoding::{self, Utf8, Utf16Be, Utf16Le, Utf32Be, Utf32Le, Windows1252};
     use crate::UserKey;
 
-    fn key((encoding, text): (Encoding, &str)) -> UserKey {
-        UserKey::new(&encoding.encode(text).unwrap()).unwrap()
+    fn key(bytes: impl AsRef<[u8]>) -> UserKey {
+        UserKey::new(bytes.as_ref()).unwrap()
+    }
+
+    fn utf16(unit: fn(u16) -> [u8; 2], text: &str) -> Vec<u8> {
+        text.encode_utf16().flat_map(unit).collect()
     }
 
     #[test]
     fn every_saved_form_of_a_passphrase_opens_a_repository_that_a_usual_form_has_created() {
         let usual = [
-            (Utf8, "grün\n5€"),
-            (Utf8, "grün\r\n5€\r\n"),
-            (Utf8, "grün\r5€\r"),
-            (Utf8, "grün\n5€ \r\n"),
-            (Utf8, "\u{feff}grün\n5€\n"),
-            (Utf8, "gru\u{308}n\n5€"),
-            (Windows1252, "grün\r\n5€"),
-            (Utf16Le, "\u{feff}grün\r\n5€\r\n"),
-            (Utf16Le, "\u{feff}gru\u{308}n\r\n5€"),
-            (Utf16Le, "grün\n5€\n"),
-            (Utf16Be, "\u{feff}grün\n5€\n"),
-        ]
-        .map(key);
+            key("grün\n5€"),
+            key("grün\r\n5€\r\n"),
+            key("grün\r5€\r"),
+            key("grün\n5€ \r\n"),
+            key("\u{feff}grün\n5€\n"),
+            key("gru\u{308}n\n5€"),
+            key(b"gr\xfcn\r\n5\x80"),
+            key(utf16(u16::to_le_bytes, "\u{feff}grün\r\n5€\r\n")),
+            key(utf16(u16::to_le_bytes, "\u{feff}gru\u{308}n\r\n5€")),
+            key(utf16(u16::to_be_bytes, "\u{feff}grün\n5€\n")),
+        ];
         let unusual = [
-            (Utf8, "\n grün\n5€\t\u{a0}\n\n"),
-            (Utf16Le, "\u{feff}grün\r\n5€ \r\n\r\n"),
-            (Utf16Be, "grün\r\n5€\r\n"),
-            (Utf32Le, "\u{feff}grün\n5€\n"),
-            (Utf32Be, "gru\u{308}n\n5€\n"),
-        ]
-        .map(key);
-        let appended = [Utf16Le.encode("\u{feff}grün\n5€").unwrap(), b"\n".to_vec()].concat();
-        let appended = UserKey::new(&appended).unwrap();
-        for (number, key) in usual.iter().chain(&unusual).chain([&appended]).enumerate() {
+            key("\n grün\n5€\t\u{a0}\n\n"),
+            key(utf16(u16::to_le_bytes, "\u{feff}grün\r\n5€ \r\n\r\n")),
+            key([utf16(u16::to_le_bytes, "\u{feff}grün\n5€"), b"\n".to_vec()].concat()),
+        ];
+        let unmarked = key(utf16(u16::to_le_bytes, "grün\n5€\n"));
+        for (number, key) in usual.iter().chain(&unusual).enumerate() {
             let forms = key.forms();
             assert!(forms[0] == *key, "file {number} is tried first as it is");
-            assert!(usual.iter().all(|creator| forms.contains(creator)), "file {number}");
+            assert!(usual.iter().chain([&unmarked]).all(|creator| forms.contains(creator)), "file {number}");
         }
     }
 
     #[test]
     fn a_binary_key_has_one_form() {
-        let binary = UserKey::new(b"\x01\x02binary ").unwrap();
+        let binary = key(b"\x01\x02binary ");
         assert_eq!(binary.forms().len(), 1);
-        let blank = key((Utf8, "\u{feff}\r\n"));
-        assert!(blank.is_blank() && !binary.is_blank());
+        assert!(key("\u{feff}\r\n").is_blank() && !binary.is_blank());
     }
 }

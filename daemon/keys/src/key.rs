@@ -7,7 +7,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Write};
 use std::str::FromStr;
-use xsan_env::input::{self, Encoding};
+use xsan_env::input;
 use xsan_types::{ClusterId, VolumeId};
 use zeroize::Zeroizing;
 
@@ -83,14 +83,14 @@ impl ClusterKey {
     /// # Errors
     /// What is wrong, without quoting the text.
     pub fn parse_all(text: &[u8]) -> Result<Vec<Self>, String> {
-        // A comment may contain any bytes, also after the byte order mark of UTF-8.
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-        let text = Zeroizing::new(input::decode_text(text).unwrap_or_else(|_| String::from_utf8_lossy(text).into()));
-        let lines = (1_usize..).zip(text.lines().map(|line| Zeroizing::new(input::token(line))));
+        // Not `input::decode_text`: a comment may contain any bytes, and every copy must be erased.
+        let text = Zeroizing::new(encoding_rs::UTF_8.decode(text).0.into_owned());
+        let lines = text.trim_end_matches('\x1a').lines().flat_map(|line| line.split('\r'));
+        let lines = (1_usize..).zip(lines.map(|line| Zeroizing::new(input::token(line))));
         let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
         let parse = |(number, line): (usize, Zeroizing<String>)| {
-            let key = from_hex(line.as_bytes());
-            key.map(Self).ok_or_else(|| format!("line {number} is not a key of 64 hexadecimal digits"))
+            let expected = if line.contains('\0') { "UTF-8 text" } else { "a key of 64 hexadecimal digits" };
+            from_hex(line.as_bytes()).map(Self).ok_or_else(|| format!("line {number} is not {expected}"))
         };
         let keys: Vec<Self> = lines.take(KEYS_MAX + 1).map(parse).collect::<Result<_, _>>()?;
         match keys.len() {
@@ -111,7 +111,7 @@ impl ClusterKey {
         text
     }
 
-    /// The bytes that add this key to a key file with the content `file`, in the encoding of that file.
+    /// The bytes that add this key to a key file with the content `file`.
     ///
     /// # Errors
     /// Why the file cannot take it, without quoting the text.
@@ -119,10 +119,8 @@ impl ClusterKey {
         if !file.is_empty() && Self::parse_all(file)?.len() == KEYS_MAX {
             return Err(format!("it already has {KEYS_MAX} keys"));
         }
-        let encode = |text: &str| Zeroizing::new(Encoding::of(file).encode(text).unwrap_or_default());
-        let (newline, text) = (encode("\n"), encode(&self.text()));
-        let separator = if file.is_empty() || file.ends_with(&newline) { &[][..] } else { &newline[..] };
-        let addition = Zeroizing::new([separator, &text[..]].concat());
+        let separator = if file.is_empty() || file.ends_with(b"\n") { "" } else { "\n" };
+        let addition = Zeroizing::new([separator, &self.text()].concat().into_bytes());
         // An unreadable file would take all encrypted volumes offline.
         match Self::parse_all(&Zeroizing::new([file, &addition[..]].concat())) {
             Ok(keys) if keys.last().map(Self::id) == Some(self.id()) => Ok(addition),
@@ -199,24 +197,28 @@ mod tests {
     }
 
     #[test]
-    fn a_key_file_is_read_and_extended_however_an_editor_has_saved_it() {
+    fn a_key_file_is_read_as_editors_save_it_and_extended_only_if_it_stays_readable() {
         let (old, new) = (ClusterKey::parse_all(KEY.as_bytes()).unwrap().remove(0), ClusterKey::generate());
         let ids = |file: &[u8]| ClusterKey::parse_all(file).unwrap().iter().map(ClusterKey::id).collect::<Vec<_>>();
-        let texts = [
-            format!("\u{feff}# für\r\n{KEY}\r\n"),
-            format!("# für\r{KEY}\r"),
-            format!(" \u{201c}{} {}\u{201d}\u{a0}", &KEY[..32], &KEY[32..]),
+        let windows = format!("\u{feff}# für\r\n{KEY}\r\n");
+        let files: [Vec<u8>; 5] = [
+            windows.as_bytes().into(),
+            format!("# für\r{KEY}\r").into(),
+            format!(" \u{201c}{} {}\u{201d}\u{a0}", &KEY[..32], &KEY[32..]).into(),
+            [b"# f\xfcr\n", KEY.as_bytes()].concat(),
+            [b"\xef\xbb\xbf# f\xfcr\n", KEY.as_bytes()].concat(),
         ];
-        let encodings =
-            [Encoding::Utf8, Encoding::Utf16Le, Encoding::Utf16Be, Encoding::Utf32Le, Encoding::Windows1252];
-        for text in texts {
-            for file in encodings.iter().filter_map(|encoding| encoding.encode(&text)) {
-                assert_eq!(ids(&file), [old.id()], "{file:?}");
-                let addition = new.addition_to(&file).unwrap();
-                assert_eq!(ids(&[&file[..], &addition[..]].concat()), [old.id(), new.id()], "{file:?}");
-            }
+        for file in files {
+            assert_eq!(ids(&file), [old.id()], "{file:?}");
+            let addition = new.addition_to(&file).unwrap();
+            assert_eq!(ids(&[&file[..], &addition[..]].concat()), [old.id(), new.id()], "{file:?}");
         }
-        assert_eq!(ids(&[&b"\xef\xbb\xbf# f\xfcr\n"[..], KEY.as_bytes()].concat()), [old.id()]);
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            let utf16: Vec<u8> = windows.encode_utf16().flat_map(unit).collect();
+            assert_eq!(ids(&utf16), [old.id()]);
+            assert!(new.addition_to(&utf16).is_err_and(|error| error.contains("save it as UTF-8")));
+            assert!(ClusterKey::parse_all(&utf16[2..]).is_err_and(|error| error.ends_with("is not UTF-8 text")));
+        }
         assert_eq!(*new.addition_to(b"").unwrap(), new.text().as_bytes());
         assert!(new.addition_to(format!("{KEY}\n\x1a").as_bytes()).is_err());
     }

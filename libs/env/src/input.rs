@@ -2,6 +2,7 @@
 //!
 //! A path from a user can name a device or an endless pipe, so the bound applies to the bytes read, not to the file's size.
 
+use encoding_rs::UTF_8;
 use std::fs::File;
 use std::io::{self, BufRead, Read};
 use std::path::Path;
@@ -43,108 +44,23 @@ pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> io::Result<String> {
     decode_text(&read(path, bytes_max)?)
 }
 
-/// How a text file stores its characters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Encoding {
-    /// UTF-8.
-    Utf8,
-    /// UTF-16, little-endian. Windows calls it "Unicode".
-    Utf16Le,
-    /// UTF-16, big-endian.
-    Utf16Be,
-    /// UTF-32, little-endian.
-    Utf32Le,
-    /// UTF-32, big-endian.
-    Utf32Be,
-    /// Windows-1252, which extends Latin-1. Windows calls it "ANSI".
-    Windows1252,
-}
-
-/// The characters 0x80 to 0x9f of Windows-1252. All others have their Unicode number.
-const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
-
-fn windows_1252(byte: u8) -> char {
-    let special = byte.checked_sub(0x80).filter(|index| *index < 0x20);
-    special.and_then(|index| WINDOWS_1252.chars().nth(index.into())).unwrap_or(byte.into())
-}
-
-impl Encoding {
-    /// By the byte order mark, or else by the first character.
-    #[must_use]
-    pub fn of(bytes: &[u8]) -> Self {
-        match bytes {
-            [0xff, 0xfe, 0, 0, ..] | [1..=0xff, 0, 0, 0, ..] => Self::Utf32Le,
-            [0, 0, 0xfe, 0xff, ..] | [0, 0, 0, 1..=0xff, ..] => Self::Utf32Be,
-            [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Self::Utf16Le,
-            [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Self::Utf16Be,
-            _ if std::str::from_utf8(bytes).is_ok() => Self::Utf8,
-            _ => Self::Windows1252,
-        }
-    }
-
-    /// Adds no byte order mark. `None`: the encoding lacks one of the characters.
-    #[must_use]
-    pub fn encode(self, text: &str) -> Option<Vec<u8>> {
-        let numbers = text.chars().map(u32::from);
-        match self {
-            Self::Utf8 => Some(text.into()),
-            Self::Utf16Le => Some(text.encode_utf16().flat_map(u16::to_le_bytes).collect()),
-            Self::Utf16Be => Some(text.encode_utf16().flat_map(u16::to_be_bytes).collect()),
-            Self::Utf32Le => Some(numbers.flat_map(u32::to_le_bytes).collect()),
-            Self::Utf32Be => Some(numbers.flat_map(u32::to_be_bytes).collect()),
-            Self::Windows1252 => text.chars().map(|c| (0..=u8::MAX).find(|byte| windows_1252(*byte) == c)).collect(),
-        }
-    }
-
-    /// Passes each character to `visit`. `None`: the bytes are not text in this encoding.
-    fn decode(self, bytes: &[u8], mut visit: impl FnMut(char)) -> Option<()> {
-        let next = |c: Option<char>| c.filter(|c| *c != '\0').map(&mut visit);
-        match self {
-            Self::Utf8 => std::str::from_utf8(bytes).ok()?.chars().map(Some).try_for_each(next),
-            Self::Utf16Le | Self::Utf16Be => {
-                let unit = if self == Self::Utf16Le { u16::from_le_bytes } else { u16::from_be_bytes };
-                let (units, []) = bytes.as_chunks::<2>() else { return None };
-                char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok).try_for_each(next)
-            }
-            Self::Utf32Le | Self::Utf32Be => {
-                let unit = if self == Self::Utf32Le { u32::from_le_bytes } else { u32::from_be_bytes };
-                let (units, []) = bytes.as_chunks::<4>() else { return None };
-                units.iter().copied().map(unit).map(char::from_u32).try_for_each(next)
-            }
-            // Any bytes are valid in it, so only control characters reveal a binary file.
-            Self::Windows1252 => {
-                let is_text = |c: &char| !c.is_ascii_control() || c.is_ascii_whitespace();
-                bytes.iter().map(|byte| Some(windows_1252(*byte)).filter(is_text)).try_for_each(next)
-            }
-        }
-    }
-}
-
-/// Decodes text as editors save it, in any [`Encoding`], with or without a byte order mark. All line endings become LF.
-///
-/// The result is the only copy in memory, so the caller can erase a secret.
+/// Decodes text as editors save it: UTF-16 if a byte order mark says so, otherwise UTF-8. All line endings become LF.
 ///
 /// # Errors
-/// `InvalidInput` if the bytes are not text.
+/// `InvalidInput`, with the first line that is not text.
 pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
-    let not_text = || io::Error::new(io::ErrorKind::InvalidInput, "the file is not text; save it as UTF-8");
-    let (encoding, mut length) = (Encoding::of(bytes), 0);
-    encoding.decode(bytes, |c| length += c.len_utf8()).ok_or_else(not_text)?;
-    let (mut text, mut previous) = (String::with_capacity(length), '\0');
-    let push = |c| match (std::mem::replace(&mut previous, c), c) {
-        ('\r', '\n') => {}
-        (_, '\u{feff}') if text.is_empty() => {}
-        (_, '\r') => text.push('\n'),
-        _ => text.push(c),
-    };
-    encoding.decode(bytes, push).ok_or_else(not_text)?;
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
     // DOS programs end a file with Ctrl-Z.
-    text.truncate(text.trim_end_matches('\x1a').len());
-    Ok(text)
+    let text = text.trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n");
+    // UTF-16 without the mark can be valid UTF-8, but it has NUL bytes.
+    let is_wrong = |c| c == '\0' || is_malformed && c == char::REPLACEMENT_CHARACTER;
+    let Some(index) = text.lines().position(|line| line.contains(is_wrong)) else { return Ok(text) };
+    let message = format!("line {} is not UTF-8 text; save the file as UTF-8", index + 1);
+    Err(io::Error::new(io::ErrorKind::InvalidInput, message))
 }
 
 /// Undoes what web pages and word processors do to pasted text: typographic quotes and spaces become ASCII, and invisible
-/// characters are removed. Like [`decode_text`], it makes no other copy.
+/// characters are removed. The result is the only copy, so the caller can erase a secret.
 #[must_use]
 pub fn plain(text: &str) -> String {
     let plain = |c: char| match c {
@@ -218,28 +134,26 @@ mod tests {
 
     #[test]
     fn text_is_read_as_editors_save_it() {
-        for text in ["# é\na=1\n", "\u{feff}# é\r\na=1\r\n", "# é\ra=1\r\x1a"] {
+        for text in ["# é\na=1\n", "# é\r\na=1\r\n", "# é\ra=1\r\x1a"] {
+            let marked = format!("\u{feff}{text}");
             let forms: [Vec<u8>; 4] = [
                 text.into(),
-                text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-                text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-                text.chars().flat_map(|c| u32::from(c).to_le_bytes()).collect(),
+                marked.as_bytes().into(),
+                marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+                marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
             ];
             forms.iter().for_each(|bytes| assert_eq!(decode_text(bytes).expect("text"), "# é\na=1\n", "{bytes:?}"));
         }
-        assert_eq!(decode_text(b"# \xe9\n").expect("Latin-1"), "# é\n");
-        assert_eq!(decode_text(b"\x80\x93\x9f\xa0").expect("Windows-1252"), "€“Ÿ\u{a0}");
-        assert!(decode_text(b"\x30\x82\x01\x0a").is_err() && decode_text(&[0; 8]).is_err());
+        assert_eq!(decode_text("\u{fffd}".as_bytes()).expect("a valid character"), "\u{fffd}");
     }
 
     #[test]
-    fn encoded_text_is_recognized_and_decoded() {
-        use Encoding::{Utf8, Utf16Be, Utf16Le, Utf32Be, Utf32Le, Windows1252};
-        for encoding in [Utf8, Utf16Le, Utf16Be, Utf32Le, Utf32Be, Windows1252] {
-            let bytes = encoding.encode("5 € für\n").expect("it has these characters");
-            assert_eq!((Encoding::of(&bytes), &*decode_text(&bytes).expect("text")), (encoding, "5 € für\n"));
+    fn other_encodings_are_refused_with_the_line() {
+        let (latin1, unmarked_utf16, utf32) = (&b"a=1\r\n# \xe9"[..], &b"a\0"[..], &b"\xff\xfe\0\0a\0\0\0"[..]);
+        for (bytes, line) in [(latin1, 2), (unmarked_utf16, 1), (utf32, 1)] {
+            let error = decode_text(bytes).expect_err("not UTF-8");
+            assert_eq!(error.to_string(), format!("line {line} is not UTF-8 text; save the file as UTF-8"));
         }
-        assert_eq!(Windows1252.encode("я"), None);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::{ApiError, Name};
+use xsan_env::input::{SMALL_FILE_BYTES_MAX, read_text};
 use xsan_env::process::Process;
 use xsan_types::ErrorKind;
 
@@ -104,7 +105,6 @@ fn encode(content: &impl Serialize) -> io::Result<String> {
 }
 
 fn decode<T: DeserializeOwned>(text: &str) -> io::Result<T> {
-    let text = text.trim_start_matches('\u{feff}');
     match serde_json::from_str::<Versioned<serde_json::Value>>(text)? {
         Versioned { version: VERSION, content } => Ok(serde_json::from_value(content)?),
         Versioned { version, .. } => Err(io::Error::other(format!("version {version} is from a newer release"))),
@@ -112,7 +112,7 @@ fn decode<T: DeserializeOwned>(text: &str) -> io::Result<T> {
 }
 
 fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ApiError> {
-    match fs::read_to_string(path) {
+    match read_text(path, SMALL_FILE_BYTES_MAX) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         text => {
             text.and_then(|text| decode(&text)).map(Some).map_err(io_error(format!("cannot read {}", path.display())))
@@ -244,7 +244,7 @@ mod tests {
         for (source, text) in [Source::Node { dir: "/var/lib/xsan".into() }, network].into_iter().zip(&golden) {
             let mapping = Mapping { source, identity: "XSAN 1f/v7".into(), read_only: false, automatic: false };
             assert_eq!(encode(&mapping).expect("text"), *text);
-            assert_eq!(decode::<Mapping>(&format!("\u{feff}{text}\r\n")).expect("a mapping"), mapping);
+            assert_eq!(decode::<Mapping>(text).expect("a mapping"), mapping);
         }
         let status = decode::<Status>(golden[2]).expect("a status");
         assert_eq!(

@@ -205,7 +205,7 @@ impl Appliance {
         // Some tools pad the description, so that they can edit it in place.
         let unpadded = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
         let text = decode_text(&bytes).or_else(|_| decode_text(unpadded));
-        text.map_err(|_| self.invalid("its description or manifest is not text", ""))
+        text.map_err(|_| self.invalid("its description or manifest is not UTF-8 text", ""))
     }
 
     fn invalid(&self, why: &str, next: &str) -> Error {

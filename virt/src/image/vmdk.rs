@@ -11,9 +11,10 @@ const ACCESS_MODES: [&str; 3] = ["RW", "RDONLY", "NOACCESS"];
 
 /// The text of a descriptor; `None` if the bytes are something else.
 pub(super) fn descriptor(bytes: &[u8]) -> Option<String> {
-    // VMware pads descriptors with NUL bytes.
-    let text =
-        decode_text(bytes).or_else(|_| decode_text(bytes.split(|byte| *byte == 0).next().unwrap_or_default())).ok()?;
+    // VMware pads descriptors with NUL bytes, and on Windows it writes them in Windows-1252.
+    let unpadded = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
+    let text = decode_text(bytes).or_else(|_| decode_text(unpadded));
+    let text = text.unwrap_or_else(|_| encoding_rs::WINDOWS_1252.decode(unpadded).0.into_owned());
     let is_one = plain(&text).lines().any(|line| line.trim().to_ascii_lowercase().starts_with("createtype"));
     is_one.then_some(text)
 }
@@ -109,6 +110,7 @@ mod tests {
         let normal =
             "# Disk DescriptorFile\ncreateType=\"vmfs\"\nRW 8 FLAT \"/d/a b.vmdk\" 0\nRW 16 VMFS \"/c.vmdk\"\n";
         assert_eq!(normalize(&text, Path::new("/d")), Ok((normal.to_owned(), 24 * 512)));
+        assert_eq!(descriptor(b"createType=\"vmfs\" # f\xfcr\0\0").as_deref(), Some("createType=\"vmfs\" # für"));
         for wrong in ["RW 8 ZERO", "RW x FLAT \"a\"", "parentCID=12345678", "ddb.uuid.parent=\"0a-00\""] {
             assert!(normalize(wrong, Path::new("/d")).is_err(), "{wrong}");
         }

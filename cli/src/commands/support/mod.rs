@@ -217,10 +217,8 @@ fn read_end(path: &Path) -> io::Result<String> {
     let (mut file, mut bytes) = (std::fs::File::open(path)?, Vec::new());
     file.seek(SeekFrom::Start(start))?;
     file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    // Logs can contain any bytes. Only a file with a byte order mark is taken for UTF-16.
-    let is_wide = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    let wide = is_wide.then(|| xsan_env::input::decode_text(&bytes).ok()).flatten();
-    let text = wide.map_or_else(|| String::from_utf8_lossy(&bytes), Into::into);
+    // Logs can contain any bytes, so malformed ones are replaced.
+    let (text, ..) = encoding_rs::UTF_8.decode(&bytes);
     // The redactor would not recognize the second half of a secret.
     Ok(if start == 0 { &text } else { text.split_once('\n').map_or("", |(_, lines)| lines) }.to_owned())
 }

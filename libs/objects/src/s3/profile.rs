@@ -145,9 +145,8 @@ mod tests {
         let file = "# größe\n[profile  a] ; note\n  ; indented\nRegion=r1 # near\n\ns3 =\n\n\taddressing_style = path\t\n\
                     key = \"a=b#c\"\n[profile a]\n  credential_process = \"a b\" ' #c'\n  last = x";
         let utf16 = [0xfeff].into_iter().chain(file.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        let latin1 = file.chars().map(|char| char as u8).collect();
         let windows = format!("\u{feff}{}", file.replace('\n', "\r\n"));
-        for bytes in [file.as_bytes().to_vec(), windows.into_bytes(), utf16, latin1] {
+        for bytes in [file.as_bytes().to_vec(), windows.into_bytes(), utf16] {
             let sections = parse(&input::decode_text(&bytes).unwrap()).unwrap();
             let found: Vec<_> = sections["profile a"].iter().map(|(name, value)| format!("{name}={value}")).collect();
             let process = "credential_process=\"a b\" ' #c'";
