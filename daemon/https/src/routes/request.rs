@@ -3,16 +3,15 @@
 
 mod json;
 mod shape;
-mod values;
 
 use super::{MakeSchema, Types};
 use crate::response;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Query, Request, State};
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::http::{HeaderValue, Method, Uri};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 use xsan_api::ApiError;
@@ -31,38 +30,14 @@ pub(super) async fn check(State(types): State<Types>, request: Request, next: Ne
     if let Err(message) = check_query(types.query, &head.uri).and_then(|()| check_body(types.request, &body)) {
         return refusal(&message);
     }
-    let uri = head.uri.clone();
-    let response = next.run(Request::from_parts(head, Body::from(body.clone()))).await;
+    let response = next.run(Request::from_parts(head, Body::from(body))).await;
     if !response.status().is_client_error() || response.extensions().get::<ApiError>().is_some() {
         return response;
     }
-    // An extractor has rejected the request, in plain text.
+    // An extractor has rejected the request, in plain text with the path of the field.
     let status = response.status();
     let text = to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    // A type that parses a string has its own message, which follows the extractor's.
-    let cause =
-        text.strip_prefix("Failed to ").and_then(|rest| rest.split_once(": ")).map_or(&*text, |(_, cause)| cause);
-    let mut response = refusal(explain(&types, status, &uri, &body).as_deref().unwrap_or(cause));
-    *response.status_mut() = status;
-    response
-}
-
-/// Why an extractor has rejected a request with `status`, if the schemas show it.
-fn explain(types: &Types, status: StatusCode, uri: &Uri, body: &[u8]) -> Option<String> {
-    match status {
-        StatusCode::UNPROCESSABLE_ENTITY => {
-            values::mismatch("field", &schema_of(types.request), &json::parse(body).ok()?, "")
-        }
-        StatusCode::BAD_REQUEST if body.is_empty() && types.request.is_some() => {
-            Some("this request needs a JSON object as its body".to_owned())
-        }
-        StatusCode::BAD_REQUEST => {
-            let (schema, Query(pairs)) = (schema_of(types.query), Query::try_from_uri(uri).ok()?);
-            values::mismatch("query parameter", &schema, &values::of_query(&schema, pairs), "")
-        }
-        _ => None,
-    }
+    (status, refusal(&String::from_utf8_lossy(&text))).into_response()
 }
 
 fn refusal(message: &str) -> Response {

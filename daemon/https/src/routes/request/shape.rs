@@ -1,6 +1,7 @@
 //! Compares the objects and arrays of a request with its schema, which has no references. Pure.
 //!
 //! Serde checks all other values. It would skip unknown fields, and accept an array for a struct and an object for a name.
+//! `serde_ignored` does not see the fields of flattened structs and tagged enums.
 
 use serde_json::Value;
 
@@ -46,14 +47,14 @@ pub(super) fn unknown(what: &str, name: &str, schema: &Value) -> String {
 }
 
 /// The alternatives of an enum or an option; otherwise the schema itself.
-pub(super) fn forms(schema: &Value) -> Vec<&Value> {
+fn forms(schema: &Value) -> Vec<&Value> {
     match schema["oneOf"].as_array().or(schema["anyOf"].as_array()) {
         Some(alternatives) => alternatives.iter().flat_map(forms).collect(),
         None => vec![schema],
     }
 }
 
-pub(super) fn admits(form: &Value, kind: &str) -> bool {
+fn admits(form: &Value, kind: &str) -> bool {
     match &form["type"] {
         Value::Array(kinds) => kinds.iter().any(|other| other == kind),
         Value::String(other) => other == kind,
@@ -62,10 +63,10 @@ pub(super) fn admits(form: &Value, kind: &str) -> bool {
 }
 
 /// The field and the value that select this variant of an enum.
-pub(super) fn tag(form: &Value) -> Option<(&str, &Value)> {
+fn tag(form: &Value) -> Option<(&str, &Value)> {
     form["properties"].as_object()?.iter().find_map(|(name, schema)| Some((name.as_str(), schema.get("const")?)))
 }
 
-pub(super) fn join(path: &str, name: &str) -> String {
+fn join(path: &str, name: &str) -> String {
     if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") }
 }
