@@ -1,11 +1,10 @@
 //! Latency percentiles. The histograms of `xsan_env::metrics` are too coarse for a benchmark: their buckets are powers of two.
 
+use hdrhistogram::Histogram;
 use serde::Serialize;
-use std::collections::BTreeMap;
-use std::time::Duration;
 
-/// Latencies are rounded up to this many bits, which adds less than 1 %.
-const SIGNIFICANT_BITS: u32 = 8;
+/// Latencies are rounded up to this many decimal digits.
+const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// Latencies in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -24,45 +23,16 @@ pub struct Percentiles {
     pub max: u64,
 }
 
-/// The number of requests for each rounded latency.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Latencies {
-    counts: BTreeMap<u64, u64>,
-    total: Duration,
+/// An empty histogram of microseconds, which grows as needed.
+pub(crate) fn histogram() -> Histogram<u64> {
+    Histogram::new(SIGNIFICANT_DIGITS).expect("up to five digits are supported")
 }
 
-impl Latencies {
-    pub fn record(&mut self, latency: Duration) {
-        let micros = latency.as_micros() as u64;
-        let dropped_bits = (u64::BITS - micros.leading_zeros()).saturating_sub(SIGNIFICANT_BITS);
-        *self.counts.entry(micros.next_multiple_of(1 << dropped_bits)).or_default() += 1;
-        self.total += latency;
-    }
-
-    pub fn merge(&mut self, other: &Self) {
-        for (micros, count) in &other.counts {
-            *self.counts.entry(*micros).or_default() += count;
-        }
-        self.total += other.total;
-    }
-
-    pub fn count(&self) -> u64 {
-        self.counts.values().sum()
-    }
-
+impl Percentiles {
     /// `None` if nothing was recorded.
-    pub fn percentiles(&self) -> Option<Percentiles> {
-        let count = self.count();
-        let mean = (self.total.as_micros() as u64).checked_div(count)?;
-        let [p50, p95, p99, p999, max] = [500, 950, 990, 999, 1000].map(|permille| {
-            let mut seen = 0;
-            let reached = self.counts.iter().find(|(_, here)| {
-                seen += **here;
-                seen * 1000 >= count * permille
-            });
-            reached.map_or(0, |(micros, _)| *micros)
-        });
-        Some(Percentiles { mean, p50, p95, p99, p999, max })
+    pub(crate) fn of(micros: &Histogram<u64>) -> Option<Self> {
+        let [p50, p95, p99, p999] = [0.5, 0.95, 0.99, 0.999].map(|quantile| micros.value_at_quantile(quantile));
+        (!micros.is_empty()).then(|| Self { mean: micros.mean() as u64, p50, p95, p99, p999, max: micros.max() })
     }
 }
 
@@ -72,14 +42,14 @@ mod tests {
 
     #[test]
     fn percentiles_of_merged_volumes_are_within_one_percent() {
-        let (mut odd, mut even) = (Latencies::default(), Latencies::default());
-        assert_eq!(odd.percentiles(), None);
+        let (mut all, mut odd, mut even) = (histogram(), histogram(), histogram());
+        assert_eq!(Percentiles::of(&all), None);
         for micros in 1..=100_000 {
-            if micros % 2 == 1 { &mut odd } else { &mut even }.record(Duration::from_micros(micros));
+            *if micros % 2 == 1 { &mut odd } else { &mut even } += micros;
         }
-        odd.merge(&even);
-        let Percentiles { mean, p50, p95, p99, p999, max } = odd.percentiles().expect("requests");
-        assert_eq!((odd.count(), mean), (100_000, 50_000));
+        [odd, even, histogram()].into_iter().for_each(|one| all += one);
+        let Percentiles { mean, p50, p95, p99, p999, max } = Percentiles::of(&all).expect("requests");
+        assert!(all.len() == 100_000 && mean.abs_diff(50_000) < 50, "{mean}");
         for (found, exact) in [(p50, 50_000), (p95, 95_000), (p99, 99_000), (p999, 99_900), (max, 100_000)] {
             assert!((exact..exact + exact / 100).contains(&found), "{found} for {exact}");
         }

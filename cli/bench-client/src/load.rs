@@ -1,9 +1,10 @@
 //! Sends the requests of one phase to all volumes of a workload.
 
-use crate::latency::Latencies;
+use crate::latency::histogram;
 use crate::report::Measurement;
 use crate::workload::{MIB, Pattern};
 use crate::{Error, error, progress};
+use hdrhistogram::Histogram;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -87,8 +88,8 @@ pub(crate) struct Phase {
     is_out_of_space: AtomicBool,
 }
 
-/// The latencies of reads, writes and flushes.
-type Counted = [Latencies; 3];
+/// The latencies of reads, writes and flushes, in microseconds.
+type Counted = [Histogram<u64>; 3];
 
 /// The position of one volume in a phase.
 #[derive(Default)]
@@ -127,10 +128,10 @@ impl Phase {
             finished = futures::TryStreamExt::try_collect(tasks) => finished?,
             never = self.show_progress(step) => never,
         };
-        let (time, mut all) = (self.env.now().since(self.began), Counted::default());
+        let (time, mut all) = (self.env.now().since(self.began), [(); 3].map(|()| histogram()));
         for (disk, counted) in finished {
             disks.push(disk);
-            all.iter_mut().zip(&counted).for_each(|(all, one)| all.merge(one));
+            all.iter_mut().zip(&counted).for_each(|(all, one)| *all += one);
         }
         let bytes = self.pattern.request_bytes;
         let kinds = [("read", bytes), ("write", bytes), ("flush", 0)].into_iter().zip(&all);
@@ -155,7 +156,7 @@ impl Phase {
     async fn drive(&self, disk: &mut Disk) -> Result<Counted, Error> {
         let Disk { name, nbd } = disk;
         let failed = |cause| failure(name, &cause);
-        let (mut counted, mut in_flight) = (Counted::default(), BTreeMap::new());
+        let (mut counted, mut in_flight) = ([(); 3].map(|()| histogram()), BTreeMap::new());
         let mut cursor = Cursor { seed: self.env.random(), ..Cursor::default() };
         loop {
             while in_flight.len() < self.queue_depth
@@ -169,16 +170,17 @@ impl Phase {
             }
             let (cookie, reply) = nbd.wait_any().await.map_err(failed)?;
             let Some((request, sent_at)) = in_flight.remove(&cookie) else { continue };
-            let (latency, data) = (self.env.now().since(sent_at), reply.succeeded().map_err(failed)?.data);
+            let micros = self.env.now().since(sent_at).as_micros() as u64;
+            let data = reply.succeeded().map_err(failed)?.data;
             let [reads, writes, flushes] = &mut counted;
             match request.command {
                 command::READ if data != self.content.at(request.offset, request.length) => {
                     let text = format!("volume {name} returned wrong data at offset {}", request.offset);
                     return Err(error(ErrorKind::Corrupt, text, "run `xsan support-bundle`, and report this"));
                 }
-                command::READ => reads.record(latency),
-                command::WRITE => writes.record(latency),
-                _ => flushes.record(latency),
+                command::READ => *reads += micros,
+                command::WRITE => *writes += micros,
+                _ => *flushes += micros,
             }
             self.requests.fetch_add(1, Relaxed);
             self.bytes.fetch_add(request.length, Relaxed);

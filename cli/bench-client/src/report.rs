@@ -1,7 +1,8 @@
 //! The results of a run. Field names are stable, because scripts read them.
 
-use crate::latency::{Latencies, Percentiles};
+use crate::latency::Percentiles;
 use crate::workload::{Shape, Workload};
+use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::time::Duration;
 use xsan_types::{Scheme, format_bytes};
@@ -56,10 +57,10 @@ impl Measurement {
     pub(crate) fn of(
         operation: &'static str,
         request_bytes: u64,
-        latencies: &Latencies,
+        latencies: &Histogram<u64>,
         time: Duration,
     ) -> Option<Self> {
-        let (latency_us, requests, seconds) = (latencies.percentiles()?, latencies.count(), time.as_secs_f64());
+        let (latency_us, requests, seconds) = (Percentiles::of(latencies)?, latencies.len(), time.as_secs_f64());
         let iops = requests as f64 / seconds;
         let bytes_per_second = (iops * request_bytes as f64) as u64;
         Some(Self { operation, request_bytes, requests, seconds, iops, bytes_per_second, latency_us })
