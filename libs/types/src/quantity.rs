@@ -1,64 +1,18 @@
 //! Durations, rates and counts as people type them. Sizes are in [`crate::units`].
 //!
-//! The arithmetic is exact, and input with two plausible meanings (`1M` as a duration, `100Mbps`, `1,500`) is refused.
-//! General-purpose parsers pick one of the meanings silently.
+//! Input with two plausible meanings (`1M` as a duration, `100Mbps`, `1,500`) is refused.
 
-use crate::units::{ParseBytesError, parse_bytes};
+use crate::units::{ParseBytesError, parse_bytes, parse_number};
+use jiff::SpanRelativeTo;
+use jiff::fmt::friendly::SpanParser;
+use parse_size::{Config, Error::PosOverflow};
 use std::time::Duration;
-
-const FRACTION_DIGITS_MAX: usize = 9;
-
-/// An unsigned decimal number such as `10`, `1.5` or `.5`.
-#[derive(Clone, Copy)]
-pub(crate) struct Decimal {
-    /// The digits without the point; saturates.
-    digits: u128,
-    /// Ten to the number of digits after the point.
-    divisor: u128,
-}
-
-/// A [`Decimal`] multiplied by its unit.
-pub(crate) struct Product {
-    pub floor: u64,
-    pub is_exact: bool,
-}
-
-impl Decimal {
-    /// The number at the start of `text`, and the rest without leading spaces.
-    pub(crate) fn split(text: &str) -> Option<(Self, &str)> {
-        let (number, rest) = split_while(text, |c| c.is_ascii_digit() || c == '.');
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if fraction.len() > FRACTION_DIGITS_MAX || (whole.is_empty() && fraction.is_empty()) {
-            return None;
-        }
-        let append = |sum: u128, digit: char| Some(sum.saturating_mul(10).saturating_add(digit.to_digit(10)?.into()));
-        let digits = whole.chars().chain(fraction.chars()).try_fold(0, append)?;
-        Some((Self { digits, divisor: 10u128.pow(fraction.len() as u32) }, rest))
-    }
-
-    /// `None` if the product does not fit 64 bits.
-    pub(crate) fn times(self, scale: u64) -> Option<Product> {
-        let product = self.digits.checked_mul(scale.into())?;
-        let floor = u64::try_from(product / self.divisor).ok()?;
-        Some(Product { floor, is_exact: product.is_multiple_of(self.divisor) })
-    }
-}
-
-fn split_while(text: &str, belongs: impl Fn(char) -> bool) -> (&str, &str) {
-    let (start, rest) = text.split_at(text.find(|c| !belongs(c)).unwrap_or(text.len()));
-    (start, rest.trim_start())
-}
-
-fn unsigned(text: &str) -> &str {
-    let text = text.trim();
-    text.strip_prefix('+').unwrap_or(text)
-}
 
 /// Why a duration, rate or count was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseQuantityError {
-    /// Not a duration.
+    /// Not a duration, or one of many thousand years.
     #[error("expected a duration in w, d, h, m or s, largest unit first, for example 90s, 30min, 1h30m or 1w")]
     Duration,
     /// Months, years, or `M`, which means minutes in some tools and months in others.
@@ -67,9 +21,6 @@ pub enum ParseQuantityError {
     /// Not a whole number of seconds.
     #[error("the duration must be a whole number of seconds, for example 90s")]
     Subsecond,
-    /// More seconds than fit 64 bits.
-    #[error("the duration is too long; use a shorter one, for example 30d")]
-    DurationRange,
     /// Not a rate. Bits per second are refused: `Mbps` and `MBps` differ only in case.
     #[error("expected bytes (not bits) per second, for example 100MB/s or 1.5GiB/s")]
     Rate,
@@ -89,45 +40,21 @@ pub enum ParseQuantityError {
 /// # Errors
 /// What is wrong, with an example.
 pub fn parse_duration(text: &str) -> Result<Duration, ParseQuantityError> {
-    let text = match text.trim().to_ascii_lowercase().as_str() {
-        "hourly" | "hour" => "1h",
-        "daily" | "day" => "1d",
-        "weekly" | "week" => "1w",
+    let span = match text.trim().to_ascii_lowercase().as_str() {
+        "hourly" | "hour" => return Ok(Duration::from_hours(1)),
+        "daily" | "day" => return Ok(Duration::from_hours(24)),
+        "weekly" | "week" => return Ok(Duration::from_hours(7 * 24)),
         "monthly" | "month" | "yearly" | "year" => return Err(ParseQuantityError::Calendar),
-        _ => text,
+        _ if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") => {
+            return Err(ParseQuantityError::Calendar);
+        }
+        // jiff would read `1,000h` as one hour.
+        _ if text.contains(',') => return Err(ParseQuantityError::Duration),
+        text => SpanParser::new().parse_span(text).map_err(|_| ParseQuantityError::Duration)?,
     };
-    let (mut rest, mut total, mut previous) = (unsigned(text), 0u64, u64::MAX);
-    loop {
-        let (number, after) = Decimal::split(rest).ok_or(ParseQuantityError::Duration)?;
-        let (unit, after) = split_while(after, char::is_alphabetic);
-        let scale = seconds_of(unit)?;
-        // `1m30m` is a typing error, not 31 minutes.
-        if scale >= previous {
-            return Err(ParseQuantityError::Duration);
-        }
-        let seconds = number.times(scale).ok_or(ParseQuantityError::DurationRange)?;
-        if !seconds.is_exact {
-            return Err(ParseQuantityError::Subsecond);
-        }
-        total = total.checked_add(seconds.floor).ok_or(ParseQuantityError::DurationRange)?;
-        if after.is_empty() {
-            return Ok(Duration::from_secs(total));
-        }
-        (rest, previous) = (after, scale);
-    }
-}
-
-fn seconds_of(unit: &str) -> Result<u64, ParseQuantityError> {
-    match unit.to_ascii_lowercase().as_str() {
-        _ if unit == "M" => Err(ParseQuantityError::Calendar),
-        "s" | "sec" | "secs" | "second" | "seconds" => Ok(1),
-        "m" | "min" | "mins" | "minute" | "minutes" => Ok(60),
-        "h" | "hr" | "hrs" | "hour" | "hours" => Ok(3600),
-        "d" | "day" | "days" => Ok(86_400),
-        "w" | "wk" | "week" | "weeks" => Ok(604_800),
-        "mo" | "month" | "months" | "y" | "yr" | "year" | "years" => Err(ParseQuantityError::Calendar),
-        _ => Err(ParseQuantityError::Duration),
-    }
+    let time = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| ParseQuantityError::Calendar)?;
+    (time.subsec_nanos() == 0).ok_or(ParseQuantityError::Subsecond)?;
+    time.try_into().map_err(|_| ParseQuantityError::Duration)
 }
 
 /// Parses bytes per second: a size as in [`parse_bytes`], optionally followed by `/s` or `/sec`.
@@ -136,28 +63,24 @@ fn seconds_of(unit: &str) -> Result<u64, ParseQuantityError> {
 /// What is wrong, with an example.
 pub fn parse_rate(text: &str) -> Result<u64, ParseQuantityError> {
     let (size, per) = text.split_once('/').unwrap_or((text, "s"));
-    if seconds_of(per.trim()) != Ok(1) {
-        return Err(ParseQuantityError::Rate);
-    }
+    matches!(&*per.trim().to_ascii_lowercase(), "s" | "sec" | "second").ok_or(ParseQuantityError::Rate)?;
     parse_bytes(size).map_err(|error| match error {
         ParseBytesError::Range => ParseQuantityError::RateRange,
         _ => ParseQuantityError::Rate,
     })
 }
 
-/// Parses a count: `500`, `10k`, `1.5M`. Unlike in sizes, `k` is 1000 and `M` is 1,000,000.
+/// Parses a count: `500`, `10k`, `1.5M`. Unlike in sizes, `k` is 1000 and `M` is 1,000,000. The result is rounded.
 ///
 /// # Errors
 /// What is wrong, with an example.
 pub fn parse_count(text: &str) -> Result<u64, ParseQuantityError> {
-    let (number, unit) = Decimal::split(unsigned(text)).ok_or(ParseQuantityError::Count)?;
-    let scale = match unit {
-        // In many countries `10.000` is ten thousand.
-        "" if number.divisor == 1 => 1,
-        "k" | "K" => 1000,
-        "m" | "M" => 1_000_000,
-        _ => return Err(ParseQuantityError::Count),
-    };
-    let count = number.times(scale).ok_or(ParseQuantityError::CountRange)?;
-    if count.is_exact { Ok(count.floor) } else { Err(ParseQuantityError::Count) }
+    let text = text.trim().trim_start_matches('+');
+    // In many countries `10.000` is ten thousand.
+    let is_count = text.ends_with(['k', 'K', 'm', 'M']) || text.bytes().all(|byte| byte.is_ascii_digit());
+    match parse_number(&Config::new(), text) {
+        Ok(count) if is_count => Ok(count),
+        Err(PosOverflow) => Err(ParseQuantityError::CountRange),
+        _ => Err(ParseQuantityError::Count),
+    }
 }

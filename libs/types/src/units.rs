@@ -1,6 +1,6 @@
 //! Blocks and human sizes.
 
-use crate::quantity::Decimal;
+use parse_size::{Config, Error::PosOverflow};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -81,38 +81,31 @@ pub fn format_bytes(bytes: u64) -> String {
 }
 
 /// Parses a size: `1TiB`, `100 GiB`, `10Gi`, `512M`, `1.5G`, `4096`. Every unit is binary, `GB` too, so that a volume is
-/// never smaller than requested. A fraction of a byte is dropped.
+/// never smaller than requested. The result is rounded to whole bytes.
 ///
 /// # Errors
 /// What is wrong, with an example.
 pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
-    if text.contains(',') {
-        return Err(ParseBytesError::Comma);
-    }
-    let (number, unit) = Decimal::split(text.trim()).ok_or(ParseBytesError::Number)?;
-    let scale = bytes_of(&unit.to_ascii_lowercase()).ok_or(ParseBytesError::Unit)?;
-    number.times(scale).map(|product| product.floor).ok_or(ParseBytesError::Range)
+    parse_number(&Config::new().with_binary(), text.trim()).map_err(|error| match error {
+        _ if text.contains(',') => ParseBytesError::Comma,
+        PosOverflow => ParseBytesError::Range,
+        _ => ParseBytesError::Form,
+    })
 }
 
-fn bytes_of(unit: &str) -> Option<u64> {
-    if matches!(unit, "" | "b" | "byte" | "bytes") {
-        return Some(1);
-    }
-    let (prefix, rest) = unit.split_at_checked(1)?;
-    let power = "kmgtpe".find(prefix)? + 1;
-    matches!(rest, "" | "b" | "i" | "ib").then_some(1 << (10 * power))
+pub(crate) fn parse_number(units: &Config, text: &str) -> Result<u64, parse_size::Error> {
+    // parse-size 1.1 wraps to 0 if it rounds up after the 20 digits of `u64::MAX`.
+    (text.bytes().filter(u8::is_ascii_digit).count() <= 20).ok_or(PosOverflow)?;
+    units.parse_size(text)
 }
 
 /// Why a size was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseBytesError {
-    /// Not a number.
-    #[error("expected a number and a unit, for example 100GiB")]
-    Number,
-    /// Unknown unit.
-    #[error("unknown unit; use K, M, G, T, P or E (powers of 1024), for example 100G, 100Gi or 100GiB")]
-    Unit,
+    /// Not a number, or an unknown unit.
+    #[error("expected a number and K, M, G, T, P or E (powers of 1024), for example 100G, 100Gi or 100GiB")]
+    Form,
     /// Does not fit 64 bits.
     #[error("the size is too large; use less than 16EiB, for example 100GiB")]
     Range,
@@ -130,10 +123,11 @@ mod tests {
         assert_eq!(parse_bytes("1TiB"), Ok(1 << 40));
         assert_eq!(parse_bytes(" 1.5 G "), Ok(3 << 29));
         assert_eq!(parse_bytes("4096"), Ok(4096));
-        assert_eq!(parse_bytes("10x"), Err(ParseBytesError::Unit));
-        assert_eq!(parse_bytes("GiB"), Err(ParseBytesError::Number));
-        assert_eq!(parse_bytes("1.2.3G"), Err(ParseBytesError::Number));
+        assert_eq!(parse_bytes("10x"), Err(ParseBytesError::Form));
+        assert_eq!(parse_bytes("GiB"), Err(ParseBytesError::Form));
+        assert_eq!(parse_bytes("1.2.3G"), Err(ParseBytesError::Form));
         assert_eq!(parse_bytes("99999999999T"), Err(ParseBytesError::Range));
+        assert_eq!(parse_bytes("18446744073709551615.5"), Err(ParseBytesError::Range));
     }
 
     #[test]

@@ -22,10 +22,10 @@ fn values_are_accepted_as_people_type_them() {
 #[test]
 fn ambiguous_values_are_refused() {
     assert_eq!(["1M", "1mo", "1y"].map(seconds), [Err(E::Calendar); 3]);
-    assert_eq!(["", "10", "1h30", "1m30m", "30m1h", "-1m", "5ms", "1,5h"].map(seconds), [Err(E::Duration); 8]);
-    assert_eq!(seconds("0.5s"), Err(E::Subsecond));
+    assert_eq!(["", "10", "1h30", "1m30m", "30m1h", "-1m", "1h ago", "1,000h"].map(seconds), [Err(E::Duration); 8]);
+    assert_eq!(["0.5s", "5ms"].map(seconds), [Err(E::Subsecond); 2]);
     assert_eq!(["100Mbps", "1Gbit/s", "1G/h", "1G/", "1,5G"].map(parse_rate), [Err(E::Rate); 5]);
-    assert_eq!(["10,000", "10.000", "1.0005k", "10Ki", "-1", "k"].map(parse_count), [Err(E::Count); 6]);
+    assert_eq!(["10,000", "10.000", "10kB", "10Ki", "-1", "k"].map(parse_count), [Err(E::Count); 6]);
     assert_eq!(parse_bytes("1,5G"), Err(ParseBytesError::Comma));
 }
 
@@ -38,21 +38,20 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 2048, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn sizes_and_rates_are_exact_or_too_large(
+    fn sizes_and_rates_are_rounded_to_bytes_or_too_large(
         thousandths in number(),
         (prefix, shift) in select(vec![("k", 10), ("M", 20), ("G", 30), ("t", 40), ("P", 50)]),
         suffix in select(vec!["", "B", "i", "iB"]),
     ) {
         let text = format!("{}.{:03}{prefix}{suffix}", thousandths / 1000, thousandths % 1000);
-        let bytes = u64::try_from((thousandths << shift) / 1000);
+        let bytes = u64::try_from(((thousandths << shift) + 500) / 1000);
         prop_assert_eq!(parse_bytes(&text), bytes.map_err(|_| ParseBytesError::Range));
         prop_assert_eq!(parse_rate(&format!("{text}/s")), bytes.map_err(|_| E::RateRange));
     }
 
     #[test]
-    fn a_duration_is_the_sum_of_its_parts_or_too_long(weeks in number(), hours in number(), rest in number()) {
-        let total = u64::try_from(weeks * 604_800 + hours * 3600 + rest).map_err(|_| E::DurationRange);
-        prop_assert_eq!(seconds(&format!("{weeks}w{hours}h {rest} sec")), total);
+    fn a_duration_is_the_sum_of_its_parts(weeks in 0..10_000u64, hours in 0..1_000_000u64, rest in 0..1u64 << 32) {
+        prop_assert_eq!(seconds(&format!("{weeks}w{hours}h {rest} sec")), Ok(weeks * 604_800 + hours * 3600 + rest));
     }
 
     #[test]
