@@ -1,7 +1,6 @@
 //! The certificate of the HTTPS listener. It is replaced while the listener runs, and an idle host does not poll for changes.
 
 mod authority;
-mod validity;
 
 pub use authority::{constrained_authority, default_names};
 
@@ -140,11 +139,18 @@ pub fn examine(chain: &Path, key: &Path) -> CertificateReport {
         server_config(&pem).map_err(|error| mismatch(chain, key, &*error))?;
         // Clients need every certificate of the chain.
         let certificates = CertificateDer::pem_slice_iter(pem.certificate.as_bytes()).map_while(Result::ok);
-        let malformed = |_| format!("{} has a malformed certificate", chain.display());
-        certificates.map(|certificate| validity::of(&certificate).map_err(malformed)).collect()
+        let periods: Option<_> = certificates.map(|certificate| validity(&certificate)).collect();
+        periods.ok_or_else(|| format!("{} has a malformed certificate", chain.display()))
     };
     let state = periods().map_or_else(CertificateState::Unusable, CertificateState::Loaded);
     CertificateReport { path: chain.display().to_string(), state }
+}
+
+/// The first and the last moment in which a certificate is valid, in milliseconds since 1970.
+fn validity(der: &[u8]) -> Option<(u64, u64)> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+    let period = certificate.validity();
+    Some([period.not_before, period.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0) * 1000).into())
 }
 
 fn mismatch(chain: &Path, key: &Path, error: &dyn Error) -> String {
@@ -182,6 +188,15 @@ mod tests {
     use xsan_env::{Listener, OsRuntime};
     use xsan_types::ClusterId;
     use xsan_wire::Ca;
+
+    #[test]
+    fn both_encodings_of_a_date_are_read() {
+        let mut params = rcgen::CertificateParams::default();
+        (params.not_before, params.not_after) = (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(2100, 1, 1));
+        let certificate = params.self_signed(&rcgen::KeyPair::generate().expect("a key")).expect("signed");
+        assert_eq!(validity(certificate.der()), Some((946_684_800_000, 4_102_444_800_000)));
+        assert_eq!(validity(&certificate.der()[..100]), None);
+    }
 
     #[tokio::test]
     async fn replaced_files_are_used_without_a_restart_and_broken_ones_are_not() {
