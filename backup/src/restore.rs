@@ -63,7 +63,7 @@ impl Repository {
     pub async fn data_bytes(&self, id: BackupId) -> Result<u64, Error> {
         let record = self.backup(id).await?;
         let (mut senders, end) = (Senders::default(), record.backup.bytes / BLOCK_BYTES);
-        let mut extents = View::of(self, &record.runs, &mut senders, OnDamage::Tell);
+        let mut extents = View::of(self, &record.runs, &mut senders, OnDamage::Report);
         let mut blocks = 0;
         while let Some(extent) = extents.next().await?.filter(|extent| extent.first < end) {
             let has_data = matches!(extent.place, Place::Packs { .. });
@@ -86,7 +86,7 @@ impl Repository {
         let record = self.backup(id).await?;
         let listing = Listing::of(self, senders_of(&record.runs)).await?;
         let restore = Restore { repository: self, listing, target, skip_damaged };
-        let on_damage = if skip_damaged { OnDamage::Tell } else { OnDamage::Fail };
+        let on_damage = if skip_damaged { OnDamage::Report } else { OnDamage::Fail };
         let mut senders = Senders::default();
         let view = View::of(self, &record.runs, &mut senders, on_damage);
         let mut slices = Slices { view, blocks: record.backup.bytes / BLOCK_BYTES, rest: None, lost: Vec::new() };

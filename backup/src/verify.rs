@@ -149,7 +149,7 @@ impl Repository {
 
     async fn verify_run(&self, run: &Run) -> Result<Option<Fault>, Error> {
         let mut senders = Senders::default();
-        let mut extents = View::of(self, std::slice::from_ref(run), &mut senders, OnDamage::Tell);
+        let mut extents = View::of(self, std::slice::from_ref(run), &mut senders, OnDamage::Report);
         let mut fault = None;
         while let Some(extent) = extents.next().await? {
             match extent.place {
@@ -244,7 +244,7 @@ impl Repository {
     /// Which blocks of a backup cannot be read.
     async fn damage_of(&self, record: &Record, bad: &Bad) -> Result<Option<DamagedBackup>, Error> {
         let mut senders = Senders::default();
-        let mut extents = View::of(self, &record.runs, &mut senders, OnDamage::Tell);
+        let mut extents = View::of(self, &record.runs, &mut senders, OnDamage::Report);
         let end = record.backup.bytes / BLOCK_BYTES;
         let mut found = DamagedBackup { id: record.backup.id, ranges: Vec::new(), blocks: 0 };
         while let Some(extent) = extents.next().await?.filter(|extent| extent.first < end) {

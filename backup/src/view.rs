@@ -22,7 +22,7 @@ pub enum OnDamage {
     /// It is an error.
     Fail,
     /// Its range is [`Place::Lost`]. Older runs must not show through.
-    Tell,
+    Report,
 }
 
 /// A part, with the blocks that it tells of.

@@ -296,12 +296,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Negotiation<S> {
     async fn describe(&mut self, code: u32, export: &str, items: &[u16]) -> Result<Description> {
         let replies = self.must(code, &info_data(export, items)).await?;
         let mut description = Description::default();
-        let mut told = false;
+        let mut reported = false;
         for reply in &replies {
             check(reply.kind == option_reply::INFO, "only information before the ACK")?;
-            told |= need(read_item(&mut description, &reply.data), "layout of an information item")?;
+            reported |= need(read_item(&mut description, &reply.data), "layout of an information item")?;
         }
-        check(told, "size and flags before the ACK")?;
+        check(reported, "size and flags before the ACK")?;
         Ok(description)
     }
 

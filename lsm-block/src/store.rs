@@ -507,7 +507,7 @@ pub trait SegmentStore: Send + Sync + 'static {
     fn positions(&self, pg: PgId) -> Vec<Option<DeviceId>>;
 
     /// Whether a position was on a device before it moved, and what the device has of it is still carried from there (P11).
-    fn is_carried_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool;
+    fn is_backfilled_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool;
 
     /// Whether journal members should leave a device if there are others: it is full or being emptied, or not of this pool any more.
     fn is_avoided(&self, device: DeviceId) -> bool;

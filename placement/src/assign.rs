@@ -419,7 +419,7 @@ impl Plan {
                 if donors == Donors::Filled && self.kept_of(pg)[position] {
                     continue;
                 }
-                if let Some(receiver) = self.taker(pg, giver, &chosen) {
+                if let Some(receiver) = self.receiver_for(pg, giver, &chosen) {
                     self.set(pg, position, receiver);
                 }
             }
@@ -428,7 +428,7 @@ impl Plan {
 
     /// The device that lacks most among those that may take the position of `giver`, if that brings both nearer to
     /// fairness.
-    fn taker(&mut self, pg: u32, giver: u32, chosen: impl Fn(usize, &Slot) -> bool) -> Option<u32> {
+    fn receiver_for(&mut self, pg: u32, giver: u32, chosen: impl Fn(usize, &Slot) -> bool) -> Option<u32> {
         self.used_by.fill(0);
         self.mark(pg);
         let from = &self.layout.slots[giver as usize];

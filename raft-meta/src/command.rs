@@ -7,7 +7,7 @@ use crate::backups::BackupCommand;
 use crate::format::{
     ABSENCE_SINCE, ATTACHMENTS_SINCE, BACKUP_SCHEDULES_SINCE, BANDS_SINCE, GIVE_UP_SINCE, HOMES_SINCE,
     INCOMPLETE_SINCE, LIMITS_SINCE, OPTIONS_SINCE, REDIRECT_SINCE, RETURNS_SINCE, SAFEGUARDS_SINCE, SHARED_SINCE,
-    SNAPSHOT_VERSION_UNTOLD, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
+    SNAPSHOT_VERSION_UNREPORTED, SNAPSHOTS_SINCE, TRASH_SINCE, TURN_BACK_SINCE,
 };
 use crate::homes::HomeCommand;
 use crate::hosts::{Authority, Candidacy, TokenRecord};
@@ -428,7 +428,7 @@ impl Command {
             Self::SetOptions { changes, .. } => {
                 changes.keys().map(|tag| tag.definition().since).fold(OPTIONS_SINCE, u16::max)
             }
-            _ => SNAPSHOT_VERSION_UNTOLD,
+            _ => SNAPSHOT_VERSION_UNREPORTED,
         }
     }
 }

@@ -23,7 +23,7 @@ pub const FEATURE_VERSION: u16 = DEFAULTS_SINCE;
 /// The feature version of the previous release. A host serves nothing below it (docs/design/metadata.md#older-clusters).
 pub const FEATURE_VERSION_MIN: u16 = 25;
 /// The version of hosts that report none (docs/design/metadata.md#feature-versions). Nothing is written in an older version.
-pub const SNAPSHOT_VERSION_UNTOLD: u16 = 4;
+pub const SNAPSHOT_VERSION_UNREPORTED: u16 = 4;
 /// The version that brought shared volumes.
 pub const SHARED_SINCE: u16 = 5;
 /// The version that brought full pools whose guests wait, and quotas.

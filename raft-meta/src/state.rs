@@ -4,7 +4,7 @@ use crate::absence::Job;
 use crate::addresses::AddressRecord;
 use crate::attachments::{Attachment, ClientId};
 use crate::backups::BackupSchedule;
-use crate::format::SNAPSHOT_VERSION_UNTOLD;
+use crate::format::SNAPSHOT_VERSION_UNREPORTED;
 use crate::homes::Leaving;
 use crate::hosts::Hosts;
 use crate::incomplete::Incomplete;
@@ -331,7 +331,7 @@ impl MetaState {
             clones: SharedMap::new(),
             trash_names: SharedMap::new(),
             options: SharedMap::new(),
-            version: SNAPSHOT_VERSION_UNTOLD,
+            version: SNAPSHOT_VERSION_UNREPORTED,
         }
     }
 

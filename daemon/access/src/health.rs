@@ -59,7 +59,7 @@ fn notice(code: HealthCode, message: String, advice: &str) -> Problem {
 /// What the hosts that have not been upgraded yet serve to everyone.
 fn open_ports(facts: &Facts) -> Option<Problem> {
     let view = &facts.view;
-    let reports = facts.nodes.iter().filter_map(|node| Some((view.node(node.id)?.name.as_str(), node.told()?)));
+    let reports = facts.nodes.iter().filter_map(|node| Some((view.node(node.id)?.name.as_str(), node.reported()?)));
     let (older, reports): (Vec<_>, Vec<_>) = reports.filter(|(_, it)| it.metadata_version < DEFAULTS_SINCE).unzip();
     let has_port = reports.iter().any(|report| report.nbd_tcp.is_some());
     if older.is_empty() || view.version() >= DEFAULTS_SINCE || crate::records::Settings::of(view).ok()?.deny_by_default

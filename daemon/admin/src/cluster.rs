@@ -36,7 +36,7 @@ pub trait Cluster: Send + Sync + 'static {
     /// The event log of this process.
     fn events(&self) -> &Events;
     /// The reports of this process.
-    fn told_here(&self) -> BoxFuture<'_, Reports>;
+    fn local_reports(&self) -> BoxFuture<'_, Reports>;
     /// The metadata and the reports of all nodes.
     fn facts(&self) -> BoxFuture<'_, Facts>;
     /// As [`Cluster::facts`], restricted to one volume or none (see [`MetaState::only`]). The cost does not depend on the others.

@@ -71,7 +71,7 @@ async fn endpoints(admin: Admin, Path(name): Path<String>) -> Answer<Vec<Endpoin
         }]));
     }
     let endpoints = facts.nodes.iter().filter(|node| !view.is_witness(node.id)).filter_map(|node| {
-        let listener = node.told()?.nbd_tcp?;
+        let listener = node.reported()?.nbd_tcp?;
         let host = match listener.ip().is_unspecified() {
             true => view.hosts.nodes.get(&node.id)?.address.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned(),
             false => listener.ip().to_string(),

@@ -42,33 +42,38 @@ pub async fn serve(cluster: Arc<dyn Cluster>, listener: Listener) {
 
 async fn text(cluster: &dyn Cluster) -> String {
     let view = cluster.view();
-    let mut told = Told(cluster.registry().snapshot());
-    told.nodes(&view);
-    told.feature_version(&view);
-    told.process();
-    told.workers(&cluster.env().worker_loads());
-    let Reports { nodes, others } = cluster.told_here().await;
+    let mut reported = Told(cluster.registry().snapshot());
+    reported.nodes(&view);
+    reported.feature_version(&view);
+    reported.process();
+    reported.workers(&cluster.env().worker_loads());
+    let Reports { nodes, others } = cluster.local_reports().await;
     for (node, report) in &nodes {
-        report.devices.iter().for_each(|device| told.device(&view, *node, device));
+        report.devices.iter().for_each(|device| reported.device(&view, *node, device));
     }
     for (id, volume) in nodes.values().chain(&others).flat_map(|report| &report.volumes) {
-        told.guests(&view, *id, volume);
+        reported.guests(&view, *id, volume);
     }
-    nodes.values().chain(&others).filter_map(|report| report.memory).for_each(|memory| told.memory(&memory));
+    nodes.values().chain(&others).filter_map(|report| report.memory).for_each(|memory| reported.memory(&memory));
     // Where nobody leads, everybody says that something is wrong.
     let leads = cluster.leads();
     if leads || !cluster.catch_up().await {
         let status = cluster_status(cluster, &[]).await;
-        told.problems(&status.problems);
+        reported.problems(&status.problems);
         if leads {
-            told.room(&status);
-            told.jobs(&status.jobs);
-            status.backup_schedules.iter().for_each(|schedule| told.backups(schedule));
-            told.gauge("xsan_reservable_iops", &[], "IOPS that policies can reserve in total.", view.reservable_iops);
-            told.gauge("xsan_reserved_iops", &[], "IOPS that policies currently reserve.", view.reserved_iops());
+            reported.room(&status);
+            reported.jobs(&status.jobs);
+            status.backup_schedules.iter().for_each(|schedule| reported.backups(schedule));
+            reported.gauge(
+                "xsan_reservable_iops",
+                &[],
+                "IOPS that policies can reserve in total.",
+                view.reservable_iops,
+            );
+            reported.gauge("xsan_reserved_iops", &[], "IOPS that policies currently reserve.", view.reserved_iops());
         }
     }
-    render(&told.0)
+    render(&reported.0)
 }
 
 struct Told(Vec<Sample>);
@@ -144,23 +149,24 @@ impl Told {
         counter("xsan_device_flushes_total", "Flush requests to the device.", device.io.flushes);
     }
 
-    fn guests(&mut self, view: &MetaState, id: VolumeId, told: &VolumeReport) {
+    fn guests(&mut self, view: &MetaState, id: VolumeId, reported: &VolumeReport) {
         // What is only looked after has no guests, and what is closed has them elsewhere.
-        let record = view.volume(id).filter(|_| !told.in_care && told.state != "closed" && !view.is_trashed(id));
+        let record =
+            view.volume(id).filter(|_| !reported.is_idle_repair && reported.state != "closed" && !view.is_trashed(id));
         let Some(record) = record else { return };
         let pool = view.pools.get(&record.pool).map_or("", |pool| pool.name.as_str());
         let labels = [("volume", record.name.as_str()), ("pool", pool)];
         let mut add = |family, help, value| self.add(family, &labels, help, value);
-        let (reads, writes) = (told.latency_us.reads.clone(), told.latency_us.writes.clone());
+        let (reads, writes) = (reported.latency_us.reads.clone(), reported.latency_us.writes.clone());
         let help = "Latency of guest reads, excluding time throttled.";
         add("xsan_volume_read_duration_seconds", help, Value::Histogram(reads));
         let help = "Latency of guest writes, excluding time throttled.";
         add("xsan_volume_write_duration_seconds", help, Value::Histogram(writes));
         let help = "Time that requests were throttled by the volume's limits, summed over requests.";
-        add("xsan_volume_held_seconds_total", help, Value::Counter(told.latency_us.held / 1_000_000));
+        add("xsan_volume_held_seconds_total", help, Value::Counter(reported.latency_us.held / 1_000_000));
         let help = "Time that requests were throttled for reservations or tenant isolation, summed over requests.";
-        add("xsan_volume_gave_way_seconds_total", help, Value::Counter(told.latency_us.gave_way / 1_000_000));
-        let engine = &told.engine;
+        add("xsan_volume_gave_way_seconds_total", help, Value::Counter(reported.latency_us.gave_way / 1_000_000));
+        let engine = &reported.engine;
         add("xsan_volume_read_bytes_total", "Bytes read by guests.", Value::Counter(engine.read_bytes));
         add("xsan_volume_write_bytes_total", "Bytes written by guests.", Value::Counter(engine.write_bytes));
         add("xsan_volume_flushes_total", "Flush requests from guests.", Value::Counter(engine.flushes));

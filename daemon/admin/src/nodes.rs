@@ -192,7 +192,7 @@ async fn await_restart_check(admin: &Admin, node: NodeId) {
         // A report ages while slower nodes respond, so the time is taken before any of them is asked.
         let waited = env.now().since(began);
         let facts = admin.cluster.facts().await;
-        let check = facts.nodes.iter().find(|it| it.id == node).and_then(|it| it.told()?.start.as_ref());
+        let check = facts.nodes.iter().find(|it| it.id == node).and_then(|it| it.reported()?.start.as_ref());
         if check.is_none_or(|check| u128::from(check.age_millis) <= waited.as_millis()) {
             return;
         }

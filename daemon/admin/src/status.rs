@@ -150,7 +150,7 @@ async fn start_scrub(admin: Admin, caller: xsan_api::Caller) -> Answer<ScrubStar
     let mut started = ScrubStarted { silent, job: None };
     if before.metadata_answers {
         let nodes = before.nodes.iter().filter(|node| !started.silent.contains(&node_name(&before.view, node.id)));
-        let ends = nodes.filter_map(|node| Some((node.id, node.told()?.scrub.as_ref()?.ended_millis)));
+        let ends = nodes.filter_map(|node| Some((node.id, node.reported()?.scrub.as_ref()?.ended_millis)));
         let (cluster, work) = (&*admin.cluster, jobs::Work::Scrub { previous_ends: ends.collect() });
         let recorded = transact(cluster, |view, records| {
             let job = Some(jobs::add(cluster, view, records, &caller, work.clone(), "")?);

@@ -48,10 +48,10 @@ impl Room {
         let mut all_answer = true;
         for device in pool.places().positions.iter().flatten().flatten().filter(|device| !view.is_given_up(**device)) {
             devices.entry(*device).or_insert_with(|| {
-                let told = known.device(*device);
-                all_answer &= told.is_some();
+                let reported = known.device(*device);
+                all_answer &= reported.is_some();
                 let record = view.devices.get(device).map_or(0, |record| record.capacity);
-                told.map_or((record, 0), |told| (told.capacity, told.used))
+                reported.map_or((record, 0), |reported| (reported.capacity, reported.used))
             });
         }
         let raw_bytes = devices.values().map(|(capacity, _)| capacity).sum();

@@ -63,7 +63,7 @@ impl Growths {
 
     /// Pools that fill, if this process still looks.
     #[must_use]
-    pub fn told(&self, now: Moment) -> BTreeMap<PoolId, Growth> {
+    pub fn reported(&self, now: Moment) -> BTreeMap<PoolId, Growth> {
         let growth = |looks: &VecDeque<(Moment, u64)>| {
             let ((first, before), (last, taken)) = (looks.front()?, looks.back()?);
             let (bytes, time) = (taken.saturating_sub(*before), last.since(*first));
@@ -90,8 +90,8 @@ mod tests {
         let growths = Growths::default();
         (0..=until).step_by(10).for_each(|second| growths.note(at(second), POOL, taken(second)));
         assert!(growths.known()[&POOL].len() <= 1010, "memory is bounded");
-        assert_eq!(growths.told(at(until + 100)), BTreeMap::new(), "it leads no more");
-        growths.told(at(until)).get(&POOL).copied()
+        assert_eq!(growths.reported(at(until + 100)), BTreeMap::new(), "it leads no more");
+        growths.reported(at(until)).get(&POOL).copied()
     }
 
     #[test]

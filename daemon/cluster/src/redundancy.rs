@@ -62,7 +62,7 @@ pub struct Known<'a> {
     open_rows: BTreeSet<VolumeId>,
     /// By pool, what says something of the present.
     valid: BTreeMap<PoolId, Asked>,
-    /// Devices on which a scrub has found damage that it could not mend.
+    /// Devices on which a scrub has found damage that it could not repair.
     damaged: BTreeMap<VolumeId, BTreeSet<DeviceId>>,
     /// See [`Known::recheck_before`].
     due_before_millis: u64,
@@ -117,7 +117,7 @@ impl<'a> Known<'a> {
         };
         let well = report.devices.iter().filter(|device| !device.failed).map(|device| device.id);
         self.present.extend(well.filter(is_up));
-        self.open_rows.extend(report.carries.iter().flat_map(|carry| &carry.open_volumes));
+        self.open_rows.extend(report.backfills.iter().flat_map(|backfill| &backfill.open_volumes));
         let damage = report.scrub.iter().flat_map(|scrub| &scrub.damage);
         for damage in damage.filter(|damage| damage.left.is_some() && self.view.is_placed(damage.device)) {
             self.damaged.entry(damage.volume).or_default().insert(damage.device);
@@ -205,7 +205,7 @@ impl<'a> Known<'a> {
     /// The finding that says which shards a volume lacks, if its condition is [`Condition::Lacks`].
     #[must_use]
     pub fn finding(&self, volume: &Volume) -> Option<&'a Finding> {
-        let own = || self.told(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
+        let own = || self.reported(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
         if self.is_served(volume) { own() } else { self.last_word(volume) }
     }
 
@@ -330,7 +330,7 @@ impl<'a> Known<'a> {
         }
     }
 
-    fn told(&self, volume: &Volume) -> impl Iterator<Item = &'a Finding> {
+    fn reported(&self, volume: &Volume) -> impl Iterator<Item = &'a Finding> {
         self.findings.get(&volume.id).into_iter().flatten().copied()
     }
 
@@ -351,14 +351,14 @@ impl<'a> Known<'a> {
 
     fn of_served(&self, volume: &Volume, served: &VolumeReport) -> Condition {
         // Whoever could not take it over was there before.
-        let own = self.told(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
+        let own = self.reported(volume).filter(|finding| !finding.is_last).max_by_key(|finding| finding.generation);
         if let Some(fault) = own.and_then(|own| own.fault.as_ref()).filter(|_| served.engine.segments_lost > 0) {
             return Condition::Closed(fault.clone());
         }
         // A new owner needs a moment to find the loss again. Until it has asked the devices, its predecessor's report stands.
         if served.engine.segments_with_holes > 0 && own.is_none_or(|own| own.asked.is_none()) {
             let is_predecessor = |it: &&Finding| it.is_last && it.generation.next() == volume.register().generation;
-            let mut faults = self.told(volume).filter(is_predecessor).filter_map(|it| it.fault.as_ref());
+            let mut faults = self.reported(volume).filter(is_predecessor).filter_map(|it| it.fault.as_ref());
             if let Some(fault) = faults.find(|fault| fault.is_lost) {
                 return Condition::Closed(fault.clone());
             }
@@ -366,7 +366,7 @@ impl<'a> Known<'a> {
         let lacks = match own {
             // Handing a volume over changes nothing: until this owner has asked, the word of the one before counts.
             Some(own) => self.lacks(volume, own).or_else(|| {
-                let mut before = self.told(volume).filter(|f| f.is_last && f.generation.next() == own.generation);
+                let mut before = self.reported(volume).filter(|f| f.is_last && f.generation.next() == own.generation);
                 before.find_map(|before| self.lacks(volume, before)).map(|lacks| &lacks | &own.lacks)
             }),
             // It is served by an older release.
@@ -383,7 +383,7 @@ impl<'a> Known<'a> {
     }
 
     fn newest(&self, volume: &Volume) -> Option<&'a Finding> {
-        self.told(volume).reduce(|known, finding| if finding.replaces(known) { finding } else { known })
+        self.reported(volume).reduce(|known, finding| if finding.replaces(known) { finding } else { known })
     }
 
     /// What the last owner of an idle volume said at its end, if nobody has changed anything since.
@@ -600,9 +600,9 @@ mod tests {
             let known = Known::new(state, reports);
             (known.space(&state.volumes[&id]), known.pool_space(&state.pools[&state.volumes[&id].pool]))
         };
-        let told = Some(Space { live_bytes: 4096, stored_bytes: 8192, ..Space::default() });
+        let reported = Some(Space { live_bytes: 4096, stored_bytes: 8192, ..Space::default() });
         // Its garbage is not pinned, because the volume is opened and cleaned when space is short.
-        assert_eq!(space(&state, &reports), (told, told));
+        assert_eq!(space(&state, &reports), (reported, reported));
         assert_eq!(space(&state, &[]), (None, None), "its host is away: that is not nothing");
         change(&mut state, id, RegisterChange::Take);
         change(&mut state, id, RegisterChange::Take);

@@ -27,14 +27,14 @@ pub struct Absences {
 impl Absences {
     /// Updates the times from the reports. An earlier leader's report may show a longer absence.
     pub fn learn(&mut self, now: Moment, view: &MetaState, reports: &Reports) {
-        let told = |device: &DeviceId| reports.all().filter_map(|report| report.away.get(device)).max().copied();
+        let reported = |device: &DeviceId| reports.all().filter_map(|report| report.away.get(device)).max().copied();
         let known = std::mem::take(&mut self.since);
         // Observations from an earlier term of this leader are outdated.
         let known = if now.since(self.looked) < GOES_ON_FOR { known } else { BTreeMap::new() };
         for device in view.devices.keys().filter(|device| is_away(view, reports, **device, known.contains_key(device)))
         {
-            let told = Duration::from_secs(told(device).unwrap_or(0));
-            let since = Moment(now.0.saturating_sub(u64::try_from(told.as_nanos()).unwrap_or(u64::MAX)));
+            let reported = Duration::from_secs(reported(device).unwrap_or(0));
+            let since = Moment(now.0.saturating_sub(u64::try_from(reported.as_nanos()).unwrap_or(u64::MAX)));
             self.since.insert(*device, known.get(device).copied().unwrap_or(since).min(since));
         }
         self.looked = now;
@@ -48,7 +48,7 @@ impl Absences {
 
     /// The absences in seconds, for this process's report. Empty if it no longer leads.
     #[must_use]
-    pub fn told(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
+    pub fn reported(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
         let is_fresh = now.since(self.looked) < FRESH_FOR;
         let since = self.since.iter().filter(|_| is_fresh);
         since.map(|(device, since)| (*device, now.since(*since).as_secs())).collect()
@@ -295,7 +295,7 @@ mod tests {
     fn reports(state: &MetaState, used: u64) -> Reports {
         let report = |node: &raft_meta::Node| {
             let device = device(node.id.0);
-            let told = DeviceReport {
+            let reported = DeviceReport {
                 id: device,
                 capacity: 10 * GIB,
                 used,
@@ -306,7 +306,7 @@ mod tests {
                 write_through: None,
                 io: DeviceIo::default(),
             };
-            (node.id, NodeReport { devices: vec![told], ..NodeReport::default() })
+            (node.id, NodeReport { devices: vec![reported], ..NodeReport::default() })
         };
         let up = state.nodes.values().filter(|node| node.state == NodeState::Up);
         Reports { nodes: up.map(report).collect(), others: Vec::new() }
@@ -433,8 +433,8 @@ mod tests {
         state.apply(&Command::FinishMove { pool }).expect("done");
         assert_eq!(seen(&state, 6 * GIB, &[(3, 700)]).obstacle, None);
         let away = [(device(2), Duration::from_secs(700))].into();
-        let told = rebuild(&state, &away, &Prospect::default(), &[device(2)]);
-        assert!(matches!(told, Some(Rebuild::Done)), "nothing is missing if it goes again now");
+        let reported = rebuild(&state, &away, &Prospect::default(), &[device(2)]);
+        assert!(matches!(reported, Some(Rebuild::Done)), "nothing is missing if it goes again now");
     }
 
     #[test]
@@ -443,12 +443,12 @@ mod tests {
         let (mut first, mut second) = (Absences::default(), Absences::default());
         down(&mut state, 2);
         first.learn(at(1000), &state, &reports(&state, GIB));
-        let mut told = reports(&state, GIB);
-        told.others.push(NodeReport { away: first.told(at(1010)), ..NodeReport::default() });
+        let mut reported = reports(&state, GIB);
+        reported.others.push(NodeReport { away: first.reported(at(1010)), ..NodeReport::default() });
         // Another clock.
-        second.learn(at(50), &state, &told);
+        second.learn(at(50), &state, &reported);
         assert_eq!(second.of(at(55), device(2)), Duration::from_secs(15));
-        assert!(first.told(at(1016)).is_empty(), "whoever does not look any more says nothing");
+        assert!(first.reported(at(1016)).is_empty(), "whoever does not look any more says nothing");
         state.apply(&Command::SetNodeState { node: NodeId(2), state: NodeState::Up }).expect("up");
         let mut without_disk = reports(&state, GIB);
         without_disk.nodes.entry(NodeId(2)).or_default().devices.clear();

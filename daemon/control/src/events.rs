@@ -114,7 +114,7 @@ impl Watch {
 
     fn look_for_refusals(&mut self, view: &MetaState, reports: &Reports, news: &mut News) {
         let served = reports.all().flat_map(|report| &report.volumes);
-        let lacks = served.filter(|(_, told)| told.waits_for(WaitCause::NoSpace)).map(|(id, _)| *id);
+        let lacks = served.filter(|(_, reported)| reported.waits_for(WaitCause::NoSpace)).map(|(id, _)| *id);
         let lacks: BTreeSet<VolumeId> = lacks.collect();
         let name = |id: &VolumeId| view.volume(*id).map(|volume| volume.name.to_string());
         for name in lacks.difference(&self.refused).filter_map(name) {
@@ -137,26 +137,26 @@ type Happened = (&'static str, String, String);
 /// What is to be told of the way from one state to another.
 #[must_use]
 pub fn differences(before: &MetaState, now: &MetaState) -> Vec<Happened> {
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     let (is_same_cluster, mut changed) = (now.same_cluster(before), now.changed_volumes(before));
     if !is_same_cluster {
-        nodes(before, now, &mut told);
-        devices(before, now, &mut told);
-        jobs(before, now, &mut told);
-        pools(before, now, &mut told);
+        nodes(before, now, &mut reported);
+        devices(before, now, &mut reported);
+        jobs(before, now, &mut reported);
+        pools(before, now, &mut reported);
     }
     if before.policies.of_pools != now.policies.of_pools {
         // Volumes inherit the policy of their pool.
         changed.extend(now.live_volumes().map(|volume| volume.id));
     }
-    volumes(before, now, &changed, &mut told);
-    suspicions(before, now, &changed, &mut told);
-    clones(before, now, &mut told);
-    cluster_key(before, now, &mut told);
+    volumes(before, now, &changed, &mut reported);
+    suspicions(before, now, &changed, &mut reported);
+    clones(before, now, &mut reported);
+    cluster_key(before, now, &mut reported);
     if !is_same_cluster {
-        crate::backups::status::events(before, now, &mut told);
+        crate::backups::status::events(before, now, &mut reported);
     }
-    told
+    reported
 }
 
 /// The event for one of the [`differences`] that have led to `now`.
@@ -174,15 +174,15 @@ pub fn event(now: &MetaState, (kind, subject, message): Happened) -> Event {
     Event { kind: kind.to_owned(), subject, message, change, ..Event::default() }
 }
 
-fn nodes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+fn nodes(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     for node in now.nodes.values() {
         let name = node.name.to_string();
         let Some(old) = before.nodes.get(&node.id) else {
-            told.push(("node_joined", name.clone(), format!("node {name} joined")));
+            reported.push(("node_joined", name.clone(), format!("node {name} joined")));
             continue;
         };
         if old.name != node.name {
-            told.push(("node_renamed", name.clone(), format!("node {} was renamed to {name}", old.name)));
+            reported.push(("node_renamed", name.clone(), format!("node {} was renamed to {name}", old.name)));
         }
         if old.state != node.state {
             // What was noted of an earlier change says nothing of this one.
@@ -194,24 +194,24 @@ fn nodes(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
                 node.state == NodeState::Draining && now.devices_of(node.id).all(|it| now.is_given_up(it.id));
             let state = if is_given_up { "without usable disks".to_owned() } else { node.state.to_string() };
             let kind = if now.node(node.id).is_none() { "node_removed" } else { "node_state" };
-            told.push((kind, name.clone(), format!("node {name} was {} and is {state}{why}", old.state)));
+            reported.push((kind, name.clone(), format!("node {name} was {} and is {state}{why}", old.state)));
         }
     }
 }
 
-fn devices(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+fn devices(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     for (kind, what, with, without) in
         [("device_added", "added", now, before), ("device_removed", "removed", before, now)]
     {
         for device in with.devices.values().filter(|device| !without.devices.contains_key(&device.id)) {
             let node = with.nodes.get(&device.node).map_or_else(String::new, |node| node.name.to_string());
-            told.push((kind, node.clone(), format!("device {} of {node} was {what}", device.id)));
+            reported.push((kind, node.clone(), format!("device {} of {node} was {what}", device.id)));
         }
     }
 }
 
 /// What the cluster does by itself, or is kept from.
-fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+fn jobs(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     let name = |device: &DeviceId| {
         let node = now.devices.get(device).and_then(|record| now.node(record.node));
         node.map_or_else(String::new, |node| node.name.to_string())
@@ -222,12 +222,12 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
              be rebuilt on other devices",
             name(device)
         );
-        told.push(("rebuild_began", name(device), text));
+        reported.push(("rebuild_began", name(device), text));
     }
     let was_rebuilt = |device: &&DeviceId| before.is_placed(**device) && !now.is_placed(**device);
     for device in now.set_aside.iter().filter(was_rebuilt) {
         let text = format!("the rebuild of device {device} of {} is complete", name(device));
-        told.push(("rebuild_ended", name(device), text));
+        reported.push(("rebuild_ended", name(device), text));
     }
     let is = |state, view: &MetaState, device: &DeviceId| {
         view.devices.get(device).is_some_and(|record| record.state == state)
@@ -236,7 +236,7 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         now.devices.keys().filter(|device| is(DeviceState::Out, before, device) && is(DeviceState::In, now, device))
     {
         let text = format!("device {device} of {} was marked in and receives data again", name(device));
-        told.push(("device_taken_in", name(device), text));
+        reported.push(("device_taken_in", name(device), text));
     }
     for node in now.nodes.values().filter(|node| before.maintenance(node.id) != now.maintenance(node.id)) {
         let text = match now.maintenance(node.id) {
@@ -249,7 +249,7 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
             }
             None => format!("node {} left maintenance mode", node.name),
         };
-        told.push(("maintenance", node.name.to_string(), text));
+        reported.push(("maintenance", node.name.to_string(), text));
     }
     for job in
         [Job::Moves, Job::Scrub, Job::Fetch].into_iter().filter(|job| before.is_paused(*job) != now.is_paused(*job))
@@ -260,13 +260,13 @@ fn jobs(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
             Job::Fetch => "the copying of sources",
         };
         let text = format!("{work} was {}", if now.is_paused(job) { "paused" } else { "resumed" });
-        told.push(("job", job.to_string(), text));
+        reported.push(("job", job.to_string(), text));
     }
 }
 
-fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+fn pools(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     for pool in now.pools.values().filter(|pool| !before.pools.contains_key(&pool.id)) {
-        told.push(("pool_made", pool.name.to_string(), format!("pool {} was created: {}", pool.name, pool.scheme)));
+        reported.push(("pool_made", pool.name.to_string(), format!("pool {} was created: {}", pool.name, pool.scheme)));
     }
     for pool in now.pools.values().filter(|pool| before.pools.contains_key(&pool.id)) {
         let name = pool.name.to_string();
@@ -276,7 +276,7 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
                 classes.data.as_ref().map_or("any", |it| it.as_str()),
                 classes.journal.as_ref().map_or("none", |it| it.as_str()),
             );
-            told.push((
+            reported.push((
                 "pool_set",
                 name.clone(),
                 format!("pool {name}: class set to {data}, journal class to {journal}"),
@@ -284,15 +284,15 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
         }
         if before.on_full(pool.id) != now.on_full(pool.id) {
             let text = format!("pool {name}: on-full set to {}", now.on_full(pool.id));
-            told.push(("pool_set", name.clone(), text));
+            reported.push(("pool_set", name.clone(), text));
         }
         if before.unprotected_writes(pool.id) != now.unprotected_writes(pool.id) {
             let text = format!("pool {name}: unprotected-writes set to {}", now.unprotected_writes(pool.id));
-            told.push(("pool_set", name.clone(), text));
+            reported.push(("pool_set", name.clone(), text));
         }
         if before.prefers_redundancy(pool.id) != now.prefers_redundancy(pool.id) {
             let priority = if now.prefers_redundancy(pool.id) { "redundancy" } else { "guests" };
-            told.push(("pool_set", name.clone(), format!("pool {name}: rebuild-priority set to {priority}")));
+            reported.push(("pool_set", name.clone(), format!("pool {name}: rebuild-priority set to {priority}")));
         }
         if before.tiers.get(&pool.id) != now.tiers.get(&pool.id) {
             let cold = match now.tiers.get(&pool.id) {
@@ -302,65 +302,65 @@ fn pools(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
                     format!("moves to {} after {}", tier.place, exact_duration(tier.cold_after_seconds.into()))
                 }
             };
-            told.push(("pool_set", name.clone(), format!("pool {name}: cold data {cold}")));
+            reported.push(("pool_set", name.clone(), format!("pool {name}: cold data {cold}")));
         }
         if before.rebuild_after(pool.id) != now.rebuild_after(pool.id) {
             let time = now.rebuild_after(pool.id);
             let time = time
                 .map_or_else(|| "only on request".into(), |time| format!("after {}", exact_duration(time.as_secs())));
-            told.push(("pool_set", name.clone(), format!("pool {name}: offline devices are rebuilt {time}")));
+            reported.push(("pool_set", name.clone(), format!("pool {name}: offline devices are rebuilt {time}")));
         }
     }
     for pool in before.pools.values().filter(|pool| !now.pools.contains_key(&pool.id)) {
-        told.push(("pool_removed", pool.name.to_string(), format!("pool {} was removed", pool.name)));
+        reported.push(("pool_removed", pool.name.to_string(), format!("pool {} was removed", pool.name)));
     }
 }
 
-fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, told: &mut Vec<Happened>) {
+fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, reported: &mut Vec<Happened>) {
     // A deleted volume's record may be gone already.
     for volume in changed.iter().filter_map(|id| now.volumes.get(id).or_else(|| before.volumes.get(id))) {
         let name = volume.name.to_string();
         let Some(old) = before.volumes.get(&volume.id) else {
-            told.push(("volume_made", name.clone(), format!("volume {name} was created")));
+            reported.push(("volume_made", name.clone(), format!("volume {name} was created")));
             continue;
         };
         if now.volume(volume.id).is_none() {
             if !old.is_deleted() {
                 let from = if before.is_trashed(volume.id) { " from the trash" } else { "" };
-                told.push(("volume_removed", name.clone(), format!("volume {name} was removed{from}")));
+                reported.push(("volume_removed", name.clone(), format!("volume {name} was removed{from}")));
             }
             continue;
         }
         if before.is_trashed(volume.id) != now.is_trashed(volume.id) {
-            told.push(match now.is_trashed(volume.id) {
+            reported.push(match now.is_trashed(volume.id) {
                 true => ("volume_trashed", name.clone(), format!("volume {name} was moved to the trash")),
                 false => ("volume_restored", name.clone(), format!("volume {name} was restored from the trash")),
             });
         }
-        snapshots(before, now, volume.id, &name, told);
+        snapshots(before, now, volume.id, &name, reported);
         if old.name != volume.name {
-            told.push(("volume_renamed", name.clone(), format!("volume {} was renamed to {name}", old.name)));
+            reported.push(("volume_renamed", name.clone(), format!("volume {} was renamed to {name}", old.name)));
         }
         let (old_size, size) = (old.register().size, volume.register().size);
         if old_size != size {
             let text = format!("volume {name} was resized to {}", xsan_types::format_bytes(size));
-            told.push(("volume_resized", name.clone(), text));
+            reported.push(("volume_resized", name.clone(), text));
         }
         if before.quota(volume.id) != now.quota(volume.id) {
             let quota = now.quota(volume.id).map_or_else(|| "none".into(), xsan_types::format_bytes);
-            told.push(("volume_set", name.clone(), format!("volume {name}: quota set to {quota}")));
+            reported.push(("volume_set", name.clone(), format!("volume {name}: quota set to {quota}")));
         }
         if old.pool != volume.pool {
             let pool = now.pools.get(&volume.pool).map_or("", |pool| pool.name.as_str());
-            told.push(("volume_set", name.clone(), format!("volume {name}: pool set to {pool}")));
+            reported.push(("volume_set", name.clone(), format!("volume {name}: pool set to {pool}")));
         }
         if before.leaving.contains_key(&volume.id) && !now.leaving.contains_key(&volume.id) {
-            told.push(("volume_moved", name.clone(), format!("volume {name} finished migrating to its new pool")));
+            reported.push(("volume_moved", name.clone(), format!("volume {name} finished migrating to its new pool")));
         }
         let policy = |state: &MetaState| state.policy_of(volume.id).map(|(name, _)| name.to_string());
         if policy(before) != policy(now) {
             let text = format!("volume {name}: policy set to {}", policy(now).unwrap_or_else(|| "none".into()));
-            told.push(("volume_set", name.clone(), text));
+            reported.push(("volume_set", name.clone(), text));
         }
         let place = |state: &MetaState| state.addresses.get(&volume.id).map(|record| record.place.to_string());
         if place(before) != place(now) {
@@ -368,7 +368,7 @@ fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, to
                 Some(place) => format!("volume {name} has the service address {place}"),
                 None => format!("volume {name} no longer has a service address"),
             };
-            told.push(("volume_address", name.clone(), text));
+            reported.push(("volume_address", name.clone(), text));
         }
         let served = |state: &MetaState| state.hosts.served.get(&volume.id).map(|served| served.node);
         if served(before) != served(now) {
@@ -376,7 +376,7 @@ fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, to
                 Some(node) => format!("volume {name} is served by {}", node.name),
                 None => format!("volume {name} is no longer served"),
             };
-            told.push(("volume_served", name, text));
+            reported.push(("volume_served", name, text));
         }
     }
 }
@@ -384,12 +384,12 @@ fn volumes(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, to
 const SUSPECT: &str = "volume_suspect";
 const CLEARED: &str = "volume_suspect_cleared";
 
-fn suspicions(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, told: &mut Vec<Happened>) {
+fn suspicions(before: &MetaState, now: &MetaState, changed: &BTreeSet<VolumeId>, reported: &mut Vec<Happened>) {
     for volume in changed.iter().filter_map(|id| now.volume(*id)) {
         let name = volume.name.as_str();
         match (before.suspicion(volume.id), now.suspicion(volume.id)) {
-            (None, Some(reason)) => told.push((SUSPECT, name.to_owned(), suspects::describe(name, reason))),
-            (Some(_), None) => told.push((CLEARED, name.to_owned(), format!("volume {name} is no longer suspect"))),
+            (None, Some(reason)) => reported.push((SUSPECT, name.to_owned(), suspects::describe(name, reason))),
+            (Some(_), None) => reported.push((CLEARED, name.to_owned(), format!("volume {name} is no longer suspect"))),
             _ => {}
         }
     }
@@ -407,14 +407,14 @@ pub fn unreported_suspects(view: &MetaState, log: &VecDeque<Event>) -> Vec<Happe
     view.live_volumes().filter_map(unreported).collect()
 }
 
-fn snapshots(before: &MetaState, now: &MetaState, volume: VolumeId, name: &str, told: &mut Vec<Happened>) {
+fn snapshots(before: &MetaState, now: &MetaState, volume: VolumeId, name: &str, reported: &mut Vec<Happened>) {
     for (kind, what, with, without) in
         [("snapshot_made", "created", now, before), ("snapshot_removed", "removed", before, now)]
     {
         let others: BTreeSet<u64> = without.snapshots_of(volume).map(|(root, ..)| root).collect();
         for (_, _, snapshot) in with.snapshots_of(volume).filter(|(root, ..)| !others.contains(root)) {
             let scheduled = if snapshot.is_scheduled { "scheduled " } else { "" };
-            told.push((kind, name.to_owned(), format!("{scheduled}snapshot {name}@{} was {what}", snapshot.name)));
+            reported.push((kind, name.to_owned(), format!("{scheduled}snapshot {name}@{} was {what}", snapshot.name)));
         }
     }
 }
@@ -427,17 +427,17 @@ impl raft_meta::Record for CurrentKey {
     const TABLE: raft_meta::Table = raft_meta::Table::ClusterKeys;
 }
 
-fn cluster_key(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+fn cluster_key(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     let current = |view: &MetaState| view.records::<CurrentKey>(None).next()?.1.ok();
     if current(before).zip(current(now)).is_some_and(|(old, new)| old != new) {
-        told.push(("key_rotated", "cluster".to_owned(), "the cluster key was rotated".to_owned()));
+        reported.push(("key_rotated", "cluster".to_owned(), "the cluster key was rotated".to_owned()));
     }
 }
 
-fn clones(before: &MetaState, now: &MetaState, told: &mut Vec<Happened>) {
+fn clones(before: &MetaState, now: &MetaState, reported: &mut Vec<Happened>) {
     let ended = before.flattening.difference(&now.flattening).filter_map(|id| now.volume(*id));
     for name in ended.filter(|volume| !now.is_clone(volume.id)).map(|volume| volume.name.to_string()) {
-        told.push((
+        reported.push((
             "volume_flattened",
             name.clone(),
             format!("volume {name} was flattened and no longer depends on another volume"),
@@ -460,9 +460,9 @@ mod tests {
         let mut now = before.clone();
         let (node, state) = (NodeId(1), NodeState::Up);
         now.apply(&Command::SetNodeState { node, state }).expect("up");
-        let told = differences(&before, &now);
-        assert_eq!(told.len(), 1);
-        assert_eq!((told[0].0, told[0].2.as_str()), ("node_state", "node n1 was joining and is up"));
+        let reported = differences(&before, &now);
+        assert_eq!(reported.len(), 1);
+        assert_eq!((reported[0].0, reported[0].2.as_str()), ("node_state", "node n1 was joining and is up"));
         let empty = MetaState::new(ClusterId(1), true);
         assert_eq!(differences(&empty, &now)[0].0, "node_joined");
     }
@@ -474,10 +474,10 @@ mod tests {
         aside.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
         aside.apply(&Command::AddDevice { device, node: NodeId(1), capacity: 1 << 30 }).expect("added");
         aside.apply(&Command::SetAside { devices: [device].into(), epoch: aside.epoch }).expect("set aside");
-        for (state, is_told) in [(DeviceState::In, true), (DeviceState::Out, false)] {
+        for (state, is_informed) in [(DeviceState::In, true), (DeviceState::Out, false)] {
             let mut now = aside.clone();
             now.apply(&Command::SetDeviceState { device, state }).expect("set");
-            assert_eq!(differences(&aside, &now).iter().any(|told| told.0 == "device_taken_in"), is_told);
+            assert_eq!(differences(&aside, &now).iter().any(|reported| reported.0 == "device_taken_in"), is_informed);
         }
     }
 
@@ -488,7 +488,7 @@ mod tests {
         without.apply(&Command::AddNode { name, host, rack: None, zone: None }).expect("added");
         let mut with = without.clone();
         with.apply(&Command::AddDevice { device: DeviceId(1), node: NodeId(1), capacity: 1 << 30 }).expect("added");
-        let kinds = |before, now| differences(before, now).into_iter().map(|told| told.0).collect::<Vec<_>>();
+        let kinds = |before, now| differences(before, now).into_iter().map(|reported| reported.0).collect::<Vec<_>>();
         assert_eq!([kinds(&without, &with), kinds(&with, &without)], [["device_added"], ["device_removed"]]);
     }
 }

@@ -64,7 +64,7 @@ pub fn taken_percent(view: &MetaState, known: &Known<'_>, reports: &Reports, poo
     let is_own = |id| view.volume(id).is_some_and(|volume| volume.pool == pool.id);
     let mut served = reports.all().flat_map(|report| &report.volumes);
     let room = Room::of(view, known, pool);
-    if room.are_devices_full && served.any(|(id, told)| told.waits_for(WaitCause::NoSpace) && is_own(*id)) {
+    if room.are_devices_full && served.any(|(id, reported)| reported.waits_for(WaitCause::NoSpace) && is_own(*id)) {
         return 100;
     }
     let limits = limits_in_use(view).filter(|(other, _)| view.share_devices(pool.id, other.id));
@@ -141,8 +141,8 @@ mod tests {
     fn only_time_counts_in_which_this_process_led() {
         let at = |seconds: u64| Moment(0).after(Duration::from_secs(seconds));
         let mut count = RetentionClock::default();
-        let told = (0..=6100).step_by(10).filter(|second| count.has_passed(1, at(*second))).count();
-        assert_eq!(told, 10);
+        let reported = (0..=6100).step_by(10).filter(|second| count.has_passed(1, at(*second))).count();
+        assert_eq!(reported, 10);
         assert!(!count.has_passed(2, at(9000)), "another process may have led meanwhile");
         assert!(!count.has_passed(2, at(9599)) && count.has_passed(2, at(9600)));
         assert!(count.has_passed(2, at(90_000)), "after a long sleep one step is told");

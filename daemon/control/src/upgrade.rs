@@ -12,7 +12,7 @@ use xsan_cluster::upgrade::{is_held, oldest_release, pending_version};
 pub fn status(facts: &Facts) -> UpgradeStatus {
     let view = &facts.view;
     let nodes = facts.nodes.iter().map(|node| {
-        let report = node.told();
+        let report = node.reported();
         let supported = report.map(|report| report.metadata_version);
         NodeRelease::new(node_name(view, node.id), report.and_then(|report| report.version.clone()), supported)
     });
@@ -64,9 +64,9 @@ mod tests {
         let mut cluster = Cluster::new(3, "2+1");
         cluster.state.apply(&Command::RaiseVersion { version: FEATURE_VERSION }).expect("raised");
         let mut facts = cluster.facts();
-        for (metadata_version, is_told) in [(FEATURE_VERSION - 1, true), (FEATURE_VERSION, false)] {
+        for (metadata_version, is_informed) in [(FEATURE_VERSION - 1, true), (FEATURE_VERSION, false)] {
             facts.nodes[2].while_down = Some(NodeReport { metadata_version, ..NodeReport::default() });
-            assert_eq!(why_down(&facts, 3).is_some(), is_told);
+            assert_eq!(why_down(&facts, 3).is_some(), is_informed);
         }
     }
 }

@@ -157,7 +157,7 @@ fn pool_ends(pool: &Pool, verdict: &Verdict, volumes: &[&Volume], survival: &Sur
 /// Volumes that other hosts would have to serve. (Nodes that share a process have no address, and its volumes stay.)
 fn served_by(facts: &Facts, lost: &BTreeSet<NodeId>) -> Vec<String> {
     let hosts = facts.nodes.iter().filter(|node| lost.contains(&node.id) && !node.address.is_empty());
-    let volumes = hosts.filter_map(NodeFacts::told).flat_map(|report| report.volumes.keys());
+    let volumes = hosts.filter_map(NodeFacts::reported).flat_map(|report| report.volumes.keys());
     volumes.filter_map(|volume| Some(facts.view.volume(*volume)?.name.to_string())).collect()
 }
 

@@ -300,8 +300,8 @@ impl Cluster for DevCluster {
     fn events(&self) -> &Events {
         self.host.events()
     }
-    fn told_here(&self) -> BoxFuture<'_, Reports> {
-        self.host.told_here()
+    fn local_reports(&self) -> BoxFuture<'_, Reports> {
+        self.host.local_reports()
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {
         Cluster::facts(&*self.host)

@@ -129,8 +129,8 @@ impl EmbeddedNodes {
         let mut reports = Vec::new();
         for embedded in &self.nodes {
             let Some(Running { node, follower, scrubber }) = embedded.running() else { continue };
-            let (carries, scrub) = (follower.carries(), Some(scrubber.report()));
-            reports.push((embedded.id, NodeReport { carries, scrub, ..NodeReport::of_storage(&node).await }));
+            let (backfills, scrub) = (follower.backfills(), Some(scrubber.report()));
+            reports.push((embedded.id, NodeReport { backfills, scrub, ..NodeReport::of_storage(&node).await }));
         }
         reports
     }

@@ -511,10 +511,10 @@ impl Host {
 
     /// What a heartbeat carries: [`Host::disk_silent_for`], and the version of the report.
     pub(crate) async fn heartbeat_state(self: Arc<Self>) -> (Duration, xsan_cluster::report::ReportVersion) {
-        let (carries, scrub) = (self.follower.carries(), Some(self.scrubber.report()));
+        let (backfills, scrub) = (self.follower.backfills(), Some(self.scrubber.report()));
         let unmet = self.group().known_history().unmet().borrow().hosts.iter().copied().collect();
         let refused = self.refused.recent(self.member.env.now());
-        let storage = NodeReport { carries, scrub, unmet, refused, ..NodeReport::of_storage(&self.node).await };
+        let storage = NodeReport { backfills, scrub, unmet, refused, ..NodeReport::of_storage(&self.node).await };
         (self.disk_silent_for(), self.serving.observe(storage))
     }
 
@@ -572,7 +572,7 @@ impl Host {
         self.add_process_to(&mut report, volumes);
         report.nbd_tcp = self.settings.nbd;
         report.nbd_socket = Some(xsan_api::socket_alias::nbd_socket(&self.dir));
-        report.carries = self.follower.carries();
+        report.backfills = self.follower.backfills();
         report.scrub = Some(self.scrubber.report());
         let start = async { if volumes.is_none() { self.start_report(&report).await } else { None } };
         (report.system_disk, report.start) =
@@ -709,7 +709,7 @@ impl Leader for Host {
     fn node_report(&self, node: NodeId) -> BoxFuture<'_, Option<NodeReport>> {
         Box::pin(self.report_of(node))
     }
-    fn tell(&self, news: News) {
+    fn publish(&self, news: News) {
         publisher(&self.member, &self.events)(news);
     }
 }
@@ -755,7 +755,7 @@ impl Cluster for Host {
     fn events(&self) -> &Events {
         &self.events
     }
-    fn told_here(&self) -> BoxFuture<'_, Reports> {
+    fn local_reports(&self) -> BoxFuture<'_, Reports> {
         Box::pin(self.local_reports(None))
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {

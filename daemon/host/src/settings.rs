@@ -320,8 +320,8 @@ pub fn check_block_cache(bytes: u64) -> Result<(), ClusterError> {
 }
 
 fn memory_bytes() -> Option<u64> {
-    let told = std::fs::read_to_string("/proc/meminfo").ok()?;
-    parse_bytes(told.lines().find_map(|line| line.strip_prefix("MemTotal:"))?).ok()
+    let reported = std::fs::read_to_string("/proc/meminfo").ok()?;
+    parse_bytes(reported.lines().find_map(|line| line.strip_prefix("MemTotal:"))?).ok()
 }
 
 #[cfg(test)]
@@ -359,7 +359,7 @@ mod tests {
         settings.write(&path).expect("written");
         assert_eq!(Settings::read(&path).expect("read"), settings);
         let text = std::fs::read_to_string(&path).expect("there");
-        for (wrong, told) in [("listten = 1\n", "listten"), ("socket_mode = \"999\"\n", "socket_mode")] {
+        for (wrong, reported) in [("listten = 1\n", "listten"), ("socket_mode = \"999\"\n", "socket_mode")] {
             let text = if wrong.contains("mode") {
                 text.replace("socket_mode = \"660\"\n", wrong)
             } else {
@@ -367,7 +367,7 @@ mod tests {
             };
             std::fs::write(&path, text).expect("written");
             let error = Settings::read(&path).expect_err("refused").to_string();
-            assert!(error.contains(told) && error.contains(FILE), "{error}");
+            assert!(error.contains(reported) && error.contains(FILE), "{error}");
         }
         std::fs::remove_dir_all(dir).expect("removed");
     }

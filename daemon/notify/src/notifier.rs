@@ -93,8 +93,8 @@ impl Notifier {
     #[must_use]
     pub fn shortest_delay(&self) -> Option<Duration> {
         let channels = lock(&self.channels);
-        let told = channels.values().filter(|channel| channel.target.kind != NotificationKind::Heartbeat);
-        told.map(|channel| Duration::from_secs(channel.target.seconds.into())).min()
+        let reported = channels.values().filter(|channel| channel.target.kind != NotificationKind::Heartbeat);
+        reported.map(|channel| Duration::from_secs(channel.target.seconds.into())).min()
     }
 
     /// Runs until it is aborted or the metadata shuts down.

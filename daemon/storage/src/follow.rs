@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use xsan_cluster::PoolAccess;
 use xsan_cluster::peers::Peers;
-use xsan_cluster::report::CarryReport;
+use xsan_cluster::report::BackfillReport;
 use xsan_env::Env;
 use xsan_env::file::Directory;
 use xsan_env::runtime::TaskHandle;
@@ -76,7 +76,7 @@ impl Follower {
 
     /// The backfill progress of its devices.
     #[must_use]
-    pub fn carries(&self) -> Vec<CarryReport> {
+    pub fn backfills(&self) -> Vec<BackfillReport> {
         self.backfill.reports()
     }
 

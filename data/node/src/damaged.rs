@@ -1,4 +1,4 @@
-//! Shards in which others have met damage. They wait here for whoever mends this node's shards.
+//! Shards in which others have met damage. They wait here for whoever repairs this node's shards.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -609,8 +609,8 @@ impl Device {
         spawned(&self.env, call(Arc::clone(self)).inspect(move |_| drop(running)))
     }
 
-    /// See [`crate::Node::mend_log`].
-    pub(crate) fn mend_log(self: &Arc<Self>) -> NodeResult<bool> {
+    /// See [`crate::Node::repair_log`].
+    pub(crate) fn repair_log(self: &Arc<Self>) -> NodeResult<bool> {
         self.spawn_call(|device| async move {
             let (epoch, is_on_disk) = {
                 let log = device.log.lock().await;

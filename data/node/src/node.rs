@@ -359,14 +359,14 @@ impl Node {
     ///
     /// # Errors
     /// Not a device of this node, or one that takes no writes.
-    pub fn mend_log(&self, device: DeviceId) -> NodeResult<bool> {
-        self.on(device, |device| device.mend_log())
+    pub fn repair_log(&self, device: DeviceId) -> NodeResult<bool> {
+        self.on(device, |device| device.repair_log())
     }
 
     /// Gives the log of a device its mirror again, if the state that left no space for it has shrunk. It runs even if it is not awaited.
     ///
     /// # Errors
-    /// As [`Node::mend_log`].
+    /// As [`Node::repair_log`].
     pub fn restore_mirror(&self, device: DeviceId) -> NodeResult<()> {
         self.on(device, |device| device.restore_mirror())
     }
@@ -548,19 +548,19 @@ impl Node {
         }
     }
 
-    /// As [`NodeApi::verify_shard`], for whoever mends what it finds.
+    /// As [`NodeApi::verify_shard`], for whoever repairs what it finds.
     pub fn check_shard(&self, device: DeviceId, shard: ShardId) -> NodeResult<()> {
         self.on(device, |device| device.verify_shard(shard))
     }
 
     /// As [`NodeApi::repair_shard`], for the same.
-    pub fn mend_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
+    pub fn repair_checked_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
         self.on(device, |device| device.repair_shard(shard, offset, data))
     }
 
     /// Writes a shard's header anew if it is damaged, and says whether it was. A lost shard index is made from the headers.
-    pub fn mend_header(&self, device: DeviceId, shard: ShardId) -> NodeResult<bool> {
-        self.on(device, |device| device.mend_header(shard))
+    pub fn repair_header(&self, device: DeviceId, shard: ShardId) -> NodeResult<bool> {
+        self.on(device, |device| device.repair_header(shard))
     }
 
     /// Waits for a shard in which somebody else has met damage.
@@ -711,7 +711,7 @@ impl NodeApi for Node {
     }
 
     fn repair_shard(&self, device: DeviceId, shard: ShardId, offset: u64, data: Buf) -> NodeResult<()> {
-        self.damaged.watch((device, shard), Symptom::Rewritten, self.mend_shard(device, shard, offset, data))
+        self.damaged.watch((device, shard), Symptom::Rewritten, self.repair_checked_shard(device, shard, offset, data))
     }
 
     fn shard_info(&self, device: DeviceId, shard: ShardId) -> NodeResult<ShardInfo> {

@@ -174,8 +174,8 @@ impl Device {
         })
     }
 
-    /// See [`crate::Node::mend_header`].
-    pub(crate) fn mend_header(self: &Arc<Self>, shard: ShardId) -> NodeResult<bool> {
+    /// See [`crate::Node::repair_header`].
+    pub(crate) fn repair_header(self: &Arc<Self>, shard: ShardId) -> NodeResult<bool> {
         self.spawn_call(|device| async move {
             let Some(entry) = device.locate(shard).await? else { return Ok(false) };
             let header = entry.header(device.id, shard);

@@ -186,7 +186,7 @@ pub(crate) async fn compute(
         RepairPermit::acquire(&reading, Job { stripe: &stripe, missing: &except, outputs: 1, targets: &[] }).await;
     let mut damaged = Vec::new();
     let computed = rebuild(&reading, &stripe, &permit, &except, &[index], &mut damaged).await?;
-    // Not after a failure: nodes whose shards of one segment cannot be mended would have each other try for ever.
+    // Not after a failure: nodes whose shards of one segment cannot be repaired would have each other try for ever.
     have_checked(&reading, damaged);
     let Encoded { hash, data } = computed.into_iter().next().ok_or(StoreError::Internal)?;
     Ok((data, hash))
@@ -277,7 +277,7 @@ async fn rebuild_once(
     Err(StoreError::Corrupt { segment: reading.segment, offset: 0 })
 }
 
-/// Has nodes find for themselves that their shards are damaged: they mend them then, or tell that they cannot.
+/// Has nodes find for themselves that their shards are damaged: they repair them then, or tell that they cannot.
 fn have_checked(reading: &Reading, damaged: Vec<usize>) {
     for index in damaged {
         let shard = ShardId { segment: reading.segment, index: ShardIndex(index as u8) };

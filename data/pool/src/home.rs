@@ -101,7 +101,7 @@ impl HomeStore {
             }
             *home = (Home { change: since.0, ..pool.home() }, Arc::clone(&pool));
         }
-        pool.tell_changes();
+        pool.report_changes();
     }
 
     fn at_home(&self) -> Arc<Pool> {
@@ -202,7 +202,7 @@ impl SegmentStore for HomeStore {
         fn read(read: SegmentRead) -> StoreResult<Buf> = read.segment.pg;
         fn store_cold(segment: SegmentName, body: Vec<Buf>) -> StoreResult<()> = segment.pg;
         fn positions(pg: PgId) -> Vec<Option<DeviceId>> = pg;
-        fn is_carried_from(pg: PgId, index: usize, device: DeviceId) -> bool = pg;
+        fn is_backfilled_from(pg: PgId, index: usize, device: DeviceId) -> bool = pg;
         fn survives(pg: PgId, holes: &[ShardIndex]) -> usize = pg;
         fn open_rows(segment: SegmentName) -> StoreResult<Arc<dyn RowWriter>> = segment.pg;
     }

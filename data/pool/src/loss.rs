@@ -35,8 +35,8 @@ async fn failed_place(view: &View, pg: PgId, index: usize) -> Option<DeviceId> {
     let mut places = view.positions_before(pg, index);
     places.extend(view.position(pg, index));
     for link in places {
-        let told = if link.up { link.node.devices().await.unwrap_or_default() } else { Vec::new() };
-        if !told.iter().any(|status| status.device == link.device && !status.failed) {
+        let reported = if link.up { link.node.devices().await.unwrap_or_default() } else { Vec::new() };
+        if !reported.iter().any(|status| status.device == link.device && !status.failed) {
             return Some(link.device);
         }
     }

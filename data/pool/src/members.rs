@@ -119,7 +119,7 @@ pub(crate) fn list(
 }
 
 /// Starts a call on every node and waits for those that are up, except the witness. What fails is only noted: none of these calls is owed (P2, P7).
-fn tell_all(
+fn notify_all(
     shared: &Arc<Shared>,
     what: &'static str,
     start: impl Fn(&Arc<dyn NodeApi>) -> NodeResult<()>,
@@ -152,9 +152,9 @@ async fn unless_down(shared: Arc<Shared>, node: Arc<dyn NodeApi>, answer: NodeRe
 }
 
 pub(crate) fn delete(shared: &Arc<Shared>, segments: &[SegmentName]) -> StoreResult<()> {
-    tell_all(shared, "delete", |node| node.delete_segments(segments.to_vec()))
+    notify_all(shared, "delete", |node| node.delete_segments(segments.to_vec()))
 }
 
 pub(crate) fn registered(shared: &Arc<Shared>, register: RegisterView) -> StoreResult<()> {
-    tell_all(shared, "registered", |node| node.registered(register))
+    notify_all(shared, "registered", |node| node.registered(register))
 }

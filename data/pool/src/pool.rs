@@ -151,7 +151,7 @@ impl Pool {
         let can_move = newly_full.iter().any(|id| view.link(*id).is_some()) && !shared.full.is_everywhere();
         *shared.view.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(view);
         if is_change || can_move {
-            shared.tell_changes();
+            shared.report_changes();
         }
         if !shared.full.devices().is_empty() {
             // While nobody writes, nobody else notices that there is room again.
@@ -190,7 +190,7 @@ impl Pool {
         let before = self.shared.full.waiver().replace(is_waived);
         if before == Some(true) && !is_waived {
             tracing::info!(pool = %self.id(), "stand-ins are written again");
-            self.tell_changes();
+            self.report_changes();
         }
     }
 
@@ -223,8 +223,8 @@ impl Pool {
         self.shared.config.id
     }
 
-    pub(crate) fn tell_changes(&self) {
-        self.shared.tell_changes();
+    pub(crate) fn report_changes(&self) {
+        self.shared.report_changes();
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
@@ -303,7 +303,7 @@ impl Shared {
     }
 
     /// Owners look at their sets and holes again.
-    pub(crate) fn tell_changes(&self) {
+    pub(crate) fn report_changes(&self) {
         self.config.news.changes.send_modify(|count| *count += 1);
     }
 
@@ -682,7 +682,7 @@ impl SegmentStore for Pool {
         self.shared.view().epoch
     }
 
-    fn is_carried_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
+    fn is_backfilled_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
         self.shared.view().positions_before(pg, index).iter().any(|link| link.device == device)
     }
 

@@ -199,7 +199,7 @@ impl Shared {
             let has_other_class = || self.view().links().iter().any(|link| !link.is_eligible);
             if (is_full || has_other_class()) && !self.full.is_everywhere() {
                 // Journals move to where there is room, and back to their class.
-                self.tell_changes();
+                self.report_changes();
             }
         }
     }

@@ -105,7 +105,7 @@ fn salvage(
 ) -> Option<Vec<(usize, Vec<u8>)>> {
     let whole = bits(shards, |shard| blake3::hash(&shard.bytes) == shard.hash);
     let salvage = Salvage { codec, k, shards, whole, work_left };
-    RANGE_BYTES.into_iter().find_map(|bytes| salvage.mend_enough(&salvage.disputes(bytes)?, except))
+    RANGE_BYTES.into_iter().find_map(|bytes| salvage.repair_enough(&salvage.disputes(bytes)?, except))
 }
 
 fn bits(shards: &[Found], is_meant: impl Fn(&Found) -> bool) -> u64 {
@@ -191,8 +191,8 @@ impl Salvage<'_> {
         Some(bytes)
     }
 
-    /// k shards that are not of the positions `except`, mended.
-    fn mend_enough(&self, disputes: &[Dispute], except: &BTreeSet<usize>) -> Option<Vec<(usize, Vec<u8>)>> {
+    /// k shards that are not of the positions `except`, corrected.
+    fn repair_enough(&self, disputes: &[Dispute], except: &BTreeSet<usize>) -> Option<Vec<(usize, Vec<u8>)>> {
         let mut untried = (0..self.shards.len()).filter(|at| !except.contains(&self.shards[*at].index));
         let mut right = Vec::new();
         while right.len() < self.k {
@@ -200,13 +200,13 @@ impl Salvage<'_> {
                 return None;
             }
             let at = untried.next()?;
-            right.extend(self.mend(at, disputes).map(|bytes| (at, bytes)));
+            right.extend(self.corrected(at, disputes).map(|bytes| (at, bytes)));
         }
         Some(right)
     }
 
     /// A shard's bytes by the first choice of sides that gives them its hash.
-    fn mend(&self, at: usize, disputes: &[Dispute]) -> Option<Vec<u8>> {
+    fn corrected(&self, at: usize, disputes: &[Dispute]) -> Option<Vec<u8>> {
         let mut bytes = self.shards[at].bytes.clone();
         let (settled, open): (Vec<&Dispute>, Vec<&Dispute>) = disputes.iter().partition(|one| one.sides.len() == 1);
         for Dispute { range, sides } in settled {

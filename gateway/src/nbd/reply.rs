@@ -387,10 +387,10 @@ fn map_chunk(output: &mut Output, style: Style, echo: Echo, is_last: bool, map: 
 }
 
 /// Joins neighbours of equal state and cuts everything behind `length` bytes or `count` runs.
-fn merge(told: &[(u64, u32)], length: u64, count: usize) -> Vec<(u64, u32)> {
-    let mut runs: Vec<(u64, u32)> = Vec::with_capacity(told.len().min(count));
+fn merge(reported: &[(u64, u32)], length: u64, count: usize) -> Vec<(u64, u32)> {
+    let mut runs: Vec<(u64, u32)> = Vec::with_capacity(reported.len().min(count));
     let mut left = length;
-    for &(bytes, state) in told {
+    for &(bytes, state) in reported {
         let bytes = bytes.min(left);
         if bytes == 0 {
             continue;

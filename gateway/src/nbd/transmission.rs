@@ -62,14 +62,14 @@ fn status(
     let allocation = maps.allocation.then(|| export.status(offset, length, extents));
     let changes = maps.changes.map(|other| export.changes(other, offset, length, extents));
     Box::pin(async move {
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         if let Some(allocation) = allocation {
-            told.push(Map::of_allocation(&allocation.await?));
+            reported.push(Map::of_allocation(&allocation.await?));
         }
         if let Some(changes) = changes {
-            told.push(Map::of_changes(&changes.await?));
+            reported.push(Map::of_changes(&changes.await?));
         }
-        Ok(told)
+        Ok(reported)
     })
 }
 

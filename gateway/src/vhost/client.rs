@@ -55,13 +55,13 @@ fn halves(words: &[u32]) -> Vec<u8> {
     words.iter().flat_map(|word| word.to_ne_bytes()).collect()
 }
 
-async fn tell(stream: &Stream, code: u32, payload: &[u8], file: Option<&SharedFile>) -> io::Result<()> {
+async fn send_message(stream: &Stream, code: u32, payload: &[u8], file: Option<&SharedFile>) -> io::Result<()> {
     stream.writable().await?;
     stream.write_with_file(&message(code, payload), file)
 }
 
 async fn ask(stream: &Stream, code: u32, payload: &[u8]) -> io::Result<(Vec<u8>, Vec<SharedFile>)> {
-    tell(stream, code, payload, None).await?;
+    send_message(stream, code, payload, None).await?;
     let (mut answer, mut files) = (vec![0; 12], Vec::new());
     let mut have = 0;
     while have < answer.len() {
@@ -96,28 +96,29 @@ impl Guest {
     pub async fn connect(mut self, socket: &Path) -> io::Result<VirtioDisk> {
         let stream = Stream::connect_unix(socket).await?;
         let (features, _) = ask(&stream, 1, &[]).await?;
-        tell(&stream, 2, &features, None).await?;
+        send_message(&stream, 2, &features, None).await?;
         let (protocol, _) = ask(&stream, 15, &[]).await?;
-        tell(&stream, 16, &protocol, None).await?;
+        send_message(&stream, 16, &protocol, None).await?;
         let (config, _) = ask(&stream, 24, &[halves(&[0, 60, 0]), vec![0; 60]].concat()).await?;
         let sectors = config[12..20].iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
         if self.under_way.is_none() {
             let queues = [words(&[0, 0]), [1, QUEUE].iter().flat_map(|half| half.to_ne_bytes()).collect(), vec![0; 4]];
-            let (told, mut files) = ask(&stream, 31, &queues.concat()).await?;
-            self.under_way = files.pop().map(|file| (told, file));
+            let (reported, mut files) = ask(&stream, 31, &queues.concat()).await?;
+            self.under_way = files.pop().map(|file| (reported, file));
         }
-        if let Some((told, file)) = &self.under_way {
-            tell(&stream, 32, told, Some(file)).await?;
+        if let Some((reported, file)) = &self.under_way {
+            send_message(&stream, 32, reported, Some(file)).await?;
         }
-        tell(&stream, 5, &[halves(&[1, 0]), words(&[0, MEMORY as u64, USER, 0])].concat(), Some(&self.file)).await?;
-        tell(&stream, 8, &halves(&[0, QUEUE.into()]), None).await?;
-        tell(&stream, 10, &halves(&[0, self.used.into()]), None).await?;
+        send_message(&stream, 5, &[halves(&[1, 0]), words(&[0, MEMORY as u64, USER, 0])].concat(), Some(&self.file))
+            .await?;
+        send_message(&stream, 8, &halves(&[0, QUEUE.into()]), None).await?;
+        send_message(&stream, 10, &halves(&[0, self.used.into()]), None).await?;
         let places = words(&[USER, USER + USED as u64, USER + AVAILABLE as u64, 0]);
-        tell(&stream, 9, &[halves(&[0, 0]), places].concat(), None).await?;
+        send_message(&stream, 9, &[halves(&[0, 0]), places].concat(), None).await?;
         let (kick, call) = (SharedFile::event()?, SharedFile::event()?);
-        tell(&stream, 13, &words(&[0]), Some(&call)).await?;
-        tell(&stream, 12, &words(&[0]), Some(&kick)).await?;
-        tell(&stream, 18, &halves(&[0, 1]), None).await?;
+        send_message(&stream, 13, &words(&[0]), Some(&call)).await?;
+        send_message(&stream, 12, &words(&[0]), Some(&kick)).await?;
+        send_message(&stream, 18, &halves(&[0, 1]), None).await?;
         Ok(VirtioDisk { guest: self, stream, kick: Signal::new(kick)?, call: Event::new(call)?, size: sectors * 512 })
     }
 
@@ -149,7 +150,7 @@ impl VirtioDisk {
     /// # Errors
     /// Those of the connection.
     pub async fn stop(&mut self) -> io::Result<u16> {
-        tell(&self.stream, 18, &halves(&[0, 0]), None).await?;
+        send_message(&self.stream, 18, &halves(&[0, 0]), None).await?;
         let (answer, _) = ask(&self.stream, 11, &halves(&[0, 0])).await?;
         Ok(u16::from_ne_bytes([answer[4], answer[5]]))
     }
@@ -181,7 +182,7 @@ impl VirtioDisk {
         // The device says at which entry it wants to be woken.
         let wanted = guest.number(USED + 4 + 8 * usize::from(QUEUE));
         if wanted == before {
-            self.kick.tell();
+            self.kick.notify();
         }
     }
 
@@ -251,18 +252,18 @@ mod tests {
         let dimm = SharedFile::memory(c"dimm", 4096).expect("memory");
         for slot in 1..slots {
             let region = words(&[0, slot << 32, 4096, USER + (slot << 32), 0]);
-            tell(&disk.stream, 37, &region, Some(&dimm)).await.expect("sent");
+            send_message(&disk.stream, 37, &region, Some(&dimm)).await.expect("sent");
             ask(&disk.stream, 1, &[]).await.expect("it was accepted");
         }
         let (main, file) = (words(&[0, 0, MEMORY as u64, USER, 0]), disk.guest.file.try_clone().expect("a copy"));
         for (code, file) in [(38, None), (37, Some(&file))] {
-            tell(&disk.stream, code, &main, file).await.expect("sent");
+            send_message(&disk.stream, code, &main, file).await.expect("sent");
             ask(&disk.stream, 1, &[]).await.expect("it was accepted");
             disk.begin(0, 1, 0, 4096, &[7; 4096]);
             let answered = OsRuntime::current().timeout(Duration::from_secs(30), disk.answered()).await;
             assert_eq!(answered.expect("in time").expect("an answer"), (0, true));
         }
-        tell(&disk.stream, 37, &words(&[0, 1 << 50, 4096, 0, 0]), Some(&dimm)).await.expect("sent");
+        send_message(&disk.stream, 37, &words(&[0, 1 << 50, 4096, 0, 0]), Some(&dimm)).await.expect("sent");
         assert!(ask(&disk.stream, 1, &[]).await.is_err(), "one region too many");
     }
 

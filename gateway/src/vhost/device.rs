@@ -54,7 +54,7 @@ impl Ring {
     /// with event indexes no later completion would raise one.
     fn repeat_interrupt(&self) {
         if let (Some(call), Some(_)) = (&self.call, &self.running) {
-            call.tell();
+            call.notify();
         }
     }
 }
@@ -234,10 +234,10 @@ impl Device {
             }
             if self.guard.session().is_resized() {
                 self.size = self.export.info().size;
-                self.tell_qemu_of_size()?;
+                self.notify_qemu_of_size()?;
             }
             let mut progress = self.collect(context)?;
-            self.tell_guest()?;
+            self.notify_guest()?;
             if order == Order::Run {
                 for ring in 0..self.rings.len() {
                     progress |= self.take_requests(context, ring)?;
@@ -300,14 +300,14 @@ impl Device {
                 progress = true;
                 continue;
             }
-            if running.queue.tell_me(&self.ram, true)? {
+            if running.queue.request_notification(&self.ram, true)? {
                 continue;
             }
             match ring.kick.as_ref().map(|kick| kick.poll_happened(context)) {
                 Some(Poll::Ready(happened)) => happened?,
                 _ => return Ok(progress),
             }
-            running.queue.tell_me(&self.ram, false)?;
+            running.queue.request_notification(&self.ram, false)?;
         }
     }
 
@@ -412,14 +412,14 @@ impl Device {
         Ok(())
     }
 
-    fn tell_guest(&mut self) -> Result<(), End> {
+    fn notify_guest(&mut self) -> Result<(), End> {
         for ring in &mut self.rings {
             let Some(running) = ring.running.as_mut().filter(|running| running.has_news) else { continue };
             running.has_news = false;
-            if running.queue.wants_to_be_told(&self.ram)?
+            if running.queue.wants_notification(&self.ram)?
                 && let Some(call) = &ring.call
             {
-                call.tell();
+                call.notify();
             }
         }
         Ok(())

@@ -70,8 +70,8 @@ mod tests {
                     let data = [ReadPiece::Hole(700), ReadPiece::Data(Buf::copied(&[1; 700]))];
                     let _ = answer(&ram, &chain, Status::Done, &data);
                     let _ = queue.give_back(&ram, head, 1);
-                    let _ = queue.wants_to_be_told(&ram);
-                    let _ = queue.tell_me(&ram, true);
+                    let _ = queue.wants_notification(&ram);
+                    let _ = queue.request_notification(&ram, true);
                 }
             }
         }

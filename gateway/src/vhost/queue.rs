@@ -43,7 +43,7 @@ pub(super) struct Queue {
     next_available: u16,
     next_used: u16,
     /// `next_used` when the guest was told last.
-    told: u16,
+    reported: u16,
 }
 
 /// An address behind another: whatever a guest names, it is looked up.
@@ -64,7 +64,7 @@ impl Queue {
             return Err(Outside);
         }
         let next_used = ram.load(behind(place.used, 2))?;
-        Ok(Self { place, size, by_index, next_available, next_used, told: next_used })
+        Ok(Self { place, size, by_index, next_available, next_used, reported: next_used })
     }
 
     pub(super) fn next_available(&self) -> u16 {
@@ -137,18 +137,18 @@ impl Queue {
     }
 
     /// Whether the guest wants to be told now of what is done.
-    pub(super) fn wants_to_be_told(&mut self, ram: &Ram) -> Result<bool, Outside> {
+    pub(super) fn wants_notification(&mut self, ram: &Ram) -> Result<bool, Outside> {
         fence(Ordering::SeqCst);
         if !self.by_index {
             return Ok(ram.load(self.place.available)? & 1 == 0);
         }
         let wanted = ram.load(behind(self.place.available, 4 + 2 * u64::from(self.size)))?;
-        let (now, before) = (self.next_used, std::mem::replace(&mut self.told, self.next_used));
+        let (now, before) = (self.next_used, std::mem::replace(&mut self.reported, self.next_used));
         Ok(now.wrapping_sub(wanted).wrapping_sub(1) < now.wrapping_sub(before))
     }
 
     /// Asks to be told of the next request, or not to be. `true`: there is one already.
-    pub(super) fn tell_me(&mut self, ram: &Ram, is_wanted: bool) -> Result<bool, Outside> {
+    pub(super) fn request_notification(&mut self, ram: &Ram, is_wanted: bool) -> Result<bool, Outside> {
         match self.by_index {
             true if is_wanted => {
                 ram.store(behind(self.place.used, 4 + 8 * u64::from(self.size)), self.next_available)?;

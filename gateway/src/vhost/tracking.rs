@@ -30,12 +30,12 @@ impl Kept {
     }
 
     /// What QEMU has kept.
-    pub(super) fn open(told: Tracking, file: SharedFile) -> io::Result<Self> {
-        let needed = queue_bytes(told.queue_size) as u64 * u64::from(told.queues);
-        if told.bytes < needed {
+    pub(super) fn open(reported: Tracking, file: SharedFile) -> io::Result<Self> {
+        let needed = queue_bytes(reported.queue_size) as u64 * u64::from(reported.queues);
+        if reported.bytes < needed {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the inflight region is too small"));
         }
-        Ok(Self(Arc::new(file.map(told.offset, needed)?), told.queue_size))
+        Ok(Self(Arc::new(file.map(reported.offset, needed)?), reported.queue_size))
     }
 
     /// A queue of `size` entries that has answered `used` requests so far, and those that were under way, oldest first. `None`:
@@ -130,8 +130,8 @@ mod tests {
     #[test]
     fn the_next_process_does_again_what_was_not_answered_in_the_same_order() {
         let asked = Tracking { bytes: 0, offset: 0, queues: 2, queue_size: 8 };
-        let (told, file) = Kept::make(asked).expect("memory");
-        let open = || Kept::open(told, file.try_clone().expect("a copy")).expect("as it was made");
+        let (reported, file) = Kept::make(asked).expect("memory");
+        let open = || Kept::open(reported, file.try_clone().expect("a copy")).expect("as it was made");
         let (mut first, none) = open().queue(1, 8, 0).expect("there");
         assert!(none.is_empty());
         [5, 2, 7, 1].into_iter().for_each(|head| first.begin(head));
@@ -150,8 +150,8 @@ mod tests {
 
     #[test]
     fn whatever_number_is_kept_requests_go_on() {
-        let (told, file) = Kept::make(Tracking { bytes: 0, offset: 0, queues: 1, queue_size: 8 }).expect("memory");
-        let kept = Kept::open(told, file).expect("as it was made");
+        let (reported, file) = Kept::make(Tracking { bytes: 0, offset: 0, queues: 1, queue_size: 8 }).expect("memory");
+        let kept = Kept::open(reported, file).expect("as it was made");
         kept.queue(0, 8, 0).expect("there").0.begin(3);
         kept.0.write(HEAD_BYTES + 3 * ENTRY_BYTES + 8, &u64::MAX.to_ne_bytes()).expect("written");
         let (mut queue, under_way) = kept.queue(0, 8, 0).expect("there");
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn memory_that_is_too_short_is_refused() {
-        let (told, file) = Kept::make(Tracking { bytes: 0, offset: 0, queues: 1, queue_size: 8 }).expect("memory");
-        assert!(Kept::open(Tracking { queue_size: 16, ..told }, file).is_err());
+        let (reported, file) = Kept::make(Tracking { bytes: 0, offset: 0, queues: 1, queue_size: 8 }).expect("memory");
+        assert!(Kept::open(Tracking { queue_size: 16, ..reported }, file).is_err());
     }
 }

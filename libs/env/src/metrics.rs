@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Buckets of a histogram: bucket `i` counts times of less than 2^i microseconds, the last one everything.
 pub const BUCKETS: usize = 48;
 /// Those that Prometheus is told of, from 64 µs to 17 s: always the same, so that it can add up histograms.
-const TOLD_BUCKETS: std::ops::RangeInclusive<usize> = 6..=24;
+const REPORTED_BUCKETS: std::ops::RangeInclusive<usize> = 6..=24;
 
 /// A number that only grows.
 #[derive(Clone, Debug, Default)]
@@ -346,7 +346,7 @@ fn write_sample(out: &mut String, family: &str, labels: &str, value: &Value) {
         Value::Gauge(value) => writeln!(out, "{family}{braced} {value}"),
         Value::Histogram(distribution) => {
             let comma = if labels.is_empty() { "" } else { "," };
-            for bucket in TOLD_BUCKETS {
+            for bucket in REPORTED_BUCKETS {
                 let (end, count) = (seconds(1 << bucket), distribution.up_to(bucket + 1));
                 let _ = writeln!(out, "{family}_bucket{{{labels}{comma}le=\"{end}\"}} {count}");
             }

@@ -178,8 +178,8 @@ impl Env {
     }
 
     /// Runs `future` for at most `limit`; `None` when the time is up (the future is dropped).
-    pub async fn timeout<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
-        let mut future = std::pin::pin!(future);
+    pub async fn timeout<F: IntoFuture>(&self, limit: Duration, future: F) -> Option<F::Output> {
+        let mut future = std::pin::pin!(future.into_future());
         let mut sleep: Option<BoxFuture<'static, ()>> = None;
         let deadline = self.now().after(limit);
         std::future::poll_fn(move |context| {

@@ -70,7 +70,7 @@ impl Signal {
     }
 
     /// Something happened. A process that has not looked for very long is told already.
-    pub fn tell(&self) {
+    pub fn notify(&self) {
         let _ = (&self.0).write(&1_u64.to_ne_bytes());
     }
 }
@@ -187,8 +187,8 @@ mod tests {
         let file = SharedFile::event().expect("an event");
         let (signal, event) =
             (Signal::new(file.try_clone().expect("a copy")).expect("one"), Event::new(file).expect("one"));
-        signal.tell();
-        signal.tell();
+        signal.notify();
+        signal.notify();
         poll_fn(|context| event.poll_happened(context)).await.expect("told");
         let waits = poll_fn(|context| Poll::Ready(event.poll_happened(context).is_pending())).await;
         assert!(waits, "told twice");

@@ -337,9 +337,9 @@ mod tests {
         let ones = "11".repeat(32);
         let twos = "22".repeat(16);
         let text = format!("xsan1-bc0a{}{ones}0700000000000000{twos}", "00".repeat(14));
-        let told = token().to_string();
-        assert_eq!(told[..told.len() - 8], text);
-        assert_eq!(told.parse(), Ok(token()));
+        let reported = token().to_string();
+        assert_eq!(reported[..reported.len() - 8], text);
+        assert_eq!(reported.parse(), Ok(token()));
     }
 
     #[test]

@@ -497,7 +497,7 @@ impl Shared {
     async fn refuse(&self, mut transport: Transport, refusal: Refusal) -> ConnectError {
         let mut output = Output::default();
         output.push(&Header::of(Kind::Refusal), Payload::None, |out| refusal.put(out));
-        let told = async {
+        let reported = async {
             transport.send_all(&mut output).await?;
             poll_fn(|context| transport.poll_shutdown(context)).await?;
             // Until it has hung up: bytes of its that were not read would make the system throw the refusal away.
@@ -509,7 +509,7 @@ impl Shared {
             Ok::<(), std::io::Error>(())
         };
         // A stranger that does not listen is not told.
-        let _: Option<std::io::Result<()>> = self.endpoint.env.timeout(REFUSAL_FOR, told).await;
+        let _: Option<std::io::Result<()>> = self.endpoint.env.timeout(REFUSAL_FOR, reported).await;
         ConnectError::Refused(refusal)
     }
 }

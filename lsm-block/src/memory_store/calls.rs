@@ -272,7 +272,7 @@ impl SegmentStore for MemoryStore {
         state.order.iter().copied().filter(|device| state.device(*device).up).collect()
     }
 
-    fn is_carried_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
+    fn is_backfilled_from(&self, pg: PgId, index: usize, device: DeviceId) -> bool {
         self.state().before.get(&(pg.index, index as u8)) == Some(&device)
     }
 

@@ -208,16 +208,16 @@ impl Volume {
     /// checkpoint and a new journal set in one commit.
     ///
     /// # Errors
-    /// `NotFound` in the register, a newer taker, or too few nodes for `io_timeout`.
+    /// `NotFound` in the register, a newer owner, or too few nodes for `io_timeout`.
     pub async fn open(config: VolumeConfig) -> Result<Arc<Self>, VolumeError> {
-        Self::open_telling(config, WaitReason::default()).await
+        Self::open_reporting(config, WaitReason::default()).await
     }
 
     /// As [`Volume::open`], and says meanwhile what it waits for.
     ///
     /// # Errors
     /// As there.
-    pub async fn open_telling(config: VolumeConfig, waits: WaitReason) -> Result<Arc<Self>, VolumeError> {
+    pub async fn open_reporting(config: VolumeConfig, waits: WaitReason) -> Result<Arc<Self>, VolumeError> {
         let recovered = recover::take_over(&config, waits).await?;
         let shared = Shared::new(config, &recovered);
         let owner = owner::Owner::new(Arc::clone(&shared), recovered);

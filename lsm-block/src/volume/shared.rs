@@ -386,7 +386,7 @@ pub(super) struct Shared {
     /// The cleaner may have new work since the owner task last checked.
     wakes_cleaner: AtomicBool,
     /// When it was last said that a seal waits, in nanoseconds; 0: never.
-    told: AtomicU64,
+    reported: AtomicU64,
     /// `None`: there has been space since.
     shortage: Mutex<Option<SpaceShortage>>,
     /// See [`VolumeStatus::repair_rate`].
@@ -456,7 +456,7 @@ impl Shared {
             wakes_cleaner: AtomicBool::new(false),
             keeps_warm: AtomicBool::new(false),
             tiering_bytes: AtomicU64::new(0),
-            told: AtomicU64::new(0),
+            reported: AtomicU64::new(0),
             shortage: Mutex::default(),
             is_nearly_full: AtomicBool::new(false),
             always_separates_lifetimes: AtomicBool::new(false),
@@ -656,8 +656,10 @@ impl Shared {
     /// Whether it is time to log that seals wait: the first time, then once a minute.
     pub(super) fn should_log_stalled_seal(&self) -> bool {
         let now = self.env.now();
-        let is_due = |told| told == 0 || now.since(Moment(told)) >= LOG_INTERVAL;
-        self.told.try_update(Ordering::Relaxed, Ordering::Relaxed, |told| is_due(told).then_some(now.0)).is_ok()
+        let is_due = |reported| reported == 0 || now.since(Moment(reported)) >= LOG_INTERVAL;
+        self.reported
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |reported| is_due(reported).then_some(now.0))
+            .is_ok()
     }
 
     /// A write has found no space, or there is space again.

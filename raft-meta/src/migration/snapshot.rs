@@ -4,7 +4,7 @@
 //! therefore a newer one without its trailing zeros.
 
 use crate::error::FormatError;
-use crate::format::{FEATURE_VERSION, OPTIONS_SINCE, SNAPSHOT_VERSION_UNTOLD};
+use crate::format::{FEATURE_VERSION, OPTIONS_SINCE, SNAPSHOT_VERSION_UNREPORTED};
 use crate::state::MetaState;
 
 /// The versions that appended fields, and the bytes that those fields take while they are empty.
@@ -66,5 +66,5 @@ fn decode_fields(fields: &[u8], version: u16) -> Option<MetaState> {
     let padded = [fields, &vec![0; missing_bytes(version)]].concat();
     let (mut state, rest): (MetaState, _) = postcard::take_from_bytes(&padded).ok()?;
     state.build_indexes();
-    rest.is_empty().then_some(MetaState { version: version.max(SNAPSHOT_VERSION_UNTOLD), ..state })
+    rest.is_empty().then_some(MetaState { version: version.max(SNAPSHOT_VERSION_UNREPORTED), ..state })
 }

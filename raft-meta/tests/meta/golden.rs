@@ -695,7 +695,7 @@ fn commands_that_older_hosts_do_not_know_say_so() {
             let command = format::decode_command(envelope, 0).unwrap();
             // Hosts that do not say what they know stop at everything behind `LoseDevice`.
             let is_known = envelope[2] <= 26;
-            assert_eq!(command.version() <= format::SNAPSHOT_VERSION_UNTOLD, is_known, "{command:?}");
+            assert_eq!(command.version() <= format::SNAPSHOT_VERSION_UNREPORTED, is_known, "{command:?}");
         }
     }
 }

@@ -44,7 +44,7 @@ impl Leader for Replica {
     fn reports(&self, _view: Arc<MetaState>) -> BoxFuture<'_, Reports> {
         Box::pin(self.world.reports())
     }
-    fn tell(&self, _: News) {
+    fn publish(&self, _: News) {
         // Nobody reads events here.
     }
 }
@@ -54,7 +54,7 @@ impl World {
     pub async fn reports(&self) -> Reports {
         let mut reports = Reports::default();
         for Running { id, node, follower } in self.hosts.iter().filter_map(|host| host.running()) {
-            let report = NodeReport { carries: follower.carries(), ..NodeReport::of_storage(&node).await };
+            let report = NodeReport { backfills: follower.backfills(), ..NodeReport::of_storage(&node).await };
             reports.nodes.insert(id, report);
         }
         for gateway in self.all_gateways() {

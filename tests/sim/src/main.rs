@@ -15,7 +15,7 @@ use xsan_sim::daemons::{Coverage, Longest, simulate_features, simulate_liveness}
 use xsan_sim::{Canary, Dice, Failure, Options, Report, Shape, first_seen, simulate};
 
 /// A long hunt says how far it is.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const REPORT_EVERY: Duration = Duration::from_secs(60);
 
 fn run(arguments: &Arguments, seed: u64, faults: u64) -> Result<Report, Box<Failure>> {
     let options = Options { faults, ..arguments.options };
@@ -145,7 +145,7 @@ fn search(arguments: &Arguments) -> ExitCode {
         if over {
             break;
         }
-        if told.elapsed() >= TELL_EVERY {
+        if told.elapsed() >= REPORT_EVERY {
             told = Instant::now();
             let rate = runs as f64 * 3600.0 / began.elapsed().as_secs_f64();
             eprintln!("{runs} seeds, {failures} failed, {writes} writes, {rate:.0} seeds per hour; next {seed:#x}");

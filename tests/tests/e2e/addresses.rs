@@ -41,9 +41,9 @@ fn holder(hosts: &Hosts, but: usize) -> usize {
         let told = hosts.ok(at, &["volume", "stat", "vm1"]);
         let holders = holders(hosts);
         holder = holders.first().copied().unwrap_or(0);
-        let is_told =
+        let is_informed =
             told["address"]["node"].as_str() == Some(&format!("n{holder}")) && told["address"]["fault"].is_null();
-        if holders.len() == 1 && holder != but && is_told { Ok(()) } else { Err(format!("{holders:?} {told}")) }
+        if holders.len() == 1 && holder != but && is_informed { Ok(()) } else { Err(format!("{holders:?} {told}")) }
     });
     holder
 }
@@ -151,8 +151,8 @@ fn without_rights_the_volume_is_served_and_health_says_what_the_address_lacks() 
     hosts.kill(able);
     eventually(30, "health says which rights are missing", || {
         let health = hosts.run(unable[0], &["health"]);
-        let is_told = ["ADDRESS_FAULT", "vm1", "CAP_NET_ADMIN"].iter().all(|words| health.stdout.contains(words));
-        if health.code == 3 && is_told { Ok(()) } else { Err(format!("{health:?}")) }
+        let is_informed = ["ADDRESS_FAULT", "vm1", "CAP_NET_ADMIN"].iter().all(|words| health.stdout.contains(words));
+        if health.code == 3 && is_informed { Ok(()) } else { Err(format!("{health:?}")) }
     });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {

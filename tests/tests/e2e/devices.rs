@@ -21,9 +21,10 @@ fn device(hosts: &Hosts, at: usize, id: &str) -> Option<Value> {
 fn wait_until_missing(hosts: &Hosts, at: usize, id: &str, path: &Path) {
     eventually(30, "the missing device is told of", || {
         let health = hosts.run(at, &["health"]);
-        let is_told = ["DEVICE_MISSING", id, &path.to_string_lossy()].iter().all(|words| health.stdout.contains(words));
+        let is_informed =
+            ["DEVICE_MISSING", id, &path.to_string_lossy()].iter().all(|words| health.stdout.contains(words));
         let is_missing = device(hosts, at, id).is_some_and(|device| device["missing"] == true);
-        if is_told && is_missing && health.code == 3 { Ok(()) } else { Err(format!("{health:?}")) }
+        if is_informed && is_missing && health.code == 3 { Ok(()) } else { Err(format!("{health:?}")) }
     });
 }
 

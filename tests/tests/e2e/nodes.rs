@@ -53,8 +53,8 @@ async fn two_lost_nodes_cost_nothing() {
     // Nothing was written since: all the same it is not whole.
     eventually(60, "the volume is said to lack them", || {
         let volume = cluster.ok(&["volume", "stat", "vm1"]);
-        let is_told = volume["redundancy"] == "lacking" && volume["lacks"] == serde_json::json!(["n2", "n5"]);
-        if is_told { Ok(()) } else { Err(volume.to_string()) }
+        let is_informed = volume["redundancy"] == "lacking" && volume["lacks"] == serde_json::json!(["n2", "n5"]);
+        if is_informed { Ok(()) } else { Err(volume.to_string()) }
     });
     let mut guest = cluster.guest("vm1").await;
     read_all_back(&mut guest, &ledger, "without n2 and n5").await;

@@ -59,12 +59,12 @@ async fn a_pool_that_fills_says_so_before_it_is_full() {
     cluster.start();
     cluster.create_volume("vm1", "4GiB");
     let mut guest = cluster.guest("vm1").await;
-    let is_told = || problems(&cluster).iter().any(|code| code == "NEARFULL");
+    let is_informed = || problems(&cluster).iter().any(|code| code == "NEARFULL");
     let usable = bytes(&cluster.ok(&["pool", "stat", "default"]), "usable_bytes");
     write(&mut guest, 0, usable / 2).await;
-    assert!(!is_told(), "half of it is free");
+    assert!(!is_informed(), "half of it is free");
     write(&mut guest, usable / 2 / PIECE * PIECE, usable / 100 * 88).await;
-    assert!(is_told());
+    assert!(is_informed());
 }
 
 /// What NBD says of a write that finds no room.
@@ -177,8 +177,8 @@ async fn guests_of_a_pool_wait_for_room_as_long_as_it_takes_and_everything_else_
         let uri = format!("nbd+unix:///vm2?socket={}", cluster.dir().join("nbd.sock").display());
         let mut killed = tool("qemu-io").args(["-f", "raw", &uri, "-c", "write 0 32M"]).spawn().expect("qemu-io");
         eventually(30, "its write waits", || {
-            let is_told = |problem: &Value| problem["code"] == "VOLUME_WAITS" && problem["subject"] == "vm2";
-            let told = cluster.status()["problems"].as_array().is_some_and(|problems| problems.iter().any(is_told));
+            let is_informed = |problem: &Value| problem["code"] == "VOLUME_WAITS" && problem["subject"] == "vm2";
+            let told = cluster.status()["problems"].as_array().is_some_and(|problems| problems.iter().any(is_informed));
             if told { Ok(()) } else { Err("not told".into()) }
         });
         killed.kill().and_then(|()| killed.wait()).expect("it ends");

@@ -67,10 +67,10 @@ async fn a_full_pool_says_so_and_goes_on_when_there_is_room() {
     assert!(written > 64 << 20, "{written} bytes on six devices of 64 MiB");
     eventually(10, "the reason is told", || {
         let health = cluster.run(&["health"]);
-        let is_told = ["POOL_FULL", "VOLUME_WAITS", "no space left", "delete volumes"]
+        let is_informed = ["POOL_FULL", "VOLUME_WAITS", "no space left", "delete volumes"]
             .iter()
             .all(|text| health.stdout.contains(text));
-        if is_told { Ok(()) } else { Err(health.stdout) }
+        if is_informed { Ok(()) } else { Err(health.stdout) }
     });
     assert_eq!(cluster.ok(&["volume", "stat", "vm2"])["condition"]["code"], "POOL_FULL", "although it has not written");
     assert_eq!(guest.read(written - 4096, 4096).await.expect("reads go on"), vec![0xa5; 4096]);

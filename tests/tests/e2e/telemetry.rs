@@ -133,8 +133,8 @@ impl Cluster for Counting {
     fn events(&self) -> &Events {
         self.cluster.events()
     }
-    fn told_here(&self) -> BoxFuture<'_, Reports> {
-        self.cluster.told_here()
+    fn local_reports(&self) -> BoxFuture<'_, Reports> {
+        self.cluster.local_reports()
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {
         self.calls.fetch_add(1, Ordering::Relaxed);

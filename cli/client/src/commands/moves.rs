@@ -23,7 +23,7 @@ pub(super) async fn wait_for_evacuation(
     loop {
         let status = client.status().await?;
         // Only a rebuild is worth waiting for: nothing else is copied from a lost device.
-        let is_rebuilt = |id: &str| status.moves.iter().any(|told| told.device == id && told.is_rebuilt);
+        let is_rebuilt = |id: &str| status.moves.iter().any(|reported| reported.device == id && reported.is_rebuilt);
         let is_leaving =
             |device: &DeviceInfo| device.state == "leaving" && (!device.given_up || is_rebuilt(&device.id));
         if !status.devices().any(|(node, device)| is_leaving(device) && is_selected(node, device)) {

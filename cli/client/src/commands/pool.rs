@@ -268,9 +268,9 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 }
                 false => "encryption is no longer required; encrypted volumes stay encrypted".to_owned(),
             });
-            let told: Vec<String> =
+            let reported: Vec<String> =
                 [placed, full, unprotected, away, reserve, cold, held, encrypted].into_iter().flatten().collect();
-            output::done(output, &done, &format!("pool {name}: {}", told.join("; ")));
+            output::done(output, &done, &format!("pool {name}: {}", reported.join("; ")));
         }
         PoolCommand::Delete { name, yes: _ } => {
             let done: Done = client.delete(&route!("/v1/pools/{}", name), &Done {}).await?;

@@ -60,7 +60,7 @@ impl Cluster for Host {
     fn events(&self) -> &Events {
         &self.events
     }
-    fn told_here(&self) -> BoxFuture<'_, Reports> {
+    fn local_reports(&self) -> BoxFuture<'_, Reports> {
         Box::pin(async { Reports::default() })
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {

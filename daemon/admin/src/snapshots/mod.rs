@@ -184,7 +184,7 @@ pub async fn lock(cluster: &dyn Cluster, which: &Which, for_millis: u64) -> Resu
 }
 
 async fn clients_of(cluster: &dyn Cluster, volume: VolumeId) -> usize {
-    cluster.facts().await.volume(volume).map_or(0, |told| told.clients)
+    cluster.facts().await.volume(volume).map_or(0, |reported| reported.clients)
 }
 
 /// Gives a volume without clients the content of a snapshot. Answers the name of the snapshot of what it had before.

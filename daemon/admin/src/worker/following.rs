@@ -77,7 +77,7 @@ async fn scrub(task: &Assignment, mut pending: BTreeMap<NodeId, Option<u64>>) ->
         let facts = cluster.facts_of(&|_| None).await;
         for (id, previous) in pending.clone() {
             let name = xsan_cluster::maps::node_name(&facts.view, id);
-            let report = facts.nodes.iter().find(|node| node.id == id).and_then(|node| node.told()?.scrub.as_ref());
+            let report = facts.nodes.iter().find(|node| node.id == id).and_then(|node| node.reported()?.scrub.as_ref());
             if let Some(report) = report.filter(|report| report.ended_millis != previous) {
                 pending.remove(&id);
                 damaged.extend((report.unread > 0 || report.damage.iter().any(|it| it.left.is_some())).then_some(name));

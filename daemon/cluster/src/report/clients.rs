@@ -76,7 +76,7 @@ impl Facts {
     #[must_use]
     pub fn disconnected_clients(&self, volume: VolumeId) -> Vec<DisconnectedClient> {
         let reported = self.reports().filter_map(|report| report.disconnected.get(&volume)).flatten().cloned();
-        let has_responded = |id| self.nodes.iter().any(|node| node.id == id && node.told().is_some());
+        let has_responded = |id| self.nodes.iter().any(|node| node.id == id && node.reported().is_some());
         reported.chain(unreported_clients(&self.view, volume, has_responded).map(|(_, client)| client)).collect()
     }
 }

@@ -73,9 +73,9 @@ pub(super) fn device_report(node: &Node, status: &DeviceStatus) -> DeviceReport 
     }
 }
 
-/// How far a device is with what it has to carry. Travels as JSON: fields are added, never changed.
+/// The progress of the backfill from a device. Travels as JSON: fields are added, never changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CarryReport {
+pub struct BackfillReport {
     /// The pool that moves.
     pub pool: PoolId,
     /// The device that is left.
@@ -101,7 +101,7 @@ pub struct CarryReport {
     pub eta_seconds: Option<u64>,
 }
 
-impl CarryReport {
+impl BackfillReport {
     /// Bytes a second; 0: not known.
     pub fn rate(&self) -> u64 {
         let average = || self.done_bytes.saturating_mul(1000).checked_div(self.running_millis);

@@ -71,7 +71,7 @@ pub struct NodeFacts {
 impl NodeFacts {
     /// Either of the two.
     #[must_use]
-    pub fn told(&self) -> Option<&NodeReport> {
+    pub fn reported(&self) -> Option<&NodeReport> {
         self.report.as_ref().or(self.while_down.as_ref())
     }
 
@@ -133,9 +133,10 @@ pub struct NodeReport {
     /// Clients that may not write, because others do.
     #[serde(default)]
     pub kept_out: Vec<KeptOut>,
-    /// What its devices carry elsewhere.
+    /// What its devices copy to other ones.
     #[serde(default)]
-    pub carries: Vec<CarryReport>,
+    #[serde(rename = "carries")]
+    pub backfills: Vec<BackfillReport>,
     /// Service addresses, of volumes that it serves or was asked to serve.
     #[serde(default)]
     pub addresses: BTreeMap<VolumeId, AddressReport>,
@@ -237,19 +238,19 @@ impl Facts {
     /// Whether a device has failed. What it holds may still be read, but nobody should count on that.
     #[must_use]
     pub fn has_failed(&self, device: DeviceId) -> bool {
-        self.reports().flat_map(|report| &report.devices).any(|told| told.id == device && told.failed)
+        self.reports().flat_map(|report| &report.devices).any(|reported| reported.id == device && reported.failed)
     }
 
     /// All reports that came.
     pub fn reports(&self) -> impl Iterator<Item = &NodeReport> {
-        self.nodes.iter().filter_map(NodeFacts::told).chain(&self.unplaced)
+        self.nodes.iter().filter_map(NodeFacts::reported).chain(&self.unplaced)
     }
 
     /// A served volume; of two that both believe to serve it, the one that does not wait.
     #[must_use]
     pub fn volume(&self, id: VolumeId) -> Option<&VolumeReport> {
-        let told = self.reports().filter_map(|report| report.volumes.get(&id));
-        told.min_by_key(|volume| volume.state != "serving")
+        let reported = self.reports().filter_map(|report| report.volumes.get(&id));
+        reported.min_by_key(|volume| volume.state != "serving")
     }
 }
 
@@ -263,7 +264,7 @@ impl NodeReport {
         let owned: BTreeSet<VolumeId> =
             self.findings.iter().filter(is_of_owner).map(|finding| finding.volume).collect();
         self.volumes.retain(|id, _| owned.contains(id));
-        Self { devices: Vec::new(), carries: Vec::new(), unopened: Vec::new(), scrub: None, ..self }
+        Self { devices: Vec::new(), backfills: Vec::new(), unopened: Vec::new(), scrub: None, ..self }
     }
 
     /// What a storage node says.

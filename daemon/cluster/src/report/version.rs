@@ -1,7 +1,7 @@
 //! The version of a host's report. Heartbeats carry it, so that the leader fetches only reports that have changed
 //! (docs/design/hosts.md#reports).
 
-use super::{CarryReport, NodeReport, RefusedClient};
+use super::{BackfillReport, NodeReport, RefusedClient};
 use serde::{Deserialize, Serialize};
 use xsan_api::Damage;
 use xsan_types::DeviceId;
@@ -20,7 +20,7 @@ pub struct ReportVersion {
 pub struct VersionCounter {
     version: ReportVersion,
     devices: Vec<(DeviceId, bool, bool)>,
-    storage: (Vec<u64>, Vec<CarryReport>, Vec<Damage>, Vec<xsan_types::NodeId>),
+    storage: (Vec<u64>, Vec<BackfillReport>, Vec<Damage>, Vec<xsan_types::NodeId>),
     refused: Vec<RefusedClient>,
     was_active: bool,
 }
@@ -33,7 +33,7 @@ impl VersionCounter {
         let damage = storage.scrub.map(|scrub| scrub.damage).unwrap_or_default();
         let is_active = is_active || storage.refused != self.refused;
         self.refused = storage.refused;
-        let storage = (used, storage.carries, damage, storage.unmet);
+        let storage = (used, storage.backfills, damage, storage.unmet);
         let devices_differ = devices != self.devices;
         self.version.devices += u64::from(devices_differ);
         self.version.all += u64::from(devices_differ || storage != self.storage || is_active || self.was_active);

@@ -245,9 +245,10 @@ pub struct VolumeReport {
     pub size: u64,
     /// NBD clients.
     pub clients: usize,
-    /// It is only looked after there: nobody asked for it.
+    /// It is open only for a repair: no client has asked for it.
     #[serde(default)]
-    pub in_care: bool,
+    #[serde(rename = "in_care")]
+    pub is_idle_repair: bool,
     /// What it takes; `None`: told by an older release.
     #[serde(default)]
     pub space: Option<Space>,
@@ -345,7 +346,7 @@ pub fn volume_report(status: &VolumeStatus, clients: usize) -> VolumeReport {
         reason,
         size: status.size,
         clients,
-        in_care: false,
+        is_idle_repair: false,
         space: Some(space(status)),
         engine: engine_status(status),
         latency_us: GuestLatency::default(),

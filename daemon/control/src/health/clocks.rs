@@ -9,7 +9,7 @@ use xsan_cluster::report::Facts;
 
 pub(super) fn problems(facts: &Facts) -> impl Iterator<Item = Problem> {
     facts.nodes.iter().filter_map(|node| {
-        let (skew, name) = (node.told()?.clock_skew_millis?, facts.view.nodes.get(&node.id)?.name.as_str());
+        let (skew, name) = (node.reported()?.clock_skew_millis?, facts.view.nodes.get(&node.id)?.name.as_str());
         let (amount, direction) = (in_words(skew.unsigned_abs() / 1000), if skew > 0 { "ahead of" } else { "behind" });
         let message = format!("the clock of node {name} is {amount} {direction} the other hosts");
         let advice = format!(

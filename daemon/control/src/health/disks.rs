@@ -181,7 +181,7 @@ impl Seen<'_> {
 }
 
 fn without_io_uring(facts: &Facts) -> Option<Problem> {
-    let nodes = facts.nodes.iter().filter(|node| node.told().is_some_and(|report| report.lacks_io_uring));
+    let nodes = facts.nodes.iter().filter(|node| node.reported().is_some_and(|report| report.lacks_io_uring));
     let nodes: Vec<String> = nodes.map(|node| node_name(&facts.view, node.id)).collect();
     let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
     let subject = match nodes[..] {

@@ -7,7 +7,7 @@ use xsan_env::quote;
 pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in &facts.nodes {
-        let Some((report, known)) = node.told().zip(facts.view.nodes.get(&node.id)) else { continue };
+        let Some((report, known)) = node.reported().zip(facts.view.nodes.get(&node.id)) else { continue };
         problems.extend(report.frozen_guests.iter().map(|guest| frozen(known.name.as_str(), guest)));
     }
     problems

@@ -12,7 +12,7 @@ const RECOVER: &str = "stop the guests, stop the daemon on every host (`systemct
 
 /// The only problem that a halted host reports, because it cannot check anything else.
 pub(super) fn divergence(seen: &Seen<'_>) -> Option<Problem> {
-    seen.facts.nodes.iter().filter_map(|node| node.told()).find(|report| report.has_diverged)?;
+    seen.facts.nodes.iter().filter_map(|node| node.reported()).find(|report| report.has_diverged)?;
     let message = "the metadata has two different histories, probably because a host was restored from an image or a backup. \
          This host has stopped all I/O, so that neither history overwrites the other";
     let problem = Problem::new(
@@ -30,7 +30,7 @@ pub(super) fn divergence(seen: &Seen<'_>) -> Option<Problem> {
 pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
     let voters = &seen.survival.quorum.voters;
     let nodes = || seen.facts.nodes.iter().filter(|node| voters.contains(&node.id));
-    let behind = nodes().filter(|node| node.told().is_some_and(|report| report.lacks_committed));
+    let behind = nodes().filter(|node| node.reported().is_some_and(|report| report.lacks_committed));
     let behind: Vec<String> = behind.map(|node| node_name(&seen.facts.view, node.id)).collect();
     if seen.metadata_answers || behind.len() * 2 <= voters.len() {
         return;
@@ -40,8 +40,9 @@ pub(super) fn add_rollback(seen: &Seen<'_>, problems: &mut Vec<Problem>) {
          image or a backup. No leader is elected, so that no outdated data is served",
         behind.join(", ")
     );
-    let silent =
-        Vec::from_iter(nodes().filter(|node| node.told().is_none()).map(|node| node_name(&seen.facts.view, node.id)));
+    let silent = Vec::from_iter(
+        nodes().filter(|node| node.reported().is_none()).map(|node| node_name(&seen.facts.view, node.id)),
+    );
     let advice = match silent.is_empty() {
         true => RECOVER.to_owned(),
         false => format!("start {}; if that is impossible, {RECOVER}", silent.join(", ")),

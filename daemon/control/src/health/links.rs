@@ -46,7 +46,7 @@ fn causes(facts: &Facts) -> Vec<Cause> {
     for node in &facts.nodes {
         // A past delay matters only while the node is still marked down for it.
         let is_marked = matches!(node.state, NodeState::Suspect | NodeState::Down);
-        let slow = node.told().into_iter().flat_map(|report| &report.slow_disks);
+        let slow = node.reported().into_iter().flat_map(|report| &report.slow_disks);
         causes.extend(
             slow.filter(|disk| disk.slowness != Slowness::Waited || is_marked).map(|disk| slow_disk(facts, node, disk)),
         );

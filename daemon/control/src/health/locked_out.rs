@@ -32,7 +32,7 @@ fn fenced(name: &str, client: &str, node: &str, fence: &str) -> Problem {
 
 /// A warning for each fenced client that has returned, and for each refused one while the volume is in use elsewhere.
 pub(super) fn problems(facts: &Facts) -> Vec<Problem> {
-    let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, node.told()?)));
+    let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, node.reported()?)));
     let problem = |(node, LockedOut { volume, client, fence, .. }): (NodeId, &LockedOut)| {
         let name = facts.view.volume(*volume)?.name.to_string();
         if let Some(fence) = fence {

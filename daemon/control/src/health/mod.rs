@@ -289,8 +289,10 @@ fn fate(node: &NodeStatus, seen: &Seen<'_>) -> String {
     if !needy.is_empty() {
         return format!("it is needed by {}", these(&needy));
     }
-    let is_held_up =
-        seen.moves.iter().any(|told| told.node == node.name && told.is_rebuilt && told.waits_for.is_some());
+    let is_held_up = seen
+        .moves
+        .iter()
+        .any(|reported| reported.node == node.name && reported.is_rebuilt && reported.waits_for.is_some());
     let is_planned = seen.moves.iter().any(|status| status.node == node.name && status.is_rebuilt);
     let rebuilt = match &node.rebuild {
         None | Some(Rebuild::Runs) if is_held_up => ", and the rebuild is waiting".to_owned(),
@@ -632,9 +634,9 @@ impl Found {
 
     fn addresses(&mut self, volumes: &[VolumeInfo]) {
         for volume in volumes {
-            let Some(told) = &volume.address else { continue };
-            let Some(fault) = &told.fault else { continue };
-            let text = format!("volume {}: service address {} is not working: {fault}", volume.name, told.address);
+            let Some(reported) = &volume.address else { continue };
+            let Some(fault) = &reported.fault else { continue };
+            let text = format!("volume {}: service address {} is not working: {fault}", volume.name, reported.address);
             let advice = "check the daemon's privileges, the network interface for that subnet, and that the nodes are up; \
                  see docs/use/failover.md, \"Service addresses\"";
             self.warn(HealthCode::ADDRESS_FAULT, &volume.name, text, advice).set(ObjectKind::Volume, [&volume.name]);
@@ -644,16 +646,16 @@ impl Found {
     fn moves(&mut self, seen: &Seen<'_>) {
         // A wait of some seconds is a part of every move; it is one for somebody only if somebody is away, or room lacks.
         let severity = if seen.nodes.iter().all(serves) { Severity::Notice } else { Severity::Warning };
-        for told in seen.moves {
-            let Some(reason) = &told.waits_for else { continue };
-            let (pool, device, node) = (&told.pool, &told.device, &told.node);
+        for reported in seen.moves {
+            let Some(reason) = &reported.waits_for else { continue };
+            let (pool, device, node) = (&reported.pool, &reported.device, &reported.node);
             let text = format!("pool {pool}: data migration from device {device} of node {node} is waiting: {reason}");
-            let severity = if told.lacks_room { Severity::Warning } else { severity };
-            let advice = told.remedy.as_deref().unwrap_or(
+            let severity = if reported.lacks_room { Severity::Warning } else { severity };
+            let advice = reported.remedy.as_deref().unwrap_or(
                 "XSAN retries automatically; if the wait persists, check `xsan device list` for failed disks, and the \
                  node's log",
             );
-            self.add(HealthCode::MOVE_WAITS, severity, &told.device, text, advice);
+            self.add(HealthCode::MOVE_WAITS, severity, &reported.device, text, advice);
         }
     }
 
@@ -784,7 +786,7 @@ pub fn diagnose(seen: &Seen<'_>) -> Vec<Problem> {
         disks::add_to(&mut problems, seen);
     }
     for node in &facts.nodes {
-        if let Some((report, record)) = node.told().zip(facts.view.nodes.get(&node.id)) {
+        if let Some((report, record)) = node.reported().zip(facts.view.nodes.get(&node.id)) {
             problems.extend(metadata_copy::stale_copies(record.name.as_str(), report));
         }
     }
@@ -801,7 +803,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn told(taken: u64, growth: Option<Growth>) -> Vec<String> {
+    fn reported(taken: u64, growth: Option<Growth>) -> Vec<String> {
         let mut found = Found(Vec::new());
         found.nearly_full(
             &MetaState::new(xsan_types::ClusterId(1), true),
@@ -823,11 +825,11 @@ mod tests {
     #[test]
     fn a_pool_that_is_nearly_full_says_when_it_will_be_if_it_fills() {
         let growth = |bytes: u64, hours: u64| Some(Growth { bytes: bytes * GIB, seconds: hours * 3600 });
-        assert!(told(84, growth(1, 1)).is_empty());
-        assert_eq!(told(85, None), ["pool p is 85 % full"]);
+        assert!(reported(84, growth(1, 1)).is_empty());
+        assert_eq!(reported(85, None), ["pool p is 85 % full"]);
         let week = "pool p is 86 % full; at the growth rate of the last 7 days it will be full in 7 days";
-        assert_eq!(told(86, growth(14, 7 * 24)), [week]);
+        assert_eq!(reported(86, growth(14, 7 * 24)), [week]);
         let hours = "pool p is 99 % full; at the growth rate of the last 3 hours it will be full in 36 min";
-        assert_eq!(told(99, growth(5, 3)), [hours]);
+        assert_eq!(reported(99, growth(5, 3)), [hours]);
     }
 }

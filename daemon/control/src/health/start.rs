@@ -11,7 +11,7 @@ const EXPIRING_MILLIS_MAX: u64 = 14 * 86_400_000;
 pub(super) fn problems(facts: &Facts, now_millis: u64) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in &facts.nodes {
-        let Some(report) = node.told().and_then(|report| report.start.as_ref()) else { continue };
+        let Some(report) = node.reported().and_then(|report| report.start.as_ref()) else { continue };
         let Some(name) = facts.view.nodes.get(&node.id).map(|node| node.name.as_str()) else { continue };
         let obstacles = report.obstacles.iter().map(|it| obstacle(name, it));
         let certificates = report.certificates.iter().filter_map(|it| certificate(name, it, now_millis));

@@ -55,7 +55,7 @@ fn replica_problem(report: &SystemDiskReport, name: &str) -> Option<Problem> {
 /// Adds the problems of all system disks, and corrects other problems that are only their symptoms.
 pub fn add_problems(facts: &Facts, problems: &mut Vec<Problem>) {
     for node in &facts.nodes {
-        let Some(report) = node.told().and_then(|report| report.system_disk.as_ref()) else { continue };
+        let Some(report) = node.reported().and_then(|report| report.system_disk.as_ref()) else { continue };
         let Some(name) = facts.view.nodes.get(&node.id).map(|node| node.name.as_str()) else { continue };
         let (disk, replica) = (disk_problem(report, name), replica_problem(report, name));
         let state = if report.replica.is_out_of_space { "is full" } else { "has failed" };

@@ -10,7 +10,7 @@ pub(super) fn incomplete_info(facts: &Facts, volume: VolumeId) -> Option<Incompl
     let (view, mark) = (&facts.view, facts.view.incomplete(volume)?);
     // The writer may run on any host.
     let is_online = |node| view.node(node).is_some_and(|node| answers(node.state));
-    let is_silent = facts.nodes.iter().any(|node| is_online(node.id) && node.told().is_none());
+    let is_silent = facts.nodes.iter().any(|node| is_online(node.id) && node.reported().is_none());
     // Only the writer can connect.
     let is_connected = facts.volume(volume).is_some_and(|report| report.clients > 0);
     // A writer that has lost its connection stays attached until its process is known to have exited (docs/design/ownership.md#clients).

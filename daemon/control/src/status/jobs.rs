@@ -53,7 +53,9 @@ fn list(
     let rebuilds = nodes.iter().filter_map(|node| rebuild(node, moves));
     let drains = nodes.iter().filter_map(|node| drain(node, moves)).map(|job| pause(job, Job::Moves));
     // A rebuild that runs goes on: data is less safe until it is done.
-    let moves = moves.iter().map(|told| if told.is_rebuilt { moving(told) } else { pause(moving(told), Job::Moves) });
+    let moves = moves
+        .iter()
+        .map(|reported| if reported.is_rebuilt { moving(reported) } else { pause(moving(reported), Job::Moves) });
     let scrubs = nodes.iter().filter_map(scrub).chain(cold_scrub(tiers)).map(|job| pause(job, Job::Scrub));
     let of_volumes = |job: fn(&VolumeInfo) -> Option<JobStatus>| {
         volumes.iter().filter_map(move |volume| Some(unless_blocked(job(volume)?, volume, engine(volume))))
@@ -71,25 +73,25 @@ fn list(
         .collect()
 }
 
-fn moving(told: &MoveStatus) -> JobStatus {
-    let what = if told.is_rebuilt { "rebuild" } else { "move" };
+fn moving(reported: &MoveStatus) -> JobStatus {
+    let what = if reported.is_rebuilt { "rebuild" } else { "move" };
     JobStatus {
         job: what.into(),
         subject: format!(
             "pool {}, device {} of {}",
-            told.pool,
-            told.device.get(..8).unwrap_or(&told.device),
-            told.node
+            reported.pool,
+            reported.device.get(..8).unwrap_or(&reported.device),
+            reported.node
         ),
-        state: if told.waits_for.is_some() { "waits" } else { "runs" }.into(),
-        done_bytes: Some(told.done_bytes),
-        total_bytes: Some(told.total_bytes).filter(|bytes| *bytes > 0),
-        rate: Some(told.rate).filter(|rate| *rate > 0),
-        eta_seconds: told.eta_seconds,
-        reason: match (&told.waits_for, &told.remedy) {
+        state: if reported.waits_for.is_some() { "waits" } else { "runs" }.into(),
+        done_bytes: Some(reported.done_bytes),
+        total_bytes: Some(reported.total_bytes).filter(|bytes| *bytes > 0),
+        rate: Some(reported.rate).filter(|rate| *rate > 0),
+        eta_seconds: reported.eta_seconds,
+        reason: match (&reported.waits_for, &reported.remedy) {
             (Some(reason), Some(remedy)) => Some(format!("{reason}; {remedy}")),
             (Some(reason), None) => Some(reason.clone()),
-            (None, _) => told.priority_note(),
+            (None, _) => reported.priority_note(),
         },
     }
 }

@@ -29,7 +29,7 @@ use crate::backups;
 use crate::health::{self, Filling, Scope, Seen};
 use crate::survival::assess_for_status;
 use moves::move_statuses;
-use nodes::{node_status, tell_rebuilds};
+use nodes::{add_rebuilds, node_status};
 use pools::{filling, pool_statuses};
 use raft_meta::Job;
 use std::path::Path;
@@ -66,7 +66,7 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
     let known = Known::new(view, facts.reports());
     let mut nodes: Vec<NodeStatus> = facts.nodes.iter().map(|node| node_status(facts, node)).collect();
     if scope == Scope::Cluster {
-        tell_rebuilds(facts, &mut nodes);
+        add_rebuilds(facts, &mut nodes);
     }
     let survival = assess_for_status(facts, &known);
     let (with_trash, named) = volume_infos(facts, &known, &survival, now_millis, nbd_socket);
@@ -135,15 +135,15 @@ fn compute(observed: &Observation<'_>, scope: Scope) -> ClusterStatus {
 
 fn counters(facts: &Facts) -> ProcessCounters {
     let mut sums = ProcessCounters::default();
-    for told in facts.reports().map(|report| report.counters) {
-        sums.guest_read_bytes += told.guest_read_bytes;
-        sums.guest_write_bytes += told.guest_write_bytes;
-        sums.device_read_bytes += told.device_read_bytes;
-        sums.device_reads += told.device_reads;
-        sums.device_write_bytes += told.device_write_bytes;
-        sums.device_writes += told.device_writes;
-        sums.device_flushes += told.device_flushes;
-        sums.corrupt_found += told.corrupt_found;
+    for reported in facts.reports().map(|report| report.counters) {
+        sums.guest_read_bytes += reported.guest_read_bytes;
+        sums.guest_write_bytes += reported.guest_write_bytes;
+        sums.device_read_bytes += reported.device_read_bytes;
+        sums.device_reads += reported.device_reads;
+        sums.device_write_bytes += reported.device_write_bytes;
+        sums.device_writes += reported.device_writes;
+        sums.device_flushes += reported.device_flushes;
+        sums.corrupt_found += reported.corrupt_found;
     }
     sums
 }

@@ -11,7 +11,7 @@ use xsan_api::{EngineStatus, HealthCode, MoveStatus, command};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::maps::node_name;
 use xsan_cluster::redundancy::{Condition, Known, lacks_nothing_at};
-use xsan_cluster::report::{CarryReport, Facts};
+use xsan_cluster::report::{BackfillReport, Facts};
 use xsan_cluster::reserve::{Limit, Usage};
 use xsan_placement::DeviceState;
 use xsan_types::{DeviceId, format_bytes};
@@ -73,14 +73,14 @@ impl Moves<'_> {
 
     fn of_shards(&self, pool: &Pool, device: DeviceId) -> MoveStatus {
         let (facts, view) = (self.facts, &self.facts.view);
-        let of_it = |carry: &&CarryReport| carry.pool == pool.id && carry.device == device;
-        let carry = facts.reports().flat_map(|report| &report.carries).find(of_it).cloned().unwrap_or_default();
+        let of_it = |backfill: &&BackfillReport| backfill.pool == pool.id && backfill.device == device;
+        let backfill = facts.reports().flat_map(|report| &report.backfills).find(of_it).cloned().unwrap_or_default();
         let is_away = is_away(facts, device);
         let ((done_bytes, total_bytes), rate) = match is_away {
             // Volumes do not report their index by pool.
             true if view.data_pool(pool.id).is_some() => ((0, 0), 0),
             true => (rebuilt_bytes(facts, pool, device), rebuild_rate(facts, pool)),
-            false => ((carry.done_bytes, carry.total_bytes), carry.rate()),
+            false => ((backfill.done_bytes, backfill.total_bytes), backfill.rate()),
         };
         let left_bytes = total_bytes.saturating_sub(done_bytes);
         // A device that is in keeps its other positions: the cluster still depends on it.
@@ -90,9 +90,9 @@ impl Moves<'_> {
         // Other volumes are rebuilt meanwhile, but the end cannot be predicted.
         let blocker = is_rebuilt.then(|| self.blocking_volume(pool, device)).flatten();
         let has_end = blocker.is_none();
-        let slowest_target = carry.eta_seconds.filter(|_| !is_away).unwrap_or(0);
+        let slowest_target = backfill.eta_seconds.filter(|_| !is_away).unwrap_or(0);
         let wait = match (is_away, is_rebuilt) {
-            (false, _) => self.of_backfill(pool, carry, full),
+            (false, _) => self.of_backfill(pool, backfill, full),
             (true, false) => {
                 let reason = "the device is offline and is still needed".to_owned();
                 Some(Wait { reason, remedy: self.bring_back(&[device].into()) })
@@ -126,18 +126,18 @@ impl Moves<'_> {
     }
 
     /// Adds a remedy to the reason that the device's node gives.
-    fn of_backfill(&self, pool: &Pool, carry: CarryReport, full: Option<Wait>) -> Option<Wait> {
-        let reason = carry.waits_for?;
+    fn of_backfill(&self, pool: &Pool, backfill: BackfillReport, full: Option<Wait>) -> Option<Wait> {
+        let reason = backfill.waits_for?;
         if self.facts.view.is_paused(Job::Moves) {
             return Some(Wait { reason, remedy: Some("run `xsan job resume moves`".to_owned()) });
         }
-        if carry.open_volumes.is_empty() && full.is_some() {
+        if backfill.open_volumes.is_empty() && full.is_some() {
             return full;
         }
-        let mut unsealed = carry.open_volumes.iter().filter_map(|id| self.facts.view.volume(*id));
+        let mut unsealed = backfill.open_volumes.iter().filter_map(|id| self.facts.view.volume(*id));
         let remedy = unsealed.find_map(|volume| self.remedy_for(volume));
         let mut offline = offline_devices(self.facts, pool);
-        offline.remove(&carry.device);
+        offline.remove(&backfill.device);
         Some(Wait { reason, remedy: remedy.or_else(|| self.bring_back(&offline)) })
     }
 
@@ -281,7 +281,11 @@ impl Moves<'_> {
 /// Of the volumes of a pool that have an owner.
 fn engines<'a>(facts: &'a Facts, pool: &'a Pool) -> impl Iterator<Item = &'a EngineStatus> {
     let is_own = |id| facts.view.volume(id).is_some_and(|volume| volume.pool == pool.id);
-    facts.reports().flat_map(|report| &report.volumes).filter(move |(id, _)| is_own(**id)).map(|(_, told)| &told.engine)
+    facts
+        .reports()
+        .flat_map(|report| &report.volumes)
+        .filter(move |(id, _)| is_own(**id))
+        .map(|(_, reported)| &reported.engine)
 }
 
 fn repairing<'a>(facts: &'a Facts, pool: &'a Pool) -> impl Iterator<Item = &'a EngineStatus> {
@@ -321,7 +325,7 @@ fn rebuilt_bytes(facts: &Facts, pool: &Pool, device: DeviceId) -> (u64, u64) {
         // While devices are asked anew, what was found missing before still counts.
         let is_checked = |engine: &EngineStatus| engine.checked_epoch >= pool.map_epoch.0;
         let is_counted = |engine: &&EngineStatus| !engine.unchecked || engine.repair_rate > 0 || is_checked(engine);
-        let left = match facts.volume(volume.id).map(|told| &told.engine).filter(is_counted) {
+        let left = match facts.volume(volume.id).map(|reported| &reported.engine).filter(is_counted) {
             _ if lacks_nothing_at(&new_places, &known.condition(volume)) => 0,
             Some(engine) if engine.segments_with_holes > 0 => {
                 let degraded = engine.segments.saturating_mul(degraded_groups).div_ceil(groups.len().max(1));

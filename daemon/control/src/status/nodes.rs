@@ -10,7 +10,7 @@ use xsan_types::DeviceId;
 
 pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
     let record = facts.view.nodes.get(&node.id);
-    let told: &[DeviceReport] = node.report.as_ref().map_or(&[], |report| &report.devices);
+    let reported: &[DeviceReport] = node.report.as_ref().map_or(&[], |report| &report.devices);
     let info = |device: &DeviceReport| DeviceInfo {
         id: device.id.to_string(),
         path: node.report.as_ref().and_then(|report| report.paths.get(&device.id).cloned()),
@@ -31,8 +31,8 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         condition: None,
         io: device.io,
     };
-    let mut devices: Vec<DeviceInfo> = told.iter().map(info).collect();
-    for device in facts.view.devices_of(node.id).filter(|device| !told.iter().any(|known| known.id == device.id)) {
+    let mut devices: Vec<DeviceInfo> = reported.iter().map(info).collect();
+    for device in facts.view.devices_of(node.id).filter(|device| !reported.iter().any(|known| known.id == device.id)) {
         let unreported = info(&DeviceReport { id: device.id, capacity: device.capacity, ..DeviceReport::default() });
         devices.push(DeviceInfo { missing: facts.is_missing(device.id), ..unreported });
     }
@@ -59,24 +59,24 @@ pub(super) fn node_status(facts: &Facts, node: &NodeFacts) -> NodeStatus {
         rebuild: None,
         scrub: node.report.as_ref().and_then(|report| report.scrub.clone()),
         maintenance_seconds: facts.view.maintenance(node.id).map(|time| time.as_secs()),
-        memory: node.told().and_then(|report| report.memory),
-        workers: node.told().and_then(|report| report.workers),
-        version: node.told().and_then(|report| report.version.clone()),
+        memory: node.reported().and_then(|report| report.memory),
+        workers: node.reported().and_then(|report| report.workers),
+        version: node.reported().and_then(|report| report.version.clone()),
         devices,
     }
 }
 
 /// What becomes of data that is away.
-pub(super) fn tell_rebuilds(facts: &Facts, nodes: &mut [NodeStatus]) {
+pub(super) fn add_rebuilds(facts: &Facts, nodes: &mut [NodeStatus]) {
     let mut away: BTreeMap<DeviceId, Duration> = BTreeMap::new();
     for (&device, &seconds) in facts.reports().flat_map(|report| &report.away) {
-        let told = away.entry(device).or_default();
-        *told = Duration::from_secs(seconds).max(*told);
+        let reported = away.entry(device).or_default();
+        *reported = Duration::from_secs(seconds).max(*reported);
     }
     let prospect = absence::prospect(&facts.view, &facts.reports().collect::<Vec<_>>(), &away);
-    for (node, told) in facts.nodes.iter().zip(nodes) {
+    for (node, reported) in facts.nodes.iter().zip(nodes) {
         let devices: Vec<DeviceId> = facts.view.devices_of(node.id).map(|device| device.id).collect();
-        told.rebuild = absence::rebuild(&facts.view, &away, &prospect, &devices);
+        reported.rebuild = absence::rebuild(&facts.view, &away, &prospect, &devices);
     }
 }
 

@@ -11,20 +11,22 @@ pub fn pool_move(facts: &Facts, known: &Known<'_>, volume: &Volume) -> Option<Po
     let leaving = view.leaving.get(&volume.id)?;
     let name = |pool| view.pools.get(pool).map(|pool| pool.name.to_string());
     let from = leaving.pools.iter().filter_map(name).collect();
-    let Some(told) = facts.volume(volume.id).and_then(|told| told.home_move.clone()) else {
+    let Some(reported) = facts.volume(volume.id).and_then(|reported| reported.home_move.clone()) else {
         // Nobody opens an idle volume for data that only snapshots need.
         let is_held = !known.is_served(volume) && known.space(volume).is_some_and(|it| it.is_held_elsewhere(volume));
         let waits_for = held_by(view, volume).filter(|_| is_held);
         return Some(PoolMove { from, waits_for, ..PoolMove::default() });
     };
-    let rate = Some(told.rate).filter(|rate| *rate > 0);
+    let rate = Some(reported.rate).filter(|rate| *rate > 0);
     Some(PoolMove {
         from,
-        total_bytes: Some(told.total_bytes),
-        left_bytes: Some(told.left_bytes),
+        total_bytes: Some(reported.total_bytes),
+        left_bytes: Some(reported.left_bytes),
         rate,
-        eta_seconds: rate.filter(|_| !told.is_held && told.waits_for.is_none()).map(|rate| told.left_bytes / rate),
-        waits_for: if told.is_held { held_by(view, volume) } else { told.waits_for },
+        eta_seconds: rate
+            .filter(|_| !reported.is_held && reported.waits_for.is_none())
+            .map(|rate| reported.left_bytes / rate),
+        waits_for: if reported.is_held { held_by(view, volume) } else { reported.waits_for },
     })
 }
 
@@ -51,16 +53,16 @@ pub(super) fn snapshot_remedy(view: &MetaState, volume: &Volume) -> String {
 
 /// The same among the cluster's jobs.
 pub fn job(volume: &VolumeInfo) -> Option<JobStatus> {
-    let told = volume.pool_move.as_ref()?;
-    let bytes = |bytes: Option<u64>| bytes.filter(|_| told.waits_for.is_none());
+    let reported = volume.pool_move.as_ref()?;
+    let bytes = |bytes: Option<u64>| bytes.filter(|_| reported.waits_for.is_none());
     Some(JobStatus {
         job: "change-pool".into(),
-        subject: format!("volume {} from {} to {}", volume.name, told.from.join(", "), volume.pool),
-        state: if told.waits_for.is_some() { "waits" } else { "runs" }.into(),
-        done_bytes: bytes(told.total_bytes.zip(told.left_bytes).map(|(total, left)| total - left)),
-        total_bytes: bytes(told.total_bytes).filter(|total| *total > 0),
-        rate: told.rate.filter(|_| told.waits_for.is_none()),
-        eta_seconds: told.eta_seconds,
-        reason: told.waits_for.clone(),
+        subject: format!("volume {} from {} to {}", volume.name, reported.from.join(", "), volume.pool),
+        state: if reported.waits_for.is_some() { "waits" } else { "runs" }.into(),
+        done_bytes: bytes(reported.total_bytes.zip(reported.left_bytes).map(|(total, left)| total - left)),
+        total_bytes: bytes(reported.total_bytes).filter(|total| *total > 0),
+        rate: reported.rate.filter(|_| reported.waits_for.is_none()),
+        eta_seconds: reported.eta_seconds,
+        reason: reported.waits_for.clone(),
     })
 }

@@ -411,11 +411,11 @@ fn a_suspect_volume_raises_the_alarm_and_has_one_event() {
 
 #[test]
 fn a_cluster_of_three_hosts_is_not_told_to_add_a_third() {
-    for (hosts, is_told) in [(2, true), (3, false)] {
+    for (hosts, is_informed) in [(2, true), (3, false)] {
         let mut facts = Cluster::new(hosts, "2").facts();
         facts.nodes[1..].iter_mut().for_each(|node| node.metadata = Some(xsan_api::MetadataRole::Learner));
         let problem = status(&facts).problems.into_iter().find(|problem| problem.code == HealthCode::SINGLE_VOTER);
-        assert_eq!(problem.expect("one voter").advice.contains("add a third host"), is_told);
+        assert_eq!(problem.expect("one voter").advice.contains("add a third host"), is_informed);
     }
 }
 

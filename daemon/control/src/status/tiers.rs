@@ -21,7 +21,7 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
         let cold = || facts.view.volumes_in(pool.id).filter(has_cold);
         let clones: BTreeSet<_> = cold().flat_map(|volume| facts.view.readers_of(volume.id)).collect();
         let has_lost = |volume: &&Volume| !ColdLosses::of(&facts.view, volume.id).0.is_empty();
-        let told: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
+        let reported: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
         Some(TierInfo {
             pool: pool.name.to_string(),
             place: tier.place.clone(),
@@ -33,7 +33,7 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
             snapshots: cold().map(|volume| facts.view.snapshots_of(volume.id).count()).sum(),
             clones: clones.into_iter().filter_map(|id| Some(facts.view.volume(id)?.name.to_string())).collect(),
             recall_reads: live_bytes.div_ceil(xsan_tier::PIECE_BYTES),
-            requests: told.iter().map(|report| report.requests).sum(),
+            requests: reported.iter().map(|report| report.requests).sum(),
             troubles: troubles(facts, pool.id),
             lost: facts.view.volumes_in(pool.id).filter(has_lost).map(|volume| volume.name.to_string()).collect(),
             scrub: scrub(ColdScrub::of(&facts.view).unwrap_or_default(), &tier.place),
@@ -53,10 +53,10 @@ fn scrub(ColdScrub { running, last, .. }: ColdScrub, place: &str) -> TierScrub {
 
 fn troubles(facts: &Facts, pool: xsan_types::PoolId) -> Vec<TierTrouble> {
     let trouble = |node: &xsan_cluster::report::NodeFacts| {
-        let told = node.told()?.tiers.get(&pool)?;
-        let trouble = told.reads_fail.clone().or_else(|| told.writes_fail.clone())?;
+        let reported = node.reported()?.tiers.get(&pool)?;
+        let trouble = reported.reads_fail.clone().or_else(|| reported.writes_fail.clone())?;
         let name = facts.view.nodes.get(&node.id).map_or_else(String::new, |node| node.name.to_string());
-        let reads = told.reads_fail.is_some();
+        let reads = reported.reads_fail.is_some();
         Some(TierTrouble { node: name, reads, seconds: trouble.seconds, reason: trouble.reason })
     };
     facts.nodes.iter().filter_map(trouble).collect()

@@ -58,7 +58,7 @@ enum Intake {
 
 fn intake(known: &Known<'_>, device: DeviceId) -> Intake {
     match known.device(device).filter(|_| known.is_present(device)) {
-        Some(told) if told.is_full() => Intake::Full,
+        Some(reported) if reported.is_full() => Intake::Full,
         Some(_) => Intake::Open,
         None => Intake::Gone,
     }
@@ -125,7 +125,7 @@ fn idle_because(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume, co
         return why;
     }
     let server = facts.view.hosts.served.get(&volume.id).and_then(|served| facts.view.node(served.node));
-    let responds = |id: NodeId| facts.nodes.iter().any(|node| node.id == id && node.told().is_some());
+    let responds = |id: NodeId| facts.nodes.iter().any(|node| node.id == id && node.reported().is_some());
     let is_reached = |id: NodeId| facts.reports().any(|report| report.links.reaches(id));
     match server {
         _ if !known.lost_its_server(volume) => None,
@@ -164,15 +164,17 @@ pub(super) fn volume_infos(
     let info = |volume: &raft_meta::Volume| {
         let name = volume.name.as_str().to_owned();
         // What is only looked after is nobody's.
-        let told = facts.volume(volume.id).filter(|told| !told.in_care);
+        let reported = facts.volume(volume.id).filter(|reported| !reported.is_idle_repair);
         let waits = || take_over_fault(facts, volume).filter(|_| !known.is_served(volume));
         let fault = origin_fault(known, volume).or_else(waits);
         let condition = fault.map_or_else(|| known.condition(volume), Condition::Closed);
         let space = known.space(volume);
         let offline = view.pools_of(volume).filter_map(|pool| offline.get(&pool)).flatten().copied();
         let away = Away::of(survival.volumes.get(&volume.id), offline.collect());
-        let owner =
-            facts.nodes.iter().find(|node| node.told().is_some_and(|told| told.volumes.contains_key(&volume.id)));
+        let owner = facts
+            .nodes
+            .iter()
+            .find(|node| node.reported().is_some_and(|reported| reported.volumes.contains_key(&volume.id)));
         let is_cut_off = |device: DeviceId| {
             let ends = owner.zip(view.devices.get(&device)).map(|(owner, device)| [owner.id, device.node]);
             ends.is_some_and(|[one, other]| survival.broken_links.contains(&[one.min(other), one.max(other)]))
@@ -191,20 +193,20 @@ pub(super) fn volume_infos(
             _ => None,
         };
         let server = facts.nodes.iter().find(|node| {
-            node.told()
+            node.reported()
                 .and_then(|report| report.volumes.get(&volume.id))
-                .is_some_and(|v| v.state != "closed" && !v.in_care)
+                .is_some_and(|v| v.state != "closed" && !v.is_idle_repair)
         });
         // The engine also lacks the key for the moment in which it is created.
-        let lacks_key = told.and(space).and_then(|space| space.plain).is_some_and(|plain| plain.lacks_key)
+        let lacks_key = reported.and(space).and_then(|space| space.plain).is_some_and(|plain| plain.lacks_key)
             && view.missing_key(server.map(|node| node.id)).or_else(|| view.missing_key(None)).is_some();
-        let served_at = server.and_then(|node| node.told()?.nbd_socket.as_deref());
+        let served_at = server.and_then(|node| node.reported()?.nbd_socket.as_deref());
         VolumeInfo {
             id: volume.id.0,
             labels: view.labels(volume.id, None).into(),
             pool: view.pools.get(&volume.pool).map_or_else(String::new, |pool| pool.name.as_str().to_owned()),
             pool_move: pool_move(facts, known, volume),
-            size: told.map_or(volume.register().size, |told| told.size),
+            size: reported.map_or(volume.register().size, |reported| reported.size),
             live_bytes: space.map(|space| space.live_bytes),
             stored_bytes: space.map(|space| space.stored_bytes),
             saved_bytes: space.map(|space| space.saved_bytes),
@@ -221,7 +223,7 @@ pub(super) fn volume_infos(
                 SetSchedule { every_seconds, keep, daily, weekly }
             }),
             schedule_time_zone: view.time_zone(raft_meta::ScheduleId::Snapshots(volume.id)),
-            snapshot_late_seconds: told
+            snapshot_late_seconds: reported
                 .filter(|_| view.incomplete(volume.id).is_none() && !view.is_replica(volume.id))
                 .filter(|_| xsan_cluster::sources::job_of(view, volume.id).is_none())
                 .and_then(|_| {
@@ -240,10 +242,12 @@ pub(super) fn volume_infos(
             space_reservation_bytes: view.reserved_bytes(volume.id),
             policy: view.policy_of(volume.id).map(|(name, _)| name.to_string()),
             ack: volume.ack.to_string(),
-            state: told.map_or("idle", |told| if lacks_key { "waiting" } else { told.state.as_str() }).to_owned(),
-            reason: match told {
+            state: reported
+                .map_or("idle", |reported| if lacks_key { "waiting" } else { reported.state.as_str() })
+                .to_owned(),
+            reason: match reported {
                 Some(_) if lacks_key => Some("its host lacks the cluster key".to_owned()),
-                Some(told) if redundancy != "lost" => told.reason.clone(),
+                Some(reported) if redundancy != "lost" => reported.reason.clone(),
                 Some(_) => closed_because(&condition),
                 None => idle_because(facts, known, volume, &condition),
             },
@@ -274,12 +278,12 @@ pub(super) fn volume_infos(
             generation: volume.register().generation.0,
             uri: uri::unix(&name, served_at.unwrap_or(socket)),
             address: address_info(facts, volume),
-            engine: told.map(|told| told.engine.clone()),
-            latency_us: told.map(|told| told.latency_us.clone()),
+            engine: reported.map(|reported| reported.engine.clone()),
+            latency_us: reported.map(|reported| reported.latency_us.clone()),
             compress: view.compresses(volume.id),
             encryption: encryption(facts, known, volume),
             reserved_iops: view.reservation(volume.id),
-            reservation_missed: told.is_some_and(|told| told.reservation_missed),
+            reservation_missed: reported.is_some_and(|reported| reported.reservation_missed),
             name,
         }
     };
@@ -295,15 +299,16 @@ fn address_info(facts: &Facts, volume: &raft_meta::Volume) -> Option<AddressInfo
     let view = &facts.view;
     let record = view.addresses.get(&volume.id)?;
     let place = &record.place;
-    let told = facts.nodes.iter().filter_map(|node| Some((node, node.told()?.addresses.get(&volume.id)?)));
-    let told: Vec<_> = told.collect();
+    let reported = facts.nodes.iter().filter_map(|node| Some((node, node.reported()?.addresses.get(&volume.id)?)));
+    let reported: Vec<_> = reported.collect();
     let name = |node: &NodeFacts| view.node(node.id).map_or_else(String::new, |node| node.name.to_string());
-    let holder = told.iter().find(|(_, report)| report.interface.is_some());
+    let holder = reported.iter().find(|(_, report)| report.interface.is_some());
     let fault = match holder {
         Some((_, report)) => report.fault.clone(),
         None => {
-            let faults =
-                told.iter().filter_map(|(node, report)| Some(format!("{}: {}", name(node), report.fault.as_ref()?)));
+            let faults = reported
+                .iter()
+                .filter_map(|(node, report)| Some(format!("{}: {}", name(node), report.fault.as_ref()?)));
             let faults: Vec<String> = faults.collect();
             Some(if faults.is_empty() { "no node has configured it yet".to_owned() } else { faults.join("; ") })
         }
@@ -333,7 +338,7 @@ mod tests {
 
     const FULL: u128 = 9;
 
-    fn told(condition: &Condition, away: &[u128], needed: usize) -> (&'static str, Vec<u128>) {
+    fn reported(condition: &Condition, away: &[u128], needed: usize) -> (&'static str, Vec<u128>) {
         let devices: BTreeSet<DeviceId> = away.iter().copied().map(DeviceId).collect();
         let intake = |device: DeviceId| match device.0 {
             FULL => Intake::Full,
@@ -347,26 +352,26 @@ mod tests {
     #[test]
     fn parts_are_not_said_to_be_filled_in_when_their_device_may_be_away() {
         let not_asked = Condition::Lacks(BTreeSet::new());
-        assert_eq!(told(&not_asked, &[3], 0), ("lacking", vec![3]));
-        assert_eq!(told(&not_asked, &[], 0), ("mending", vec![]));
-        assert_eq!(told(&Condition::Lacks([DeviceId(2)].into()), &[3], 0), ("mending", vec![2]));
+        assert_eq!(reported(&not_asked, &[3], 0), ("lacking", vec![3]));
+        assert_eq!(reported(&not_asked, &[], 0), ("mending", vec![]));
+        assert_eq!(reported(&Condition::Lacks([DeviceId(2)].into()), &[3], 0), ("mending", vec![2]));
     }
 
     #[test]
     fn only_those_are_named_that_a_word_is_true_of() {
         let lacks = |devices: &[u128]| Condition::Lacks(devices.iter().copied().map(DeviceId).collect());
-        assert_eq!(told(&lacks(&[2, 3, FULL]), &[3], 0), ("mending", vec![2]));
-        assert_eq!(told(&lacks(&[FULL]), &[3], 0), ("lacking", vec![3]));
-        assert_eq!(told(&lacks(&[FULL]), &[], 0), ("lacking", vec![FULL]));
+        assert_eq!(reported(&lacks(&[2, 3, FULL]), &[3], 0), ("mending", vec![2]));
+        assert_eq!(reported(&lacks(&[FULL]), &[3], 0), ("lacking", vec![3]));
+        assert_eq!(reported(&lacks(&[FULL]), &[], 0), ("lacking", vec![FULL]));
     }
 
     #[test]
     fn every_volume_with_data_waits_when_more_is_away_than_its_pool_survives() {
         for condition in [Condition::Whole, Condition::Unchecked, Condition::Lacks([DeviceId(4)].into())] {
-            assert_eq!(told(&condition, &[1, 2], 1), ("waiting", vec![1, 2]), "{condition:?}");
+            assert_eq!(reported(&condition, &[1, 2], 1), ("waiting", vec![1, 2]), "{condition:?}");
         }
-        assert_eq!(told(&Condition::Blank, &[1, 2], 1).0, "empty");
+        assert_eq!(reported(&Condition::Blank, &[1, 2], 1).0, "empty");
         let lost = Condition::Closed(Fault { is_lost: true, ..Fault::default() });
-        assert_eq!(told(&lost, &[1, 2], 1).0, "lost");
+        assert_eq!(reported(&lost, &[1, 2], 1).0, "lost");
     }
 }

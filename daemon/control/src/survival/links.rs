@@ -52,21 +52,21 @@ pub struct BrokenLink {
 
 /// Whether both ends of a broken link report that they still have a route to the other.
 pub(crate) fn is_bypassed(facts: &Facts, [one, other]: [NodeId; 2]) -> bool {
-    let report = |id| facts.nodes.iter().find(|node| node.id == id)?.told();
+    let report = |id| facts.nodes.iter().find(|node| node.id == id)?.reported();
     let has_route = |from, to| report(from).is_some_and(|report| !report.links.faults.contains_key(&to));
     has_route(one, other) && has_route(other, one)
 }
 
 /// Hosts that have just ended a silence. What the others report may be from before that.
 pub(crate) fn just_returned(facts: &Facts) -> BTreeSet<NodeId> {
-    let reports = facts.nodes.iter().filter_map(|node| Some((node.id, &node.told()?.links)));
+    let reports = facts.nodes.iter().filter_map(|node| Some((node.id, &node.reported()?.links)));
     reports.flat_map(|(node, links)| links.returned.iter().copied().chain(links.has_resumed.then_some(node))).collect()
 }
 
 /// All broken links that either end reports. A link to a host that may be dead is not among them.
 #[must_use]
 pub fn broken_links(facts: &Facts) -> Vec<BrokenLink> {
-    let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, &node.told()?.links)));
+    let reports = || facts.nodes.iter().filter_map(|node| Some((node.id, &node.reported()?.links)));
     let running: BTreeSet<NodeId> =
         reports().flat_map(|(node, links)| links.running.iter().copied().chain([node])).collect();
     // Failed probes of a host that was not running say nothing about its links.

@@ -160,7 +160,7 @@ fn assess_among(
     let mut voting = running.clone();
     // A failure adds entries to the log, and a replica whose disk is full stops at one of them.
     for node in facts.nodes.iter().filter(|_| !scenario.stopped.is_empty()) {
-        let disk = node.told().and_then(|report| report.system_disk.as_ref());
+        let disk = node.reported().and_then(|report| report.system_disk.as_ref());
         if matches!(disk.and_then(|disk| disk.low_space), Some((0, _))) {
             voting.remove(&node.id);
         }

@@ -53,10 +53,11 @@ pub(crate) fn check_blocked_by(facts: &Facts, present: &Survival, volume: Volume
 /// Whether a volume has lost so many shards that repair cannot help. (A loss in a bucket leaves no position missing.)
 pub(crate) fn has_too_few_shards(facts: &Facts, known: &Known<'_>, volume: &raft_meta::Volume) -> bool {
     let has_cold = known.space(volume).is_some_and(|space| space.cold_bytes > 0);
-    known.is_lost(volume) && facts.volume(volume.id).map_or(!has_cold, |told| told.engine.segments_with_holes > 0)
+    known.is_lost(volume)
+        && facts.volume(volume.id).map_or(!has_cold, |reported| reported.engine.segments_with_holes > 0)
 }
 
-/// Whether nobody can carry what a device holds.
+/// Whether no backfill can copy what a device holds.
 pub(crate) fn is_away(facts: &Facts, device: DeviceId) -> bool {
     let node = facts.view.devices.get(&device).map(|record| record.node);
     facts.view.is_given_up(device)

@@ -67,6 +67,6 @@ impl Quorum {
 
 /// Whether a node reports that its replica is damaged or waits for space. It cannot vote then, although the node runs.
 pub fn has_stopped_replica(node: &NodeFacts) -> bool {
-    let report = node.told().and_then(|report| report.system_disk.as_ref());
+    let report = node.reported().and_then(|report| report.system_disk.as_ref());
     report.is_some_and(|report| report.replica != Condition::default())
 }

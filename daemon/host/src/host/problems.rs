@@ -51,8 +51,8 @@ impl Host {
             env.sleep(delay.map_or(interval, |delay| interval.min(delay).min(NOTIFYING_CHECK_EVERY))).await;
             let (leads, notifies) = (self.member.leads(), delay.is_some());
             let patience = 2 * QUIET_CHECK_EVERY + MISSED_CHECKS_MAX * interval;
-            let is_told = env.now().since(*lock(&self.problems_recorded_at)) < patience;
-            if !leads && is_told && status.borrow().leader.is_some() && (!notifies || self.catch_up().await) {
+            let is_informed = env.now().since(*lock(&self.problems_recorded_at)) < patience;
+            if !leads && is_informed && status.borrow().leader.is_some() && (!notifies || self.catch_up().await) {
                 continue;
             }
             let versions = leader::report_versions(&*self, &self.view()).filter(|_| leads && !notifies);

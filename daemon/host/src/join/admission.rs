@@ -6,7 +6,7 @@ use super::messages::{
 };
 use super::plan::{Plan, inherited, plan, surplus_of_witness};
 use super::refused;
-use raft_meta::format::SNAPSHOT_VERSION_UNTOLD;
+use raft_meta::format::SNAPSHOT_VERSION_UNREPORTED;
 use raft_meta::{
     Candidacy, Command, Consensus, DiskCommand, MetaError, Name, NodeState, Outcome, SafeguardCommand, ShownToken,
 };
@@ -148,7 +148,7 @@ async fn admit(admitter: &Admitter, request: &[u8], from: &str) -> Result<Admitt
     let member = &admitter.member;
     let (request, is_witness) = parse(request)?;
     let candidacy = candidacy_of(&request, member.time().millis);
-    if member.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNTOLD) {
+    if member.view().version() > request.metadata_version.max(SNAPSHOT_VERSION_UNREPORTED) {
         let text =
             "the XSAN release on this host is too old for the cluster: install the release that the other hosts run";
         return Err(ClusterError::Invalid(text.into()));

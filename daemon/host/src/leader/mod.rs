@@ -35,7 +35,7 @@ impl LeaderState {
     /// For how many seconds devices have been offline; empty unless this process leads.
     #[must_use]
     pub fn away(&self, now: Moment) -> BTreeMap<DeviceId, u64> {
-        self.absences.lock().unwrap_or_else(PoisonError::into_inner).told(now)
+        self.absences.lock().unwrap_or_else(PoisonError::into_inner).reported(now)
     }
 }
 
@@ -62,7 +62,7 @@ pub trait Leader: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
     /// Sends events to all nodes.
-    fn tell(&self, news: News);
+    fn publish(&self, news: News);
 }
 
 /// The nodes that may respond. One that is marked down may still serve guests.

@@ -138,7 +138,7 @@ async fn check(
     // The last owner may restart and forget its finding.
     findings.for_each(|finding| process.volumes().findings().note(finding.clone()));
     let mut known = Known::new(&view, reports.all());
-    process.tell(watch.news(&view, &known, &reports));
+    process.publish(watch.news(&view, &known, &reports));
     process.volumes().growths().look(now, &view, &known);
     let limits = xsan_cluster::reserve::update(&view, &known);
     let has_new_limits = limits.is_some();

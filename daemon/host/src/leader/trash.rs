@@ -124,7 +124,7 @@ async fn check(
     process.propose(TrashCommand::GiveUp { volume: volume.id, now_millis }.into()).await?;
     if let Some(reason) = reason {
         let message = format!("volume {} is deleted permanently from the trash because {reason}", volume.name);
-        process.tell(vec![("trash_emptied".to_owned(), volume.name.to_string(), message)]);
+        process.publish(vec![("trash_emptied".to_owned(), volume.name.to_string(), message)]);
     }
     process.volumes().delete(volume.id).await?;
     process.memory().space.spaces().note_purged(volume.pool);

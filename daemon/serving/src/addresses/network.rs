@@ -106,8 +106,8 @@ mod tests {
         assert_eq!(choose(&place, None), Ok(("eth1".into(), false)));
         // What is told comes first; nothing there leads to the subnet then.
         assert_eq!(choose(&place, Some("eth0")), Ok(("eth0".into(), true)));
-        let told = ServiceAddress { interface: Some("eth1".into()), ..place.clone() };
-        assert_eq!(choose(&told, Some("eth0")), Ok(("eth1".into(), false)));
+        let reported = ServiceAddress { interface: Some("eth1".into()), ..place.clone() };
+        assert_eq!(choose(&reported, Some("eth0")), Ok(("eth1".into(), false)));
         for (text, setting, why) in [
             ("10.0.2.50/24", None, "subnet"),
             // Another volume's address makes no subnet.

@@ -18,22 +18,22 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Recorded {
     /// The recorded losses that the engine was told of. What differs from them later, its reads have found.
-    told: Mutex<BTreeMap<u64, Range<u32>>>,
+    reported: Mutex<BTreeMap<u64, Range<u32>>>,
     is_watched: AtomicBool,
 }
 
 /// Tells the engine what has changed in the metadata.
 pub(super) fn follow(attached: &Arc<Attached>) {
-    let mut told = lock(&attached.cold_losses.told);
+    let mut reported = lock(&attached.cold_losses.reported);
     // Under the lock, so that no older view follows a newer one.
     let view = attached.meta.view();
     if !super::may_read_cold_data(&view, attached.id) {
         return;
     }
-    let before = std::mem::replace(&mut *told, ColdLosses::of(&view, attached.id).0);
-    let removed = before.keys().filter(|number| !told.contains_key(number));
-    for number in told.keys().filter(|number| before.get(number) != told.get(number)).chain(removed) {
-        attached.volume.set_cold_loss(*number, told.get(number).cloned());
+    let before = std::mem::replace(&mut *reported, ColdLosses::of(&view, attached.id).0);
+    let removed = before.keys().filter(|number| !reported.contains_key(number));
+    for number in reported.keys().filter(|number| before.get(number) != reported.get(number)).chain(removed) {
+        attached.volume.set_cold_loss(*number, reported.get(number).cloned());
         attached.note_failure();
     }
     if !attached.cold_losses.is_watched.swap(true, Ordering::Relaxed) {
@@ -59,17 +59,17 @@ pub(super) fn follow(attached: &Arc<Attached>) {
 
 /// What the engine's reads have found since it was told of the metadata.
 fn findings(attached: &Attached) -> Option<Transaction> {
-    let told = lock(&attached.cold_losses.told);
+    let reported = lock(&attached.cold_losses.reported);
     let known = attached.volume.cold_losses();
     // The leader removes the segments that were freed.
     let is_listed = |number: u64| attached.volume.index().segment(number).is_some_and(|record| record.is_cold);
     ColdLosses::change(&attached.meta.view(), attached.id, |recorded| {
         recorded.retain(|number, blocks| {
-            told.get(number) != Some(&*blocks) || known.contains_key(number) || !is_listed(*number)
+            reported.get(number) != Some(&*blocks) || known.contains_key(number) || !is_listed(*number)
         });
         for (number, blocks) in known {
             // A loss that the leader has removed must not come back.
-            if recorded.contains_key(&number) || !told.contains_key(&number) {
+            if recorded.contains_key(&number) || !reported.contains_key(&number) {
                 ColdLosses::widen(recorded, number, blocks);
             }
         }

@@ -324,14 +324,14 @@ mod tests {
             space: Some(Default::default()),
             fault: None,
         };
-        let told = |noted_millis| {
+        let reported = |noted_millis| {
             findings.note(finding(noted_millis));
             findings.retained(&state).pop().expect("a last word")
         };
-        assert!(told(None).asked.is_some(), "of an older release: noted now");
+        assert!(reported(None).asked.is_some(), "of an older release: noted now");
         assert!(findings.due_before_millis() > now - 11 * minute);
-        assert!(told(Some(now - 11 * minute)).asked.is_some(), "it counts until the due check has run");
-        let old = told(Some(now - GRACE_MILLIS - 11 * minute));
+        assert!(reported(Some(now - 11 * minute)).asked.is_some(), "it counts until the due check has run");
+        let old = reported(Some(now - GRACE_MILLIS - 11 * minute));
         assert_eq!((old.asked, old.space), (None, Some(Default::default())));
         let fault = Some(Fault { is_lost: true, ..Fault::default() });
         findings.note(Finding { fault, ..finding(Some(now - GRACE_MILLIS - 11 * minute)) });

@@ -287,7 +287,7 @@ impl VolumeManager {
     /// The pools whose usage grows.
     #[must_use]
     pub fn growth_reports(&self) -> BTreeMap<PoolId, Growth> {
-        self.0.growths.told(self.0.env.now())
+        self.0.growths.reported(self.0.env.now())
     }
 
     /// The findings to report, including those of the attached volumes.
@@ -360,7 +360,7 @@ impl VolumeManager {
             config.tuning.reconcile_after = CHECK_AFTER;
         }
         let began = self.0.env.now();
-        let opening = worker.run("takeover", Volume::open_telling(config, self.watch_takeover(id)));
+        let opening = worker.run("takeover", Volume::open_reporting(config, self.watch_takeover(id)));
         let exists = |view: &MetaState| view.volume(id).is_some() && (for_repair || !view.is_trashed(id));
         let deleted = async {
             while exists(&self.view()) {

@@ -30,7 +30,7 @@ impl VolumeManager {
         report.counters.guest_read_bytes += status.counters.read_bytes;
         report.counters.guest_write_bytes += status.counters.write_bytes;
         let attached = self.serving(id);
-        let in_care = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
+        let is_idle_repair = attached.as_ref().is_some_and(|attached| attached.is_for_repair());
         let latency_us = attached.as_ref().map(|one| one.latency.report(&one.qos)).unwrap_or_default();
         let reservation_missed = attached.as_ref().is_some_and(|attached| attached.qos.is_missed());
         let exceeds_quota =
@@ -49,9 +49,10 @@ impl VolumeManager {
             }
         }
         let home_move = attached.and_then(|attached| attached.migration_report(self.now()));
-        report
-            .volumes
-            .insert(id, VolumeReport { in_care, latency_us, reservation_missed, exceeds_quota, home_move, ..base });
+        report.volumes.insert(
+            id,
+            VolumeReport { is_idle_repair, latency_us, reservation_missed, exceeds_quota, home_move, ..base },
+        );
     }
 }
 

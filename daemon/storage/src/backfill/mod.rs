@@ -40,7 +40,7 @@ use transfer::Target;
 use xsan_cluster::PoolAccess;
 use xsan_cluster::maps::awaits_its_positions;
 use xsan_cluster::peers::Peers;
-use xsan_cluster::report::CarryReport;
+use xsan_cluster::report::BackfillReport;
 use xsan_env::file::Directory;
 use xsan_env::runtime::AbortOnDrop;
 use xsan_env::{Env, Moment};
@@ -215,12 +215,12 @@ impl Backfill {
 
     /// The progress of each device.
     #[must_use]
-    pub fn reports(&self) -> Vec<CarryReport> {
+    pub fn reports(&self) -> Vec<BackfillReport> {
         let (now, is_paused) = (self.env.now(), *self.is_paused.borrow());
         let report = |(work, progress): (&Work, &Arc<Mutex<Progress>>)| {
-            let report = CarryReport { pool: work.pool, device: work.device, ..lock(progress).report(now) };
+            let report = BackfillReport { pool: work.pool, device: work.device, ..lock(progress).report(now) };
             match is_paused {
-                true => CarryReport { waits_for: Some("data moves are paused".to_owned()), ..report },
+                true => BackfillReport { waits_for: Some("data moves are paused".to_owned()), ..report },
                 false => report,
             }
         };

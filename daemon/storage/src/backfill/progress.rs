@@ -3,7 +3,7 @@
 use super::queue::LaneId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use xsan_cluster::report::CarryReport;
+use xsan_cluster::report::BackfillReport;
 use xsan_env::Moment;
 use xsan_types::{ShardId, VolumeId};
 
@@ -106,13 +106,13 @@ impl Progress {
     }
 
     /// A report without its pool and device.
-    pub(super) fn report(&self, now: Moment) -> CarryReport {
+    pub(super) fn report(&self, now: Moment) -> BackfillReport {
         let total_bytes: u64 = self.totals.iter().flat_map(BTreeMap::values).sum();
         let failure = self.failures.values().next();
         // Unsealed rows delay nothing as long as other shards are being copied.
         let unsealed = self.unsealed.as_ref().filter(|_| self.is_copied || failure.is_some());
         let speed = self.speed(now);
-        CarryReport {
+        BackfillReport {
             done_bytes: total_bytes - self.left().map(|(_, left)| left).sum::<u64>(),
             total_bytes,
             running_millis: millis(self.advanced.since(self.began)),
@@ -121,7 +121,7 @@ impl Progress {
             open_volumes: self.unsealed.as_ref().map(|(volumes, _)| volumes.clone()).unwrap_or_default(),
             recent_rate: Some(speed.map_or(0, |(rate, _)| rate)),
             eta_seconds: speed.map(|(_, seconds)| seconds),
-            ..CarryReport::default()
+            ..BackfillReport::default()
         }
     }
 }

@@ -284,7 +284,7 @@ impl Scrubber {
 
     /// Checks the device log, which is otherwise read only at the next start, when damage would lose the device.
     async fn read_log(&self, device: DeviceId) -> Result<(), Offline> {
-        match self.node.mend_log(device).await {
+        match self.node.repair_log(device).await {
             Ok(false) => {}
             Ok(true) => {
                 let message = format!("a superblock or the log of device {device} was damaged and has been rewritten");
@@ -377,7 +377,7 @@ impl Scrubber {
         }
         // Rewrite a header only if the data is intact, which proves that the index has the right location.
         let is_intact = !self.retries().contains((device, info.shard));
-        if is_intact && self.node.mend_header(device, info.shard).await? {
+        if is_intact && self.node.repair_header(device, info.shard).await? {
             self.note(device, info.shard, None);
         }
         Ok(())
@@ -418,7 +418,7 @@ impl Scrubber {
             let length = u32::try_from(piece.len()).unwrap_or(u32::MAX);
             let known = self.node.read_shard_with(device, info.shard, offset, length, Priority::Rebuild).await;
             if known.as_deref() != Ok(&*piece) {
-                let written = self.node.mend_shard(device, info.shard, offset, piece).await;
+                let written = self.node.repair_checked_shard(device, info.shard, offset, piece).await;
                 written.map_err(|error| error.to_string())?;
             }
             offset += u64::from(length);

@@ -52,7 +52,7 @@ fn engine(error: fjall::Error) -> IndexError {
         fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) => io,
         _ => return IndexError::Engine(Box::new(error)),
     };
-    // No room, no rights, no descriptors: nothing that making the index anew would mend.
+    // No room, no rights, no descriptors: nothing that making the index anew would repair.
     let is_system = matches!(
         io.kind(),
         OutOfMemory | PermissionDenied | ReadOnlyFilesystem | ResourceBusy | StorageFull | TimedOut

@@ -125,8 +125,8 @@ fn a_disk_that_reads_nothing_is_unavailable_and_has_no_damage() {
         bench.disk.set_dead(Some(EIO));
         assert_eq!(node.read_shard(DEVICE, shard, 0, 4096).await.err(), Some(NodeError::Unavailable));
         assert_eq!(node.check_shard(DEVICE, shard).await, Err(NodeError::Unavailable));
-        assert_eq!(node.mend_header(DEVICE, shard).await, Err(NodeError::Unavailable));
-        assert_eq!(node.mend_log(DEVICE).await, Err(NodeError::Unavailable));
+        assert_eq!(node.repair_header(DEVICE, shard).await, Err(NodeError::Unavailable));
+        assert_eq!(node.repair_log(DEVICE).await, Err(NodeError::Unavailable));
         bench.disk.set_dead(None);
         assert_eq!((node.counters_of(DEVICE).corrupt_found, readable_shards(&node).await), (0, SHARDS));
     });

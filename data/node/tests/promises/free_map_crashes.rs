@@ -158,7 +158,7 @@ impl Writer {
 async fn begin_epochs(node: &Node, disk: &MemoryDisk, count: u64) -> Result<(), NodeError> {
     for _ in 0..count {
         disk.poke(SUPERBLOCK_OFFSETS[0], &[0; 512]);
-        node.mend_log(DEVICE).await?;
+        node.repair_log(DEVICE).await?;
     }
     Ok(())
 }

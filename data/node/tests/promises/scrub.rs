@@ -17,10 +17,10 @@ fn a_device_whose_superblocks_or_log_have_rotted_opens_again_when_they_are_mende
             let incarnation = node.devices().await.unwrap()[0].incarnation;
             let shard = ShardId { segment: segment(3), index: ShardIndex(2) };
             node.append_shard(DEVICE, incarnation, shard, 0, vec![bytes(1, 65536)], Room::Free).await.unwrap();
-            assert_eq!(node.mend_log(DEVICE).await, Ok(false), "nothing is damaged yet");
+            assert_eq!(node.repair_log(DEVICE).await, Ok(false), "nothing is damaged yet");
             places.iter().for_each(|at| bench.disk.flip_bit(at + 20, 0));
-            assert_eq!(node.mend_log(DEVICE).await, Ok(true), "{places:?}");
-            assert_eq!(node.mend_log(DEVICE).await, Ok(false), "{places:?}");
+            assert_eq!(node.repair_log(DEVICE).await, Ok(true), "{places:?}");
+            assert_eq!(node.repair_log(DEVICE).await, Ok(false), "{places:?}");
             node.kill().await;
             let node = bench.open(&env).await;
             assert!(node.shard_info(DEVICE, shard).await.unwrap().open, "only the log tells of it");
@@ -41,7 +41,7 @@ fn a_torn_write_never_meets_the_only_good_superblock() {
                     node.kill().await;
                     drop(bench.try_open(&env).await);
                 } else {
-                    drop(node.mend_log(DEVICE).await);
+                    drop(node.repair_log(DEVICE).await);
                     node.kill().await;
                 }
                 bench.disk.power_off(Keep::All);

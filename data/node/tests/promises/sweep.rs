@@ -97,10 +97,10 @@ async fn check_sector(env: &Env, sector: u32, at: u64) {
     // The scrub, and an opening without the index.
     let (bench, node) = used(env, sector).await;
     damage(&bench);
-    node.mend_log(DEVICE).await.unwrap();
-    assert_eq!(node.mend_log(DEVICE).await, Ok(false));
+    node.repair_log(DEVICE).await.unwrap();
+    assert_eq!(node.repair_log(DEVICE).await, Ok(false));
     for number in SHARDS {
-        node.mend_header(DEVICE, shard(number).shard).await.unwrap();
+        node.repair_header(DEVICE, shard(number).shard).await.unwrap();
         assert_eq!(node.check_shard(DEVICE, shard(number).shard).await.is_err(), lost.contains(&number));
     }
     node.kill().await;

@@ -190,7 +190,7 @@ async fn positions_that_do_not_move_have_no_place_before() {
     let mut cluster = Cluster::to_move(Scheme::rs(2, 1).unwrap());
     let pg = |index| PgId { pool: PoolId(1), index };
     let carried = |cluster: &Cluster, group| {
-        let from = |index| (0..6).find(|number| cluster.pool.is_carried_from(pg(group), index, device(*number)));
+        let from = |index| (0..6).find(|number| cluster.pool.is_backfilled_from(pg(group), index, device(*number)));
         [0, 1, 2].map(from)
     };
     assert_eq!(carried(&cluster, 0), [None; 3]);

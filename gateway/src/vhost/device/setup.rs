@@ -101,8 +101,8 @@ impl Device {
             Request::CountRegions => return self.reply(&header, &(REGIONS_MAX as u64).to_ne_bytes(), None),
             Request::GetConfig { offset, bytes } => return self.describe(&header, offset, bytes),
             Request::GetTracking(asked) => {
-                let (told, file) = Kept::make(asked)?;
-                return self.reply(&header, &told.payload(), Some(&file));
+                let (reported, file) = Kept::make(asked)?;
+                return self.reply(&header, &reported.payload(), Some(&file));
             }
             Request::StopQueue { queue } => {
                 self.ring(queue)?;
@@ -130,10 +130,10 @@ impl Device {
                 self.ram.remove(region).map_err(End::Broken)?;
                 self.release_timer = Some(self.shared.env.sleep(REMOVED_USABLE_FOR));
             }
-            Request::SetTracking(told) => {
+            Request::SetTracking(reported) => {
                 let file =
                     files.pop().ok_or_else(|| End::Broken("SET_INFLIGHT_FD carried no file descriptor".to_owned()))?;
-                self.kept = Some(Kept::open(told, file)?);
+                self.kept = Some(Kept::open(reported, file)?);
             }
             Request::SetQueueSize { queue, size } => self.ring(queue)?.size = u16::try_from(size).unwrap_or(0),
             Request::SetQueuePlace { queue, descriptors, used, available } => {
@@ -218,10 +218,10 @@ impl Device {
             Some(Running { queue, tracked, again: again.into(), turn: Turn::default(), under_way: 0, has_news: false });
         ring.repeat_interrupt();
         // It may have changed while QEMU was not connected.
-        self.tell_qemu_of_size()
+        self.notify_qemu_of_size()
     }
 
-    pub(super) fn tell_qemu_of_size(&mut self) -> Result<(), End> {
+    pub(super) fn notify_qemu_of_size(&mut self) -> Result<(), End> {
         if let Some(channel) = &self.back_channel {
             channel.write_with_file(&config_changed(), None)?;
         }

@@ -51,7 +51,7 @@ struct Recovery<'a> {
     steps: u64,
     steps_max: u64,
     /// The last reason for waiting: told once, not at every look.
-    told: WaitReason,
+    reported: WaitReason,
     /// Why writes may be missing although no read will fail.
     suspicion: Option<&'static str>,
     /// What the members have, if all of them have answered and none has lost anything.
@@ -63,8 +63,8 @@ fn empty_index(config: &VolumeConfig) -> Arc<Index> {
     Arc::new(index.with_policy(config.tuning.index))
 }
 
-pub(super) async fn take_over(config: &VolumeConfig, told: WaitReason) -> Result<Recovered, VolumeError> {
-    let mut recovery = Recovery::begin(config, told).await?;
+pub(super) async fn take_over(config: &VolumeConfig, reported: WaitReason) -> Result<Recovered, VolumeError> {
+    let mut recovery = Recovery::begin(config, reported).await?;
     let read = async {
         let (journal, found) = recovery.collect().await?;
         let found = recovery.expect_source() || found;
@@ -142,7 +142,7 @@ async fn change(
 
 impl<'a> Recovery<'a> {
     /// Takes the volume.
-    async fn begin(config: &'a VolumeConfig, told: WaitReason) -> Result<Self, VolumeError> {
+    async fn begin(config: &'a VolumeConfig, reported: WaitReason) -> Result<Self, VolumeError> {
         let register = change(config, Generation(0), 0, RegisterChange::Take).await?;
         let deadline = config.env.now().after(config.tuning.io_timeout);
         let index = empty_index(config);
@@ -154,7 +154,7 @@ impl<'a> Recovery<'a> {
             deadline,
             steps: 0,
             steps_max: 0,
-            told,
+            reported,
             suspicion: None,
             whole_journal: None,
         })
@@ -204,7 +204,7 @@ impl<'a> Recovery<'a> {
             tracing::warn!(volume = %self.config.id, %reason, "opening the volume timed out");
             return Err(VolumeError::TimedOut);
         }
-        if self.told.send_replace(Some(reason.clone())).as_ref() != Some(&reason) {
+        if self.reported.send_replace(Some(reason.clone())).as_ref() != Some(&reason) {
             tracing::info!(volume = %self.config.id, %reason, "opening the volume is delayed");
         }
         let mut changes = self.config.store.changes();

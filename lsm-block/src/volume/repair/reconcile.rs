@@ -286,7 +286,7 @@ impl Reconciler {
                 self.hidden.insert((number, shard.index));
             }
             // A copy on another device than the position's is of no use, unless it is the source of a backfill.
-            if !open && (is_place || store.is_carried_from(pg, index, device)) {
+            if !open && (is_place || store.is_backfilled_from(pg, index, device)) {
                 self.held.entry(number).and_modify(|bits| *bits |= 1 << index);
             }
         }

@@ -228,7 +228,7 @@ impl Survey {
         Ok(true)
     }
 
-    /// Reads the members of all sets older than the register's generation. Its taker closes the same ones, so this fences
+    /// Reads the members of all sets older than the register's generation. Its new owner closes the same ones, so this fences
     /// neither the current owner nor a later one.
     async fn read_journal(&mut self, reader: &Reader<'_>, inventory: &mut Inventory) -> Result<(), VolumeError> {
         let config = reader.config;

@@ -156,7 +156,7 @@ impl Cluster for Paper {
     fn leads(&self) -> bool {
         true
     }
-    fn told_here(&self) -> BoxFuture<'_, Reports> {
+    fn local_reports(&self) -> BoxFuture<'_, Reports> {
         now(Reports::default())
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {

@@ -259,7 +259,7 @@ impl SegmentStore for Shelf {
     fn positions(&self, _: PgId) -> Vec<Option<DeviceId>> {
         Vec::new()
     }
-    fn is_carried_from(&self, _: PgId, _: usize, _: DeviceId) -> bool {
+    fn is_backfilled_from(&self, _: PgId, _: usize, _: DeviceId) -> bool {
         false
     }
     fn is_avoided(&self, _: DeviceId) -> bool {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use xsan_env::os;
 use xsan_types::format_bytes;
 
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const REPORT_EVERY: Duration = Duration::from_millis(500);
 
 pub(in crate::commands) struct Progress {
     done: AtomicU64,
@@ -42,12 +42,12 @@ impl Progress {
     pub async fn during<T>(&self, work: impl Future<Output = T>) -> T {
         tokio::select! {
             biased;
-            never = self.tell() => never,
+            never = self.report() => never,
             done = work => done,
         }
     }
 
-    async fn tell(&self) -> ! {
+    async fn report(&self) -> ! {
         if !std::io::stderr().is_terminal() {
             std::future::pending::<!>().await;
         }
@@ -55,15 +55,15 @@ impl Progress {
         let (mut began, mut last) = (env.now(), 0);
         let _line = Line;
         loop {
-            env.sleep(TELL_EVERY).await;
+            env.sleep(REPORT_EVERY).await;
             let (done, total) = (self.done.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed));
             if done < std::mem::replace(&mut last, done) {
                 // A new step has a rate of its own.
                 began = env.now();
                 continue;
             }
-            let told = sentence(done, total, env.now().since(began));
-            let _ = write!(std::io::stderr().lock(), "\r\x1b[K{told}");
+            let reported = sentence(done, total, env.now().since(began));
+            let _ = write!(std::io::stderr().lock(), "\r\x1b[K{reported}");
         }
     }
 }

@@ -80,8 +80,8 @@ impl Cluster for Racing {
     fn events(&self) -> &Events {
         self.0.events()
     }
-    fn told_here(&self) -> BoxFuture<'_, Reports> {
-        self.0.told_here()
+    fn local_reports(&self) -> BoxFuture<'_, Reports> {
+        self.0.local_reports()
     }
     fn facts(&self) -> BoxFuture<'_, Facts> {
         self.0.facts()
