@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
-use xsan_api::{Event, EventProblem, Problem};
+use xsan_api::{Event, EventProblem, HealthCode, Problem};
 
 const BEGAN: &str = "problem_began";
 const ENDED: &str = "problem_ended";
@@ -71,10 +71,17 @@ impl CurrentProblems {
             self.problems.iter().filter_map(|event| Some((key(event)?, event))).collect();
         // A problem may continue as a part of a group.
         let continues = |key: &(_, _, _)| current.contains_key(key) || current.contains_key(&(key.0, MANY, None));
+        // A node that is offline reports nothing, so its problems are not known to have ended.
+        let is_offline = |node| {
+            [HealthCode::NODE_DOWN, HealthCode::NODE_SILENT]
+                .iter()
+                .any(|code| current.keys().any(|key| (key.0, key.1) == (code.as_str(), node)))
+        };
+        let is_unknown = |key: &(&str, _, _)| !key.0.starts_with("NODE_") && is_offline(key.1);
         let is_new = |key, event: &Event| open.get(key).is_none_or(|began| began.problem != event.problem);
         let began = current.iter().filter(|(key, event)| is_new(*key, event));
         let is_replaced = |code| began.clone().any(|(key, _)| key.0 == code);
-        let ended = open.iter().filter(|(key, _)| !continues(key));
+        let ended = open.iter().filter(|(key, _)| !continues(key) && !is_unknown(key));
         let ended = ended.filter_map(|(key, event)| ending(event, is_replaced(key.0)));
         ended.chain(began.clone().map(|(_, event)| Event { kind: BEGAN.to_owned(), ..(*event).clone() })).collect()
     }
@@ -83,7 +90,7 @@ impl CurrentProblems {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use xsan_api::{EventSeverity, HealthCode, ObjectKind, Severity};
+    use xsan_api::{EventSeverity, ObjectKind, Severity};
 
     fn missing(device: &str, severity: Severity, message: &str) -> Problem {
         Problem::new(HealthCode::DEVICE_MISSING, severity, "n1", message.to_owned(), "")
@@ -112,6 +119,15 @@ mod tests {
         assert_eq!(follow(log, &[missing("b", Severity::Error, "worse")]), event("DEVICE_MISSING (n1): worse", Error));
         assert_eq!(follow(log, &[]).len(), 1);
         assert_eq!(follow(log, &[]), []);
+    }
+
+    #[test]
+    fn the_problems_of_a_node_do_not_end_because_it_is_offline() {
+        let log = &mut VecDeque::new();
+        follow(log, &[missing("a", Severity::Warning, "gone")]);
+        let down = Problem::new(HealthCode::NODE_DOWN, Severity::Warning, "n1", "down".to_owned(), "");
+        assert_eq!(follow(log, &[down]), [("NODE_DOWN (n1): down".to_owned(), EventSeverity::Warning)]);
+        assert_eq!(follow(log, &[]).len(), 2);
     }
 
     #[test]
