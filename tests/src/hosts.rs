@@ -532,6 +532,19 @@ impl Hosts {
         outcome.json()
     }
 
+    /// Waits until a node reports a problem with this code whose JSON has all `words`, and returns that JSON.
+    pub fn wait_for_problem(&self, at: usize, code: &str, words: &[&str]) -> String {
+        let mut found = None;
+        eventually(90, &format!("n{at} reports {code} with {words:?}"), || {
+            let outcome = self.run(at, &["status"]);
+            let status: Value = serde_json::from_str(&outcome.stdout).map_err(|_| outcome.stderr)?;
+            let problems = status["problems"].as_array().into_iter().flatten().filter(|it| it["code"] == code);
+            found = problems.map(Value::to_string).find(|text| words.iter().all(|word| text.contains(word)));
+            found.as_ref().map(drop).ok_or_else(|| status["problems"].to_string())
+        });
+        found.unwrap_or_default()
+    }
+
     /// Waits until a node says that the cluster is whole and has a pool.
     pub fn wait_until_whole(&self, node: usize, seconds: u64) {
         eventually(seconds, "all nodes up, health ok", || {

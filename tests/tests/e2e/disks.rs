@@ -56,13 +56,6 @@ fn devices(hosts: &Hosts, node: usize) -> Vec<Value> {
     hosts.ok(1, &["node", "show", &format!("n{node}")])["devices"].as_array().cloned().unwrap_or_default()
 }
 
-fn wait_for_health(hosts: &Hosts, words: &[&str]) {
-    eventually(60, "health reports it", || match hosts.run(1, &["health"]).stdout {
-        health if words.iter().all(|word| health.contains(word)) => Ok(()),
-        health => Err(format!("no {words:?} in {health}")),
-    });
-}
-
 fn wait_for_state(hosts: &Hosts, node: usize, wanted: &str) {
     eventually(30, wanted, || match hosts.state(1, node) {
         state if state == wanted => Ok(()),
@@ -76,7 +69,7 @@ fn unplug(hosts: &mut Hosts, node: usize) -> PathBuf {
     hosts.kill(node);
     rename(&hosts.dir(node).join("device.img"), &disk);
     hosts.restart(node);
-    wait_for_health(hosts, &[&format!("of node n{node} is offline")]);
+    hosts.wait_for_problem(1, "DEVICE_MISSING", &[&format!("of node n{node} is offline")]);
     disk
 }
 
@@ -138,7 +131,7 @@ fn a_new_disk_that_misses_the_first_start_of_its_host_is_registered_when_it_appe
     assert_eq!(joined.code, 0, "{joined:?}");
     rename(&disk, &shelf(&hosts, "absent.img"));
     hosts.restart(4);
-    wait_for_health(&hosts, &["DEVICE_MISSING", "new.img"]);
+    hosts.wait_for_problem(1, "DEVICE_MISSING", &["new.img"]);
     rename(&shelf(&hosts, "absent.img"), &disk);
     eventually(60, "the device is registered", || match devices(&hosts, 4).len() {
         1 => Ok(()),
@@ -188,7 +181,7 @@ async fn a_moved_disk_is_adopted_and_failure_domains_are_restored() {
     assert_eq!(hosts.ok(1, &["device", "add", text(&moved)])["device"], id);
     hosts.restart(3);
     wait_for_state(&hosts, 3, "up");
-    wait_for_health(&hosts, &["FAILURE_DOMAIN_SHARED"]);
+    hosts.wait_for_problem(1, "FAILURE_DOMAIN_SHARED", &[]);
     assert_ne!(hosts.status(1)["pools"][0]["survives"], 1, "n1 has two shards of every segment");
     eventually(30, "n3 has closed its disk", || {
         match hosts.run(3, &["device", "add", text(&hosts.dir(3).join("device.img"))]) {
@@ -245,7 +238,7 @@ async fn a_blank_disk_does_not_replace_a_needed_one_and_the_old_disk_is_not_mist
     rename(&new, &aside);
     rename(&old, &new);
     hosts.restart(3);
-    wait_for_health(&hosts, &["DEVICE_MISSING", "an older copy"]);
+    hosts.wait_for_problem(1, "DEVICE_MISSING", &["an older copy"]);
 
     hosts.ok(3, &["device", "add", text(&aside)]);
     hosts.wait_until_whole(1, 60);
@@ -314,18 +307,18 @@ async fn a_disk_restored_with_its_index_is_refused_and_accepting_it_marks_volume
     // Opening the copy must not make it look newer.
     for _ in 0..2 {
         hosts.restart(3);
-        wait_for_health(&hosts, &["DEVICE_MISSING", "an older copy"]);
+        hosts.wait_for_problem(1, "DEVICE_MISSING", &["an older copy"]);
         hosts.kill(3);
     }
     hosts.restart(3);
-    wait_for_health(&hosts, &["DEVICE_MISSING", "an older copy"]);
+    hosts.wait_for_problem(1, "DEVICE_MISSING", &["an older copy"]);
     let refused = hosts.run(3, &["device", "add", text(&disk)]);
     assert_refused(&refused, "vm1");
     assert_refused(&refused, "--accept-data-loss");
 
     hosts.ok(3, &["device", "add", text(&disk), "--accept-data-loss"]);
     hosts.ok(2, &["device", "add", text(&unplugged)]);
-    wait_for_health(&hosts, &["VOLUME_SUSPECT", "vm1"]);
+    hosts.wait_for_problem(1, "VOLUME_SUSPECT", &["vm1"]);
     hosts.ok(1, &["volume", "attach", "vm1"]);
     hosts.ok(1, &["volume", "clear-suspect", "vm1"]);
     hosts.wait_until_whole(1, 60);
@@ -398,7 +391,7 @@ async fn a_disk_restored_with_its_whole_host_is_refused_also_after_a_reinstall()
     let joined = host.join(&hosts, &["--replace"], &[&disk]);
     assert!(joined.code == 0 && joined.stderr.contains("an older copy"), "{joined:?}");
     hosts.restart(3);
-    wait_for_health(&hosts, &["DEVICE_MISSING", "an older copy"]);
+    hosts.wait_for_problem(1, "DEVICE_MISSING", &["an older copy"]);
     hosts.ok(3, &["device", "add", text(&disk), "--accept-data-loss"]);
     hosts.wait_until_whole(1, 60);
     hosts.kill(2);

@@ -24,13 +24,6 @@ async fn cluster_without_n3() -> (Hosts, Shared, PathBuf) {
     (hosts, ledger, index)
 }
 
-fn wait_for_health(hosts: &Hosts, words: &[&str]) {
-    eventually(90, "health reports the disk", || match hosts.run(3, &["health"]).stdout {
-        health if words.iter().all(|word| health.contains(word)) => Ok(()),
-        health => Err(format!("no {words:?} in {health}")),
-    });
-}
-
 /// Reads the volume without n2, and so from the disk of n3.
 async fn read_from_n3(hosts: &mut Hosts, ledger: &Shared) {
     hosts.wait_until_whole(1, 90);
@@ -55,7 +48,7 @@ async fn a_host_runs_and_stops_while_a_disk_is_scanned_and_shows_the_progress() 
     // The scan outlasts the test, and the new size is recorded only after it.
     let bytes = resize(&disk, 3 << 40);
     hosts.restart(3);
-    wait_for_health(&hosts, &["DEVICE_MISSING", "scanning for shards", "serves the disk as soon as it is open"]);
+    hosts.wait_for_problem(3, "DEVICE_MISSING", &["scanning for shards", "serves the disk as soon as it is open"]);
     // After a slow restart, the node can be marked down for a moment, and then has no report.
     eventually(30, "the progress is shown", || match &hosts.ok(3, &["node", "show", "n3"])["unopened"][0] {
         disk if disk["percent"].is_u64() && disk["seconds_left"].is_u64() => Ok(()),
@@ -84,7 +77,7 @@ mod soak {
         std::fs::rename(&file, &aside).expect("moved");
         assert!(std::process::Command::new("mkfifo").arg(&file).status().is_ok_and(|status| status.success()));
         hosts.restart(3);
-        wait_for_health(&hosts, &["DEVICE_MISSING", "is still being opened"]);
+        hosts.wait_for_problem(3, "DEVICE_MISSING", &["is still being opened"]);
 
         let mut pipe = std::fs::File::options().write(true).open(&file).expect("the pipe");
         std::fs::rename(&aside, &file).expect("moved back");

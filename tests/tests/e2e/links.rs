@@ -50,16 +50,6 @@ fn leader(hosts: &Hosts) -> usize {
     leader.expect("waited for") + 1
 }
 
-/// Waits until health at a node has a problem with this code and all these words in its message or advice.
-fn wait_for_problem(hosts: &Hosts, at: usize, code: &str, words: &[&str]) {
-    eventually(60, &format!("n{at} reports {code} with {words:?}"), || {
-        let problems = hosts.status(at)["problems"].take();
-        let is_it =
-            |problem: &Value| problem["code"] == code && words.iter().all(|word| problem.to_string().contains(word));
-        if problems.as_array().into_iter().flatten().any(is_it) { Ok(()) } else { Err(problems.to_string()) }
-    });
-}
-
 /// Hosts with jumbo frames, and a volume.
 fn with_jumbo_frames(nodes: usize) -> Option<Hosts> {
     let mut hosts = in_network(nodes)?;
@@ -79,9 +69,9 @@ async fn fail_over_from(hosts: &Hosts, victim: usize, other: usize) {
     write(hosts, other, 2).await;
     let name = format!("n{victim}");
     for at in 1..=hosts.count() {
-        wait_for_problem(hosts, at, "LINK_BROKEN", &[&name, "MTU"]);
+        hosts.wait_for_problem(at, "LINK_BROKEN", &[&name, "MTU"]);
     }
-    wait_for_problem(hosts, other, "NODE_DOWN", &[&name, "a restart will not help"]);
+    hosts.wait_for_problem(other, "NODE_DOWN", &[&name, "a restart will not help"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -114,7 +104,7 @@ async fn a_stalled_disk_goes_offline_alone_and_a_host_goes_down_only_with_all_it
 
     hosts.machine(3).hang_disk(Some("device.img"));
     write(&hosts, 1, 3).await;
-    wait_for_problem(&hosts, 1, "DEVICE_MISSING", &["returns by itself", &replace]);
+    hosts.wait_for_problem(1, "DEVICE_MISSING", &["returns by itself", &replace]);
     eventually(60, "the host is up with one disk offline", || {
         let node = hosts.status(1)["nodes"][2].take();
         let offline = node["devices"].as_array().into_iter().flatten().filter(|disk| disk["missing"] == true);
@@ -125,8 +115,8 @@ async fn a_stalled_disk_goes_offline_alone_and_a_host_goes_down_only_with_all_it
     hosts.wait_until_whole(1, 90);
 
     hosts.machine(3).hang(true);
-    wait_for_problem(&hosts, 1, "DEVICE_SLOW", &["xsan device replace"]);
-    wait_for_problem(&hosts, 1, "NODE_DOWN", &["a restart will not help", "xsan device replace"]);
+    hosts.wait_for_problem(1, "DEVICE_SLOW", &["xsan device replace"]);
+    hosts.wait_for_problem(1, "NODE_DOWN", &["a restart will not help", "xsan device replace"]);
     write(&hosts, 1, 2).await;
     hosts.machine(3).hang(false);
     hosts.wait_until_whole(1, 90);
@@ -161,8 +151,7 @@ mod soak {
         hosts.network().cut(one, other);
         within(30, "writes without the link to the leader", write(&hosts, one, 2)).await;
         for at in 1..=3 {
-            wait_for_problem(
-                &hosts,
+            hosts.wait_for_problem(
                 at,
                 "LINK_BROKEN",
                 &[&format!("n{one}"), &format!("n{other}"), "firewall", "relays"],

@@ -36,15 +36,6 @@ fn stop(hosts: &mut Hosts, node: usize) {
     wait_until_down(hosts, 1, node);
 }
 
-fn wait_for_error(hosts: &Hosts, code: &str) {
-    eventually(60, code, || {
-        let problems = hosts.status(1)["problems"].clone();
-        let mut listed = problems.as_array().into_iter().flatten();
-        let is_listed = listed.any(|problem| problem["code"] == code && problem["severity"] == "error");
-        if is_listed { Ok(()) } else { Err(problems.to_string()) }
-    });
-}
-
 /// A blank host takes the place of a dead one, without consent to any loss.
 fn replace(hosts: &mut Hosts, node: usize) {
     let (listen, peer, dir) = (hosts.setting(node, "listen"), hosts.setting(1, "address"), hosts.dir(node));
@@ -133,7 +124,7 @@ fn overwrite_until_blocked(hosts: &Hosts, mut guest: Guest, mibs: u64) -> tokio:
             write(&mut guest, 2, mib..mib + 1).await;
         }
     });
-    tokio::task::block_in_place(|| wait_for_error(hosts, "WRITES_WAIT_FOR_REDUNDANCY"));
+    tokio::task::block_in_place(|| hosts.wait_for_problem(1, "WRITES_WAIT_FOR_REDUNDANCY", &[r#""severity":"error""#]));
     writes
 }
 
@@ -152,7 +143,7 @@ async fn an_outage_weakens_no_old_data_and_guests_wait_rather_than_fail() {
     })
     .await;
     let writes = overwrite_until_blocked(&hosts, guest, MIBS);
-    wait_for_error(&hosts, "WRITES_UNPROTECTED");
+    hosts.wait_for_problem(1, "WRITES_UNPROTECTED", &[r#""severity":"error""#]);
 
     hosts.kill(2);
     hosts.restart(3);

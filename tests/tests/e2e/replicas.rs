@@ -42,19 +42,6 @@ fn wait_for_voters(hosts: &Hosts, at: usize) {
     });
 }
 
-fn wait_for_problem(hosts: &Hosts, at: usize, code: &str, severity: &str) -> String {
-    let mut found = String::new();
-    eventually(SECONDS, code, || {
-        let run = hosts.run(at, &["status"]);
-        let status: Value = serde_json::from_str(&run.stdout).map_err(|_| run.stderr)?;
-        let mut problems = status["problems"].as_array().into_iter().flatten();
-        let problem = problems.find(|problem| problem["code"] == code && problem["severity"] == severity);
-        found = problem.ok_or_else(|| status["problems"].to_string())?.to_string();
-        Ok(())
-    });
-    found
-}
-
 fn change(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = std::fs::read(path).expect("a file of the replica");
     change(&mut bytes);
@@ -111,11 +98,11 @@ async fn without_a_quorum_a_damaged_replica_keeps_its_files_and_names_the_recove
     let damaged = std::fs::read(&log).expect("the log");
     hosts.restart(3);
     for at in [3, 1] {
-        let problem = wait_for_problem(&hosts, at, "REPLICA_DAMAGED", "warning");
+        let problem = hosts.wait_for_problem(at, "REPLICA_DAMAGED", &[r#""severity":"warning""#]);
         assert!(problem.contains("node n3") && problem.contains("xsan cluster recover"), "{problem}");
     }
     // The empty replica does not count as the vote that it replaces.
-    wait_for_problem(&hosts, 1, "METADATA_SILENT", "error");
+    hosts.wait_for_problem(1, "METADATA_SILENT", &[r#""severity":"error""#]);
     assert!(std::fs::read(&log).expect("the log") == damaged);
     hosts.restart(2);
     wait_for_voters(&hosts, 3);
@@ -173,7 +160,7 @@ async fn a_system_disk_that_fills_up_is_named_on_every_host() {
     hosts.wait_until_whole(3, SECONDS);
     let assert_named = |code, severity| {
         for at in 1..=3 {
-            let problem = wait_for_problem(&hosts, at, code, severity);
+            let problem = hosts.wait_for_problem(at, code, &[&format!(r#""severity":"{severity}""#)]);
             assert!(problem.contains("node n3") && problem.contains(&name(&hosts.dir(3))), "at n{at}: {problem}");
         }
     };
@@ -274,8 +261,8 @@ mod soak {
         guest.write(0, &data(), 0).await.expect("written");
         // It seals a segment, whose shard needs the index.
         hosts.ok(3, &["snapshot", "create", "new@s"]);
-        wait_for_problem(&hosts, 1, "SYSTEM_DISK_FAILED", "error");
-        wait_for_problem(&hosts, 1, "DEVICE_INDEX_FAILED", "warning");
+        hosts.wait_for_problem(1, "SYSTEM_DISK_FAILED", &[r#""severity":"error""#]);
+        hosts.wait_for_problem(1, "DEVICE_INDEX_FAILED", &[r#""severity":"warning""#]);
         assert_data(&hosts, 3).await;
         drop(frozen);
         hosts.wait_until_whole(3, SECONDS);

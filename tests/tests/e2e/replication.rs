@@ -51,13 +51,6 @@ fn arrives(site: &Hosts, volume: &str, read: &str) -> String {
     point
 }
 
-fn reports(site: &Hosts, code: &str, text: &str) {
-    eventually(90, code, || {
-        let health = run(site, "health").stdout;
-        (health.contains(code) && health.contains(text)).then_some(()).ok_or(health)
-    });
-}
-
 pub(crate) fn pair(east: &Hosts, west: &Hosts) -> String {
     let invitation = ok(east, "replication invite west")["invitation"].as_str().expect("a text").to_owned();
     ok(west, &format!("replication accept east {invitation}"));
@@ -87,8 +80,8 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     }
     ok(&west, "volume create log --size 4MiB");
     ok(&east, "replication create db --to west --label app=db --every 1s");
-    reports(&west, "REPLICATION_FAILED", "another volume named log");
-    reports(&east, "REPLICATION_FAILED", "another volume named log");
+    west.wait_for_problem(1, "REPLICATION_FAILED", &["another volume named log"]);
+    east.wait_for_problem(1, "REPLICATION_FAILED", &["another volume named log"]);
     ok(&west, "volume rename log other");
     let first = arrives(&west, "log", "read -P 1 0 2M");
     assert!(io(&west, "log", "write 0 4k").is_err_and(|text| text.contains("not its primary")));
@@ -132,8 +125,8 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
 
     east.start();
     pair(&east, &west);
-    reports(&east, "REPLICATION_CONFLICT", "both this site and west");
-    reports(&west, "REPLICATION_CONFLICT", "both this site and east");
+    east.wait_for_problem(1, "REPLICATION_CONFLICT", &["both this site and west"]);
+    west.wait_for_problem(1, "REPLICATION_CONFLICT", &["both this site and east"]);
     ok(&east, "replication demote db");
     arrives(&east, "data", "read -P 4 0 4k");
     let diverged = ok(&east, "replication show db")["diverged"].clone();
@@ -185,7 +178,7 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
 
     pair(&east, &west);
     ok(&east, "replication create db --to west --guest web1 --every 1s --warn-after 1h");
-    reports(&west, "REPLICATION_FAILED", "cannot encrypt it");
+    west.wait_for_problem(1, "REPLICATION_FAILED", &["cannot encrypt it"]);
     assert_eq!(ok(&west, "volume list"), json!([]));
     give_key(&west);
     arrives(&west, "sys", "read -P 1 599M 1M");
@@ -196,7 +189,7 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     west.kill_all();
     // The second site must not learn this limit: it would be late, and so not healthy, until it has all data again.
     ok(&east, "replication set db --warn-after 2s");
-    reports(&east, "REPLICATION_LATE", "cannot reach site west");
+    east.wait_for_problem(1, "REPLICATION_LATE", &["cannot reach site west"]);
     ok(&east, "replication set db --warn-after 1h");
     eventually(120, "an overwrite that needs the space of the hold", || io(&east, "sys", "write -P 2 0 600M"));
     assert_eq!(ok(&east, "replication show db")["points"], json!([]));

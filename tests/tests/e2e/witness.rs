@@ -31,14 +31,6 @@ fn volume(hosts: &Hosts, name: &str, mib: u64) -> Shared {
     Arc::new(Mutex::new(Ledger::new(mib * MIB)))
 }
 
-fn wait_for_problem(hosts: &Hosts, node: usize, code: &str, words: &str) {
-    eventually(90, code, || {
-        let problems = hosts.status(node)["problems"].take();
-        let is_it = |problem: &Value| problem["code"] == code && problem["message"].to_string().contains(words);
-        if problems.as_array().into_iter().flatten().any(is_it) { Ok(()) } else { Err(problems.to_string()) }
-    });
-}
-
 fn wait_until_idle(hosts: &Hosts) {
     hosts.wait_until_whole(1, 120);
     eventually(90, "the witness only votes", || match ok(hosts, 1, "node show n3") {
@@ -112,7 +104,7 @@ async fn guests_of_both_hosts_continue_through_any_broken_link() {
             write_some(hosts.dir(*node), name, ledger, &mut random, 2, 2 * MIB).await;
             ok(&hosts, *node, &format!("snapshot create {name}"));
         }
-        wait_for_problem(&hosts, one, "LINK_BROKEN", &format!("n{other}"));
+        hosts.wait_for_problem(one, "LINK_BROKEN", &[&format!("n{other}")]);
         hosts.network().heal();
     }
     wait_until_idle(&hosts);
@@ -134,8 +126,8 @@ async fn a_host_outlasts_a_full_witness_and_its_stale_peer_waits_for_it() {
     for _ in 0..rounds(2).min(5) {
         write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 96 * MIB).await;
     }
-    wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1");
-    wait_for_problem(&hosts, 2, "WRITES_UNPROTECTED", "vm1");
+    hosts.wait_for_problem(2, "SINGLE_COPY", &["MiB of vm1"]);
+    hosts.wait_for_problem(2, "WRITES_UNPROTECTED", &["vm1"]);
 
     hosts.kill(2);
     hosts.restart(1);
@@ -144,7 +136,7 @@ async fn a_host_outlasts_a_full_witness_and_its_stale_peer_waits_for_it() {
         read_all_back(&mut guest, &ledger, "at the stale host").await;
     };
     assert!(tokio::time::timeout(std::time::Duration::from_secs(8), read).await.is_err(), "only n2 has this data");
-    wait_for_problem(&hosts, 1, "NODE_DOWN", "it is needed by volume vm1");
+    hosts.wait_for_problem(1, "NODE_DOWN", &["it is needed by volume vm1"]);
     hosts.restart(2);
     wait_until_idle(&hosts);
     hosts.kill(2);
@@ -180,7 +172,7 @@ fn a_witness_takes_no_other_role_and_is_replaced_with_one_command() {
     std::fs::File::create(&disk).and_then(|file| file.set_len(128 * MIB)).expect("a sparse file");
     hosts.ok(WITNESS, &["device", "add", &disk.to_string_lossy()]);
     hosts.kill(WITNESS);
-    wait_for_problem(&hosts, 1, "NODE_DOWN", "without the witness");
+    hosts.wait_for_problem(1, "NODE_DOWN", &["without the witness"]);
     is_refused(join(&hosts, "--replace --name n3 --host h3"), "add --witness");
     let joined = join(&hosts, "--witness --replace");
     assert_eq!(joined.code, 0, "{joined:?}");
@@ -200,9 +192,9 @@ mod soak {
         wait_until_idle(&hosts);
         hosts.kill(1);
         write_some(hosts.dir(2), "vm1", &ledger, &mut random, 2, 128 * MIB).await;
-        wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1");
+        hosts.wait_for_problem(2, "SINGLE_COPY", &["MiB of vm1"]);
         ok(&hosts, 2, "volume delete vm1 --yes --force");
-        wait_for_problem(&hosts, 2, "SINGLE_COPY", "MiB of vm1 (in the trash)");
+        hosts.wait_for_problem(2, "SINGLE_COPY", &["MiB of vm1 (in the trash)"]);
         ok(&hosts, 2, "volume restore vm1");
         let disk = hosts.dir(WITNESS).join("second.img");
         std::fs::File::create(&disk).and_then(|file| file.set_len(512 * MIB)).expect("a sparse file");
