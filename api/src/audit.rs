@@ -146,29 +146,3 @@ impl AuditEntry {
         given.map(|(name, value)| format!("{}: {value}", name.replace('_', " "))).collect::<Vec<_>>().join(", ")
     }
 }
-
-impl AuditQuery {
-    /// The path of its GET request.
-    #[must_use]
-    pub fn path(&self) -> String {
-        with_query("/v1/audit", self)
-    }
-}
-
-impl EventQuery {
-    /// The path of its GET request.
-    #[must_use]
-    pub fn path(&self) -> String {
-        with_query("/v1/events/history", self)
-    }
-}
-
-fn with_query(path: &str, query: &impl Serialize) -> String {
-    let fields = serde_json::to_value(query).unwrap_or_default();
-    let given = fields.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let pairs = given.map(|(name, value)| match value.as_str() {
-        Some(text) => format!("{name}={}", crate::client::escape(&text)),
-        None => format!("{name}={value}"),
-    });
-    format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))
-}

@@ -3,16 +3,18 @@
 mod remote;
 
 use crate::node_dir;
-use crate::{ApiError, ClusterStatus, Done, Outlook, PolicyInfo, Reservable, VolumeDetails, VolumeInfo, WhatIf};
+use crate::operation::Operation;
+use crate::{ApiError, PolicyInfo, VolumeDetails, VolumeInfo};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::header::AUTHORIZATION;
-use hyper::{Method, Request, Response};
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{self, Display};
+use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,16 +43,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// The characters that cannot be part of a name.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
 
-/// Formats the path of a request and escapes every value in it: `route!("/v1/volumes/{}/lost", name)`.
-#[macro_export]
-macro_rules! route {
-    ($format:literal $(, $value:expr)+) => {
-        // `concat!` makes `{name}`, which would not be escaped, a compile error.
-        format!(concat!($format) $(, $crate::client::escape(&$value))+)
-    };
-}
-
-/// Percent-encodes a value for [`route!`].
+/// Percent-encodes a value for a path or a query.
 pub fn escape(value: &dyn Display) -> String {
     utf8_percent_encode(&value.to_string(), ESCAPED).to_string()
 }
@@ -213,13 +206,8 @@ impl Client {
     /// A client whose change of a volume cannot harm a client that opens it from now on, however long the request is delayed.
     /// If the counter cannot be read, the change itself reports why.
     pub async fn unless_opened(&self, volume: &str) -> Self {
-        let counter = self.get::<crate::Admissions>(&crate::route!("/v1/volumes/{}/admissions", volume)).await;
+        let counter = self.admissions(volume).await;
         Self { admissions: counter.ok().and_then(|counter| counter.admissions), ..self.clone() }
-    }
-
-    /// Sends a POST request whose response is a file.
-    pub async fn download(&self, path: &str) -> Result<Bytes, ClientError> {
-        self.send(Method::POST, path, Vec::new()).await
     }
 
     /// Calls `notify` once for each request whose response is slow.
@@ -240,39 +228,14 @@ impl Client {
         &self.socket
     }
 
-    /// Sends a GET request.
-    pub async fn get<A: DeserializeOwned>(&self, path: &str) -> Result<A, ClientError> {
-        self.call(Method::GET, path, &Done {}).await
-    }
-
-    /// Sends a POST request.
-    pub async fn post<A: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<A, ClientError> {
-        self.call(Method::POST, path, body).await
-    }
-
-    /// Sends a PATCH request.
-    pub async fn patch<A: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<A, ClientError> {
-        self.call(Method::PATCH, path, body).await
-    }
-
-    /// Sends a DELETE request.
-    pub async fn delete<A: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<A, ClientError> {
-        self.call(Method::DELETE, path, body).await
-    }
-
-    /// The status of the cluster.
-    pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
-        self.get("/v1/status").await
-    }
-
     /// The status of the volumes that the caller may see. For a tenant, that takes a request for each.
     pub async fn volumes(&self) -> Result<Vec<VolumeInfo>, ClientError> {
-        if self.token.is_none() || self.get::<crate::Caller>("/v1/whoami").await?.tenant.is_none() {
+        if self.token.is_none() || self.whoami().await?.tenant.is_none() {
             return Ok(self.status().await?.volumes);
         }
         let mut volumes = Vec::new();
-        for volume in self.get::<Vec<crate::VolumeSummary>>("/v1/volumes").await? {
-            let details: Option<VolumeDetails> = self.get(&crate::route!("/v1/volumes/{}/status", volume.name)).await?;
+        for volume in self.list_volumes().await? {
+            let details = self.volume_status(&volume.name).await?;
             volumes.extend(details.map(|details| details.volume));
         }
         Ok(volumes)
@@ -285,46 +248,32 @@ impl Client {
 
     /// The status of one volume, and facts about its pool.
     pub async fn volume_details(&self, name: &str) -> Result<VolumeDetails, ClientError> {
-        let details: Option<VolumeDetails> = self.get(&crate::route!("/v1/volumes/{}/status", name)).await?;
+        let details = self.volume_status(name).await?;
         Ok(details.ok_or_else(|| ApiError::not_found("volume", name))?)
-    }
-
-    /// All policies.
-    pub async fn policies(&self) -> Result<Vec<PolicyInfo>, ClientError> {
-        self.get("/v1/policies").await
     }
 
     /// One policy.
     pub async fn policy(&self, name: &str) -> Result<PolicyInfo, ClientError> {
-        let found = self.policies().await?.into_iter().find(|policy| policy.name == name);
+        let found = self.list_policies().await?.into_iter().find(|policy| policy.name == name);
         Ok(found.ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no such policy", "see `xsan policy list`"))?)
     }
 
-    /// The reservable and the reserved IOPS.
-    pub async fn reservable(&self) -> Result<Reservable, ClientError> {
-        self.get("/v1/reservable").await
-    }
-
-    /// Predicts the effect of losing these nodes.
-    pub async fn what_if(&self, lose: Vec<String>) -> Result<Outlook, ClientError> {
-        self.post("/v1/what-if", &WhatIf { lose }).await
-    }
-
-    /// Sends a request with any method.
-    pub async fn call<A: DeserializeOwned>(
+    /// Prepares the request of an operation, with the parameters of its path.
+    pub fn call<Query, Body: Serialize, Answer>(
         &self,
-        method: Method,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<A, ClientError> {
-        let response = self.send(method, path, serde_json::to_vec(body).map_err(unreadable)?).await?;
-        serde_json::from_slice(&response).map_err(unreadable)
+        Operation { rule, .. }: Operation<Query, Body, Answer>,
+        parameters: &[&str],
+        body: &Body,
+    ) -> Call<'_, Query, Answer> {
+        let body = serde_json::to_vec(body).map(|body| if body == b"null" { b"{}".to_vec() } else { body });
+        let body = body.map_err(|error| error.to_string());
+        Call { client: self, method: rule.method, path: rule.path_with(parameters), body, types: PhantomData }
     }
 
-    /// Not generic, so that the HTTP client is compiled only once.
-    async fn send(&self, method: Method, path: &str, body: Vec<u8>) -> Result<Bytes, ClientError> {
+    /// Sends a request that need not be that of any operation. Not generic, so that the HTTP client is compiled only once.
+    pub async fn send(&self, method: &str, path: &str, body: Vec<u8>) -> Result<Bytes, ClientError> {
         // Some proxies refuse a GET request with a body.
-        let body = if method == Method::GET { Vec::new() } else { body };
+        let body = if method == "GET" { Vec::new() } else { body };
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -360,10 +309,6 @@ impl Client {
         }
         match serde_json::from_slice::<ApiError>(&bytes) {
             Ok(error) if error.code == crate::ErrorCode::UnknownRoute.name() => Err(ClientError::Older),
-            // Older releases send only the kind.
-            Ok(error) if error.code.is_empty() => {
-                Err(ApiError::of_kind(&error.kind, error.message, &error.next_step.unwrap_or_default()).into())
-            }
             Ok(error) => Err(ClientError::Refused(error)),
             Err(_) if matches!(status.as_u16(), 404 | 405) => Err(ClientError::Older),
             Err(_) => Err(ClientError::Answer(format!("{status}: {}", String::from_utf8_lossy(&bytes)))),
@@ -371,11 +316,49 @@ impl Client {
     }
 }
 
+/// A request that is sent when it is awaited.
+#[derive(Clone)]
+#[must_use]
+pub struct Call<'a, Query, Answer> {
+    client: &'a Client,
+    method: &'static str,
+    path: String,
+    body: Result<Vec<u8>, String>,
+    types: PhantomData<fn(Query) -> Answer>,
+}
+
+impl<Query: Serialize, Answer> Call<'_, Query, Answer> {
+    /// Adds the parameters of the query that are neither `None` nor `false`.
+    pub fn query(mut self, query: &Query) -> Self {
+        let fields = serde_json::to_value(query).unwrap_or_default();
+        let given = fields.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null() && **value != false);
+        for (number, (name, value)) in given.enumerate() {
+            let value = value.as_str().map_or_else(|| value.to_string(), |text| escape(&text));
+            self.path += &format!("{}{name}={value}", if number == 0 { '?' } else { '&' });
+        }
+        self
+    }
+
+    /// Sends it, and returns the response as it is.
+    pub async fn bytes(self) -> Result<Bytes, ClientError> {
+        self.client.send(self.method, &self.path, self.body.map_err(unreadable)?).await
+    }
+}
+
+impl<'a, Query: Serialize + 'a, Answer: DeserializeOwned + 'a> IntoFuture for Call<'a, Query, Answer> {
+    type Output = Result<Answer, ClientError>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { serde_json::from_slice(&self.bytes().await?).map_err(unreadable) })
+    }
+}
+
 #[cfg(test)]
 mod tests {
+
     #[test]
-    fn a_value_stays_inside_its_segment_of_a_route() {
-        assert_eq!(route!("/v1/volumes/{}/lost?from={}", "vm-1.a_b", 7), "/v1/volumes/vm-1.a_b/lost?from=7");
-        assert_eq!(route!("/v1/volumes/{}", "a/b?c %"), "/v1/volumes/a%2Fb%3Fc%20%25");
+    fn a_value_stays_within_its_part_of_the_path() {
+        assert_eq!(crate::op::lost_data().rule.path_with(&["a/b?c %"]), "/v1/volumes/a%2Fb%3Fc%20%25/lost");
     }
 }

@@ -107,13 +107,6 @@ pub struct Maintenance {
     pub allow_waiting: bool,
 }
 
-/// The response to [`CreatePool`].
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct CreatedPool {
-    /// Its name.
-    pub name: String,
-}
-
 /// Creates a volume.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct CreateVolume {

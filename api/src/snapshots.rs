@@ -118,7 +118,7 @@ pub struct ChangeSchedule {
 }
 
 impl ChangeSchedule {
-    /// The request that sets every field of `schedule`, which older daemons require.
+    /// The request that sets every field of `schedule`.
     #[must_use]
     pub fn to(schedule: SetSchedule, time_zone: Option<String>) -> Self {
         let SetSchedule { every_seconds, keep, daily, weekly } = schedule;

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, Grantee, VolumeAccess, VolumeInfo, command, route, socket_alias, volume_socket};
+use xsan_api::{ClusterStatus, Grantee, VolumeAccess, VolumeInfo, command, socket_alias, volume_socket};
 use xsan_env::{os, quote};
 use xsan_gateway::vhost::QUEUES_MAX;
 use xsan_types::ErrorKind::{Internal, Invalid, Unavailable};
@@ -94,7 +94,7 @@ pub fn on_io_thread(element: String, thread: Option<u32>) -> String {
 
 /// Who may open a volume.
 pub(crate) async fn access(client: &Client, name: &str) -> Result<VolumeAccess, Error> {
-    client.get(&route!("/v1/volumes/{}/grants", name)).await
+    client.list_grants(name).await
 }
 
 /// How a guest reaches its volume, in rising order of preference.

@@ -10,7 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{ChangeVolume, ClusterStatus, Done, ReleaseClients, ReleasedClients, VolumeInfo, command, route};
+use xsan_api::{ChangeVolume, ClusterStatus, ReleaseClients, VolumeInfo, command};
 use xsan_env::process::Process;
 use xsan_env::{os, quote};
 use xsan_types::ErrorKind::{Exists, Invalid, NotFound, Unavailable};
@@ -380,7 +380,7 @@ async fn release(client: &Client, domain: &str, volume: &str) -> Result<(), Erro
     for one in &found.disconnected_clients {
         if one.description.strip_prefix(&guest).and_then(|rest| rest.strip_suffix(')')).is_some_and(is_local) {
             let request = ReleaseClients { client: Some(one.id.clone()) };
-            let _: ReleasedClients = client.post(&route!("/v1/volumes/{}/release", volume), &request).await?;
+            client.release_clients(volume, &request).await?;
         }
     }
     Ok(())
@@ -411,9 +411,9 @@ pub async fn resize(client: &Client, domain: &str, volume: &str, size: u64) -> R
     let Some(disk) = current.into_iter().find(|disk| disk.is_volume(volume)) else {
         return Err(not_attached(domain, volume, "use `xsan volume resize` for a volume that is not attached"));
     };
-    let path = route!("/v1/volumes/{}", volume);
+
     let request = ChangeVolume { size: Some(size), shrink: false, name: None };
-    let _: Done = client.patch(&path, &request).await?;
+    client.change_volume(volume, &request).await?;
     // The daemon notifies the guest of a virtio disk.
     if disk.vhost_socket.is_some() {
         return Ok(());
@@ -422,7 +422,7 @@ pub async fn resize(client: &Client, domain: &str, volume: &str, size: u64) -> R
         return Ok(());
     }
     // QEMU learns the size of an export only when it connects.
-    let _: Done = client.post(&format!("{path}/reconnect"), &Done {}).await?;
+    client.reconnect_clients(volume).await?;
     let until = env.now().after(GUEST_TIMEOUT);
     while let Err(error) = libvirt.resize_disk(domain, &disk.target, size).await {
         if env.now() > until {

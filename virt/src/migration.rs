@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{Done, kind_name, route};
+use xsan_api::{Done, kind_name};
 use xsan_env::os;
 use xsan_types::ErrorKind::{Internal, Invalid, NotFound, Unavailable};
 
@@ -88,17 +88,17 @@ impl Export {
     async fn stand_by(&self) -> Result<bool, Error> {
         let is_volume = self.client.status().await?.volume(&self.name).is_ok();
         if is_volume {
-            let _: Done = self.client.post(&route!("/v1/volumes/{}/standby", self.name), &Done {}).await?;
+            self.client.stand_by(&self.name).await?;
         }
         Ok(is_volume)
     }
 
-    /// Returns `false` if the export is not a volume, or if the daemon is older and only lets a standby expire.
+    /// Returns `false` if the export is not a volume.
     async fn end_standby(&self) -> Result<bool, String> {
         let end = async {
-            match self.client.delete(&route!("/v1/volumes/{}/standby", self.name), &Done {}).await {
+            match self.client.end_standby(&self.name).await {
                 Ok(Done {}) => Ok(true),
-                Err(Error::Older) => Ok(false),
+
                 Err(Error::Refused(refusal)) if [NotFound, Invalid].map(kind_name).contains(&&*refusal.kind) => {
                     Ok(false)
                 }

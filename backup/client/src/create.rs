@@ -4,7 +4,7 @@ use crate::os::BackupLock;
 use crate::transfer::{Transfer, cluster_id};
 use crate::{Error, Location, Observer, Store, error, plain, short_id, snapshots};
 use xsan_api::client::Client;
-use xsan_api::{ClusterStatus, CreateSnapshot, CreatedSnapshot, PINS_MAX, SnapshotInfo, command, is_backup_snapshot};
+use xsan_api::{ClusterStatus, CreateSnapshot, PINS_MAX, SnapshotInfo, command, is_backup_snapshot};
 use xsan_backup::Backup;
 use xsan_types::ErrorKind::{Invalid, NotFound};
 
@@ -116,7 +116,7 @@ impl<'a> Run<'a> {
         let Store { place, env, .. } = &self.transfer.store;
         let name = snapshots::next_name(place, env.wall_millis(), &self.earlier);
         let request = CreateSnapshot { volumes: self.volumes.clone(), name: Some(name), ..CreateSnapshot::default() };
-        let created: CreatedSnapshot = self.transfer.client.post("/v1/snapshots", &request).await?;
+        let created = self.transfer.client.create_snapshot(&request).await?;
         Ok(created.name)
     }
 

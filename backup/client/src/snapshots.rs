@@ -3,7 +3,7 @@
 use crate::{Error, Observer, error};
 use xsan_api::client::Client;
 use xsan_api::text::name_of_time;
-use xsan_api::{Done, SnapshotInfo, command, route};
+use xsan_api::{Done, SnapshotInfo, command};
 use xsan_backup::{Place, snapshot_number};
 use xsan_types::ErrorKind::NotFound;
 
@@ -14,7 +14,7 @@ pub fn prefix(place: &Place) -> String {
 
 /// The snapshots of all volumes; those of one volume in the order of their creation.
 pub async fn list(client: &Client) -> Result<Vec<SnapshotInfo>, Error> {
-    let mut snapshots: Vec<SnapshotInfo> = client.get("/v1/snapshots").await?;
+    let mut snapshots = client.list_snapshots().await?;
     snapshots.sort_by_key(|snapshot| snapshot_number(&snapshot.id));
     Ok(snapshots)
 }
@@ -40,7 +40,7 @@ pub fn next_name(place: &Place, mut millis: u64, existing: &[SnapshotInfo]) -> S
 /// Deletes a snapshot that no backup needs. If that fails, the next backup tries again.
 pub async fn delete(client: &Client, snapshot: &SnapshotInfo, observer: &Observer) {
     let SnapshotInfo { volume, name, .. } = snapshot;
-    let deleted: Result<Done, _> = client.delete(&route!("/v1/volumes/{}/snapshots/{}", volume, name), &Done {}).await;
+    let deleted: Result<Done, _> = client.delete_snapshot(volume, name).await;
     if let Err(error) = deleted {
         observer.notice(&format!("warning: cannot delete snapshot {volume}@{name}: {error}"));
     }

@@ -160,8 +160,7 @@ impl<'a> Transfer<'a> {
         };
         let highest = self.list.backups.iter().filter_map(|backup| backup.provenance.sequence).max();
         let sequence = Some(highest.map_or(NonZeroU64::MIN, |highest| highest.saturating_add(1)));
-        let access: xsan_api::VolumeAccess =
-            self.client.get(&xsan_api::route!("/v1/volumes/{}/grants", volume.name)).await?;
+        let access = self.client.list_grants(&volume.name).await?;
         let (was_encrypted, was_restricted) = (Some(volume.encryption.is_on()), Some(access.restricted));
         let provenance = Provenance { sequence, was_encrypted, was_restricted };
         let repository = self.store.repository.clone().with_provenance(provenance);

@@ -13,7 +13,7 @@ use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
     BENCHMARK, BENCHMARK_SETUP, ClusterStatus, CreateVolume, DeleteVolume, Done, MarkIncomplete, TOKEN_SEPARATOR,
-    VolumeInfo, command, route,
+    VolumeInfo, command,
 };
 use xsan_env::Env;
 use xsan_types::ErrorKind::Unavailable;
@@ -34,7 +34,7 @@ pub(crate) struct Volumes {
     /// The volumes that may exist.
     names: Vec<String>,
     /// The request for the last of them. It outlives an interruption, because the volume may still appear.
-    creating: Option<BoxFuture<'static, Result<Done, Error>>>,
+    creating: Option<BoxFuture<'static, Result<xsan_api::VolumeSummary, Error>>>,
     has_warned: bool,
 }
 
@@ -58,7 +58,7 @@ impl Volumes {
         let client = self.client.clone();
         self.next_number += 1;
         self.names.push(name.clone());
-        self.creating = Some(Box::pin(async move { client.post("/v1/volumes", &request).await }));
+        self.creating = Some(Box::pin(async move { client.create_volume(&request).await }));
         self.finish_creating().await?;
         let volume = self.client.volume(&name).await?;
         if volume.incomplete.is_none() {
@@ -72,7 +72,7 @@ impl Volumes {
             return Disk::connect(&volume.uri, &name, &name).await;
         }
         let disk = Disk::connect(&volume.uri, &name, &format!("{name}{TOKEN_SEPARATOR}{token}")).await?;
-        let Done {} = self.client.post(&route!("/v1/volumes/{}/incomplete", name), &mark(BENCHMARK)).await?;
+        self.client.mark_incomplete(&name, &mark(BENCHMARK)).await?;
         Ok(disk)
     }
 
@@ -113,13 +113,13 @@ impl Volumes {
     }
 }
 
-fn is_refusal(result: &Result<Done, Error>, kind: &str) -> bool {
+fn is_refusal<T>(result: &Result<T, Error>, kind: &str) -> bool {
     matches!(result, Err(Error::Refused(refusal)) if refusal.kind == kind)
 }
 
 /// Succeeds if the volume is gone.
 async fn delete(client: &Client, name: &str, request: DeleteVolume) -> Result<(), Error> {
-    let deleted = client.delete(&route!("/v1/volumes/{}", name), &request).await;
+    let deleted = client.delete_volume(name, &request).await;
     if is_refusal(&deleted, "not_found") { Ok(()) } else { deleted.map(drop) }
 }
 
@@ -130,7 +130,7 @@ async fn delete_leftover(client: &Client, name: &str, policy: Option<&str>) -> R
     if !is_measurement {
         return Ok(());
     }
-    match client.delete(&route!("/v1/policies/{}", name), &Done {}).await {
+    match client.delete_policy(name).await {
         // A concurrent run has deleted it, or somebody has put it to use.
         Ok(Done {}) | Err(Error::Refused(_)) => Ok(()),
         Err(error) => Err(error),

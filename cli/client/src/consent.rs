@@ -4,17 +4,16 @@ use crate::failure::Failure;
 use crate::output;
 use std::io::IsTerminal;
 use std::time::Duration;
+use xsan_api::AtRisk;
+use xsan_api::LossQuery;
+use xsan_api::client::Call;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{AtRisk, route};
 use xsan_env::os;
 
 /// How often, and how many times, the daemon is asked while volumes are being checked.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 const ASKS_MAX: u32 = 120;
-
-/// The query for [`to_loss`] that makes a removal fail before the prompt if the feature version would refuse it afterwards.
-pub const FOR_REMOVAL: &str = "?for_removal=true";
 
 /// Asks for confirmation, unless `--yes` was given.
 pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
@@ -49,24 +48,24 @@ pub fn accept_data_loss(message: &str) -> Result<(), Failure> {
 
 /// Describes the data that is lost with a device, if any. Waits for volumes that are being checked.
 pub async fn loss_without(client: &Client, device: &str) -> Result<Option<String>, Failure> {
-    loss_at(client, &route!("/v1/devices/{}/data-loss", device)).await
+    loss_of(client.device_data_loss(device)).await
 }
 
-/// Gets consent to the loss that the route `path` lists, and returns whether it was needed. If `--accept-data-loss` has
+/// Gets consent to the loss that `call` lists, and returns whether it was needed. If `--accept-data-loss` has
 /// `accepted` it beforehand, the loss is only named.
-pub async fn to_loss(client: &Client, path: &str, accepted: bool) -> Result<bool, Failure> {
+pub async fn to_loss(call: Call<'_, LossQuery, Vec<AtRisk>>, accepted: bool) -> Result<bool, Failure> {
     if accepted {
-        let loss = AtRisk::describe(&client.get::<Vec<AtRisk>>(path).await?);
+        let loss = AtRisk::describe(&call.await?);
         loss.inspect(|loss| output::remark(&format!("warning: {loss}")));
         return Ok(true);
     }
-    loss_at(client, path).await?.map_or(Ok(false), |loss| accept_data_loss(&loss).map(|()| true))
+    loss_of(call).await?.map_or(Ok(false), |loss| accept_data_loss(&loss).map(|()| true))
 }
 
-async fn loss_at(client: &Client, path: &str) -> Result<Option<String>, Failure> {
+async fn loss_of(call: Call<'_, LossQuery, Vec<AtRisk>>) -> Result<Option<String>, Failure> {
     let mut asked = 0;
     loop {
-        let at_risk: Vec<AtRisk> = client.get(path).await?;
+        let at_risk = call.clone().await?;
         asked += 1;
         if at_risk.is_empty() || asked == ASKS_MAX || !at_risk.iter().all(|volume| volume.is_pending) {
             return Ok(AtRisk::describe(&at_risk));

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{CreateToken, Done, HealthCode, JoinToken, TokenInfo, command, route};
+use xsan_api::{CreateToken, HealthCode, command};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::shutdown::Step;
 use xsan_env::net::UnixOptions;
@@ -166,7 +166,7 @@ pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, out
         ClusterCommand::Token { command: None, seconds, uses } => {
             let client = client.ok_or_else(no_admin)?;
             let request = CreateToken { seconds, uses };
-            let token: JoinToken = client.post("/v1/tokens", &request).await?;
+            let token = client.create_join_token(&request).await?;
             output::done(output, &token, &token.token);
             Ok(())
         }
@@ -176,11 +176,11 @@ pub(super) async fn cluster(command: ClusterCommand, client: Option<Client>, out
 async fn token(client: &Client, command: TokenCommand, output: Output) -> Result<(), Failure> {
     match command {
         TokenCommand::List => {
-            let tokens: Vec<TokenInfo> = client.get("/v1/tokens").await?;
+            let tokens = client.list_join_tokens().await?;
             output::show(output, &tokens, || output::tokens(&tokens));
         }
         TokenCommand::Revoke { token } => {
-            let done: Done = client.delete(&route!("/v1/tokens/{}", token), &Done {}).await?;
+            let done = client.revoke_join_token(&token.to_string()).await?;
             output::done(output, &done, &format!("token {token} revoked"));
         }
     }
@@ -194,7 +194,7 @@ async fn init(node: NewNode, output: Output) -> Result<(), Failure> {
     let token = if !node.no_start && node.resume(&env, &mut place, None).await? {
         start_daemon(&env, &place).await?;
         let request = CreateToken { seconds: join::TOKEN_FOR.as_secs(), uses: join::TOKEN_USES };
-        node_dir::client(&place.dir).post::<JoinToken>("/v1/tokens", &request).await?.token
+        node_dir::client(&place.dir).create_join_token(&request).await?.token
     } else {
         preflight::check_first(&env, &place, node.skip_network_checks).await?;
         let token = join::found(&env, &place, false, join::TOKEN_USES).await?;

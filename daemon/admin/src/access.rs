@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::commit::transact;
 use crate::handler::{Admin, Answer, Routes, done, found, invalid};
-use crate::pages::PageQuery;
+use crate::pages::Page;
 use crate::paths::Path;
 use crate::tenants;
 use axum::Json;
@@ -12,47 +12,33 @@ use raft_meta::MetaState;
 use raft_meta::options::{Scope, Target};
 use xsan_access::copies::Audience;
 use xsan_access::{clients, defaults, grants};
+use xsan_api::PageQuery;
+use xsan_api::op;
 use xsan_api::{
     Caller, ClientInfo, ClusterAccess, CreateClient, DefaultAccess, DefaultGrants, Done, Grant, Grantee,
-    IssuedCertificate, Role, RotateClient, SetDefaultAccess, VolumeAccess,
+    IssuedCertificate, RotateClient, SetDefaultAccess, VolumeAccess,
 };
 use xsan_cluster::{ClusterError, Member};
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/clients", Role::Admin, "List NBD clients", list_clients)
-        .for_tenants()
-        .get("/v1/clients/{name}", Role::Admin, "Show an NBD client", show_client)
-        .for_tenants()
-        .post("/v1/clients", Role::Admin, "Create an NBD client", create_client)
-        .for_tenants()
-        .delete("/v1/clients/{name}", Role::Admin, "Delete an NBD client and its grants", delete_client)
-        .for_tenants()
-        .post("/v1/clients/{name}/rotate", Role::Admin, "Issue another certificate for a client", rotate)
-        .for_tenants()
-        .post("/v1/clients/{name}/retire", Role::Admin, "Revoke all but the newest certificate of a client", retire)
-        .for_tenants()
-        .post("/v1/clients/{name}/revoke", Role::Admin, "Revoke all certificates of a client", revoke)
-        .for_tenants()
-        .get("/v1/access", Role::Admin, "List the grants of all volumes", list_all)
-        .patch("/v1/access", Role::Admin, "Set the access to volumes without grants", set_default)
-        // Operators need them for the definition of a guest's disk.
-        .get("/v1/volumes/{name}/grants", Role::Operator, "List the grants of a volume", list)
-        .for_tenants()
-        .post("/v1/volumes/{name}/grants", Role::Admin, "Add or change a grant", add)
-        .for_tenants()
-        .delete("/v1/volumes/{name}/grants", Role::Admin, "Remove a grant", remove)
-        .for_tenants()
-        .post("/v1/volumes/{name}/grants/reset", Role::Admin, "Return a volume to the default access", reset)
-        .get(
-            "/v1/default-grants/{scope}/{name}",
-            Role::Operator,
-            "List the default grants of a pool or policy",
-            list_defaults,
-        )
-        .post("/v1/default-grants/{scope}/{name}", Role::Admin, "Add or change a default grant", add_default)
-        .delete("/v1/default-grants/{scope}/{name}", Role::Admin, "Remove a default grant", remove_default)
+        .serve(op::list_clients(), list_clients)
+        .serve(op::show_client(), show_client)
+        .serve(op::create_client(), create_client)
+        .serve(op::delete_client(), delete_client)
+        .serve(op::rotate_client(), rotate)
+        .serve(op::retire_certificates(), retire)
+        .serve(op::revoke_client(), revoke)
+        .serve(op::list_access(), list_all)
+        .serve(op::set_default_access(), set_default)
+        .serve(op::list_grants(), list)
+        .serve(op::add_grant(), add)
+        .serve(op::remove_grant(), remove)
+        .serve(op::reset_grants(), reset)
+        .serve(op::list_default_grants(), list_defaults)
+        .serve(op::add_default_grant(), add_default)
+        .serve(op::remove_default_grant(), remove_default)
 }
 
 fn member(cluster: &dyn Cluster) -> Result<&Member, ClusterError> {
@@ -69,7 +55,7 @@ async fn revoked<T>(admin: &Admin, outcome: Result<T, ClusterError>) -> Result<T
 
 async fn list_clients(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<Vec<ClientInfo>> {
     let clients = clients::list(&*admin.current_view().await)?.into_iter().filter(|client| caller.sees(&client.name));
-    Ok(Json(query.page()?.of(clients, |client| &client.name)))
+    Ok(Json(Page::selected_by(&query)?.of(clients, |client| &client.name)))
 }
 
 async fn show_client(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
@@ -113,7 +99,7 @@ async fn revoke(admin: Admin, Path(name): Path<String>) -> Answer<ClientInfo> {
 }
 
 async fn list_all(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<ClusterAccess> {
-    let (view, page) = (admin.current_view().await, query.page()?);
+    let (view, page) = (admin.current_view().await, Page::selected_by(&query)?);
     let volumes = page.volumes(&view.volume_names, &caller).filter(|(name, _)| page.contains(name));
     Ok(Json(grants::describe_some(&view, volumes.take(page.limit))?))
 }

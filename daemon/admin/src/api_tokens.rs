@@ -2,12 +2,14 @@
 
 use crate::commit::{transact, transact_secret};
 use crate::handler::{Admin, Answer, Routes, done, found, invalid};
-use crate::pages::PageQuery;
+use crate::pages::Page;
 use crate::paths::Path;
 use axum::Json;
 use axum::extract::Query;
+use xsan_api::PageQuery;
+use xsan_api::op;
 use xsan_api::text::in_words;
-use xsan_api::{ApiTokenInfo, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done, Role};
+use xsan_api::{ApiTokenInfo, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done};
 use xsan_cluster::ClusterError;
 use xsan_cluster::clock::ClusterTime;
 use xsan_https::{tls, tokens};
@@ -15,15 +17,13 @@ use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/whoami", Role::Viewer, "Show the caller's name and role", whoami)
-        .for_tenants()
-        .get("/v1/ca", Role::Viewer, "Show the certificate of the cluster's CA", ca)
-        .for_tenants()
-        .get("/v1/api-tokens", Role::Admin, "List API tokens", list)
-        .get("/v1/api-tokens/{name}", Role::Admin, "Show an API token", show)
-        .post(xsan_audit::entries::LOGIN_PATH, Role::Viewer, "Log in to the console", whoami)
-        .post("/v1/api-tokens", Role::Admin, "Create an API token", create)
-        .delete("/v1/api-tokens/{name}", Role::Admin, "Revoke an API token", revoke)
+        .serve(op::whoami(), whoami)
+        .serve(op::show_ca(), ca)
+        .serve(op::list_api_tokens(), list)
+        .serve(op::show_api_token(), show)
+        .serve(op::log_in(), whoami)
+        .serve(op::create_api_token(), create)
+        .serve(op::revoke_api_token(), revoke)
 }
 
 async fn whoami(caller: Caller) -> Answer<Caller> {
@@ -53,7 +53,7 @@ async fn all(admin: &Admin) -> Result<Vec<ApiTokenInfo>, ClusterError> {
 }
 
 async fn list(admin: Admin, Query(query): Query<PageQuery>) -> Answer<Vec<ApiTokenInfo>> {
-    Ok(Json(query.page()?.of(all(&admin).await?, |token| &token.name)))
+    Ok(Json(Page::selected_by(&query)?.of(all(&admin).await?, |token| &token.name)))
 }
 
 async fn show(admin: Admin, Path(name): Path<String>) -> Answer<ApiTokenInfo> {

@@ -10,6 +10,8 @@ use axum::response::Response;
 use futures::future::join_all;
 use percent_encoding::percent_decode_str;
 use raft_meta::MetaState;
+use xsan_api::op;
+use xsan_api::operation::Rule;
 use xsan_api::{
     ApiError, AuditEntry, AuditPage, AuditQuery, AuditResult, Caller, EventPage, EventQuery, FORBIDDEN, Origin,
     PAGE_MAX, Role,
@@ -17,16 +19,12 @@ use xsan_api::{
 use xsan_audit::entries::{LOGIN_PATH, PROTECTED_HOURS};
 use xsan_audit::{Attempt, history, redact};
 use xsan_cluster::ClusterError;
-use xsan_https::{Rule, Unauthenticated, response};
+use xsan_https::routes::admit;
+use xsan_https::{Unauthenticated, response};
 use xsan_types::{ErrorKind, VolumeId};
 
 pub(super) fn routes() -> Routes {
-    Routes::new().get("/v1/audit", Role::Admin, "Search the audit log", audit).get(
-        "/v1/events/history",
-        Role::Viewer,
-        "Search the events of this node",
-        events,
-    )
+    Routes::new().serve(op::search_audit_log(), audit).serve(op::search_events(), events)
 }
 
 fn check_limit(limit: Option<usize>) -> Result<(), ClusterError> {
@@ -36,16 +34,13 @@ fn check_limit(limit: Option<usize>) -> Result<(), ClusterError> {
     }
 }
 
-async fn audit(
-    admin: Admin,
-    axum::Extension(rules): axum::Extension<std::sync::Arc<[Rule]>>,
-    Query(query): Query<AuditQuery>,
-) -> Answer<AuditPage> {
+async fn audit(admin: Admin, Query(query): Query<AuditQuery>) -> Answer<AuditPage> {
     check_limit(query.limit)?;
     let Some(log) = admin.cluster.audit() else { return invalid("this process has no audit log") };
     let page = log.page(&query).await;
-    let summary =
-        |request: &String| Some((request.clone(), rules.iter().find(|rule| rule.matches(request))?.summary.to_owned()));
+    let summary = |request: &String| {
+        Some((request.clone(), op::ALL.iter().find(|rule| rule.matches(request))?.summary.to_owned()))
+    };
     let summaries = page.entries.iter().filter_map(|entry| summary(&entry.request)).collect();
     Ok(Json(AuditPage { summaries, ..page }))
 }
@@ -60,14 +55,16 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
     let Some(log) = admin.cluster.audit() else { return next.run(request).await };
     let attempt = attempt(&request);
     let known = request.extensions().get::<Caller>().zip(request.extensions().get::<Rule>());
-    if !known.is_some_and(|(caller, rule)| (rule.is_change() || rule.path == LOGIN_PATH) && rule.admit(caller).is_ok())
-    {
+    let is_recorded = |(caller, rule): &(&Caller, &Rule)| {
+        (rule.is_change() || rule.path == LOGIN_PATH) && admit(rule, caller).is_ok()
+    };
+    let Some(audited) = known.filter(is_recorded).map(|(_, rule)| rule.audited) else {
         let response = next.run(request).await;
         if let result @ (AuditResult::Denied | AuditResult::Unauthenticated) = result_of(response.status()) {
             log.record_refusal(attempt, result, &error_of(&response, false));
         }
         return response;
-    }
+    };
     if !log.admits(&attempt) {
         let response = response::error(too_many_changes(&attempt.actor));
         log.record_refusal(attempt, AuditResult::Denied, &error_of(&response, false));
@@ -77,7 +74,7 @@ pub(super) async fn observe(admin: Admin, request: Request, next: Next) -> Respo
     // The listener has already read and limited the body.
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     let query = Query::try_from_uri(&head.uri).map(|Query(pairs)| pairs).unwrap_or_default();
-    let (parameters, is_reduced) = redact::parameters_with_query(&body, query);
+    let (parameters, is_reduced) = redact::parameters(&body, query, audited);
     let has_secret = is_reduced || redact::has_secret(&attempt.request);
     let (mut pieces, is_complete) = redact::pieces(&parameters);
     let is_hidden = !is_complete && attempt.role < Some(Role::Admin);

@@ -1,13 +1,14 @@
 //! Requests about backup schedules (docs/design/guest-backups.md#schedules).
 
 use super::handler::{Admin, Answer, Refusal, Routes, detached, done, found, require};
-use crate::guards::{Guard, GuardedRoutes};
-use crate::pages::PageQuery;
+use crate::pages::Page;
 use crate::paths::Path;
 use crate::{commit, jobs};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::MetaState;
+use xsan_api::PageQuery;
+use xsan_api::op;
 use xsan_api::{BackupRequested, BackupScheduleInfo, BackupScheduleSet, Caller, Done, Role, SetBackupSchedule};
 use xsan_cluster::ClusterError;
 use xsan_cluster::backup_tasks::scheduled_volumes;
@@ -16,15 +17,12 @@ use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/backup-schedules", Role::Viewer, "List backup schedules", list)
-        .get("/v1/backup-schedules/{name}", Role::Viewer, "Show a backup schedule", show)
-        .post("/v1/backup-schedules/{name}", Role::Admin, "Create or change a backup schedule", set)
-        .delete("/v1/backup-schedules/{name}", Role::Admin, "Delete a backup schedule", remove)
-        .guarded(Guard::Caller)
-        // Every run prunes, so repeated runs would replace all older backups.
-        .post("/v1/backup-schedules/{name}/run", Role::Admin, "Run a backup schedule now", run)
-        // A full verification reads the entire repository, which can cost money.
-        .post("/v1/backup-schedules/{name}/verify", Role::Admin, "Verify the backups of a schedule now", verify)
+        .serve(op::list_backup_schedules(), list)
+        .serve(op::show_backup_schedule(), show)
+        .serve(op::set_backup_schedule(), set)
+        .serve(op::delete_backup_schedule(), remove)
+        .serve(op::run_backup_schedule(), run)
+        .serve(op::verify_backup_schedule(), verify)
 }
 
 /// A backup opens its snapshots by name, so volumes that swap names at that moment could get each other's data.
@@ -48,7 +46,7 @@ async fn all(admin: &Admin) -> Vec<BackupScheduleInfo> {
 }
 
 async fn list(admin: Admin, Query(query): Query<PageQuery>) -> Answer<Vec<BackupScheduleInfo>> {
-    Ok(Json(query.page()?.of(all(&admin).await, |schedule| &schedule.name)))
+    Ok(Json(Page::selected_by(&query)?.of(all(&admin).await, |schedule| &schedule.name)))
 }
 
 async fn show(admin: Admin, Path(name): Path<String>) -> Answer<BackupScheduleInfo> {

@@ -4,7 +4,8 @@ use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;
 use raft_meta::{MetaError, MetaState, Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
-use xsan_api::{NodeCertificateInfo, Role, RotateCertificates};
+use xsan_api::op;
+use xsan_api::{NodeCertificateInfo, RotateCertificates};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::answers;
 use xsan_types::{NodeId, crc32c};
@@ -44,12 +45,7 @@ impl Generations {
 }
 
 pub(super) fn routes() -> Routes {
-    Routes::new().get("/v1/certificates", Role::Viewer, "List the certificates of nodes", list).post(
-        "/v1/certificates/rotate",
-        Role::Admin,
-        "Rotate the certificates of nodes",
-        rotate,
-    )
+    Routes::new().serve(op::list_certificates(), list).serve(op::rotate_certificates(), rotate)
 }
 
 const NO_CERTIFICATES: &str = "`xsan dev` runs all nodes in one process, so they have no certificates";

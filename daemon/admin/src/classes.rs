@@ -7,7 +7,8 @@ use crate::paths::Path;
 use axum::Json;
 use raft_meta::{ClassCommand, Command, MetaState, Name, NodeState};
 use std::time::Duration;
-use xsan_api::{ClassPlan, NO_CLASS, Role, SetDeviceClass, SetPoolClasses};
+use xsan_api::op;
+use xsan_api::{ClassPlan, NO_CLASS, SetDeviceClass, SetPoolClasses};
 use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
@@ -19,12 +20,7 @@ const DETECTED_WITHIN: Duration = Duration::from_secs(5);
 const CONNECTED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().post("/v1/device-classes", Role::Admin, "Change the class of devices", set_devices).post(
-        "/v1/pools/{name}/classes",
-        Role::Admin,
-        "Change the classes of a pool",
-        set_pool,
-    )
+    Routes::new().serve(op::set_device_class(), set_devices).serve(op::set_pool_classes(), set_pool)
 }
 
 /// The class that a pool asks for, if any.

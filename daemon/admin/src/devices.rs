@@ -1,6 +1,6 @@
 //! Adding, replacing and removing devices.
 
-use super::give_up::{self, LossQuery, check_fit, finish_removal, give_up, is_unusable, unless_pending};
+use super::give_up::{self, check_fit, finish_removal, give_up, is_unusable, unless_pending};
 use super::handler::{Admin, Answer, Routes, detached, find_device, invalid};
 use super::{classes, commit, jobs};
 use crate::disks::AddDisk;
@@ -11,7 +11,9 @@ use axum::extract::Query;
 use raft_meta::{ClassCommand, Command, MetaError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, Role, StartedRemoval, command};
+use xsan_api::op;
+use xsan_api::{AddDevice, AddedDevice, Caller, RemoveDevice, RemovedDevice, StartedRemoval, command};
+use xsan_api::{LossQuery, RemoveDeviceQuery};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
 use xsan_control::headroom;
@@ -21,10 +23,10 @@ use xsan_types::DeviceId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .post("/v1/devices", Role::Admin, "Add or replace a disk", add_device)
-        .delete("/v1/devices/{id}", Role::Admin, "Remove a device", remove_device)
-        .post("/v1/devices/{id}/removal", Role::Admin, "Start a job that evacuates and removes a device", start_removal)
-        .get("/v1/devices/{id}/data-loss", Role::Viewer, "List the volumes that depend on a device", data_loss)
+        .serve(op::add_device(), add_device)
+        .serve(op::remove_device(), remove_device)
+        .serve(op::start_removal(), start_removal)
+        .serve(op::device_data_loss(), data_loss)
 }
 
 async fn add_device(admin: Admin, Json(request): Json<AddDevice>) -> Answer<AddedDevice> {
@@ -89,13 +91,6 @@ async fn data_loss(admin: Admin, Path(id): Path<String>, Query(query): Query<Los
     Ok(Json(give_up::data_loss(&facts, &BTreeSet::from([find_device(&admin, &id)?]), &query)?))
 }
 
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct RemoveQuery {
-    /// Copies what can still be read from a failed device, instead of giving it up at once.
-    #[serde(default)]
-    copy_first: bool,
-}
-
 fn check_failed(facts: &Facts, device: DeviceId, accept_data_loss: bool) -> Result<(), ClusterError> {
     failed_device::check_removal(facts, device, accept_data_loss)
         .map_err(|error| unless_pending(facts, &[device].into(), error))
@@ -118,7 +113,7 @@ fn check_witness_removal(facts: &Facts, device: DeviceId, accept_data_loss: bool
 async fn remove_device(
     admin: Admin,
     Path(id): Path<String>,
-    Query(query): Query<RemoveQuery>,
+    Query(query): Query<RemoveDeviceQuery>,
     Json(request): Json<RemoveDevice>,
 ) -> Answer<RemovedDevice> {
     let device = find_device(&admin, &id)?;
@@ -158,7 +153,7 @@ async fn start_removal(
     admin: Admin,
     caller: Caller,
     Path(id): Path<String>,
-    query: Query<RemoveQuery>,
+    query: Query<RemoveDeviceQuery>,
     request: Json<RemoveDevice>,
 ) -> Answer<StartedRemoval> {
     let device = find_device(&admin, &id)?;

@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use xsan_api::{ApiError, HostDisk, Role};
+use xsan_api::op;
+use xsan_api::{ApiError, HostDisk};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::{answers, node_name};
 use xsan_cluster::rpc::Request;
@@ -21,7 +22,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 const ADD_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn routes() -> Routes {
-    Routes::new().get("/v1/nodes/{name}/disks", Role::Admin, "List the block devices of a node's host", scan)
+    Routes::new().serve(op::list_disks(), scan)
 }
 
 /// Asks a host for its block devices.

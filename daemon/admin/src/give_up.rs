@@ -4,6 +4,7 @@ use super::handler::Admin;
 use crate::commit;
 use raft_meta::{Command, NodeState};
 use std::collections::BTreeSet;
+use xsan_api::LossQuery;
 use xsan_api::{ApiError, ErrorCode};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::report::Facts;
@@ -15,14 +16,6 @@ use xsan_types::DeviceId;
 pub(super) fn is_unusable(facts: &Facts, device: DeviceId) -> bool {
     let node = facts.view.devices.get(&device).and_then(|record| facts.view.node(record.node));
     facts.is_missing(device) || facts.has_failed(device) || node.is_some_and(|node| node.state == NodeState::Down)
-}
-
-/// The query of the routes that list what would be lost.
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-pub(super) struct LossQuery {
-    /// Refuses the request if the feature version would refuse the removal even with consent.
-    #[serde(default)]
-    for_removal: bool,
 }
 
 /// The volumes that depend on devices.

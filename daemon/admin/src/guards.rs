@@ -1,36 +1,22 @@
 //! The guards that routes declare against requests that are delayed (docs/design/management.md#delayed-requests).
 
-use crate::handler::{Admin, Refusal, Routes, detached, invalid};
+use crate::handler::{Admin, Refusal, detached, invalid};
 use crate::lease::leased;
 use crate::paths::Path;
 use axum::extract::{FromRequestParts, Request};
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
+use axum::routing::MethodRouter;
 use axum::{Extension, Json};
 use serde_json::Value;
 use xsan_api::client::ADMISSIONS_HEADER;
+use xsan_api::operation::{Guard, Rule};
 use xsan_serving::guard;
 
-/// What keeps a late request from doing harm.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Guard {
-    /// It stops when its caller has left.
-    Caller,
-    /// It can disturb the clients of its volume. After a stall it stops like the others, but otherwise it runs to its end. The caller
-    /// may name the admission counter that its steps expect.
-    Clients,
-}
-
-pub(crate) trait GuardedRoutes {
-    /// Declares the guard of the last route.
-    fn guarded(self, guard: Guard) -> Self;
-}
-
-impl GuardedRoutes for Routes {
-    fn guarded(self, guard: Guard) -> Self {
-        let layer = from_fn(move |Extension(admin), request, next| run(guard, admin, request, next));
-        self.map_last(|route| route.route_layer(layer))
-    }
+/// Gives a handler the guard of its operation.
+pub(crate) fn apply(rule: &Rule, route: MethodRouter<Admin>) -> MethodRouter<Admin> {
+    let Some(guard) = rule.guard else { return route };
+    route.route_layer(from_fn(move |Extension(admin), request, next| run(guard, admin, request, next)))
 }
 
 async fn run(guard: Guard, admin: Admin, request: Request, next: Next) -> Result<Response, Refusal> {

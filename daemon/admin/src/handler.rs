@@ -71,7 +71,7 @@ pub(super) fn require(caller: &Caller, role: Role, action: &str) -> Result<(), R
     guard::require(caller, role, action).map_err(Refusal)
 }
 
-impl Argument for Admin {}
+impl<Q, B> Argument<Q, B> for Admin {}
 
 /// Lets a handler take `admin: Admin` as an argument.
 impl FromRequestParts<Self> for Admin {

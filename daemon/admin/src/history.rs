@@ -3,12 +3,12 @@
 use crate::handler::{Admin, Answer, Routes};
 use axum::Json;
 use std::collections::BTreeSet;
-use xsan_api::{ConfirmedHistory, Role};
+use xsan_api::ConfirmedHistory;
+use xsan_api::op;
 use xsan_cluster::maps::node_name;
 
 pub(super) fn routes() -> Routes {
-    let summary = "Confirm that no host was restored, so that garbage is freed without the missing hosts";
-    Routes::new().post("/v1/cluster/confirm-history", Role::Admin, summary, confirm)
+    Routes::new().serve(op::confirm_history(), confirm)
 }
 
 async fn confirm(admin: Admin) -> Answer<ConfirmedHistory> {

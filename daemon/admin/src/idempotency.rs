@@ -16,10 +16,10 @@ use serde_json::Value;
 use std::sync::Arc;
 use xsan_access::tenants;
 use xsan_api::client::{KEY_HEADER, REPLAYED_HEADER};
+use xsan_api::operation::Rule;
 use xsan_api::{ApiError, Caller, ErrorCode};
 use xsan_audit::redact;
 use xsan_cluster::ClusterError;
-use xsan_https::Rule;
 use xsan_types::ErrorKind::{Exists, Invalid};
 
 const KEY_BYTES_MAX: usize = 128;

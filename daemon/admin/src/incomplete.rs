@@ -4,19 +4,15 @@ use super::handler::{Admin, Answer, Routes, find_volume, invalid};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{Incomplete, IncompleteCommand, MetaState};
-use xsan_api::{Done, MarkComplete, MarkIncomplete, Role, command};
+use xsan_api::op;
+use xsan_api::{Done, MarkComplete, MarkIncomplete, command};
 use xsan_cluster::error::ClusterError;
 use xsan_types::VolumeId;
 
 const OPERATION_BYTES_MAX: usize = 32;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().post("/v1/volumes/{name}/incomplete", Role::Admin, "Mark a volume as incomplete", mark).delete(
-        "/v1/volumes/{name}/incomplete",
-        Role::Operator,
-        "Mark a volume as complete",
-        clear,
-    )
+    Routes::new().serve(op::mark_incomplete(), mark).serve(op::mark_complete(), clear)
 }
 
 /// The requested mark, whose writer is expected from now on.

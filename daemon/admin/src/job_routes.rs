@@ -3,30 +3,27 @@
 use crate::commit::{preview, transact};
 use crate::handler::{Admin, Answer, Routes, invalid};
 use crate::jobs::{self, Job, Verdict, Work};
-use crate::pages::{list_query, passes};
+use crate::pages::Page;
+use crate::pages::passes;
 use crate::paths::Path;
 use crate::{telemetry, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::MetaState;
 use std::time::Duration;
-use xsan_api::{
-    ApiError, Caller, ClusterStatus, HealthCode, JobInfo, JobKind, JobState, JobStatus, MoveStatus, Problem, Role,
-};
+use xsan_api::op;
+use xsan_api::{ApiError, Caller, ClusterStatus, HealthCode, JobInfo, JobStatus, MoveStatus, Problem, Role};
+use xsan_api::{JobQuery, WaitQuery};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_types::ErrorKind;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/jobs", Role::Viewer, "List the jobs that callers and schedules have started", list)
-        .for_tenants()
-        .get("/v1/jobs/{job}", Role::Viewer, "Show a job, or wait for its end", show)
-        .for_tenants()
-        .post("/v1/jobs/{job}/cancel", Role::Operator, "Cancel a job", cancel)
-        .for_tenants()
-        .post("/v1/jobs/{job}/dismiss", Role::Operator, "Stop reporting a failed job as a health problem", dismiss)
-        .for_tenants()
+        .serve(op::list_jobs(), list)
+        .serve(op::show_job(), show)
+        .serve(op::cancel_job(), cancel)
+        .serve(op::dismiss_job(), dismiss)
 }
 
 /// A tenant sees the jobs that it has started.
@@ -111,15 +108,6 @@ async fn describe(admin: &Admin, view: &MetaState, caller: &Caller, id: &str, jo
     JobInfo { error: info.error.map(|error| visibility::repository_error(caller, error)), ..info }
 }
 
-list_query!(JobQuery {
-    /// Only the jobs in this state.
-    state: JobState,
-    /// Only the jobs of this kind.
-    kind: JobKind,
-    /// Only the jobs with this subject.
-    subject: String,
-});
-
 async fn list(admin: Admin, caller: Caller, Query(query): Query<JobQuery>) -> Answer<Vec<JobInfo>> {
     let view = admin.current_view().await;
     let is_visible = visible(&view, &caller)?;
@@ -131,18 +119,11 @@ async fn list(admin: Admin, caller: Caller, Query(query): Query<JobQuery>) -> An
             && query.kind.is_none_or(|kind| kind == info.kind)
             && passes(query.subject.as_ref(), Some(&info.subject))
     });
-    let (page, mut infos) = (query.page()?.of(selected, |(info, _)| &info.id), Vec::new());
+    let (page, mut infos) = (Page::selected_by(&query)?.of(selected, |(info, _)| &info.id), Vec::new());
     for (info, job) in page {
         infos.push(describe(&admin, &view, &caller, &info.id, &job).await);
     }
     Ok(Json(infos))
-}
-
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct WaitQuery {
-    /// The seconds to wait for its end, at most 60.
-    #[serde(default)]
-    wait: u64,
 }
 
 async fn show(admin: Admin, caller: Caller, Path(id): Path<String>, Query(query): Query<WaitQuery>) -> Answer<JobInfo> {

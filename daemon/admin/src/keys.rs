@@ -1,24 +1,19 @@
 //! The cluster key (docs/design/security.md#keys). No route reads or sets a key, or names its source.
 
 use crate::cluster::Cluster;
-use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Routes, done, find_volume};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT, POLICY_ENCRYPT, POOL_ENCRYPT, Target};
 use raft_meta::{MetaState, Volume};
 use std::sync::Arc;
-use xsan_api::{Done, HealthCode, KeyRotation, KeyStatus, Role, RotateKey, Severity};
+use xsan_api::op;
+use xsan_api::{Done, HealthCode, KeyRotation, KeyStatus, RotateKey, Severity};
 use xsan_cluster::ClusterError;
 use xsan_keys::Keyring;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        // Not for viewers: it runs the key command on every host, without a rate limit.
-        .get("/v1/keys", Role::Admin, "Check which cluster keys the hosts have", status)
-        .post("/v1/keys/rotate", Role::Admin, "Rotate the cluster key", rotate)
-        .guarded(Guard::Caller)
-        .get("/v1/volumes/{name}/key", Role::Operator, "Check that this host has the key that a volume needs", check)
+    Routes::new().serve(op::key_status(), status).serve(op::rotate_key(), rotate).serve(op::check_volume_key(), check)
 }
 
 fn keyring(cluster: &dyn Cluster) -> Result<&Arc<Keyring>, ClusterError> {

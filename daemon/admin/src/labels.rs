@@ -5,21 +5,13 @@ use crate::handler::{Admin, Answer, Routes, find_snapshot, find_volume};
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{MetaState, Transaction};
-use xsan_api::{ChangeLabels, Labels, Role};
+use xsan_api::op;
+use xsan_api::{ChangeLabels, Labels};
 pub(crate) use xsan_cluster::labels::check;
 use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .patch("/v1/volumes/{name}/labels", Role::Operator, "Change the labels of a volume", of_volume)
-        .for_tenants()
-        .patch(
-            "/v1/volumes/{name}/snapshots/{snapshot}/labels",
-            Role::Operator,
-            "Change the labels of a snapshot",
-            of_snapshot,
-        )
-        .for_tenants()
+    Routes::new().serve(op::label_volume(), of_volume).serve(op::label_snapshot(), of_snapshot)
 }
 
 /// Sets the labels of a volume, or of its snapshot with this root.

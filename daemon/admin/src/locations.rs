@@ -6,7 +6,8 @@ use axum::Json;
 use futures::future::join_all;
 use lsm_block::store::SegmentStore;
 use std::time::Duration;
-use xsan_api::{DataLocation, Endpoint, NBD_PORT, Role};
+use xsan_api::op;
+use xsan_api::{DataLocation, Endpoint, NBD_PORT};
 use xsan_cluster::PoolAccess;
 use xsan_cluster::maps::node_name;
 use xsan_types::{DeviceId, VolumeId};
@@ -15,15 +16,7 @@ use xsan_types::{DeviceId, VolumeId};
 const COUNT_FOR: Duration = Duration::from_secs(1);
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .get("/v1/volumes/{name}/locations", Role::Viewer, "Show which devices hold a volume's data", locations)
-        .get(
-            "/v1/volumes/{name}/endpoints",
-            Role::Viewer,
-            "List the addresses at which a volume can be opened",
-            endpoints,
-        )
-        .for_tenants()
+    Routes::new().serve(op::list_locations(), locations).serve(op::list_endpoints(), endpoints)
 }
 
 /// Adds up the shards on a device. Returns whether it has seen all.

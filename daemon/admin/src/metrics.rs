@@ -10,7 +10,8 @@ use axum::routing::get;
 use raft_meta::{MetaState, NodeState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use xsan_api::{ClusterStatus, JobStatus, Problem, Role};
+use xsan_api::op;
+use xsan_api::{ClusterStatus, JobStatus, Problem};
 use xsan_cluster::report::Reports;
 use xsan_cluster::report::{DeviceReport, VolumeReport};
 use xsan_env::Listener;
@@ -24,7 +25,7 @@ const JOBS: [&str; 11] =
     ["move", "rebuild", "change-pool", "flatten", "encrypt", "recall", "check", "repair", "scrub", "clean", "backup"];
 
 pub(super) fn routes() -> Routes {
-    Routes::new().get("/metrics", Role::Viewer, "Show this host's metrics in the Prometheus format", metrics)
+    Routes::new().serve(op::metrics(), metrics)
 }
 
 async fn metrics(admin: Admin) -> ([(HeaderName, &'static str); 2], String) {

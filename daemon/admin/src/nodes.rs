@@ -1,6 +1,6 @@
 //! Nodes, and the tokens that let new ones join.
 
-use super::give_up::{self, LossQuery, give_up};
+use super::give_up::{self, give_up};
 use super::handler::{Admin, Answer, Routes, detached, done, invalid, require};
 use crate::paths::Path;
 use crate::{commit, jobs};
@@ -9,10 +9,12 @@ use axum::extract::Query;
 use raft_meta::{Command, Name, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use xsan_api::op;
 use xsan_api::{
     ApiError, Caller, CreateToken, Done, DrainNode, JoinToken, Maintenance, MovingJournals, RenameNode, Role, Started,
     StopNode, TokenInfo, command,
 };
+use xsan_api::{LossQuery, RemoveNodeQuery};
 use xsan_cluster::Facts;
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::answers;
@@ -26,17 +28,17 @@ const OPERATOR_MAINTENANCE_DAYS_MAX: u32 = 7;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/tokens", Role::Admin, "List join tokens", list_tokens)
-        .post("/v1/tokens", Role::Admin, "Create a join token", create_token)
-        .delete("/v1/tokens/{number}", Role::Admin, "Revoke a join token", revoke_token)
-        .patch("/v1/nodes/{name}", Role::Admin, "Rename a node", rename_node)
-        .delete("/v1/nodes/{name}", Role::Admin, "Remove a node", remove_node)
-        .get("/v1/nodes/{name}/data-loss", Role::Viewer, "List the volumes that depend on a node's devices", data_loss)
-        .post("/v1/nodes/{name}/drain", Role::Operator, "Drain a node, or cancel that", drain_node)
-        .post("/v1/nodes/{name}/maintenance", Role::Operator, "Begin or end maintenance mode", set_maintenance)
-        .get("/v1/nodes/{name}/journals", Role::Viewer, "Count the journals that are leaving a node", journals)
-        .post("/v1/nodes/{name}/stop", Role::Admin, "Stop a node of a test cluster", stop_node)
-        .post("/v1/nodes/{name}/start", Role::Admin, "Start a node of a test cluster", start_node)
+        .serve(op::list_join_tokens(), list_tokens)
+        .serve(op::create_join_token(), create_token)
+        .serve(op::revoke_join_token(), revoke_token)
+        .serve(op::rename_node(), rename_node)
+        .serve(op::remove_node(), remove_node)
+        .serve(op::node_data_loss(), data_loss)
+        .serve(op::drain_node(), drain_node)
+        .serve(op::set_maintenance(), set_maintenance)
+        .serve(op::moving_journals(), journals)
+        .serve(op::stop_node(), stop_node)
+        .serve(op::start_node(), start_node)
 }
 
 async fn create_token(admin: Admin, Json(request): Json<CreateToken>) -> Answer<JoinToken> {
@@ -91,14 +93,7 @@ async fn data_loss(admin: Admin, Path(name): Path<String>, Query(query): Query<L
     Ok(Json(give_up::data_loss(&facts, &devices_in_use(&facts.view, find_node(&admin, &name)?), &query)?))
 }
 
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct RemoveQuery {
-    /// Gives up the node's devices with the data that they hold.
-    #[serde(default)]
-    accept_data_loss: bool,
-}
-
-async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveQuery>) -> Answer<Done> {
+async fn remove_node(admin: Admin, Path(name): Path<String>, Query(query): Query<RemoveNodeQuery>) -> Answer<Done> {
     admin.cluster.catch_up().await;
     let (node, facts) = (find_node(&admin, &name)?, admin.cluster.facts().await);
     give_up::check_quorum(&facts)?;

@@ -4,20 +4,20 @@ use crate::commit::transact;
 use crate::handler::{Admin, Answer, Routes, done, invalid};
 use crate::paths::Path;
 use axum::Json;
+use xsan_api::op;
 use xsan_api::{
-    CreateNotificationTarget, Done, MuteInfo, MuteProblem, NotificationTargetInfo, NotificationTest, Role,
-    TestNotification,
+    CreateNotificationTarget, Done, MuteInfo, MuteProblem, NotificationTargetInfo, NotificationTest, TestNotification,
 };
 use xsan_notify::settings;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/notification-targets", Role::Admin, "List the targets of notifications", list)
-        .post("/v1/notification-targets", Role::Admin, "Add a target of notifications", add)
-        .delete("/v1/notification-targets/{name}", Role::Admin, "Remove a target of notifications", remove)
-        .post("/v1/notification-targets/{name}/test", Role::Admin, "Send a test message", test)
-        .get("/v1/mutes", Role::Viewer, "List the problems that cause no notifications", list_mutes)
-        .post("/v1/mutes", Role::Admin, "Mute a problem for a time, or end that", mute)
+        .serve(op::list_notification_targets(), list)
+        .serve(op::add_notification_target(), add)
+        .serve(op::remove_notification_target(), remove)
+        .serve(op::test_notification_target(), test)
+        .serve(op::list_mutes(), list_mutes)
+        .serve(op::mute_problem(), mute)
 }
 
 async fn list(admin: Admin) -> Answer<Vec<NotificationTargetInfo>> {

@@ -1,31 +1,31 @@
 //! Lists and shows volumes, pools, nodes and devices from this host's metadata, without asking other hosts.
 
 use crate::handler::{Admin, Answer, Routes, find_device, find_pool, find_volume};
-use crate::pages::{PageQuery, list_query, passes};
+use crate::pages::Page;
+use crate::pages::passes;
 use crate::paths::Path;
 use crate::tenants;
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::options::{POOL_ENCRYPT, Target};
 use raft_meta::{DeviceRecord, MetaState, Name, Node, Pool, Volume};
-use xsan_api::{Caller, DeviceSummary, Labels, NodeSummary, PoolSummary, Role, VolumeSummary};
+use xsan_api::op;
+use xsan_api::{Caller, DeviceSummary, Labels, NodeSummary, PoolSummary, VolumeSummary};
+use xsan_api::{DeviceQuery, NodeQuery, PageQuery, VolumeQuery};
 use xsan_cluster::ClusterError;
 use xsan_cluster::maps::node_name;
 use xsan_placement::DeviceState;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/volumes", Role::Viewer, "List volumes", list_volumes)
-        .for_tenants()
-        .get("/v1/volumes/{name}", Role::Viewer, "Show a volume", show_volume)
-        .for_tenants()
-        .get("/v1/pools", Role::Viewer, "List pools", list_pools)
-        .for_tenants()
-        .get("/v1/pools/{name}", Role::Viewer, "Show a pool", show_pool)
-        .get("/v1/nodes", Role::Viewer, "List nodes", list_nodes)
-        .get("/v1/nodes/{name}", Role::Viewer, "Show a node", show_node)
-        .get("/v1/devices", Role::Viewer, "List devices", list_devices)
-        .get("/v1/devices/{id}", Role::Viewer, "Show a device", show_device)
+        .serve(op::list_volumes(), list_volumes)
+        .serve(op::show_volume(), show_volume)
+        .serve(op::list_pools(), list_pools)
+        .serve(op::show_pool(), show_pool)
+        .serve(op::list_nodes(), list_nodes)
+        .serve(op::show_node(), show_node)
+        .serve(op::list_devices(), list_devices)
+        .serve(op::show_device(), show_device)
 }
 
 pub(crate) fn volume(view: &MetaState, volume: &Volume) -> VolumeSummary {
@@ -49,17 +49,8 @@ pub(crate) fn volume(view: &MetaState, volume: &Volume) -> VolumeSummary {
     }
 }
 
-list_query!(VolumeQuery {
-    /// Only the volumes of this pool.
-    pool: String,
-    /// Only the volumes with this policy.
-    policy: String,
-    /// Only the volumes with all of these labels: `KEY=VALUE` or `KEY`, separated by commas.
-    label: String,
-});
-
 async fn list_volumes(admin: Admin, caller: Caller, Query(query): Query<VolumeQuery>) -> Answer<Vec<VolumeSummary>> {
-    let (view, page) = (admin.current_view().await, query.page()?);
+    let (view, page) = (admin.current_view().await, Page::selected_by(&query)?);
     let is_selected = |volume: &&Volume| {
         page.contains(volume.name.as_str())
             && passes(query.pool.as_ref(), view.pools.get(&volume.pool).map(|pool| pool.name.as_str()))
@@ -91,7 +82,7 @@ async fn list_pools(admin: Admin, caller: Caller, Query(query): Query<PageQuery>
     let tenant = tenants::of(&view, &caller)?;
     let pools = view.pools.values().filter(|pool| view.data_pool(pool.id).is_none());
     let pools = pools.filter(|pool| tenant.as_ref().is_none_or(|tenant| tenant.pools.contains(&pool.id)));
-    Ok(Json(query.page()?.of(pools.map(|one| pool(&view, one)), |pool| &pool.name)))
+    Ok(Json(Page::selected_by(&query)?.of(pools.map(|one| pool(&view, one)), |pool| &pool.name)))
 }
 
 async fn show_pool(admin: Admin, Path(name): Path<String>) -> Answer<PoolSummary> {
@@ -111,19 +102,12 @@ fn node(view: &MetaState, node: &Node) -> NodeSummary {
     }
 }
 
-list_query!(NodeQuery {
-    /// Only the nodes in this state.
-    state: String,
-    /// Only the nodes of this rack.
-    rack: String,
-});
-
 async fn list_nodes(admin: Admin, Query(query): Query<NodeQuery>) -> Answer<Vec<NodeSummary>> {
     let view = admin.current_view().await;
     let nodes = view.nodes.keys().filter_map(|id| view.node(*id)).map(|one| node(&view, one));
     let nodes = nodes
         .filter(|it| passes(query.state.as_ref(), Some(&it.state)) && passes(query.rack.as_ref(), it.rack.as_deref()));
-    Ok(Json(query.page()?.of(nodes, |node| &node.name)))
+    Ok(Json(Page::selected_by(&query)?.of(nodes, |node| &node.name)))
 }
 
 async fn show_node(admin: Admin, Path(name): Path<String>) -> Answer<NodeSummary> {
@@ -142,19 +126,12 @@ fn device(view: &MetaState, device: &DeviceRecord) -> DeviceSummary {
     }
 }
 
-list_query!(DeviceQuery {
-    /// Only the devices of this node.
-    node: String,
-    /// Only the devices of this class.
-    class: String,
-});
-
 async fn list_devices(admin: Admin, Query(query): Query<DeviceQuery>) -> Answer<Vec<DeviceSummary>> {
     let view = admin.current_view().await;
     let devices = view.devices.values().map(|one| device(&view, one));
     let devices = devices
         .filter(|it| passes(query.node.as_ref(), Some(&it.node)) && passes(query.class.as_ref(), it.class.as_deref()));
-    Ok(Json(query.page()?.of(devices, |device| &device.id)))
+    Ok(Json(Page::selected_by(&query)?.of(devices, |device| &device.id)))
 }
 
 async fn show_device(admin: Admin, Path(id): Path<String>) -> Answer<DeviceSummary> {

@@ -10,14 +10,13 @@ use raft_meta::options::{
 };
 use raft_meta::{Command, MetaState};
 use serde_json::Value;
+use xsan_api::op;
 use xsan_api::{Caller, OptionInfo, Role, SetOptions};
 use xsan_cluster::error::ClusterError;
 use xsan_types::BLOCK_BYTES;
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .get("/v1/options/{scope}/{name}", Role::Viewer, "List the options of a volume, pool or policy", list)
-        .patch("/v1/options/{scope}/{name}", Role::Operator, "Change the options of a volume, pool or policy", change)
+    Routes::new().serve(op::list_options(), list).serve(op::set_options(), change)
 }
 
 pub(super) fn find_target(view: &MetaState, scope: Scope, name: &str) -> Result<Target, ClusterError> {

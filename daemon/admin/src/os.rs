@@ -4,11 +4,11 @@
 use crate::handler::{Admin, Refusal, Routes, invalid};
 use axum::body::Bytes;
 use std::process::Stdio;
-use xsan_api::Role;
+use xsan_api::op;
 use xsan_cluster::ClusterError;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().post("/v1/support-bundle", Role::Admin, "Download the support bundle of this host", support_bundle)
+    Routes::new().serve(op::support_bundle(), support_bundle)
 }
 
 async fn support_bundle(admin: Admin) -> Result<Bytes, Refusal> {

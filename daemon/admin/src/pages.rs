@@ -6,33 +6,6 @@ use xsan_api::{Caller, ID_PREFIX, PAGE_MAX};
 use xsan_cluster::ClusterError;
 use xsan_types::VolumeId;
 
-/// Declares the query of a list: that of a [`Page`], and its own filters.
-macro_rules! list_query {
-    ($name:ident { $($(#[$meta:meta])* $field:ident: $kind:ty,)* }) => {
-        #[derive(serde::Deserialize, schemars::JsonSchema)]
-        pub(crate) struct $name {
-            /// The most items to return. A shorter page is the last one. Without a limit, all are returned.
-            #[schemars(range(min = 1, max = 1000))]
-            limit: Option<usize>,
-            /// The key of the last item of the previous page: its name, or its ID if it has none. For a snapshot, `VOLUME@NAME`.
-            after: Option<String>,
-            /// Only items whose keys start with this text.
-            prefix: Option<String>,
-            $($(#[$meta])* $field: Option<$kind>,)*
-        }
-
-        impl $name {
-            pub(crate) fn page(&self) -> Result<$crate::pages::Page, xsan_cluster::ClusterError> {
-                $($crate::pages::check_filter(stringify!($field), &serde_json::json!(self.$field))?;)*
-                $crate::pages::Page::new(self.limit, self.after.clone(), self.prefix.clone())
-            }
-        }
-    };
-}
-pub(crate) use list_query;
-
-list_query!(PageQuery {});
-
 /// The part of a list that a request selects.
 #[derive(Clone)]
 pub(crate) struct Page {
@@ -42,7 +15,12 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    pub fn new(limit: Option<usize>, after: Option<String>, prefix: Option<String>) -> Result<Self, ClusterError> {
+    /// That of the query of a list. It also checks the filters.
+    pub fn selected_by(query: &impl serde::Serialize) -> Result<Self, ClusterError> {
+        let mut fields = serde_json::to_value(query).unwrap_or_default();
+        let limit = fields["limit"].as_u64().map(|limit| limit as usize);
+        let [after, prefix] = ["after", "prefix"].map(|name| fields[name].take().as_str().map(str::to_owned));
+        fields.as_object().into_iter().flatten().try_for_each(|(name, value)| check_filter(name, value))?;
         if limit.is_some_and(|limit| !(1..=PAGE_MAX).contains(&limit)) {
             return Err(ClusterError::Invalid(format!("the limit must be from 1 to {PAGE_MAX}")));
         }
@@ -84,7 +62,7 @@ impl Page {
 }
 
 /// Refuses a filter that could never match, because an empty list would suggest that the objects are gone.
-pub(crate) fn check_filter(name: &str, value: &serde_json::Value) -> Result<(), ClusterError> {
+fn check_filter(name: &str, value: &serde_json::Value) -> Result<(), ClusterError> {
     let Some(text) = value.as_str() else { return Ok(()) };
     let mut keys = text.split(',').map(|term| term.split_once('=').map_or(term, |(key, _)| key));
     if name == "label" && !keys.all(|key| key.bytes().all(xsan_cluster::labels::is_label_byte)) {

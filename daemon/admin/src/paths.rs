@@ -7,16 +7,16 @@ use axum::http::request::Parts;
 use raft_meta::{MetaState, PinId};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use xsan_api::operation::Rule;
 use xsan_api::{Caller, ID_PREFIX};
 use xsan_cluster::ClusterError;
-use xsan_https::Rule;
 use xsan_https::routes::Argument;
 use xsan_types::{NodeId, PoolId, VolumeId};
 
 /// The parameters of a route's path, in their order.
 pub(crate) struct Path<T>(pub T);
 
-impl<T> Argument for Path<T> {}
+impl<Q, B, T> Argument<Q, B> for Path<T> {}
 
 impl<T: DeserializeOwned> FromRequestParts<Admin> for Path<T> {
     type Rejection = Refusal;

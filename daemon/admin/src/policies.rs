@@ -2,7 +2,7 @@
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_policy, find_pool, find_volume, found, invalid};
 use super::{creation, options, redundancy};
-use crate::pages::PageQuery;
+use crate::pages::Page;
 use crate::paths::Path;
 use axum::Json;
 use axum::extract::Query;
@@ -11,7 +11,9 @@ use raft_meta::options::{
     Target, changed_terms,
 };
 use raft_meta::{Creation, MetaState, Name, NewObject, PolicyCommand, Terms};
-use xsan_api::{ChangePolicy, Done, Role, command};
+use xsan_api::PageQuery;
+use xsan_api::op;
+use xsan_api::{ChangePolicy, Done, command};
 pub use xsan_api::{CreatePolicy, NO_TERM, PolicyInfo, PolicyTerms, Reservable, SetPolicy, SetReservable};
 use xsan_cluster::error::ClusterError;
 
@@ -20,15 +22,15 @@ const RESERVABLE_MAX: u64 = 1_000_000_000;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/policies", Role::Viewer, "List policies", list)
-        .get("/v1/policies/{name}", Role::Viewer, "Show a policy", show)
-        .post("/v1/policies", Role::Admin, "Create a policy", create)
-        .patch("/v1/policies/{name}", Role::Admin, "Change a policy", change)
-        .delete("/v1/policies/{name}", Role::Admin, "Delete a policy", delete)
-        .get("/v1/reservable", Role::Viewer, "Show the reservable IOPS", reservable)
-        .post("/v1/reservable", Role::Admin, "Set the reservable IOPS", set_reservable)
-        .post("/v1/pools/{name}/policy", Role::Admin, "Set the policy of a pool", set_of_pool)
-        .post("/v1/volumes/{name}/policy", Role::Operator, "Set the policy of a volume", set_of_volume)
+        .serve(op::list_policies(), list)
+        .serve(op::show_policy(), show)
+        .serve(op::create_policy(), create)
+        .serve(op::change_policy(), change)
+        .serve(op::delete_policy(), delete)
+        .serve(op::reservable(), reservable)
+        .serve(op::set_reservable(), set_reservable)
+        .serve(op::set_pool_policy(), set_of_pool)
+        .serve(op::set_volume_policy(), set_of_volume)
 }
 
 /// The options of a policy, as the policy routes report them.
@@ -67,7 +69,7 @@ fn changes_of(view: &MetaState, request: PolicyTerms) -> Result<Changes, Cluster
 }
 
 async fn list(admin: Admin, Query(query): Query<PageQuery>) -> Answer<Vec<PolicyInfo>> {
-    Ok(Json(query.page()?.of(infos(&admin.cluster.view()), |policy| &policy.name)))
+    Ok(Json(Page::selected_by(&query)?.of(infos(&admin.cluster.view()), |policy| &policy.name)))
 }
 
 fn named(view: &MetaState, name: &str) -> Answer<PolicyInfo> {

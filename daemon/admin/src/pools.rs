@@ -11,7 +11,8 @@ use raft_meta::options::{Changes, ON_FULL, POOL_ENCRYPT, REBUILD_AFTER, REBUILD_
 use raft_meta::{AckPolicy, Classes, Command, Creation, MetaError, MetaState, Name, NewObject, NodeState};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use xsan_api::{ChangePool, CreatePool, Done, ErrorCode, PoolSummary, Role, command};
+use xsan_api::op;
+use xsan_api::{ChangePool, CreatePool, Done, ErrorCode, PoolSummary, command};
 use xsan_cluster::error::ClusterError;
 use xsan_placement::{FailureDomain, PlacementError};
 use xsan_types::Scheme;
@@ -21,10 +22,7 @@ const JOINED_WITHIN: Duration = Duration::from_secs(15);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) fn routes() -> Routes {
-    Routes::new()
-        .post("/v1/pools", Role::Admin, "Create a pool", create)
-        .patch("/v1/pools/{name}", Role::Admin, "Change a pool", change)
-        .delete("/v1/pools/{name}", Role::Admin, "Delete a pool", delete)
+    Routes::new().serve(op::create_pool(), create).serve(op::change_pool(), change).serve(op::delete_pool(), delete)
 }
 
 fn changes_of(request: ChangePool) -> Result<Changes, ClusterError> {

@@ -2,7 +2,6 @@
 
 use crate::cluster::Cluster;
 use crate::commit::{transact, transact_batch, transact_secret};
-use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Routes, done};
 use crate::paths::Path;
 use crate::provision::NewVolume;
@@ -12,10 +11,10 @@ use raft_meta::{Batch, Creation, MetaState, NewObject};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_access::defaults::Content;
+use xsan_api::op;
 use xsan_api::{
     AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels,
-    PromoteReplication, ReplicatedGuest, ReplicationInfo, Role, SiteInfo, SiteInvitation, TestReplication,
-    TestedReplication,
+    PromoteReplication, ReplicatedGuest, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
 };
 use xsan_cluster::capacity::Room;
 use xsan_cluster::redundancy::Known;
@@ -28,25 +27,21 @@ use xsan_types::{ErrorKind, PoolId};
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(3);
 
 pub(super) fn routes() -> Routes {
-    const PEER: &str = "/v1/replication/peers/{name}";
-    const GROUP: &str = "/v1/replication/groups/{name}";
     Routes::new()
-        .post("/v1/replication/invitations", Role::Admin, "Invite a second site", invite)
-        .get("/v1/replication/peers", Role::Viewer, "List the other sites", list_peers)
-        .post("/v1/replication/peers", Role::Admin, "Accept the invitation of another site", accept)
-        .patch(PEER, Role::Admin, "Change the settings of another site", change_peer)
-        .delete(PEER, Role::Admin, "End the access of another site", remove_peer)
-        .get("/v1/replication/groups", Role::Viewer, "List the replication groups", list)
-        .post("/v1/replication/groups", Role::Admin, "Replicate a group of volumes", create)
-        .get(GROUP, Role::Viewer, "Show a replication group and its recovery points", show)
-        .patch(GROUP, Role::Admin, "Change a replication group", change)
-        .delete(GROUP, Role::Admin, "Stop replicating a group", delete)
-        .post("/v1/replication/groups/{name}/demote", Role::Admin, "Give up the role of the primary", demote)
-        .guarded(Guard::Caller)
-        .post("/v1/replication/groups/{name}/promote", Role::Admin, "Make this site the primary", promote)
-        .guarded(Guard::Caller)
-        .post("/v1/replication/groups/{name}/test", Role::Admin, "Clone a recovery point", test)
-        .get("/v1/replication/groups/{name}/guest", Role::Admin, "Show the definition of a replicated guest", guest)
+        .serve(op::invite_site(), invite)
+        .serve(op::list_sites(), list_peers)
+        .serve(op::accept_site(), accept)
+        .serve(op::change_site(), change_peer)
+        .serve(op::remove_site(), remove_peer)
+        .serve(op::list_groups(), list)
+        .serve(op::create_group(), create)
+        .serve(op::show_group(), show)
+        .serve(op::change_group(), change)
+        .serve(op::delete_group(), delete)
+        .serve(op::demote_group(), demote)
+        .serve(op::promote_group(), promote)
+        .serve(op::test_group(), test)
+        .serve(op::replicated_guest(), guest)
 }
 
 fn site(admin: &Admin) -> Result<&Site, ClusterError> {

@@ -4,7 +4,8 @@ use crate::backup_schedules::scheduler;
 use crate::commit::{transact, transact_batch};
 use crate::handler::{Admin, Answer, Routes, detached, find_volume, invalid};
 use crate::jobs::{self, LastTransfer, Work};
-use crate::pages::{PageQuery, list_query, passes};
+use crate::pages::Page;
+use crate::pages::passes;
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
 use crate::{incomplete, options, paths, tenants, visibility};
@@ -12,11 +13,13 @@ use axum::Json;
 use axum::extract::Query;
 use raft_meta::options::{Changes, ENCRYPT};
 use raft_meta::{Creation, Incomplete, MetaState, NEW_VOLUME, Name, NewObject};
+use xsan_api::op;
 use xsan_api::text::name_of_time;
 use xsan_api::{
     ApiError, BackupInfo, Caller, CreateBackup, CreateImport, CreateRepository, Done, JobInfo, RepositoryInfo,
-    RestoreBackup, Role, SourceLocation, command,
+    RestoreBackup, SourceLocation, command,
 };
+use xsan_api::{BackupQuery, PageQuery};
 use xsan_cluster::ClusterError;
 use xsan_scheduler::NamedRepository;
 use xsan_types::{ErrorKind, VolumeId};
@@ -25,25 +28,14 @@ const REPOSITORIES_MAX: usize = 1000;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/repositories", Role::Viewer, "List backup repositories", list)
-        .for_tenants()
-        .get("/v1/repositories/{name}", Role::Viewer, "Show a backup repository", show)
-        .for_tenants()
-        .post("/v1/repositories", Role::Admin, "Add a backup repository", create)
-        .delete("/v1/repositories/{name}", Role::Admin, "Forget a backup repository; its backups stay", delete)
-        .get("/v1/repositories/{name}/backups", Role::Viewer, "List the backups in a repository", list_backups)
-        .for_tenants()
-        .get("/v1/repositories/{name}/backups/{id}", Role::Viewer, "Show a backup", show_backup)
-        .for_tenants()
-        .post(
-            "/v1/repositories/{name}/backups/{id}/restore",
-            Role::Operator,
-            "Restore a backup to a new volume",
-            restore,
-        )
-        .for_tenants()
-        .post("/v1/volumes/{name}/backups", Role::Operator, "Back up a volume", back_up)
-        .for_tenants()
+        .serve(op::list_repositories(), list)
+        .serve(op::show_repository(), show)
+        .serve(op::add_repository(), create)
+        .serve(op::remove_repository(), delete)
+        .serve(op::list_backups(), list_backups)
+        .serve(op::show_backup(), show_backup)
+        .serve(op::restore_backup(), restore)
+        .serve(op::back_up_volume(), back_up)
 }
 
 /// A repository that the caller may use.
@@ -68,7 +60,7 @@ async fn list(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> A
     let view = admin.current_view().await;
     let names = view.records::<NamedRepository>(None).map(|(name, _)| name);
     let infos = names.filter_map(|name| Some(info(&caller, name, find(&view, &caller, name).ok()?)));
-    Ok(Json(query.page()?.of(infos, |info| &info.name)))
+    Ok(Json(Page::selected_by(&query)?.of(infos, |info| &info.name)))
 }
 
 async fn show(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<RepositoryInfo> {
@@ -142,20 +134,13 @@ async fn backups(admin: &Admin, caller: &Caller, name: &str) -> Result<Vec<Backu
     Ok(backups)
 }
 
-list_query!(BackupQuery {
-    /// Only the backups of volumes that had this name.
-    volume: String,
-    /// Only the backups of the volume with this ID.
-    volume_id: u64,
-});
-
 async fn list_backups(
     admin: Admin,
     caller: Caller,
     Path(name): Path<String>,
     Query(query): Query<BackupQuery>,
 ) -> Answer<Vec<BackupInfo>> {
-    let (page, mut backups) = (query.page()?, backups(&admin, &caller, &name).await?);
+    let (page, mut backups) = (Page::selected_by(&query)?, backups(&admin, &caller, &name).await?);
     backups.retain(|it| {
         passes(query.volume.as_ref(), Some(&it.volume)) && query.volume_id.is_none_or(|id| it.volume_id == Some(id))
     });

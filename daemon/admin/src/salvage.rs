@@ -11,7 +11,9 @@ use raft_meta::{Command, MetaState, PinId, SafeguardCommand, Volume};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
-use xsan_api::{Done, LostData, LostRange, Role, Unreadable};
+use xsan_api::op;
+use xsan_api::{ClearQuery, UnreadableQuery};
+use xsan_api::{Done, LostData, LostRange, Unreadable};
 pub use xsan_api::{Doubtful, SalvageStatus, SalvageVolume, Salvaged};
 use xsan_cluster::error::ClusterError;
 use xsan_cluster::maps::node_name;
@@ -51,15 +53,14 @@ impl Running {
 }
 
 pub(super) fn routes() -> Routes {
+    let running = Extension(Running::default());
     Routes::new()
-        // These two open the volume and cause I/O.
-        .get("/v1/volumes/{name}/lost", Role::Operator, "Check a volume for lost data", lost_data)
-        .get("/v1/volumes/{name}/unreadable", Role::Operator, "Read a volume to find unreadable ranges", unreadable)
-        .delete("/v1/volumes/{name}/suspect", Role::Admin, "Clear the suspect mark of a volume", clear_suspect)
-        .get("/v1/volumes/{name}/salvage", Role::Viewer, "Show the progress of a salvage", status)
-        // It copies data to a volume that other clients may be able to read.
-        .post("/v1/volumes/{name}/salvage", Role::Admin, "Salvage another volume into this one", salvage)
-        .extension(Running::default())
+        .serve(op::lost_data(), lost_data)
+        .serve(op::unreadable(), unreadable)
+        .serve(op::clear_suspect(), clear_suspect)
+        .serve(op::salvage_status(), status)
+        .serve(op::salvage_volume(), salvage)
+        .map(|_, route| route.layer(running.clone()))
 }
 
 /// What of a volume is lost. If it does not open, that is all of it, and the reason is returned too.
@@ -95,13 +96,6 @@ async fn lost_data(admin: Admin, Path(name): Path<String>) -> Answer<LostData> {
     Ok(Json(LostData { ranges: ranges.collect(), unsure_segments: unsure, doubts, is_index_lost, cannot_open }))
 }
 
-/// Where reading begins.
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct UnreadableQuery {
-    #[serde(default)]
-    from: u64,
-}
-
 /// Reads a volume for a moment. If it does not open, all the rest of it is unreadable.
 async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<UnreadableQuery>) -> Answer<Unreadable> {
     match admin.cluster.unreadable(name.clone(), query.from).await {
@@ -112,12 +106,6 @@ async fn unreadable(admin: Admin, Path(name): Path<String>, query: Query<Unreada
         }
         found => Ok(Json(found.map_err(|error| name_nodes(&admin.cluster.view(), error))?)),
     }
-}
-
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct ClearQuery {
-    #[serde(default)]
-    accept_data_loss: bool,
 }
 
 async fn clear_suspect(admin: Admin, Path(name): Path<String>, Query(query): Query<ClearQuery>) -> Answer<Done> {

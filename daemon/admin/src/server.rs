@@ -14,13 +14,15 @@ use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use xsan_api::client::{CONFIRM_HEADER, STALE_HEADER};
+use xsan_api::op;
+use xsan_api::operation::Rule;
 use xsan_api::{ApiError, Caller, Role};
 use xsan_cluster::ClusterError;
 use xsan_env::net::{Listener, Stream};
 use xsan_https::site::{Site, View};
 use xsan_https::tls::Certificate;
 pub use xsan_https::tls::Source as CertificateSource;
-use xsan_https::{Rule, listener, response, tokens};
+use xsan_https::{listener, response, tokens};
 use xsan_types::ErrorKind;
 
 /// How often a request with a token asks for the newest metadata. Together these attempts outlast an election.
@@ -94,8 +96,7 @@ async fn serve_openapi(_: Admin) -> Answer<serde_json::Map<String, Value>> {
 
 fn routes() -> Routes {
     Routes::new()
-        .get("/v1/openapi.json", Role::Viewer, "Show the OpenAPI document", serve_openapi)
-        .for_tenants()
+        .serve(op::openapi(), serve_openapi)
         .merge(crate::objects::routes())
         .merge(crate::labels::routes())
         .merge(crate::tenants::routes())
@@ -134,7 +135,7 @@ fn routes() -> Routes {
 }
 
 fn router(admin: Admin) -> Router {
-    let router = routes().into_router(
+    let router = routes().map(crate::guards::apply).into_router(
         |permitted| {
             permitted
                 .route_layer(from_fn_with_state(admin.clone(), crate::idempotency::apply))
@@ -159,7 +160,7 @@ async fn note_arrival(admin: Admin, mut request: Request, next: Next) -> Respons
 async fn catch_up(admin: Admin, mut request: Request, next: Next) -> Response {
     let (rule, caller) = (request.extensions().get::<Rule>(), request.extensions().get::<Caller>());
     let is_change = rule.is_some_and(Rule::is_change);
-    let needs_metadata = is_change && request.uri().path() != crate::shutdown::ROUTE;
+    let needs_metadata = is_change && request.uri().path() != op::shut_down().rule.path;
     if needs_metadata && let Some(Err(halted)) = admin.cluster.serving().map(|it| it.member().check_not_halted()) {
         return response::error(halted.into());
     }

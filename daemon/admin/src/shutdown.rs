@@ -7,8 +7,9 @@ use futures::future::join_all;
 use raft_meta::{Batch, Command, Node};
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::op;
 use xsan_api::text::names;
-use xsan_api::{Role, ShutDown, ShutdownReport, StopResult, StoppedNode};
+use xsan_api::{ShutDown, ShutdownReport, StopResult, StoppedNode};
 use xsan_cluster::maps::answers;
 use xsan_cluster::shutdown::{Progress, Shutdown, Step};
 use xsan_cluster::{ClusterError, Facts};
@@ -25,11 +26,8 @@ const SILENT_FOR: Duration = Duration::from_secs(5);
 /// The daemons outlive the request by this long, so that its result reaches the audit log and the caller.
 const EXIT_AFTER: Duration = Duration::from_secs(1);
 
-/// It works without a quorum, and on a halted host.
-pub(super) const ROUTE: &str = "/v1/cluster/shutdown";
-
 pub(super) fn routes() -> Routes {
-    Routes::new().post(ROUTE, Role::Admin, "Stop all daemons of the cluster in order", shut_down)
+    Routes::new().serve(op::shut_down(), shut_down)
 }
 
 async fn shut_down(admin: Admin, Json(request): Json<ShutDown>) -> Answer<ShutdownReport> {

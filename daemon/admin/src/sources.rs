@@ -11,9 +11,9 @@ use axum::Json;
 use raft_meta::options::{Changes, ENCRYPT};
 use raft_meta::{Command, Creation, MetaState, NEW_VOLUME, NewObject, SafeguardCommand};
 use xsan_access::defaults::Content;
+use xsan_api::op;
 use xsan_api::{
-    ApiError, Caller, CreateImport, Done, ErrorCode, GiveUpSource, JobInfo, Labels, MoveSource, Role, SourceLocation,
-    command,
+    ApiError, Caller, CreateImport, Done, ErrorCode, GiveUpSource, JobInfo, Labels, MoveSource, SourceLocation, command,
 };
 use xsan_cluster::ClusterError;
 use xsan_cluster::sources::{CopiedBy, Source, job_of};
@@ -25,9 +25,9 @@ const SOURCE_BYTES_MAX: u64 = 1 << 50;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .post("/v1/imports", Role::Admin, "Create a volume that is usable while its source is copied", import)
-        .patch("/v1/volumes/{name}/source", Role::Admin, "Name another location of a volume's source", relocate)
-        .delete("/v1/volumes/{name}/source", Role::Admin, "Give up the source of a volume", give_up)
+        .serve(op::import_volume(), import)
+        .serve(op::move_source(), relocate)
+        .serve(op::give_up_source(), give_up)
 }
 
 async fn import(admin: Admin, caller: Caller, Json(request): Json<CreateImport>) -> Answer<JobInfo> {

@@ -11,6 +11,8 @@ use axum::extract::Query;
 use raft_meta::{Command, Job};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use xsan_api::EventsQuery;
+use xsan_api::op;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{ClusterStatus, Done, Event, Outlook, PauseJob, Role, ScrubStarted, Severity, WhatIf};
 use xsan_cluster::Facts;
@@ -22,11 +24,11 @@ use xsan_types::NodeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/status", Role::Viewer, "Show the status of the cluster", status)
-        .get("/v1/events", Role::Viewer, "List the recent events of this host", events)
-        .post("/v1/what-if", Role::Viewer, "Predict the effect of losing nodes", what_if)
-        .post("/v1/scrub", Role::Operator, "Start a scrub on all nodes", start_scrub)
-        .patch("/v1/jobs/{job}", Role::Operator, "Pause or resume a background job", pause_job)
+        .serve(op::status(), status)
+        .serve(op::recent_events(), events)
+        .serve(op::what_if(), what_if)
+        .serve(op::start_scrub(), start_scrub)
+        .serve(op::pause_job(), pause_job)
 }
 
 /// Asks all nodes and computes the status.
@@ -111,17 +113,6 @@ fn add_problems(status: &mut ClusterStatus, warnings: Vec<xsan_api::Problem>) {
     let at = status.problems.iter().take_while(|problem| problem.severity != Severity::Error).count();
     status.problems.splice(at..at, warnings);
     status::apply_problems(status);
-}
-
-/// The query of a request for events.
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct EventsQuery {
-    /// Only events after this number.
-    #[serde(default)]
-    after: u64,
-    /// Seconds to wait for the first one.
-    #[serde(default)]
-    wait: u64,
 }
 
 async fn events(admin: Admin, Query(query): Query<EventsQuery>) -> Answer<Vec<Event>> {

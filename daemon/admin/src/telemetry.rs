@@ -10,10 +10,12 @@ use raft_meta::MetaState;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use xsan_api::op;
 use xsan_api::{
-    Caller, Explanation, FailureDomain, Feasibility, History, HistoryRange, LibvirtDisk, NodeStatus, Outlook, Overview,
-    PoolStatus, Role, Schemes, TrashedVolume, VolumeActivity, VolumeBackups,
+    Caller, Explanation, FailureDomain, Feasibility, History, LibvirtDisk, NodeStatus, Outlook, Overview, PoolStatus,
+    Schemes, TrashedVolume, VolumeActivity, VolumeBackups,
 };
+use xsan_api::{HistoryQuery, SchemesQuery, WhatIfQuery};
 use xsan_cluster::backup_tasks::scheduled_volumes;
 use xsan_cluster::{ClusterError, Facts};
 use xsan_env::blocking::Queue;
@@ -22,27 +24,21 @@ use xsan_telemetry::{Subject, Telemetry};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/overview", Role::Viewer, "Show the shared status, with the health of disks", overview)
-        .get("/v1/overview/what-if", Role::Viewer, "Predict the loss of nodes from the shared status", what_if)
-        .get("/v1/overview/trash", Role::Viewer, "List the trash from the shared status", list_trash)
-        .get("/v1/history", Role::Viewer, "Show the guest I/O of the last hour or day", history)
-        .get("/v1/volumes/{name}/history", Role::Viewer, "Show the past I/O of a volume", volume_history)
-        .for_tenants()
-        .get("/v1/pools/{name}/history", Role::Viewer, "Show the past guest I/O of a pool", pool_history)
-        .get("/v1/nodes/{name}/history", Role::Viewer, "Show the past guest I/O of a node", node_history)
-        .get("/v1/pools/{name}/status", Role::Viewer, "Show the shared status of a pool", pool_status)
-        .get("/v1/nodes/{name}/status", Role::Viewer, "Show the shared status of a node", node_status)
-        .get("/v1/nodes/{name}/drain", Role::Viewer, "Check whether a node can be drained", can_drain)
-        .get(
-            "/v1/devices/{id}/removal",
-            Role::Viewer,
-            "Check whether the data of a device fits elsewhere",
-            can_evacuate,
-        )
-        .get("/v1/schemes", Role::Viewer, "Compare redundancy schemes for a new pool", schemes)
-        .get("/v1/volumes/{name}/activity", Role::Viewer, "Show the clients and the latency of a volume", activity)
-        .get("/v1/volumes/{name}/backups", Role::Viewer, "List the scheduled backups of a volume", backups)
-        .get("/v1/volumes/{name}/libvirt", Role::Viewer, "Show the libvirt XML of a volume", libvirt)
+        .serve(op::overview(), overview)
+        .serve(op::overview_what_if(), what_if)
+        .serve(op::overview_trash(), list_trash)
+        .serve(op::cluster_history(), history)
+        .serve(op::volume_history(), volume_history)
+        .serve(op::pool_history(), pool_history)
+        .serve(op::node_history(), node_history)
+        .serve(op::pool_status(), pool_status)
+        .serve(op::node_status(), node_status)
+        .serve(op::can_drain(), can_drain)
+        .serve(op::can_evacuate(), can_evacuate)
+        .serve(op::compare_schemes(), schemes)
+        .serve(op::volume_activity(), activity)
+        .serve(op::volume_backups(), backups)
+        .serve(op::libvirt_disk(), libvirt)
 }
 
 /// Lets the next request see a change that was made through this process.
@@ -126,13 +122,6 @@ async fn can_evacuate(admin: Admin, Path(id): Path<String>) -> Answer<Feasibilit
     feasibility(&admin, move |facts| crate::give_up::check_fit(facts, &[device].into())).await
 }
 
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct WhatIfQuery {
-    /// Names of nodes, separated by commas.
-    #[serde(default)]
-    lose: String,
-}
-
 async fn what_if(admin: Admin, Query(query): Query<WhatIfQuery>) -> Answer<Outlook> {
     let names = query.lose.split(',').filter(|name| !name.is_empty());
     let lost: BTreeSet<_> = names.map(|name| find_node(&admin, name)).collect::<Result<_, _>>()?;
@@ -150,13 +139,6 @@ async fn what_if(admin: Admin, Query(query): Query<WhatIfQuery>) -> Answer<Outlo
 async fn list_trash(admin: Admin) -> Answer<Vec<TrashedVolume>> {
     let facts = &snapshot(&admin).await.facts;
     Ok(Json(trash::infos(&facts.view, facts, None, admin.cluster.time().millis)))
-}
-
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct HistoryQuery {
-    /// The period.
-    #[serde(default)]
-    range: HistoryRange,
 }
 
 async fn history_of(admin: &Admin, subject: Option<Subject>, query: HistoryQuery) -> Answer<History> {
@@ -177,15 +159,6 @@ async fn pool_history(admin: Admin, Path(name): Path<String>, Query(query): Quer
 
 async fn node_history(admin: Admin, Path(name): Path<String>, Query(query): Query<HistoryQuery>) -> Answer<History> {
     history_of(&admin, Some(Subject::Node(find_node(&admin, &name)?)), query).await
-}
-
-#[derive(serde::Deserialize, schemars::JsonSchema)]
-struct SchemesQuery {
-    /// `node`, `host`, `rack` or `zone`; by default that of a new pool.
-    #[schemars(with = "Option<String>")]
-    failure_domain: Option<FailureDomain>,
-    /// Count only the devices of this class.
-    class: Option<String>,
 }
 
 async fn schemes(admin: Admin, Query(SchemesQuery { failure_domain, class }): Query<SchemesQuery>) -> Answer<Schemes> {

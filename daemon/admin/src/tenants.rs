@@ -2,12 +2,14 @@
 
 use crate::commit::transact;
 use crate::handler::{Admin, Answer, Routes, find_policy, find_pool, invalid};
-use crate::pages::PageQuery;
+use crate::pages::Page;
 use crate::paths::Path;
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::{MetaState, Transaction};
 use xsan_access::tenants::{self, Tenant};
+use xsan_api::PageQuery;
+use xsan_api::op;
 use xsan_api::{ApiError, Caller, CreateTenant, Done, ErrorCode, FORBIDDEN, Role, TenantInfo, TenantSettings};
 use xsan_cluster::ClusterError;
 use xsan_https::{guard, tokens};
@@ -16,13 +18,11 @@ use xsan_types::{ErrorKind, PoolId};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/tenants", Role::Viewer, "List tenants", list)
-        .for_tenants()
-        .get("/v1/tenants/{name}", Role::Viewer, "Show a tenant", show)
-        .for_tenants()
-        .post("/v1/tenants", Role::Admin, "Create a tenant", create)
-        .patch("/v1/tenants/{name}", Role::Admin, "Change the limits of a tenant", change)
-        .delete("/v1/tenants/{name}", Role::Admin, "Delete a tenant and revoke its tokens", delete)
+        .serve(op::list_tenants(), list)
+        .serve(op::show_tenant(), show)
+        .serve(op::create_tenant(), create)
+        .serve(op::change_tenant(), change)
+        .serve(op::delete_tenant(), delete)
 }
 
 /// The tenant to which a caller is limited.
@@ -64,7 +64,7 @@ pub(crate) fn check_purge(view: &MetaState, caller: &Caller) -> Result<(), Clust
 }
 
 async fn list(admin: Admin, caller: Caller, Query(query): Query<PageQuery>) -> Answer<Vec<TenantInfo>> {
-    let (view, page) = (admin.current_view().await, query.page()?);
+    let (view, page) = (admin.current_view().await, Page::selected_by(&query)?);
     let is_listed = |name: &str| page.contains(name) && caller.tenant.as_ref().is_none_or(|own| own == name);
     let tenants = view.records::<Tenant>(None).filter(|(name, _)| is_listed(name)).take(page.limit);
     Ok(Json(tenants.map(|(_, tenant)| tenant.map(|it| it.describe(&view))).collect::<Result<_, _>>()?))

@@ -6,7 +6,8 @@ use crate::commit;
 use crate::paths::Path;
 use axum::Json;
 use raft_meta::{Command, Tier};
-use xsan_api::{Done, Role};
+use xsan_api::Done;
+use xsan_api::op;
 pub use xsan_api::{SetTier, TierInfo, TierTrouble};
 pub use xsan_cluster::capacity::Held;
 use xsan_cluster::error::ClusterError;
@@ -16,12 +17,7 @@ use xsan_control::status::tiers::infos;
 use xsan_types::PoolId;
 
 pub(super) fn routes() -> Routes {
-    Routes::new().get("/v1/tiers", Role::Viewer, "List cold tiers", list).post(
-        "/v1/pools/{name}/tier",
-        Role::Admin,
-        "Set or recall the cold tier of a pool",
-        change,
-    )
+    Routes::new().serve(op::list_tiers(), list).serve(op::set_tier(), change)
 }
 
 async fn list(admin: Admin) -> Answer<Vec<TierInfo>> {

@@ -6,14 +6,16 @@ use super::snapshots::{delete_all, locked_snapshot, refuse_read};
 use crate::cluster::Cluster;
 use crate::commit::{self, commit};
 use crate::lease;
-use crate::pages::list_query;
+use crate::pages::Page;
 use crate::paths::Path;
 use crate::{incomplete, jobs, tenants, visibility};
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::options::{SPACE_RESERVATION, Target};
 use raft_meta::{Batch, MetaError, MetaState, Name, TrashCommand, Trashed, Volume};
-use xsan_api::{ApiError, Caller, Done, PurgeVolume, Role, Severity, command};
+use xsan_api::TrashQuery;
+use xsan_api::op;
+use xsan_api::{ApiError, Caller, Done, PurgeVolume, Severity, command};
 pub use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume};
 use xsan_cluster::capacity::Room;
 use xsan_cluster::error::ClusterError;
@@ -26,14 +28,10 @@ use xsan_types::VolumeId;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/trash", Role::Viewer, "List deleted volumes", list)
-        .for_tenants()
-        .get("/v1/trash/{name}", Role::Viewer, "Show a deleted volume", show)
-        .for_tenants()
-        .post("/v1/trash/{name}/restore", Role::Operator, "Restore a deleted volume", restore_volume)
-        .for_tenants()
-        .post("/v1/trash/{name}/purge", Role::Admin, "Delete a volume in the trash permanently", purge_volume)
-        .for_tenants()
+        .serve(op::list_trash(), list)
+        .serve(op::show_trashed(), show)
+        .serve(op::restore_volume(), restore_volume)
+        .serve(op::purge_volume(), purge_volume)
 }
 
 pub(super) async fn delete_volume(
@@ -109,14 +107,9 @@ fn info(
     }
 }
 
-list_query!(TrashQuery {
-    /// Only the volume with this name.
-    name: String,
-});
-
 /// A page, and the list of a tenant, come from the metadata alone. They have neither stored bytes nor conditions.
 async fn list(admin: Admin, caller: Caller, Query(query): Query<TrashQuery>) -> Answer<Vec<TrashedVolume>> {
-    let (page, now_millis) = (query.page()?, admin.cluster.time().millis);
+    let (page, now_millis) = (Page::selected_by(&query)?, admin.cluster.time().millis);
     let volumes = match &query.name {
         Some(name) => named(&admin, name).await.into_iter().collect(),
         None if page.is_paged() || caller.tenant.is_some() => {

@@ -1,18 +1,16 @@
 //! Shows the progress of an upgrade, holds the feature version, and finalizes (docs/design/metadata.md#holding-the-feature-version).
 
-use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Routes, invalid};
 use axum::Json;
-use xsan_api::{FinalizeUpgrade, Role, UpgradeStatus};
+use xsan_api::op;
+use xsan_api::{FinalizeUpgrade, UpgradeStatus};
 use xsan_cluster::{ClusterError, Member};
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/upgrade", Role::Viewer, "Show the progress of an upgrade", show)
-        .post("/v1/upgrade/hold", Role::Admin, "Hold the feature version", hold)
-        .guarded(Guard::Caller)
-        .post("/v1/upgrade/finalize", Role::Admin, "End a hold and raise the feature version", finalize)
-        .guarded(Guard::Caller)
+        .serve(op::upgrade_status(), show)
+        .serve(op::hold_upgrade(), hold)
+        .serve(op::finalize_upgrade(), finalize)
 }
 
 fn member(admin: &Admin) -> Result<&Member, ClusterError> {

@@ -2,7 +2,6 @@
 
 use super::handler::{Admin, Answer, Routes, detached, done, find_volume, invalid, require};
 use super::{clients, jobs, options, tenants, trash};
-use crate::guards::{Guard, GuardedRoutes};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume, volume_bytes};
 use crate::{commit, lease};
@@ -14,6 +13,7 @@ use raft_meta::{
 };
 use std::sync::Arc;
 use xsan_access::defaults::Content;
+use xsan_api::op;
 use xsan_api::socket_alias::nbd_socket;
 use xsan_api::{
     Caller, ChangeVolume, CreateVolume, Done, ErrorCode, HealthCode, Role, SetAck, SetAddress, SetPool, SetQuota,
@@ -33,46 +33,24 @@ const MAY_BE_FULL_PERCENT: u64 = 95;
 
 pub(super) fn routes() -> Routes {
     Routes::new()
-        .post("/v1/volumes", Role::Operator, "Create a volume", create_volume)
-        .for_tenants()
-        .patch("/v1/volumes/{name}", Role::Operator, "Resize or rename a volume", change_volume)
-        .guarded(Guard::Clients)
-        .for_tenants()
-        .delete("/v1/volumes/{name}", Role::Operator, "Delete a volume", trash::delete_volume)
-        .guarded(Guard::Clients)
-        .for_tenants()
-        .get("/v1/volumes/{name}/status", Role::Viewer, "Show the status of a volume", volume_status)
-        .for_tenants()
-        .post("/v1/volumes/{name}/attach", Role::Operator, "Move a volume to this host", attach_volume)
-        .guarded(Guard::Clients)
-        .post("/v1/volumes/{name}/standby", Role::Operator, "Prepare this host for a live migration", stand_by)
-        .guarded(Guard::Caller)
-        .delete("/v1/volumes/{name}/standby", Role::Operator, "End the preparation for a live migration", end_standby)
-        .get("/v1/volumes/{name}/admissions", Role::Viewer, "Show the admission counter", clients::admissions)
-        .for_tenants()
-        .post(
-            "/v1/volumes/{name}/reconnect",
-            Role::Operator,
-            "Make the clients of a volume reconnect",
-            reconnect_clients,
-        )
-        .guarded(Guard::Caller)
-        .for_tenants()
-        .post("/v1/volumes/{name}/release", Role::Operator, "Release disconnected clients", clients::release)
-        .guarded(Guard::Caller)
-        .for_tenants()
-        .post("/v1/volumes/{name}/fence", Role::Operator, "Fence clients of a volume", clients::fence)
-        .guarded(Guard::Clients)
-        .get("/v1/volumes/{name}/fence", Role::Viewer, "List the fenced clients of a volume", clients::fenced)
-        .delete("/v1/volumes/{name}/fence", Role::Operator, "Let fenced clients write again", clients::unfence)
-        .guarded(Guard::Caller)
-        .post("/v1/volumes/{name}/address", Role::Admin, "Set or remove a service address", set_address)
-        .post("/v1/volumes/{name}/shared", Role::Operator, "Allow or forbid multiple writers", set_shared)
-        .for_tenants()
-        .post("/v1/volumes/{name}/quota", Role::Operator, "Set the quota of a volume", set_quota)
-        .post("/v1/volumes/{name}/pool", Role::Operator, "Move a volume to another pool", set_pool)
-        .for_tenants()
-        .post("/v1/volumes/{name}/ack", Role::Operator, "Set the ack mode of a volume", set_ack)
+        .serve(op::create_volume(), create_volume)
+        .serve(op::change_volume(), change_volume)
+        .serve(op::delete_volume(), trash::delete_volume)
+        .serve(op::volume_status(), volume_status)
+        .serve(op::attach_volume(), attach_volume)
+        .serve(op::stand_by(), stand_by)
+        .serve(op::end_standby(), end_standby)
+        .serve(op::admissions(), clients::admissions)
+        .serve(op::reconnect_clients(), reconnect_clients)
+        .serve(op::release_clients(), clients::release)
+        .serve(op::fence_clients(), clients::fence)
+        .serve(op::fenced_clients(), clients::fenced)
+        .serve(op::unfence_clients(), clients::unfence)
+        .serve(op::set_address(), set_address)
+        .serve(op::share_volume(), set_shared)
+        .serve(op::set_quota(), set_quota)
+        .serve(op::set_pool(), set_pool)
+        .serve(op::set_ack(), set_ack)
 }
 
 async fn volume_status(admin: Admin, caller: Caller, Path(name): Path<String>) -> Answer<Option<VolumeDetails>> {

@@ -45,7 +45,7 @@ impl Class {
 }
 
 /// The route that records a login to the console.
-pub const LOGIN_PATH: &str = "/v1/login";
+pub const LOGIN_PATH: &str = xsan_api::op::log_in().rule.path;
 
 /// Whether a request is a login, or changes only where, or to which clients, a volume is served. The number of a part may follow its path.
 pub(crate) fn is_handover(request: &str) -> bool {

@@ -5,11 +5,6 @@ use serde_json::{Map, Value};
 /// What replaces a value that is not recorded.
 pub const WITHHELD: &str = "(withheld)";
 
-/// The fields whose text is recorded, besides options. A new field is withheld until it is listed.
-const PUBLIC_FIELDS: &str = "ack address class client clients code default devices excluded_guests failure_domain freeze guest id \
-                             interface journal_class kind name network \
-                             node nodes on_full operation path peer place point policy pool replaces role scheme security snapshot source \
-                             subject time_zone to unprotected_writes user verify_depth volume volumes without";
 /// How join tokens, invitations and API tokens begin. Users may paste them where a name belongs.
 const TOKEN_PREFIXES: [&str; 3] = ["xsan1-", "xsan-site1-", xsan_api::API_TOKEN_PREFIX];
 /// Every token is longer than a name can be, so a caller cannot name an object such that it is withheld.
@@ -18,10 +13,6 @@ const TOKEN_BYTES_MIN: usize = 64;
 pub(crate) const PIECE_BYTES_MAX: usize = 2048;
 /// The entries of one request.
 const PIECES_MAX: usize = 16;
-
-fn is_public(field: &str) -> bool {
-    PUBLIC_FIELDS.split(' ').any(|public| public == field) || is_option(field)
-}
 
 fn is_option(field: &str) -> bool {
     raft_meta::options::TABLE.iter().any(|option| option.name == field)
@@ -41,15 +32,10 @@ fn is_word(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
 }
 
-/// A JSON body without its secrets, and whether anything was withheld.
+/// A JSON body with the parameters of the query in a field `query`, and whether anything was withheld. It keeps the text of options
+/// and of the `audited` fields, unless that is a secret.
 #[must_use]
-pub fn parameters(body: &[u8]) -> (String, bool) {
-    parameters_with_query(body, Vec::new())
-}
-
-/// As [`parameters`], with the parameters of the query in a field `query`.
-#[must_use]
-pub fn parameters_with_query(body: &[u8], query: Vec<(String, String)>) -> (String, bool) {
+pub fn parameters(body: &[u8], query: Vec<(String, String)>, audited: &str) -> (String, bool) {
     let mut fields = match serde_json::from_slice(body) {
         Ok(Value::Object(fields)) => fields,
         _ if body.is_empty() => Map::new(),
@@ -63,7 +49,7 @@ pub fn parameters_with_query(body: &[u8], query: Vec<(String, String)>) -> (Stri
         fields.insert("query".to_owned(), query.into_iter().map(typed).collect());
     }
     let mut value = Value::Object(fields);
-    let is_reduced = reduce(&mut value, false);
+    let is_reduced = reduce(&mut value, false, audited);
     (if value.as_object().is_some_and(Map::is_empty) { String::new() } else { value.to_string() }, is_reduced)
 }
 
@@ -85,12 +71,12 @@ pub fn pieces(parameters: &str) -> (Vec<String>, bool) {
 }
 
 /// Returns whether it withheld anything. Arrays count as text, because they can hold bytes.
-fn reduce(value: &mut Value, is_listed: bool) -> bool {
+fn reduce(value: &mut Value, is_listed: bool, audited: &str) -> bool {
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => false,
         Value::String(text) if is_listed && !has_secret(text) => false,
         Value::Array(items) if is_listed => {
-            items.iter_mut().map(|item| reduce(item, true)).filter(|is| *is).count() > 0
+            items.iter_mut().map(|item| reduce(item, true, audited)).filter(|is| *is).count() > 0
         }
         Value::Object(fields) => {
             // Null resets an option. In other requests it is the same as an omitted field.
@@ -101,7 +87,8 @@ fn reduce(value: &mut Value, is_listed: bool) -> bool {
             if let Some(token) = fields.get_mut("token") {
                 *token = WITHHELD.into();
             }
-            fields.iter_mut().map(|(name, value)| reduce(value, is_public(name))).filter(|is| *is).count() > 0
+            let is_listed = |name: &str| audited.split(' ').any(|field| field == name) || is_option(name);
+            fields.iter_mut().map(|(name, value)| reduce(value, is_listed(name), audited)).filter(|is| *is).count() > 0
         }
         Value::String(_) | Value::Array(_) => {
             *value = WITHHELD.into();
@@ -134,7 +121,7 @@ mod tests {
     #[test]
     fn only_listed_fields_without_secrets_are_recorded() {
         let token = format!("xsan1-{}", "7".repeat(64));
-        let recorded = |body: Value| parameters(body.to_string().as_bytes());
+        let recorded = |body: Value| parameters(body.to_string().as_bytes(), Vec::new(), "name place volumes");
         let plain = json!({"name": "vm1", "on-full": "wait", "size": 4096, "volumes": ["a", "b"]});
         assert_eq!(recorded(plain.clone()), (plain.to_string(), false));
         assert_eq!(recorded(json!({})), (String::new(), false));
@@ -158,7 +145,7 @@ mod tests {
             let name = format!("{prefix:0<63}");
             assert!(name.parse::<raft_meta::Name>().is_ok() && format!("{name}0").parse::<raft_meta::Name>().is_err());
             let (path, body) = (format!("DELETE /v1/volumes/{name}"), json!({ "name": name }).to_string());
-            assert_eq!((clean(&path, 256), parameters(body.as_bytes())), (path, (body, false)));
+            assert_eq!((clean(&path, 256), parameters(body.as_bytes(), Vec::new(), "name")), (path, (body, false)));
         }
     }
 
@@ -166,7 +153,7 @@ mod tests {
     fn the_query_is_recorded_beside_the_body() {
         let query = [("accept_data_loss", "true"), ("key", "777")].map(|(name, text)| (name.into(), text.into()));
         let expected = json!({"lost": true, "query": {"accept_data_loss": true, "key": WITHHELD}});
-        assert_eq!(parameters_with_query(br#"{"lost":true}"#, query.into()), (expected.to_string(), true));
+        assert_eq!(parameters(br#"{"lost":true}"#, query.into(), ""), (expected.to_string(), true));
     }
 
     #[test]

@@ -37,8 +37,8 @@ impl Context {
         fields: Fields,
         is_refresh: bool,
     ) -> Result<Self, ClientError> {
-        let caller = client.get("/v1/whoami").await?;
-        let overview: Overview = client.get("/v1/overview").await?;
+        let caller = client.whoami().await?;
+        let overview = client.overview().await?;
         let now_millis = overview.now_millis.unwrap_or_else(|| env.wall_millis());
         Ok(Self { env: env.clone(), client, caller, csrf, fields, is_refresh, now_millis, overview })
     }
@@ -56,7 +56,7 @@ impl Context {
     }
 
     pub(crate) async fn repositories(&self) -> Result<Vec<RepositoryInfo>, ClientError> {
-        self.client.get("/v1/repositories").await
+        self.client.list_repositories().await
     }
 
     pub(crate) fn pool_names(&self) -> Vec<String> {

@@ -4,6 +4,14 @@
 //! has no privileges and no state of its own.
 #![forbid(unsafe_code)]
 
+/// Formats the address of a page, and escapes every value in it.
+macro_rules! route {
+    ($format:literal $(, $value:expr)+) => {
+        // `concat!` makes `{name}`, which would not be escaped, a compile error.
+        format!(concat!($format) $(, xsan_api::client::escape(&$value))+)
+    };
+}
+
 mod actions;
 mod context;
 mod fields;

@@ -17,7 +17,7 @@ use axum::{Router, middleware};
 use maud::{Markup, html};
 use std::time::Duration;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{ApiError, Caller, Origin};
+use xsan_api::{ApiError, Origin};
 use xsan_env::Env;
 use xsan_types::ErrorKind;
 
@@ -194,7 +194,7 @@ impl Visit {
         if self.is_foreign {
             return Ok(Redirect::to("/login?reason=foreign").into_response());
         }
-        Ok(match self.client.with_token(token).post::<Caller>("/v1/login", &xsan_api::Done {}).await {
+        Ok(match self.client.with_token(token).log_in().await {
             Ok(_) => self.redirect(ENTRY, Slot::Session, token),
             Err(error) if status_of(&error) == StatusCode::SERVICE_UNAVAILABLE => {
                 Redirect::to("/login?reason=unavailable").into_response()

@@ -11,4 +11,4 @@ pub mod tls;
 pub mod tokens;
 
 pub use guard::Unauthenticated;
-pub use routes::{Routes, Rule};
+pub use routes::Routes;

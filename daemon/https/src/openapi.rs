@@ -2,12 +2,13 @@
 
 mod plain;
 
-use crate::routes::{Routes, Rule, Types};
+use crate::routes::{Routes, Types};
 use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, Transform};
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 use xsan_api::ApiError;
+use xsan_api::operation::Rule;
 
 const SCHEMAS: &str = "/components/schemas";
 const DESCRIPTION: &str = "A request is refused with status 400 if it has a field or a query parameter that this document \
@@ -22,7 +23,7 @@ pub fn document<S: Clone + Send + Sync + 'static>(routes: &Routes<S>) -> Value {
     let mut generator = settings.into_generator();
     let (mut paths, mut bodies) = (json!({}), Vec::new());
     for (rule, types) in routes.described() {
-        let method = rule.method.as_str().to_lowercase();
+        let method = rule.method.to_lowercase();
         paths[rule.path][&method] = operation(rule, types, &mut generator);
         bodies.extend(types.request.map(|request| (rule.path, method, Value::from(request(&mut requests)))));
     }
@@ -99,7 +100,7 @@ fn operation(rule: &Rule, types: Types, generator: &mut SchemaGenerator) -> Valu
         }));
     }
     let tenants =
-        rule.tenant_role.map(|role| format!(" A tenant may use it for its own objects with the role `{role}`."));
+        rule.tenant_role().map(|role| format!(" A tenant may use it for its own objects with the role `{role}`."));
     let content = match types.response {
         Some(response) => json_content(response(generator).into()),
         None if types.is_file => {
@@ -112,7 +113,7 @@ fn operation(rule: &Rule, types: Types, generator: &mut SchemaGenerator) -> Valu
         "summary": rule.summary,
         "description": format!("Requires at least the role `{}`.{}", rule.role, tenants.unwrap_or_default()),
         "tags": [tag(rule.path)],
-        "x-tenant-role": rule.tenant_role,
+        "x-tenant-role": rule.tenant_role(),
         "x-role": rule.role,
         "parameters": parameters,
         "responses": {
@@ -166,5 +167,5 @@ fn query_parameters(query: &Value) -> impl Iterator<Item = Value> {
 /// For example `post_volumes_name_attach`. It does not depend on the summary, because generated clients name their functions so.
 fn operation_id(rule: &Rule) -> String {
     let words = rule.path.trim_start_matches("/v1").split(|c: char| !c.is_ascii_alphanumeric());
-    words.filter(|word| !word.is_empty()).fold(rule.method.as_str().to_lowercase(), |id, word| id + "_" + word)
+    words.filter(|word| !word.is_empty()).fold(rule.method.to_lowercase(), |id, word| id + "_" + word)
 }

@@ -1,11 +1,11 @@
-//! Declares each route once, with its role and its summary. The router, its checks and the OpenAPI document all derive from
-//! these declarations.
+//! Joins the declared operations to their handlers. The router, its checks and the OpenAPI document all derive from these pairs.
 
 mod request;
 
 use crate::guard::{self, Unauthenticated};
 use crate::response;
-use axum::extract::{MatchedPath, Path, Query, Request, State};
+use axum::body::Bytes;
+use axum::extract::{MatchedPath, Query, Request};
 use axum::handler::Handler;
 use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
@@ -13,55 +13,21 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Extension, Json, Router};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use std::sync::Arc;
-use xsan_api::{ApiError, Caller, ErrorCode, Role};
+use xsan_api::operation::{Operation, Rule};
+use xsan_api::{ApiError, Caller, ErrorCode, op};
 use xsan_types::ErrorKind;
 
-/// Who may use a route. A request for the route carries it as an extension, and all rules as another.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rule {
-    /// The method.
-    pub method: Method,
-    /// The pattern of the path, such as `/v1/volumes/{name}`.
-    pub path: &'static str,
-    /// The lowest role that may use it. Its handler may require more for some requests.
-    pub role: Role,
-    /// What it does: one imperative line without a period.
-    pub summary: &'static str,
-    /// The lowest role with which a tenant may use it for its own objects; `None`: tenants may not.
-    pub tenant_role: Option<Role>,
-}
-
-impl Rule {
-    /// Checks that a caller may use the route.
-    ///
-    /// # Errors
-    /// Its role is too low, or the route is closed to tenants.
-    pub fn admit(&self, caller: &Caller) -> Result<(), ApiError> {
-        let (first, rest) = self.summary.split_at_checked(1).unwrap_or_default();
-        let action = first.to_lowercase() + rest;
-        match (&caller.tenant, self.tenant_role) {
-            (None, _) => guard::require(caller, self.role, &action),
-            (Some(_), Some(role)) => guard::require(caller, role, &action),
-            (Some(_), None) => guard::refuse_tenant(caller, &action),
-        }
-    }
-
-    /// Whether a request such as `POST /v1/volumes/a/attach` is for this route.
-    #[must_use]
-    pub fn matches(&self, request: &str) -> bool {
-        let Some((_, path)) = request.split_once(' ').filter(|(method, _)| self.method == *method) else {
-            return false;
-        };
-        let (patterns, segments) = (self.path.split('/'), path.split('/'));
-        patterns.clone().count() == segments.clone().count()
-            && patterns.zip(segments).all(|(pattern, segment)| pattern == segment || pattern.starts_with('{'))
-    }
-
-    /// Whether the route changes something. Viewers never can.
-    #[must_use]
-    pub fn is_change(&self) -> bool {
-        self.method != Method::GET && self.role > Role::Viewer
+/// Checks that a caller may use an operation.
+///
+/// # Errors
+/// Its role is too low, or the operation is closed to tenants.
+pub fn admit(rule: &Rule, caller: &Caller) -> Result<(), ApiError> {
+    let (first, rest) = rule.summary.split_at_checked(1).unwrap_or_default();
+    let action = first.to_lowercase() + rest;
+    match (&caller.tenant, rule.tenant_role()) {
+        (None, _) => guard::require(caller, rule.role, &action),
+        (Some(_), Some(role)) => guard::require(caller, role, &action),
+        (Some(_), None) => guard::refuse_tenant(caller, &action),
     }
 }
 
@@ -78,66 +44,65 @@ pub struct Types {
     pub(crate) is_file: bool,
 }
 
-/// An argument of a handler.
-pub trait Argument {
+/// An argument of the handler of an operation with the query `Q` and the body `B`.
+pub trait Argument<Q, B> {
     /// Records what it takes from the query or the body.
     fn describe(_: &mut Types) {}
 }
 
-impl Argument for Caller {}
-impl<T> Argument for Path<T> {}
-impl<T> Argument for Extension<T> {}
+impl<Q, B> Argument<Q, B> for Caller {}
+impl<Q, B, T> Argument<Q, B> for Extension<T> {}
 
-impl<T: JsonSchema> Argument for Query<T> {
+impl<T: JsonSchema, B> Argument<T, B> for Query<T> {
     fn describe(types: &mut Types) {
         types.query = Some(T::json_schema);
     }
 }
 
-impl<T: JsonSchema> Argument for Json<T> {
+impl<Q, T: JsonSchema> Argument<Q, T> for Json<T> {
     fn describe(types: &mut Types) {
         types.request = Some(SchemaGenerator::subschema_for::<T>);
     }
 }
 
-/// The result of a handler.
-pub trait Output {
+/// The result of the handler of an operation with the response `R`.
+pub trait Output<R> {
     /// Records the type of the response.
     fn describe(_: &mut Types) {}
 }
 
 /// Headers and plain text.
-impl<Headers> Output for (Headers, String) {}
+impl<Headers> Output<String> for (Headers, String) {}
 
-impl<E> Output for Result<axum::body::Bytes, E> {
+impl<E> Output<Bytes> for Result<Bytes, E> {
     fn describe(types: &mut Types) {
         types.is_file = true;
     }
 }
 
-impl<T: JsonSchema, E> Output for Result<Json<T>, E> {
+impl<T: JsonSchema, E> Output<T> for Result<Json<T>, E> {
     fn describe(types: &mut Types) {
         types.response = Some(SchemaGenerator::subschema_for::<T>);
     }
 }
 
-/// A function whose signature tells its [`Types`].
-pub trait Described<Arguments> {
-    /// Those types.
+/// A function whose signature matches an operation.
+pub trait Described<Arguments, Q, B, R> {
+    /// Its types.
     fn types() -> Types;
 }
 
 macro_rules! described {
     ($($argument:ident),+) => {
-        impl<Function, Call, $($argument: Argument),+> Described<($($argument,)+)> for Function
+        impl<Function, Call, Q, Body, R, $($argument: Argument<Q, Body>),+> Described<($($argument,)+), Q, Body, R> for Function
         where
             Function: FnOnce($($argument),+) -> Call,
-            Call: Future<Output: Output>,
+            Call: Future<Output: Output<R>>,
         {
             fn types() -> Types {
                 let mut types = Types::default();
                 $($argument::describe(&mut types);)+
-                <Call::Output as Output>::describe(&mut types);
+                <Call::Output as Output<R>>::describe(&mut types);
                 types
             }
         }
@@ -155,21 +120,6 @@ pub struct Routes<S> {
     declared: Vec<(Rule, Types, MethodRouter<S>)>,
 }
 
-macro_rules! methods {
-    ($($name:ident $method:ident),+) => {$(
-        #[doc = concat!("Declares a ", stringify!($method), " route for callers with at least `role`.")]
-        #[must_use]
-        pub fn $name<H, T: 'static, A>(mut self, path: &'static str, role: Role, summary: &'static str, handler: H) -> Self
-        where
-            H: Handler<T, S> + Described<A>,
-        {
-            let rule = Rule { method: Method::$method, path, role, summary, tenant_role: None };
-            self.declared.push((rule, H::types(), on(MethodFilter::$method, handler)));
-            self
-        }
-    )+};
-}
-
 impl<S> Default for Routes<S> {
     fn default() -> Self {
         Self { declared: Vec::new() }
@@ -183,23 +133,22 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         Self::default()
     }
 
-    methods!(get GET, post POST, patch PATCH, delete DELETE);
-
-    /// Opens the last route to tenants: for reading to all their tokens, and for changes to their operators.
+    /// Adds the handler of an operation. It compiles only if their types agree.
     #[must_use]
-    pub fn for_tenants(mut self) -> Self {
-        if let Some((rule, ..)) = self.declared.last_mut() {
-            rule.tenant_role = Some(if rule.is_change() { Role::Operator } else { Role::Viewer });
-        }
+    pub fn serve<H, T: 'static, A, Q, B, R>(mut self, Operation { rule, .. }: Operation<Q, B, R>, handler: H) -> Self
+    where
+        H: Handler<T, S> + Described<A, Q, B, R>,
+    {
+        let method = rule.method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
+        self.declared.push((rule, H::types(), on(method.expect("a declared method"), handler)));
         self
     }
 
-    /// Changes the handler of the last route, for example to add a layer.
+    /// Changes the handlers that are added so far, for example to give them a layer.
     #[must_use]
-    pub fn map_last(mut self, change: impl FnOnce(MethodRouter<S>) -> MethodRouter<S>) -> Self {
-        let last = self.declared.pop();
-        self.declared.extend(last.map(|(rule, types, route)| (rule, types, change(route))));
-        self
+    pub fn map(self, change: impl Fn(&Rule, MethodRouter<S>) -> MethodRouter<S>) -> Self {
+        let declared = self.declared.into_iter().map(|(rule, types, route)| (rule, types, change(&rule, route)));
+        Self { declared: declared.collect() }
     }
 
     /// Adds the routes of `other`.
@@ -207,18 +156,6 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
     pub fn merge(mut self, other: Self) -> Self {
         self.declared.extend(other.declared);
         self
-    }
-
-    /// Gives the handlers that are declared so far an [`Extension`].
-    #[must_use]
-    pub fn extension<T: Clone + Send + Sync + 'static>(self, value: T) -> Self {
-        let add = |(rule, types, route): (_, _, MethodRouter<S>)| (rule, types, route.layer(Extension(value.clone())));
-        Self { declared: self.declared.into_iter().map(add).collect() }
-    }
-
-    /// The rules, in the order of their declaration.
-    pub fn rules(&self) -> impl Iterator<Item = &Rule> {
-        self.described().map(|(rule, _)| rule)
     }
 
     pub(crate) fn described(&self) -> impl Iterator<Item = (&Rule, Types)> {
@@ -232,13 +169,12 @@ impl<S: Clone + Send + Sync + 'static> Routes<S> {
         inner: impl FnOnce(Router<S>) -> Router<S>,
         outer: impl FnOnce(Router<S>) -> Router<S>,
     ) -> Router<S> {
-        let rules: Arc<[Rule]> = self.rules().cloned().collect();
         let routes = self.declared.into_iter();
         let router = routes.fold(Router::new(), |router, (rule, types, route)| {
             router.route(rule.path, route.route_layer(from_fn_with_state(types, request::check)))
         });
         outer(inner(router).route_layer(from_fn(enforce)))
-            .route_layer(from_fn_with_state(rules, attach_rule))
+            .route_layer(from_fn(attach_rule))
             .fallback(async || unknown_route(StatusCode::NOT_FOUND))
     }
 }
@@ -249,17 +185,12 @@ fn unknown_route(status: StatusCode) -> Response {
     (status, response::error(error.with_code(ErrorCode::UnknownRoute))).into_response()
 }
 
-async fn attach_rule(
-    State(rules): State<Arc<[Rule]>>,
-    path: MatchedPath,
-    mut request: Request,
-    next: Next,
-) -> Response {
+/// A request carries the [`Rule`] of its operation as an extension.
+async fn attach_rule(path: MatchedPath, mut request: Request, next: Next) -> Response {
     let method = if request.method() == Method::HEAD { &Method::GET } else { request.method() };
-    if let Some(rule) = rules.iter().find(|rule| rule.path == path.as_str() && rule.method == method) {
-        request.extensions_mut().insert(rule.clone());
+    if let Some(rule) = op::ALL.iter().find(|rule| rule.path == path.as_str() && method == rule.method) {
+        request.extensions_mut().insert(*rule);
     }
-    request.extensions_mut().insert(rules);
     next.run(request).await
 }
 
@@ -269,7 +200,7 @@ async fn enforce(request: Request, next: Next) -> Response {
         return response::error(extensions.get().unwrap_or(&Unauthenticated::MISSING).into());
     };
     let Some(rule) = extensions.get::<Rule>() else { return unknown_route(StatusCode::METHOD_NOT_ALLOWED) };
-    match rule.admit(caller) {
+    match admit(rule, caller) {
         Ok(()) => next.run(request).await,
         Err(error) => response::error(error),
     }

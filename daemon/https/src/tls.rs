@@ -221,7 +221,11 @@ mod tests {
         let site = Site::new(env.clone(), view, Router::new().route("/v1/a", get(async || "1")), Router::new());
         drop(env.spawn("site", crate::listener::serve_site(listener, site, Some(certificate))));
         let is_trusted = async |ca: &Ca| {
-            Client::https(env.clone(), &url, ca.certificate_pem()).expect("a client").get::<u8>("/v1/a").await.is_ok()
+            Client::https(env.clone(), &url, ca.certificate_pem())
+                .expect("a client")
+                .send("GET", "/v1/a", Vec::new())
+                .await
+                .is_ok()
         };
         assert!(is_trusted(&old).await && !is_trusted(&new).await);
         std::fs::write(&key, &new_pem.key).expect("written");

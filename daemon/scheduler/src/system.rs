@@ -199,7 +199,7 @@ impl Open {
 
     /// One lookup for all volumes, so that no rename can make the backup read one twice and another not at all.
     async fn find(&self, snapshots: &Snapshots) -> Result<Vec<SnapshotInfo>, ApiError> {
-        let mut found: Vec<SnapshotInfo> = self.client.get("/v1/snapshots").await.map_err(convert)?;
+        let mut found: Vec<SnapshotInfo> = self.client.list_snapshots().await.map_err(convert)?;
         found.retain(|snapshot| snapshot.name == snapshots.name && snapshots.volumes.contains(&snapshot.volume));
         if found.len() < snapshots.volumes.len() {
             let text = "a volume or its snapshot was renamed or deleted during the backup";

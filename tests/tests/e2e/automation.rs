@@ -1,6 +1,6 @@
 //! Jobs and repeated requests on real hosts that fail (docs/design/management.md).
 
-use serde_json::{Value, json};
+use serde_json::{Value, from_value, json};
 use std::path::Path;
 use xsan_api::client::Client;
 use xsan_env::OsRuntime;
@@ -35,15 +35,6 @@ fn start_without(hosts: &Hosts, node: usize, repository: &Path, words: &str) -> 
     text(&id).to_owned()
 }
 
-fn wait_for_advice(hosts: &Hosts, code: &str, job: &str, advice: &str) {
-    eventually(60, "health refers to the job", || {
-        let problems = hosts.status(1)["problems"].clone();
-        let mut all = problems.as_array().into_iter().flatten();
-        let is_shown = all.any(|it| it["code"] == code && it["job"] == job && text(&it["advice"]).contains(advice));
-        is_shown.then_some(()).ok_or_else(|| problems.to_string())
-    });
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
     if !tools::installed(&["qemu-io"]) {
@@ -63,13 +54,15 @@ async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
     let restore = format!("job restore {} again --from nas", text(&backup));
 
     let job = start_without(&hosts, 2, &nas, &restore);
-    wait_for_advice(&hosts, "VOLUME_IMPORTING", &job, &format!("`xsan job cancel {job}`"));
+    hosts.wait_for_problem(1, "VOLUME_IMPORTING", &[&format!(r#""job":"{job}""#), &format!("`xsan job cancel {job}`")]);
     assert!(hosts.run(1, &["volume", "delete", "again", "--yes"]).stderr.contains(&format!("job cancel {job}")));
     // The job does not mistake another volume with the same token for its own.
     let mark = json!({ "token": run(&hosts, 1, "volume stat again")["incomplete"]["token"], "operation": "restore" });
     let client = Client::new(OsRuntime::current(), hosts.dir(1).join("admin.sock"));
-    client.post::<Value>("/v1/volumes/decoy/incomplete", &mark).await.expect("marked");
-    let copy = client.post::<Value>("/v1/volumes", &json!({ "name": "copy", "size": 1, "incomplete": mark })).await;
+    client.mark_incomplete("decoy", &from_value(mark.clone()).expect("a request")).await.expect("marked");
+    let copy = client
+        .create_volume(&from_value(json!({ "name": "copy", "size": 1, "incomplete": mark })).expect("a request"))
+        .await;
     assert!(copy.is_err_and(|error| error.to_string().contains("belongs to a restore")));
     run(&hosts, 1, &format!("job cancel {job}"));
     assert!(hosts.run(3, &["job", "wait", &job]).stderr.contains("was canceled"));
@@ -80,13 +73,17 @@ async fn jobs_and_repeated_requests_survive_the_host_that_received_them() {
     let clients = [3, 1]
         .map(|node| Client::new(OsRuntime::current(), hosts.dir(node).join("admin.sock")).with_idempotency_key("k"));
     let request = json!({ "volumes": ["db"] });
-    let snapshot: Value = clients[0].post("/v1/snapshots", &request).await.expect("created");
+    let snapshot =
+        json!(clients[0].create_snapshot(&from_value(request.clone()).expect("a request")).await.expect("created"));
     let job = start_without(&hosts, 3, &nas, &restore);
     hosts.kill(3);
     mount();
     assert_eq!(run(&hosts, 1, &format!("job wait {job}"))["state"], "succeeded");
     io(&hosts, "again", &["read -P 1 0 1M", "read -P 2 1M 64k", "read -P 1 2M 2M", "read -P 0 4M 12M"]);
-    assert_eq!(clients[1].post::<Value>("/v1/snapshots", &request).await.expect("replayed"), snapshot);
+    assert_eq!(
+        json!(clients[1].create_snapshot(&from_value(request.clone()).expect("a request")).await.expect("replayed")),
+        snapshot
+    );
     assert_eq!(run(&hosts, 1, "volume stat db")["snapshots"], 2, "that one, and the base of the next backup");
 
     run(&hosts, 1, &format!("volume clone db@{} larger --size 32MiB", text(&snapshot["name"])));
@@ -129,7 +126,7 @@ async fn concurrent_changes_of_one_volume_queue_on_all_hosts() {
     let clients = [1, 2, 3].map(|node| Client::new(OsRuntime::current(), hosts.dir(node).join("admin.sock")));
     let grant = async |number: usize| {
         let grant = json!({ "grantee": { "kind": "network", "network": format!("10.0.{number}.0/24") } });
-        clients[number % 3].post::<Value>("/v1/volumes/db/grants", &grant).await
+        clients[number % 3].add_grant("db", &from_value(grant.clone()).expect("a request")).await
     };
     futures::future::try_join_all((0..120).map(grant)).await.expect("all succeed");
     assert_eq!(run(&hosts, 1, "grant list db")["grants"].as_array().map(Vec::len), Some(120));
@@ -138,7 +135,9 @@ async fn concurrent_changes_of_one_volume_queue_on_all_hosts() {
     for volumes in [json!(["db"]), json!(["db", "log"])] {
         let snapshot = async |number: usize| {
             let name = format!("s{}-{number}", volumes.as_array().map_or(0, Vec::len));
-            clients[number % 3].post::<Value>("/v1/snapshots", &json!({ "volumes": volumes, "name": name })).await
+            clients[number % 3]
+                .create_snapshot(&from_value(json!({ "volumes": volumes, "name": name })).expect("a request"))
+                .await
         };
         futures::future::try_join_all((0..30).map(snapshot)).await.expect("all succeed");
     }
@@ -149,9 +148,9 @@ async fn a_cached_status_hides_no_new_volume() {
     let hosts = Hosts::started(2);
     let client = Client::new(OsRuntime::current(), hosts.dir(2).join("admin.sock"));
     for route in ["activity", "libvirt"] {
-        client.get::<Value>("/v1/overview").await.expect("the status");
+        client.overview().await.expect("the status");
         run(&hosts, 1, &format!("volume create {route} --size 1MiB"));
-        client.get::<Value>(&format!("/v1/volumes/{route}/{route}")).await.expect("found");
+        client.send("GET", &format!("/v1/volumes/{route}/{route}"), Vec::new()).await.expect("found");
     }
 }
 

@@ -5,8 +5,8 @@ mod remote;
 
 use crate::qemu::Qemu;
 use serde_json::Value;
+use xsan_api::DeleteVolume;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{DeleteVolume, DeletedVolume};
 use xsan_env::OsRuntime;
 use xsan_mapper::mapping::{Mapping, Source};
 use xsan_mapper::relay::Obstacle;
@@ -152,8 +152,7 @@ async fn a_deletion_fails_if_a_client_has_come_and_gone_since_its_caller_read_th
     let client = Client::new(OsRuntime::current(), hosts.dir(2).join("admin.sock"));
     let delayed = client.unless_opened("vm1").await;
     hosts.connect(1, "vm1").await.expect("a guest").disconnect().await.expect("it leaves");
-    let delete =
-        async |client: &Client| client.delete::<DeletedVolume>("/v1/volumes/vm1", &DeleteVolume::default()).await;
+    let delete = async |client: &Client| client.delete_volume("vm1", &DeleteVolume::default()).await;
     let outcome = delete(&delayed).await;
     assert!(matches!(&outcome, Err(ClientError::Refused(it)) if it.kind == "unavailable"), "{outcome:?}");
     delete(&client.unless_opened("vm1").await).await.expect("nobody has opened it since");
@@ -176,7 +175,7 @@ async fn a_client_that_hangs_up_while_its_volume_is_opened_does_not_stop_a_delet
             stat => Err(stat),
         }
     });
-    client.delete::<DeletedVolume>("/v1/volumes/vm1", &DeleteVolume::default()).await.expect("nobody has used it");
+    client.delete_volume("vm1", &DeleteVolume::default()).await.expect("nobody has used it");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -393,7 +393,7 @@ async fn an_import_is_running_before_it_has_connected() {
     let incomplete = Some(xsan_api::MarkIncomplete::new(7, "import", None));
     let request = xsan_api::CreateVolume { name: "vm1".into(), size: MIB as u64, incomplete, ..Default::default() };
     let client = xsan_api::client::Client::new(xsan_env::os::OsRuntime::current(), cluster.dir().join("admin.sock"));
-    let xsan_api::Done {} = client.post("/v1/volumes", &request).await.expect("created");
+    client.create_volume(&request).await.expect("created");
     let health = cluster.run(&["health"]).stdout;
     assert!(health.contains("VOLUME_IMPORTING") && !health.contains("VOLUME_INCOMPLETE"), "{health}");
     assert_eq!(cluster.ok(&["volume", "stat", "vm1"])["incomplete"]["running"], true);

@@ -232,8 +232,10 @@ async fn a_disk_that_was_given_up_is_told_of_as_such() {
     assert!(refused.code != 0 && refused.stderr.contains("was marked lost"), "{refused:?}");
 
     let client = xsan_api::client::Client::new(xsan_env::OsRuntime::current(), hosts.dir(1).join("admin.sock"));
-    let route = format!("/v1/devices/{}/removal", device.as_str().expect("an id"));
-    let started: xsan_api::StartedRemoval = client.post(&route, &serde_json::json!({})).await.expect("started");
+    let started = client
+        .start_removal(device.as_str().expect("an id"), &xsan_api::RemoveDevice::default())
+        .await
+        .expect("started");
     health_says(&format!("job {} is removing it", started.job.expect("moves are paused").id));
     eventually(60, "the job says why it waits", || match hosts.ok(1, &["job", "history"]).to_string() {
         jobs if jobs.contains("is paused") => Ok(()),

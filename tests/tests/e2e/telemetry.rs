@@ -1,7 +1,7 @@
 //! The history, the health of disks and the shared status (docs/design/management.md#telemetry).
 
 use raft_meta::MetaState;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use xsan_admin::Cluster;
 use xsan_admin::server::{Admin, serve};
 use xsan_api::client::Client;
-use xsan_api::{DiskHealth, DiskKind, History, Overview, Smart, SmartState, VolumeBackups};
+use xsan_api::{DiskHealth, DiskKind, Overview, Smart, SmartState, VolumeBackups};
 use xsan_cluster::report::Reports;
 use xsan_cluster::{Events, Facts};
 use xsan_env::net::{Listener, UnixOptions};
@@ -39,11 +39,11 @@ async fn every_host_shows_the_history_and_a_failing_disk_is_replaced_as_advised(
     let mut hosts = Hosts::with_devices_of(3, "256MiB");
     let [first, second, third] =
         [1, 2, 3].map(|node| Client::new(OsRuntime::current(), hosts.dir(node).join("admin.sock")));
-    let history = async |client: &Client| client.get::<History>("/v1/history").await.expect("a history");
+    let history = async |client: &Client| client.cluster_history().await.expect("a history");
     let overview_with = async |what: &str, holds: fn(&Overview) -> bool| {
         let poll = async {
             loop {
-                match first.get::<Overview>("/v1/overview").await.expect("an overview") {
+                match first.overview().await.expect("an overview") {
                     overview if holds(&overview) => return overview,
                     _ => pause().await,
                 }
@@ -82,7 +82,7 @@ async fn every_host_shows_the_history_and_a_failing_disk_is_replaced_as_advised(
     std::fs::create_dir(&place).expect("a directory");
     hosts.ok(1, &["backup", "schedule", "set", "daily", "vm1", "--every", "1d", "--to", &place.to_string_lossy()]);
     overview_with("a backup", |it| it.status.backup_schedules.iter().any(|it| it.last_success.is_some())).await;
-    let found: VolumeBackups = first.get("/v1/volumes/vm1/backups").await.expect("the backups");
+    let found: VolumeBackups = first.volume_backups("vm1").await.expect("the backups");
     assert!(found.backups.len() == 1 && found.errors.is_empty(), "{found:?}");
 
     hosts.kill(2);
@@ -163,15 +163,18 @@ async fn ten_consoles_cause_the_fetches_of_one_and_see_their_own_changes() {
     let server = env.spawn("admin", serve(Admin { cluster: Arc::<Counting>::clone(&counting), nbd }, listener));
     let client = Client::new(env, socket);
 
-    assert!(client.get::<Overview>("/v1/overview").await.expect("an overview").status.volumes.is_empty());
-    client.post::<Value>("/v1/volumes", &json!({"name": "vm1", "size": 1 << 20})).await.expect("a volume");
-    assert_eq!(client.get::<Overview>("/v1/overview").await.expect("an overview").status.volumes.len(), 1);
+    assert!(client.overview().await.expect("an overview").status.volumes.is_empty());
+    client
+        .create_volume(&xsan_api::CreateVolume { name: "vm1".into(), size: 1 << 20, ..Default::default() })
+        .await
+        .expect("a volume");
+    assert_eq!(client.overview().await.expect("an overview").status.volumes.len(), 1);
 
     let (began, before) = (Instant::now(), counting.calls.load(Ordering::Relaxed));
     let console = async || {
         let shared = ["overview", "overview/what-if?lose=n1,n2", "overview/trash", "schemes", "history?range=day"];
         for path in shared.into_iter().chain(["volumes/vm1/activity", "volumes/vm1/libvirt"]) {
-            client.get::<Value>(&format!("/v1/{path}")).await.expect(path);
+            client.send("GET", &format!("/v1/{path}"), Vec::new()).await.expect(path);
         }
     };
     futures::future::join_all((0..10).map(|_| console())).await;

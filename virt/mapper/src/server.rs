@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use xsan_api::client::Client;
-use xsan_api::{ApiError, FencedClients, command, route};
+use xsan_api::{ApiError, FencedClients, command};
 use xsan_env::{Env, Stream, input};
 use xsan_gateway::client::{ClientError, Description, Negotiation};
 use xsan_gateway::gate::{DEVICE_SUFFIX, READ_ONLY_SUFFIX};
@@ -173,8 +173,7 @@ pub(crate) async fn is_any_fenced(
     let (Source::Node { dir }, false) = (&mapping.source, mappers.is_empty() || mapping.read_only) else {
         return Ok(false);
     };
-    let (client, route) =
-        (Client::new(env.clone(), dir.join("admin.sock")), route!("/v1/volumes/{}/fence", name.volume()));
-    let FencedClients { processes } = client.get(&route).await.map_err(unreachable)?;
+    let client = Client::new(env.clone(), dir.join("admin.sock"));
+    let FencedClients { processes } = client.fenced_clients(name.volume()).await.map_err(unreachable)?;
     Ok(mappers.iter().any(|process| processes.contains(process)))
 }

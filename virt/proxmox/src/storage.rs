@@ -12,9 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::{
-    ApiError, ChangeVolume, ClientState, CloneSnapshot, ClusterStatus, CreateSnapshot, CreateVolume, CreatedSnapshot,
-    DeleteVolume, DisconnectedClient, Done, Overview, PoolStatus, ReleasedClients, RolledBack, SnapshotInfo,
-    VolumeInfo, kind_name, route,
+    ApiError, ChangeVolume, ClientState, CloneSnapshot, ClusterStatus, CreateSnapshot, CreateVolume, DeleteVolume,
+    DisconnectedClient, Overview, PoolStatus, ReleasedClients, VolumeInfo, kind_name,
 };
 use xsan_env::Env;
 use xsan_gateway::gate::RECONNECTS_SUFFIX;
@@ -113,8 +112,7 @@ impl Storage {
     /// The space of the pool. Also unmaps the unused devices of `remote_guests`, which Proxmox leaves behind when it migrates a
     /// stopped guest.
     pub async fn status(&self, remote_guests: &[u32]) -> Result<Usage, ApiError> {
-        let overview =
-            self.env.timeout(STATUS_TIMEOUT, self.client.get::<Overview>("/v1/overview")).await.transpose()?;
+        let overview = self.env.timeout(STATUS_TIMEOUT, self.client.overview()).await.transpose()?;
         let Some(Overview { status, has_quorum: true, .. }) = overview else { return Ok(Usage::default()) };
         let has_left = |name: &ExportName| {
             Disk::of_volume(&self.prefix, name.volume()).is_some_and(|disk| remote_guests.contains(&disk.guest))
@@ -136,8 +134,7 @@ impl Storage {
 
     /// All disks.
     pub async fn list(&self) -> Result<Vec<Image>, ApiError> {
-        let (snapshots, base) =
-            (self.client.get::<Vec<SnapshotInfo>>("/v1/snapshots").await?, snapshot_name(TEMPLATE_SNAPSHOT)?);
+        let (snapshots, base) = (self.client.list_snapshots().await?, snapshot_name(TEMPLATE_SNAPSHOT)?);
         let (owned, mut templates) = (self.owned().await?, BTreeMap::new());
         for snapshot in
             snapshots.into_iter().filter(|snapshot| snapshot.name == base && owned.contains(&snapshot.volume))
@@ -195,7 +192,7 @@ impl Storage {
             labels: self.labels()?,
             ..Default::default()
         };
-        let _: Done = self.client.post("/v1/volumes", &request).await?;
+        self.client.create_volume(&request).await?;
         Ok(disk)
     }
 
@@ -208,8 +205,7 @@ impl Storage {
         let (volume, snapshot) = (self.claim(source).await?, snapshot_name(snapshot.unwrap_or(TEMPLATE_SNAPSHOT))?);
         let request =
             CloneSnapshot { name: disk.volume(&self.prefix)?, labels: self.labels()?, ..CloneSnapshot::default() };
-        let _: Done =
-            self.client.post(&route!("/v1/volumes/{}/snapshots/{}/clone", volume, snapshot), &request).await?;
+        self.client.clone_snapshot(&volume, &snapshot, &request).await?;
         Ok(disk)
     }
 
@@ -218,7 +214,7 @@ impl Storage {
         if !self.is_guest_local || volume.shared {
             return Ok(Vec::new());
         }
-        match self.client.post(&route!("/v1/volumes/{}/fence", volume.name), &Done {}).await {
+        match self.client.fence_clients(&volume.name).await {
             Ok(ReleasedClients { released }) => Ok(released),
             // A client that responds keeps the volume, and the operation that needs it says so.
             Err(ClientError::Refused(error)) if error.code == xsan_api::ErrorCode::InUse.name() => Ok(Vec::new()),
@@ -239,13 +235,13 @@ impl Storage {
     /// Deletes a disk with its snapshots.
     pub async fn delete(&self, disk: &Disk) -> Result<(), ApiError> {
         let request = DeleteVolume { force: false, with_snapshots: true, now: disk.is_temporary() };
-        let _: Value = self.client.delete(&route!("/v1/volumes/{}", self.vacate(disk).await?), &request).await?;
+        self.client.delete_volume(&self.vacate(disk).await?, &request).await?;
         Ok(())
     }
 
     async fn rename_volume(&self, volume: &str, to: &Disk) -> Result<(), ApiError> {
         let request = ChangeVolume { name: Some(to.volume(&self.prefix)?), ..Default::default() };
-        let _: Done = self.client.patch(&route!("/v1/volumes/{}", volume), &request).await?;
+        self.client.change_volume(volume, &request).await?;
         Ok(())
     }
 
@@ -280,7 +276,7 @@ impl Storage {
         self.claim(disk).await?;
         let export = disk.export(&self.prefix, None)?;
         let request = ChangeVolume { size: Some(size), ..Default::default() };
-        let _: Done = self.client.patch(&route!("/v1/volumes/{}", export), &request).await?;
+        self.client.change_volume(export.volume(), &request).await?;
         let unseen = |cause: &dyn std::fmt::Display| {
             let message = format!("{disk} has grown, but its guest does not see that: {cause}");
             let advice =
@@ -288,7 +284,7 @@ impl Storage {
             ApiError::new(ErrorKind::Unavailable, message, advice)
         };
         // Also for devices: one that has not written since a migration is not connected to the volume's owner.
-        let reconnected = self.client.post::<Done>(&route!("/v1/volumes/{}/reconnect", export), &Done {}).await;
+        let reconnected = self.client.reconnect_clients(export.volume()).await;
         reconnected.map_err(|error| unseen(&error))?;
         // Volumes are rounded up to blocks.
         if control::wait_for_size(&self.env, &export, self.image(disk).await?.size).await == Some(false) {
@@ -310,14 +306,12 @@ impl Storage {
     /// Creates a snapshot.
     pub async fn snapshot(&self, disk: &Disk, snapshot: &str) -> Result<(), ApiError> {
         let (name, volumes) = (Some(snapshot_name(snapshot)?), vec![self.claim(disk).await?]);
-        let _: CreatedSnapshot =
-            self.client.post("/v1/snapshots", &CreateSnapshot { volumes, name, ..CreateSnapshot::default() }).await?;
+        self.client.create_snapshot(&CreateSnapshot { volumes, name, ..CreateSnapshot::default() }).await?;
         Ok(())
     }
 
     async fn remove_snapshot(&self, volume: &str, name: &str) -> Result<(), ApiError> {
-        let removed: Result<Value, ClientError> =
-            self.client.delete(&route!("/v1/volumes/{}/snapshots/{}", volume, name), &Done {}).await;
+        let removed = self.client.delete_snapshot(volume, name).await;
         or_missing(removed.map(drop).map_err(Into::into))
     }
 
@@ -331,8 +325,7 @@ impl Storage {
     /// Rolls a disk back. Unlike `xsan snapshot rollback`, it keeps no snapshot of the state before: Proxmox could not delete it.
     pub async fn roll_back(&self, disk: &Disk, snapshot: &str) -> Result<(), ApiError> {
         let (snapshot, volume) = (snapshot_name(snapshot)?, self.vacate(disk).await?);
-        let done: RolledBack =
-            self.client.post(&route!("/v1/volumes/{}/snapshots/{}/rollback", volume, snapshot), &Done {}).await?;
+        let done = self.client.roll_back(&volume, &snapshot).await?;
         if done.before.is_empty() { Ok(()) } else { self.remove_snapshot(&volume, &done.before).await }
     }
 
@@ -364,7 +357,7 @@ impl Storage {
         let volume = self.client.volume(export.volume()).await?;
         let fenced = self.fence(&volume).await?;
         if may_migrate {
-            let _: Done = self.client.post(&route!("/v1/volumes/{}/standby", volume.name), &Done {}).await?;
+            self.client.stand_by(&volume.name).await?;
         } else if self.is_guest_local {
             // A local guest never displaces a client of a host that responds, whatever an earlier migration has left.
             self.end_standby(&volume.name).await?;
@@ -377,7 +370,7 @@ impl Storage {
 
     /// Ends this host's permission to migrate a volume here.
     async fn end_standby(&self, volume: &str) -> Result<(), ApiError> {
-        let Done {} = self.client.delete(&route!("/v1/volumes/{}/standby", volume), &Done {}).await?;
+        self.client.end_standby(volume).await?;
         Ok(())
     }
 

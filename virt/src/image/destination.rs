@@ -10,7 +10,7 @@ use tokio::sync::mpsc::{self, Receiver};
 use xsan_api::client::Client;
 use xsan_api::{
     ChangeVolume, CreateVolume, DeleteVolume, Done, MarkComplete, MarkIncomplete, Original, PREPARATION,
-    TOKEN_SEPARATOR, VolumeInfo, command, route,
+    TOKEN_SEPARATOR, VolumeInfo, command,
 };
 use xsan_env::os::OsRuntime;
 use xsan_gateway::client::ClientError;
@@ -65,8 +65,8 @@ impl Destination {
         let (token, incomplete) = (mark.token, Some(mark));
         let request =
             CreateVolume { name: name.to_owned(), size, pool, policy, incomplete, copy_of, ..CreateVolume::default() };
-        match client.post("/v1/volumes", &request).await {
-            Ok(Done {}) => {}
+        match client.create_volume(&request).await {
+            Ok(_) => {}
             Err(Error::Refused(refusal)) if refusal.kind == "exists" => {
                 return Err(name_taken(&client.volume(name).await?, if_taken));
             }
@@ -124,11 +124,7 @@ impl Destination {
         }
         let discards = abandoned.is_some_and(|mark| mark.operation != PREPARATION);
         let mark = new_mark(if discards { operation } else { PREPARATION }, abandoned.map(|mark| mark.token));
-        let path = route!("/v1/volumes/{}/incomplete", name);
-        match client.post(&path, &mark).await {
-            Ok(Done {}) | Err(Error::Older) => {}
-            Err(other) => return Err(other),
-        }
+        client.mark_incomplete(name, &mark).await?;
         let mut this = Self::of(client, name, mark.token, true).await?;
         match this.take_over(discards).await {
             Ok(()) => {}
@@ -138,7 +134,7 @@ impl Destination {
         }
         if this.token.is_some() {
             let mark = MarkIncomplete { operation: operation.to_owned(), replaces: this.token, ..mark };
-            let Done {} = client.post(&path, &mark).await?;
+            client.mark_incomplete(name, &mark).await?;
         }
         Ok(this)
     }
@@ -235,7 +231,7 @@ impl Destination {
         let resize = || async {
             self.look_up().await?;
             let request = ChangeVolume { size: Some(size), shrink: true, name: None };
-            self.client.patch(&route!("/v1/volumes/{}", self.volume.name), &request).await
+            self.client.change_volume(&self.volume.name, &request).await
         };
         let Done {} = retry(resize).await?;
         self.volume.size = size;
@@ -292,7 +288,7 @@ impl Destination {
             let force = self.token.is_some();
             while !force && settled(&self.client, name).await?.clients > 0 {}
             let request = DeleteVolume { force, with_snapshots: false, now: true };
-            return self.client.delete(&route!("/v1/volumes/{}", name), &request).await.map(|Done {}| "was deleted");
+            return self.client.delete_volume(name, &request).await.map(|_| "was deleted");
         }
         // Writes of the previous connection must not follow the discard.
         while settled(&self.client, name).await?.clients > 0 {}
@@ -340,7 +336,7 @@ pub async fn accept(client: &Client, volume: &VolumeInfo) -> Result<(), Error> {
 }
 
 async fn unmark(client: &Client, name: &str, token: u64) -> Result<(), Error> {
-    client.delete(&route!("/v1/volumes/{}/incomplete", name), &MarkComplete { token }).await.map(|Done {}| ())
+    client.mark_complete(name, &MarkComplete { token }).await.map(|Done {}| ())
 }
 
 fn new_mark(operation: &str, replaces: Option<u64>) -> MarkIncomplete {

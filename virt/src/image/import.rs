@@ -191,7 +191,7 @@ impl Job {
             return Ok(self.client.volume(&self.options.volume).await?.encryption.is_on());
         }
         Ok(self.client.status().await?.pools.iter().any(|pool| pool.encrypt)
-            || self.client.policies().await?.iter().any(|policy| policy.terms.encrypt == Some(true)))
+            || self.client.list_policies().await?.iter().any(|policy| policy.terms.encrypt == Some(true)))
     }
 
     fn select<T>(&self, mut disks: Vec<T>) -> Result<Vec<T>, Error> {

@@ -5,7 +5,7 @@ use super::reason;
 use crate::error::{Error, error};
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{Done, VolumeInfo, command, route};
+use xsan_api::{VolumeInfo, command};
 use xsan_env::net::Stream;
 use xsan_env::os;
 use xsan_gateway::client::{ClientError, Connect};
@@ -50,10 +50,7 @@ pub(super) async fn check_key(client: &Client, volume: &VolumeInfo) -> Result<()
     if !volume.encryption.is_on() {
         return Ok(());
     }
-    match client.get(&route!("/v1/volumes/{}/key", volume.name)).await {
-        Ok(Done {}) | Err(Error::Older) => Ok(()),
-        Err(error) => Err(error),
-    }
+    client.check_volume_key(&volume.name).await.map(drop)
 }
 
 /// Opens a volume, or a snapshot of it (`vm1@name`), at the socket of the node that serves it.

@@ -4,7 +4,7 @@ use crate::{Failure, Output, arguments, output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{AuditEntry, AuditPage, AuditQuery, AuditResult, Event, EventPage, EventQuery, PAGE_MAX};
+use xsan_api::{AuditEntry, AuditQuery, AuditResult, Event, EventQuery, PAGE_MAX};
 use xsan_env::OsRuntime;
 
 /// The arguments of `xsan audit`.
@@ -61,7 +61,7 @@ pub async fn run(client: &Client, args: AuditArgs, format: Output) -> Result<(),
     let (mut entries, limit) = (Vec::<AuditEntry>::new(), limit as usize);
     while entries.is_empty() || query.before.is_some() && entries.len() < limit {
         query.limit = Some(PAGE_MAX.min(limit - entries.len()));
-        let page: AuditPage = client.get(&query.path()).await?;
+        let page = client.search_audit_log().query(&query).await?;
         if entries.is_empty() {
             page.warnings.iter().for_each(|warning| output::remark(&format!("warning: {warning}")));
         }
@@ -117,7 +117,7 @@ impl EventFilter {
         query.limit = Some(PAGE_MAX);
         let mut events = Vec::new();
         loop {
-            let page: EventPage = client.get(&query.path()).await?;
+            let page = client.search_events().query(&query).await?;
             events.extend(page.events);
             query.before = page.next;
             if query.before.is_none() {

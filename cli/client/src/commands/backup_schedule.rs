@@ -9,8 +9,8 @@ use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, in_words, time_of};
 use xsan_api::{
-    BackupRequested, BackupRun, BackupScheduleInfo, BackupScheduleSet, Done, FreezeMode, HealthCode,
-    ScheduledGuestInfo, SetBackupSchedule, VerificationInfo, VerificationResult, VerifyDepth, command, route,
+    BackupRun, BackupScheduleInfo, FreezeMode, HealthCode, ScheduledGuestInfo, SetBackupSchedule, VerificationInfo,
+    VerificationResult, VerifyDepth, command,
 };
 use xsan_backup_client::Commands;
 use xsan_env::os;
@@ -186,8 +186,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
             output::show(output, &info, || show(&info));
         }
         ScheduleCommand::Run { name, wait } => {
-            let requested: BackupRequested =
-                client.post(&route!("/v1/backup-schedules/{}/run", name), &Done {}).await?;
+            let requested = client.run_backup_schedule(&name).await?;
             if requested.already_running {
                 output::remark(&format!(
                     "schedule {name} is already running, so no second backup is started; for the latest writes, run it again afterwards"
@@ -207,7 +206,7 @@ pub(super) async fn run(client: &Client, command: ScheduleCommand, output: Outpu
         }
         ScheduleCommand::Verify { name, wait } => verify(client, &name, wait, output).await?,
         ScheduleCommand::Remove { name } => {
-            let done: Done = client.delete(&route!("/v1/backup-schedules/{}", name), &Done {}).await?;
+            let done = client.delete_backup_schedule(&name).await?;
             output::done(output, &done, &format!("backup schedule {name} removed; its backups stay in the repository"));
         }
     }
@@ -246,7 +245,7 @@ async fn set(client: &Client, args: SetArgs, output: Output) -> Result<(), Failu
         verify_depth: args.verify_depth,
     };
     let old = list(client).await?.into_iter().find(|info| info.name == args.name);
-    let set: BackupScheduleSet = client.post(&route!("/v1/backup-schedules/{}", args.name), &request).await?;
+    let set = client.set_backup_schedule(&args.name, &request).await?;
     if let Some(old) = old {
         let command = command!("backup schedule set {}", args.name).to_string();
         super::retention::warn_if_shorter("backups", &command, rule(&old), rule(&set.schedule));
@@ -276,7 +275,7 @@ fn rule(info: &BackupScheduleInfo) -> xsan_api::SetSchedule {
 }
 
 async fn list(client: &Client) -> Result<Vec<BackupScheduleInfo>, Failure> {
-    Ok(client.get("/v1/backup-schedules").await?)
+    Ok(client.list_backup_schedules().await?)
 }
 
 async fn find(client: &Client, name: &str) -> Result<BackupScheduleInfo, Failure> {
@@ -312,7 +311,7 @@ async fn wait_for(client: &Client, name: &str, attempt: u64) -> Result<BackupRun
 }
 
 async fn verify(client: &Client, name: &str, wait: bool, output: Output) -> Result<(), Failure> {
-    let requested: BackupRequested = client.post(&route!("/v1/backup-schedules/{}/verify", name), &Done {}).await?;
+    let requested = client.verify_backup_schedule(name).await?;
     if !wait {
         let state = if requested.already_running { "is running" } else { "will run now" };
         let text = format!("the verification of schedule {name} {state}; follow it with `xsan job watch`");

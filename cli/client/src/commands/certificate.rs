@@ -38,12 +38,12 @@ pub enum CertificateCommand {
 pub async fn run(client: &Client, command: CertificateCommand, format: Output) -> Result<(), Failure> {
     match command {
         CertificateCommand::List => {
-            let all: Vec<NodeCertificateInfo> = client.get("/v1/certificates").await?;
+            let all = client.list_certificates().await?;
             output::list(format, &all, "no nodes", &["NODE", "GENERATION", "ROTATED", "STATE"], &[1], row);
             Ok(())
         }
         CertificateCommand::Rotate { nodes, all, timeout } => {
-            let requested = client.post("/v1/certificates/rotate", &RotateCertificates { nodes, all }).await?;
+            let requested = client.rotate_certificates(&RotateCertificates { nodes, all }).await?;
             let states = wait(client, requested, Duration::from_secs(timeout.into()), format).await?;
             refuse_pending(&states)?;
             let sentence = format!("rotated {}; the old ones are refused", counted(states.len(), "certificate"));
@@ -81,7 +81,7 @@ async fn wait(
             return Ok(states);
         }
         env.sleep(POLL_EVERY).await;
-        let newest: Vec<NodeCertificateInfo> = client.get("/v1/certificates").await?;
+        let newest = client.list_certificates().await?;
         for state in &mut states {
             if let Some(new) = newest.iter().find(|new| new.node == state.node) {
                 state.clone_from(new);

@@ -2,20 +2,17 @@
 
 use super::consent::confirm;
 use super::{Failure, output};
-use serde::Serialize;
-use xsan_api::client::Client;
+use xsan_api::client::Call;
 use xsan_api::text::counted;
 use xsan_api::{ClassPlan, PlannedMove};
 use xsan_types::format_bytes;
 
-/// Shows the plan of a change, and applies it after a confirmation if data moves. `request` gets the value of `dry_run`.
-pub(super) async fn change<R: Serialize + Sync>(
-    client: &Client,
-    route: &str,
-    request: impl Fn(bool) -> R,
+/// Shows the plan of a change, and applies it after a confirmation if data moves. `call` gets the value of `dry_run`.
+pub(super) async fn change<'a>(
+    call: impl Fn(bool) -> Call<'a, (), ClassPlan>,
     yes: bool,
 ) -> Result<ClassPlan, Failure> {
-    let plan: ClassPlan = client.post(route, &request(true)).await?;
+    let plan = call(true).await?;
     for PlannedMove { pool, percent, bytes, devices, usable_bytes } in &plan.moves {
         let (bytes, disks, usable) = (format_bytes(*bytes), counted(*devices, "disk"), format_bytes(*usable_bytes));
         output::remark(&format!(
@@ -25,7 +22,7 @@ pub(super) async fn change<R: Serialize + Sync>(
     if !plan.moves.is_empty() {
         confirm(yes, "Move this data? Guests keep running meanwhile.")?;
     }
-    Ok(client.post(route, &request(false)).await?)
+    Ok(call(false).await?)
 }
 
 /// Ends the message of a change.

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{ClientInfo, CreateClient, Done, IssuedCertificate, RotateClient, command, route};
+use xsan_api::{ClientInfo, CreateClient, IssuedCertificate, RotateClient, command};
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
@@ -79,23 +79,23 @@ pub async fn run(client: &Client, command: ClientCommand, output: Output) -> Res
         ClientCommand::Create(args) => issue(client, args, true, output).await?,
         ClientCommand::Rotate(args) => issue(client, args, false, output).await?,
         ClientCommand::List => {
-            let clients: Vec<ClientInfo> = client.get("/v1/clients").await?;
+            let clients = client.list_clients().await?;
             let header = ["client", "state", "certificates", "newest issued", "newest SHA-256"];
             output::list(output, &clients, "no clients; create one with `xsan client create NAME`", &header, &[2], row);
         }
         ClientCommand::Retire(Confirmed { name, yes }) => {
             confirm(yes, &format!("Guests that use an earlier certificate of client {name} will lose their disks."))?;
-            let info: ClientInfo = client.post(&route!("/v1/clients/{}/retire", name), &Done {}).await?;
+            let info = client.retire_certificates(&name).await?;
             output::done(output, &info, &format!("the earlier certificates of client {name} are revoked"));
         }
         ClientCommand::Revoke { name } => {
-            let info: ClientInfo = client.post(&route!("/v1/clients/{}/revoke", name), &Done {}).await?;
+            let info = client.revoke_client(&name).await?;
             let text = format!("client {name} revoked; each host closes its connections when it receives the change");
             output::done(output, &info, &text);
         }
         ClientCommand::Delete(Confirmed { name, yes }) => {
             confirm(yes, &format!("Client {name} will lose its certificates and all its grants."))?;
-            let done: Done = client.delete(&route!("/v1/clients/{}", name), &Done {}).await?;
+            let done = client.delete_client(&name).await?;
             output::done(output, &done, &format!("client {name} deleted"));
         }
     }
@@ -114,8 +114,8 @@ async fn issue(
     let files = Files::prepare(&dir, owner.as_deref(), is_new)?;
     let public_key = files.public_key.clone();
     let issued: IssuedCertificate = match is_new {
-        true => client.post("/v1/clients", &CreateClient { name: name.clone(), public_key }).await?,
-        false => client.post(&route!("/v1/clients/{}/rotate", name), &RotateClient { public_key }).await?,
+        true => client.create_client(&CreateClient { name: name.clone(), public_key }).await?,
+        false => client.rotate_client(&name, &RotateClient { public_key }).await?,
     };
     files
         .install(&issued)

@@ -7,7 +7,7 @@ use xsan_api::{Compliance, ComplianceState};
 use xsan_types::format_bytes;
 
 pub async fn run(client: &Client, output: Output) -> Result<(), Failure> {
-    let results = Compliance::of_all(&client.status().await?, &client.policies().await?);
+    let results = Compliance::of_all(&client.status().await?, &client.list_policies().await?);
     let header = ["volume", "policy", "pool", "state", "progress", "reason"];
     output::list(output, &results, "no volumes", &header, &[], row);
     if results.iter().any(|one| one.state == ComplianceState::NotCompliant) { Err(Failure::Unhealthy) } else { Ok(()) }

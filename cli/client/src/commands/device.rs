@@ -5,11 +5,11 @@ use super::moves::redundancy_caveat;
 use super::{Failure, Output, classes, consent, moves, output, warnings};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
+use xsan_api::LossQuery;
+use xsan_api::RemoveDeviceQuery;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{
-    AddDevice, AddedDevice, ApiError, DeviceInfo, HealthCode, RemoveDevice, RemovedDevice, SetDeviceClass, route,
-};
-use xsan_api::{DiskHealth, NodeStatus, Overview, command, latency_in_words};
+use xsan_api::{AddDevice, AddedDevice, ApiError, DeviceInfo, HealthCode, RemoveDevice, RemovedDevice, SetDeviceClass};
+use xsan_api::{DiskHealth, NodeStatus, command, latency_in_words};
 use xsan_env::os;
 
 /// After so many attempts to remove a device, the command says that it is waiting: there is no move whose progress it could show.
@@ -126,7 +126,7 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         DeviceCommand::Health => health(client, output).await?,
         DeviceCommand::SetClass { class, devices, yes } => {
             let request = |dry_run| SetDeviceClass { devices: devices.clone(), class: class.clone(), dry_run };
-            let plan = classes::change(client, "/v1/device-classes", request, yes).await?;
+            let plan = classes::change(|dry_run| client.set_device_class(&request(dry_run)), yes).await?;
             let devices = xsan_api::text::counted(devices.len(), "device");
             output::done(output, &plan, &format!("the class of {devices} is {class}{}", classes::progress_note(&plan)));
         }
@@ -149,7 +149,7 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         }
         DeviceCommand::Remove { device, consent, force, no_wait } => {
             let (node, found) = find(client, &device).await?;
-            let request = removal_request(client, &node, &found, consent, force, consent::FOR_REMOVAL).await?;
+            let request = removal_request(client, &node, &found, consent, force, true).await?;
             let outcome = remove(client, &found.id, request, consent.copy_first, no_wait).await?;
             let text = match outcome {
                 RemovedDevice::Removed => {
@@ -169,7 +169,7 @@ pub async fn run(client: &Client, command: DeviceCommand, output: Output) -> Res
         }
         DeviceCommand::Replace { node, device, path, consent, no_wait } => {
             let (old_node, found) = find(client, &device).await?;
-            let (request, old) = (removal_request(client, &old_node, &found, consent, false, "").await?, found.id);
+            let (request, old) = (removal_request(client, &old_node, &found, consent, false, false).await?, found.id);
             // In this request the flag would also accept an older copy, so consent for a failed disk goes with its removal.
             let replaces = (!(found.failed && request.accept_data_loss)).then(|| old.clone());
             let class = if replaces.is_none() && uses_classes(client).await { found.class } else { None };
@@ -203,11 +203,11 @@ async fn uses_classes(client: &Client) -> bool {
 
 async fn add(client: &Client, request: AddDevice) -> Result<AddedDevice, Failure> {
     if request.node.is_some() {
-        return Ok(client.post("/v1/devices", &request).await?);
+        return Ok(client.add_device(&request).await?);
     }
     // The daemon has another working directory.
     let path = std::path::absolute(&request.path).map_err(Failure::io("cannot resolve the device path"))?;
-    Ok(client.post("/v1/devices", &AddDevice { path, ..request }).await?)
+    Ok(client.add_device(&AddDevice { path, ..request }).await?)
 }
 
 /// The request that removes a device. If that discards its contents, the operator is asked first. `query` is for the
@@ -218,12 +218,12 @@ async fn removal_request(
     device: &DeviceInfo,
     consent: Consent,
     force: bool,
-    query: &str,
+    for_removal: bool,
 ) -> Result<RemoveDevice, Failure> {
     let (id, mut accept_data_loss) = (&device.id, consent.accept_data_loss);
     if !device.given_up && (device.missing || device.failed || node.state == "down" || force) {
-        let path = route!("/v1/devices/{}/data-loss", id) + query;
-        let accepted = consent::to_loss(client, &path, accept_data_loss).await;
+        let accepted =
+            consent::to_loss(client.device_data_loss(id).query(&LossQuery { for_removal }), accept_data_loss).await;
         let may_copy = device.failed && !consent.copy_first && !force;
         let lacks_consent = |error: ApiError| error.code == xsan_api::ErrorCode::WouldLoseData.name();
         accept_data_loss =
@@ -254,14 +254,14 @@ async fn remove(
     copy_first: bool,
     no_wait: bool,
 ) -> Result<RemovedDevice, Failure> {
-    let path = route!("/v1/devices/{}", device) + if copy_first { "?copy_first=true" } else { "" };
+    let send = || client.remove_device(device, &request).query(&RemoveDeviceQuery { copy_first });
     let mut attempts = 0;
     loop {
-        let outcome: RemovedDevice = match client.delete(&path, &request).await {
+        let outcome: RemovedDevice = match send().await {
             // The end of a move has volumes checked again, and the daemon refuses until that is done.
             Err(ClientError::Refused(_)) if request.lost && !request.accept_data_loss => {
                 consent::loss_without(client, device).await?;
-                client.delete(&path, &request).await?
+                send().await?
             }
             outcome => outcome?,
         };
@@ -305,7 +305,7 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
 }
 
 async fn health(client: &Client, output: Output) -> Result<(), Failure> {
-    let overview: Overview = client.get("/v1/overview").await?;
+    let overview = client.overview().await?;
     let row = |disk: &DiskHealth| {
         let device = disk.device.get(..8).unwrap_or(&disk.device);
         let [read, write] = [disk.read_latency_us, disk.write_latency_us].map(|us| latency_in_words(us.unwrap_or(0)));

@@ -3,9 +3,10 @@
 use super::arguments::name;
 use super::{Failure, Output, consent, output, refused};
 use clap::Args;
+use xsan_api::FenceClients;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
-use xsan_api::{Done, FencedClients, ReleasedClients, UnfenceClients, command, route};
+use xsan_api::{UnfenceClients, command};
 
 #[derive(Debug, Args)]
 pub struct Fence {
@@ -41,13 +42,13 @@ pub struct Unfence {
 
 pub(super) async fn fence(client: &Client, arguments: Fence, output: Output) -> Result<(), Failure> {
     let Fence { name, node, client: which, yes } = arguments;
-    let (who, route) = match (node, which) {
-        (Some(node), _) => (format!("The clients of node {node}"), route!("/v1/volumes/{}/fence?node={}", name, node)),
-        (_, Some(which)) => (format!("Client {which}"), route!("/v1/volumes/{}/fence?client={}", name, which)),
-        (None, None) => ("The clients that do not respond".to_owned(), route!("/v1/volumes/{}/fence", name)),
+    let who = match (&node, &which) {
+        (Some(node), _) => format!("The clients of node {node}"),
+        (_, Some(which)) => format!("Client {which}"),
+        (None, None) => "The clients that do not respond".to_owned(),
     };
     consent::confirm(yes, &format!("{who} will lose volume {name}."))?;
-    let done: ReleasedClients = client.post(&route, &Done {}).await?;
+    let done = client.fence_clients(&name).query(&FenceClients { node, client: which }).await?;
     let fenced = Vec::from_iter(done.released.iter().map(|client| client.description.as_str()));
     let text = match fenced.is_empty() {
         true => format!("volume {name} has no client to fence"),
@@ -70,7 +71,7 @@ pub(super) async fn unfence(client: &Client, arguments: Unfence, output: Output)
     }
     let request = UnfenceClients { client: which, force };
     let client = client.clone().on_slow_response(|| {});
-    let done: FencedClients = client.delete(&route!("/v1/volumes/{}/fence", name), &request).await?;
+    let done = client.unfence_clients(&name, &request).await?;
     let text = match (done.processes.len(), request.client) {
         (0, Some(which)) => {
             let text = format!("client {which:?} is not fenced from volume {name}");

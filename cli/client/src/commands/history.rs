@@ -3,8 +3,8 @@
 use super::consent::confirm;
 use super::{Failure, Output, output};
 use clap::Args;
+use xsan_api::ConfirmedHistory;
 use xsan_api::client::Client;
-use xsan_api::{ConfirmedHistory, Done};
 
 #[derive(Debug, Args)]
 pub struct ConfirmHistoryArgs {
@@ -15,7 +15,7 @@ pub struct ConfirmHistoryArgs {
 
 pub async fn run(client: &Client, args: ConfirmHistoryArgs, output: Output) -> Result<(), Failure> {
     confirm(args.yes, &format!("{} Free the kept data?", ConfirmedHistory::RISK))?;
-    let confirmed: ConfirmedHistory = client.post("/v1/cluster/confirm-history", &Done {}).await?;
+    let confirmed = client.confirm_history().await?;
     output::done(output, &confirmed, &confirmed.describe());
     Ok(())
 }

@@ -7,7 +7,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{Done, HealthCode, Job, JobStatus, NodeStatus, PauseJob, ScrubStarted, command, route};
+use xsan_api::{HealthCode, Job, JobStatus, NodeStatus, PauseJob, command};
 use xsan_env::os;
 use xsan_types::format_bytes;
 
@@ -77,7 +77,7 @@ pub async fn job(client: &Client, command: JobCommand, output: Output) -> Result
 }
 
 async fn pause(client: &Client, job: Job, paused: bool, output: Output) -> Result<(), Failure> {
-    let done: Done = client.patch(&route!("/v1/jobs/{}", job), &PauseJob { paused }).await?;
+    let done = client.pause_job(&job.to_string(), &PauseJob { paused }).await?;
     let text = match paused {
         true => format!("{job} paused; resume with `{}`", command!("job resume {}", job)),
         false => format!("{job} resumed"),
@@ -109,7 +109,7 @@ fn print(jobs: &[JobStatus], output: Output) {
 pub async fn scrub(client: &Client, command: ScrubCommand, output: Output) -> Result<(), Failure> {
     match command {
         ScrubCommand::Start => {
-            let started: ScrubStarted = client.post("/v1/scrub", &Done {}).await?;
+            let started = client.start_scrub().await?;
             warnings::warn_of(client, HealthCode::JOB_PAUSED, "scrub").await;
             let silent = match started.silent.is_empty() {
                 true => String::new(),

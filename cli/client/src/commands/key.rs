@@ -7,14 +7,14 @@ use xsan_api::text::counted;
 use xsan_api::{HostKeys, KeyRotation, KeyStatus, RotateKey, command};
 
 pub async fn status(client: &Client, output: Output) -> Result<(), Failure> {
-    let status: KeyStatus = client.get("/v1/keys").await?;
+    let status = client.key_status().await?;
     output::show(output, &status, || print_status(&status));
     let is_fine = status.current.is_none() || status.hosts.iter().all(|host| host.problem.is_none());
     if is_fine { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
 pub async fn rotate(client: &Client, key_id: Option<String>, output: Output) -> Result<(), Failure> {
-    let rotation: KeyRotation = client.post("/v1/keys/rotate", &RotateKey { key_id }).await?;
+    let rotation = client.rotate_key(&RotateKey { key_id }).await?;
     output::show(output, &rotation, || print_rotation(&rotation));
     if rotation.retiring.is_empty() { Ok(()) } else { Err(Failure::Unhealthy) }
 }

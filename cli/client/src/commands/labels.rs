@@ -3,8 +3,9 @@
 use super::output::{self, line};
 use crate::{Failure, Output};
 use clap::Args;
+use xsan_api::VolumeQuery;
 use xsan_api::client::Client;
-use xsan_api::{ChangeLabels, Labels, VolumeSummary, route};
+use xsan_api::{ChangeLabels, Labels};
 use xsan_types::format_bytes;
 
 fn pair(text: &str) -> Result<(String, String), &'static str> {
@@ -64,15 +65,14 @@ pub(super) fn print(labels: &Labels) {
 }
 
 pub(super) async fn change(client: &Client, args: LabelArgs, output: Output) -> Result<(), Failure> {
-    let path = match args.name.split_once('@') {
-        Some((volume, snapshot)) => route!("/v1/volumes/{}/snapshots/{}", volume, snapshot),
-        None => route!("/v1/volumes/{}", args.name),
-    };
     let (removed, set) = (args.remove.into_iter().map(|key| (key, None)), args.labels.into_iter());
     let labels = removed.chain(set.map(|(key, value)| (key, Some(value)))).collect();
-    let labels: Labels = match (ChangeLabels { description: args.description, labels }) {
-        request if request == ChangeLabels::default() => client.get(&path).await?,
-        request => client.patch(&format!("{path}/labels"), &request).await?,
+    let request = ChangeLabels { description: args.description, labels };
+    let labels = match (args.name.split_once('@'), request == ChangeLabels::default()) {
+        (Some((volume, snapshot)), true) => client.show_snapshot(volume, snapshot).await?.labels,
+        (Some((volume, snapshot)), false) => client.label_snapshot(volume, snapshot, &request).await?,
+        (None, true) => client.show_volume(&args.name).await?.labels,
+        (None, false) => client.label_volume(&args.name, &request).await?,
     };
     output::show(output, &labels, || if labels.is_empty() { line!("no labels") } else { print(&labels) });
     Ok(())
@@ -88,7 +88,8 @@ pub(super) async fn list(client: &Client, filter: LabelFilter, output: Output) -
 
 /// Lists the volumes that match, without their status.
 pub(super) async fn find(client: &Client, selector: &[String], output: Output) -> Result<(), Failure> {
-    let volumes: Vec<VolumeSummary> = client.get(&route!("/v1/volumes?label={}", selector.join(","))).await?;
+    let query = VolumeQuery { label: Some(selector.join(",")), ..VolumeQuery::default() };
+    let volumes = client.list_volumes().query(&query).await?;
     output::list(
         output,
         &volumes,

@@ -5,8 +5,9 @@ use super::output::{self, line};
 use super::{Failure, Output};
 use serde::Serialize;
 use std::time::Duration;
+use xsan_api::UnreadableQuery;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{LostData, LostRange, Unreadable, command, route};
+use xsan_api::{LostData, LostRange, Unreadable, command};
 use xsan_env::os::OsRuntime;
 use xsan_types::format_bytes;
 
@@ -39,14 +40,13 @@ pub(super) async fn read(client: &Client, name: &str, output: Output) -> Result<
 }
 
 async fn ask(client: &Client, name: &str) -> Result<LostData, Failure> {
-    Ok(client.get(&route!("/v1/volumes/{}/lost", name)).await?)
+    Ok(client.lost_data(name).await?)
 }
 
 async fn find_unreadable(client: &Client, name: &str, progress: &Progress) -> Result<Vec<LostRange>, Failure> {
     let mut found = Unreadable::default();
     loop {
-        let path = route!("/v1/volumes/{}/unreadable?from={}", name, found.end);
-        found.append(get_with_retries(client, &path).await?);
+        found.append(get_with_retries(client, name, found.end).await?);
         progress.set(found.end, found.size);
         if found.end >= found.size {
             return Ok(found.ranges);
@@ -54,10 +54,10 @@ async fn find_unreadable(client: &Client, name: &str, progress: &Progress) -> Re
     }
 }
 
-async fn get_with_retries(client: &Client, path: &str) -> Result<Unreadable, ClientError> {
+async fn get_with_retries(client: &Client, name: &str, from: u64) -> Result<Unreadable, ClientError> {
     let mut tries = 1;
     loop {
-        match client.get(path).await {
+        match client.unreadable(name).query(&UnreadableQuery { from }).await {
             Err(ClientError::Refused(error)) if error.kind == "unavailable" && tries < TRIES => tries += 1,
             answer => return answer,
         }

@@ -6,12 +6,14 @@ use super::{Failure, Output, moves, output, warnings};
 use clap::Subcommand;
 use serde::Serialize;
 use std::time::Duration;
+use xsan_api::LossQuery;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::{
-    ClusterStatus, Done, DrainNode, EncryptionState, HealthCode, KeyStatus, Maintenance, MovingJournals, Outlook,
-    RenameNode, StopNode, VolumeInfo, command, route,
+    ClusterStatus, DrainNode, EncryptionState, HealthCode, Maintenance, MovingJournals, Outlook, RenameNode, StopNode,
+    VolumeInfo, command,
 };
+use xsan_api::{RemoveNodeQuery, WhatIf};
 use xsan_env::os;
 
 /// How long `node maintenance` waits for the next journal to leave the node.
@@ -132,7 +134,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
         }
         NodeCommand::Rename { name, new_name } => {
             let request = RenameNode { name: new_name.clone() };
-            let done: Done = client.patch(&route!("/v1/nodes/{}", name), &request).await?;
+            let done = client.rename_node(&name, &request).await?;
             output::done(output, &done, &format!("node {name} renamed to {new_name}"));
         }
         NodeCommand::Remove { name, yes, accept_data_loss, no_wait: _ } => {
@@ -140,7 +142,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
         }
         NodeCommand::Maintenance { name, time, allow_waiting, end: _ } => {
             let request = Maintenance { seconds: time.unwrap_or(0), allow_waiting };
-            let done: Done = client.post(&route!("/v1/nodes/{}/maintenance", name), &request).await?;
+            let done = client.set_maintenance(&name, &request).await?;
             match time {
                 Some(_) => {
                     // The node starts without it, but may then refuse HTTPS.
@@ -151,7 +153,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
             }
         }
         NodeCommand::Drain { name, cancel, no_wait } => {
-            let done: Done = client.post(&route!("/v1/nodes/{}/drain", name), &DrainNode { cancel }).await?;
+            let done = client.drain_node(&name, &DrainNode { cancel }).await?;
             warnings::warn_of(client, HealthCode::JOB_PAUSED, "moves").await;
             if !cancel {
                 warnings::warn_of(client, HealthCode::NODE_DOWN, &name).await;
@@ -162,13 +164,13 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
                 format!("node {name} is draining; `xsan status` shows the progress")
             } else {
                 moves::wait_for_evacuation(client, |node, _| node.name == name).await?;
-                let outlook = client.what_if(vec![name.clone()]).await?;
+                let outlook = client.what_if(&WhatIf { lose: vec![name.clone()] }).await?;
                 format!("node {name} {}", drained(&client.status().await?, &outlook, &name))
             };
             output::done(output, &done, &text);
         }
         NodeCommand::Stop { name, crash } => {
-            let done: Done = client.post(&route!("/v1/nodes/{}/stop", name), &StopNode { crash }).await?;
+            let done = client.stop_node(&name, &StopNode { crash }).await?;
             output::done(
                 output,
                 &done,
@@ -176,7 +178,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
             );
         }
         NodeCommand::Start { name } => {
-            let done: Done = client.post(&route!("/v1/nodes/{}/start", name), &Done {}).await?;
+            let done = client.start_node(&name).await?;
             output::done(output, &done, &format!("node {name} started"));
         }
     }
@@ -189,14 +191,11 @@ async fn remove(client: &Client, name: &str, yes: bool, accepted: bool, output: 
         |node: &xsan_api::NodeStatus| node.state == "down" && node.devices.iter().any(|it| it.state != "empty");
     let holds_data = status.node(name).is_ok_and(holds_data);
     let accepted = match holds_data {
-        true => {
-            consent::to_loss(client, &(route!("/v1/nodes/{}/data-loss", name) + consent::FOR_REMOVAL), accepted).await?
-        }
+        true => consent::to_loss(client.node_data_loss(name).query(&LossQuery { for_removal: true }), accepted).await?,
         false => accepted,
     };
     confirm(yes || accepted, &format!("Remove node {name} permanently? It cannot rejoin the cluster."))?;
-    let path = route!("/v1/nodes/{}", name) + if accepted { "?accept_data_loss=true" } else { "" };
-    let done: Done = client.delete(&path, &Done {}).await?;
+    let done = client.remove_node(name).query(&RemoveNodeQuery { accept_data_loss: accepted }).await?;
     let rest = if holds_data && !status.node(name).is_ok_and(|node| node.witness) {
         moves::redundancy_caveat(&client.status().await?)
     } else {
@@ -211,7 +210,7 @@ async fn wait_for_journals(client: &Client, name: &str) -> Result<MovingJournals
     let env = os::OsRuntime::current();
     let (mut least, mut since) = (usize::MAX, env.now());
     loop {
-        let moving: MovingJournals = client.get(&route!("/v1/nodes/{}/journals", name)).await?;
+        let moving = client.moving_journals(name).await?;
         if moving.volumes == 0 || moving.volumes >= least && env.now().since(since) >= STALLED_AFTER {
             return Ok(moving);
         }
@@ -232,7 +231,7 @@ async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Fai
         outlook: Outlook,
     }
     let journals = wait_for_journals(client, name).await?;
-    let mut outlook = client.what_if(vec![name.to_owned()]).await?;
+    let mut outlook = client.what_if(&WhatIf { lose: vec![name.to_owned()] }).await?;
     let status = client.status().await?;
     let guests = guests_left(&status, name);
     outlook.reasons.extend(guests.iter().map(|guests| format!("node {name} {guests}")));
@@ -254,7 +253,7 @@ async fn may_stop(client: &Client, name: &str, output: Output) -> Result<(), Fai
     }
     if status.volumes.iter().any(|volume| volume.encryption.state != EncryptionState::Off) {
         // A daemon keeps its key when the key's source is gone, but only until it restarts.
-        match client.get::<KeyStatus>("/v1/keys").await {
+        match client.key_status().await {
             Ok(keys) => {
                 let problem = keys.hosts.into_iter().find(|host| host.node == name).and_then(|host| host.problem);
                 may_stop &= problem.is_none();

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
 use xsan_api::{
-    CreateNotificationTarget, Done, MailSecurity, MailSettings, MuteInfo, MuteProblem, NotificationKind,
-    NotificationTargetInfo, NotificationTest, TestNotification, command, route,
+    CreateNotificationTarget, MailSecurity, MailSettings, MuteInfo, MuteProblem, NotificationKind,
+    NotificationTargetInfo, NotificationTest, TestNotification, command,
 };
 use xsan_env::input::read_text;
 
@@ -186,7 +186,7 @@ pub async fn run(client: &Client, command: NotifyCommand, output: Output) -> Res
         NotifyCommand::Test { name, all_hosts } => test(client, &name, all_hosts, output).await,
         NotifyCommand::List => list(client, output).await,
         NotifyCommand::Remove { name } => {
-            let done: Done = client.delete(&route!("/v1/notification-targets/{}", name), &Done {}).await?;
+            let done = client.remove_notification_target(&name).await?;
             output::done(output, &done, &format!("target {name} removed"));
             Ok(())
         }
@@ -196,15 +196,15 @@ pub async fn run(client: &Client, command: NotifyCommand, output: Output) -> Res
 }
 
 async fn add(client: &Client, request: CreateNotificationTarget, output: Output) -> Result<(), Failure> {
-    let added: NotificationTargetInfo = client.post("/v1/notification-targets", &request).await?;
+    let added = client.add_notification_target(&request).await?;
     let test = command!("notify test {} --all-hosts", added.name);
     output::done(output, &added, &format!("target {} added; test it with `{test}`", added.name));
     Ok(())
 }
 
 async fn test(client: &Client, name: &str, all_hosts: bool, output: Output) -> Result<(), Failure> {
-    let (client, path) = (client.clone().on_slow_response(|| {}), route!("/v1/notification-targets/{}/test", name));
-    let results: Vec<NotificationTest> = client.post(&path, &TestNotification { all_hosts }).await?;
+    let client = client.clone().on_slow_response(|| {});
+    let results = client.test_notification_target(name, &TestNotification { all_hosts }).await?;
     output::show(output, &results, || {
         for NotificationTest { node, error } in &results {
             line!("{node}: {}", error.as_deref().unwrap_or("the receiver has accepted the message"));
@@ -228,8 +228,8 @@ fn muted(mute: &MuteInfo) -> String {
 }
 
 async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let targets: Vec<NotificationTargetInfo> = client.get("/v1/notification-targets").await?;
-    let mutes: Vec<MuteInfo> = client.get("/v1/mutes").await?;
+    let targets = client.list_notification_targets().await?;
+    let mutes = client.list_mutes().await?;
     output::show(output, &json!({ "targets": targets, "mutes": mutes }), || {
         let row = |it: &NotificationTargetInfo| {
             let last = it.last_sent_millis.map_or_else(|| "-".to_owned(), time_of);
@@ -247,7 +247,7 @@ async fn list(client: &Client, output: Output) -> Result<(), Failure> {
 
 async fn mute(client: &Client, problem: ProblemArgs, seconds: u32, output: Output) -> Result<(), Failure> {
     let request = MuteProblem { code: problem.code, subject: problem.subject, seconds };
-    let mute: MuteInfo = client.post("/v1/mutes", &request).await?;
+    let mute = client.mute_problem(&request).await?;
     let state =
         if seconds == 0 { "no longer muted".to_owned() } else { format!("muted until {}", time_of(mute.until_millis)) };
     output::done(output, &mute, &format!("{} is {state}", muted(&mute)));

@@ -5,7 +5,7 @@ use super::{Failure, Output, output, warnings};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use xsan_api::client::Client;
-use xsan_api::{OptionInfo, SetOptions, route};
+use xsan_api::{OptionInfo, SetOptions};
 
 #[derive(Debug, Subcommand)]
 pub enum OptionCommand {
@@ -58,8 +58,7 @@ pub async fn run(client: &Client, command: OptionCommand, output: Output) -> Res
             (object, options.into_iter().map(|name| (name, Value::Null)).collect())
         }
     };
-    let path = route!("/v1/options/{}/{}", scope, name);
-    let before: Vec<OptionInfo> = client.get(&path).await?;
+    let before = client.list_options(&scope, &name).await?;
     if changes.is_empty() {
         let row = |option: &OptionInfo| {
             [&option.name, &option.value, &option.default, &option.values].map(String::clone).to_vec()
@@ -68,7 +67,7 @@ pub async fn run(client: &Client, command: OptionCommand, output: Output) -> Res
         output::show(output, &before, || output::table(&header, &[], before.iter().map(row).collect()));
         return Ok(());
     }
-    let options: Vec<OptionInfo> = client.patch(&path, &changes).await?;
+    let options = client.set_options(&scope, &name, &changes).await?;
     // One change can cause another: a policy's burst goes with its last limit.
     let changed = options.iter().filter(|option| changes.contains_key(&option.name) || !before.contains(option));
     let mut lines = Vec::new();

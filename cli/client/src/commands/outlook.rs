@@ -2,13 +2,11 @@
 
 use super::{Failure, Output, output};
 use serde::Serialize;
+use xsan_api::SchemesQuery;
 use xsan_api::client::Client;
 use xsan_api::text::counted;
 use xsan_api::unusable_capacity;
-use xsan_api::{
-    ClusterStatus, CreatedPool, FailureDomain, HealthCode, PoolStatus, SchemeOutlook, Schemes, VolumeInfo, command,
-    route,
-};
+use xsan_api::{ClusterStatus, FailureDomain, HealthCode, PoolStatus, PoolSummary, SchemeOutlook, VolumeInfo, command};
 use xsan_types::format_bytes;
 
 /// Prints what a new pool of each common scheme would offer.
@@ -18,10 +16,7 @@ pub(super) async fn schemes(
     class: Option<String>,
     output: Output,
 ) -> Result<(), Failure> {
-    let query =
-        [domain.map(|domain| route!("failure_domain={}", domain)), class.map(|class| route!("class={}", class))];
-    let path = format!("/v1/schemes?{}", query.into_iter().flatten().collect::<Vec<_>>().join("&"));
-    let found: Schemes = client.get(&path).await?;
+    let found = client.compare_schemes().query(&SchemesQuery { failure_domain: domain, class }).await?;
     let domains = |count: usize| counted(count, found.failure_domain);
     let row = |one: &SchemeOutlook| {
         let [usable, free] = [one.usable_bytes, one.free_bytes].map(|bytes| bytes.map_or("-".into(), format_bytes));
@@ -41,7 +36,7 @@ pub(super) async fn schemes(
 }
 
 /// Prints what a new pool survives.
-pub(super) async fn pool_created(client: &Client, made: &CreatedPool, output: Output) -> Result<(), Failure> {
+pub(super) async fn pool_created(client: &Client, made: &PoolSummary, output: Output) -> Result<(), Failure> {
     #[derive(Serialize)]
     struct Answer<'a> {
         name: &'a str,
@@ -83,7 +78,7 @@ fn limit(status: &ClusterStatus, pool: &PoolStatus) -> Option<String> {
 
 /// Warns if a volume for which no pool was named has landed in a plain one, although another one encrypts.
 pub(super) async fn warn_of_default_pool(client: &Client, volume: &VolumeInfo) -> Result<(), Failure> {
-    let pools: Vec<xsan_api::PoolSummary> = client.get("/v1/pools").await?;
+    let pools = client.list_pools().await?;
     if let Some(other) = pools.iter().find(|pool| pool.encrypt && !volume.encryption.is_on()) {
         let (name, pool, other) = (&volume.name, &volume.pool, &other.name);
         output::remark(&format!(

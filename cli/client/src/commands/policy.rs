@@ -5,10 +5,11 @@ use super::reservable::ReservableArgs;
 use super::{Failure, Output, output, reservable};
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
+use xsan_api::operation::Operation;
 use xsan_api::text::counted;
 use xsan_api::{
-    ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus,
-    SetPolicy, parse_percent, route,
+    ChangePolicy, CreatePolicy, CreatePool, Done, FailureDomain, PolicyInfo, PolicyTerms, PoolStatus, SetPolicy,
+    parse_percent,
 };
 use xsan_types::{Scheme, format_bytes};
 
@@ -204,8 +205,7 @@ async fn pool_with(
     if let Some(pool) = client.status().await?.pools.into_iter().find(is_it) {
         return Ok(pool.name);
     }
-    let made: CreatedPool =
-        client.post("/v1/pools", &CreatePool { class, ..CreatePool::new(None, scheme, domain) }).await?;
+    let made = client.create_pool(&CreatePool { class, ..CreatePool::new(None, scheme, domain) }).await?;
     Ok(made.name)
 }
 
@@ -213,20 +213,20 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
     match command {
         PolicyCommand::Create { name, terms } => {
             let request = CreatePolicy { name: name.clone(), terms: terms.terms(client).await? };
-            let _: Done = client.post("/v1/policies", &request).await?;
+            client.create_policy(&request).await?;
             let made = client.policy(&name).await?;
             output::done(output, &made, &format!("policy {name}: {}", in_text(&made.terms)));
         }
         PolicyCommand::Set { name, terms, allow_less_redundancy } => {
             let request = ChangePolicy { terms: terms.terms(client).await?, allow_less_redundancy };
-            let _: Done = client.patch(&route!("/v1/policies/{}", name), &request).await?;
+            client.change_policy(&name, &request).await?;
             let now = client.policy(&name).await?;
-            let told =
+            let reported =
                 format!("policy {name}: {}; used by {}", in_text(&now.terms), counted(now.volumes.len(), "volume"));
-            output::done(output, &now, &told);
+            output::done(output, &now, &reported);
         }
         PolicyCommand::List => {
-            let policies = client.policies().await?;
+            let policies = client.list_policies().await?;
             output::show(output, &policies, || list(&policies));
         }
         PolicyCommand::Show { name } => {
@@ -234,7 +234,7 @@ pub async fn run(client: &Client, command: PolicyCommand, output: Output) -> Res
             output::show(output, &policy, || show(&policy));
         }
         PolicyCommand::Delete { name } => {
-            let done: Done = client.delete(&route!("/v1/policies/{}", name), &Done {}).await?;
+            let done = client.delete_policy(&name).await?;
             output::done(output, &done, &format!("policy {name} deleted"));
         }
         PolicyCommand::Reservable(args) => reservable::run(client, args, output).await?,
@@ -252,9 +252,9 @@ fn in_text(terms: &PolicyTerms) -> String {
     let ack = terms.ack.as_ref().map(|ack| format!("writes are acknowledged when they are {ack}"));
     let compress = (terms.compress == Some(true)).then(|| "new data is compressed".to_owned());
     let encrypt = (terms.encrypt == Some(true)).then(|| "volumes are encrypted".to_owned());
-    let told: Vec<String> =
+    let reported: Vec<String> =
         [pool, compress, encrypt, space, reserved, iops, bytes, burst, ack].into_iter().flatten().collect();
-    if told.is_empty() { "no settings".to_owned() } else { told.join(", ") }
+    if reported.is_empty() { "no settings".to_owned() } else { reported.join(", ") }
 }
 
 fn list(policies: &[PolicyInfo]) {
@@ -305,14 +305,19 @@ fn show(policy: &PolicyInfo) {
     output::put(&format!("volumes     {}", names(&policy.volumes)));
 }
 
-/// What a pool or a volume (`of`: the path of its kind) has from now on, in words.
-pub(super) async fn give(client: &Client, of: &str, name: &str, request: SetPolicy) -> Result<String, Failure> {
-    let told = match &request.policy {
+/// Sets or removes the policy of a pool or a volume, and says which.
+pub(super) async fn give(
+    client: &Client,
+    operation: Operation<(), SetPolicy, Done>,
+    name: &str,
+    request: SetPolicy,
+) -> Result<String, Failure> {
+    let reported = match &request.policy {
         Some(policy) => format!("policy set to {policy}"),
         None => "policy removed".to_owned(),
     };
-    let _: Done = client.post(&route!("/v1/{}/{}/policy", of, name), &request).await?;
-    Ok(told)
+    client.call(operation, &[name], &request).await?;
+    Ok(reported)
 }
 
 #[cfg(test)]

@@ -4,9 +4,7 @@ use super::arguments::{erasure_scheme, failure_domain, name, on_full, seconds, s
 use super::{Failure, Output, arguments, classes, outlook, output, policy, tier};
 use clap::{ArgGroup, Args, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{
-    ChangePool, CreatePool, CreatedPool, Done, FailureDomain, OnFull, SetPoolClasses, UnprotectedWrites, command, route,
-};
+use xsan_api::{ChangePool, CreatePool, FailureDomain, OnFull, SetPoolClasses, UnprotectedWrites, command};
 use xsan_types::Scheme;
 
 #[derive(Debug, Subcommand)]
@@ -196,7 +194,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 encrypt,
                 rebuild_reserve,
             };
-            let made: CreatedPool = client.post("/v1/pools", &request).await?;
+            let made = client.create_pool(&request).await?;
             outlook::pool_created(client, &made, output).await?;
         }
         PoolCommand::Set {
@@ -221,7 +219,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
             if class.is_some() || journal_class.is_some() {
                 let request =
                     |dry_run| SetPoolClasses { class: class.clone(), journal_class: journal_class.clone(), dry_run };
-                let plan = classes::change(client, &route!("/v1/pools/{}/classes", name), request, yes).await?;
+                let plan = classes::change(|dry_run| client.set_pool_classes(&name, &request(dry_run)), yes).await?;
                 let now = client.status().await?.pool(&name)?.classes_in_text();
                 placed = Some(format!("class {now}{}", classes::progress_note(&plan)));
             }
@@ -234,15 +232,20 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
                 encrypt,
                 rebuild_reserve,
             };
-            let done: Done = client.patch(&route!("/v1/pools/{}", name), &request).await?;
+            let done = client.change_pool(&name, &request).await?;
             let cold = match no_tier || place.is_some() || cold_after.is_some() {
                 true => Some(tier::set(client, &name, place, cold_after.filter(|_| !no_tier), no_tier).await?),
                 false => None,
             };
             let held = match policy.is_some() || no_policy {
                 true => Some(
-                    policy::give(client, "pools", &name, xsan_api::SetPolicy { policy, allow_less_redundancy: false })
-                        .await?,
+                    policy::give(
+                        client,
+                        xsan_api::op::set_pool_policy(),
+                        &name,
+                        xsan_api::SetPolicy { policy, allow_less_redundancy: false },
+                    )
+                    .await?,
                 ),
                 false => None,
             };
@@ -273,7 +276,7 @@ pub async fn run(client: &Client, command: PoolCommand, output: Output) -> Resul
             output::done(output, &done, &format!("pool {name}: {}", reported.join("; ")));
         }
         PoolCommand::Delete { name, yes: _ } => {
-            let done: Done = client.delete(&route!("/v1/pools/{}", name), &Done {}).await?;
+            let done = client.delete_pool(&name).await?;
             output::done(output, &done, &format!("pool {name} deleted"));
         }
     }

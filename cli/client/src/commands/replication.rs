@@ -9,10 +9,7 @@ use crate::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{
-    AcceptSite, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, ReplicationInfo, SiteInfo,
-    SiteInvitation, command, route,
-};
+use xsan_api::{AcceptSite, ChangeReplication, ChangeSite, CreateReplication, InviteSite, ReplicationInfo, command};
 
 #[derive(Debug, Subcommand)]
 pub enum ReplicationCommand {
@@ -203,7 +200,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
     match command {
         ReplicationCommand::Invite { peer, own, valid_for } => {
             let request = InviteSite { name: peer, addresses: own.addresses, valid_seconds: Some(valid_for) };
-            let invited: SiteInvitation = client.post("/v1/replication/invitations", &request).await?;
+            let invited = client.invite_site(&request).await?;
             output::show(output, &invited, || {
                 output::put(&invited.invitation);
                 output::remark(&format!(
@@ -218,7 +215,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         ReplicationCommand::Accept { peer, invitation, own, settings } => {
             let invitation = crate::secret::or_from_input(invitation, "invitation")?;
             let request = AcceptSite { name: peer, invitation, addresses: own.addresses, settings: settings.into() };
-            let peer: SiteInfo = client.post("/v1/replication/peers", &request).await?;
+            let peer = client.accept_site(&request).await?;
             let next = command!("replication create GROUP --to PEER --volume NAME");
             output::done(
                 output,
@@ -228,7 +225,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         }
         ReplicationCommand::Create { group, to, settings } => {
             let request = CreateReplication { name: group.name, peer: to, settings: settings.into() };
-            let group: ReplicationInfo = client.post("/v1/replication/groups", &request).await?;
+            let group = client.create_group(&request).await?;
             for disk in &group.skipped_disks {
                 output::remark(&format!(
                     "warning: disk {disk} is not a volume of this cluster, so it is not replicated"
@@ -244,7 +241,7 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         }
         ReplicationCommand::Set { group: GroupName { name }, settings, keep_days } => {
             let request = ChangeReplication { keep_days, ..settings.into() };
-            let group: ReplicationInfo = client.patch(&route!("/v1/replication/groups/{}", name), &request).await?;
+            let group = client.change_group(&name, &request).await?;
             output::done(output, &group, &format!("group {name} changed"));
         }
         ReplicationCommand::List => show::list(client, output).await?,
@@ -260,17 +257,16 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         ReplicationCommand::Delete { group: GroupName { name }, yes } => {
             show::get(client, &name).await?;
             confirm(yes, &format!("Stop replicating group {name}? A new group would have to copy everything again."))?;
-            let done: Done = client.delete(&route!("/v1/replication/groups/{}", name), &Done {}).await?;
+            let done = client.delete_group(&name).await?;
             output::done(output, &done, &format!("group {name} deleted at this site; its volumes stay"));
         }
         ReplicationCommand::Peer(PeerCommand::List) => show::peers(client, output).await?,
         ReplicationCommand::Peer(PeerCommand::Set { peer, settings }) => {
-            let changed: SiteInfo =
-                client.patch(&route!("/v1/replication/peers/{}", peer), &ChangeSite::from(settings)).await?;
+            let changed = client.change_site(&peer, &ChangeSite::from(settings)).await?;
             output::done(output, &changed, &format!("peer {peer} changed"));
         }
         ReplicationCommand::Peer(PeerCommand::Remove { peer }) => {
-            let done: Done = client.delete(&route!("/v1/replication/peers/{}", peer), &Done {}).await?;
+            let done = client.remove_site(&peer).await?;
             output::done(output, &done, &format!("peer {peer} removed"));
         }
     }

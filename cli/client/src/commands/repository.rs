@@ -6,7 +6,7 @@ use clap::Subcommand;
 use std::path::Path;
 use xsan_api::client::{Client, ClientError};
 use xsan_api::text::time_of;
-use xsan_api::{BackupInfo, CreateRepository, Done, Name, RepositoryInfo, command, route};
+use xsan_api::{CreateRepository, Name, RepositoryInfo, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -46,18 +46,17 @@ pub(super) async fn run(client: &Client, command: RepositoryCommand, output: Out
         RepositoryCommand::Add { name, place, key_file } => {
             let text =
                 format!("repository {name} added; use it with `{}`", command!("job backup VOLUME --to {}", name));
-            let added: RepositoryInfo =
-                client.post("/v1/repositories", &CreateRepository { name, place, key_file }).await?;
+            let added = client.add_repository(&CreateRepository { name, place, key_file }).await?;
             output::done(output, &added, &text);
         }
         RepositoryCommand::List => {
-            let all: Vec<RepositoryInfo> = client.get("/v1/repositories").await?;
+            let all = client.list_repositories().await?;
             output::list(output, &all, "no repositories", &["repository", "location", "encrypted"], &[], |it| {
                 vec![it.name.clone(), it.place.clone().unwrap_or_else(|| "-".to_owned()), yes_or_no(it.encrypted)]
             });
         }
         RepositoryCommand::Show { name } => {
-            let mut all: Vec<BackupInfo> = client.get(&route!("/v1/repositories/{}/backups", name)).await?;
+            let mut all = client.list_backups(&name).await?;
             all.sort_by_key(|backup| backup.made_at_millis);
             output::list(
                 output,
@@ -79,7 +78,7 @@ pub(super) async fn run(client: &Client, command: RepositoryCommand, output: Out
             );
         }
         RepositoryCommand::Remove { name } => {
-            let done: Done = client.delete(&route!("/v1/repositories/{}", name), &Done {}).await?;
+            let done = client.remove_repository(&name).await?;
             output::done(output, &done, &format!("repository {name} removed; its backups stay"));
         }
     }
@@ -91,7 +90,7 @@ pub(super) async fn named(client: &Client, text: &str) -> Result<Option<(String,
     if text.parse::<Name>().is_err() {
         return Ok(None);
     }
-    let found: RepositoryInfo = match client.get(&route!("/v1/repositories/{}", text)).await {
+    let found: RepositoryInfo = match client.show_repository(text).await {
         Ok(found) => found,
         Err(ClientError::Refused(error)) if error.kind == "not_found" => {
             if !Path::new(text).is_dir() {

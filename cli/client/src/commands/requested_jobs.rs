@@ -3,9 +3,10 @@
 use crate::arguments::{name, name_or_snapshot};
 use crate::{Failure, Output, output, refused};
 use clap::Subcommand;
+use xsan_api::WaitQuery;
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{CreateBackup, Done, JobInfo, JobKind, JobState, RestoreBackup, command, route};
+use xsan_api::{CreateBackup, JobInfo, JobKind, JobState, RestoreBackup, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -77,26 +78,21 @@ pub(super) async fn run(client: &Client, command: RequestedCommand, output: Outp
         RequestedCommand::Backup { volume, to, no_wait } => {
             let (name, snapshot) =
                 volume.split_once('@').map_or((&*volume, None), |(name, it)| (name, Some(it.to_owned())));
-            (
-                client
-                    .post(&route!("/v1/volumes/{}/backups", name), &CreateBackup { repository: to, snapshot })
-                    .await?,
-                no_wait,
-            )
+            (client.back_up_volume(name, &CreateBackup { repository: to, snapshot }).await?, no_wait)
         }
         RequestedCommand::Restore { backup, name, from, pool, policy, encrypt, instant, no_wait } => {
             let request = RestoreBackup { name, pool, policy, encrypt, instant, ..RestoreBackup::default() };
-            (client.post(&route!("/v1/repositories/{}/backups/{}/restore", from, backup), &request).await?, no_wait)
+            (client.restore_backup(&from, &backup, &request).await?, no_wait)
         }
-        RequestedCommand::Wait { id } => (client.get(&route!("/v1/jobs/{}", id)).await?, false),
-        RequestedCommand::Cancel { id } => (client.post(&route!("/v1/jobs/{}/cancel", id), &Done {}).await?, true),
+        RequestedCommand::Wait { id } => (client.show_job(&id).await?, false),
+        RequestedCommand::Cancel { id } => (client.cancel_job(&id).await?, true),
         RequestedCommand::Dismiss { id } => {
-            let job: JobInfo = client.post(&route!("/v1/jobs/{}/dismiss", id), &Done {}).await?;
+            let job = client.dismiss_job(&id).await?;
             output::done(output, &job, &format!("job {id} is no longer reported as a problem"));
             return Ok(());
         }
         RequestedCommand::History => {
-            let jobs: Vec<JobInfo> = client.get("/v1/jobs").await?;
+            let jobs = client.list_jobs().await?;
             output::list(output, &jobs, "no jobs", &["id", "job", "subject", "started", "by", "state"], &[], |it| {
                 let (kind, started) = (it.kind.in_text().to_owned(), time_of(it.created_millis));
                 vec![it.id.clone(), kind, it.subject.clone(), started, it.created_by.clone(), state(it)]
@@ -110,8 +106,11 @@ pub(super) async fn run(client: &Client, command: RequestedCommand, output: Outp
             output::remark(&format!("job {}: {shown}", job.id));
         }
         let rest = format!("the job continues; follow it on any host with `{}`", command!("job wait {}", job.id));
-        job =
-            client.get(&route!("/v1/jobs/{}?wait=3", job.id)).await.map_err(|error| Failure::from(error).and(&rest))?;
+        job = client
+            .show_job(&job.id)
+            .query(&WaitQuery { wait: 3 })
+            .await
+            .map_err(|error| Failure::from(error).and(&rest))?;
     }
     match job.error.clone() {
         Some(error) => return Err(Failure::Error(error)),

@@ -10,9 +10,8 @@ use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::{
-    BENCHMARK, BENCHMARK_SETUP, CreatePolicy, CreateSnapshot, CreateVolume, CreatedSnapshot, DeleteVolume, Done,
-    MEASURED_DEPTH, MarkComplete, MarkIncomplete, PolicyTerms, Reservable, SetReservable, TOKEN_SEPARATOR, VolumeInfo,
-    route,
+    BENCHMARK, BENCHMARK_SETUP, CreatePolicy, CreateSnapshot, CreateVolume, DeleteVolume, MEASURED_DEPTH, MarkComplete,
+    MarkIncomplete, PolicyTerms, Reservable, SetReservable, TOKEN_SEPARATOR, VolumeInfo,
 };
 use xsan_bench_client::remove_leftovers;
 use xsan_env::os;
@@ -48,7 +47,7 @@ pub struct ReservableArgs {
 pub(super) async fn run(client: &Client, args: ReservableArgs, output: Output) -> Result<(), Failure> {
     let iops = if args.measure { Some(measure(client, args.pool).await? / RESERVABLE_PART) } else { args.iops };
     if let Some(iops) = iops {
-        let _: Done = client.post("/v1/reservable", &SetReservable { iops }).await?;
+        client.set_reservable(&SetReservable { iops }).await?;
     }
     let now = client.reservable().await?;
     let text = match now {
@@ -89,24 +88,24 @@ async fn measure(client: &Client, pool: Option<String>) -> Result<u64, Failure> 
 /// Creates a volume with an empty policy of the same name, because the pool's policy may limit or reserve IOPS.
 async fn create(client: &Client, name: &str, pool: Option<String>, token: u64) -> Result<VolumeInfo, Failure> {
     let policy = CreatePolicy { name: name.to_owned(), terms: PolicyTerms::default() };
-    let _: Done = client.post("/v1/policies", &policy).await?;
+    client.create_policy(&policy).await?;
     let (size, policy) = (BLOCK_BYTES << BLOCK_BITS, Some(policy.name));
     let incomplete = Some(MarkIncomplete::new(token, BENCHMARK_SETUP, None));
     let request = CreateVolume { name: name.to_owned(), size, pool, policy, incomplete, ..CreateVolume::default() };
-    let _: Done = client.post("/v1/volumes", &request).await?;
+    client.create_volume(&request).await?;
     Ok(client.volume(name).await?)
 }
 
 /// Removes the volume and the policy, if they exist.
 async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
-    let Some(policy) = client.policies().await?.into_iter().find(|policy| policy.name == name) else {
+    let Some(policy) = client.list_policies().await?.into_iter().find(|policy| policy.name == name) else {
         return Ok(());
     };
     if !policy.volumes.is_empty() {
         let request = DeleteVolume { force: true, with_snapshots: true, now: true };
-        let _: Done = client.delete(&route!("/v1/volumes/{}", name), &request).await?;
+        client.delete_volume(name, &request).await?;
     }
-    let _: Done = client.delete(&route!("/v1/policies/{}", name), &Done {}).await?;
+    client.delete_policy(name).await?;
     Ok(())
 }
 
@@ -143,7 +142,7 @@ async fn measure_on(client: &Client, volume: &VolumeInfo) -> Result<(u64, u64), 
 async fn set_mark(client: &Client, name: &str, token: Option<u64>) -> Result<(), Failure> {
     if let Some(token) = token {
         let mark = MarkIncomplete::new(token, BENCHMARK, None);
-        let _: Done = client.post(&route!("/v1/volumes/{}/incomplete", name), &mark).await?;
+        client.mark_incomplete(name, &mark).await?;
     }
     Ok(())
 }
@@ -151,10 +150,10 @@ async fn set_mark(client: &Client, name: &str, token: Option<u64>) -> Result<(),
 /// Returns the snapshot's name. The metadata refuses snapshots of marked volumes, so the mark is removed meanwhile.
 async fn take_snapshot(client: &Client, name: &str, token: Option<u64>) -> Result<String, Failure> {
     if let Some(token) = token {
-        let _: Done = client.delete(&route!("/v1/volumes/{}/incomplete", name), &MarkComplete { token }).await?;
+        client.mark_complete(name, &MarkComplete { token }).await?;
     }
     let request = CreateSnapshot { volumes: vec![name.to_owned()], name: None, ..CreateSnapshot::default() };
-    let snapshot: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
+    let snapshot = client.create_snapshot(&request).await?;
     set_mark(client, name, token).await?;
     Ok(snapshot.name)
 }

@@ -8,9 +8,7 @@ use clap::Args;
 use serde::Serialize;
 use std::time::Duration;
 use xsan_api::client::Client;
-use xsan_api::{
-    ChangeVolume, ClusterStatus, Done, Doubtful, NodeStatus, SalvageStatus, SalvageVolume, Salvaged, command, route,
-};
+use xsan_api::{ChangeVolume, ClusterStatus, Done, Doubtful, NodeStatus, SalvageVolume, Salvaged, command};
 use xsan_env::os::OsRuntime;
 use xsan_types::format_bytes;
 use xsan_virt::image::Destination;
@@ -74,7 +72,7 @@ pub(super) async fn run(client: &Client, args: SalvageArgs, output: Output) -> R
     };
     let rename = ChangeVolume { size: None, shrink: false, name: Some(new.clone()) };
     let renamed: Result<Done, _> = match target.finish().await {
-        Ok(()) => client.patch(&route!("/v1/volumes/{}", incomplete), &rename).await,
+        Ok(()) => client.change_volume(&incomplete, &rename).await,
         Err(error) => Err(error),
     };
     // The report is worth hours of work, and exists nowhere else.
@@ -101,23 +99,23 @@ fn warn_of_offline_disks(status: &ClusterStatus) {
 async fn copy(client: &Client, source: &str, target: &str) -> Result<Salvaged, Failure> {
     // It is expected to take long.
     let client = client.clone().on_slow_response(|| {});
-    let (path, request) = (route!("/v1/volumes/{}/salvage", target), SalvageVolume { source: source.to_owned() });
+    let request = SalvageVolume { source: source.to_owned() };
     tokio::select! {
         biased;
-        salvaged = client.post(&path, &request) => Ok(salvaged?),
-        never = show_progress(&client, &path) => never,
+        salvaged = client.salvage_volume(target, &request) => Ok(salvaged?),
+        never = show_progress(&client, target) => never,
     }
 }
 
 /// Each phase has a rate and a time left of its own.
-async fn show_progress(client: &Client, path: &str) -> ! {
+async fn show_progress(client: &Client, target: &str) -> ! {
     let mut phase = String::new();
     loop {
         let progress = Progress::new(0);
         let next_phase = async {
             loop {
                 OsRuntime::current().sleep(POLL_EVERY).await;
-                match client.get::<SalvageStatus>(path).await {
+                match client.salvage_status(target).await {
                     Ok(status) if status.phase != phase => return status.phase,
                     Ok(status) => progress.set(status.done_bytes, status.total_bytes),
                     // The salvage's own request reports what is wrong.

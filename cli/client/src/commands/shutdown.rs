@@ -33,7 +33,7 @@ pub async fn run(client: &Client, args: ShutdownArgs, output: Output) -> Result<
     confirm(args.yes, "Stop the daemons of all hosts? No volume is available until they are started again.")?;
     let request = ShutDown { force: args.force, timeout_seconds: args.timeout, maintenance_seconds: args.maintenance };
     let limit = Duration::from_secs(args.timeout.into()) + RESPONSE_WITHIN;
-    let response = os::OsRuntime::current().timeout(limit, client.post("/v1/cluster/shutdown", &request)).await;
+    let response = os::OsRuntime::current().timeout(limit, client.shut_down(&request)).await;
     let report: ShutdownReport = response.ok_or_else(|| {
         let message = format!("the daemon has not responded within {} s; the shutdown may have begun", limit.as_secs());
         ApiError::new(ErrorKind::Unavailable, message, "run `systemctl stop xsan` on each host")

@@ -5,10 +5,7 @@ use super::consent::confirm;
 use super::{Failure, Output, output, retention};
 use clap::{ArgGroup, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{
-    ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, RolledBack, SetSchedule,
-    SnapshotInfo, command, route,
-};
+use xsan_api::{ChangeSchedule, CloneSnapshot, CreateSnapshot, LockSnapshot, RolledBack, SetSchedule, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -118,11 +115,6 @@ A snapshot excludes data that is still in the guest's cache. To include it, use 
     },
 }
 
-/// The route of a snapshot, followed by `action`.
-fn path(name: &SnapshotName, action: &str) -> String {
-    route!("/v1/volumes/{}/snapshots/{}", name.volume, name.snapshot) + action
-}
-
 /// `from OLD to NEW`, if both sizes are known and differ.
 fn size_change(old: Option<u64>, new: Option<u64>) -> Option<String> {
     let (old, new) = old.zip(new).filter(|(old, new)| old != new)?;
@@ -132,7 +124,7 @@ fn size_change(old: Option<u64>, new: Option<u64>) -> Option<String> {
 
 /// How a rollback would change the size of the volume.
 async fn planned_resize(client: &Client, which: &SnapshotName) -> Result<Option<String>, Failure> {
-    let snapshots: Vec<SnapshotInfo> = client.get("/v1/snapshots").await?;
+    let snapshots = client.list_snapshots().await?;
     let found = snapshots.iter().find(|one| one.volume == which.volume && one.name == which.snapshot);
     Ok(size_change(Some(client.volume(&which.volume).await?.size), found.map(|snapshot| snapshot.size)))
 }
@@ -155,20 +147,19 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
                 lock_seconds: lock.unwrap_or(0).into(),
                 labels: labels.labels(),
             };
-            let created: CreatedSnapshot = client.post("/v1/snapshots", &request).await?;
+            let created = client.create_snapshot(&request).await?;
             let of: Vec<String> = volumes.iter().map(|volume| format!("{volume}@{}", created.name)).collect();
             output::done(output, &created, &format!("snapshot {} created", of.join(", ")));
         }
         SnapshotCommand::List { volume, filter } => {
-            let path =
-                volume.map_or_else(|| "/v1/snapshots".to_owned(), |name| route!("/v1/volumes/{}/snapshots", name));
-            let mut snapshots: Vec<SnapshotInfo> = client.get(&path).await?;
+            let mut snapshots =
+                volume.map_or_else(|| client.list_snapshots(), |name| client.list_volume_snapshots(&name)).await?;
             snapshots.retain(|snapshot| filter.matches(&snapshot.labels));
             output::show(output, &snapshots, || output::snapshots(&snapshots));
         }
         SnapshotCommand::Delete { which, yes } => {
             confirm(yes, &format!("Delete snapshot {which} permanently?"))?;
-            let done: Done = client.delete(&path(&which, ""), &Done {}).await?;
+            let done = client.delete_snapshot(&which.volume, &which.snapshot).await?;
             output::done(output, &done, &format!("snapshot {which} deleted"));
         }
         SnapshotCommand::Rollback { which, yes } => {
@@ -177,8 +168,7 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
             let resize = if yes { None } else { planned_resize(client, &which).await? };
             let resize = resize.map(|change| format!(" Its size changes {change}.")).unwrap_or_default();
             confirm(yes, &format!("Roll volume {volume} back to snapshot {snapshot}? {kept}{resize}"))?;
-            let done: RolledBack =
-                client.unless_opened(volume).await.post(&path(&which, "/rollback"), &Done {}).await?;
+            let done: RolledBack = client.unless_opened(volume).await.roll_back(volume, &which.snapshot).await?;
             let before = &done.before;
             let text = match &done.kept_volume {
                 None => {
@@ -195,7 +185,7 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
             output::done(output, &done, &(text + &resized.unwrap_or_default()));
         }
         SnapshotCommand::Schedule { volume, none: true, .. } => {
-            let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &SetSchedule::default()).await?;
+            let done = client.set_snapshot_schedule(&volume, &ChangeSchedule::to(SetSchedule::default(), None)).await?;
             output::done(output, &done, &format!("volume {volume} no longer has a snapshot schedule"));
         }
         SnapshotCommand::Schedule { volume, every, keep, daily, weekly, time_zone, none: false } => {
@@ -204,7 +194,7 @@ pub async fn run(client: &Client, command: SnapshotCommand, output: Output) -> R
         }
         SnapshotCommand::Lock { which, time } => {
             let request = LockSnapshot { seconds: time.into() };
-            let done: Done = client.post(&path(&which, "/lock"), &request).await?;
+            let done = client.lock_snapshot(&which.volume, &which.snapshot, &request).await?;
             let text = format!("snapshot {which} is locked for at least {}", output::duration(time.into()));
             output::done(output, &done, &text);
         }
@@ -222,7 +212,7 @@ async fn set_schedule(client: &Client, volume: &str, change: ChangeSchedule, out
         ));
     };
     let request = ChangeSchedule::to(new, change.time_zone);
-    let done: Done = client.post(&route!("/v1/volumes/{}/schedule", volume), &request).await?;
+    let done = client.set_snapshot_schedule(volume, &request).await?;
     let zone = match request.time_zone {
         Some(_) => client.volume(volume).await?.schedule_time_zone,
         None => before.schedule_time_zone.clone(),
@@ -262,14 +252,14 @@ pub(super) async fn make_clone(
     output: Output,
 ) -> Result<(), Failure> {
     let text = format!("volume {} created as a clone of {which}", request.name);
-    let done: serde_json::Value = client.post(&path(which, "/clone"), &request).await?;
+    let done = client.clone_snapshot(&which.volume, &which.snapshot, &request).await?;
     output::done(output, &done, &text);
     Ok(())
 }
 
 /// `xsan volume flatten`.
 pub(super) async fn flatten(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let done: xsan_api::Started = client.post(&route!("/v1/volumes/{}/flatten", name), &Done {}).await?;
+    let done = client.flatten_volume(name).await?;
     let left = client.volume(name).await.ok().and_then(|volume| volume.borrowed_bytes);
     let left = left.map_or_else(String::new, |left| format!(" ({} to copy)", format_bytes(left)));
     let text = format!("flattening volume {name}{left}; `xsan job list` shows the progress");

@@ -5,9 +5,7 @@ use super::{Failure, Output, consent, output, warnings};
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::{Path, PathBuf};
 use xsan_api::client::Client;
-use xsan_api::{
-    CreateImport, DeleteVolume, Done, GiveUpSource, JobInfo, MoveSource, SourceLocation, VolumeInfo, command, route,
-};
+use xsan_api::{CreateImport, DeleteVolume, GiveUpSource, MoveSource, SourceLocation, VolumeInfo, command};
 use xsan_types::format_bytes;
 use xsan_virt::image::Format;
 
@@ -83,7 +81,7 @@ pub(super) fn image_location(
 
 /// Creates a volume with a source, and warns of what that implies.
 pub(super) async fn create(client: &Client, request: &CreateImport) -> Result<VolumeInfo, Failure> {
-    let job: JobInfo = client.post("/v1/imports", request).await?;
+    let job = client.import_volume(request).await?;
     let volume = warnings::find_and_warn(client, &request.name).await?;
     let free = client.status().await.ok().and_then(|status| status.pool(&volume.pool).ok()?.room.free_bytes);
     if let Some(free) = free.filter(|free| *free < volume.size) {
@@ -103,7 +101,7 @@ pub(super) async fn create(client: &Client, request: &CreateImport) -> Result<Vo
 /// Deletes a volume that was just created, and describes the outcome.
 pub(super) async fn undo(client: &Client, VolumeInfo { name, .. }: &VolumeInfo) -> String {
     let request = DeleteVolume { now: true, ..DeleteVolume::default() };
-    match client.delete::<serde_json::Value>(&route!("/v1/volumes/{}", name), &request).await {
+    match client.delete_volume(name, &request).await {
         Ok(_) => format!("volume {name} was deleted"),
         Err(error) => format!("volume {name} was not deleted: {error}"),
     }
@@ -130,7 +128,7 @@ pub(super) async fn run(client: &Client, command: SourceCommand, output: Output)
                 None => image_location(&image.unwrap_or_default(), format, trusted, ignore_snapshots)?,
             };
             let is_sampled = !matches!(source, SourceLocation::Backup { .. });
-            let done: Done = client.patch(&route!("/v1/volumes/{}/source", name), &MoveSource { source }).await?;
+            let done = client.move_source(&name, &MoveSource { source }).await?;
             if is_sampled {
                 output::remark(
                     "warning: only its size and some samples were compared; any other difference gets into the volume",
@@ -147,7 +145,7 @@ pub(super) async fn run(client: &Client, command: SourceCommand, output: Output)
                 accept_data_loss = true;
             }
             let request = GiveUpSource { accept_data_loss };
-            let done: Done = client.delete(&route!("/v1/volumes/{}/source", name), &request).await?;
+            let done = client.give_up_source(&name, &request).await?;
             let text =
                 format!("what volume {name} had not copied is now zeroes; it is marked as suspect, so check its data");
             output::done(output, &done, &text);

@@ -2,8 +2,9 @@
 
 use super::audit::EventFilter;
 use super::{Failure, Output, output, stale};
+use xsan_api::Event;
 use xsan_api::client::Client;
-use xsan_api::{Event, route};
+use xsan_api::{EventsQuery, WhatIf};
 
 pub async fn status(client: &Client, output: Output) -> Result<(), Failure> {
     let status = client.status().await?;
@@ -22,7 +23,7 @@ pub async fn what_if(client: &Client, mut lose: Vec<String>, output: Output) -> 
     lose.sort();
     lose.dedup();
     let names = lose.join(", ");
-    let outlook = client.what_if(lose).await?;
+    let outlook = client.what_if(&WhatIf { lose }).await?;
     output::show(output, &outlook, || output::outlook(&names, &outlook));
     if outlook.survives == Some(true) { Ok(()) } else { Err(Failure::Unhealthy) }
 }
@@ -41,7 +42,7 @@ pub async fn events(client: &Client, follow: bool, filter: EventFilter, output: 
     let client = &client.clone().on_slow_response(|| {});
     let (mut after, wait) = (0, if follow { 30 } else { 0 });
     loop {
-        let events: Vec<Event> = client.get(&route!("/v1/events?after={}&wait={}", after, wait)).await?;
+        let events = client.recent_events().query(&EventsQuery { after, wait }).await?;
         events.iter().for_each(print);
         stale::warn();
         if !follow {

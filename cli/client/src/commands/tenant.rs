@@ -6,7 +6,7 @@ use crate::{Failure, Output, output};
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{CreateTenant, Done, TenantInfo, TenantSettings, command, route};
+use xsan_api::{CreateTenant, TenantInfo, TenantSettings, command};
 use xsan_types::format_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -95,24 +95,22 @@ pub async fn run(client: &Client, command: TenantCommand, output: Output) -> Res
                 "tenant {name} created; give it a token with `{}`",
                 command!("api-token create NAME --role operator --tenant {}", name)
             );
-            let tenant: TenantInfo =
-                client.post("/v1/tenants", &CreateTenant { name, adopt, settings: limits.into() }).await?;
+            let tenant = client.create_tenant(&CreateTenant { name, adopt, settings: limits.into() }).await?;
             output::done(output, &tenant, &text);
         }
         TenantCommand::Set { name, limits } => {
-            let tenant: TenantInfo =
-                client.patch(&route!("/v1/tenants/{}", name), &TenantSettings::from(limits)).await?;
+            let tenant = client.change_tenant(&name, &TenantSettings::from(limits)).await?;
             let (used, quota) = (format_bytes(tenant.used_bytes), format_bytes(tenant.quota_bytes));
             output::done(output, &tenant, &format!("tenant {name} changed; it uses {used} of {quota}"));
         }
         TenantCommand::List => {
-            let tenants: Vec<TenantInfo> = client.get("/v1/tenants").await?;
+            let tenants = client.list_tenants().await?;
             let header = ["tenant", "used", "quota", "volumes", "pools", "policy", "repositories", "may purge"];
             output::list(output, &tenants, "no tenants; see `xsan tenant create`", &header, &[1, 2, 3], row);
         }
         TenantCommand::Delete { name, yes } => {
             confirm(yes, &format!("Delete tenant {name}, and revoke its tokens?"))?;
-            let done: Done = client.delete(&route!("/v1/tenants/{}", name), &Done {}).await?;
+            let done = client.delete_tenant(&name).await?;
             output::done(output, &done, &format!("tenant {name} deleted"));
         }
     }

@@ -4,7 +4,7 @@ use super::{Failure, Output, output};
 use clap::Subcommand;
 use xsan_api::client::Client;
 use xsan_api::text::{counted, in_words, time_of};
-use xsan_api::{Done, SetTier, TierInfo, TierScrub, command, route};
+use xsan_api::{SetTier, TierInfo, TierScrub, command};
 use xsan_types::format_bytes;
 
 /// After so long data is cold, if nobody says otherwise.
@@ -17,7 +17,7 @@ pub enum TierCommand {
 }
 
 pub(super) async fn fetch(client: &Client) -> Result<Vec<TierInfo>, Failure> {
-    Ok(client.get("/v1/tiers").await?)
+    Ok(client.list_tiers().await?)
 }
 
 pub async fn run(client: &Client, command: TierCommand, output: Output) -> Result<(), Failure> {
@@ -116,7 +116,7 @@ pub(super) async fn set(
     let known = before.filter(|seconds| *seconds > 0).unwrap_or(COLD_AFTER_SECONDS);
     let cold_after_seconds = if no_tier { 0 } else { cold_after.unwrap_or(known) };
     let request = SetTier { place, cold_after_seconds };
-    let _: Done = client.post(&route!("/v1/pools/{}/tier", pool), &request).await?;
+    client.set_tier(pool, &request).await?;
     let tiers = fetch(client).await?;
     let Some(tier) = tiers.iter().find(|tier| tier.pool == pool) else {
         return Ok("cold tier removed".to_owned());

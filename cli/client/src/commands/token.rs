@@ -6,7 +6,7 @@ use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use xsan_api::client::Client;
 use xsan_api::text::time_of;
-use xsan_api::{ApiTokenInfo, ApiTokenState, Caller, ClusterCa, CreateApiToken, CreatedApiToken, Done, Role, route};
+use xsan_api::{ApiTokenInfo, ApiTokenState, CreateApiToken, Role};
 
 /// The subcommands of `xsan api-token`.
 #[derive(Debug, Subcommand)]
@@ -64,7 +64,7 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
     match command {
         TokenCommand::Create { name, role, seconds, tenant } => {
             let request = CreateApiToken { name, role, seconds: seconds.into(), tenant };
-            let created: CreatedApiToken = client.post("/v1/api-tokens", &request).await?;
+            let created = client.create_api_token(&request).await?;
             output::show(output, &created, || {
                 let (name, expiry) = (&request.name, time_of(created.info.expires_millis));
                 output::remark(&format!("API token {name} ({role}) expires {expiry}; it cannot be shown again"));
@@ -72,16 +72,16 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
             });
         }
         TokenCommand::List => {
-            let tokens: Vec<ApiTokenInfo> = client.get("/v1/api-tokens").await?;
+            let tokens = client.list_api_tokens().await?;
             let header = ["name", "role", "state", "expires", "created", "created by", "tenant"];
             output::list(output, &tokens, "no API tokens; see `xsan api-token create`", &header, &[], row);
         }
         TokenCommand::Revoke { name } => {
-            let done: Done = client.delete(&route!("/v1/api-tokens/{}", name), &Done {}).await?;
+            let done = client.revoke_api_token(&name).await?;
             output::done(output, &done, &format!("API token {name} revoked"));
         }
         TokenCommand::Whoami => {
-            let caller: Caller = client.get("/v1/whoami").await?;
+            let caller = client.whoami().await?;
             let expiry = caller.expires_millis.map(|millis| format!(", expires {}", time_of(millis)));
             let tenant = caller.tenant.as_ref().map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default();
             output::done(
@@ -91,7 +91,7 @@ pub async fn run(client: &Client, command: TokenCommand, output: Output) -> Resu
             );
         }
         TokenCommand::Ca { any_name } => {
-            let mut ca: ClusterCa = client.get("/v1/ca").await?;
+            let mut ca = client.show_ca().await?;
             match ca.for_any_name.clone() {
                 Some(certificate) if any_name => ca.certificate = certificate,
                 // The certificate of an older daemon has no limit.

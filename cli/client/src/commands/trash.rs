@@ -1,9 +1,10 @@
 //! `xsan volume delete`, and the trash.
 
 use super::{Failure, Output, consent, output, warnings};
+use xsan_api::TrashQuery;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, RestoredVolume, TrashedVolume, command, route};
+use xsan_api::{DeleteVolume, DeletedVolume, RestoreVolume, TrashedVolume, command};
 use xsan_types::format_bytes;
 
 /// `xsan volume delete`.
@@ -20,8 +21,7 @@ pub(super) async fn delete(
         let prompt = format!("Delete volume {name} ({size}) and all its data?{permanent} Type its name to confirm: ");
         consent::ask(&prompt, name, "deleting a volume requires confirmation", "deleted")?;
     }
-    let deleted: DeletedVolume =
-        client.unless_opened(name).await.delete(&route!("/v1/volumes/{}", name), &request).await?;
+    let deleted = client.unless_opened(name).await.delete_volume(name, &request).await?;
     output::done(output, &deleted, &describe(name, &deleted));
     if !deleted.clients.is_empty() {
         output::remark(&format!(
@@ -58,7 +58,8 @@ async fn size_of(client: &Client, name: &str, now: bool) -> Result<u64, Failure>
         return Ok(volume?.size);
     }
     let trashed = client
-        .get::<Vec<TrashedVolume>>(&route!("/v1/trash?name={}", name))
+        .list_trash()
+        .query(&TrashQuery { name: Some(name.to_owned()), ..TrashQuery::default() })
         .await
         .unwrap_or_default()
         .into_iter()
@@ -86,7 +87,7 @@ pub(super) async fn restore(
     request: RestoreVolume,
     output: Output,
 ) -> Result<(), Failure> {
-    let restored: RestoredVolume = client.post(&route!("/v1/trash/{}/restore", name), &request).await?;
+    let restored = client.restore_volume(name, &request).await?;
     let address = restored.lost_address.as_ref().map_or_else(String::new, |address| {
         format!(" without its service address {address}, which another volume now uses")
     });
@@ -100,7 +101,7 @@ pub(super) async fn restore(
 
 /// `xsan volume trash`.
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let trashed: Vec<TrashedVolume> = client.get("/v1/trash").await?;
+    let trashed = client.list_trash().await?;
     let header = ["volume", "size", "stored", "pool", "deleted", "purged in", "retained by", "condition"];
     output::list(output, &trashed, "the trash is empty", &header, &[1, 2], row);
     Ok(())

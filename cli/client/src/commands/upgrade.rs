@@ -3,7 +3,7 @@
 use crate::{Failure, Output, consent, output};
 use xsan_api::client::Client;
 use xsan_api::text::names;
-use xsan_api::{Done, FinalizeUpgrade, NodeRelease, UpgradeStatus};
+use xsan_api::{FinalizeUpgrade, NodeRelease, UpgradeStatus};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum UpgradeCommand {
@@ -33,11 +33,11 @@ pub enum UpgradeCommand {
 /// A request fails, or is not confirmed.
 pub async fn run(client: &Client, command: Option<UpgradeCommand>, format: Output) -> Result<(), Failure> {
     let status: UpgradeStatus = match command.unwrap_or(UpgradeCommand::Status) {
-        UpgradeCommand::Status => client.get("/v1/upgrade").await?,
-        UpgradeCommand::Hold => client.post("/v1/upgrade/hold", &Done {}).await?,
+        UpgradeCommand::Status => client.upgrade_status().await?,
+        UpgradeCommand::Hold => client.hold_upgrade().await?,
         UpgradeCommand::Finalize { without, yes } => {
             consent::confirm(yes, "Finalize the upgrade? No host can be downgraded afterwards.")?;
-            client.post("/v1/upgrade/finalize", &FinalizeUpgrade { without }).await?
+            client.finalize_upgrade(&FinalizeUpgrade { without }).await?
         }
     };
     output::show(format, &status, || {

@@ -4,10 +4,11 @@ use super::arguments::{NewSize, SnapshotName, name, new_size, size, snapshot_nam
 use super::grant::address::{Admitted, warn_without_grant};
 use super::{Failure, Output, image, lost, output, policy, refused, trash, warnings};
 use clap::Subcommand;
+use xsan_api::ClearQuery;
 use xsan_api::client::Client;
 use xsan_api::{
-    ChangeVolume, CreateVolume, DeleteVolume, Done, OptionInfo, ReleaseClients, ReleasedClients, RestoreVolume, SetAck,
-    SetAddress, SetOptions, SetPolicy, SetPool, SetQuota, ShareVolume, command, parse_percent, route,
+    ChangeVolume, CreateVolume, DeleteVolume, Done, ReleaseClients, RestoreVolume, SetAck, SetAddress, SetOptions,
+    SetPolicy, SetPool, SetQuota, ShareVolume, command, parse_percent,
 };
 use xsan_types::format_bytes;
 
@@ -373,7 +374,7 @@ Before a live migration without XSAN's libvirt hook, run on the destination host
 
 /// Answers what was done, in words.
 async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Result<String, Failure> {
-    let _: Done = client.post(&route!("/v1/volumes/{}/quota", name), &SetQuota { quota_bytes }).await?;
+    client.set_quota(name, &SetQuota { quota_bytes }).await?;
     let Some(quota) = quota_bytes else { return Ok("quota removed".to_owned()) };
     let more = warnings::exceeded_quota(client, name, quota).await?;
     Ok(format!("quota set to {} of live data{more}", format_bytes(quota)))
@@ -381,11 +382,15 @@ async fn set_quota(client: &Client, name: &str, quota_bytes: Option<u64>) -> Res
 
 /// The same of its pool.
 async fn set_pool(client: &Client, name: &str, request: SetPool) -> Result<String, Failure> {
-    let _: Done = client.post(&route!("/v1/volumes/{}/pool", name), &request).await?;
+    client.set_pool(name, &request).await?;
     let volume = client.volume(name).await?;
     Ok(match volume.pool_move {
-        Some(told) => {
-            format!("moving from pool {} to {}; `xsan job list` shows the progress", told.from.join(", "), volume.pool)
+        Some(reported) => {
+            format!(
+                "moving from pool {} to {}; `xsan job list` shows the progress",
+                reported.from.join(", "),
+                volume.pool
+            )
         }
         None => format!("in pool {}", volume.pool),
     })
@@ -393,7 +398,7 @@ async fn set_pool(client: &Client, name: &str, request: SetPool) -> Result<Strin
 
 async fn set_space_reservation(client: &Client, name: &str, percent: String) -> Result<String, Failure> {
     let request = SetOptions::from_iter([("space-reservation".to_owned(), percent.into())]);
-    let _: Vec<OptionInfo> = client.patch(&route!("/v1/options/volume/{}", name), &request).await?;
+    client.set_options("volume", name, &request).await?;
     Ok(match client.volume(name).await?.space_reservation_bytes {
         0 => "no space reserved".to_owned(),
         bytes => format!("{} reserved", format_bytes(bytes)),
@@ -435,7 +440,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 copy_of: None,
                 labels: labels.labels(),
             };
-            let _: Done = client.post("/v1/volumes", &request).await?;
+            client.create_volume(&request).await?;
             let volume = warnings::find_and_warn(client, &name).await?;
             if request.address.is_some() {
                 warn_without_grant(client, &name).await?;
@@ -444,8 +449,8 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
                 super::outlook::warn_of_default_pool(client, &volume).await?;
             }
             let (size, pool) = (format_bytes(volume.size), &volume.pool);
-            let told = format!("volume {name} of {size} created in pool {pool}: {}", volume.uri);
-            output::done(output, &volume, &told);
+            let reported = format!("volume {name} of {size} created in pool {pool}: {}", volume.uri);
+            output::done(output, &volume, &reported);
         }
         VolumeCommand::Accept { name } => image::accept(client, &name, output).await?,
         VolumeCommand::Source(command) => super::sources::run(client, command, output).await?,
@@ -458,14 +463,13 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             let volume = client.volume(&name).await?;
             output::show(output, &volume, || output::volume(&volume));
             if output == Output::Text
-                && let Ok(labels) = client.get(&route!("/v1/volumes/{}", name)).await
+                && let Ok(summary) = client.show_volume(&name).await
             {
-                super::labels::print(&labels);
+                super::labels::print(&summary.labels);
             }
         }
         VolumeCommand::ClearSuspect { name, accept_data_loss } => {
-            let path = route!("/v1/volumes/{}/suspect?accept_data_loss={}", name, accept_data_loss);
-            let done: Done = client.delete(&path, &Done {}).await?;
+            let done = client.clear_suspect(&name).query(&ClearQuery { accept_data_loss }).await?;
             output::done(output, &done, &format!("volume {name} is no longer marked as suspect"));
         }
         VolumeCommand::Lost { name, read: false } => lost::show(client, &name, output).await?,
@@ -475,9 +479,9 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             let size = resolve_size(client, &name, size).await?;
             let request = ChangeVolume { size: Some(size), shrink, name: None };
             let guarded = if shrink { &client.unless_opened(&name).await } else { client };
-            let done: Done = guarded.patch(&route!("/v1/volumes/{}", name), &request).await?;
+            let done = guarded.change_volume(&name, &request).await?;
             if reconnect {
-                let _: Done = client.post(&route!("/v1/volumes/{}/reconnect", name), &Done {}).await?;
+                client.reconnect_clients(&name).await?;
             }
             let size = warnings::find_and_warn(client, &name).await?.size;
             super::mapping::follow_resize(&name, size).await;
@@ -486,12 +490,12 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             } else {
                 "mapped devices follow, and other NBD clients see the new size when they reconnect"
             };
-            let told = format!(
+            let reported = format!(
                 "volume {name} resized to {}; {seen}\nto update a running libvirt guest: {}",
                 format_bytes(size),
                 command!("virt resize GUEST {} --size {}", name, size)
             );
-            output::done(output, &done, &told);
+            output::done(output, &done, &reported);
         }
         VolumeCommand::Set {
             name,
@@ -504,64 +508,72 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
             allow_less_redundancy,
             ack,
         } => {
-            let mut told = Vec::new();
+            let mut reported = Vec::new();
             // First what is refused most often: then nothing has changed.
             if let Some(percent) = space_reservation {
-                told.push(set_space_reservation(client, &name, percent).await?);
+                reported.push(set_space_reservation(client, &name, percent).await?);
             }
             if let Some(pool) = pool {
-                told.push(set_pool(client, &name, SetPool { pool, allow_less_redundancy }).await?);
+                reported.push(set_pool(client, &name, SetPool { pool, allow_less_redundancy }).await?);
             }
             if quota.is_some() || no_quota {
-                told.push(set_quota(client, &name, quota).await?);
+                reported.push(set_quota(client, &name, quota).await?);
             }
             if policy.is_some() || no_policy {
-                told.push(policy::give(client, "volumes", &name, SetPolicy { policy, allow_less_redundancy }).await?);
+                reported.push(
+                    policy::give(
+                        client,
+                        xsan_api::op::set_volume_policy(),
+                        &name,
+                        SetPolicy { policy, allow_less_redundancy },
+                    )
+                    .await?,
+                );
             }
             if let Some(ack) = ack {
-                told.push(format!("its writes are acknowledged when they are {ack}"));
-                let _: Done = client.post(&route!("/v1/volumes/{}/ack", name), &SetAck { ack }).await?;
+                reported.push(format!("its writes are acknowledged when they are {ack}"));
+                client.set_ack(&name, &SetAck { ack }).await?;
             }
-            output::done(output, &Done {}, &format!("volume {name}: {}", told.join("; ")));
+            output::done(output, &Done {}, &format!("volume {name}: {}", reported.join("; ")));
         }
         VolumeCommand::SetAddress { name, address, interface, no_interface, admitted, none, yes } => {
-            let told = match &address {
+            let reported = match &address {
                 Some(address) => format!("volume {name} now has the service address {address}"),
                 None => format!("volume {name} no longer has a service address"),
             };
             let grants = admitted.confirmed(client, &name, yes).await?;
             let request = SetAddress { address, interface: interface.or(no_interface.then(String::new)), grants };
-            let done: Done = client.post(&route!("/v1/volumes/{}/address", name), &request).await?;
+            let done = client.set_address(&name, &request).await?;
             if !none {
                 warn_without_grant(client, &name).await?;
             }
-            output::done(output, &done, &told);
+            output::done(output, &done, &reported);
         }
         VolumeCommand::SetShared { name, none } => {
-            let told = match none {
+            let reported = match none {
                 false => format!("volume {name} is now shared: multiple clients can write to it at the same time"),
                 true => format!("volume {name} is no longer shared: only one client can write to it at a time"),
             };
             let request = ShareVolume { shared: !none };
-            let done: Done = client.post(&route!("/v1/volumes/{}/shared", name), &request).await?;
-            output::done(output, &done, &told);
+            let done = client.share_volume(&name, &request).await?;
+            output::done(output, &done, &reported);
         }
         VolumeCommand::Rename { name, new_name } => {
             let request = ChangeVolume { name: Some(new_name.clone()), ..ChangeVolume::default() };
-            let done: Done = client.unless_opened(&name).await.patch(&route!("/v1/volumes/{}", name), &request).await?;
+            let done = client.unless_opened(&name).await.change_volume(&name, &request).await?;
             output::done(output, &done, &format!("volume {name} renamed to {new_name}"));
         }
         VolumeCommand::Attach { name, no_standby: true, .. } => {
-            let done: Done = client.delete(&route!("/v1/volumes/{}/standby", name), &Done {}).await?;
+            let done = client.end_standby(&name).await?;
             output::done(output, &done, &format!("this node is not on standby for volume {name}"));
         }
         VolumeCommand::Attach { name, standby: true, .. } => {
-            let done: Done = client.post(&route!("/v1/volumes/{}/standby", name), &Done {}).await?;
+            let done = client.stand_by(&name).await?;
             let text = format!("volume {name} can now be opened on this node; the first write moves it here");
             output::done(output, &done, &text);
         }
         VolumeCommand::Attach { name, .. } => {
-            let done: Done = client.post(&route!("/v1/volumes/{}/attach", name), &Done {}).await?;
+            let done = client.attach_volume(&name).await?;
             output::done(output, &done, &format!("volume {name} is now served by this node"));
         }
         VolumeCommand::Release { name, client: id } => release(client, &name, id, output).await?,
@@ -585,7 +597,7 @@ pub async fn run(client: &Client, command: VolumeCommand, output: Output) -> Res
 
 async fn release(client: &Client, name: &str, id: Option<String>, output: Output) -> Result<(), Failure> {
     let request = ReleaseClients { client: id };
-    let done: ReleasedClients = client.post(&route!("/v1/volumes/{}/release", name), &request).await?;
+    let done = client.release_clients(name, &request).await?;
     let released: Vec<&str> = done.released.iter().map(|client| client.description.as_str()).collect();
     let text = match (released.is_empty(), request.client) {
         (false, _) => format!("volume {name}: released {}", released.join("; ")),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 use xsan_api::client::{Client, ClientError};
-use xsan_api::{CreateApiToken, CreatedApiToken, Done, Role, route};
+use xsan_api::{CreateApiToken, Done, Role};
 use xsan_env::Env;
 
 const NAME: &str = "dev-console";
@@ -16,9 +16,9 @@ pub(super) async fn link(env: &Env, admin_socket: PathBuf, url: &str) -> String 
     let client = Client::new(env.clone(), admin_socket);
     let create = async {
         // If this fails for an existing token, so does the creation.
-        let _: Result<Done, ClientError> = client.delete(&route!("/v1/api-tokens/{}", NAME), &Done {}).await;
+        let _: Result<Done, ClientError> = client.revoke_api_token(NAME).await;
         let request = CreateApiToken { name: NAME.into(), role: Role::Admin, seconds: VALID_SECONDS, tenant: None };
-        client.post::<CreatedApiToken>("/v1/api-tokens", &request).await.map_err(|error| error.to_string())
+        client.create_api_token(&request).await.map_err(|error| error.to_string())
     };
     match env.timeout(TIMEOUT, create).await.unwrap_or_else(|| Err("the request timed out".into())) {
         Ok(created) => format!("{url}/login?token={}", created.token),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdin};
 use xsan_api::socket_alias::nbd_socket;
-use xsan_api::{ClusterStatus, CreatePool, CreateToken, Done, JoinToken, command};
+use xsan_api::{ClusterStatus, CreatePool, CreateToken, command};
 use xsan_cluster::error::ClusterError;
 use xsan_env::os_disk::Backend;
 use xsan_env::{Env, os, workers};
@@ -168,7 +168,7 @@ async fn make(
             Some(token) => token,
             None => {
                 let request = CreateToken { seconds: 3600, uses: u32::try_from(count).unwrap_or(64) };
-                let answer: JoinToken = client.post("/v1/tokens", &request).await?;
+                let answer = client.create_join_token(&request).await?;
                 answer.token.parse().map_err(|error| Failure::Usage(format!("{error}"), None))?
             }
         };
@@ -193,7 +193,7 @@ async fn make(
     }
     if client.status().await?.pools.is_empty() && !dir.join("made").exists() {
         let request = CreatePool::new(Some("default".into()), default_scheme(count), None);
-        let _: Done = client.post("/v1/pools", &request).await?;
+        client.create_pool(&request).await?;
     }
     std::fs::write(dir.join("made"), "").map_err(ClusterError::io(format!("cannot write to {}", dir.display())))?;
     Ok(())

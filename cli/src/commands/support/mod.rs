@@ -20,6 +20,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use xsan_api::client::Client;
+use xsan_api::op;
+use xsan_api::operation::Rule;
 use xsan_api::text::time_of;
 use xsan_cluster::error::ClusterError;
 use xsan_env::{Env, os};
@@ -33,12 +35,12 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// The credentials that the systemd unit passes to the daemon.
 const S3_ENV: &str = "/etc/xsan/s3.env";
 
-const REQUESTS: [(&str, &str); 5] = [
-    ("status.json", "/v1/status"),
-    ("events.json", "/v1/events?after=0&wait=0"),
-    ("policies.json", "/v1/policies"),
-    ("snapshots.json", "/v1/snapshots"),
-    ("tiers.json", "/v1/tiers"),
+const REQUESTS: [(&str, Rule); 5] = [
+    ("status.json", op::status().rule),
+    ("events.json", op::recent_events().rule),
+    ("policies.json", op::list_policies().rule),
+    ("snapshots.json", op::list_snapshots().rule),
+    ("tiers.json", op::list_tiers().rule),
 ];
 
 const TOOLS: [(&str, &str); 6] = [
@@ -157,8 +159,11 @@ fn redactor(dir: &Path) -> Redactor {
 
 async fn collect(env: &Env, socket: &Path, dir: &Path) -> Vec<Item> {
     let client = &Client::new(env.clone(), socket.to_owned());
-    let requests = REQUESTS.map(|(name, path)| async move {
-        let answer = async { client.get(path).await.map_err(|error| error.to_string()) };
+    let requests = REQUESTS.map(|(name, rule)| async move {
+        let answer = async {
+            let bytes = client.send(rule.method, rule.path, Vec::new()).await.map_err(|error| error.to_string())?;
+            serde_json::from_slice(&bytes).map_err(|error| error.to_string())
+        };
         (name, in_time(env, answer).await.map(Content::Json))
     });
     let tools = TOOLS.map(|(name, line)| async move { (name, in_time(env, run_tool(line)).await.map(Content::Text)) });

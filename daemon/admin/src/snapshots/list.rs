@@ -2,13 +2,14 @@
 
 use super::Which;
 use crate::handler::{Admin, Answer, find_volume};
-use crate::pages::{Page, list_query};
+use crate::pages::Page;
 use crate::paths::Path;
 use crate::visibility;
 use axum::Json;
 use axum::extract::Query;
 use raft_meta::{MetaState, PinId, Volume};
 use std::collections::BTreeMap;
+use xsan_api::SnapshotQuery;
 use xsan_api::{Caller, Role, SnapshotInfo};
 
 /// `held`: the bytes that only each snapshot holds, if known.
@@ -35,33 +36,26 @@ pub(crate) fn infos(view: &MetaState, volume: &Volume, held: Option<&BTreeMap<u6
     view.snapshots_of(volume.id).map(info).collect()
 }
 
-list_query!(SnapshotQuery {
-    /// Only the snapshots with all of these labels: `KEY=VALUE` or `KEY`, separated by commas.
-    label: String,
-});
-
-impl SnapshotQuery {
-    /// Selects among the snapshots of one volume. Pages are ordered by volume and name, and an entire list by age.
-    fn select(&self, page: &Page, caller: &Caller, mut infos: Vec<SnapshotInfo>) -> Vec<SnapshotInfo> {
-        let after = page.after.split_once('@').unwrap_or((&page.after, ""));
-        infos.retain(|info| {
-            (info.volume.as_str(), info.name.as_str()) > after
-                && format!("{}@{}", info.volume, info.name).starts_with(&page.prefix)
-                && self.label.as_ref().is_none_or(|selector| info.labels.matches(selector))
-        });
-        if page.is_paged() {
-            infos.sort_by(|one, other| one.name.cmp(&other.name));
-        }
-        infos.into_iter().take(page.limit).map(|info| visibility::snapshot(caller, info)).collect()
+/// Selects among the snapshots of one volume. Pages are ordered by volume and name, and an entire list by age.
+fn select(query: &SnapshotQuery, page: &Page, caller: &Caller, mut infos: Vec<SnapshotInfo>) -> Vec<SnapshotInfo> {
+    let after = page.after.split_once('@').unwrap_or((&page.after, ""));
+    infos.retain(|info| {
+        (info.volume.as_str(), info.name.as_str()) > after
+            && format!("{}@{}", info.volume, info.name).starts_with(&page.prefix)
+            && query.label.as_ref().is_none_or(|selector| info.labels.matches(selector))
+    });
+    if page.is_paged() {
+        infos.sort_by(|one, other| one.name.cmp(&other.name));
     }
+    infos.into_iter().take(page.limit).map(|info| visibility::snapshot(caller, info)).collect()
 }
 
 pub(super) async fn all(admin: Admin, caller: Caller, Query(query): Query<SnapshotQuery>) -> Answer<Vec<SnapshotInfo>> {
-    let (view, page) = (admin.current_view().await, query.page()?);
+    let (view, page) = (admin.current_view().await, Page::selected_by(&query)?);
     let volume_of = |key: &str| key.split('@').next().unwrap_or_default().to_owned();
     let of_volumes = Page { after: volume_of(&page.after), prefix: volume_of(&page.prefix), ..page };
     let volumes = of_volumes.volumes(&view.volume_names, &caller).filter_map(|(_, id)| view.volume(id));
-    let snapshots = volumes.flat_map(|volume| query.select(&page, &caller, infos(&view, volume, None)));
+    let snapshots = volumes.flat_map(|volume| select(&query, &page, &caller, infos(&view, volume, None)));
     Ok(Json(snapshots.take(page.limit).collect()))
 }
 
@@ -71,12 +65,12 @@ pub(super) async fn of_volume(
     Path(name): Path<String>,
     Query(query): Query<SnapshotQuery>,
 ) -> Answer<Vec<SnapshotInfo>> {
-    let (view, page) = (admin.current_view().await, query.page()?);
+    let (view, page) = (admin.current_view().await, Page::selected_by(&query)?);
     let volume = find_volume(&view, &name)?;
     // The list is correct without these sizes if the owner is offline. Computing them may take the volume over.
     let has_sizes = caller.role > Role::Viewer && view.snapshots_of(volume.id).next().is_some();
     let held = if has_sizes { admin.cluster.held(name).await.ok() } else { None };
-    Ok(Json(query.select(&page, &caller, infos(&view, volume, held.as_ref()))))
+    Ok(Json(select(&query, &page, &caller, infos(&view, volume, held.as_ref()))))
 }
 
 pub(super) async fn show(admin: Admin, caller: Caller, Path(which): Path<Which>) -> Answer<SnapshotInfo> {

@@ -1,6 +1,5 @@
 //! The routes of snapshots and clones.
 
-use crate::guards::{Guard, GuardedRoutes};
 use crate::handler::{Admin, Answer, Refusal, Routes, detached, done, find_volume, invalid, require};
 use crate::paths::Path;
 use crate::provision::{self, NewVolume};
@@ -9,6 +8,7 @@ use crate::{commit, jobs, paths, tenants};
 use axum::Json;
 use raft_meta::{Command, Creation, NewObject, Schedule, SnapshotCommand};
 use xsan_access::defaults::Content;
+use xsan_api::op;
 use xsan_api::{
     Caller, ChangeSchedule, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, LockSnapshot, Role, RolledBack,
     SetSchedule, Started, VolumeSummary,
@@ -19,26 +19,16 @@ const OPERATOR_LOCK_DAYS_MAX: u64 = 90;
 
 pub(crate) fn routes() -> Routes {
     Routes::new()
-        .get("/v1/snapshots", Role::Viewer, "List all snapshots", list::all)
-        .for_tenants()
-        .post("/v1/snapshots", Role::Operator, "Create a snapshot", create)
-        .for_tenants()
-        .get("/v1/volumes/{name}/snapshots", Role::Viewer, "List the snapshots of a volume", list::of_volume)
-        .for_tenants()
-        .get("/v1/volumes/{name}/snapshots/{snapshot}", Role::Viewer, "Show a snapshot", list::show)
-        .for_tenants()
-        .delete("/v1/volumes/{name}/snapshots/{snapshot}", Role::Operator, "Delete a snapshot", remove)
-        .for_tenants()
-        .post("/v1/volumes/{name}/snapshots/{snapshot}/lock", Role::Operator, "Lock a snapshot", lock)
-        .for_tenants()
-        .post("/v1/volumes/{name}/snapshots/{snapshot}/rollback", Role::Operator, "Roll back a volume", roll_back)
-        .guarded(Guard::Clients)
-        .for_tenants()
-        .post("/v1/volumes/{name}/snapshots/{snapshot}/clone", Role::Operator, "Clone a snapshot", make_clone)
-        .for_tenants()
-        .post("/v1/volumes/{name}/flatten", Role::Operator, "Flatten a clone", flatten)
-        .for_tenants()
-        .post("/v1/volumes/{name}/schedule", Role::Operator, "Set the snapshot schedule of a volume", set_schedule)
+        .serve(op::list_snapshots(), list::all)
+        .serve(op::create_snapshot(), create)
+        .serve(op::list_volume_snapshots(), list::of_volume)
+        .serve(op::show_snapshot(), list::show)
+        .serve(op::delete_snapshot(), remove)
+        .serve(op::lock_snapshot(), lock)
+        .serve(op::roll_back(), roll_back)
+        .serve(op::clone_snapshot(), make_clone)
+        .serve(op::flatten_volume(), flatten)
+        .serve(op::set_snapshot_schedule(), set_schedule)
 }
 
 /// Nobody can shorten a lock.

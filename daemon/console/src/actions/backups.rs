@@ -1,6 +1,6 @@
 //! Repositories, backups, restores and backup schedules.
 
-use super::plan::{Action, Command, Plan, Planned, done};
+use super::plan::{Action, Command, Plan, Planned, done, plain_action};
 use super::retention::Retention;
 use super::selection::Selection;
 use super::volumes::NAME_HINT;
@@ -14,16 +14,24 @@ use maud::html;
 use xsan_api::client::ClientError;
 use xsan_api::text::exact_duration;
 use xsan_api::{
-    ApiError, BackupInfo, BackupScheduleInfo, CreateBackup, CreateRepository, Done, RestoreBackup, Role,
-    SetBackupSchedule, VerifyDepth, route,
+    ApiError, BackupScheduleInfo, CreateBackup, CreateRepository, RestoreBackup, Role, SetBackupSchedule, VerifyDepth,
 };
 
 pub(crate) const ADD_REPOSITORY: Action =
     Action::new("add-repository", "Add repository", Role::Admin, Section::Backups, |cx| Box::pin(add_repository(cx)));
-pub(crate) const REMOVE_REPOSITORY: Action =
-    Action::new("remove-repository", "Remove repository", Role::Admin, Section::Backups, |cx| {
-        Box::pin(remove_repository(cx))
-    });
+pub(crate) const REMOVE_REPOSITORY: Action = plain_action!(
+    "remove-repository",
+    "Remove repository",
+    remove_repository,
+    Backups,
+    Plain {
+        field: "of-repository",
+        title: "Remove repository {}",
+        command: "backup repository remove",
+        effect: Effect::Harmless("Only the name is removed. The backups stay, and schedules continue."),
+        done: "repository {} removed",
+    }
+);
 pub(crate) const BACK_UP: Action =
     Action::new("back-up", "Back up", Role::Operator, Section::Backups, |cx| Box::pin(back_up(cx)));
 pub(crate) const RESTORE: Action =
@@ -32,14 +40,45 @@ pub(crate) const CREATE_SCHEDULE: Action =
     Action::new("create-schedule", "Create schedule", Role::Admin, Section::Backups, |cx| Box::pin(set_schedule(cx)));
 pub(crate) const CHANGE_SCHEDULE: Action =
     Action::new("change-schedule", "Change schedule", Role::Admin, Section::Backups, |cx| Box::pin(set_schedule(cx)));
-pub(crate) const RUN_SCHEDULE: Action =
-    Action::new("run-schedule", "Run now", Role::Admin, Section::Backups, |cx| Box::pin(run_schedule(cx)));
-pub(crate) const VERIFY_SCHEDULE: Action =
-    Action::new("verify-schedule", "Verify now", Role::Admin, Section::Backups, |cx| Box::pin(verify_schedule(cx)));
-pub(crate) const DELETE_SCHEDULE: Action =
-    Action::new("delete-schedule", "Delete schedule", Role::Admin, Section::Backups, |cx| {
-        Box::pin(delete_schedule(cx))
-    });
+pub(crate) const RUN_SCHEDULE: Action = plain_action!(
+    "run-schedule",
+    "Run now",
+    run_backup_schedule,
+    Backups,
+    Plain {
+        field: "id",
+        title: "Run schedule {}",
+        command: "backup schedule run",
+        effect: Effect::Harmless("Like every run, it also deletes the backups that the schedule no longer keeps."),
+        done: "a run of schedule {} is requested",
+    }
+);
+pub(crate) const VERIFY_SCHEDULE: Action = plain_action!(
+    "verify-schedule",
+    "Verify now",
+    verify_backup_schedule,
+    Backups,
+    Plain {
+        field: "id",
+        title: "Verify the backups of {}",
+        command: "backup schedule verify",
+        effect: Effect::Harmless("A full verification reads all data of the schedule's backups from the repository."),
+        done: "a verification of schedule {} is requested",
+    }
+);
+pub(crate) const DELETE_SCHEDULE: Action = plain_action!(
+    "delete-schedule",
+    "Delete schedule",
+    delete_backup_schedule,
+    Backups,
+    Plain {
+        field: "id",
+        title: "Delete schedule {}",
+        command: "backup schedule remove",
+        effect: Effect::Loss("Its volumes are no longer backed up. Existing backups stay."),
+        done: "schedule {} deleted",
+    }
+);
 
 const BACKUPS: &str = "/backups";
 
@@ -64,23 +103,8 @@ async fn add_repository(cx: &Context) -> Planned<'_> {
                 place: input.text("place").to_owned(),
                 key_file: input.optional("key-file"),
             };
-            let _: Done = cx.client.post("/v1/repositories", &request).await?;
+            cx.client.add_repository(&request).await?;
             Ok(format!("repository {} added", request.name))
-        },
-    ))
-}
-
-async fn remove_repository(cx: &Context) -> Planned<'_> {
-    let name = cx.fields.text("of-repository");
-    let form = html! { p { "Only the name is removed. The backups stay, and schedules continue." } };
-    Ok(Plan::new(
-        format!("Remove repository {name}"),
-        form,
-        Command::new("backup repository remove").argument(name),
-        BACKUPS,
-        async move {
-            let _: Done = cx.client.delete(&route!("/v1/repositories/{}", name), &Done {}).await?;
-            Ok(format!("repository {name} removed"))
         },
     ))
 }
@@ -111,17 +135,14 @@ async fn back_up(cx: &Context) -> Planned<'_> {
     let back = if volumes.0.len() > 1 { "/jobs".to_owned() } else { volumes.back() };
     Ok(Plan::new(format!("Back up {volumes}"), form, command, back, async move {
         let request = &CreateBackup { repository, snapshot: None };
-        volumes
-            .each(|name| async move { cx.client.post(&route!("/v1/volumes/{}/backups", name), request).await })
-            .await?;
+        volumes.each(|name| cx.client.back_up_volume(&name, request)).await?;
         Ok(format!("the backup of {volumes} has started"))
     }))
 }
 
 async fn restore(cx: &Context) -> Planned<'_> {
     let (input, repository) = (&cx.fields, cx.fields.text("of-repository"));
-    let path = route!("/v1/repositories/{}/backups/{}", repository, input.text("id"));
-    let backup: BackupInfo = cx.client.get(&path).await?;
+    let backup = cx.client.show_backup(repository, input.text("id")).await?;
     let command =
         Command::new("job restore").argument(&backup.id).input(input.text("name"), "NAME").option("from", repository);
     Ok(Plan {
@@ -144,7 +165,7 @@ async fn restore(cx: &Context) -> Planned<'_> {
             let (name, pool, policy) = (input.name("name")?, input.optional("pool"), input.optional("policy"));
             let request =
                 RestoreBackup { name, pool, policy, encrypt: input.is_set("encrypt"), ..RestoreBackup::default() };
-            let _: Done = cx.client.post(&format!("{path}/restore"), &request).await?;
+            cx.client.restore_backup(repository, input.text("id"), &request).await?;
             // The page of the volume would vanish if the job fails.
             done(format!("the restore to volume {} has started", request.name), "/jobs")
         }),
@@ -282,47 +303,7 @@ async fn set_schedule(cx: &Context) -> Planned<'_> {
             weekly,
             ..SetBackupSchedule::default()
         };
-        let _: Done = cx.client.post(&route!("/v1/backup-schedules/{}", name), &request).await?;
+        cx.client.set_backup_schedule(name, &request).await?;
         Ok(format!("backup schedule {name} is set"))
     }))
-}
-
-async fn run_schedule(cx: &Context) -> Planned<'_> {
-    let name = &selected(cx)?.name;
-    let form = html! { p { "Like every run, it also deletes the backups that the schedule no longer keeps." } };
-    Ok(Plan::new(
-        format!("Run schedule {name}"),
-        form,
-        Command::new("backup schedule run").argument(name),
-        BACKUPS,
-        async move {
-            let _: Done = cx.client.post(&route!("/v1/backup-schedules/{}/run", name), &Done {}).await?;
-            Ok(format!("a run of schedule {name} is requested"))
-        },
-    ))
-}
-
-async fn verify_schedule(cx: &Context) -> Planned<'_> {
-    let name = &selected(cx)?.name;
-    let form = html! { p { "A full verification reads all data of the schedule's backups from the repository." } };
-    let command = Command::new("backup schedule verify").argument(name);
-    Ok(Plan::new(format!("Verify the backups of {name}"), form, command, BACKUPS, async move {
-        let _: Done = cx.client.post(&route!("/v1/backup-schedules/{}/verify", name), &Done {}).await?;
-        Ok(format!("a verification of schedule {name} is requested"))
-    }))
-}
-
-async fn delete_schedule(cx: &Context) -> Planned<'_> {
-    let name = &selected(cx)?.name;
-    let plan = Plan::new(
-        format!("Delete schedule {name}"),
-        html! {},
-        Command::new("backup schedule remove").argument(name),
-        BACKUPS,
-        async move {
-            let _: Done = cx.client.delete(&route!("/v1/backup-schedules/{}", name), &Done {}).await?;
-            Ok(format!("schedule {name} deleted"))
-        },
-    );
-    Ok(plan.losing(name, "Its volumes are no longer backed up. Existing backups stay.".to_owned()))
 }

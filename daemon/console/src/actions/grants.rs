@@ -8,12 +8,10 @@ use crate::fields::invalid;
 use crate::view::form::{Input, checkbox, select};
 use crate::view::layout::Section;
 use maud::{Markup, html};
+use xsan_api::PageQuery;
 use xsan_api::client::ClientError;
 use xsan_api::text::names;
-use xsan_api::{
-    ClientInfo, ClusterAccess, DefaultAccess, Done, Grant, Grantee, Role, SetDefaultAccess, TenantInfo, VolumeAccess,
-    route,
-};
+use xsan_api::{DefaultAccess, Grant, Grantee, Role, SetDefaultAccess};
 
 pub(crate) const ADD: Action =
     Action::new("add-grant", "Grant access", Role::Admin, Section::Access, |cx| Box::pin(add(cx)));
@@ -60,7 +58,7 @@ pub(super) fn with_grantee(command: Command, grantee: &Grantee) -> Command {
 }
 
 async fn grant_form(cx: &Context) -> Result<(Markup, Grant), ClientError> {
-    let clients: Vec<ClientInfo> = cx.client.get("/v1/clients").await?;
+    let clients = cx.client.list_clients().await?;
     let active = clients.iter().filter(|client| client.state == "active");
     let of_clients: Vec<_> = active.map(|it| (format!("client:{}", it.name), format!("Client {}", it.name))).collect();
     let mut options: Vec<(&str, &str)> =
@@ -86,9 +84,7 @@ async fn add(cx: &Context) -> Planned<'_> {
     let (volumes, (form, grant)) = (Selection::of(cx)?, grant_form(cx).await?);
     let mut open = Vec::new();
     for name in &volumes.0 {
-        if is_in_use(cx.status.volume(name)?)
-            && !cx.client.get::<VolumeAccess>(&route!("/v1/volumes/{}/grants", name)).await?.restricted
-        {
+        if is_in_use(cx.status.volume(name)?) && !cx.client.list_grants(name).await?.restricted {
             open.push(*name);
         }
     }
@@ -97,7 +93,7 @@ async fn add(cx: &Context) -> Planned<'_> {
     });
     let plan = Plan::new(format!("Grant access to {volumes}"), form, command, volumes.back(), async move {
         let grant = &grant;
-        volumes.each(|name| async move { cx.client.post(&route!("/v1/volumes/{}/grants", name), grant).await }).await?;
+        volumes.each(|name| cx.client.add_grant(&name, grant)).await?;
         Ok(format!("granted access to {volumes} for {}", grant.grantee))
     });
     let text = format!("The first grant of {} disconnects the guests that it does not admit.", names(&open));
@@ -112,7 +108,7 @@ async fn remove(cx: &Context) -> Planned<'_> {
     let command = with_grantee(Command::new("grant remove").argument(name), &grantee);
     let plan =
         Plan::new(format!("Remove a grant of {name}"), form, command, super::volumes::page_of(name), async move {
-            let _: Done = cx.client.delete(&route!("/v1/volumes/{}/grants", name), &grantee).await?;
+            cx.client.remove_grant(name, &grantee).await?;
             Ok(format!("removed the grant of volume {name} for {grantee}"))
         });
     let text = "The volume is in use. Guests that depend on this grant lose their disk at once.";
@@ -138,7 +134,7 @@ async fn add_default(cx: &Context) -> Planned<'_> {
         command.flag("read-only", grant.read_only),
         "/access",
         async move {
-            let _: Done = cx.client.post(&route!("/v1/default-grants/{}/{}", scope, name), &grant).await?;
+            cx.client.add_default_grant(scope, name, &grant).await?;
             Ok(format!("new volumes of {scope} {name} admit {}", grant.grantee))
         },
     ))
@@ -149,14 +145,14 @@ async fn remove_default(cx: &Context) -> Planned<'_> {
     let command = with_grantee(Command::new("grant defaults remove").option(scope, name), &grantee);
     let form = html! { p { "Existing volumes keep their grant for " (grantee) "." } };
     Ok(Plan::new(format!("Remove a default grant of {scope} {name}"), form, command, "/access", async move {
-        let _: Done = cx.client.delete(&route!("/v1/default-grants/{}/{}", scope, name), &grantee).await?;
+        cx.client.remove_default_grant(scope, name, &grantee).await?;
         Ok(format!("new volumes of {scope} {name} no longer admit {grantee}"))
     }))
 }
 
 async fn set_default(cx: &Context) -> Planned<'_> {
     let (word, default, text) = if cx.fields.text("id") == "allow" {
-        if !cx.client.get::<Vec<TenantInfo>>("/v1/tenants?limit=1").await?.is_empty() {
+        if !cx.client.list_tenants().query(&PageQuery::first()).await?.is_empty() {
             return Err(invalid("the default must stay deny while there are tenants", ""));
         }
         (
@@ -165,7 +161,7 @@ async fn set_default(cx: &Context) -> Planned<'_> {
             Some("All guests of the hosts can read and write the volumes that have never had a grant.".to_owned()),
         )
     } else {
-        let access: ClusterAccess = cx.client.get("/v1/access").await?;
+        let access = cx.client.list_access().await?;
         let open = access.volumes.iter().filter(|it| !it.restricted).map(|it| it.volume.as_str());
         let in_use: Vec<&str> = open.filter(|name| cx.status.volume(name).is_ok_and(is_in_use)).collect();
         let text = format!("Volumes without grants are in use: {}. Their guests are disconnected.", names(&in_use));
@@ -178,7 +174,7 @@ async fn set_default(cx: &Context) -> Planned<'_> {
         Command::new("grant default").argument(word),
         "/access",
         async move {
-            let _: Done = cx.client.patch("/v1/access", &SetDefaultAccess { default }).await?;
+            cx.client.set_default_access(&SetDefaultAccess { default }).await?;
             Ok(format!("the default is {word}"))
         },
     );

@@ -9,11 +9,12 @@ use crate::view::widgets::{Tone, callout, kept, loaded, table};
 use crate::view::{outlook, words};
 use maud::{Markup, html};
 use std::path::PathBuf;
+use xsan_api::WhatIfQuery;
 use xsan_api::client::ClientError;
 use xsan_api::text::names;
 use xsan_api::{
-    AddDevice, AddedDevice, ApiError, AtRisk, DeviceInfo, Done, DrainNode, Feasibility, HostDisk, Maintenance,
-    NodeStatus, Outlook, RemoveDevice, Role, StartedRemoval, route,
+    AddDevice, ApiError, AtRisk, DeviceInfo, DrainNode, Feasibility, HostDisk, Maintenance, NodeStatus, RemoveDevice,
+    Role,
 };
 
 pub(crate) const BEGIN_MAINTENANCE: Action = Action {
@@ -51,7 +52,7 @@ fn page_of(node: &str) -> String {
 
 async fn begin_maintenance(cx: &Context) -> Planned<'_> {
     let (name, time) = (&cx.status.node(cx.fields.text("node"))?.name, cx.fields.or("time", "30m"));
-    let effect: Result<Outlook, _> = cx.client.get(&route!("/v1/overview/what-if?lose={}", name)).await;
+    let effect = cx.client.overview_what_if().query(&WhatIfQuery { lose: name.clone() }).await;
     let allow_waiting = cx.fields.is_set("allow-waiting");
     Ok(Plan {
         title: format!("Begin maintenance of {name}"),
@@ -71,7 +72,7 @@ async fn begin_maintenance(cx: &Context) -> Planned<'_> {
         back: page_of(name),
         run: Box::pin(async move {
             let request = Maintenance { seconds: fields::seconds("duration", time)?, allow_waiting };
-            let _: Done = cx.client.post(&route!("/v1/nodes/{}/maintenance", name), &request).await?;
+            cx.client.set_maintenance(name, &request).await?;
             // That page shows whether it can be stopped, and keeps the answer current.
             done(
                 format!("node {name} is in maintenance mode; check the effect below before you stop it"),
@@ -90,10 +91,7 @@ async fn end_maintenance(cx: &Context) -> Planned<'_> {
         command: Command::new("node maintenance").argument(name).flag("end", true),
         back: page_of(name),
         run: Box::pin(async move {
-            let _: Done = cx
-                .client
-                .post(&route!("/v1/nodes/{}/maintenance", name), &Maintenance { seconds: 0, allow_waiting: false })
-                .await?;
+            cx.client.set_maintenance(name, &Maintenance { seconds: 0, allow_waiting: false }).await?;
             done(format!("node {name} is no longer in maintenance mode"), page_of(name))
         }),
     })
@@ -102,7 +100,7 @@ async fn end_maintenance(cx: &Context) -> Planned<'_> {
 async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
     let name = &cx.status.node(cx.fields.text("node"))?.name;
     if !cancel {
-        check(cx, &route!("/v1/nodes/{}/drain", name)).await?;
+        check(cx.client.can_drain(name).await?)?;
     }
     let stranded = outlook::stranded(&cx.status, &[name]);
     let offline = cx.status.nodes.iter().filter(|node| !node.answers && node.name != *name);
@@ -126,7 +124,7 @@ async fn drain(cx: &Context, cancel: bool) -> Planned<'_> {
         command: Command::new("node drain").argument(name).flag("cancel", cancel).flag("no-wait", !cancel),
         back: page_of(name),
         run: Box::pin(async move {
-            let _: Done = cx.client.post(&route!("/v1/nodes/{}/drain", name), &DrainNode { cancel }).await?;
+            cx.client.drain_node(name, &DrainNode { cancel }).await?;
             done(format!("node {name} is {}draining", if cancel { "no longer " } else { "" }), page_of(name))
         }),
     })
@@ -145,7 +143,7 @@ async fn disk_fields(cx: &Context, node: &NodeStatus) -> Result<Markup, ClientEr
         return Err(invalid(message, "start the node first, or follow the remedy on the overview to replace the host"));
     }
     let inventory = kept(cx.is_refresh, async {
-        loaded(&cx.client.get(&route!("/v1/nodes/{}/disks", node.name)).await, |disks: &Vec<HostDisk>| {
+        loaded(&cx.client.list_disks(&node.name).await, |disks: &Vec<HostDisk>| {
             let rows = html! {
                 @for disk in disks { tr class=[(!disk.usable).then_some("muted")] {
                     td { label.check {
@@ -180,14 +178,12 @@ async fn add(cx: &Context, node: &str, replaces: Option<String>, class: Option<S
         ));
     }
     let request = AddDevice { node: Some(node.to_owned()), path, replaces, class, accept_data_loss: false };
-    Ok(cx.client.post::<AddedDevice>("/v1/devices", &request).await?.device)
+    Ok(cx.client.add_device(&request).await?.device)
 }
 
 /// Fails with the error that the request for this path would get.
-async fn check(cx: &Context, path: &str) -> Result<(), ClientError> {
-    cx.client
-        .get::<Feasibility>(path)
-        .await?
+fn check(feasibility: Feasibility) -> Result<(), ClientError> {
+    feasibility
         .refusal
         .map_or(Ok(()), |refusal| Err(invalid(refusal.message, refusal.next_step.as_deref().unwrap_or_default())))
 }
@@ -224,7 +220,7 @@ impl<'a> Removal<'a> {
         let found = cx.status.devices().find(|(_, device)| device.id == id);
         let (node, device) = found.ok_or_else(|| ApiError::not_found("device", id))?;
         let at_risk: Vec<AtRisk> = match device.missing || device.failed || node.state == "down" {
-            true => cx.client.get(&route!("/v1/devices/{}/data-loss", id)).await?,
+            true => cx.client.device_data_loss(id).await?,
             false => Vec::new(),
         };
         let is_pending = !at_risk.is_empty() && at_risk.iter().all(|volume| volume.is_pending);
@@ -253,7 +249,7 @@ impl<'a> Removal<'a> {
 }
 
 async fn remove(cx: &Context, id: &str, request: RemoveDevice) -> Result<String, ClientError> {
-    let started: StartedRemoval = cx.client.post(&route!("/v1/devices/{}/removal", id), &request).await?;
+    let started = cx.client.start_removal(id, &request).await?;
     let state = match started.job {
         Some(_) => "is being evacuated, and is removed afterwards",
         // During an upgrade there are no jobs.
@@ -266,7 +262,7 @@ async fn remove(cx: &Context, id: &str, request: RemoveDevice) -> Result<String,
 async fn remove_disk(cx: &Context) -> Planned<'_> {
     let Removal { node, device, request, form, loss } = Removal::of(cx).await?;
     if loss.is_none() && device.state == "in" {
-        check(cx, &route!("/v1/devices/{}/removal", device.id)).await?;
+        check(cx.client.can_evacuate(&device.id).await?)?;
     }
     let command = Command::new("device remove").argument(&device.id);
     Ok(Plan {

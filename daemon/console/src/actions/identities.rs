@@ -1,6 +1,6 @@
 //! NBD clients, API tokens and tenants.
 
-use super::plan::{Action, Command, Outcome, Plan, Planned};
+use super::plan::{Action, Command, Outcome, Plan, Planned, plain_action};
 use super::volumes::NAME_HINT;
 use crate::context::Context;
 use crate::fields::{self, invalid, labelled};
@@ -9,25 +9,57 @@ use crate::view::layout::Section;
 use crate::view::widgets::command;
 use maud::html;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
+use xsan_api::PageQuery;
 use xsan_api::client::escape;
 use xsan_api::text::counted;
 use xsan_api::{
-    ClusterAccess, CreateApiToken, CreateClient, CreateTenant, CreatedApiToken, DefaultAccess, Done, IssuedCertificate,
-    Role, RotateClient, TenantInfo, TenantSettings, route,
+    CreateApiToken, CreateClient, CreateTenant, DefaultAccess, IssuedCertificate, Role, RotateClient, TenantInfo,
+    TenantSettings,
 };
 
 pub(crate) const CREATE_CLIENT: Action =
     Action::new("create-client", "Create client", Role::Admin, Section::Access, |cx| Box::pin(issue(cx, true)));
 pub(crate) const ROTATE_CLIENT: Action =
     Action::new("rotate-client", "Issue certificate", Role::Admin, Section::Access, |cx| Box::pin(issue(cx, false)));
-pub(crate) const RETIRE_CLIENT: Action =
-    Action::new("retire-client", "Retire old certificates", Role::Admin, Section::Access, |cx| {
-        Box::pin(withdraw(cx, "retire"))
-    });
-pub(crate) const REVOKE_CLIENT: Action =
-    Action::new("revoke-client", "Revoke client", Role::Admin, Section::Access, |cx| Box::pin(withdraw(cx, "revoke")));
-pub(crate) const DELETE_CLIENT: Action =
-    Action::new("delete-client", "Delete client", Role::Admin, Section::Access, |cx| Box::pin(withdraw(cx, "delete")));
+pub(crate) const RETIRE_CLIENT: Action = plain_action!(
+    "retire-client",
+    "Retire old certificates",
+    retire_certificates,
+    Access,
+    Plain {
+        field: "id",
+        title: "Retire the old certificates of client {}",
+        command: "client retire",
+        effect: Effect::Loss("All its certificates but the newest. Guests that use them lose their disks at once."),
+        done: "client {}: all its certificates but the newest are no longer valid",
+    }
+);
+pub(crate) const REVOKE_CLIENT: Action = plain_action!(
+    "revoke-client",
+    "Revoke client",
+    revoke_client,
+    Access,
+    Plain {
+        field: "id",
+        title: "Revoke the certificates of client {}",
+        command: "client revoke",
+        effect: Effect::Loss("All its certificates. Guests that use them lose their disks at once."),
+        done: "client {}: all its certificates are no longer valid",
+    }
+);
+pub(crate) const DELETE_CLIENT: Action = plain_action!(
+    "delete-client",
+    "Delete client",
+    delete_client,
+    Access,
+    Plain {
+        field: "id",
+        title: "Delete client {}",
+        command: "client delete",
+        effect: Effect::Loss("Its grants and its certificates. Guests that use them lose their disks at once."),
+        done: "client {}: its grants and its certificates are no longer valid",
+    }
+);
 pub(crate) const CREATE_TOKEN: Action =
     Action::new("create-token", "Create token", Role::Admin, Section::Access, |cx| Box::pin(create_token(cx)));
 pub(crate) const REVOKE_TOKEN: Action =
@@ -62,8 +94,8 @@ async fn issue(cx: &Context, is_new: bool) -> Planned<'_> {
                 (cx.fields.name(field)?, labelled("key", KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256))?);
             let public_key = key.public_key_pem();
             let issued: IssuedCertificate = match is_new {
-                true => cx.client.post("/v1/clients", &CreateClient { name: name.clone(), public_key }).await?,
-                false => cx.client.post(&route!("/v1/clients/{}/rotate", name), &RotateClient { public_key }).await?,
+                true => cx.client.create_client(&CreateClient { name: name.clone(), public_key }).await?,
+                false => cx.client.rotate_client(&name, &RotateClient { public_key }).await?,
             };
             let files = [
                 ("ca-cert.pem", issued.authority),
@@ -79,31 +111,8 @@ async fn issue(cx: &Context, is_new: bool) -> Planned<'_> {
     })
 }
 
-async fn withdraw<'a>(cx: &'a Context, verb: &'static str) -> Planned<'a> {
-    let name = cx.fields.text("id");
-    let (title, text) = match verb {
-        "retire" => ("Retire the old certificates of", "All its certificates but the newest"),
-        "revoke" => ("Revoke the certificates of", "All its certificates"),
-        _ => ("Delete", "Its grants and its certificates"),
-    };
-    let plan = Plan::new(
-        format!("{title} client {name}"),
-        html! {},
-        Command::new("client").argument(verb).argument(name),
-        ACCESS,
-        async move {
-            let _: Done = match verb {
-                "delete" => cx.client.delete(&route!("/v1/clients/{}", name), &Done {}).await?,
-                _ => cx.client.post(&route!("/v1/clients/{}/{}", name, verb), &Done {}).await?,
-            };
-            Ok(format!("client {name}: {} are no longer valid", text.to_lowercase()))
-        },
-    );
-    Ok(plan.losing(name, format!("{text}. Guests that use them lose their disks at once.")))
-}
-
 async fn create_token(cx: &Context) -> Planned<'_> {
-    let (input, tenants) = (&cx.fields, cx.client.get::<Vec<TenantInfo>>("/v1/tenants").await?);
+    let (input, tenants) = (&cx.fields, cx.client.list_tenants().await?);
     let tenants: Vec<String> = tenants.into_iter().map(|tenant| tenant.name).collect();
     let (role, time) = (input.or("role", "viewer"), input.or("time", "30d"));
     let roles = [
@@ -128,7 +137,7 @@ async fn create_token(cx: &Context) -> Planned<'_> {
             let (name, role, seconds) =
                 (input.name("name")?, labelled("role", role.parse())?, fields::seconds("time", time)?);
             let request = CreateApiToken { name, role, seconds: seconds.into(), tenant: input.optional("tenant") };
-            let created: CreatedApiToken = cx.client.post("/v1/api-tokens", &request).await?;
+            let created = cx.client.create_api_token(&request).await?;
             let body = html! { p { "Copy it now. It cannot be shown again." } (command(&created.token)) };
             Ok(Outcome::Page { title: format!("API token {}", request.name), body })
         }),
@@ -143,7 +152,7 @@ async fn revoke_token(cx: &Context) -> Planned<'_> {
         Command::new("api-token revoke").argument(name),
         ACCESS,
         async move {
-            let _: Done = cx.client.delete(&route!("/v1/api-tokens/{}", name), &Done {}).await?;
+            cx.client.revoke_api_token(name).await?;
             Ok(format!("API token {name} revoked"))
         },
     );
@@ -157,9 +166,9 @@ async fn set_tenant(cx: &Context) -> Planned<'_> {
         true => {
             TenantInfo { max_volumes: 100, pools: all_pools.iter().take(1).cloned().collect(), ..TenantInfo::default() }
         }
-        false => cx.client.get(&route!("/v1/tenants/{}", input.text("id"))).await?,
+        false => cx.client.show_tenant(input.text("id")).await?,
     };
-    if is_new && cx.client.get::<ClusterAccess>("/v1/access?limit=1").await?.default == DefaultAccess::Allow {
+    if is_new && cx.client.list_access().query(&PageQuery::first()).await?.default == DefaultAccess::Allow {
         return Err(invalid(
             "the clients of a tenant could open every volume that has no grants",
             "set the default access to deny first",
@@ -205,9 +214,9 @@ async fn set_tenant(cx: &Context) -> Planned<'_> {
             repositories: Some(repositories),
             may_purge: Some(purge == "yes"),
         };
-        let _: Done = match is_new {
-            true => cx.client.post("/v1/tenants", &CreateTenant { name: name.clone(), adopt: false, settings }).await?,
-            false => cx.client.patch(&route!("/v1/tenants/{}", name), &settings).await?,
+        match is_new {
+            true => cx.client.create_tenant(&CreateTenant { name: name.clone(), adopt: false, settings }).await?,
+            false => cx.client.change_tenant(&name, &settings).await?,
         };
         Ok(format!("tenant {name} {}", if is_new { "created; now create a token for it" } else { "changed" }))
     }))
@@ -215,7 +224,7 @@ async fn set_tenant(cx: &Context) -> Planned<'_> {
 
 async fn delete_tenant(cx: &Context) -> Planned<'_> {
     let name = cx.fields.text("id");
-    let tenant: TenantInfo = cx.client.get(&route!("/v1/tenants/{}", name)).await?;
+    let tenant = cx.client.show_tenant(name).await?;
     if tenant.volumes > 0 {
         let message = format!("tenant {name} still has {}", counted(tenant.volumes as usize, "volume"));
         return Err(invalid(message, "delete them first, also from the trash"));
@@ -226,7 +235,7 @@ async fn delete_tenant(cx: &Context) -> Planned<'_> {
         Command::new("tenant delete").argument(name),
         ACCESS,
         async move {
-            let _: Done = cx.client.delete(&route!("/v1/tenants/{}", name), &Done {}).await?;
+            cx.client.delete_tenant(name).await?;
             Ok(format!("tenant {name} deleted"))
         },
     );

@@ -1,11 +1,11 @@
 //! Starting, pausing and canceling background work.
 
-use super::plan::{Action, Command, Plan, Planned};
+use super::plan::{Action, Command, Plan, Planned, plain_action};
 use crate::context::Context;
 use crate::fields::invalid;
 use crate::view::layout::Section;
 use maud::html;
-use xsan_api::{Done, JobInfo, JobKind, PauseJob, Role, ScrubStarted, route};
+use xsan_api::{JobKind, PauseJob, Role};
 
 pub(crate) const SCRUB: Action =
     Action::new("start-scrub", "Start scrub", Role::Operator, Section::Jobs, |cx| Box::pin(scrub(cx)));
@@ -15,15 +15,28 @@ pub(crate) const RESUME: Action =
     Action::new("resume-job", "Resume", Role::Operator, Section::Jobs, |cx| Box::pin(pause(cx, false)));
 pub(crate) const CANCEL: Action =
     Action::new("cancel-job", "Cancel job", Role::Operator, Section::Jobs, |cx| Box::pin(cancel(cx)));
-pub(crate) const DISMISS: Action =
-    Action::new("dismiss-job", "Dismiss job", Role::Operator, Section::Jobs, |cx| Box::pin(dismiss(cx)));
+pub(crate) const DISMISS: Action = plain_action!(
+    "dismiss-job",
+    "Dismiss job",
+    dismiss_job,
+    Jobs,
+    Plain {
+        field: "id",
+        title: "Dismiss a failed job",
+        command: "job dismiss",
+        effect: Effect::Harmless(
+            "Health no longer reports the failure. The job is not repeated, and stays in the history."
+        ),
+        done: "the job is no longer reported as a problem",
+    }
+);
 
 const JOBS: &str = "/jobs";
 
 async fn scrub(cx: &Context) -> Planned<'_> {
     let form = html! { p { "All nodes verify and repair their disks, more slowly while guests need them. An admin's scrub also reads the cold tiers, for which an S3 provider may charge." } };
     Ok(Plan::new("Start a scrub", form, Command::new("scrub start"), JOBS, async move {
-        let silent = cx.client.post::<ScrubStarted>("/v1/scrub", &Done {}).await?.silent;
+        let silent = cx.client.start_scrub().await?.silent;
         Ok(if silent.is_empty() {
             "scrub started".to_owned()
         } else {
@@ -49,14 +62,14 @@ async fn pause(cx: &Context, paused: bool) -> Planned<'_> {
         Command::new("job").argument(verb).argument(job),
         JOBS,
         async move {
-            let _: Done = cx.client.patch(&route!("/v1/jobs/{}", job), &PauseJob { paused }).await?;
+            cx.client.pause_job(job, &PauseJob { paused }).await?;
             Ok(format!("{noun} {verb}d"))
         },
     ))
 }
 
 async fn cancel(cx: &Context) -> Planned<'_> {
-    let job: JobInfo = cx.client.get(&route!("/v1/jobs/{}", cx.fields.text("id"))).await?;
+    let job = cx.client.show_job(cx.fields.text("id")).await?;
     let effect = match job.kind {
         _ if !job.cancelable => {
             return Err(invalid(format!("the job cannot be canceled; its state is {}", job.state.in_text()), ""));
@@ -72,17 +85,7 @@ async fn cancel(cx: &Context) -> Planned<'_> {
     };
     let title = format!("Cancel the {} of {}", job.kind.in_text(), job.subject);
     Ok(Plan::new(title, html! { p { (effect) } }, Command::new("job cancel").argument(&job.id), JOBS, async move {
-        let _: Done = cx.client.post(&route!("/v1/jobs/{}/cancel", job.id), &Done {}).await?;
+        cx.client.cancel_job(&job.id).await?;
         Ok("the job is stopping".to_owned())
-    }))
-}
-
-async fn dismiss(cx: &Context) -> Planned<'_> {
-    let id = cx.fields.text("id");
-    let form =
-        html! { p { "Health no longer reports the failure. The job is not repeated, and stays in the history." } };
-    Ok(Plan::new("Dismiss a failed job", form, Command::new("job dismiss").argument(id), JOBS, async move {
-        let _: Done = cx.client.post(&route!("/v1/jobs/{}/dismiss", id), &Done {}).await?;
-        Ok("the job is no longer reported as a problem".to_owned())
     }))
 }

@@ -8,10 +8,8 @@ use crate::view::layout::Section;
 use crate::view::widgets::command;
 use crate::view::words;
 use maud::html;
-use xsan_api::{
-    ApiError, AtRisk, ClassPlan, ConfirmedHistory, CreateToken, Done, JoinToken, Role, SetDeviceClass, ShutDown,
-    ShutdownReport, route,
-};
+use xsan_api::RemoveNodeQuery;
+use xsan_api::{ApiError, AtRisk, ConfirmedHistory, CreateToken, Role, SetDeviceClass, ShutDown};
 
 pub(crate) const ADD: Action = Action::new("add-host", "Add host", Role::Admin, Section::Hosts, |cx| Box::pin(add(cx)));
 pub(crate) const REMOVE: Action =
@@ -40,7 +38,7 @@ async fn add(cx: &Context) -> Planned<'_> {
         command: Command::new("cluster token").option("minutes", "60").option("uses", "1"),
         back: "/hosts".to_owned(),
         run: Box::pin(async move {
-            let token: JoinToken = cx.client.post("/v1/tokens", &CreateToken { seconds: 3600, uses: 1 }).await?;
+            let token = cx.client.create_join_token(&CreateToken { seconds: 3600, uses: 1 }).await?;
             let join = Command::new("node join")
                 .argument(&token.token)
                 .option("peer", peer)
@@ -67,7 +65,7 @@ async fn remove(cx: &Context) -> Planned<'_> {
             if has_data { "drain it, wait for that to finish, and then shut it down" } else { "shut it down first" };
         return Err(invalid(format!("node {name} is still up"), next_step));
     }
-    let at_risk: Vec<AtRisk> = cx.client.get(&route!("/v1/nodes/{}/data-loss", name)).await?;
+    let at_risk = cx.client.node_data_loss(name).await?;
     if at_risk.iter().any(|volume| volume.is_pending) {
         return Err(invalid(
             "volumes are being checked for data that only this host holds",
@@ -83,7 +81,7 @@ async fn remove(cx: &Context) -> Planned<'_> {
     let gives_up = has_data || !at_risk.is_empty();
     let command = Command::new("node remove").argument(name).flag("accept-data-loss", gives_up);
     let plan = Plan::new(format!("Remove host {name}"), html! {}, command, "/hosts", async move {
-        let Done {} = cx.client.delete(&route!("/v1/nodes/{}?accept_data_loss={}", name, gives_up), &Done {}).await?;
+        cx.client.remove_node(name).query(&RemoveNodeQuery { accept_data_loss: gives_up }).await?;
         Ok(format!("node {name} removed"))
     });
     Ok(plan.losing(&confirmation, text))
@@ -106,7 +104,7 @@ async fn set_class(cx: &Context) -> Planned<'_> {
         route!("/hosts/{}", node.name),
         async move {
             let request = SetDeviceClass { devices: vec![id.to_owned()], class: class.to_owned(), dry_run: false };
-            let plan: ClassPlan = cx.client.post("/v1/device-classes", &request).await?;
+            let plan = cx.client.set_device_class(&request).await?;
             let bytes = words::bytes(Some(plan.moves.iter().map(|planned| planned.bytes).sum()));
             Ok(format!("the disk has the class {class}; about {bytes} will move"))
         },
@@ -126,7 +124,7 @@ async fn shut_down(cx: &Context) -> Planned<'_> {
         command: Command::new("cluster shutdown").flag("force", request.force),
         back: "/hosts".to_owned(),
         run: Box::pin(async move {
-            let report: ShutdownReport = cx.client.post("/v1/cluster/shutdown", &request).await?;
+            let report = cx.client.shut_down(&request).await?;
             Ok(Outcome::Page { title: "Shutdown".to_owned(), body: html! { pre #report { (report.describe()) } } })
         }),
     };
@@ -141,7 +139,7 @@ async fn confirm_history(cx: &Context) -> Planned<'_> {
         command: Command::new("cluster confirm-history"),
         back: "/".to_owned(),
         run: Box::pin(async move {
-            let confirmed: ConfirmedHistory = cx.client.post("/v1/cluster/confirm-history", &Done {}).await?;
+            let confirmed = cx.client.confirm_history().await?;
             Ok(Outcome::Page { title: "History".to_owned(), body: html! { p #report { (confirmed.describe()) } } })
         }),
     };

@@ -1,22 +1,33 @@
 //! Targets of notifications, and muted problems.
 
-use super::plan::{Action, Command, Plan, Planned};
+use super::plan::{Action, Command, Plan, Planned, plain_action};
 use crate::context::Context;
 use crate::fields::{self, Fields, invalid};
 use crate::view::form::{Input, checkbox, select, text_area};
 use crate::view::layout::Section;
 use maud::{Markup, html};
 use xsan_api::{
-    ApiError, CreateNotificationTarget, Done, MailSecurity, MailSettings, MuteInfo, MuteProblem, NotificationKind,
-    NotificationTargetInfo, NotificationTest, Role, TestNotification, route,
+    ApiError, CreateNotificationTarget, MailSecurity, MailSettings, MuteProblem, NotificationKind, Role,
+    TestNotification,
 };
 
 pub(crate) const ADD: Action =
     Action::new("add-target", "Add target", Role::Admin, Section::Settings, |cx| Box::pin(add(cx)));
 pub(crate) const TEST: Action =
     Action::new("test-target", "Send test", Role::Admin, Section::Settings, |cx| Box::pin(test(cx)));
-pub(crate) const REMOVE: Action =
-    Action::new("remove-target", "Remove target", Role::Admin, Section::Settings, |cx| Box::pin(remove(cx)));
+pub(crate) const REMOVE: Action = plain_action!(
+    "remove-target",
+    "Remove target",
+    remove_notification_target,
+    Settings,
+    Plain {
+        field: "id",
+        title: "Remove target {}",
+        command: "notify remove",
+        effect: Effect::Harmless("It is no longer told of failures."),
+        done: "target {} removed",
+    }
+);
 pub(crate) const MUTE: Action =
     Action::new("mute-problem", "Mute", Role::Admin, Section::Settings, |cx| Box::pin(mute(cx, true)));
 pub(crate) const UNMUTE: Action =
@@ -118,7 +129,7 @@ async fn add(cx: &Context) -> Planned<'_> {
             errors_only: input.is_set("errors-only"),
             seconds: Some(fields::seconds("time", time)?),
         };
-        let added: NotificationTargetInfo = cx.client.post("/v1/notification-targets", &request).await?;
+        let added = cx.client.add_notification_target(&request).await?;
         Ok(format!("target {} added; now send a test", added.name))
     }))
 }
@@ -129,8 +140,7 @@ async fn test(cx: &Context) -> Planned<'_> {
         checkbox(&cx.fields, "all-hosts", "Send one from every host, because any host may have to report a failure");
     let command = Command::new("notify test").argument(name).flag("all-hosts", all_hosts);
     Ok(Plan::new(format!("Test target {name}"), form, command, SETTINGS, async move {
-        let path = route!("/v1/notification-targets/{}/test", name);
-        let results: Vec<NotificationTest> = cx.client.post(&path, &TestNotification { all_hosts }).await?;
+        let results = cx.client.test_notification_target(name, &TestNotification { all_hosts }).await?;
         match results
             .into_iter()
             .find_map(|result| Some(format!("sending from {} failed: {}", result.node, result.error?)))
@@ -141,20 +151,6 @@ async fn test(cx: &Context) -> Planned<'_> {
             None => Ok("the receiver has accepted the test".to_owned()),
         }
     }))
-}
-
-async fn remove(cx: &Context) -> Planned<'_> {
-    let (name, form) = (cx.fields.text("id"), html! { p { "It is no longer told of failures." } });
-    Ok(Plan::new(
-        format!("Remove target {name}"),
-        form,
-        Command::new("notify remove").argument(name),
-        SETTINGS,
-        async move {
-            let _: Done = cx.client.delete(&route!("/v1/notification-targets/{}", name), &Done {}).await?;
-            Ok(format!("target {name} removed"))
-        },
-    ))
 }
 
 async fn mute(cx: &Context, is_muted: bool) -> Planned<'_> {
@@ -170,7 +166,7 @@ async fn mute(cx: &Context, is_muted: bool) -> Planned<'_> {
     let command = command.option("for", if is_muted { time } else { "" });
     Ok(Plan::new(format!("{title} {problem}"), form, command, SETTINGS, async move {
         let seconds = if is_muted { fields::seconds("time", time)? } else { 0 };
-        let _: MuteInfo = cx.client.post("/v1/mutes", &MuteProblem { code: code.to_owned(), subject, seconds }).await?;
+        cx.client.mute_problem(&MuteProblem { code: code.to_owned(), subject, seconds }).await?;
         Ok(format!("{problem} {verb}d"))
     }))
 }

@@ -6,6 +6,7 @@ use crate::view::layout::Section;
 use futures::future::BoxFuture;
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
+use xsan_api::operation::Rule;
 use xsan_api::{CommandLine, Role};
 
 pub(super) type Planned<'a> = Result<Plan<'a>, ClientError>;
@@ -72,6 +73,47 @@ impl Action {
         }
     }
 }
+
+/// The texts of an action that is one operation on one object, without further input. `{}` stands for the name of the object.
+pub(super) struct Plain {
+    /// The field that names the object.
+    pub field: &'static str,
+    pub title: &'static str,
+    pub command: &'static str,
+    /// What it does, or what it destroys.
+    pub effect: Effect,
+    pub done: &'static str,
+}
+
+pub(super) enum Effect {
+    Harmless(&'static str),
+    Loss(&'static str),
+}
+
+impl Plain {
+    pub(super) fn plan<'a>(self, cx: &'a Context, rule: Rule, section: Section) -> Plan<'a> {
+        let name = cx.fields.text(self.field);
+        let form = html! { @if let Effect::Harmless(text) = self.effect { p { (text) } } };
+        let command = Command::new(self.command).argument(name);
+        let plan = Plan::new(self.title.replace("{}", name), form, command, section.path(), async move {
+            cx.client.send(rule.method, &rule.path_with(&[name]), b"{}".to_vec()).await?;
+            Ok(self.done.replace("{}", name))
+        });
+        if let Effect::Loss(text) = self.effect { plan.losing(name, text.to_owned()) } else { plan }
+    }
+}
+
+/// Declares a [`Plain`] action. Its role and its request follow from its operation.
+macro_rules! plain_action {
+    ($name:literal, $label:literal, $operation:ident, $section:ident, $plain:expr) => {{
+        use $crate::actions::plan::{Action, Effect, Plain};
+        const RULE: xsan_api::operation::Rule = xsan_api::op::$operation().rule;
+        Action::new($name, $label, RULE.role, Section::$section, |cx| {
+            Box::pin(async move { Ok($plain.plan(cx, RULE, Section::$section)) })
+        })
+    }};
+}
+pub(super) use plain_action;
 
 /// An action with the current input.
 pub(super) struct Plan<'a> {

@@ -3,17 +3,17 @@
 use super::plan::{Action, Command, Loss, Plan, Planned, done};
 use super::volumes::NAME_HINT;
 use crate::context::Context;
-use crate::fields::{self, address, labelled};
+use crate::fields::{self, labelled};
 use crate::view::form::{Input, checkbox, select, select_name};
 use crate::view::layout::Section;
 use crate::view::widgets::{Tone, badge, table};
 use crate::view::words;
 use maud::{Markup, html};
+use xsan_api::SchemesQuery;
 use xsan_api::client::ClientError;
 use xsan_api::text::counted;
 use xsan_api::{
-    ApiError, ChangePolicy, CreatePolicy, CreatePool, CreatedPool, Done, NO_TERM, PolicyInfo, PolicyTerms, Role,
-    Schemes, SetPolicy, route,
+    ApiError, ChangePolicy, CreatePolicy, CreatePool, NO_TERM, PolicyInfo, PolicyTerms, Role, Schemes, SetPolicy,
 };
 use xsan_types::{ErrorKind, Scheme, parse_count, parse_rate};
 
@@ -41,8 +41,10 @@ async fn create(cx: &Context) -> Planned<'_> {
     let (input, domain) = (&cx.fields, cx.fields.text("domain"));
     let (class, journal_class) = (input.text("class"), input.text("journal-class"));
     let classes: Vec<String> = cx.status.classes.iter().flatten().map(|class| class.name.clone()).collect();
-    let schemes: Schemes =
-        cx.client.get(&address("/v1/schemes", &[("failure_domain", domain), ("class", class)])).await?;
+    let failure_domain =
+        input.optional("domain").map(|text| fields::labelled("failure domain", text.parse())).transpose()?;
+    let schemes =
+        cx.client.compare_schemes().query(&SchemesQuery { failure_domain, class: input.optional("class") }).await?;
     let recommended = schemes.schemes.iter().find(|one| one.recommended).map(|one| one.scheme);
     let scheme = match input.optional("scheme") {
         Some(text) => Some(labelled("scheme", text.parse::<Scheme>())?),
@@ -89,7 +91,7 @@ async fn create(cx: &Context) -> Planned<'_> {
                 journal_class: input.optional("journal-class"),
                 ..request
             };
-            let created: CreatedPool = cx.client.post("/v1/pools", &request).await?;
+            let created = cx.client.create_pool(&request).await?;
             done(format!("pool {} created", created.name), POOLS)
         }),
     })
@@ -152,7 +154,7 @@ async fn set_policy(cx: &Context) -> Planned<'_> {
                 policy: Some(policy.to_owned()).filter(|policy| !policy.is_empty()),
                 allow_less_redundancy: false,
             };
-            let _: Done = cx.client.post(&route!("/v1/pools/{}/policy", name), &request).await?;
+            cx.client.set_pool_policy(name, &request).await?;
             done(format!("the default policy of pool {name} is set"), POOLS)
         }),
     })
@@ -167,7 +169,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
         command: Command::new("pool delete").argument(name),
         back: POOLS.to_owned(),
         run: Box::pin(async move {
-            let _: Done = cx.client.delete(&route!("/v1/pools/{}", name), &Done {}).await?;
+            cx.client.delete_pool(name).await?;
             done(format!("pool {name} deleted"), POOLS)
         }),
     })
@@ -243,7 +245,7 @@ async fn create_policy(cx: &Context) -> Planned<'_> {
         back: POOLS.to_owned(),
         run: Box::pin(async move {
             let request = CreatePolicy { name: cx.fields.name("name")?, terms: terms(cx)? };
-            let _: Done = cx.client.post("/v1/policies", &request).await?;
+            cx.client.create_policy(&request).await?;
             done(
                 format!("policy {} created; it takes effect when you assign it to a volume or pool", request.name),
                 POOLS,
@@ -274,7 +276,7 @@ async fn change_policy(cx: &Context) -> Planned<'_> {
         back: POOLS.to_owned(),
         run: Box::pin(async move {
             let request = ChangePolicy { terms: terms(cx)?, allow_less_redundancy };
-            let _: Done = cx.client.patch(&route!("/v1/policies/{}", name), &request).await?;
+            cx.client.change_policy(name, &request).await?;
             done(format!("policy {name} changed"), POOLS)
         }),
     })
@@ -291,7 +293,7 @@ async fn delete_policy(cx: &Context) -> Planned<'_> {
         command: Command::new("policy delete").argument(name),
         back: POOLS.to_owned(),
         run: Box::pin(async move {
-            let _: Done = cx.client.delete(&route!("/v1/policies/{}", name), &Done {}).await?;
+            cx.client.delete_policy(name).await?;
             done(format!("policy {name} deleted"), POOLS)
         }),
     })

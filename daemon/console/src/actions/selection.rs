@@ -9,7 +9,7 @@ use crate::view::layout::Section;
 use maud::html;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, names};
-use xsan_api::{ApiError, CreateSnapshot, CreatedSnapshot, DeleteVolume, Done, Role, SetPolicy, route};
+use xsan_api::{ApiError, CreateSnapshot, DeleteVolume, Role, SetPolicy};
 
 pub(crate) const SNAPSHOT: Action =
     Action::new("snapshot-volumes", "Take snapshots", Role::Operator, Section::Volumes, |cx| Box::pin(snapshot(cx)));
@@ -44,7 +44,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Sends a request for each volume. It stops at an error, which says what has been done.
-    pub async fn each<F: Future<Output = Result<Done, ClientError>>>(
+    pub async fn each<T, F: IntoFuture<Output = Result<T, ClientError>>>(
         &self,
         request: impl Fn(String) -> F,
     ) -> Result<(), ClientError> {
@@ -88,7 +88,7 @@ async fn snapshot(cx: &Context) -> Planned<'_> {
                 name: cx.fields.optional("name"),
                 ..CreateSnapshot::default()
             };
-            let created: CreatedSnapshot = cx.client.post("/v1/snapshots", &request).await?;
+            let created = cx.client.create_snapshot(&request).await?;
             Ok(format!("snapshot {} of {volumes} created", created.name))
         },
     ))
@@ -107,9 +107,7 @@ async fn set_policy(cx: &Context) -> Planned<'_> {
     });
     Ok(Plan::new(format!("Set the policy of {volumes}"), form, command, volumes.back(), async move {
         let request = &SetPolicy { policy: cx.fields.optional("policy"), allow_less_redundancy };
-        volumes
-            .each(|name| async move { cx.client.post(&route!("/v1/volumes/{}/policy", name), request).await })
-            .await?;
+        volumes.each(|name| cx.client.set_volume_policy(&name, request)).await?;
         Ok(format!("the policy of {volumes} is set"))
     }))
 }
@@ -128,7 +126,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
     let confirmation = volumes.to_string();
     let plan = Plan::new(format!("Delete {volumes}"), html! {}, command, "/volumes", async move {
         let request = &DeleteVolume { with_snapshots: true, ..DeleteVolume::default() };
-        volumes.each(|name| async move { cx.client.delete(&route!("/v1/volumes/{}", name), request).await }).await?;
+        volumes.each(|name| cx.client.delete_volume(&name, request)).await?;
         Ok(format!("{volumes} deleted"))
     });
     Ok(plan.losing(&confirmation, text))

@@ -8,7 +8,8 @@ use crate::view::layout::Section;
 use crate::view::words;
 use maud::html;
 use std::collections::BTreeMap;
-use xsan_api::{Done, KeyRotation, OptionInfo, Role, RotateKey, SetReservable, route};
+use xsan_api::FinalizeUpgrade;
+use xsan_api::{OptionInfo, Role, RotateKey, SetReservable};
 
 pub(crate) const OF_VOLUME: Action =
     Action::new("set-volume-options", "Change settings", Role::Operator, Section::Volumes, |cx| {
@@ -39,8 +40,7 @@ const SETTINGS: &str = "/settings";
 
 async fn options<'a>(cx: &'a Context, scope: &'static str, field: &str) -> Planned<'a> {
     let (input, name) = (&cx.fields, cx.fields.name(field)?);
-    let path = route!("/v1/options/{}/{}", scope, name);
-    let options: Vec<OptionInfo> = cx.client.get(&path).await?;
+    let options = cx.client.list_options(scope, &name).await?;
     // Only what the user has edited is sent, so that a change by somebody else stays.
     let shown = |option: &OptionInfo| input.or(&format!("was-{}", option.name), &option.value).to_owned();
     let edited = options
@@ -61,11 +61,14 @@ async fn options<'a>(cx: &'a Context, scope: &'static str, field: &str) -> Plann
         changes.contains_key("encrypt") && options.iter().any(|it| it.name == "encrypt" && it.number != Some(1));
     let (title, message) =
         (format!("Settings of {scope} {name}"), format!("the settings of {scope} {name} are changed"));
+    let object = name.clone();
     let plan = Plan::new(title, form, command, route!("/{}s/{}", scope, name), async move {
         if changes.is_empty() {
             return Err(invalid("no setting was changed", "edit at least one value"));
         }
-        let _: Vec<OptionInfo> = cx.client.patch(&path, &changes).await?;
+        cx.client
+            .set_options(scope, &object, &changes.into_iter().map(|(option, text)| (option, text.into())).collect())
+            .await?;
         Ok(message)
     });
     let text = "Access without the cluster key. The encryption of a volume cannot be turned off again.";
@@ -82,7 +85,7 @@ async fn reservable(cx: &Context) -> Planned<'_> {
         SETTINGS,
         async move {
             let iops = labelled("IOPS", xsan_types::parse_count(text))?;
-            let _: Done = cx.client.post("/v1/reservable", &SetReservable { iops }).await?;
+            cx.client.set_reservable(&SetReservable { iops }).await?;
             Ok(format!("policies can reserve {iops} IOPS"))
         },
     ))
@@ -94,7 +97,7 @@ async fn rotate_key(cx: &Context) -> Planned<'_> {
     }
     let form = html! { p { (words::prose("First add a key to the key file with `xsan key generate FILE`, and copy the file to all hosts. Its last key becomes the cluster key. No data is rewritten.")) } };
     Ok(Plan::new("Rotate the cluster key", form, Command::new("key rotate"), SETTINGS, async move {
-        let rotation: KeyRotation = cx.client.post("/v1/keys/rotate", &RotateKey { key_id: None }).await?;
+        let rotation = cx.client.rotate_key(&RotateKey { key_id: None }).await?;
         Ok(match (rotation.retiring.is_empty(), rotation.retired.is_empty()) {
             (true, true) => format!("key {} already was the cluster key; nothing was changed", rotation.current),
             (true, false) => format!(
@@ -120,7 +123,8 @@ async fn upgrade<'a>(cx: &'a Context, verb: &'static str) -> Planned<'a> {
         Command::new("cluster upgrade").argument(verb),
         SETTINGS,
         async move {
-            let _: Done = cx.client.post(&route!("/v1/upgrade/{}", verb), &Done {}).await?;
+            if is_hold { cx.client.hold_upgrade() } else { cx.client.finalize_upgrade(&FinalizeUpgrade::default()) }
+                .await?;
             Ok(format!("the feature version is {}held", if is_hold { "" } else { "no longer " }))
         },
     );
@@ -138,7 +142,7 @@ async fn support_bundle(cx: &Context) -> Planned<'_> {
         command: Command::new("support-bundle"),
         back: SETTINGS.to_owned(),
         run: Box::pin(async move {
-            Ok(Outcome::File { name: "xsan-support.tar.gz", bytes: cx.client.download("/v1/support-bundle").await? })
+            Ok(Outcome::File { name: "xsan-support.tar.gz", bytes: cx.client.support_bundle().bytes().await? })
         }),
     })
 }

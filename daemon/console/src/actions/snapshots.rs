@@ -8,9 +8,7 @@ use crate::view::form::{Input, select, select_name};
 use crate::view::words;
 use maud::html;
 use xsan_api::client::ClientError;
-use xsan_api::{
-    ApiError, CloneSnapshot, CreateSnapshot, CreatedSnapshot, Done, RolledBack, SnapshotInfo, VolumeActivity, route,
-};
+use xsan_api::{ApiError, CloneSnapshot, CreateSnapshot, SnapshotInfo};
 use xsan_types::{ErrorKind, format_bytes};
 
 pub(crate) const CREATE: Action =
@@ -39,15 +37,14 @@ async fn create(cx: &Context) -> Planned<'_> {
                 name: cx.fields.optional("name"),
                 ..CreateSnapshot::default()
             };
-            let created: CreatedSnapshot = cx.client.post("/v1/snapshots", &request).await?;
+            let created = cx.client.create_snapshot(&request).await?;
             done(format!("snapshot {volume}@{} created", created.name), page_of(volume))
         }),
     })
 }
 
 async fn snapshots(cx: &Context) -> Result<Vec<SnapshotInfo>, ClientError> {
-    let path = route!("/v1/volumes/{}/activity", cx.fields.name("volume")?);
-    Ok(cx.client.get::<VolumeActivity>(&path).await?.snapshots)
+    Ok(cx.client.volume_activity(&cx.fields.name("volume")?).await?.snapshots)
 }
 
 async fn selected(cx: &Context) -> Result<SnapshotInfo, ClientError> {
@@ -87,8 +84,7 @@ async fn make_clone(cx: &Context) -> Planned<'_> {
             let (pool, policy) = (cx.fields.optional("pool"), cx.fields.optional("policy"));
             let request =
                 CloneSnapshot { name: cx.fields.name("name")?, size, pool, policy, ..CloneSnapshot::default() };
-            let _: Done =
-                cx.client.post(&route!("/v1/volumes/{}/snapshots/{}/clone", volume, source), &request).await?;
+            cx.client.clone_snapshot(volume, &source, &request).await?;
             done(format!("volume {} cloned from {volume}@{source}", request.name), page_of(&request.name))
         }),
     })
@@ -109,8 +105,7 @@ async fn roll_back(cx: &Context) -> Planned<'_> {
         command: Command::new("snapshot rollback").argument(&format!("{volume}@{name}")),
         back: page_of(&volume),
         run: Box::pin(async move {
-            let path = route!("/v1/volumes/{}/snapshots/{}/rollback", volume, name);
-            let result: RolledBack = cx.client.post(&path, &Done {}).await?;
+            let result = cx.client.roll_back(&volume, &name).await?;
             let kept = match result.kept_volume {
                 Some(kept) => {
                     format!("its index was lost, so a clone has replaced it, and the damaged volume is now {kept}")
@@ -134,7 +129,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
         command: Command::new("snapshot delete").argument(&format!("{volume}@{name}")),
         back: page_of(&volume),
         run: Box::pin(async move {
-            let _: Done = cx.client.delete(&route!("/v1/volumes/{}/snapshots/{}", volume, name), &Done {}).await?;
+            cx.client.delete_snapshot(&volume, &name).await?;
             done(format!("snapshot {volume}@{name} deleted"), page_of(&volume))
         }),
     })

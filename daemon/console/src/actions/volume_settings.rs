@@ -11,8 +11,7 @@ use maud::html;
 use std::collections::BTreeMap;
 use xsan_api::text::{counted, exact_duration};
 use xsan_api::{
-    ChangeLabels, ChangeSchedule, ChangeVolume, Done, Grant, Grantee, LockSnapshot, ReleaseClients, ReleasedClients,
-    Role, SetAddress, SetPool, VolumeAccess, VolumeSummary, route,
+    ChangeLabels, ChangeSchedule, ChangeVolume, Grant, Grantee, LockSnapshot, ReleaseClients, Role, SetAddress, SetPool,
 };
 
 pub(crate) const RENAME: Action =
@@ -54,7 +53,7 @@ async fn rename(cx: &Context) -> Planned<'_> {
         run: Box::pin(async move {
             let new = cx.fields.name("name")?;
             let request = ChangeVolume { name: Some(new.clone()), ..ChangeVolume::default() };
-            let _: Done = cx.client.patch(&route!("/v1/volumes/{}", name), &request).await?;
+            cx.client.change_volume(name, &request).await?;
             done(format!("volume {name} renamed to {new}"), page_of(&new))
         }),
     })
@@ -62,7 +61,7 @@ async fn rename(cx: &Context) -> Planned<'_> {
 
 async fn label(cx: &Context) -> Planned<'_> {
     let name = cx.fields.name("volume")?;
-    let old = cx.client.get::<VolumeSummary>(&route!("/v1/volumes/{}", name)).await?.labels;
+    let old = cx.client.show_volume(&name).await?.labels;
     let pairs = old.pairs().collect::<Vec<_>>().join(", ");
     let (description, text) = (cx.fields.or("description", &old.description), cx.fields.or("labels", &pairs));
     let mut labels: BTreeMap<_, _> = old.labels.keys().map(|key| (key.clone(), None)).collect();
@@ -86,7 +85,7 @@ async fn label(cx: &Context) -> Planned<'_> {
         command.required_option("description", description, ""),
         page_of(&name),
         async move {
-            let _: Done = cx.client.patch(&route!("/v1/volumes/{}/labels", name), &request).await?;
+            cx.client.label_volume(&name, &request).await?;
             Ok(format!("the labels of volume {name} are set"))
         },
     ))
@@ -120,7 +119,7 @@ async fn move_to_pool(cx: &Context) -> Planned<'_> {
         page_of(name),
         async move {
             let request = SetPool { pool: pool.clone(), allow_less_redundancy };
-            let _: Done = cx.client.post(&route!("/v1/volumes/{}/pool", name), &request).await?;
+            cx.client.set_pool(name, &request).await?;
             Ok(format!("volume {name} is moving to pool {pool}"))
         },
     ))
@@ -132,7 +131,7 @@ async fn set_address(cx: &Context) -> Planned<'_> {
     let address = cx.fields.or("address", old.map_or("", |it| &it.address));
     let interface = cx.fields.or("interface", old.and_then(|it| it.interface.as_deref()).unwrap_or_default());
     let hint = "An unused IP address with its prefix length, for example 10.0.0.50/24. Leave it empty for none.";
-    let access: VolumeAccess = cx.client.get(&route!("/v1/volumes/{}/grants", name)).await?;
+    let access = cx.client.list_grants(name).await?;
     let who = Some(cx.fields.text("admit")).filter(|who| !who.is_empty() && !address.is_empty());
     let is_network = |who: &str| who.split('/').next().is_some_and(|it| it.parse::<std::net::IpAddr>().is_ok());
     let grantee = who.map(|who| match is_network(who) {
@@ -164,7 +163,7 @@ async fn set_address(cx: &Context) -> Planned<'_> {
         ),
     };
     let run = async move {
-        let _: Done = cx.client.post(&route!("/v1/volumes/{}/address", name), &request).await?;
+        cx.client.set_address(name, &request).await?;
         Ok(format!("volume {name} has {outcome}"))
     };
     let loss = old.map(|old| Loss::new(name, format!("A change disconnects the guests that use {}.", old.address)));
@@ -181,7 +180,7 @@ async fn flatten(cx: &Context) -> Planned<'_> {
         Command::new("volume flatten").argument(name),
         page_of(name),
         async move {
-            let _: Done = cx.client.post(&route!("/v1/volumes/{}/flatten", name), &Done {}).await?;
+            cx.client.flatten_volume(name).await?;
             Ok(format!("volume {name} is being flattened"))
         },
     ))
@@ -199,8 +198,7 @@ async fn lock(cx: &Context) -> Planned<'_> {
         page_of(&volume),
         async move {
             let request = LockSnapshot { seconds: fields::seconds("duration", time)?.into() };
-            let _: Done =
-                cx.client.post(&route!("/v1/volumes/{}/snapshots/{}/lock", volume, snapshot), &request).await?;
+            cx.client.lock_snapshot(&volume, &snapshot, &request).await?;
             Ok(format!("snapshot {which} locked"))
         },
     ))
@@ -230,7 +228,7 @@ async fn schedule(cx: &Context) -> Planned<'_> {
                 (retention.counts()?, Some(fields::seconds("interval", &every)?));
             request = ChangeSchedule { every_seconds, keep, daily, weekly, time_zone: retention.time_zone() };
         }
-        let _: Done = cx.client.post(&route!("/v1/volumes/{}/schedule", name), &request).await?;
+        cx.client.set_snapshot_schedule(name, &request).await?;
         Ok(format!("the snapshot schedule of {name} is {}", if every.is_empty() { "removed" } else { "set" }))
     }))
 }
@@ -248,8 +246,7 @@ async fn release(cx: &Context) -> Planned<'_> {
         Command::new("volume release").argument(name),
         page_of(name),
         async move {
-            let _: Done =
-                cx.client.post(&route!("/v1/volumes/{}/release", name), &ReleaseClients { client: None }).await?;
+            cx.client.release_clients(name, &ReleaseClients { client: None }).await?;
             Ok(format!("the disconnected clients of {name} are released"))
         },
     ))
@@ -259,7 +256,7 @@ async fn fence(cx: &Context) -> Planned<'_> {
     let name = &cx.status.volume(cx.fields.text("volume"))?.name;
     let form = html! { p { "Fence the volume before you restart its guest on another host, so that the old instance cannot write again." } };
     let run = async move {
-        let done: ReleasedClients = cx.client.post(&route!("/v1/volumes/{}/fence", name), &Done {}).await?;
+        let done = cx.client.fence_clients(name).await?;
         Ok(format!("volume {name}: fenced {}", counted(done.released.len(), "client")))
     };
     let plan = Plan::new(
@@ -277,8 +274,7 @@ async fn unfence(cx: &Context) -> Planned<'_> {
     let name = &cx.status.volume(cx.fields.text("volume"))?.name;
     let form = html! { p { "This admits the fenced certificates and addresses. First make sure that their old guests have stopped. XSAN watches for 20 s whether one reconnects, but cannot see an idle one." } };
     let run = async move {
-        let (route, all) = (route!("/v1/volumes/{}/fence", name), xsan_api::UnfenceClients::default());
-        let done: xsan_api::FencedClients = cx.client.delete(&route, &all).await?;
+        let done = cx.client.unfence_clients(name, &xsan_api::UnfenceClients::default()).await?;
         Ok(format!("volume {name}: unfenced {}", counted(done.processes.len(), "client")))
     };
     let command = Command::new("volume unfence").argument(name);

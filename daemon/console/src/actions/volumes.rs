@@ -11,8 +11,8 @@ use maud::html;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
 use xsan_api::{
-    ApiError, ChangeVolume, CreateVolume, DeleteVolume, DeletedVolume, Done, PurgeVolume, RestoreVolume,
-    RestoredVolume, Role, SetPolicy, Severity, TrashedVolume, VolumeInfo, route,
+    ApiError, ChangeVolume, CreateVolume, DeleteVolume, PurgeVolume, RestoreVolume, Role, SetPolicy, Severity,
+    TrashedVolume, VolumeInfo,
 };
 use xsan_types::{BLOCK_BYTES, ErrorKind, format_bytes};
 
@@ -79,7 +79,7 @@ async fn create(cx: &Context) -> Planned<'_> {
             let (name, size) = (input.name("name")?, fields::size("size", input.text("size"))?);
             let (pool, policy) = (input.optional("pool"), input.optional("policy"));
             let request = CreateVolume { name: name.clone(), size, pool, policy, encrypt, ..CreateVolume::default() };
-            let _: Done = cx.client.post("/v1/volumes", &request).await?;
+            cx.client.create_volume(&request).await?;
             done(format!("volume {name} created"), page_of(&name))
         }),
     })
@@ -116,7 +116,7 @@ async fn resize(cx: &Context) -> Planned<'_> {
         run: Box::pin(async move {
             let size = size?;
             let request = ChangeVolume { size: Some(size), shrink, name: None };
-            let _: Done = cx.client.patch(&route!("/v1/volumes/{}", name), &request).await?;
+            cx.client.change_volume(&name, &request).await?;
             done(format!("volume {name} resized to {}", format_bytes(size)), page_of(&name))
         }),
     })
@@ -146,7 +146,7 @@ async fn set_policy(cx: &Context) -> Planned<'_> {
                 policy: Some(policy.to_owned()).filter(|policy| !policy.is_empty()),
                 allow_less_redundancy,
             };
-            let _: Done = cx.client.post(&route!("/v1/volumes/{}/policy", name), &request).await?;
+            cx.client.set_volume_policy(name, &request).await?;
             done(format!("the policy of volume {name} is set"), page_of(name))
         }),
     })
@@ -174,7 +174,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
         command: command.flag("force", request.force),
         back: page_of(name),
         run: Box::pin(async move {
-            let deleted: DeletedVolume = cx.client.delete(&route!("/v1/volumes/{}", name), &request).await?;
+            let deleted = cx.client.delete_volume(name, &request).await?;
             let mut message = match deleted.kept_seconds {
                 Some(_) if deleted.is_short_of_room => {
                     format!(
@@ -196,7 +196,7 @@ async fn delete(cx: &Context) -> Planned<'_> {
 
 async fn trashed(cx: &Context) -> Result<TrashedVolume, ClientError> {
     let (name, id) = (cx.fields.name("volume")?, cx.fields.text("id"));
-    let found: Vec<TrashedVolume> = cx.client.get("/v1/overview/trash").await?;
+    let found = cx.client.overview_trash().await?;
     let missing = || ApiError::new(ErrorKind::NotFound, format!("volume {name} is not in the trash"), "").into();
     // A volume that is deleted later takes over the name.
     found.into_iter().find(|volume| volume.id.to_string() == id).ok_or_else(missing)
@@ -220,7 +220,7 @@ async fn restore(cx: &Context) -> Planned<'_> {
         back: "/trash".to_owned(),
         run: Box::pin(async move {
             let request = RestoreVolume { name: cx.fields.optional("name"), no_space_reservation: false };
-            let restored: RestoredVolume = cx.client.post(&route!("/v1/trash/{}/restore", name), &request).await?;
+            let restored = cx.client.restore_volume(&name, &request).await?;
             let address =
                 restored.lost_address.map(|address| format!(" without its service address {address}, which is in use"));
             done(format!("volume {} restored{}", restored.name, address.unwrap_or_default()), page_of(&restored.name))
@@ -243,7 +243,7 @@ async fn purge(cx: &Context) -> Planned<'_> {
         command: Command::new("volume delete").argument(&name).flag("now", true).flag("with-snapshots", snapshots > 0),
         back: "/trash".to_owned(),
         run: Box::pin(async move {
-            let _: Done = cx.client.post(&route!("/v1/trash/{}/purge", name), &PurgeVolume { id }).await?;
+            cx.client.purge_volume(&name, &PurgeVolume { id }).await?;
             done(format!("volume {name} deleted permanently"), "/trash")
         }),
     })

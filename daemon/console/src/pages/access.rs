@@ -6,10 +6,10 @@ use crate::view::layout::{Page, Section};
 use crate::view::widgets::{Tone, badge, bar, callout, card, empty, loaded, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
+use xsan_api::PageQuery;
 use xsan_api::client::ClientError;
 use xsan_api::{
-    ApiTokenInfo, ApiTokenState, ClientInfo, ClusterAccess, DefaultAccess, DefaultGrants, Grant, Grantee, Role,
-    TenantInfo, VolumeAccess, route,
+    ApiTokenInfo, ApiTokenState, ClientInfo, DefaultAccess, Grant, Grantee, Role, TenantInfo, VolumeAccess,
 };
 
 pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
@@ -20,7 +20,7 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
             html! { section.card { (empty("Not available", "Without quorum, this host cannot confirm your token.", html! {})) } },
         ));
     }
-    let (other, text) = match cx.client.get::<ClusterAccess>("/v1/access?limit=1").await?.default {
+    let (other, text) = match cx.client.list_access().query(&PageQuery::first()).await?.default {
         DefaultAccess::Allow => (
             "deny",
             "The default is allow: until its first grant, a volume is open to the guests on the hosts, but not to the network.",
@@ -30,9 +30,9 @@ pub(super) async fn page(cx: &Context) -> Result<Page, ClientError> {
         }
     };
     let defaults = defaults(cx).await?;
-    let clients = clients(cx, &cx.client.get::<Vec<_>>("/v1/clients").await?);
-    let tokens = tokens(cx, &cx.client.get::<Vec<_>>("/v1/api-tokens").await?);
-    let tenants = tenants(cx, &cx.client.get::<Vec<_>>("/v1/tenants").await?);
+    let clients = clients(cx, &cx.client.list_clients().await?);
+    let tokens = tokens(cx, &cx.client.list_api_tokens().await?);
+    let tenants = tenants(cx, &cx.client.list_tenants().await?);
     Ok(page(html! {
         (card("defaults", "Defaults", grants::SET_DEFAULT.button(cx, &[("id", other)]), html! { p.pad { (text) " The page of a volume shows its grants." } (defaults) }))
         (card("clients", "NBD clients", identities::CREATE_CLIENT.button(cx, &[]), clients))
@@ -49,7 +49,7 @@ async fn defaults(cx: &Context) -> Result<Markup, ClientError> {
     let mut rows = Vec::new();
     for (scope, field, names) in [("pool", "of-pool", cx.pool_names()), ("policy", "of-policy", cx.policy_names())] {
         for name in &names {
-            let defaults: DefaultGrants = cx.client.get(&route!("/v1/default-grants/{}/{}", scope, name)).await?;
+            let defaults = cx.client.list_default_grants(scope, name).await?;
             rows.push(html! { tr data-key={ (scope) (name) } {
                 th scope="row" { (words::capitalized(scope)) " " (name) }
                 td {

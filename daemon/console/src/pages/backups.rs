@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 use xsan_api::client::ClientError;
 use xsan_api::text::{exact_duration, names};
-use xsan_api::{BackupInfo, BackupScheduleInfo, RepositoryInfo, VerificationInfo, route};
+use xsan_api::{BackupInfo, BackupScheduleInfo, RepositoryInfo, VerificationInfo};
 
 /// A slow repository must not make the page stale. A later refresh shows its backups.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -147,7 +147,7 @@ fn verification(cx: &Context, verification: &VerificationInfo) -> Markup {
 }
 
 pub(super) async fn repository(cx: &Context, name: &str) -> Result<Page, ClientError> {
-    let repository: RepositoryInfo = cx.client.get(&route!("/v1/repositories/{}", name)).await?;
+    let repository = cx.client.show_repository(name).await?;
     let (path, search) = (route!("/backups/{}", name), cx.fields.text("q"));
     let list = |all: &Vec<BackupInfo>| {
         let mut backups: Vec<&BackupInfo> = all.iter().filter(|backup| backup.volume.contains(search)).collect();
@@ -168,8 +168,7 @@ pub(super) async fn repository(cx: &Context, name: &str) -> Result<Page, ClientE
             @else { (table("Backups", &with_actions(&["Volume", "Content of", "Size", "Sent", "ID"]), rows)) (pager) }
         }
     };
-    let content = match cx.env.timeout(LIST_TIMEOUT, cx.client.get(&route!("/v1/repositories/{}/backups", name))).await
-    {
+    let content = match cx.env.timeout(LIST_TIMEOUT, cx.client.list_backups(name)).await {
         Some(backups) => loaded(&backups, list),
         None => empty("Still listing", "The repository is slow to respond.", html! {}),
     };

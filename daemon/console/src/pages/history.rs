@@ -5,15 +5,18 @@ use crate::view::chart::Chart;
 use crate::view::widgets::{card, loaded, tabs};
 use crate::view::words;
 use maud::{Markup, html};
+use xsan_api::client::Call;
 use xsan_api::{History, HistoryPoint};
+use xsan_api::{HistoryQuery, HistoryRange};
 
 /// The shortest time axis.
 const STEPS_MIN: u64 = 30;
 
-/// The history that `route` returns, on the page with the address `page`.
-pub(super) async fn section(cx: &Context, page: &str, route: &str) -> Markup {
+/// The history that `call` returns, on the page with the address `page`.
+pub(super) async fn section(cx: &Context, page: &str, call: Call<'_, HistoryQuery, History>) -> Markup {
     let is_day = cx.fields.text("range") == "day";
-    let history = cx.client.get(&format!("{route}?range={}", if is_day { "day" } else { "hour" })).await;
+    let history =
+        call.query(&HistoryQuery { range: if is_day { HistoryRange::Day } else { HistoryRange::Hour } }).await;
     let ranges = tabs("Period", &[("Last hour", page, !is_day), ("Last day", &format!("{page}?range=day"), is_day)]);
     card("performance", "Client I/O", ranges, loaded(&history, charts))
 }

@@ -10,7 +10,8 @@ use maud::{Markup, html};
 use std::collections::BTreeMap;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{DeviceInfo, DiskHealth, JobInfo, NodeStatus, ObjectKind, Outlook, Problem, Rebuild, route};
+use xsan_api::{DeviceInfo, DiskHealth, JobInfo, NodeStatus, ObjectKind, Problem, Rebuild};
+use xsan_api::{JobKind, JobQuery, JobState, WhatIfQuery};
 use xsan_types::format_bytes;
 
 const NO_RACK: &str = "Without a rack";
@@ -18,7 +19,7 @@ const NO_RACK: &str = "Without a rack";
 /// The effect of losing nodes, with the command that predicts it.
 async fn what_if(cx: &Context, nodes: &[&str]) -> Markup {
     let list = nodes.join(",");
-    let effect: Result<Outlook, _> = cx.client.get(&route!("/v1/overview/what-if?lose={}", list)).await;
+    let effect = cx.client.overview_what_if().query(&WhatIfQuery { lose: list.clone() }).await;
     html! {
         div.pad {
             (loaded(&effect, |effect| outlook::render(&cx.status, nodes, effect)))
@@ -158,8 +159,12 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
         problem.concerns(ObjectKind::Node, name)
             || node.devices.iter().any(|device| problem.concerns(ObjectKind::Device, &device.id))
     };
-    let mut removals: Vec<JobInfo> =
-        cx.client.get("/v1/jobs?state=running&kind=remove_device").await.unwrap_or_default();
+    let mut removals: Vec<JobInfo> = cx
+        .client
+        .list_jobs()
+        .query(&JobQuery { state: Some(JobState::Running), kind: Some(JobKind::RemoveDevice), ..JobQuery::default() })
+        .await
+        .unwrap_or_default();
     removals.retain(|job| node.devices.iter().any(|device| device.id == job.subject));
     // A node is also draining while all its disks are being removed.
     let can_drain = !node.witness && (removals.is_empty() || removals.len() < node.devices.len());
@@ -171,7 +176,7 @@ pub(super) async fn node(cx: &Context, name: &str) -> Result<Page, ClientError> 
     details.extend((!mapped.is_empty()).then_some(("Mapped devices", links)));
     // The nodes of `xsan dev` share their counters.
     let io = match !node.witness && cx.node.is_some() {
-        true => history::section(cx, &route!("/hosts/{}", name), &route!("/v1/nodes/{}/history", name)).await,
+        true => history::section(cx, &route!("/hosts/{}", name), cx.client.node_history(name)).await,
         false => html! {},
     };
     Ok(Page {

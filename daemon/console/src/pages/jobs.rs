@@ -6,14 +6,15 @@ use crate::view::layout::{Page, Section};
 use crate::view::widgets::{Tone, badge, bar, card, empty, loaded, paged, table, with_actions};
 use crate::view::words;
 use maud::{Markup, html};
+use xsan_api::JobQuery;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{HealthCode, JobInfo, JobKind, JobState, JobStatus, route};
+use xsan_api::{HealthCode, JobInfo, JobKind, JobState, JobStatus};
 
 /// Background work beyond this number is only counted.
 const LISTED_MAX: usize = 20;
 
 pub(super) async fn page(cx: &Context) -> Page {
-    let requested = loaded(&cx.client.get("/v1/jobs").await, |jobs: &Vec<JobInfo>| {
+    let requested = loaded(&cx.client.list_jobs().await, |jobs: &Vec<JobInfo>| {
         let jobs = newest_first(jobs);
         let (page, pager) = paged(&jobs, cx.fields.text("page"), "/jobs", &[]);
         html! {
@@ -49,7 +50,8 @@ fn newest_first(jobs: &[JobInfo]) -> Vec<&JobInfo> {
 
 /// The last jobs of a volume, unless it has had none.
 pub(super) async fn of_volume(cx: &Context, name: &str) -> Markup {
-    let mut jobs: Vec<JobInfo> = cx.client.get(&route!("/v1/jobs?subject={}", name)).await.unwrap_or_default();
+    let query = JobQuery { subject: Some(name.to_owned()), ..JobQuery::default() };
+    let mut jobs = cx.client.list_jobs().query(&query).await.unwrap_or_default();
     jobs.retain(|job| job.kind != JobKind::Drain);
     let last = &newest_first(&jobs)[..jobs.len().min(3)];
     html! { @if !last.is_empty() { (card("jobs", "Jobs", html! { a href="/jobs" { "All jobs" } }, list(cx, last))) } }

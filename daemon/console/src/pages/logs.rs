@@ -7,7 +7,7 @@ use crate::view::widgets::{Tone, badge, callout, empty, table, tabs};
 use crate::view::words;
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
-use xsan_api::{AuditPage, AuditQuery, AuditResult, EventPage, EventQuery, EventSeverity, Role};
+use xsan_api::{AuditQuery, AuditResult, EventQuery, EventSeverity, Role};
 
 const PAGE_ROWS: usize = 50;
 
@@ -57,7 +57,7 @@ pub(super) async fn events(cx: &Context) -> Result<Page, ClientError> {
     ];
     let lowest = levels.iter().find(|level| level.0 == cx.fields.text("severity")).unwrap_or(&levels[0]).2;
     let query = EventQuery { before, limit: Some(PAGE_ROWS), severity: Some(lowest), search, ..EventQuery::default() };
-    let page: EventPage = cx.client.get(&query.path()).await?;
+    let page = cx.client.search_events().query(&query).await?;
     let rows = html! {
         @for event in &page.events {
             tr data-key=(event.number) {
@@ -106,7 +106,7 @@ pub(super) async fn audit(cx: &Context) -> Result<Page, ClientError> {
     let result = AuditResult::ALL.into_iter().find(|result| result.name() == cx.fields.text("result"));
     let (search, before) = (cx.fields.optional("q"), cx.fields.optional("before"));
     let query = AuditQuery { before, limit: Some(PAGE_ROWS), result, search, ..AuditQuery::default() };
-    let page: AuditPage = cx.client.get(&query.path()).await?;
+    let page = cx.client.search_audit_log().query(&query).await?;
     let rows = html! {
         @for entry in &page.entries {
             tr {

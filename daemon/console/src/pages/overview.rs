@@ -12,7 +12,7 @@ use xsan_api::text::counted;
 use xsan_api::{Overview, Tolerance};
 
 pub(super) async fn page(cx: &Context) -> Page {
-    let io = history::section(cx, "/", "/v1/history").await;
+    let io = history::section(cx, "/", cx.client.cluster_history()).await;
     let body = html! {
         (summary(cx))
         (problems::section(cx, cx.status.problems.iter().collect()))

@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::view::widgets::{bar, command, empty, kept, loaded, table};
 use crate::view::words;
 use maud::{Markup, html};
-use xsan_api::{DataLocation, Endpoint, Grantee, LibvirtDisk, VolumeAccess, VolumeInfo, route};
+use xsan_api::{DataLocation, Endpoint, Grantee, VolumeAccess, VolumeInfo};
 
 pub(super) async fn locations(cx: &Context, volume: &VolumeInfo) -> Markup {
     let render = |all: &Vec<DataLocation>| {
@@ -28,10 +28,7 @@ pub(super) async fn locations(cx: &Context, volume: &VolumeInfo) -> Markup {
             p.foot.muted.small { "As of " (words::date(cx.now_millis)) ". Reload the page to count again." }
         }
     };
-    let own = kept(cx.is_refresh, async {
-        loaded(&cx.client.get(&route!("/v1/volumes/{}/locations", volume.name)).await, render)
-    })
-    .await;
+    let own = kept(cx.is_refresh, async { loaded(&cx.client.list_locations(&volume.name).await, render) }).await;
     html! {
         (own)
         @if !volume.borrowed_from.is_empty() { p.foot.small { "It also reads " (words::bytes(volume.borrowed_bytes)) " of " (volume.borrowed_from.join(", ")) "." } }
@@ -65,13 +62,12 @@ pub(super) async fn connection(cx: &Context, volume: &VolumeInfo, access: Option
     };
     let network = kept(cx.is_refresh, async {
         if uses_tls || is_plain {
-            loaded(&cx.client.get(&route!("/v1/volumes/{}/endpoints", volume.name)).await, render)
+            loaded(&cx.client.list_endpoints(&volume.name).await, render)
         } else {
             html! {}
         }
     });
-    let (network, libvirt) =
-        (network.await, cx.client.get::<LibvirtDisk>(&route!("/v1/volumes/{}/libvirt", volume.name)).await);
+    let (network, libvirt) = (network.await, cx.client.libvirt_disk(&volume.name).await);
     html! {
         (network)
         div.pad {

@@ -8,7 +8,7 @@ use crate::view::widgets::{Tone, badge, card, empty, facts, paged, table};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::text::{counted, exact_duration, in_words};
-use xsan_api::{ClassStatus, Compliance, ComplianceState, ObjectKind, PoolStatus, route};
+use xsan_api::{ClassStatus, Compliance, ComplianceState, ObjectKind, PoolStatus};
 
 pub(super) fn page(cx: &Context) -> Page {
     let body = html! {
@@ -31,7 +31,7 @@ pub(super) fn page(cx: &Context) -> Page {
 pub(super) async fn one(cx: &Context, name: &str) -> Result<Page, xsan_api::client::ClientError> {
     let status = cx.status.pool(name)?;
     let io = match status.index_of {
-        None => history::section(cx, &route!("/pools/{}", name), &route!("/v1/pools/{}/history", name)).await,
+        None => history::section(cx, &route!("/pools/{}", name), cx.client.pool_history(name)).await,
         Some(_) => html! {},
     };
     Ok(Page {

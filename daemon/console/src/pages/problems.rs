@@ -7,7 +7,7 @@ use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::incidents::{Incident, incidents};
 use xsan_api::text::{counted, names};
-use xsan_api::{ClusterStatus, HealthCode, ObjectKind, Problem, route};
+use xsan_api::{ClusterStatus, HealthCode, ObjectKind, Problem};
 
 /// Problems beyond this number are only counted.
 const LISTED_MAX: usize = 20;

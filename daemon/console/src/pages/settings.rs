@@ -11,12 +11,10 @@ use xsan_api::{KeyStatus, MuteInfo, NotificationTargetInfo, Reservable, Role, Up
 pub(super) async fn page(cx: &Context) -> Page {
     // It makes every host read its key file or run its key command.
     let keys = match cx.caller.role == Role::Admin && cx.has_quorum {
-        true => {
-            kept(cx.is_refresh, async { loaded(&cx.client.get("/v1/keys").await, |status| keys(cx, status)) }).await
-        }
+        true => kept(cx.is_refresh, async { loaded(&cx.client.key_status().await, |status| keys(cx, status)) }).await,
         false => html! { p.pad.muted { "Checking the keys needs an admin and a quorum." } },
     };
-    let upgrade = loaded(&cx.client.get("/v1/upgrade").await, |status| upgrade(cx, status));
+    let upgrade = loaded(&cx.client.upgrade_status().await, |status| upgrade(cx, status));
     let general = loaded(&cx.client.reservable().await, |Reservable { iops, reserved_iops }| {
         facts(&[
             ("Cluster ID", html! { code { (cx.status.cluster) } }),
@@ -31,10 +29,10 @@ pub(super) async fn page(cx: &Context) -> Page {
         ])
     });
     let targets = match cx.caller.role {
-        Role::Admin => loaded(&cx.client.get::<Vec<_>>("/v1/notification-targets").await, |all| targets(cx, all)),
+        Role::Admin => loaded(&cx.client.list_notification_targets().await, |all| targets(cx, all)),
         _ => html! { p.pad.muted { "Only admins can see the targets." } },
     };
-    let mutes = loaded(&cx.client.get::<Vec<_>>("/v1/mutes").await, |all| mutes(cx, all));
+    let mutes = loaded(&cx.client.list_mutes().await, |all| mutes(cx, all));
     let body = html! {
         (card("general", "Cluster", html! {}, general))
         (card("notifications", "Notifications", notifications::ADD.button(cx, &[]), html! { (targets) (mutes) }))

@@ -8,8 +8,9 @@ use futures::future::{join, join_all};
 use maud::{Markup, html};
 use std::cmp::Reverse;
 use std::time::Duration;
+use xsan_api::BackupQuery;
 use xsan_api::text::{counted, exact_duration, in_words};
-use xsan_api::{BackupInfo, SnapshotInfo, VolumeBackup, VolumeBackups, VolumeInfo, route};
+use xsan_api::{BackupInfo, SnapshotInfo, VolumeBackup, VolumeBackups, VolumeInfo};
 use xsan_types::format_bytes;
 
 /// A slow repository must not delay the page. A later refresh shows its backups.
@@ -28,11 +29,12 @@ pub(super) async fn all_backups(cx: &Context, volume: &VolumeInfo) -> Backups {
     let (repositories, mut all, mut lists) =
         (cx.repositories().await.unwrap_or_default(), Backups::default(), Vec::new());
     for repository in &repositories {
-        let path = route!("/v1/repositories/{}/backups?volume_id={}", repository.name, volume.id);
-        lists.push(async move { cx.env.timeout(BACKUPS_TIMEOUT, cx.client.get::<Vec<BackupInfo>>(&path)).await });
+        let query = BackupQuery { volume_id: Some(volume.id), ..BackupQuery::default() };
+        lists.push(cx.env.timeout(BACKUPS_TIMEOUT, cx.client.list_backups(&repository.name).query(&query)));
     }
-    let path = route!("/v1/volumes/{}/backups", volume.name);
-    let (lists, scheduled) = join(join_all(lists), cx.env.timeout(BACKUPS_TIMEOUT, cx.client.get(&path))).await;
+
+    let (lists, scheduled) =
+        join(join_all(lists), cx.env.timeout(BACKUPS_TIMEOUT, cx.client.volume_backups(&volume.name))).await;
     let named = repositories.into_iter().zip(lists).map(|(repository, list)| {
         let convert = |BackupInfo { id, made_at_millis, size, sent_bytes, damaged, .. }| VolumeBackup {
             id,

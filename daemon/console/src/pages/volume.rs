@@ -10,18 +10,18 @@ use crate::view::{states, words};
 use maud::{Markup, html};
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{Compliance, ObjectKind, Role, VolumeActivity, VolumeInfo, VolumeSummary, route};
+use xsan_api::{Compliance, ObjectKind, Role, VolumeActivity, VolumeInfo, VolumeSummary};
 use xsan_types::format_bytes;
 
 pub(super) async fn page(cx: &Context, name: &str) -> Result<Page, ClientError> {
     let volume = cx.status.volume(name)?;
-    let activity: VolumeActivity = cx.client.get(&route!("/v1/volumes/{}/activity", name)).await?;
+    let activity = cx.client.volume_activity(name).await?;
     let may_see_grants = cx.caller.role >= Role::Operator && cx.has_quorum;
-    let grants = if may_see_grants { Some(cx.client.get(&route!("/v1/volumes/{}/grants", name)).await) } else { None };
-    let paths = [route!("/volumes/{}", name), route!("/v1/volumes/{}/history", name), route!("/v1/volumes/{}", name)];
+    let grants = if may_see_grants { Some(cx.client.list_grants(name).await) } else { None };
+    let page = route!("/volumes/{}", name);
     let (io, summary, backups, jobs, locations, connection) = futures::join!(
-        history::section(cx, &paths[0], &paths[1]),
-        cx.client.get::<VolumeSummary>(&paths[2]),
+        history::section(cx, &page, cx.client.volume_history(name)),
+        cx.client.show_volume(name).into_future(),
         all_backups(cx, volume),
         jobs::of_volume(cx, name),
         placement::locations(cx, volume),

@@ -8,9 +8,9 @@ use crate::view::widgets::{badge, empty, paged, table, table_with, tabs};
 use crate::view::{states, words};
 use maud::{Markup, html};
 use std::cmp::Ordering;
+use xsan_api::VolumeInfo;
 use xsan_api::client::ClientError;
 use xsan_api::text::{counted, in_words};
-use xsan_api::{TrashedVolume, VolumeInfo, route};
 use xsan_types::format_bytes;
 
 /// The key in the address, the heading, the classes, and the order that the first click selects.
@@ -130,7 +130,7 @@ fn row(volume: &VolumeInfo, may_select: bool) -> Markup {
 }
 
 pub(super) async fn trash(cx: &Context) -> Result<Page, ClientError> {
-    let mut trashed: Vec<TrashedVolume> = cx.client.get("/v1/overview/trash").await?;
+    let mut trashed = cx.client.overview_trash().await?;
     trashed.reverse();
     let (page, pager) = paged(&trashed, cx.fields.text("page"), "/trash", &[]);
     let rows = html! {

@@ -32,6 +32,13 @@ const NAVIGATION: [(Section, &str, &str, &str); 9] = [
     (Section::Settings, "Settings", "/settings", "M4 7h16M4 17h16M9 4v6M15 14v6"),
 ];
 
+impl Section {
+    /// The address of its first page.
+    pub(crate) fn path(self) -> &'static str {
+        NAVIGATION.iter().find(|entry| entry.0 == self).map_or("/", |entry| entry.2)
+    }
+}
+
 /// The content of a page.
 pub(crate) struct Page {
     pub section: Section,

@@ -13,26 +13,6 @@ pub(crate) fn stranded<'a>(status: &'a ClusterStatus, nodes: &[&str]) -> Vec<&'a
     volumes.map(|volume| volume.name.as_str()).collect()
 }
 
-/// Says once what is the same for several pools.
-fn merged(reasons: &[String]) -> Vec<String> {
-    let mut groups: Vec<(Vec<&str>, &str)> = Vec::new();
-    for reason in reasons {
-        match reason.strip_prefix("pool ").and_then(|rest| Some(rest.split_at(rest.find([' ', ':'])?))) {
-            Some((pool, rest)) => match groups.iter_mut().find(|(_, known)| *known == rest) {
-                Some((pools, _)) => pools.push(pool),
-                None => groups.push((vec![pool], rest)),
-            },
-            None => groups.push((Vec::new(), reason)),
-        }
-    }
-    let text = |(pools, rest): (Vec<&str>, &str)| match pools[..] {
-        [] => rest.to_owned(),
-        [pool] => format!("pool {pool}{rest}"),
-        _ => format!("each of the pools {}{rest}", names(&pools)),
-    };
-    groups.into_iter().map(text).collect()
-}
-
 pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) -> Markup {
     let stranded = stranded(status, nodes);
     let blocking = status.problems.iter().filter(|problem| nodes.iter().any(|node| problem.blocks_restart_of(node)));
@@ -64,7 +44,7 @@ pub(crate) fn render(status: &ClusterStatus, nodes: &[&str], outlook: &Outlook) 
         p { strong { "Without " (nodes.join(", ")) ", " (verdict) "." } }
         ul {
             @for message in &blocking { li { (sentence(message)) } }
-            @for reason in merged(&outlook.reasons) { li { (sentence(&reason)) } }
+            @for reason in &outlook.reasons { li { (sentence(reason)) } }
             @for (label, volumes) in &lists { @if !volumes.is_empty() { li { (label) ": " (names(volumes)) "." } } }
             @if let Some(reason) = &outlook.no_rebuild { li { "No complete rebuild is possible. " (sentence(reason)) } }
             @if outlook.survives == Some(true) { li { "This assumes that the other disks have no undetected damage." } }

@@ -6,11 +6,11 @@ use crate::Routes;
 use raft_meta::MetaState;
 use std::net::SocketAddr;
 use tokio::io::AsyncReadExt;
-use xsan_api::{Done, Role};
+use xsan_api::Done;
 use xsan_env::OsRuntime;
 use xsan_types::ClusterId;
 
-const REQUEST: &str = "GET /v1/a HTTP/1.1\r\n";
+const REQUEST: &str = "GET /v1/volumes/a/key HTTP/1.1\r\n";
 
 async fn handler(_: axum::Extension<Caller>) -> Result<Json<Done>, !> {
     Ok(Json(Done {}))
@@ -18,7 +18,7 @@ async fn handler(_: axum::Extension<Caller>) -> Result<Json<Done>, !> {
 
 async fn start(limits: &'static Limits) -> SocketAddr {
     let (env, view) = (OsRuntime::current(), Arc::new(MetaState::new(ClusterId(1), false)));
-    let api = Routes::new().get("/v1/a", Role::Viewer, "Show", handler).into_router(|it| it, |it| it);
+    let api = Routes::new().serve(xsan_api::op::check_volume_key(), handler).into_router(|it| it, |it| it);
     let site = Site::new(env.clone(), Arc::new(move || Arc::clone(&view)), api, Router::new());
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into()).await.expect("a port");
     let address = listener.tcp_address().expect("an address");

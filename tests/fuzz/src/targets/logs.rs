@@ -59,7 +59,8 @@ fn run(bytes: &[u8]) -> Outcome {
     let events = Events::restore(file::decode(bytes).0);
     let found = history::page(&events, &EventQuery::default()).events;
     for line in bytes.split(|byte| *byte == b'\n') {
-        let cleaned = redact::clean(&redact::parameters(line.get(9..).unwrap_or(line)).0, 64);
+        let cleaned =
+            redact::clean(&redact::parameters(line.get(9..).unwrap_or(line), Vec::new(), "name volumes").0, 64);
         assert!(cleaned.len() <= 67 && !cleaned.contains(char::is_control));
     }
     let shape = (damaged.min(7) << 6 | page.entries.len().min(7) << 3 | found.len().min(7)) as u64;

@@ -5,7 +5,7 @@ use crate::names::{Disk, OWNER_LABEL, invalid};
 use crate::os::{Installation, MACHINES};
 use std::collections::BTreeMap;
 use xsan_api::client::Client;
-use xsan_api::{ApiError, ChangeLabels, ClusterStatus, Labels, route};
+use xsan_api::{ApiError, ChangeLabels, ClusterStatus};
 use xsan_types::ErrorKind::Exists;
 
 /// A guest that is being restored. Its number is reserved by a locked configuration, until this is defined or dropped.
@@ -102,8 +102,7 @@ impl NewGuest {
             let Some(owner) = owner.await? else { continue };
             let request = ChangeLabels { labels: [(OWNER_LABEL.to_owned(), Some(owner))].into(), ..Default::default() };
             // Without the label, the storage takes the disk at its first use, because the configuration names it.
-            let _ =
-                client.patch::<Labels>(&route!("/v1/volumes/{}/labels", disk.volume(&storage.prefix)?), &request).await;
+            let _ = client.label_volume(&disk.volume(&storage.prefix)?, &request).await;
         }
         let (number, text) = (self.number, text.to_owned());
         let written = self.host.with_files(move |files| {

@@ -4,7 +4,7 @@ use super::{STATUS_TIMEOUT, Storage};
 use crate::names::{Disk, OWNER_LABEL as LABEL, invalid};
 use crate::os::Installation;
 use std::collections::BTreeSet;
-use xsan_api::{ApiError, ChangeLabels, Labels, VolumeSummary, command, route};
+use xsan_api::{ApiError, ChangeLabels, Labels, VolumeSummary, command};
 use xsan_env::quote;
 
 fn owner_of(volume: &VolumeSummary) -> Option<&String> {
@@ -44,12 +44,12 @@ impl Storage {
     }
 
     async fn with_prefix(&self) -> Result<Vec<(Disk, VolumeSummary)>, ApiError> {
-        let volumes: Vec<VolumeSummary> = self.client.get("/v1/volumes").await?;
+        let volumes = self.client.list_volumes().await?;
         Ok(volumes.into_iter().filter_map(|it| Some((Disk::of_volume(&self.prefix, &it.name)?, it))).collect())
     }
 
     async fn summary(&self, volume: &str) -> Result<VolumeSummary, ApiError> {
-        Ok(self.client.get(&route!("/v1/volumes/{}", volume)).await?)
+        Ok(self.client.show_volume(volume).await?)
     }
 
     /// The labels of a new volume.
@@ -103,7 +103,7 @@ impl Storage {
         {
             let labels = labels.into_iter().map(|(key, value)| (key, Some(value))).collect();
             let request = ChangeLabels { labels, ..ChangeLabels::default() };
-            let _ = self.client.patch::<Labels>(&route!("/v1/volumes/{}/labels", name), &request).await;
+            let _ = self.client.label_volume(&name, &request).await;
         }
         Ok(name)
     }

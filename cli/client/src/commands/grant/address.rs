@@ -4,7 +4,7 @@ use crate::arguments::name;
 use crate::{Failure, output};
 use clap::Args;
 use xsan_api::client::Client;
-use xsan_api::{Grant, Grantee, VolumeAccess, command, route};
+use xsan_api::{Grant, Grantee, command};
 
 /// Whom to admit, together with the argument `address`.
 #[derive(Debug, Args)]
@@ -40,7 +40,7 @@ impl Admitted {
 
 /// Says so if the service address of a volume serves nobody.
 pub async fn warn_without_grant(client: &Client, volume: &str) -> Result<(), Failure> {
-    let access: VolumeAccess = client.get(&route!("/v1/volumes/{}/grants", volume)).await?;
+    let access = client.list_grants(volume).await?;
     if !access.grants.iter().any(|grant| grant.grantee.is_remote()) {
         let add = command!("grant add {} --network ADDRESS", volume);
         output::remark(&format!("warning: no machine may open volume {volume} there yet; admit one with `{add}`"));

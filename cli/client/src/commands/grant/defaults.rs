@@ -5,7 +5,7 @@ use crate::arguments::name;
 use crate::{Failure, Output, output};
 use clap::{Args, Subcommand};
 use xsan_api::client::Client;
-use xsan_api::{DefaultGrants, Grant, Grantee, route};
+use xsan_api::{Grant, Grantee};
 
 #[derive(Debug, Subcommand)]
 pub enum DefaultsCommand {
@@ -46,19 +46,24 @@ pub struct Target {
 }
 
 impl Target {
-    fn path(self) -> String {
-        let scope = if self.pool.is_some() { "pool" } else { "policy" };
-        route!("/v1/default-grants/{}/{}", scope, self.pool.or(self.policy).unwrap_or_default())
+    fn scope(&self) -> &str {
+        if self.pool.is_some() { "pool" } else { "policy" }
+    }
+
+    fn name(&self) -> &str {
+        self.pool.as_deref().or(self.policy.as_deref()).unwrap_or_default()
     }
 }
 
 pub(super) async fn run(client: &Client, command: DefaultsCommand, output: Output) -> Result<(), Failure> {
-    let defaults: DefaultGrants = match command {
+    let defaults = match command {
         DefaultsCommand::Add { target, who, read_only } => {
-            client.post(&target.path(), &Grant { grantee: who.into(), read_only }).await?
+            client.add_default_grant(target.scope(), target.name(), &Grant { grantee: who.into(), read_only }).await?
         }
-        DefaultsCommand::Remove { target, who } => client.delete(&target.path(), &Grantee::from(who)).await?,
-        DefaultsCommand::List(target) => client.get(&target.path()).await?,
+        DefaultsCommand::Remove { target, who } => {
+            client.remove_default_grant(target.scope(), target.name(), &Grantee::from(who)).await?
+        }
+        DefaultsCommand::List(target) => client.list_default_grants(target.scope(), target.name()).await?,
     };
     let row = |grant: &Grant| vec![grant.grantee.to_string(), mode(grant).to_owned()];
     output::list(output, &defaults.grants, "no default grants", &["new volumes are granted to", "access"], &[], row);

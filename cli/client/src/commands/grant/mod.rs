@@ -9,7 +9,7 @@ use crate::{Failure, Output, output};
 use clap::{Args, Subcommand, ValueEnum};
 use xsan_api::client::Client;
 use xsan_api::text::names;
-use xsan_api::{ClusterAccess, DefaultAccess, Done, Grant, Grantee, SetDefaultAccess, VolumeAccess, VolumeInfo, route};
+use xsan_api::{ClusterAccess, DefaultAccess, Grant, Grantee, SetDefaultAccess, VolumeAccess, VolumeInfo};
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
@@ -119,12 +119,11 @@ impl From<Who> for Grantee {
 /// # Errors
 /// The daemon refused it, or it was not confirmed.
 pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Result<(), Failure> {
-    let path = |volume: &str| route!("/v1/volumes/{}/grants", volume);
     match command {
         GrantCommand::Add { volume, who, read_only, yes } => {
             let before = confirm_first_grant(client, &volume, yes).await?;
             let grant = Grant { grantee: who.into(), read_only };
-            let access: VolumeAccess = client.post(&path(&volume), &grant).await?;
+            let access = client.add_grant(&volume, &grant).await?;
             let text = format!("granted {} access to volume {volume} for {}", mode(&grant), grant.grantee);
             output::done(output, &access, &text);
             if !read_only && before.grants.iter().any(|old| old.read_only && old.grantee == grant.grantee) {
@@ -134,7 +133,7 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
             }
             if matches!(grant.grantee, Grantee::Network { .. } | Grantee::Local)
                 && let Some((tenant, _)) = volume.split_once('_')
-                && client.get::<xsan_api::TenantInfo>(&route!("/v1/tenants/{}", tenant)).await.is_ok()
+                && client.show_tenant(tenant).await.is_ok()
             {
                 output::remark(&format!(
                     "warning: this also admits the hosts of other tenants there; to admit only tenant {tenant}, grant the \
@@ -150,15 +149,15 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
         GrantCommand::Defaults(command) => defaults::run(client, command, output).await?,
         GrantCommand::Remove { volume, who } => {
             let grantee = Grantee::from(who);
-            let access: VolumeAccess = client.delete(&path(&volume), &grantee).await?;
+            let access = client.remove_grant(&volume, &grantee).await?;
             output::done(output, &access, &format!("removed the grant of volume {volume} for {grantee}"));
         }
         GrantCommand::List { volume: Some(volume) } => {
-            let access: VolumeAccess = client.get(&path(&volume)).await?;
+            let access = client.list_grants(&volume).await?;
             output::show(output, &access, || table(std::slice::from_ref(&access)));
         }
         GrantCommand::List { volume: None } => {
-            let access: ClusterAccess = client.get("/v1/access").await?;
+            let access = client.list_access().await?;
             output::show(output, &access, || {
                 table(&access.volumes);
                 output::put(describe(access.default));
@@ -171,12 +170,12 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
                     "Volume {volume} will lose its grants. Unless the default is deny, all guests on the hosts can then open it."
                 ),
             )?;
-            let access: VolumeAccess = client.post(&route!("/v1/volumes/{}/grants/reset", volume), &Done {}).await?;
+            let access = client.reset_grants(&volume).await?;
             let state = if access.restricted { "has no grants" } else { "is open to the guests on the hosts" };
             output::done(output, &access, &format!("volume {volume} {state}"));
         }
         GrantCommand::Default { access, yes } => {
-            let before: ClusterAccess = client.get("/v1/access").await?;
+            let before = client.list_access().await?;
             let default = match access {
                 None => before.default,
                 Some(Access::Allow) => DefaultAccess::Allow,
@@ -187,7 +186,7 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
                 if default == DefaultAccess::Deny && !yes {
                     confirm_denial(client, &before).await?;
                 }
-                let _: Done = client.patch("/v1/access", &request).await?;
+                client.set_default_access(&request).await?;
             }
             output::done(output, &request, describe(default));
             let is_local = |volume: &&VolumeAccess| {
@@ -205,7 +204,7 @@ pub async fn run(client: &Client, command: GrantCommand, output: Output) -> Resu
 
 /// Asks before a grant disconnects the guests on the hosts. Returns who may open the volume so far.
 async fn confirm_first_grant(client: &Client, volume: &str, yes: bool) -> Result<VolumeAccess, Failure> {
-    let before: VolumeAccess = client.get(&route!("/v1/volumes/{}/grants", volume)).await?;
+    let before = client.list_grants(volume).await?;
     if !yes && !before.restricted && is_in_use(&client.volume(volume).await?) {
         confirm(yes, &format!("Volume {volume} is in use. Its first grant disconnects all other clients."))?;
     }

@@ -7,10 +7,7 @@ use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{
-    Done, PromoteReplication, ReplicatedGuest, ReplicationInfo, ReplicationRole, TestReplication, TestedReplication,
-    command, route,
-};
+use xsan_api::{PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command};
 use xsan_backup_client::adapt_definition;
 use xsan_env::os::OsRuntime;
 
@@ -41,7 +38,7 @@ pub(super) async fn test(
     output: Output,
 ) -> Result<(), Failure> {
     let request = TestReplication { point, suffix: Some(suffix) };
-    let tested: TestedReplication = client.post(&route!("/v1/replication/groups/{}/test", name), &request).await?;
+    let tested = client.test_group(name, &request).await?;
     let (clones, time) = (tested.clones.join(", "), time_of(tested.point.millis));
     let text =
         format!("created {clones} as of {time}; after the test, run `{}` for each", command!("volume delete NAME"));
@@ -50,7 +47,7 @@ pub(super) async fn test(
 }
 
 pub(super) async fn demote(client: &Client, name: &str, output: Output) -> Result<(), Failure> {
-    let group: ReplicationInfo = client.post(&route!("/v1/replication/groups/{}/demote", name), &Done {}).await?;
+    let group = client.demote_group(name).await?;
     let peer = &group.peer;
     let text = match (group.role, group.peer_role) {
         (ReplicationRole::Replica, _) => format!("this site is a replica of group {name}, and follows {peer}"),
@@ -93,8 +90,7 @@ pub(super) async fn promote(client: &Client, args: PromoteArgs, output: Output) 
         output::remark(&text);
         confirm(yes, "Take over?")?;
     }
-    let path = route!("/v1/replication/groups/{}/promote", name);
-    let mut group: ReplicationInfo = client.post(&path, &PromoteReplication { force, point }).await?;
+    let mut group = client.promote_group(&name, &PromoteReplication { force, point }).await?;
     // The error of an earlier round says nothing about the promotion.
     let (mut shown, mut failures) = (group.state_in_text(), 0);
     while group.is_promoting {
@@ -132,7 +128,7 @@ pub(super) async fn definition(
     suffix: Option<String>,
     output: Output,
 ) -> Result<(), Failure> {
-    let mut guest: ReplicatedGuest = client.get(&route!("/v1/replication/groups/{}/guest", name)).await?;
+    let mut guest = client.replicated_guest(name).await?;
     guest.disks.iter_mut().for_each(|(_, volume)| volume.extend(suffix.clone()));
     let disks: Vec<_> = guest.disks.iter().map(|(target, volume)| (target.as_str(), volume.clone())).collect();
     let observer = crate::commands::backup::observer().1;

@@ -3,15 +3,15 @@
 use crate::{Failure, Output, output};
 use xsan_api::client::Client;
 use xsan_api::text::{exact_duration, in_words, time_of};
-use xsan_api::{RecoveryPoint, ReplicationInfo, SiteInfo, route};
+use xsan_api::{RecoveryPoint, ReplicationInfo, SiteInfo};
 use xsan_types::format_bytes;
 
 pub(super) async fn get(client: &Client, name: &str) -> Result<ReplicationInfo, Failure> {
-    Ok(client.get(&route!("/v1/replication/groups/{}", name)).await?)
+    Ok(client.show_group(name).await?)
 }
 
 pub(super) async fn list(client: &Client, output: Output) -> Result<(), Failure> {
-    let groups: Vec<ReplicationInfo> = client.get("/v1/replication/groups").await?;
+    let groups = client.list_groups().await?;
     output::show(output, &groups, || {
         if groups.is_empty() {
             return output::put("no replication groups; see `xsan replication invite --help`");
@@ -70,7 +70,7 @@ pub(super) async fn group(client: &Client, name: &str, output: Output) -> Result
 }
 
 pub(super) async fn peers(client: &Client, output: Output) -> Result<(), Failure> {
-    let peers: Vec<SiteInfo> = client.get("/v1/replication/peers").await?;
+    let peers = client.list_sites().await?;
     output::show(output, &peers, || {
         let row = |it: &SiteInfo| {
             let state = it.error.clone().unwrap_or_else(|| if it.is_paired { "paired" } else { "invited" }.to_owned());

@@ -30,7 +30,8 @@ pub(super) fn pin(state: &mut MetaState, name: &str) -> PinId {
 /// The response, or the error.
 pub(super) async fn call(client: &Client, route: &str, body: Value) -> Result<Value, ApiError> {
     let (method, path) = route.split_once(' ').expect("a route");
-    client.call(method.parse().expect("a method"), path, &body).await.map_err(ApiError::from)
+    let response = client.send(method, path, body.to_string().into()).await?;
+    Ok(serde_json::from_slice(&response).expect("JSON"))
 }
 
 pub(super) async fn ok(client: &Client, route: &str, body: Value) -> Value {

@@ -16,7 +16,7 @@ async fn every_read_without_quorum_is_marked_as_stale() {
     });
     for count in [0, 1] {
         for (_, route) in expected().filter(|(role, route)| *role == Role::Viewer && route.starts_with("GET ")) {
-            outcome(&client, route, &json!({})).await;
+            outcome(&client, &route, &json!({})).await;
             assert_eq!(STALE.swap(0, Ordering::Relaxed), count, "{route}");
         }
         *host.quorum.lock().expect("locked") = None;
@@ -28,9 +28,7 @@ async fn only_a_quorum_says_for_good_that_something_does_not_exist() {
     let (host, anonymous) = Host::start();
     let client = anonymous.with_token(&host.token("a", Role::Viewer, host.env.wall_millis()).await);
     for has_quorum in [true, false] {
-        let Err(ClientError::Refused(error)) = client.get::<serde_json::Value>("/v1/volumes/missing").await else {
-            panic!("refused")
-        };
+        let Err(ClientError::Refused(error)) = client.show_volume("missing").await else { panic!("refused") };
         assert_eq!((error.kind.as_str(), error.retry), ("not_found", !has_quorum));
         *host.quorum.lock().expect("locked") = None;
     }

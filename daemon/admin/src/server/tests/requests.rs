@@ -10,8 +10,7 @@ async fn admin_client() -> Client {
 /// The message, if the request is refused for its form.
 async fn refusal(client: &Client, route: &str, body: &Value) -> Option<String> {
     let (method, path) = route.split_once(' ').expect("a route");
-    let method: Method = method.parse().expect("a method");
-    match client.call::<Value>(method, &path.replace(['{', '}'], ""), body).await {
+    match client.send(method, &path.replace(['{', '}'], ""), body.to_string().into()).await {
         Err(ClientError::Refused(error)) if error.next_step.as_ref().is_some_and(|next| next.contains("openapi")) => {
             assert_eq!(error.kind, "invalid", "{route}");
             Some(error.message)
@@ -25,6 +24,7 @@ async fn every_route_refuses_unknown_fields_and_arrays() {
     let client = admin_client().await;
     let names = |message: Option<String>, word| message.is_some_and(|message| message.contains(word));
     for (_, route) in expected() {
+        let route = route.as_str();
         assert!(names(refusal(&client, &format!("{route}?typo=1"), &json!({})).await, "`typo`"), "{route}");
         if route.starts_with("GET") {
             continue;

@@ -44,8 +44,8 @@ async fn two_tenants() -> (Arc<Host>, [Client; 3]) {
 async fn every_route_hides_the_objects_of_others_from_a_tenant() {
     let (host, [admin, operator, viewer]) = two_tenants().await;
     let (before, job) = (host.view(), ok(&admin, "GET /v1/jobs", json!({})).await[0]["id"].clone());
-    for (_, route) in expected() {
-        let is_open = EXPECTED.contains(&format!(" {route} tenants\n"));
+    for rule in xsan_api::op::ALL {
+        let (route, is_open) = (&*format!("{} {}", rule.method, rule.path), rule.is_for_tenants);
         let to = |name: &str| {
             route
                 .replace("{name}", name)
