@@ -5,7 +5,7 @@ use crate::error::MetaError;
 use crate::format::{AUTOMATION_SINCE, DEFAULTS_SINCE, OWNERSHIP_SINCE};
 use crate::name::Name;
 use crate::records::{Record, Table, Transaction};
-use crate::snapshots::PinId;
+
 use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -178,13 +178,9 @@ impl MetaState {
             }
     }
 
-    /// Whether a client is fenced from a volume or from its name, or else from the name of its snapshot. A record that cannot be
-    /// decoded fences every client.
+    /// Whether a client is fenced from a volume or from its name. A record that cannot be decoded fences every client.
     #[must_use]
     pub fn is_fenced(&self, volume: VolumeId, client: &ClientId) -> bool {
-        if let Some(root) = client.snapshot() {
-            return self.has_lost_snapshot(PinId { volume, root }, client.identity());
-        }
         let fence = client.fence();
         Fenced::of(self, volume).map_or(true, |Fenced(listed)| listed.contains(&fence))
             || self.has_single(Some(volume), "", &fence)

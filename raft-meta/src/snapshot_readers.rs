@@ -7,60 +7,46 @@ use crate::state::MetaState;
 use serde::{Deserialize, Serialize};
 use xsan_types::VolumeId;
 
-/// The number of the one record that stands for all interrupted connections of an identity.
-const INTERRUPTED: u64 = 0;
-
 /// The snapshot that a connection has opened.
-#[derive(PartialEq, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Opened(PinId);
 
 impl Record for Opened {
     const TABLE: Table = Table::FencedClients;
 }
 
-/// What has become of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reading {
-    /// It is open.
-    Connected,
-    /// Its client may reconnect.
-    Interrupted,
-    /// Its client has closed it.
-    Closed,
-}
-
 /// A connection to a snapshot.
 pub struct SnapshotReader {
-    export: String,
-    identity: String,
-    number: u64,
+    /// The name of its record.
+    pub key: String,
     snapshot: PinId,
 }
 
 impl SnapshotReader {
-    /// `random` tells it from the other connections of its client. Returns `None` if the snapshot does not exist.
-    #[must_use]
-    pub fn new(view: &MetaState, snapshot: PinId, client: &ClientId, random: u64) -> Option<Self> {
-        let (export, identity) = (view.snapshot_export(snapshot)?, client.identity().to_owned());
-        Some(Self { export, identity, number: random.max(INTERRUPTED + 1), snapshot })
+    /// It takes the first record of its client and node that `is_free`, so a reconnect continues that of its lost connection.
+    /// Returns `None` if the snapshot does not exist.
+    pub fn new(
+        view: &MetaState,
+        snapshot: PinId,
+        client: &ClientId,
+        is_free: impl Fn(&String) -> bool,
+    ) -> Option<Self> {
+        let (export, node) = (view.snapshot_export(snapshot)?, client.node.unwrap_or_default().0);
+        let key = (0_u64..).map(|number| format!("{export}#{node}.{number}/{}", client.identity())).find(is_free)?;
+        Some(Self { key, snapshot })
     }
 
-    /// The changes that bring its records up to date.
+    /// The change that creates its record, or deletes it if the client `has_closed` the connection; empty if none is due.
     #[must_use]
-    pub fn changes(&self, view: &MetaState, reading: Reading) -> Transaction {
-        let key = |number: u64| format!("{}#{number:x}/{}", self.export, self.identity);
-        let exists = |number| !matches!(view.record::<Opened>(None, &key(number)), Ok(None));
-        let needed = match reading {
-            Reading::Connected => Some(self.number),
-            Reading::Interrupted => Some(INTERRUPTED),
-            Reading::Closed => None,
-        };
+    pub fn changes(&self, view: &MetaState, has_closed: bool) -> Transaction {
         let mut changes = Transaction::default();
-        if let Some(number) = needed.filter(|number| !exists(*number)) {
-            changes.put(view, None, &key(number), &Opened(self.snapshot));
-        }
-        if reading != Reading::Connected && exists(self.number) {
-            changes.delete::<Opened>(view, None, &key(self.number));
+        match (view.record::<Opened>(None, &self.key), has_closed) {
+            (Ok(None), false) => changes.put(view, None, &self.key, &Opened(self.snapshot)),
+            // Any other snapshot is that of an earlier connection, whose fence must stay.
+            (Ok(Some(Opened(opened))), true) if opened == self.snapshot => {
+                changes.delete::<Opened>(view, None, &self.key)
+            }
+            _ => {}
         }
         changes
     }
@@ -74,21 +60,22 @@ impl MetaState {
         Some(format!("{}@{}", self.volume(volume)?.name, snapshot.name))
     }
 
-    /// Whether an identity knows another snapshot by the name that this one has.
-    pub(crate) fn has_lost_snapshot(&self, snapshot: PinId, identity: &str) -> bool {
-        let Some(export) = self.snapshot_export(snapshot) else { return false };
-        self.readers_from(format!("{export}#")).any(|it| it.identity == identity && it.opened != Some(snapshot))
+    /// The fence of a client of a snapshot, if it knows another snapshot by that name.
+    #[must_use]
+    pub fn snapshot_fence(&self, volume: VolumeId, client: &ClientId) -> Option<String> {
+        let snapshot = PinId { volume, root: client.snapshot()? };
+        let mut readers = self.readers_from(format!("{}#", self.snapshot_export(snapshot)?));
+        readers.find(|it| it.identity == client.identity() && it.opened != Some(snapshot)).map(|it| it.fence())
     }
 
-    /// The fences from the snapshots of a volume, each with the name of its record.
+    /// The fences from the names of a volume's snapshots, each with the name of its record.
     pub(crate) fn snapshot_fences(&self, volume: VolumeId) -> Vec<(String, &str)> {
         let Some(name) = self.volume(volume).map(|volume| &volume.name) else { return Vec::new() };
         let is_lost = |reader: &Recorded<'_>| {
             let present = self.snapshot_named(volume, reader.snapshot_name);
-            present.is_some_and(|(pin, _)| reader.opened != Some(PinId { volume, root: pin.segment.number }))
+            present.is_none_or(|(pin, _)| reader.opened != Some(PinId { volume, root: pin.segment.number }))
         };
-        let lost = self.readers_from(format!("{name}@")).filter(is_lost);
-        lost.map(|reader| (format!("{}{}", ClientId::READER_PREFIX, reader.identity), reader.key)).collect()
+        self.readers_from(format!("{name}@")).filter(is_lost).map(|reader| (reader.fence(), reader.key)).collect()
     }
 
     fn readers_from(&self, prefix: String) -> impl Iterator<Item = Recorded<'_>> {
@@ -108,6 +95,13 @@ struct Recorded<'a> {
     opened: Option<PinId>,
 }
 
+impl Recorded<'_> {
+    /// It names the snapshot, so that lifting it admits no client to the volume itself.
+    fn fence(&self) -> String {
+        format!("{}{}{}{}", ClientId::READER_PREFIX, self.identity, ClientId::SNAPSHOT_SEPARATOR, self.snapshot_name)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -115,8 +109,8 @@ mod tests {
     #[test]
     fn a_record_has_its_specified_bytes() {
         let snapshot = PinId { volume: VolumeId(7), root: 9 };
-        let reader = SnapshotReader { export: "v@s".into(), identity: "tcp/::1".into(), number: 26, snapshot };
-        let changes = reader.changes(&MetaState::new(xsan_types::ClusterId(1), false), Reading::Connected);
-        assert_eq!(postcard::to_vec(&changes).unwrap(), b"\x01\x00\x0f\x0ev@s#1a/tcp/::1\x00\x01\x02\x07\x09");
+        let reader = SnapshotReader { key: "v@s#1.0/tcp/::1".into(), snapshot };
+        let changes = reader.changes(&MetaState::new(xsan_types::ClusterId(1), false), false);
+        assert_eq!(postcard::to_vec(&changes).unwrap(), b"\x01\x00\x0f\x0fv@s#1.0/tcp/::1\x00\x01\x02\x07\x09");
     }
 }

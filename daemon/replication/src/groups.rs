@@ -222,9 +222,11 @@ pub fn promote(
         return invalid("only the forced promotion of a replica can choose a recovery point", "");
     }
     let seen = group.seen.as_ref().map(|seen| (seen.role, seen.epoch));
+    let is_reached = Peer::get(view, &peer)?.is_some_and(|peer| peer.is_reached);
     match (group.role, seen) {
-        // The conflict is reported again when the peer answers.
-        (Role::Primary, Some((Role::Primary, _))) if request.force => group.seen = None,
+        (Role::Primary, Some((Role::Primary, _))) if request.force && !is_reached => {
+            group.become_primary(group.next_epoch())
+        }
         (Role::Primary, _) => {}
         (Role::Demoted { .. }, _) if !request.force && !group.may_resume() => {
             let message = format!("site {peer} has been a primary of group {name} too, and may have newer data");

@@ -115,17 +115,26 @@ async fn is_fenced(env: &Env, name: &ExportName) -> bool {
     status.state == State::Fenced || matches!(env.timeout(FENCE_CHECK_TIMEOUT, is_listed).await, Some(Ok(true)))
 }
 
+/// Checks that a new device would be hidden from LVM.
+///
+/// # Errors
+/// It would not, or its mapping cannot be read.
+pub async fn check_lvm(name: &ExportName) -> Result<(), ApiError> {
+    if name.mapping()?.is_some() || !host::lvm_scans_devices().await {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        ErrorKind::Invalid,
+        "LVM commands on this host would find, and could change, the volume groups inside the volume",
+        "add \"r|^/dev/nbd|\" to global_filter in /etc/lvm/lvm.conf, or \"a|^/dev/nbd|\" if they are this host's own",
+    ))
+}
+
 /// Maps a volume or snapshot. A mapping that exists is kept, and its mapper is started if necessary. It is replaced if its name now
 /// belongs to another volume, or if it is fenced. Whoever still has a fenced device open keeps getting errors.
 pub async fn map(env: &Env, name: &ExportName, request: Request) -> Result<Info, ApiError> {
     let Request { source, read_only, persist, automatic, patience } = request;
-    if host::lvm_scans_devices().await {
-        return Err(ApiError::new(
-            ErrorKind::Invalid,
-            "LVM commands on this host would find, and could change, the volume groups inside the volume",
-            "add \"r|^/dev/nbd|\" to global_filter in /etc/lvm/lvm.conf, or \"a|^/dev/nbd|\" if they are this host's own",
-        ));
-    }
+    check_lvm(name).await?;
     let identity = server::identify(env, &source, name).await.map_err(|(_, error)| error)?;
     host::load_driver().await?;
     if persist && !host::has_systemd() {

@@ -350,6 +350,8 @@ impl Storage {
         may_migrate: bool,
     ) -> Result<Activation, ApiError> {
         let export = disk.export(&self.prefix, snapshot)?;
+        // A host that cannot map the disk must not take it from another one.
+        control::check_lvm(&export).await?;
         self.claim(disk).await?;
         if export.is_snapshot() {
             return Ok(Activation::default());

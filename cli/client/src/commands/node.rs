@@ -153,7 +153,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
             }
         }
         NodeCommand::Drain { name, cancel, no_wait } => {
-            let done = client.drain_node(&name, &DrainNode { cancel }).await?;
+            client.drain_node(&name, &DrainNode { cancel }).await?;
             warnings::warn_of(client, HealthCode::JOB_PAUSED, "moves").await;
             if !cancel {
                 warnings::warn_of(client, HealthCode::NODE_DOWN, &name).await;
@@ -167,7 +167,7 @@ pub async fn run(client: &Client, command: NodeCommand, output: Output) -> Resul
                 let outlook = client.what_if(&WhatIf { lose: vec![name.clone()] }).await?;
                 format!("node {name} {}", drained(&client.status().await?, &outlook, &name))
             };
-            output::done(output, &done, &text);
+            output::done(output, &xsan_api::Done {}, &text);
         }
         NodeCommand::Stop { name, crash } => {
             let done = client.stop_node(&name, &StopNode { crash }).await?;

@@ -1,5 +1,6 @@
 //! Guests that cannot open their volume, because they are fenced or it is in use on another node (docs/design/ownership.md).
 
+use raft_meta::ClientId;
 use raft_meta::fences::{client_name, is_lasting};
 use xsan_api::{ClientState, HealthCode, ObjectKind, Problem, Severity, command};
 use xsan_cluster::report::{Facts, LockedOut, NodeReport};
@@ -15,9 +16,15 @@ fn uses(report: &NodeReport, volume: VolumeId) -> bool {
 
 fn fenced(name: &str, client: &str, node: &str, fence: &str) -> Problem {
     let effect = if is_lasting(fence) { "is refused" } else { "gets I/O errors" };
-    let message = format!("{client} on node {node} has lost volume {name}; it is fenced, and {effect}");
+    let snapshot = fence.split_once(ClientId::SNAPSHOT_SEPARATOR).map(|(_, snapshot)| snapshot);
+    let lost =
+        snapshot.map_or_else(|| format!("volume {name}"), |snapshot| format!("an earlier snapshot {name}@{snapshot}"));
+    let message = format!("{client} on node {node} has lost {lost}; it is fenced, and {effect}");
     let unfence = command!("volume unfence {} --client {}", name, client_name(fence));
     let advice = match is_lasting(fence) {
+        _ if snapshot.is_some() => {
+            format!("stop the program that read it, because it would mix the two snapshots; then run `{unfence}`")
+        }
         true => format!(
             "stop the guest or device that used the volume there, because it would damage the data; then run `{unfence}`, \
              which admits every client from there"

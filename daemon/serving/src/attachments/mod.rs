@@ -20,7 +20,7 @@ use crate::export::snapshot::parts_of;
 use crate::guard::Confirmations;
 use crate::lock;
 use raft_meta::ownership::OwnershipCommand;
-use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState, PinId};
+use raft_meta::{Attachment, AttachmentChange, Batch, ClientId, Command, Consensus, MetaError, MetaState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -62,6 +62,8 @@ struct State {
     refusals: Refusals,
     returns: Returns,
     confirmations: Confirmations,
+    /// The records that connections to snapshots use.
+    snapshot_readers: BTreeSet<String>,
 }
 
 /// Whether the process with this key still runs; `None` if that is not certain, or the client is not a process.
@@ -76,6 +78,14 @@ fn awaits_mapper(view: &MetaState, volume: VolumeId, client: &ClientId, attachme
         && !client.is_reader()
         && !view.is_fenced(volume, client)
         && mapped::is_in_kernel(view, volume)
+}
+
+/// The fence that keeps a client from its volume or its snapshot.
+fn fence_of(view: &MetaState, (volume, client): &Key) -> Option<String> {
+    match client.snapshot() {
+        Some(_) => view.snapshot_fence(*volume, client),
+        None => view.is_fenced(*volume, client).then(|| client.fence()),
+    }
 }
 
 /// Returns its changes when they have been applied.
@@ -94,8 +104,16 @@ pub(crate) struct Attachments {
 
 impl Attachments {
     pub fn new(member: &Member) -> Arc<Self> {
-        let (conflicts, refusals, returns, confirmations, proposing, lifting, changed) = Default::default();
-        let state = Mutex::new(State { table: Table::new(member.own()), conflicts, refusals, returns, confirmations });
+        let (conflicts, refusals, returns, confirmations, snapshot_readers, proposing, lifting, changed) =
+            Default::default();
+        let state = Mutex::new(State {
+            table: Table::new(member.own()),
+            conflicts,
+            refusals,
+            returns,
+            confirmations,
+            snapshot_readers,
+        });
         Arc::new(Self { member: member.clone(), state, proposing, lifting, changed })
     }
 
@@ -178,18 +196,21 @@ impl Attachments {
         lock(&self.state).refusals.hold(volume)
     }
 
-    /// The volume of an export and the client behind a peer, if that is fenced from the export.
-    pub fn fenced(&self, export: &str, peer: &str, may_write: bool, is_device: bool) -> Option<Key> {
+    /// The volume of an export and the client behind a peer, with its fence from the export, if it has one.
+    pub fn fenced(&self, export: &str, peer: &str, may_write: bool, is_device: bool) -> Option<(Key, String)> {
         let (view, parts) = (self.member.view(), parts_of(export));
         let volume = view.volume_named(parts.map_or(export, |(volume, _)| volume))?.id;
         let identity = self.identify(volume, peer, is_device)?;
         let identity = match parts {
+            // A mapper compares the ID of its snapshot.
+            Some(_) if is_device => return None,
             Some((_, snapshot)) => identity.of_snapshot(view.snapshot_named(volume, snapshot)?.0.segment.number),
             None if may_write => identity,
             None => identity.read_only(),
         };
         let client = identity.client(self.member.own());
-        view.is_fenced(volume, &client).then_some((volume, client))
+        let key = (volume, client);
+        fence_of(&view, &key).map(|fence| (key, fence))
     }
 
     /// Lets no overtaken client of a volume keep its connection.
@@ -210,7 +231,7 @@ impl Attachments {
         let (view, now, has_exited) = (member.view(), member.env.now(), |key: &str| is_running(key) == Some(false));
         let exists = |volume| view.volume(volume).is_some() && !view.is_trashed(volume);
         let fenced =
-            returns.report(now, |key| exists(key.0) && view.is_fenced(key.0, &key.1) && !has_exited(&key.1.key));
+            returns.report(now, |key| fence_of(&view, key).filter(|_| exists(key.0) && !has_exited(&key.1.key)));
         [refusals.locked_out(&view, member.own(), table, now, has_exited), fenced].concat()
     }
 
@@ -335,13 +356,6 @@ impl Attachments {
         Identity::of(&self.member.view(), self.member.own(), volume, peer, is_device)
     }
 
-    /// Returns `None` if the client must open the snapshot again.
-    pub async fn admit_to_snapshot(self: Arc<Self>, snapshot: PinId, peer: String) -> Option<Arc<dyn Connection>> {
-        let Some(identity) = self.identify(snapshot.volume, &peer, false) else { return Some(Arc::new(Untracked)) };
-        let client = identity.of_snapshot(snapshot.root).client(self.member.own());
-        snapshot_readers::admit(&self.member, snapshot, &client).await
-    }
-
     /// Returns `None` if the client must open the volume again: it has no record yet, or a command may have changed the volume.
     pub async fn admit(
         self: Arc<Self>,
@@ -392,7 +406,7 @@ impl Attachments {
         };
         // A claim has just fetched the newest metadata, which the check before it may have lacked.
         let client = identity.client(self.member.own());
-        if self.member.view().is_fenced(volume, &client) {
+        if client.snapshot().is_none() && self.member.view().is_fenced(volume, &client) {
             return None;
         }
         let env = &self.member.env;
@@ -468,7 +482,8 @@ impl Connection for Tracked {
     }
 
     fn is_fenced(&self) -> bool {
-        self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
+        self.key.1.snapshot().is_none()
+            && self.attachments.member.view().is_fenced(self.key.0, &self.key.1)
             && !lock(&self.attachments.state).table.is_overtaken(&self.key)
     }
 

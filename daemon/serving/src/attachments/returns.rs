@@ -43,15 +43,15 @@ impl Returns {
         Arc::clone(&known.presence)
     }
 
-    /// Forgets the clients that are no longer relevant, and returns the others.
-    pub fn report(&mut self, now: Moment, is_relevant: impl Fn(&Key) -> bool) -> Vec<LockedOut> {
+    /// Forgets the clients that no longer have a relevant fence, and returns the others.
+    pub fn report(&mut self, now: Moment, fence_of: impl Fn(&Key) -> Option<String>) -> Vec<LockedOut> {
         let is_present = |it: &Return| Arc::strong_count(&it.presence) > 1 || now.since(it.last) < REMEMBERED_FOR;
-        self.0.retain(|key, it| is_present(it) && is_relevant(key));
+        self.0.retain(|key, it| is_present(it) && fence_of(key).is_some());
         let due = self.0.iter().filter(|(key, it)| is_lasting(key.1.identity()) || now.since(it.first) >= EXITS_WITHIN);
-        due.map(|((volume, client), it)| LockedOut {
-            volume: *volume,
+        due.map(|(key, it)| LockedOut {
+            volume: key.0,
             client: it.description.clone(),
-            fence: Some(client.fence()),
+            fence: fence_of(key),
             tried_millis_ago: Some(now.since(it.last).as_millis() as u64),
         })
         .collect()

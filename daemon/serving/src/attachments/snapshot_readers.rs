@@ -1,74 +1,107 @@
 //! Records the connections to snapshots, so that none returns to another snapshot of the same name
 //! (docs/design/ownership.md#snapshots).
 
-use super::{DELAY, RECORD_FOR};
+use super::{Attachments, DELAY, Key, RECORD_FOR, Untracked};
+use crate::lock;
 use raft_meta::format::DEFAULTS_SINCE;
-use raft_meta::snapshot_readers::{Reading, SnapshotReader};
-use raft_meta::{ClientId, PinId};
+use raft_meta::snapshot_readers::SnapshotReader;
+use raft_meta::{MetaState, PinId};
 use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 use xsan_cluster::Member;
 use xsan_gateway::observer::{Connection, Departure};
 use xsan_types::ErrorKind;
 
-/// Returns `None` for a fenced client or a deleted snapshot, which the next attempt refuses.
-pub(super) async fn admit(member: &Member, snapshot: PinId, client: &ClientId) -> Option<Arc<dyn Connection>> {
-    let (view, env) = (member.view(), &member.env);
-    let reader = SnapshotReader::new(&view, snapshot, client, env.random())?;
-    if view.is_fenced(snapshot.volume, client) {
-        return None;
+impl Attachments {
+    /// Returns `None` for a fenced client or a deleted snapshot, which the next attempt refuses.
+    pub async fn admit_to_snapshot(self: Arc<Self>, snapshot: PinId, peer: String) -> Option<Arc<dyn Connection>> {
+        let Some(identity) = self.identify(snapshot.volume, &peer, false) else { return Some(Arc::new(Untracked)) };
+        let (member, view) = (self.member.clone(), self.member.view());
+        let client = identity.of_snapshot(snapshot.root).client(member.own());
+        if view.snapshot_fence(snapshot.volume, &client).is_some() {
+            return None;
+        }
+        let reader = {
+            let used = &mut lock(&self.state).snapshot_readers;
+            let reader = SnapshotReader::new(&view, snapshot, &client, |key| !used.contains(key))?;
+            used.insert(reader.key.clone());
+            reader
+        };
+        let is_continued = reader.changes(&view, false).is_empty();
+        let ((departure, follow), (recorded, is_recorded)) = (watch::channel(None), oneshot::channel());
+        drop(member.env.spawn("snapshot reader", async move {
+            record(&self.member, &reader, follow, recorded).await;
+            lock(&self.state).snapshot_readers.remove(&reader.key);
+        }));
+        let connection = Arc::new(Reader { member, key: (snapshot.volume, client), is_continued, departure });
+        // A snapshot can be read without a quorum. The record then follows later.
+        if is_supported(&view) {
+            connection.member.env.timeout(RECORD_FOR, is_recorded).await;
+        }
+        Some(connection)
     }
-    let ((reading, follow), (recorded, is_recorded)) = (watch::channel(Reading::Connected), oneshot::channel());
-    drop(env.spawn("snapshot reader", record(member.clone(), reader, follow, recorded)));
-    let connection = Arc::new(Reader(reading));
-    // A snapshot can be read without a quorum. The record then follows later.
-    if view.version() >= DEFAULTS_SINCE {
-        env.timeout(RECORD_FOR, is_recorded).await;
-    }
-    Some(connection)
 }
 
+fn is_supported(view: &MetaState) -> bool {
+    view.version() >= DEFAULTS_SINCE
+}
+
+/// Keeps the record of a connection up to date. Returns when the connection has ended, and no change is due.
 async fn record(
-    member: Member,
-    reader: SnapshotReader,
-    mut follow: watch::Receiver<Reading>,
+    member: &Member,
+    reader: &SnapshotReader,
+    mut follow: watch::Receiver<Option<Departure>>,
     recorded: oneshot::Sender<()>,
 ) {
-    let mut recorded = Some(recorded);
+    let (mut recorded, mut is_in_doubt) = (Some(recorded), false);
+    let has_leader = || member.group.status().borrow().leader.is_some();
     loop {
-        let (view, reading) = (member.view(), *follow.borrow_and_update());
-        let due = reader.changes(&view, reading);
-        if due.is_empty() {
+        let (view, departure) = (member.view(), *follow.borrow_and_update());
+        let due = reader.changes(&view, departure == Some(Departure::Left));
+        if due.is_empty() && !is_in_doubt || departure.is_some() && !is_supported(&view) {
             drop(recorded.take());
-            if reading != Reading::Connected || follow.changed().await.is_err() {
+            if departure.is_some() || follow.changed().await.is_err() {
                 return;
             }
-        } else if view.version() < DEFAULTS_SINCE {
+        } else if !is_supported(&view) {
             member.env.sleep(DELAY).await;
-        } else if let Err(error) = member.propose(due.into()).await {
-            if error.kind() == ErrorKind::Closed {
-                return;
+        } else if has_leader() && !is_in_doubt {
+            // A proposal without an answer may still have been applied.
+            is_in_doubt = member.propose(due.into()).await.is_err();
+        } else {
+            member.env.sleep(DELAY).await;
+            match member.newest_view().await {
+                Err(error) if error.kind() == ErrorKind::Closed => return,
+                outcome => is_in_doubt &= outcome.is_err(),
             }
-            member.env.sleep(DELAY).await;
         }
     }
 }
 
-struct Reader(watch::Sender<Reading>);
+struct Reader {
+    member: Member,
+    key: Key,
+    /// Its record is that of an interrupted connection.
+    is_continued: bool,
+    departure: watch::Sender<Option<Departure>>,
+}
 
 impl Connection for Reader {
     fn writes(&self) {}
 
+    /// The record of its earlier connection may arrive late.
+    fn is_fenced(&self) -> bool {
+        self.member.view().snapshot_fence(self.key.0, &self.key.1).is_some()
+    }
+
     fn ended(&self, departure: Departure) {
-        self.0.send_replace(if departure == Departure::Left { Reading::Closed } else { Reading::Interrupted });
+        self.departure.send_replace(Some(departure));
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        // It was never served.
-        if *self.0.borrow() == Reading::Connected {
-            self.0.send_replace(Reading::Closed);
-        }
+        let if_never_served = if self.is_continued { Departure::Interrupted } else { Departure::Left };
+        self.departure.send_modify(|departure| *departure = departure.or(Some(if_never_served)));
     }
 }

@@ -112,9 +112,9 @@ impl Admission {
         // It may just have closed the volume here, or have been unfenced at another host.
         self.attachments.lift_needless().await;
         member.env.timeout(CONFIRM_WITHIN, member.newest_view()).await;
-        let (volume, client) = self.attachments.fenced(name, &peer.address, may_write, is_device)?;
+        let ((volume, client), fence) = self.attachments.fenced(name, &peer.address, may_write, is_device)?;
         let (view, is_snapshot) = (member.view(), client.snapshot().is_some());
-        let (fence, was_its_volume) = (client.fence(), !view.is_fenced_from_name(volume, &client));
+        let was_its_volume = !view.is_fenced_from_name(volume, &client);
         tracing::warn!(volume = name, peer = peer.address, "a fenced client gets no access to the volume");
         let presence = self.attachments.note_return((volume, client), &peer.address, is_device).await;
         let refusal = match is_lasting(&fence) {

@@ -302,6 +302,13 @@ impl Serving {
                 let has_quorum = matches!(member.env.timeout(NEWEST_FOR, member.newest_view()).await, Some(Ok(_)));
                 return match ownership.volumes.open_snapshot(&name, transport).await {
                     Err(error) if !has_quorum => Err(OpenError::NotYet(error.to_string())),
+                    // Its reader is recorded under the name that it has now.
+                    Ok(export)
+                        if snapshot_info(&member.view(), &name, transport)
+                            .is_none_or(|it| it.description != export.info().description) =>
+                    {
+                        Err(OpenError::NotYet("the snapshot has lost its name".to_owned()))
+                    }
                     opened => opened,
                 };
             }

@@ -195,14 +195,20 @@ async fn no_reader_of_a_deleted_snapshot_reaches_a_new_one_of_its_name() {
     cluster.start();
     assert!(cluster.guest("v@process").await.read(0, 4096).await.is_err());
     assert!(over_tcp("v@tcp").await.is_err());
-    for name in ["v@closed", "v@kept", "v@process", "v"] {
+    for name in ["v@closed", "v@process", "v"] {
         over_tcp(name).await.expect(name).read(0, 4096).await.expect(name);
     }
-    ok(&cluster, "volume unfence v --client 127.0.0.1 --yes");
+    assert_eq!(cluster.ok(&words("volume stat v"))["fenced_addresses"], serde_json::json!(["127.0.0.1@tcp"]));
+    ok(&cluster, "volume unfence v --client 127.0.0.1@tcp --yes");
     over_tcp("v@tcp").await.expect("it is admitted again");
     assert!(cluster.guest("v@process").await.read(0, 4096).await.is_err());
     ok(&cluster, &advised_unfence("v", || cluster.status()));
     cluster.guest("v@process").await.read(0, 4096).await.expect("the advice works");
+
+    over_tcp("v@kept").await.expect("a reconnect").disconnect().await.expect("it leaves");
+    ok(&cluster, "snapshot delete v@kept --yes");
+    ok(&cluster, "snapshot create v --name kept");
+    over_tcp("v@kept").await.expect("it has closed the snapshot since the crash");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
