@@ -21,7 +21,8 @@ my $TAINT = substr $ARGV[0], 0, 0;
 my ($program, $scratch, @daemons) = map { /\A(.*)\z/sx } @ARGV;
 my (%dirs, %pids);
 ($dirs{$_}, $pids{$_}) = splice @daemons, 0, 2 for qw(n1 n2 n3);
-local %ENV = (PATH => '/usr/sbin:/usr/bin:/sbin:/bin');
+# The LVM of this machine, if any, reads tests/lvm.conf.
+local %ENV = (PATH => '/usr/sbin:/usr/bin:/sbin:/bin', LVM_SYSTEM_DIR => 'tests');
 local $SIG{ALRM} = sub { BAIL_OUT('the test hangs') };
 local $SIG{PIPE} = 'IGNORE';
 alarm 400;
