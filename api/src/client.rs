@@ -3,7 +3,7 @@
 mod remote;
 
 use crate::node_dir;
-use crate::operation::Operation;
+use crate::operation::{Operation, Rule};
 use crate::{ApiError, PolicyInfo, VolumeDetails, VolumeInfo};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
@@ -46,6 +46,16 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'
 /// Percent-encodes a value for a path or a query.
 pub fn escape(value: &dyn Display) -> String {
     utf8_percent_encode(&value.to_string(), ESCAPED).to_string()
+}
+
+impl Rule {
+    /// Its path with these parameters, in their order.
+    #[must_use]
+    pub fn path_with(&self, parameters: &[&str]) -> String {
+        let mut values = parameters.iter().map(|value| escape(value));
+        let fill = |part: &str| if part.starts_with('{') { values.next().unwrap_or_default() } else { part.to_owned() };
+        Vec::from_iter(self.path.split('/').map(fill)).join("/")
+    }
 }
 
 /// Why a call failed.

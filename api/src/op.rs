@@ -2,7 +2,10 @@
 //!
 //! `METHOD "path" name(path parameters; body) ? query -> response, lowest role.further rules;`
 
-use crate::operation::{Guard, operations};
+mod declare;
+
+use self::declare::operations;
+use crate::operation::Guard;
 use crate::*;
 use hyper::body::Bytes;
 use serde_json::{Map, Value};

@@ -1,4 +1,4 @@
-//! What the declaration of an operation consists of, and what follows from it (docs/design/management.md#operations).
+//! What the declaration of an operation consists of (docs/design/management.md#operations).
 
 use crate::Role;
 use std::marker::PhantomData;
@@ -71,14 +71,6 @@ impl Rule {
         patterns.clone().count() == segments.clone().count()
             && patterns.zip(segments).all(|(pattern, segment)| pattern == segment || pattern.starts_with('{'))
     }
-
-    /// Its path with these parameters, in their order.
-    #[must_use]
-    pub fn path_with(&self, parameters: &[&str]) -> String {
-        let mut values = parameters.iter().map(|value| crate::client::escape(value));
-        let fill = |part: &str| if part.starts_with('{') { values.next().unwrap_or_default() } else { part.to_owned() };
-        Vec::from_iter(self.path.split('/').map(fill)).join("/")
-    }
 }
 
 /// An operation with the types of its query, its body and its response. The first two are `()` if it has none.
@@ -87,38 +79,3 @@ pub struct Operation<Query, Body, Response> {
     pub rule: Rule,
     pub(crate) types: PhantomData<fn(Query, Body) -> Response>,
 }
-
-/// Declares, for each operation, a function that returns its [`Operation`] and a method of the client with the same name.
-macro_rules! operations {
-    ($(
-        #[doc = $summary:literal]
-        $method:ident $path:literal $name:ident($($parameter:ident),* $(; $body:ident)?) $(? $query:ident)? -> $response:ty,
-        $role:ident $(.$rule:ident($($value:expr)?))*;
-    )+) => {
-        /// The rules of all operations.
-        pub const ALL: &[$crate::operation::Rule] = &[$($name().rule),+];
-
-        $(
-            #[doc = $summary]
-            #[must_use]
-            pub const fn $name() -> $crate::operation::Operation<operations!(@type $($query)?), operations!(@type $($body)?), $response> {
-                let plain = $crate::operation::Rule::new(stringify!($method), $path, Role::$role, $summary.trim_ascii_start());
-                $crate::operation::Operation { rule: plain$(.$rule($($value)?))*, types: std::marker::PhantomData }
-            }
-        )+
-
-        impl $crate::client::Client {$(
-            #[doc = $summary]
-            pub fn $name(&self, $($parameter: &str,)* $(request: &$body)?)
-                -> $crate::client::Call<'_, operations!(@type $($query)?), $response>
-            {
-                self.call($name(), &[$($parameter),*], operations!(@body $($body request)?))
-            }
-        )+}
-    };
-    (@type) => { () };
-    (@type $name:ident) => { $name };
-    (@body) => { &() };
-    (@body $type:ident $request:ident) => { $request };
-}
-pub(crate) use operations;
