@@ -141,8 +141,15 @@ async fn watch(cluster: &dyn Cluster, volume: VolumeId, name: &str, fences: &[St
                 && it.fence.as_ref().is_some_and(is_meant)
                 && it.tried_millis_ago.is_some_and(|ago| Duration::from_millis(ago) < watched)
         };
-        if let Some(LockedOut { client, .. }) = facts.reports().flat_map(|report| &report.locked_out).find(has_tried) {
-            let message = format!("{client} keeps reconnecting to volume {name}; its old writes would be applied");
+        if let Some(LockedOut { client, fence, .. }) =
+            facts.reports().flat_map(|report| &report.locked_out).find(has_tried)
+        {
+            let harm = match fence.as_ref().is_some_and(|fence| fence.contains(raft_meta::ClientId::SNAPSHOT_SEPARATOR))
+            {
+                true => "it would mix two snapshots of the same name",
+                false => "its old writes would be applied",
+            };
+            let message = format!("{client} keeps reconnecting to volume {name}; {harm}");
             let next_step = "stop that guest, and repeat the command; to let it continue instead, add --force";
             let refusal = ApiError::new(xsan_types::ErrorKind::Invalid, message, next_step);
             return Err(refusal.with_code(xsan_api::ErrorCode::InUse).into());

@@ -126,7 +126,7 @@ pub async fn check_lvm(name: &ExportName) -> Result<(), ApiError> {
     Err(ApiError::new(
         ErrorKind::Invalid,
         "LVM commands on this host would find, and could change, the volume groups inside the volume",
-        "add \"r|^/dev/nbd|\" to global_filter in /etc/lvm/lvm.conf, or \"a|^/dev/nbd|\" if they are this host's own",
+        "add \"r|^/dev/nbd|\" at the start of global_filter in /etc/lvm/lvm.conf, or \"a|^/dev/nbd|\" if they are this host's own",
     ))
 }
 

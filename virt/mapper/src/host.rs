@@ -109,7 +109,11 @@ pub async fn lvm_scans_devices() -> bool {
     let settings = ["devices/global_filter", "devices/use_devicesfile"];
     run("lvmconfig", ["--typeconfig", "full"].into_iter().chain(settings)).await.is_ok_and(|output| {
         let text = String::from_utf8_lossy(&output.stdout);
-        output.status.success() && !["nbd", "r|.*|", "use_devicesfile=1"].iter().any(|setting| text.contains(setting))
+        // The first pattern that matches a device decides.
+        let filter = text.lines().find(|line| line.contains("global_filter")).unwrap_or_default();
+        let decisive = filter.split_once("a|.*|").map_or(filter, |(before, _)| before);
+        let is_hidden = decisive.contains("nbd") || decisive.contains("r|.*|") || text.contains("use_devicesfile=1");
+        output.status.success() && !is_hidden
     })
 }
 

@@ -240,7 +240,7 @@ impl<'a> Input<'a> {
             Bytes::Stream(reader, length) => (reader, length),
         };
         if self.is_secret && self.options.temp_dir.is_none() {
-            let text = format!("{} must be unpacked to a plain file, but its volume may be encrypted", self.name);
+            let text = format!("{} must be unpacked to a plain file, but the cluster encrypts volumes", self.name);
             return Err(error(Invalid, text, "pass --temp-dir DIR, best on an encrypted file system or in memory"));
         }
         // Not /tmp, which is often in memory.

@@ -60,9 +60,13 @@ pub(super) async fn fence(client: &Client, arguments: Fence, output: Output) -> 
 
 pub(super) async fn unfence(client: &Client, arguments: Unfence, output: Output) -> Result<(), Failure> {
     let Unfence { name, client: which, force, yes } = arguments;
+    let harm = match which.as_ref().and_then(|client| client.split_once('@')) {
+        Some((_, snapshot)) => format!("mix the earlier and the present snapshot {name}@{snapshot}"),
+        None => format!("overwrite volume {name}"),
+    };
     let risk = format!(
         "XSAN cannot check that the old guests have stopped, because an idle one sends nothing. One that still runs or is \
-         paused will overwrite volume {name}. Continue only if you have seen them end on their hypervisors."
+         paused will {harm}. Continue only if you have seen them end on their hypervisors."
     );
     consent::confirm(yes, &risk)?;
     if !force {

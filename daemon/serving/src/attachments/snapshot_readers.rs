@@ -95,7 +95,9 @@ impl Connection for Reader {
     }
 
     fn ended(&self, departure: Departure) {
-        self.departure.send_replace(Some(departure));
+        // With a shared identity, the client that was interrupted may be another one, which is idle.
+        let is_unconfirmed = self.is_continued && !self.key.1.is_process();
+        self.departure.send_replace(Some(if is_unconfirmed { Departure::Interrupted } else { departure }));
     }
 }
 

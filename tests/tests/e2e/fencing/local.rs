@@ -184,6 +184,7 @@ async fn no_reader_of_a_deleted_snapshot_reaches_a_new_one_of_its_name() {
     over_tcp("v@closed").await.expect("a reader").disconnect().await.expect("it leaves");
     let _readers = (
         cluster.guest("v@process").await,
+        cluster.guest("v@kept").await,
         over_tcp("v@tcp").await.expect("a reader"),
         over_tcp("v@kept").await.expect("a reader"),
     );
@@ -205,10 +206,12 @@ async fn no_reader_of_a_deleted_snapshot_reaches_a_new_one_of_its_name() {
     ok(&cluster, &advised_unfence("v", || cluster.status()));
     cluster.guest("v@process").await.read(0, 4096).await.expect("the advice works");
 
-    over_tcp("v@kept").await.expect("a reconnect").disconnect().await.expect("it leaves");
+    over_tcp("v@kept").await.expect("another reader").disconnect().await.expect("it leaves");
+    cluster.guest("v@kept").await.disconnect().await.expect("it has reconnected, and leaves");
     ok(&cluster, "snapshot delete v@kept --yes");
     ok(&cluster, "snapshot create v --name kept");
-    over_tcp("v@kept").await.expect("it has closed the snapshot since the crash");
+    assert!(over_tcp("v@kept").await.is_err(), "the first reader from that address may still be idle");
+    cluster.guest("v@kept").await.read(0, 4096).await.expect("this process has closed the earlier one");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
