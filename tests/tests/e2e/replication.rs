@@ -186,6 +186,11 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     let definition = ok(&west, "replication definition db")["definition"].as_str().expect("XML").to_owned();
     assert!(definition.contains("web1") && definition.contains(&tools::name(&west.dir(1))), "{definition}");
 
+    // A failure that the first site has not seen to end would outlast the connection.
+    eventually(90, "the first site learns that the key has arrived", || match east.status(1)["problems"].to_string() {
+        problems if problems.contains("REPLICATION_FAILED") => Err(problems),
+        _ => Ok(()),
+    });
     west.kill_all();
     // The second site must not learn this limit: it would be late, and so not healthy, until it has all data again.
     ok(&east, "replication set db --warn-after 2s");
