@@ -127,6 +127,14 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     pair(&east, &west);
     east.wait_for_problem(1, "REPLICATION_CONFLICT", &["both this site and west"]);
     west.wait_for_problem(1, "REPLICATION_CONFLICT", &["both this site and east"]);
+    east.kill_all();
+    west.wait_for_problem(1, "REPLICATION_CONFLICT", &["if it is lost, run `xsan replication promote db --force`"]);
+    ok(&west, "replication promote db --force --yes");
+    let problems = west.status(1)["problems"].to_string();
+    assert!(!problems.contains("REPLICATION_CONFLICT"), "the operator has declared that site lost: {problems}");
+    east.start();
+    west.wait_for_problem(1, "REPLICATION_CONFLICT", &["both this site and east"]);
+
     ok(&east, "replication demote db");
     arrives(&east, "data", "read -P 4 0 4k");
     let diverged = ok(&east, "replication show db")["diverged"].clone();
