@@ -1,19 +1,23 @@
 //! Records the connections to snapshots, so that none returns to another snapshot of the same name
 //! (docs/design/ownership.md#snapshots).
 
-use super::{Attachments, DELAY, Key, RECORD_FOR, Untracked};
+use super::{Attachments, DELAY, Key, Untracked};
 use crate::lock;
 use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::snapshot_readers::SnapshotReader;
 use raft_meta::{MetaState, PinId};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use xsan_cluster::Member;
 use xsan_gateway::observer::{Connection, Departure};
 use xsan_types::ErrorKind;
 
+/// Each attempt proposes its record anew, so it must outlast a slow proposal.
+const RECORD_WITHIN: Duration = Duration::from_secs(10);
+
 impl Attachments {
-    /// Returns `None` for a fenced client or a deleted snapshot, which the next attempt refuses.
+    /// Returns `None` without a quorum, and for a fenced client or a deleted snapshot, which the next attempt refuses.
     pub async fn admit_to_snapshot(self: Arc<Self>, snapshot: PinId, peer: String) -> Option<Arc<dyn Connection>> {
         let Some(identity) = self.identify(snapshot.volume, &peer, false) else { return Some(Arc::new(Untracked)) };
         let (member, view) = (self.member.clone(), self.member.view());
@@ -34,9 +38,8 @@ impl Attachments {
             lock(&self.state).snapshot_readers.remove(&reader.key);
         }));
         let connection = Arc::new(Reader { member, key: (snapshot.volume, client), is_continued, departure });
-        // A snapshot can be read without a quorum. The record then follows later.
         if is_supported(&view) {
-            connection.member.env.timeout(RECORD_FOR, is_recorded).await;
+            connection.member.env.timeout(RECORD_WITHIN, is_recorded).await?.ok()?;
         }
         Some(connection)
     }
@@ -59,7 +62,7 @@ async fn record(
         let (view, departure) = (member.view(), *follow.borrow_and_update());
         let due = reader.changes(&view, departure == Some(Departure::Left));
         if due.is_empty() && !is_in_doubt || departure.is_some() && !is_supported(&view) {
-            drop(recorded.take());
+            _ = recorded.take().map(|recorded| recorded.send(()));
             if departure.is_some() || follow.changed().await.is_err() {
                 return;
             }

@@ -215,6 +215,24 @@ async fn no_reader_of_a_deleted_snapshot_reaches_a_new_one_of_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_is_served_only_to_a_reader_that_a_quorum_has_recorded() {
+    let mut hosts = Hosts::started(3);
+    hosts.ok(1, &words("volume create v --size 16MiB"));
+    hosts.ok(1, &words("snapshot create v --name s"));
+    let mut recorded = hosts.connect(1, "v@s").await.expect("a reader");
+    [2, 3].into_iter().for_each(|node| hosts.signal(node, "STOP"));
+    {
+        let mut second = Box::pin(hosts.connect(1, "v@s"));
+        let early = tokio::time::timeout(std::time::Duration::from_secs(4), &mut second).await;
+        [2, 3].into_iter().for_each(|node| hosts.signal(node, "CONT"));
+        assert!(early.is_err(), "nothing would fence it from the next snapshot of that name");
+        within(60, "the quorum returns", second).await.expect("a reader").read(0, 4096).await.expect("a read");
+    }
+    recorded.read(0, 4096).await.expect("a read");
+    hosts.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connected_client_that_a_successor_has_overtaken_returns_only_if_it_has_closed_the_volume() {
     if !installed(&["qemu-io"]) {
         return;
