@@ -28,7 +28,7 @@ pub struct TierInfo {
     pub is_unshared: bool,
     /// Bytes stored in the tier.
     pub bytes: u64,
-    /// Live data in the tier, which a full recall copies.
+    /// The volumes' current data in the tier. A full recall also copies what snapshots and clones need.
     pub live_bytes: u64,
     /// The volumes whose usage of the tier is not known yet.
     pub unknown: Vec<String>,
@@ -51,6 +51,14 @@ pub struct TierInfo {
     /// The scrub, which covers all tiers.
     #[serde(default)]
     pub scrub: TierScrub,
+}
+
+impl TierInfo {
+    /// An upper bound on what a full recall copies.
+    #[must_use]
+    pub fn recall_bytes(&self) -> u64 {
+        if self.snapshots == 0 && self.clones.is_empty() { self.live_bytes } else { self.bytes }
+    }
 }
 
 /// The scrub of the cold tiers.

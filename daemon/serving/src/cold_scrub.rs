@@ -236,7 +236,9 @@ impl Scrubber {
     ) -> Result<Option<Range<u32>>, VolumeError> {
         let checked = cold.check(sealed).await;
         let is_freed = |newest: Option<ColdSegments>| newest.is_none_or(|newest| !newest.contains(sealed.name.number));
-        if checked.is_err() && self.open(id).await.is_ok_and(is_freed) { Ok(None) } else { checked }
+        // A clone goes on listing what its parent has recalled.
+        let is_doubtful = checked.as_ref().map_or(true, |lost| lost.is_some() && sealed.name.volume != id);
+        if is_doubtful && self.open(sealed.name.volume).await.is_ok_and(is_freed) { Ok(None) } else { checked }
     }
 
     /// Repeats a request that the bucket has failed. The tries are limited, so that one object cannot stop the pass.

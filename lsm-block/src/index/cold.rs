@@ -1,8 +1,8 @@
 //! Which segments are cold, and which become so (docs/design/object-storage.md#cold-tier).
 
-use super::Index;
 use super::entry::SegmentRecord;
-use super::segments::{Line, first_of};
+use super::segments::Line;
+use super::{Index, State};
 use std::collections::BTreeSet;
 use xsan_types::{BLOCK_BYTES, PoolId, SegmentName};
 
@@ -81,16 +81,35 @@ impl Index {
         self.segment(number).filter(|record| !record.needs_shards).map(|record| record.sealed.name)
     }
 
-    /// Cold segments of which guests have read, or `all` of them that have live data: the first ones with about so many
-    /// bytes of it. `skipped` are left out.
+    /// Cold segments of which guests have read, or `all` of them: the first ones that bring back about so many bytes.
+    /// `skipped` are left out.
     #[must_use]
     pub fn returning(&self, all: bool, skipped: &BTreeSet<u64>, bytes_max: u64) -> Vec<u64> {
         let state = self.state();
-        if state.segments.cold_bytes().0 == 0 {
-            return Vec::new();
-        }
-        let returns = |line: &&Line| line.is_cold && (all || line.is_read);
-        let lines = state.segments.lines().filter(returns);
-        first_of(lines.filter(|line| self.origins.is_own(line.number) && !skipped.contains(&line.number)), bytes_max)
+        let is_waiting = |number: u64| {
+            let member = state.segments.members_of(number).next().map_or(number, |member| member.number);
+            !skipped.contains(&number) && !state.segments.is_leaving(member)
+        };
+        let mut sum = 0;
+        let first = state.returning(all).filter(|(number, _)| is_waiting(*number)).take_while(|(_, bytes)| {
+            sum += bytes;
+            sum - bytes < bytes_max
+        });
+        first.map(|(number, _)| number).collect()
+    }
+
+    /// An upper bound on what a recall of everything has yet to bring back.
+    pub(crate) fn bytes_to_recall(&self) -> u64 {
+        self.state().returning(true).map(|(_, bytes)| bytes).sum()
+    }
+}
+
+impl State {
+    /// The same segments, each with the bytes that come back. Only a pack brings back what pins need.
+    fn returning(&self, all: bool) -> impl Iterator<Item = (u64, u64)> {
+        let lines = (self.segments.cold_bytes().0 > 0).then(|| self.segments.lines()).into_iter().flatten();
+        let returns = move |line: &&Line| line.is_cold && (all || line.is_read) && self.segments.is_own(line.number);
+        let bytes = move |line: &Line| if all && self.packs(line) { line.bytes } else { line.live * BLOCK_BYTES };
+        lines.filter(returns).map(move |line| (line.number, bytes(line))).filter(|(_, bytes)| *bytes > 0)
     }
 }

@@ -1,8 +1,9 @@
 //! Packs (docs/design/space.md#packs): where a logical segment is stored, and how the cleaner forwards segments to a pack.
 
 use super::segments::{Line, first_of};
-use super::{Index, Sample};
+use super::{Index, Sample, State};
 use crate::segment::tags::Protection;
+use crate::store::Cooling;
 use std::collections::BTreeSet;
 use xsan_types::{Crc32c, SealedSegment, SegmentName, ShardIndex};
 
@@ -51,6 +52,16 @@ pub(crate) struct Members {
     pub are_packed: bool,
 }
 
+impl State {
+    /// Whether the needed blocks of a stored segment would move to a pack, and not to a copy.
+    pub(super) fn packs(&self, stored: &Line) -> bool {
+        let oldest = self.segments.members_of(stored.number).next().unwrap_or(stored);
+        let is_settled = !stored.is_member() && stored.number < self.roots.root.border && !stored.fresh;
+        let is_pinned = oldest.number <= self.pins.newest();
+        self.can_pack && (is_pinned || self.is_large()) && is_settled && self.segments.is_packable(stored)
+    }
+}
+
 impl Index {
     /// Permits packs, and counts space by blocks from now on. Returns whether they were not permitted before.
     pub(crate) fn allow_packing(&self) -> bool {
@@ -87,19 +98,16 @@ impl Index {
 
     /// The logical segments in a stored data segment, or a single member, which is then copied. `None`: it is not listed.
     pub(crate) fn members(&self, number: u64) -> Option<Members> {
+        let recalls_all = self.store.cooling() == Cooling::Back;
         let state = self.state();
         let stored = state.segments.line(number)?;
         let lines: Vec<&Line> = match stored.is_pack() {
             true => state.segments.members_of(number).collect(),
             false => vec![stored],
         };
-        let is_pinned = lines.first().is_some_and(|oldest| oldest.number <= state.pins.newest());
-        let is_settled = !stored.is_member() && number < state.roots.root.border && !stored.fresh;
-        let are_packed = state.can_pack
-            && (is_pinned || state.is_large())
-            && is_settled
-            && !stored.is_cold
-            && state.segments.is_packable(stored);
+        // A guest's read does not recall what only pins need.
+        let are_packed = state.packs(stored) && (recalls_all || !stored.is_cold);
+
         let located = lines.iter().filter_map(|line| Some((state.segments.locate(line.number)?, line.live)));
         Some(Members { segments: located.collect(), are_packed })
     }

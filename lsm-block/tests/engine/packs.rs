@@ -424,3 +424,31 @@ fn random_histories_keep_every_block_that_is_needed() {
     }
     assert!(packed > 0, "nothing was packed");
 }
+
+#[test]
+fn a_bucket_that_is_given_up_is_needed_by_no_snapshot_or_clone_and_shared_blocks_stay_shared() {
+    in_jumping_time(async |env| {
+        let mut world = World::packing(&env, 1).await;
+        let (first, image) = (world.pin().await, world.image.clone());
+        world.write(0..BLOCKS / 2).await;
+        world.rig.store.set_cooling(Cooling::After(Duration::from_secs(40)));
+        env.sleep(Duration::from_secs(300)).await;
+        let cold = world.volume.status().cold;
+        assert!(cold.bytes > cold.live_bytes + SIZE / 3, "only the snapshot needs a part of {cold:?}");
+        // Their lists call the segments cold.
+        let pin = world.pin().await;
+        let (snapshot, clone) = (world.snapshot(pin).await, world.open_clone(VolumeId(77), pin).await);
+
+        world.rig.store.set_cooling(Cooling::Back);
+        env.sleep(Duration::from_secs(600)).await;
+        assert_eq!((world.volume.status().cold.bytes, world.rig.store.objects().len()), (0, 0));
+        world.assert_settles_within_bound().await;
+        assert_holds(&bytes_of(snapshot.read(0, SIZE).await.expect("a read")), &world.image, "an open snapshot");
+        assert_holds(&world.rig.read_all(&clone).await, &world.image, "a clone");
+        assert!(clone.cold_losses().is_empty(), "{:?}", clone.cold_losses());
+        world.check().await;
+        world.roll_back(0).await;
+        assert_eq!((world.pins[0].0, world.volume.status().cold.bytes), (first, 0));
+        assert_holds(&world.rig.read_all(&world.volume).await, &image, "the volume after a rollback");
+    });
+}

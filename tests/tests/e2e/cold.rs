@@ -81,6 +81,8 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     eventually(60, "the next owner removes an abandoned upload", || {
         if abandoned.exists() { Err("it exists".into()) } else { Ok(()) }
     });
+    hosts.ok(1, &["snapshot", "create", "vm1@before"]);
+    guest.write(0, &vec![7; PART], 0).await.expect("a write");
     hosts.ok(1, &["pool", "set", &pool, "--no-tier"]);
     eventually(180, "all of it is back", || match tier(&hosts) {
         tier if tier["bytes"] == 0 && tier["unknown"] == serde_json::json!([]) => Ok(()),
@@ -89,7 +91,8 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     hosts.ok(1, &["pool", "set", &pool, "--no-tier"]);
     assert_eq!(hosts.ok(2, &["tier", "status"]), serde_json::json!([]));
     std::fs::remove_dir_all(&bucket).expect("nobody needs it");
-    assert!(read_all(&mut guest).await == content);
+    assert!(read_all(&mut guest).await[PART..] == content[PART..]);
+    assert!(read_all(&mut hosts.connect(2, "vm1@before").await.expect("let in")).await == content);
     hosts.stop();
 }
 

@@ -45,11 +45,10 @@ fn in_text(tier: &TierInfo) -> String {
         count => format!(", not counting {} not checked yet", counted(count, "volume")),
     };
     lines.push(format!("  stored:    {} ({} live){unknown}", format_bytes(tier.bytes), format_bytes(tier.live_bytes)));
-    if tier.bytes > 0 && tier.live_bytes == 0 {
-        lines.push(format!("  in use:    {}", users(tier)));
-    } else if tier.bytes > 0 {
-        let (live, reads) = (format_bytes(tier.live_bytes), tier.recall_reads);
-        lines.push(format!("  recall:    {live} in {reads} read requests; needs as much free space in the pool"));
+    if tier.bytes > 0 {
+        let (bytes, reads) = (format_bytes(tier.recall_bytes()), tier.recall_reads);
+        lines
+            .push(format!("  recall:    up to {bytes} in {reads} read requests; needs as much free space in the pool"));
     } else if tier.cold_after_seconds == 0 && tier.unknown.is_empty() {
         lines.push(format!(
             "  the tier is no longer needed; remove it with `{}`",
@@ -96,14 +95,6 @@ pub(super) fn scrub(tier: &TierInfo) -> String {
     format!("{last}{unchecked}{running}")
 }
 
-/// What keeps data in a tier that has no live data.
-fn users(tier: &TierInfo) -> String {
-    let snapshots = (tier.snapshots > 0).then(|| format!("by {} (until deleted)", counted(tier.snapshots, "snapshot")));
-    let clones = tier.clones.iter().map(|clone| format!("by clone {clone} (until flattened or deleted)"));
-    let users: Vec<String> = snapshots.into_iter().chain(clones).collect();
-    if users.is_empty() { "by no volume's current data".to_owned() } else { format!("only {}", users.join(", ")) }
-}
-
 /// Gives a pool a bucket, or takes it away. Answers what was done, in words.
 pub(super) async fn set(
     client: &Client,
@@ -138,10 +129,10 @@ pub(super) async fn set(
 /// What does not fit stays there.
 async fn warn_of_room(client: &Client, tier: &TierInfo) -> Result<(), Failure> {
     let free = client.status().await?.pool(&tier.pool).ok().and_then(|pool| pool.room.free_bytes);
-    if let Some(free) = free.filter(|free| *free < tier.live_bytes) {
-        let (needed, free) = (format_bytes(tier.live_bytes), format_bytes(free));
+    if let Some(free) = free.filter(|free| *free < tier.recall_bytes()) {
+        let (needed, free) = (format_bytes(tier.recall_bytes()), format_bytes(free));
         output::remark(&format!(
-            "warning: the recall needs {needed}, but only {free} is free; the rest waits for free space"
+            "warning: the recall needs up to {needed}, but only {free} is free; the rest waits for free space"
         ));
     }
     Ok(())

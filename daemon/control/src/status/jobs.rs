@@ -162,9 +162,9 @@ fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
     let lost_bytes = |volume: &VolumeInfo| Some(volume.engine.as_ref()?.segments_lost as u64 * SEGMENT_BYTES);
     let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.cold_bytes <= lost_bytes(volume));
     let why = if is_stuck { "; some of that data is lost: see `xsan health`" } else { "" };
-    let reason = format!("{} remaining in {}{why}", format_bytes(tier.live_bytes), tier.place);
+    let reason = format!("{} remaining in {}{why}", format_bytes(tier.recall_bytes()), tier.place);
     let is_waiting = is_stuck || !tier.troubles.is_empty();
-    ((tier.cold_after_seconds == 0 || tier.is_unshared) && tier.live_bytes > 0)
+    ((tier.cold_after_seconds == 0 || tier.is_unshared) && tier.recall_bytes() > 0)
         .then(|| job("recall", format!("pool {}", tier.pool), is_waiting, Some(reason)))
 }
 

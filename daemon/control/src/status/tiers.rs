@@ -22,7 +22,7 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
         let clones: BTreeSet<_> = cold().flat_map(|volume| facts.view.readers_of(volume.id)).collect();
         let has_lost = |volume: &&Volume| !ColdLosses::of(&facts.view, volume.id).0.is_empty();
         let reported: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
-        Some(TierInfo {
+        let info = TierInfo {
             pool: pool.name.to_string(),
             place: tier.place.clone(),
             cold_after_seconds: tier.cold_after_seconds,
@@ -32,12 +32,13 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
             unknown,
             snapshots: cold().map(|volume| facts.view.snapshots_of(volume.id).count()).sum(),
             clones: clones.into_iter().filter_map(|id| Some(facts.view.volume(id)?.name.to_string())).collect(),
-            recall_reads: live_bytes.div_ceil(xsan_tier::PIECE_BYTES),
+            recall_reads: 0,
             requests: reported.iter().map(|report| report.requests).sum(),
             troubles: troubles(facts, pool.id),
             lost: facts.view.volumes_in(pool.id).filter(has_lost).map(|volume| volume.name.to_string()).collect(),
             scrub: scrub(ColdScrub::of(&facts.view).unwrap_or_default(), &tier.place),
-        })
+        };
+        Some(TierInfo { recall_reads: info.recall_bytes().div_ceil(xsan_tier::PIECE_BYTES), ..info })
     };
     facts.view.pools.values().filter_map(info).collect()
 }

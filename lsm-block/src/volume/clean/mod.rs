@@ -562,7 +562,7 @@ impl Cleaner {
         if retries {
             self.retry_unreadable(shared);
         }
-        let recalls = shared.store.cooling() == Cooling::Back && shared.index.cold().live_bytes > 0;
+        let recalls = shared.store.cooling() == Cooling::Back && shared.index.bytes_to_recall() > 0;
         // Repairs may fill a device, and then need moves to continue.
         let may_move = self.is_urgent() && shared.index.hole_count() > 0;
         if retries || recalls || may_move || self.need.keeps_garbage || shared.index.has_unwanted() {

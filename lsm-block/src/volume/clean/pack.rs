@@ -36,7 +36,7 @@ impl Candidate {
 }
 
 /// Adds the needed blocks of `candidates` to the survey.
-/// With `needs_garbage`, candidates that turn out to have no garbage are left out, unless they are small.
+/// With `needs_garbage`, candidates that turn out to have no garbage are left out, unless they are small or cold.
 pub(super) async fn survey(
     shared: &Shared,
     candidates: Vec<Candidate>,
@@ -63,7 +63,8 @@ pub(super) async fn survey(
         }
         let kept = candidate.block_count() as u64;
         let is_small = |victim: &Victim| victim.stored().footer_offset < segment_bytes_min(shared);
-        if !needs_garbage || candidate.members.iter().any(|(victim, _)| is_small(victim) || victim.gains_with(kept)) {
+        let is_worthwhile = |victim: &Victim| is_small(victim) || victim.is_cold() || victim.gains_with(kept);
+        if !needs_garbage || candidate.members.iter().any(|(victim, _)| is_worthwhile(victim)) {
             for (victim, blocks) in candidate.members {
                 survey.members.push(Member { number: victim.number(), blocks });
                 survey.victims.insert(victim.number(), victim);

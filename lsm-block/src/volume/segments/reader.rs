@@ -259,20 +259,34 @@ impl SegmentReader {
     }
 
     /// Reads by the positions of the stored segment of `at`. `listed` is what the caller's own list says.
-    pub fn read_stored(&self, listed: &SegmentLocation, at: &SegmentLocation, blocks: Blocks) -> StoreResult<Buf> {
+    pub fn read_stored(
+        self: &Arc<Self>,
+        listed: &SegmentLocation,
+        at: &SegmentLocation,
+        blocks: Blocks,
+    ) -> StoreResult<Buf> {
         let (stored, wanted) = (at.stored, blocks.position..blocks.position.saturating_add(blocks.crcs.len() as u32));
         let read = SegmentRead::blocks(stored.name, stored.bytes, blocks.position, blocks.crcs, blocks.wanted_by);
         let read = SegmentRead { may_be_cold: blocks.is_thorough, is_cold: at.is_cold, ..read };
         let read = self.decompressor.read(read, stored.is_compressed());
         // Whether a bucket has lost a segment is known only by reading it there.
-        match listed.is_cold && listed.stored.name == stored.name {
-            true => self.losses.watch(stored.name.number, wanted, read),
-            false => read,
+        if !listed.is_cold || listed.stored.name != stored.name {
+            return read;
         }
+        let (this, at) = (Arc::clone(self), *at);
+        let unless_recalled = async move {
+            match read.await {
+                Err(error @ StoreError::Corrupt { .. }) => {
+                    this.relocate(&at, error).await.and(Err(StoreError::NotFound))
+                }
+                result => result,
+            }
+        };
+        self.losses.watch(stored.name.number, wanted, Box::pin(unless_recalled))
     }
 
     async fn map(
-        &self,
+        self: &Arc<Self>,
         listed: &SegmentLocation,
         at: &SegmentLocation,
         MapRef { position, crc }: MapRef,
@@ -296,7 +310,7 @@ impl SegmentReader {
 
     /// Reads what describes a segment. `known` is a footer that need not be read again.
     pub async fn contents(
-        &self,
+        self: &Arc<Self>,
         listed: SegmentLocation,
         known: Option<Arc<Description>>,
     ) -> Result<Contents, VolumeError> {
@@ -310,7 +324,7 @@ impl SegmentReader {
     }
 
     async fn contents_at(
-        &self,
+        self: &Arc<Self>,
         listed: &SegmentLocation,
         location: SegmentLocation,
         known: Option<Arc<Description>>,

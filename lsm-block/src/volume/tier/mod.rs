@@ -108,7 +108,7 @@ impl Tiering {
     /// A volume that was opened only for background work stays open while this is not zero.
     fn publish_remaining(&self, shared: &Shared) {
         let remaining = match shared.store.cooling() {
-            Cooling::Back => shared.index.cold().live_bytes,
+            Cooling::Back => shared.index.bytes_to_recall(),
             _ if self.is_uploading || !self.uploaded.is_empty() => shared.index.stored_bytes(),
             _ => 0,
         };

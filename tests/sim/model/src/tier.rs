@@ -18,7 +18,8 @@ rules! {
         ObjectGoesWithName = "object-goes-with-name", "P13, P7: an object goes when nothing lists its segment";
         ColdForGood = "cold-for-good", "P13: a cold segment never has shards again under its name";
         ColdAfterRollback = "cold-after-rollback", "P13: what is cold stays so when a volume goes back to a snapshot";
-        BucketWhileNeeded = "bucket-while-needed", "P13: a bucket is given up when no list calls anything cold";
+                PinnedReturns = "pinned-returns", "P13: what only a pin needs comes back in a pack";
+        BucketWhileNeeded =  "bucket-while-needed", "P13: a bucket is given up when no list calls anything cold";
     }
 }
 
@@ -77,6 +78,10 @@ impl State {
     fn is_needed(&self) -> bool {
         self.is_alive || self.is_pinned
     }
+
+    fn may_return(&self) -> bool {
+        self.is_cold && self.object == Object::Whole && self.left.returns > 0
+    }
 }
 
 /// The model with its bounds.
@@ -98,6 +103,7 @@ impl Ruled for Tier {
         (TierRule::ObjectGoesWithName, "snap=1 again=1"),
         (TierRule::ColdForGood, "take=1 again=1 leave=1"),
         (TierRule::ColdAfterRollback, "snap=1 back=1 leave=1"),
+        (TierRule::PinnedReturns, "snap=1 again=1"),
         (TierRule::BucketWhileNeeded, "leave=1"),
     ];
 
@@ -184,11 +190,21 @@ impl Tier {
         state.is_cold || Steps::of(|steps| self.store_steps(state, steps)).any(|next| self.can_become_cold(&next))
     }
 
-    /// Somebody has read it: what is alive comes back.
+    /// Somebody has read it, or the bucket is given up.
     fn return_steps(&self, state: &State, steps: &mut Steps<State>) {
-        if !state.is_alive || !state.is_cold || state.object != Object::Whole || state.left.returns == 0 {
+        if !state.may_return() {
             return;
         }
+        if state.is_pinned && self.hold(TierRule::PinnedReturns) {
+            // From here on the state is that of the pack, of whose name no former owner knows. The model `packs` has the forwarding.
+            let left = Budget { returns: state.left.returns - 1, ..state.left };
+            let next = State { is_alive: state.is_alive, is_pinned: true, left, ..self.initial() };
+            steps.add(next, || "what is needed is packed, and a checkpoint says so".to_owned());
+        }
+        if !state.is_alive {
+            return;
+        }
+
         let mut next = *state;
         next.left.returns -= 1;
         if !self.hold(TierRule::ColdForGood) {
@@ -286,6 +302,9 @@ impl Model for Tier {
     fn violation(&self, state: &State) -> Option<&'static str> {
         if state.is_needed() && !state.has_shards && !matches!(state.object, Object::Whole | Object::Local) {
             return Some("a segment is in no place that a checkpoint or a snapshot needs (R5)");
+        }
+        if state.may_return() && Steps::of(|steps| self.return_steps(state, steps)).all(|next| next.is_cold) {
+            return Some("a segment cannot leave the bucket");
         }
         (state.is_needed() && state.has_bucket && !self.can_become_cold(state))
             .then_some("a segment never becomes cold")
