@@ -171,7 +171,7 @@ fn disk(volume: &VolumeInfo, host: &str, target: &str, way: Way, read_only: bool
     let shareable = if *shared { "  <shareable/>\n" } else { "" };
     let tls = if way == Way::AddressWithTls { " tls='yes'" } else { "" };
     let read_only = if read_only { "  <readonly/>\n" } else { "" };
-    let blockio = SectorSize::for_volume(volume.live_bytes, *shared).blockio();
+    let blockio = SectorSize::for_volume(volume.live_bytes.filter(|_| volume.source.is_none()), *shared).blockio();
     format!(
         "<disk type='network' device='disk'>
   <driver name='qemu' type='raw' discard='unmap' error_policy='stop'/>

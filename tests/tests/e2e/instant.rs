@@ -52,17 +52,21 @@ struct Server(Child);
 
 impl Server {
     fn start(socket: &Path, image: &Path, gate: &Path) -> Self {
-        let _ = std::fs::remove_file(socket);
         let (image, gate) = (image.display(), gate.display());
         let size = format!("get_size=stat -c %s {image}");
+
         let read = format!(
             "pread=if [ -e {gate} ] && [ $3 -gt 4096 ] && [ $(($3 + $4)) -gt 4194304 ] && [ $4 -lt 8388608 ]; then echo EIO >&2; exit 1; fi; \
              dd if={image} skip=$4 count=$3 iflag=count_bytes,skip_bytes bs=1M status=none"
         );
-        let mut command = tools::tool("nbdkit");
-        command.args(["--exit-with-parent", "-r", "-U"]).arg(socket).args(["eval", &size, &read]);
-        let server = Self(command.stderr(std::process::Stdio::null()).spawn().expect("nbdkit runs"));
-        eventually(20, "nbdkit listens", || socket.exists().then_some(()).ok_or_else(String::new));
+        Self::run("nbdkit", socket, &["--exit-with-parent", "-r", "-U", &tools::name(socket), "eval", &size, &read])
+    }
+
+    fn run(program: &str, socket: &Path, arguments: &[&str]) -> Self {
+        let _ = std::fs::remove_file(socket);
+        let server =
+            Self(tools::tool(program).args(arguments).stderr(std::process::Stdio::null()).spawn().expect("it runs"));
+        eventually(20, "the server listens", || socket.exists().then_some(()).ok_or_else(String::new));
         server
     }
 }
@@ -109,6 +113,39 @@ fn writes_to_an_imported_export_survive_a_failover_and_the_loss_of_the_source() 
     assert!(io(&hosts.dir(1), "vm", &[&written[..], &REST, &["read -P 6 5312k 832k"]].concat()));
     assert!(hosts.ok(1, &words("volume stat vm"))["source"].is_null());
     hosts.ok(3, &words("snapshot create vm"));
+}
+
+#[test]
+fn an_export_is_reconnected_after_an_error_needs_no_map_and_must_outlast_its_first_client() {
+    if !tools::installed(&["qemu-io", "qemu-nbd", "nbdkit"]) {
+        return;
+    }
+    let cluster = Cluster::started();
+    let (dir, socket) = (cluster.dir(), cluster.dir().join("source.sock"));
+    let [image, session, at] = [&image(&dir), &dir.join("session"), &socket].map(|path| tools::name(path));
+    let import =
+        |name: &str| cluster.run(&["volume", "import", &format!("nbd+unix:///?socket={at}"), name, "--instant"]);
+    let _once = Server::run("qemu-nbd", &socket, &["-r", "-f", "raw", "-k", &at, &image]);
+    let refused = import("no");
+    assert!(refused.code == 2 && refused.stderr.contains("--persistent"), "{refused:?}");
+
+    // As with nbdkit's ssh plugin, a connection fails for good when its session has ended.
+    std::fs::write(&session, "1").expect("written");
+    let (open, size) = (format!("open=cat {session}"), format!("get_size=stat -c %s {image}"));
+    let read = format!(
+        "pread=[ $2 = $(cat {session}) ] || exit 1; dd if={image} skip=$4 count=$3 iflag=count_bytes,skip_bytes bs=1M status=none"
+    );
+    let arguments = ["--exit-with-parent", "-r", "-U", &at, "eval", &open, &size, &read, "extents=exit 1"];
+    let _server = Server::run("nbdkit", &socket, &arguments);
+    cluster.ok(&words("job pause fetch"));
+    let job = import("vm").json()["source"]["job"].clone();
+    assert!(!cluster.ok(&words("virt xml vm")).to_string().contains("physical_block_size"), "it is not empty");
+    assert!(io(&dir, "vm", &["read -P 1 0 4k"]));
+    std::fs::write(&session, "2").expect("written");
+    assert!(io(&dir, "vm", &REST[..2]));
+    cluster.ok(&words("job resume fetch"));
+    cluster.ok(&["job", "wait", text(&job)]);
+    assert!(io(&dir, "vm", &REST));
 }
 
 #[test]

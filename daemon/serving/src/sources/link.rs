@@ -4,6 +4,7 @@ use super::remote::Remote;
 use super::{OpenSource, Opener, Pending, READ_BLOCKS_MAX};
 use futures::future::try_join_all;
 use std::ops::Range;
+use std::sync::Weak;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
@@ -22,6 +23,15 @@ enum State {
     Closed,
     Open(Arc<dyn OpenSource>),
     Failed(Moment, SourceError),
+}
+
+impl State {
+    /// Does nothing if the source was opened again since.
+    fn close(&mut self, opened: &Weak<dyn OpenSource>) {
+        if matches!(self, Self::Open(current) if Arc::downgrade(current).ptr_eq(opened)) {
+            *self = Self::Closed;
+        }
+    }
 }
 
 pub(super) struct Link {
@@ -95,14 +105,28 @@ impl Link {
         let result = self.in_time(operation).await;
         if let Some(error) = result.as_ref().err().filter(|error| error.fault != SourceFault::Damaged) {
             self.has_changed.send_modify(|has_changed| *has_changed |= error.fault == SourceFault::Changed);
-            // Another caller may be opening it again, or have done so.
-            if let Ok(mut state) = self.state.try_lock()
-                && matches!(&*state, State::Open(current) if Arc::ptr_eq(current, opened))
-            {
-                *state = State::Closed;
+            // Another caller may be opening it again.
+            if let Ok(mut state) = self.state.try_lock() {
+                state.close(&Arc::downgrade(opened));
             }
         }
         result
+    }
+
+    /// An I/O error counts as damage only if a new connection repeats it: whatever is behind the old one may have broken.
+    /// The damage of a backup is proven by its checks, and another host has reconnected by itself.
+    async fn read_part(&self, blocks: Range<u64>) -> Result<Vec<u8>, SourceError> {
+        let opened = self.opened().await?;
+        match self.finish(&opened, opened.read(blocks.clone())).await {
+            Err(error) if error.fault == SourceFault::Damaged && self.is_local() && !self.source.is_shared() => {}
+            result => return result,
+        }
+        // The server may accept one client at a time, so the old connection ends before the wait for the lock.
+        let old = Arc::downgrade(&opened);
+        drop(opened);
+        self.state.lock().await.close(&old);
+        let opened = self.opened().await?;
+        self.finish(&opened, opened.read(blocks)).await
     }
 
     /// Reads any number of blocks.
@@ -112,8 +136,7 @@ impl Link {
         }
         let read = |start: u64| async move {
             let end = end.min(start + READ_BLOCKS_MAX);
-            let opened = self.opened().await?;
-            let bytes = self.finish(&opened, opened.read(start..end)).await?;
+            let bytes = self.read_part(start..end).await?;
             let is_complete = bytes.len() as u64 == (end - start) * BLOCK_BYTES;
             is_complete.then_some(bytes).ok_or_else(|| SourceFault::Damaged.because("a read has the wrong length"))
         };
@@ -129,7 +152,7 @@ impl Link {
         let opened = self.opened().await?;
         match self.finish(&opened, opened.next_data(from)).await {
             Ok(data) if from <= data.start && from < data.end => Ok(data),
-            Err(error) if error.fault != SourceFault::Damaged => Err(error),
+            Err(error) if !matches!(error.fault, SourceFault::Damaged | SourceFault::Unreachable) => Err(error),
             _ => Ok(from..from + unknown),
         }
     }

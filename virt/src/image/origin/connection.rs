@@ -7,6 +7,7 @@ use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use xsan_api::SourceError;
 use xsan_api::SourceFault::{Damaged, Unreachable};
@@ -14,6 +15,7 @@ use xsan_env::Env;
 use xsan_env::net::Stream;
 use xsan_env::runtime::AbortOnDrop;
 use xsan_gateway::client::{ClientError, Negotiation, Reply, Request};
+use xsan_gateway::nbd::proto::command_flag;
 use xsan_gateway::nbd::proto::{CONTEXT_ALLOCATION, Style, command, handshake_flag, option};
 use xsan_types::{BLOCK_BYTES, ErrorKind};
 
@@ -23,6 +25,7 @@ const QUEUED_MAX: usize = 64;
 const MAP_BYTES: u64 = 1 << 30;
 /// In the state of an extent: it reads as zeroes.
 const ZERO: u64 = 2;
+const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 const ESHUTDOWN: u32 = 108;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -78,7 +81,7 @@ async fn relay(mut disk: Disk, mut calls: mpsc::Receiver<Call>) -> Result<(), Cl
         let call = if waiting.is_empty() { calls.recv().await } else { calls.try_recv().ok() };
         match call {
             Some((request, reply)) => drop(waiting.insert(disk.send(request).await?, reply)),
-            None if waiting.is_empty() => return Ok(()),
+            None if waiting.is_empty() => return disk.disconnect().await,
             None => {
                 let (cookie, reply) = disk.wait_any().await?;
                 if let Some(waiter) = waiting.remove(&cookie) {
@@ -95,6 +98,7 @@ pub(super) struct Connection {
     /// The limits of a read.
     read_bytes: Range<u64>,
     calls: mpsc::Sender<Call>,
+    ended: oneshot::Receiver<()>,
     /// The lock only makes it `Sync`.
     _task: std::sync::Mutex<AbortOnDrop>,
 }
@@ -119,13 +123,19 @@ impl Connection {
         let unit = least.max(BLOCK_BYTES);
         let (bytes, has_map, read_bytes) =
             (disk.size(), disk.has_status(), least..(u64::from(most) / unit).max(1) * unit);
-        let (calls, received) = mpsc::channel(QUEUED_MAX);
+        let ((calls, received), (running, ended)) = (mpsc::channel(QUEUED_MAX), oneshot::channel());
         let task = env.spawn("NBD source", async move {
             // The callers report that the connection has ended, and the next one says why it cannot be made.
             let _ = relay(disk, received).await;
-            drop(server);
+            drop((server, running));
         });
-        Self { bytes, has_map, read_bytes, calls, _task: AbortOnDrop(task).into() }
+        Self { bytes, has_map, read_bytes, calls, ended, _task: AbortOnDrop(task).into() }
+    }
+
+    /// Returns when the server has closed its end, or a reply is overdue.
+    pub async fn close(&mut self, env: &Env) {
+        self.calls = mpsc::channel(1).0;
+        env.timeout(CLOSE_WITHIN, &mut self.ended).await;
     }
 
     pub fn bytes(&self) -> u64 {
@@ -134,7 +144,9 @@ impl Connection {
 
     async fn call(&self, command: u16, Range { start, end }: Range<u64>) -> Result<Reply, SourceError> {
         let (sender, reply) = oneshot::channel();
-        let request = Request { command, offset: start, length: end - start, ..Request::default() };
+        // A map of the whole range can take the server seconds, and only its start is used.
+        let flags = if command == command::BLOCK_STATUS { command_flag::REQ_ONE } else { 0 };
+        let request = Request { command, flags, offset: start, length: end - start, ..Request::default() };
         let _ = self.calls.send((request, sender)).await;
         let reply = reply.await.map_err(|_| Unreachable.because("the connection to its NBD server has ended"))?;
         reply.succeeded().map_err(|cause| {
@@ -161,13 +173,17 @@ impl Connection {
             return Ok(from..self.bytes);
         }
         let mut at = from / self.read_bytes.start * self.read_bytes.start;
-        let end = self.bytes.min(at.saturating_add(MAP_BYTES));
-        for (length, state) in self.call(command::BLOCK_STATUS, at..end).await?.extents {
-            let next = self.bytes.min(at.saturating_add(length));
-            if state & ZERO == 0 && next > from {
-                return Ok(at.max(from)..next);
+        // A hole, and what follows it.
+        for _ in 0..2 {
+            let end = self.bytes.min(at.saturating_add(MAP_BYTES));
+            let extents = if at < end { self.call(command::BLOCK_STATUS, at..end).await?.extents } else { Vec::new() };
+            for (length, state) in extents {
+                let next = self.bytes.min(at.saturating_add(length));
+                if state & ZERO == 0 && next > from {
+                    return Ok(at.max(from)..next);
+                }
+                at = next;
             }
-            at = next;
         }
         Ok(at.max(from)..at.max(from))
     }

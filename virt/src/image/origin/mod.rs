@@ -5,11 +5,12 @@ mod files;
 
 use self::connection::Connection;
 use self::files::{Files, Opened};
+use futures::future::join_all;
 use futures::future::try_join_all;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
-use xsan_api::SourceFault::{Changed, Unreachable, Unusable};
+use xsan_api::SourceFault::{Changed, Damaged, Unreachable, Unusable};
 use xsan_api::{ApiError, SourceError, SourceIdentity, SourceLocation};
 use xsan_env::{Env, Moment};
 use xsan_types::{BLOCK_BYTES, ErrorKind, crc32c};
@@ -18,6 +19,9 @@ use xsan_types::{BLOCK_BYTES, ErrorKind, crc32c};
 const SAMPLES: u64 = 16;
 /// How often they are compared while the source is being read.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
+
+/// How long the choice of samples waits for the allocation map.
+const MAP_WITHIN: Duration = Duration::from_secs(10);
 
 enum Disk {
     File(files::Raw),
@@ -45,8 +49,23 @@ impl Origin {
         original: Option<&SourceIdentity>,
     ) -> Result<SourceIdentity, ApiError> {
         let mut this = Self::connect(env, location, true).await?;
+        let blocks = if original.is_none() { this.choose_samples().await } else { Vec::new() };
+        // The volume needs later connections, so the server must outlast this one.
+        if let (SourceLocation::Nbd { .. }, Disk::Nbd(first)) = (location, &mut this.disk) {
+            first.close(env).await;
+            drop(this);
+            this = Self::connect(env, location, true).await.map_err(|error| {
+                let message = format!("the server accepts only one connection: {}", error.message);
+                ApiError::new(
+                    ErrorKind::Invalid,
+                    message,
+                    "start it so that it outlasts its clients; qemu-nbd needs --persistent",
+                )
+            })?;
+        }
         let Some(original) = original else {
-            this.identity.samples = this.choose_samples().await.map_err(|failure| failure.error)?;
+            let samples = try_join_all(blocks.into_iter().map(|block| this.sample(block))).await;
+            this.identity.samples = samples.map_err(|failure| failure.error)?;
             return Ok(this.identity);
         };
         this.identity.samples.clone_from(&original.samples);
@@ -94,19 +113,31 @@ impl Origin {
         Ok((block, crc32c(&self.read_unchecked(block..block + 1).await?).0))
     }
 
-    /// Blocks that are spread over the disk, with data where possible.
-    async fn choose_samples(&self) -> Result<Vec<(u64, u32)>, SourceError> {
-        let sample = |from: u64| async move {
-            let start = self.next_data(from).await?.start;
-            self.sample(if start < self.blocks() { start } else { from }).await
+    /// Blocks that are spread over the disk, with data if the allocation map says where that is.
+    async fn choose_samples(&self) -> Vec<u64> {
+        let choose = |from: u64| async move {
+            let data = self.env.timeout(MAP_WITHIN, self.next_data(from)).await.and_then(Result::ok);
+            data.map(|data| data.start).filter(|start| *start < self.blocks()).unwrap_or(from)
         };
         let step = self.blocks().div_ceil(SAMPLES).max(1);
-        try_join_all((0..self.blocks()).step_by(step as usize).map(sample)).await
+        join_all((0..self.blocks()).step_by(step as usize).map(choose)).await
     }
 
+    /// Whether the samples that can be read are unchanged. All were readable once, so if none is, the fault is not in the data.
     async fn has_samples(&self) -> Result<bool, SourceError> {
         let samples = &self.identity.samples;
-        Ok(try_join_all(samples.iter().map(|(block, _)| self.sample(*block))).await? == *samples)
+        let (mut readable, mut damage) = (0, None);
+        for (found, sample) in
+            join_all(samples.iter().map(|(block, _)| self.sample(*block))).await.into_iter().zip(samples)
+        {
+            match found {
+                Ok(found) if found != *sample => return Ok(false),
+                Ok(_) => readable += 1,
+                Err(error) if error.fault == Damaged => damage = Some(error.error),
+                Err(error) => return Err(error),
+            }
+        }
+        damage.filter(|_| readable == 0).map_or(Ok(true), |error| Err(Unreachable.of(error)))
     }
 
     async fn read_unchecked(&self, blocks: Range<u64>) -> Result<Vec<u8>, SourceError> {
