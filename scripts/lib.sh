@@ -141,19 +141,16 @@ ensure_garage() {
   skip_or_die "there is no S3 server to test with" "$how"
 }
 
-# with_seaweedfs COMMAND...: runs it with XSAN_SEAWEEDFS naming the second S3 server: the one on PATH, else that of conda-forge.
-with_seaweedfs() {
-  local dir=$BUILT/seaweedfs weed
+# ensure_more_s3_servers: sets XSAN_SEAWEEDFS and XSAN_MINIO, without exporting them, to the programs on PATH or those of conda-forge.
+ensure_more_s3_servers() {
+  local dir=$BUILT/s3-servers
   ensure_packages curl:curl
-  weed=$(command -v weed) || weed=$dir/bin/weed
-  if [[ ! -x $weed ]]; then
-    say "installing SeaweedFS (micromamba, into $dir)"
-    if ! micromamba create --quiet --yes --prefix "$dir" --override-channels --channel conda-forge seaweedfs </dev/null >/dev/null; then
-      note "SeaweedFS could not be installed. Put weed on PATH, or install micromamba."
-      return 1
-    fi
-  fi
-  XSAN_SEAWEEDFS=$weed "$@"
+  XSAN_SEAWEEDFS=$(command -v weed) || XSAN_SEAWEEDFS=$dir/bin/weed
+  XSAN_MINIO=$(command -v minio) || XSAN_MINIO=$dir/bin/minio
+  [[ ! -x $XSAN_SEAWEEDFS || ! -x $XSAN_MINIO ]] || return 0
+  say "installing SeaweedFS and MinIO (micromamba, into $dir)"
+  micromamba create --quiet --yes --prefix "$dir" --override-channels --channel conda-forge seaweedfs minio-server </dev/null >/dev/null ||
+    die "SeaweedFS and MinIO could not be installed" "Put weed and minio on PATH, or install micromamba."
 }
 
 has_recent_node() { node -e "process.exit(parseInt(process.versions.node) < $NODE_VERSION ? 1 : 0)" 2>/dev/null; }

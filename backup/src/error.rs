@@ -97,6 +97,9 @@ pub enum Error {
     /// The server has accepted the lock of this object, but does not report it.
     #[error("the server does not report the lock that was set on {0}")]
     LockUnconfirmed(String),
+    /// The server has deleted a locked version on request.
+    #[error("the server has deleted a locked version, so its locks protect nothing")]
+    LockNotEnforced,
     /// An object that is to be locked is missing.
     #[error("an object that it needs is missing")]
     NeedsMissing,
@@ -136,6 +139,7 @@ impl Error {
             | Self::NoLockPolicy
             | Self::ClocksDiffer
             | Self::LockUnconfirmed(_)
+            | Self::LockNotEnforced
             | Self::ReadRange(_)
             | Self::SourceRange(_)
             | Self::SourceShape => ErrorKind::Invalid,

@@ -9,9 +9,39 @@ use crate::repository::{self, Repository, SMALL_AT_ONCE};
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use xsan_objects::Listed;
 
 /// What lies between two pieces is read with them if it is less than this: a request costs more.
 const GAP_BYTES_MAX: u64 = 256 << 10;
+
+/// Where objects of several sizes claim to be one pack, keeps those whose table confirms their name, if there are any.
+pub async fn without_impostors(repository: &Repository, mut listed: Vec<Listed>) -> Result<Vec<Listed>, Error> {
+    let pack = |object: &Listed| name::parse_pack(&object.name).map(|(sender, number, _)| (sender, number));
+    listed.retain(|object| pack(object).is_some());
+    listed.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+    let mut kept = Vec::with_capacity(listed.len());
+    for rivals in listed.chunk_by(|one, next| pack(one) == pack(next)) {
+        let mut confirmed = Vec::new();
+        for rival in if rivals.len() > 1 { rivals } else { &[] } {
+            let (sender, number, bytes) = name::parse_pack(&rival.name).expect("the name of a pack");
+            let table = |start: Vec<u8>| table_of(repository, (sender, number), bytes, &start);
+            let read = repository::read(&*repository.objects, rival.name.clone(), Some(0..TABLE_END), TABLE_END, table);
+            confirmed.extend(read.await?.is_ok().then(|| rival.clone()));
+        }
+        kept.extend_from_slice(if confirmed.is_empty() { rivals } else { &confirmed });
+    }
+    Ok(kept)
+}
+
+/// The table at the start of a pack that is named as having `bytes`.
+pub fn table_of(
+    repository: &Repository,
+    (sender, number): (BackupId, u32),
+    bytes: u64,
+    start: &[u8],
+) -> Result<PackTable, Fault> {
+    Some(PackTable::read(&repository.key, sender, number, start)?).filter(|it| it.bytes() == bytes).ok_or(Fault::Size)
+}
 
 /// Packs as the store lists them.
 #[derive(Default)]
@@ -28,18 +58,13 @@ impl Listing {
     /// All packs that these backups have sent.
     pub async fn of(repository: &Repository, senders: BTreeSet<BackupId>) -> Result<Self, Error> {
         let lists = stream::iter(senders).map(|sender| repository.objects.list(name::packs(sender)));
-        let lists: Vec<_> = lists.buffer_unordered(SMALL_AT_ONCE).try_collect().await?;
-        Ok(Self::new(lists.iter().flatten().map(|object| (object.name.as_str(), object.bytes))))
-    }
-
-    /// From names and sizes. A name says which size its pack has.
-    pub fn new<'a>(listed: impl Iterator<Item = (&'a str, u64)>) -> Self {
-        let pack = |(name, bytes)| {
-            let (sender, number, named) = name::parse_pack(name)?;
+        let lists: Vec<Vec<Listed>> = lists.buffer_unordered(SMALL_AT_ONCE).try_collect().await?;
+        let pack = |Listed { name, bytes, .. }| {
+            let (sender, number, named) = name::parse_pack(&name)?;
             let is_whole = named == bytes && (TABLE_END..=STORED_PACK_BYTES_MAX).contains(&bytes);
             Some(((sender, number), Pack { bytes: named, is_whole }))
         };
-        Self(listed.filter_map(pack).collect())
+        Ok(Self(without_impostors(repository, lists.concat()).await?.into_iter().filter_map(pack).collect()))
     }
 
     /// Size of a pack.
@@ -99,10 +124,7 @@ pub async fn read<F: Future<Output = Result<(), Error>>>(
     // Half of the pack: reading all of it saves a request and little is in vain.
     let is_most = wanted.len() as u64 * 2 >= PACK_BLOCKS / PIECE_BLOCKS;
     let end = if is_most { bytes } else { TABLE_END };
-    let table = |start: Vec<u8>| {
-        let table = PackTable::read(&repository.key, sender, number, &start)?;
-        if table.bytes() == bytes { Ok((table, start)) } else { Err(Fault::Size) }
-    };
+    let table = |start: Vec<u8>| Ok((table_of(repository, (sender, number), bytes, &start)?, start));
     let (table, start) = match repository::read(&*repository.objects, name.clone(), Some(0..end), end, table).await? {
         Ok(read) => read,
         Err(fault) => return all_faulty(wanted, fault, each).await,
@@ -116,8 +138,8 @@ pub async fn read<F: Future<Output = Result<(), Error>>>(
             let stored = stored.get((range.start - offset) as usize..(range.end - offset) as usize);
             let mut blocks = stored.ok_or(Fault::Short).and_then(|stored| table.piece(piece, &mut stored.to_vec()));
             if blocks.is_err() {
-                // As all that looks wrong: once more.
-                blocks = table.piece(piece, &mut fetch(repository, &name, range).await?);
+                let (length, open) = (range.end - range.start, |mut stored: Vec<u8>| table.piece(piece, &mut stored));
+                blocks = repository::read(&*repository.objects, name.clone(), Some(range), length, open).await?;
             }
             each((piece, blocks)).await?;
         }

@@ -84,21 +84,14 @@ impl Repository {
             // Another process may have created the repository meanwhile.
             head = read_head().await?;
         }
-        let head = match head {
-            Err(Fault::Missing) => return Err(Error::HeadMissing),
-            head => head.map_err(Error::damaged(name::HEAD.into()))?,
-        };
-        let key = match (head.encrypts, user) {
-            (false, None) => head.open(),
-            (true, Some(user)) => {
-                let unlock = move || user.forms().iter().find_map(|form| head.unlock(form));
-                env.blocking(unlock).await.ok_or(Error::KeyWrong)?
-            }
-            (true, None) => return Err(Error::KeyNeeded),
-            // Whoever has the store could else have everything sent to him in the clear.
-            (false, Some(_)) => return Err(Error::KeyUnused),
-        };
-        Ok(Self::with_key(env, objects, key))
+        let (mut key, mut number) = (unlock(&env, head, user.clone()).await, 0);
+        // Anyone can write a head that passes its checksum.
+        while key.is_err()
+            && let Some(other) = objects.get_alternative(name::HEAD.into(), number, None, HEAD_BYTES as u64).await?
+        {
+            (key, number) = (unlock(&env, Head::read(&other), user.clone()).await.or(key), number + 1);
+        }
+        Ok(Self::with_key(env, objects, key?))
     }
 
     fn with_key(env: Env, objects: Arc<dyn Objects>, key: RepositoryKey) -> Self {
@@ -233,8 +226,24 @@ async fn has_backups<F: Future<Output = Result<Vec<Listed>, Error>>>(
     Ok(false)
 }
 
-/// Reads an object, or a range of it, and what it says. If that is wrong it is read once more: perhaps only the answer
-/// was changed on its way, and nobody should take a sound backup for damaged.
+async fn unlock(env: &Env, head: Result<Head, Fault>, user: Option<UserKey>) -> Result<RepositoryKey, Error> {
+    let head = match head {
+        Err(Fault::Missing) => return Err(Error::HeadMissing),
+        head => head.map_err(Error::damaged(name::HEAD.into()))?,
+    };
+    match (head.encrypts, user) {
+        (false, None) => Ok(head.open()),
+        (true, Some(user)) => {
+            env.blocking(move || user.forms().iter().find_map(|form| head.unlock(form))).await.ok_or(Error::KeyWrong)
+        }
+        (true, None) => Err(Error::KeyNeeded),
+        // Otherwise whoever controls the store could have all data sent in plain text.
+        (false, Some(_)) => Err(Error::KeyUnused),
+    }
+}
+
+/// Reads an object, or a range of it, and what it says. If that is wrong it is read once more, because only the response may
+/// have been changed, and then its alternatives are tried.
 pub(crate) async fn read<T>(
     objects: &dyn Objects,
     name: String,
@@ -242,12 +251,19 @@ pub(crate) async fn read<T>(
     bytes_max: u64,
     parse: impl Fn(Vec<u8>) -> Result<T, Fault>,
 ) -> Result<Result<T, Fault>, Error> {
-    let first = objects.get(name.clone(), range.clone(), bytes_max).await?.map(&parse);
-    match first {
-        None => Ok(Err(Fault::Missing)),
-        Some(Ok(parsed)) => Ok(Ok(parsed)),
-        Some(Err(_)) => Ok(objects.get(name, range, bytes_max).await?.map_or(Err(Fault::Missing), parse)),
+    let get = || objects.get(name.clone(), range.clone(), bytes_max);
+    let Some(first) = get().await? else { return Ok(Err(Fault::Missing)) };
+    let mut parsed = parse(first);
+    if parsed.is_err() {
+        parsed = get().await?.map_or(Err(Fault::Missing), &parse);
     }
+    let mut number = 0;
+    while parsed.is_err()
+        && let Some(other) = objects.get_alternative(name.clone(), number, range.clone(), bytes_max).await?
+    {
+        (parsed, number) = (parse(other).or(parsed), number + 1);
+    }
+    Ok(parsed)
 }
 
 pub(crate) fn random<const N: usize>(env: &Env) -> [u8; N] {

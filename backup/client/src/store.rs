@@ -225,7 +225,8 @@ fn next_step(place: &Place, commands: &Commands, cause: &RepositoryError) -> Str
         E::NoObjectLock(_) => {
             "use an S3 bucket with Object Lock enabled, and credentials with s3:GetBucketObjectLockConfiguration".into()
         }
-        E::LockUnconfirmed(_) => LOCK_PERMISSIONS.into(),
+        E::LockNotEnforced => "upgrade the server, or use one that enforces Object Lock".into(),
+ E::LockUnconfirmed(_) => LOCK_PERMISSIONS.into(),
         E::NoLockPolicy | E::LockPolicyUnreadable => format!("set it with `{} --period DURATION`", commands.lock()),
         E::ClocksDiffer => "correct the clock that is wrong, and run the command again".into(),
         E::NoRepository => {

@@ -1,4 +1,5 @@
-//! A repository in a versioned bucket as it was at an earlier time, before delete markers or tombstones hid its objects.
+//! A repository in a versioned bucket with the backups that it had got by an earlier time
+//! (docs/design/object-lock.md#reading-as-of-a-time).
 
 use crate::error::Error;
 use crate::format::name;
@@ -13,14 +14,15 @@ struct AsOf {
     versions: Arc<dyn Versions>,
     /// Whole seconds, as servers report them.
     seconds: u64,
-    /// The versions that listings have shown, by name.
-    known: Cache<String, Version>,
+    /// The [`candidates`] of the objects that listings have shown, by name.
+    known: Cache<String, Vec<Version>>,
 }
 
 /// The objects of a repository as of `millis` since 1970, read-only.
 #[must_use]
 pub fn as_of(versions: Arc<dyn Versions>, millis: u64) -> Arc<dyn Objects> {
-    let known = cache::new(8, 16 << 10, |version: &Version| 2 * version.name.len() + version.id.len());
+    let known =
+        cache::new(8, 16 << 10, |all: &Vec<Version>| all.iter().map(|it| 2 * it.name.len() + it.id.len()).sum());
     Arc::new(AsOf { versions, seconds: millis / 1000, known })
 }
 
@@ -33,23 +35,59 @@ pub async fn deleted_at(objects: &dyn Objects) -> Result<Option<u64>, Error> {
     Ok(listed[..markers].last().map(|marker| marker.written_at))
 }
 
-/// Of the versions of a pack or a part, newest first, the one that its backup wrote. Nothing of XSAN replaces it.
-pub(super) fn original(versions: &[Version]) -> Option<&Version> {
-    versions.iter().rfind(|version| version.bytes.is_some())
+/// Whether a version has content, and for a pack also the size in its name.
+pub(super) fn may_be_intact(version: &Version) -> bool {
+    version.bytes.is_some_and(|bytes| name::parse_pack(&version.name).is_none_or(|(.., named)| named == bytes))
+}
+
+/// The versions of one object that may have its content as of a second, the likeliest first; none if it is not in that view.
+/// `versions` begin with the newest.
+fn candidates(versions: &[Version], seconds: u64) -> Vec<Version> {
+    let (name, is_early) = (&versions[0].name, |version: &&Version| version.written_at / 1000 <= seconds);
+    let is_data = name::parse_pack(name).is_some_and(|(.., bytes)| bytes > 0) || name::parse_part(name).is_some();
+    let is_record =
+        [name::BACKUPS, name::GUESTS, name::GUEST_FILES].iter().any(|it| name::parse_id(name, it).is_some());
+    let intact = versions.iter().filter(|version| may_be_intact(version));
+    let found: Vec<&Version> = if name == name::HEAD {
+        // A prefix may have had several repositories.
+        intact.clone().filter(is_early).chain(intact.filter(|it| !is_early(it))).collect()
+    } else if is_data || is_record && intact.clone().any(|it| is_early(&it)) {
+        intact.rev().collect()
+    } else {
+        // Marks and drafts are never locked.
+        versions.iter().find(is_early).into_iter().filter(|it| it.bytes.is_some()).collect()
+    };
+    found.into_iter().cloned().collect()
 }
 
 impl AsOf {
-    async fn starting_with(&self, start: String) -> Result<Vec<Version>, StoreError> {
-        let mut listed = self.versions.list(start).await?;
-        listed.retain(|version| version.written_at / 1000 <= self.seconds);
-        let existing = listed.chunk_by(|one, next| one.name == next.name).filter(|it| it[0].bytes.is_some());
-        let is_data = |name: &str| name.starts_with(name::PACKS) || name.starts_with(name::INDEX);
-        let chosen = existing
-            .filter_map(|versions| if is_data(&versions[0].name) { original(versions) } else { versions.first() });
-        Ok(chosen
-            .cloned()
-            .inspect(|version| self.known.insert(version.name.clone(), Arc::new(version.clone())))
+    /// The candidates of each object whose name begins so.
+    async fn starting_with(&self, start: String) -> Result<Vec<Arc<Vec<Version>>>, StoreError> {
+        let listed = self.versions.list(start).await?;
+        let all = listed.chunk_by(|one, next| one.name == next.name).map(|it| Arc::new(candidates(it, self.seconds)));
+        Ok(all
+            .filter(|it| !it.is_empty())
+            .inspect(|it| self.known.insert(it[0].name.clone(), Arc::clone(it)))
             .collect())
+    }
+
+    async fn read(
+        &self,
+        name: String,
+        number: usize,
+        range: Option<Range<u64>>,
+        bytes_max: u64,
+    ) -> Result<Option<Vec<u8>>, StoreError> {
+        let all = match self.known.get(&name) {
+            Some(all) => all,
+            None => {
+                self.starting_with(name.clone()).await?.into_iter().find(|it| it[0].name == name).unwrap_or_default()
+            }
+        };
+        let fitting = all.iter().filter(|version| range.is_some() || version.bytes <= Some(bytes_max)).nth(number);
+        let Some(version) = fitting.cloned() else { return Ok(None) };
+        // A version that has expired since the listing must not hide the next one.
+        Ok(Some(self.versions.get(version, range, bytes_max).await?.unwrap_or_default()))
     }
 
     fn refuse<T: Send + 'static>(action: &'static str, name: String) -> BoxFuture<'static, Result<T, StoreError>> {
@@ -77,16 +115,17 @@ impl Objects for AsOf {
         range: Option<Range<u64>>,
         bytes_max: u64,
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
-        Box::pin(async move {
-            let version = match self.known.get(&name) {
-                Some(version) => Some(Version::clone(&version)),
-                None => self.starting_with(name.clone()).await?.into_iter().find(|version| version.name == name),
-            };
-            match version {
-                Some(version) => self.versions.get(version, range, bytes_max).await,
-                None => Ok(None),
-            }
-        })
+        Box::pin(self.read(name, 0, range, bytes_max))
+    }
+
+    fn get_alternative(
+        &self,
+        name: String,
+        number: usize,
+        range: Option<Range<u64>>,
+        bytes_max: u64,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
+        Box::pin(self.read(name, number + 1, range, bytes_max))
     }
 
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
@@ -94,7 +133,10 @@ impl Objects for AsOf {
     }
 
     fn list_starting_with(&self, _: String, start: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>> {
-        let listed = |it: Version| Listed { name: it.name, bytes: it.bytes.unwrap_or(0), written_at: it.written_at };
+        let listed = |all: Arc<Vec<Version>>| {
+            let bytes = all.iter().filter_map(|version| version.bytes).max().unwrap_or(0);
+            Listed { name: all[0].name.clone(), bytes, written_at: all[0].written_at }
+        };
         Box::pin(async move { Ok(self.starting_with(start).await?.into_iter().map(listed).collect()) })
     }
 }

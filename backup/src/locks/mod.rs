@@ -80,7 +80,7 @@ impl Repository {
     /// Sets the policy of all later backups, and locks it. `None` ends the renewal. Existing locks stay.
     ///
     /// # Errors
-    /// The place has no Object Lock, the clocks differ, or the store fails.
+    /// The place has no Object Lock or does not enforce it, the clocks differ, or the store fails.
     ///
     /// # Panics
     /// The period is not in [`LockPolicy::SECONDS`].
@@ -92,7 +92,10 @@ impl Repository {
         self.objects.put(lock::POLICY.into(), lock::encode_policy(&self.key, policy, self.salt())).await?;
         let Some(terms) = self.terms().await? else { return Ok(()) };
         Pass::locking(&terms, terms.renewed).named(name::HEAD.into()).await?;
-        Pass::locking(&terms, terms.renewed).confirmed(terms.policy.clone()).await.map(drop)
+        Pass::locking(&terms, terms.renewed).confirmed(terms.policy.clone()).await?;
+        // A server may store a lock without enforcing it. The policy then disappears, as it should.
+        drop(policy::supported(versions.delete(terms.policy.clone()).await)?);
+        versions.get(terms.policy, None, LOCK_BYTES_MAX).await?.map(drop).ok_or(Error::LockNotEnforced)
     }
 
     /// Locks all that a backup needs for the period of the policy, if there is one. [`Repository::back_up`] calls this.

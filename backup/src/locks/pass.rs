@@ -1,7 +1,7 @@
 //! Visits the objects of backups, each once, and inspects or extends their locks.
 
 use super::Terms;
-use super::as_of::original;
+use super::as_of::may_be_intact;
 use crate::error::Error;
 use crate::format::Fault;
 use crate::format::name::{self, BackupId};
@@ -102,14 +102,14 @@ impl<'a> Pass<'a> {
         Ok(locks.into_iter().reduce(|one, other| Some(one?.weakest(other?))).flatten())
     }
 
-    /// The locks of the originals of packs and parts.
+    /// The locks of packs and parts: for each, the weakest among the versions that may be intact.
     pub async fn data(&mut self, needs: &Needs, on_part: &(dyn Fn(f64) + Sync)) -> Result<Vec<Option<Lock>>, Error> {
         let new: Vec<Data> = needs.0.iter().filter(|data| !self.seen.contains_key(data)).copied().collect();
         let shelves: Vec<&[Data]> = new.chunk_by(|one, next| one.shelf() == next.shelf()).collect();
         let mut done = 0;
         for shelf in shelves {
             let listed = self.versions.list(shelf[0].shelf()).await?;
-            let visits: Vec<_> = shelf.iter().map(|&data| self.visit_original(data, &listed)).collect();
+            let visits: Vec<_> = shelf.iter().map(|&data| self.visit_data(data, &listed)).collect();
             let locks: Vec<_> = stream::iter(visits).buffered(AT_ONCE).try_collect().await?;
             self.seen.extend(shelf.iter().copied().zip(locks));
             done += shelf.len();
@@ -118,19 +118,20 @@ impl<'a> Pass<'a> {
         Ok(needs.0.iter().map(|data| self.seen[data]).collect())
     }
 
-    async fn visit_original(&self, data: Data, listed: &[Version]) -> Result<Option<Lock>, Error> {
+    async fn visit_data(&self, data: Data, listed: &[Version]) -> Result<Option<Lock>, Error> {
         let stem = data.stem();
         let from = listed.partition_point(|version| version.name < stem);
         let names = listed[from..].chunk_by(|one, next| one.name == next.name);
         let names = names.take_while(|versions| versions[0].name.starts_with(&stem));
-        // Only the table of a pack tells which of several sizes is the right one, so all are visited.
-        let originals: Vec<Version> = names
+        // Only the content tells which size and version is the right one, so all are visited.
+        let candidates: Vec<Version> = names
             .filter(|it| data.has_name(&it[0].name) && it[0].bytes.is_some())
-            .filter_map(original)
+            .flatten()
+            .filter(|version| may_be_intact(version))
             .cloned()
             .collect();
         let mut weakest = None;
-        for version in originals {
+        for version in candidates {
             let Some(lock) = self.visit(&version).await? else { return Ok(None) };
             weakest = Some(weakest.map_or(lock, |weakest| lock.weakest(weakest)));
         }
@@ -169,8 +170,14 @@ impl<'a> Pass<'a> {
         // A compliance lock cannot change its mode while it lasts.
         let active = found.filter(|found| found.until > self.now).map(|found| found.mode);
         let lock = Lock { mode: active.map_or(target.mode, |mode| mode.max(target.mode)), until: target.until };
-        let bypass = active == Some(LockMode::Governance) && lock.mode == LockMode::Compliance;
-        let Err(error) = self.versions.lock(version.clone(), lock, bypass).await else { return Ok(Some(lock)) };
+        let tightens =
+            found.is_some_and(|found| found.mode == LockMode::Governance) && lock.mode == LockMode::Compliance;
+        let mut locked = self.versions.lock(version.clone(), lock, tightens && active.is_some()).await;
+        // Ceph RGW needs the bypass for an expired lock too. Other servers need no permission for that.
+        if locked.is_err() && tightens && active.is_none() {
+            locked = self.versions.lock(version.clone(), lock, true).await;
+        }
+        let Err(error) = locked else { return Ok(Some(lock)) };
         // Another backup may just have set a later date.
         self.inspect(version).await?.filter(|found| found.covers(target)).map(Some).ok_or(error.into())
     }

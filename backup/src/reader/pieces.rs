@@ -141,10 +141,8 @@ impl Pieces {
 
     async fn fetch_table(&self, pack: Pack) -> Result<Arc<PackTable>, Error> {
         let bytes = self.size(pack).await?;
-        let open = |start: Vec<u8>| {
-            let table = PackTable::read(&self.repository.key, self.senders.id(pack.sender), pack.number, &start)?;
-            if table.bytes() == bytes { Ok(Arc::new(table)) } else { Err(Fault::Size) }
-        };
+        let which = (self.senders.id(pack.sender), pack.number);
+        let open = |start: Vec<u8>| crate::packs::table_of(&self.repository, which, bytes, &start).map(Arc::new);
         self.get(pack, bytes, 0..TABLE_END, open).await
     }
 
@@ -179,7 +177,8 @@ impl Pieces {
         let id = self.senders.id(sender);
         let start = name::shelf(name::pack_stem(id, shelf * SHELF_PACKS));
         let mut shelves = BTreeMap::<u32, Shelf>::new();
-        for object in self.repository.objects.list_starting_with(name::packs(id), start).await? {
+        let listed = self.repository.objects.list_starting_with(name::packs(id), start).await?;
+        for object in crate::packs::without_impostors(&self.repository, listed).await? {
             // A completion mark has the name of an empty pack.
             if let Some((_, number, bytes @ 1..)) = name::parse_pack(&object.name) {
                 shelves.entry(number / SHELF_PACKS).or_default().insert(number, bytes);

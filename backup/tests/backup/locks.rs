@@ -5,6 +5,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::Range;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -35,6 +36,8 @@ struct State {
     skew: AtomicU64,
     ids: AtomicU64,
     lock_requests: AtomicU64,
+    /// It deletes locked versions.
+    is_lax: AtomicBool,
 }
 
 #[derive(Clone, Default)]
@@ -131,14 +134,21 @@ impl Versions for Bucket {
     fn lock(&self, version: Version, lock: Lock, bypass: bool) -> Answer<'_, ()> {
         self.0.lock_requests.fetch_add(1, SeqCst);
         let set = |it: &mut Stored| {
-            let is_allowed = it.lock.filter(|old| old.until > self.now()).is_none_or(|old| {
-                (old.mode == lock.mode && old.until <= lock.until) || (bypass && old.mode == LockMode::Governance)
-            });
+            // As in Ceph RGW, a governance lock keeps its mode even after it has expired.
+            let is_allowed =
+                it.lock.filter(|old| old.until > self.now() || old.mode == LockMode::Governance).is_none_or(|old| {
+                    (old.mode == lock.mode && old.until <= lock.until) || (bypass && old.mode == LockMode::Governance)
+                });
             is_allowed.then(|| it.lock = Some(lock))
         };
         let done = self.with(&version.name, Some(&version.id), set).flatten();
         let denied = StoreError { action: "lock", name: version.name, kind: ErrorKind::Invalid, source: "no".into() };
         Box::pin(ready(done.ok_or(denied)))
+    }
+    fn delete(&self, version: Version) -> Answer<'_, ()> {
+        let is_kept = |it: &Stored| it.version != version || it.lock.is_some() && !self.0.is_lax.load(SeqCst);
+        self.0.objects.lock().unwrap().entry(version.name.clone()).or_default().retain(is_kept);
+        answer(())
     }
     fn locks_by_default(&self) -> Answer<'_, bool> {
         answer(false)
@@ -248,6 +258,68 @@ async fn the_original_of_an_overwritten_pack_is_renewed_and_read() {
     bucket.delete_everything();
     let earlier = Repository::open(bucket.env(), as_of(Arc::new(bucket.clone()), 21 * DAY), None).await.unwrap();
     assert_restores(&earlier, &second, "originals").await;
+}
+
+#[tokio::test]
+async fn a_locked_backup_is_renewed_and_restored_whatever_dates_and_versions_the_server_shows() {
+    let (bucket, repository, first) = locked().await;
+    // MinIO lets a client date its versions and delete markers, and orders them by that date.
+    let forge = |with_markers: bool| {
+        let mut objects = bucket.0.objects.lock().unwrap();
+        let mut impostors = Vec::new();
+        for (name, all) in objects.iter_mut().filter(|(name, all)| *name != "xsan-lock" && !all.is_empty()) {
+            let Some(original) = all.iter().rfind(|it| it.lock.is_some()) else { continue };
+            let (version, mut torn) = (original.version.clone(), original.content.clone());
+            *torn.last_mut().unwrap() ^= 1;
+            let forged = |content: Option<Vec<u8>>| {
+                let (id, bytes) =
+                    (bucket.0.ids.fetch_add(1, SeqCst).to_string(), content.as_ref().map(|it| it.len() as u64));
+                Stored {
+                    version: Version { id, bytes, written_at: 0, ..version.clone() },
+                    content: content.unwrap_or_default(),
+                    lock: None,
+                }
+            };
+            if let Some((stem, _)) = name.rsplit_once('-').filter(|_| name.starts_with("packs/")) {
+                impostors.push(format!("{stem}-ffff"));
+            }
+            all.splice(0..0, [torn, b"other".to_vec()].map(Some).map(forged));
+            all.extend(with_markers.then(|| forged(None)));
+        }
+        drop(objects);
+        impostors.into_iter().for_each(|name| bucket.add(name, Some(vec![0; 0xffff])));
+    };
+    forge(false);
+    bucket.0.now.fetch_add(20 * DAY, SeqCst);
+    let second = next_day(&bucket, &repository, &first).await.unwrap();
+    bucket.0.now.fetch_add(29 * DAY, SeqCst);
+    bucket.delete_everything();
+    // SeaweedFS dates a version by its last renewal.
+    for (_, all) in bucket.0.objects.lock().unwrap().iter_mut().filter(|(name, _)| !name.starts_with("backups/")) {
+        all.iter_mut().for_each(|it| it.version.written_at = 40 * DAY);
+    }
+    forge(true);
+    let earlier = Repository::open(bucket.env(), as_of(Arc::new(bucket.clone()), 21 * DAY), None).await.unwrap();
+    assert_restores(&earlier, &second, "among forgeries").await;
+    assert_reads(&earlier, &second, &mut Random::new(1), "among forgeries").await;
+}
+
+#[tokio::test]
+async fn an_expired_trial_does_not_prevent_compliance_mode_and_a_server_that_ignores_locks_is_refused() {
+    let bucket = Bucket::default();
+    let repository = bucket.repository().await;
+    repository.set_lock_policy(Some(LockPolicy { mode: LockMode::Governance, ..MONTH })).await.unwrap();
+    let first = back_up(&repository, &Volume(vec![1; 9]), 0, None).await.unwrap();
+    bucket.0.now.fetch_add(50 * DAY, SeqCst);
+    repository.set_lock_policy(Some(MONTH)).await.unwrap();
+    let second = next_day(&bucket, &repository, &first).await.unwrap();
+    assert_eq!(lock_of(&repository, &second).await.map(|lock| lock.mode), Some(LockMode::Compliance));
+
+    let lax = Bucket::default();
+    lax.0.is_lax.store(true, SeqCst);
+    let repository = lax.repository().await;
+    assert!(matches!(repository.set_lock_policy(Some(MONTH)).await, Err(Error::LockNotEnforced)));
+    assert_eq!(repository.lock_settings().await.unwrap().policy, None);
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! [`Place`] says where and gives the [`Objects`] there.
 #![forbid(unsafe_code)]
 
+pub mod causes;
 mod lazy;
 mod os;
 mod place;
@@ -101,6 +102,17 @@ pub trait Objects: Send + Sync + 'static {
         range: Option<Range<u64>>,
         bytes_max: u64,
     ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>>;
+    /// As [`Objects::get`], for content that may be the right one if that of `get` fails its check. `number` counts from 0, until
+    /// the result is `None`.
+    fn get_alternative(
+        &self,
+        _name: String,
+        _number: usize,
+        _range: Option<Range<u64>>,
+        _bytes_max: u64,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, StoreError>> {
+        Box::pin(async { Ok(None) })
+    }
     /// All objects below a prefix, which ends with a slash.
     fn list(&self, prefix: String) -> BoxFuture<'_, Result<Vec<Listed>, StoreError>>;
     /// The objects below a prefix whose names extend `start`, which includes the prefix, and possibly others.

@@ -75,6 +75,8 @@ pub trait Versions: Send + Sync + 'static {
     fn inspect(&self, name: String, id: Option<String>) -> BoxFuture<'_, Result<Inspected, StoreError>>;
     /// Locks a version. `bypass` is needed to replace a lock in governance mode with one of another mode.
     fn lock(&self, version: Version, lock: Lock, bypass: bool) -> BoxFuture<'_, Result<(), StoreError>>;
+    /// Deletes a version for good, without bypassing its lock.
+    fn delete(&self, version: Version) -> BoxFuture<'_, Result<(), StoreError>>;
     /// Whether the bucket locks new objects by default. Fails if it has no Object Lock.
     fn locks_by_default(&self) -> BoxFuture<'_, Result<bool, StoreError>>;
 }

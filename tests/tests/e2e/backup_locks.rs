@@ -165,3 +165,83 @@ async fn a_place_without_object_lock_is_refused_before_a_repository_is_created()
     assert!(refused.code == 2 && refused.stderr.contains("has no Object Lock"), "{refused:?}");
     assert_eq!(objects(&place, &server.variables(&proxy)).await.list(String::new()).await.expect("a listing"), []);
 }
+
+/// `scripts/soak` installs these servers, which date versions in their own ways.
+mod soak {
+    use super::*;
+    use xsan_launcher::process::Background;
+
+    /// Sends a signed request to the server of these variables, and returns whether it has succeeded.
+    fn request(variables: &[(&str, String)], method: &str, path: &str, header: &str) -> bool {
+        let of = |start: &str| &variables.iter().find(|(name, _)| name.starts_with(start)).expect("a setting").1;
+        let mut curl = tools::tool("curl");
+        curl.args([
+            "--fail",
+            "--noproxy",
+            "*",
+            "--aws-sigv4",
+            "aws:amz:us-east-1:s3",
+            "--request",
+            method,
+            "--data",
+            "",
+        ]);
+        curl.args(["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-H", "content-type: text/plain", "-H", header]);
+        curl.args(["--user", &format!("{}:{}", of("AWS_ACCESS_KEY_ID"), of("AWS_SECRET_ACCESS_KEY"))]);
+        outcome(curl.arg(format!("{}/{path}", of("AWS_ENDPOINT_URL")))).code == 0
+    }
+
+    async fn restore_after_a_renewal_and_backdated_deletions(variables: &[(&'static str, String)]) {
+        const PLACE: &str = "s3://locked/r";
+        let create = || request(variables, "PUT", "locked", "x-amz-bucket-object-lock-enabled: true");
+        eventually(60, "the bucket is created", || create().ok_or_else(String::new));
+        let (cluster, volume) = (Cluster::started(), noise(8 * MIB));
+        let ok = |words: &str| {
+            let outcome = outcome(cluster.client().args(words.split(' ')).envs(variables.to_vec()));
+            assert_eq!(outcome.code, 0, "{words}: {outcome:?}");
+        };
+        cluster.create_volume("v", "8MiB");
+        let mut guest = cluster.guest("v").await;
+        guest.write(0, &volume, 0).await.expect("a write");
+        ok(&format!("backup lock {PLACE} --period 1d --yes"));
+        ok(&format!("backup create v --to {PLACE}"));
+        let now = || xsan_api::text::time_of(xsan_env::OsRuntime::current().wall_millis());
+        let before = now();
+        eventually(5, "the next second", || (now() > before).ok_or_else(String::new));
+        guest.write(0, &[7; 4096], 0).await.expect("a write");
+        ok(&format!("backup lock {PLACE} --period 2d --yes"));
+        ok(&format!("backup create v --to {PLACE}"));
+        for object in objects(PLACE, variables).await.list(String::new()).await.expect("a listing") {
+            let path = format!("locked/r/{}", object.name);
+            assert!(request(variables, "PUT", &path, "x-minio-source-mtime: 2020-01-01T00:00:00Z"), "{path}");
+            assert!(request(variables, "DELETE", &path, &format!("x-minio-source-mtime: {before}")), "{path}");
+        }
+        // The later backup now has an empty version that seems to be old, so the first one is named.
+        let earlier = format!("{PLACE}?as-of={before}");
+        let listed = outcome(cluster.client().args(["backup", "list", &earlier]).envs(variables.to_vec())).json();
+        ok(&format!("backup restore {} again --from {earlier}", listed[0]["id"].as_str().expect("a backup")));
+        assert!(content(&cluster, "again", 8 * MIB).await == volume);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_locked_backup_is_restored_from_seaweedfs() {
+        let Some(_) = std::env::var_os("XSAN_SEAWEEDFS") else { return tools::skipped("XSAN_SEAWEEDFS is not set") };
+        let server = S3Server::start().expect("SeaweedFS");
+        let proxy = server.proxy();
+        restore_after_a_renewal_and_backdated_deletions(&server.variables(&proxy)).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_locked_backup_is_restored_from_minio() {
+        let Ok(program) = std::env::var("XSAN_MINIO") else { return tools::skipped("XSAN_MINIO is not set") };
+        let (dir, key) = (tempfile::tempdir_in("/var/tmp").expect("a directory"), "test-test");
+        let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+        let mut minio = tools::tool(&program);
+        minio.args(["server", "--quiet", "--address", &address.to_string()]).arg(dir.path().join("data"));
+        minio.envs(["MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"].map(|name| (name, "off")));
+        minio.envs([("MINIO_ROOT_USER", key), ("MINIO_ROOT_PASSWORD", key)]).env("HOME", dir.path());
+        let _minio = Background::start(&mut minio, &dir.path().join("log")).expect("it runs");
+        let variables = xsan_launcher::garage::variables(format!("http://{address}"), [key; 2]);
+        restore_after_a_renewal_and_backdated_deletions(&variables).await;
+    }
+}

@@ -3,6 +3,7 @@
 
 use super::Refusal;
 use super::listing::Page;
+use crate::causes::{root_cause, tls_fault};
 use crate::progress::{Progress, STALLED_AFTER};
 use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::Method;
@@ -169,28 +170,10 @@ async fn tracked(body: HttpRequestBody, progress: &Progress) -> io::Result<Body>
     Ok(Body::wrap(StreamBody::new(futures::stream::iter(pieces))))
 }
 
-/// An error and its causes. The `source` of an `io::Error` skips the error that it wraps.
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    std::iter::successors(Some(error), |&error| match error.downcast_ref::<io::Error>() {
-        Some(error) => error.get_ref().map(|inner| inner as &(dyn Error + 'static)),
-        None => error.source(),
-    })
-}
-
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    causes(error).last().unwrap_or(error).to_string()
-}
-
 /// Describes a request that got no response. TLS errors are `InvalidInput`, because a retry would not help.
 fn not_sent(server: &str, error: &reqwest::Error) -> io::Error {
-    if let Some(error) = causes(error).find_map(|cause| cause.downcast_ref::<rustls::Error>()) {
-        let advice = match error {
-            rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer) => {
-                "; set AWS_CA_BUNDLE to a PEM file with the certificate of its CA"
-            }
-            _ => "",
-        };
-        return io::Error::new(io::ErrorKind::InvalidInput, format!("TLS with {server}: {error}{advice}"));
+    if let Some(fault) = tls_fault(error, "AWS_CA_BUNDLE") {
+        return io::Error::new(io::ErrorKind::InvalidInput, format!("TLS with {server}: {fault}"));
     }
     io::Error::other(match error.is_connect() {
         true => format!("cannot connect to {server}: {}", root_cause(error)),

@@ -221,6 +221,16 @@ impl Versions for Versioned {
         )
     }
 
+    fn delete(&self, Version { name, id, .. }: Version) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.run(|api| async move {
+            let query = [("versionId", id)];
+            api.remote
+                .attempt("delete", &name, || api.send(Method::DELETE, Some(&name), &query, &[], ""))
+                .await
+                .map(drop)
+        })
+    }
+
     fn locks_by_default(&self) -> BoxFuture<'_, Result<bool, StoreError>> {
         self.run(|api| async move {
             api.remote.attempt("read", "the bucket's Object Lock settings", || api.locks_by_default()).await
