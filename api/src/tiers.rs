@@ -68,7 +68,7 @@ pub struct TierScrub {
     pub read_bytes: Option<u64>,
     /// When the last pass ended, in milliseconds since 1970; absent before the first.
     pub ended_millis: Option<u64>,
-    /// That pass read every object. Otherwise it only checked that objects in S3 exist.
+    /// That pass read every object. Otherwise it listed the objects in S3, and read samples.
     pub was_full: bool,
     /// The volumes that it could not check.
     pub unchecked_volumes: u32,

@@ -181,10 +181,14 @@ impl Scrubber {
             return Ok(true);
         };
         let Some(cold) = self.open(id).await?.filter(|cold| !cold.all().is_empty()) else { return Ok(true) };
-        // An S3 server checks its own disks and charges for reads, so an object that it lists is read only on request.
+        // An S3 server checks its own disks and charges for reads, so an object that it lists is read only on request, or
+        // if a sample fails.
         let trusted = match pass.is_requested || has_only_directories(&view, volume) {
             true => BTreeSet::new(),
-            false => self.with_retries(|| cold.stored()).await?,
+            false => {
+                let listed = self.with_retries(|| cold.stored()).await?;
+                &listed - &BTreeSet::from_iter(cold.unreadable_samples(|| env.random()).await)
+            }
         };
         let (ColdLosses(known), first, state) = (ColdLosses::of(&view, id), pass.segment, ColdScrub::of(&view));
         let parents: BTreeSet<VolumeId> = cold.all().iter().map(|it| it.name.volume).filter(|it| *it != id).collect();

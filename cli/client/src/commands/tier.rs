@@ -85,7 +85,7 @@ fn in_text(tier: &TierInfo) -> String {
 /// The last scrub of a tier, and the one that is running.
 pub(super) fn scrub(tier: &TierInfo) -> String {
     let TierScrub { read_bytes, ended_millis, was_full, unchecked_volumes } = tier.scrub;
-    let depth = if was_full { "all objects read" } else { "existence of objects checked" };
+    let depth = if was_full { "all objects read" } else { "objects listed, and samples read" };
     let last = ended_millis.map_or_else(|| "none completed".to_owned(), |at| format!("{}, {depth}", time_of(at)));
     let unchecked = match unchecked_volumes {
         0 => String::new(),

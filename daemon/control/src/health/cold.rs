@@ -48,7 +48,7 @@ fn unchecked(view: &MetaState) -> Option<Problem> {
     let (pass, ended_millis) = ColdScrub::of(view)?.last.filter(|(pass, _)| pass.unchecked > 0)?;
     let (ended, volumes) = (time_of(ended_millis), counted(pass.unchecked, "volume"));
     let message = format!("the scrub of the cold tier that ended at {ended} could not check {volumes}");
-    let advice = "check that the metadata leader reaches the buckets; its log names each volume and the cause \
+    let advice = "check that the metadata leader reaches the buckets, and that they archive no objects; its log names each volume and the cause \
                   (\"cannot scrub the cold data\"); then run `xsan scrub start`";
     Some(Problem::new(HealthCode::COLD_SCRUB_INCOMPLETE, Severity::Warning, "cold tier", message, advice))
 }

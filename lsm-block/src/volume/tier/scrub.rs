@@ -6,7 +6,7 @@ use crate::store::{SegmentRead, SegmentStore, WantedBy, Work};
 use crate::volume::VolumeConfig;
 use crate::volume::segments::compression::Decompressor;
 use crate::volume::segments::footers::{Tier, read_footer_for};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use xsan_types::{CheckpointRef, ErrorKind, SealedSegment, SegmentName, VolumeId};
@@ -50,6 +50,22 @@ impl ColdSegments {
     /// A bucket does not respond.
     pub async fn stored(&self) -> Result<BTreeSet<SegmentName>, VolumeError> {
         Ok(self.store.peek_cold(self.volume).await?.into_iter().collect())
+    }
+
+    /// Those among a sample of the volume's objects whose footers cannot be read. A listing also shows archived objects.
+    /// Lifecycle rules select by age and size, and others by the last access, which the sample itself resets.
+    pub async fn unreadable_samples(&self, random: impl Fn() -> u64) -> Vec<SegmentName> {
+        let own: Vec<&SealedSegment> = self.segments.iter().filter(|it| it.name.volume == self.volume).collect();
+        let any = || own.get(random().checked_rem(own.len() as u64)? as usize);
+        let samples = [own.first(), own.iter().max_by_key(|it| it.bytes), any(), any()];
+        let samples: BTreeMap<SegmentName, &SealedSegment> =
+            samples.into_iter().flatten().map(|it| (it.name, *it)).collect();
+        let mut unreadable = Vec::new();
+        for (name, sealed) in samples {
+            let footer = read_footer_for(WantedBy::Background, &self.decompressor, sealed, Tier::Cold).await;
+            unreadable.extend(footer.is_err().then_some(name));
+        }
+        unreadable
     }
 
     /// Reads a segment, and returns a range that covers its unreadable blocks. That is a loss only if the newest checkpoint still
