@@ -88,6 +88,10 @@ pub struct CreateNotificationTarget {
     pub secret: Option<String>,
     /// CA certificates in PEM that replace those of the system.
     pub ca: Option<String>,
+    /// What titles call the cluster. By default, they name its first hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = crate::NAME_PATTERN))]
+    pub cluster_name: Option<String>,
     /// Send only incidents with an error.
     #[serde(default)]
     pub errors_only: bool,

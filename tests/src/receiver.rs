@@ -63,6 +63,11 @@ fn serve(mut stream: &TcpStream, log: &Mutex<Vec<Received>>) -> std::io::Result<
     if path.starts_with("/hang") {
         return reader.read_to_end(&mut Vec::new()).map(drop);
     }
-    let status = if path.starts_with("/moved") { "307 Temporary Redirect\r\nlocation: /elsewhere" } else { "200 OK" };
+    let status = match path.split('/').nth(1) {
+        Some("moved") => "307 Temporary Redirect\r\nlocation: /elsewhere",
+        Some("busy") => "429 Too Many Requests\r\nretry-after: 3000",
+        Some("refusing") => "413 Content Too Large",
+        _ => "200 OK",
+    };
     write!(stream, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
 }

@@ -25,5 +25,5 @@ pub use {
     message::{Change, Message},
     notifier::{Deliver, Notified, Notifier},
     records::Target,
-    transport::Transport,
+    transport::{Delivery, Retry, Transport, Undelivered},
 };

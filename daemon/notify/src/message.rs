@@ -118,6 +118,8 @@ pub struct Message {
 /// Who sends a message, and when.
 pub(crate) struct Origin {
     pub cluster: String,
+    /// What titles call the cluster.
+    pub shown: String,
     pub node: String,
     pub at_millis: u64,
 }
@@ -141,7 +143,7 @@ impl Message {
     }
 
     pub(crate) fn new(origin: Origin, incident: &str, change: Change, description: Description) -> Self {
-        let (Origin { cluster, node, at_millis }, Description { title, severity, text, problems }) =
+        let (Origin { cluster, shown, node, at_millis }, Description { title, severity, text, problems }) =
             (origin, description);
         let (kind, introduction) = match change {
             Change::Began => (severity.as_str().to_uppercase(), ""),
@@ -154,7 +156,7 @@ impl Message {
             Change::Test => ("Test".to_owned(), ""),
         };
         Self {
-            title: format!("[XSAN {cluster:.8}] {kind}: {title}"),
+            title: format!("[XSAN {shown}] {kind}: {title}"),
             text: format!("{introduction}{text}\nReported by {node} at {}.\n", time_of(at_millis)),
             incident: incident.to_owned(),
             cluster,

@@ -3,8 +3,10 @@
 use crate::message::{Change, Description, Message, Origin};
 use crate::outbox::Outbox;
 use crate::plan::Rules;
+use crate::records::ClusterName;
 use crate::records::{Failure, Sent, Stored, Target};
 use crate::settings;
+use crate::transport::{Delivery, Retry, Undelivered};
 use crate::transport::{Network, Transport};
 use crate::watch::Check;
 use futures::FutureExt;
@@ -21,8 +23,14 @@ use xsan_env::lock;
 use xsan_types::NodeId;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(15);
+/// RFC 5321, 4.5.3.2, gives a server ten minutes after the data. A client that gives up earlier sends duplicates.
+const MAIL_TIMEOUT: Duration = Duration::from_mins(11);
+/// Recipients that have deferred a mail which others have got are tried so often, at the longest pause.
+const LATE_TRIES: u32 = 60;
 /// The pause after a failure doubles between these.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// So many hosts stand for their cluster in a title.
+const NAMING_HOSTS: usize = 2;
 /// Failures in a row that are a problem.
 const FAILURES_MIN: u32 = 2;
 /// Without a quorum, a host waits so much longer for each host that should send before it.
@@ -59,6 +67,22 @@ fn caveat(status: &ClusterStatus, has_quorum: bool, own: &str) -> String {
         return String::new();
     }
     format!("\nThese pools have no redundancy left: {}.\n", xsan_api::text::names(&exposed))
+}
+
+/// The name of a cluster that has got none: its first hosts.
+fn by_hosts(view: &MetaState) -> String {
+    let mut names = view.data_nodes().map(|node| node.name.as_str());
+    let first: Vec<&str> = names.by_ref().take(NAMING_HOSTS).collect();
+    format!("{}{}", first.join(","), if names.next().is_some() { ",..." } else { "" })
+}
+
+fn is_test(message: Option<&Message>) -> bool {
+    message.is_some_and(|message| message.change == Change::Test)
+}
+
+/// An admin waits for the result of a test.
+fn time_limit(target: &Target, message: Option<&Message>) -> Duration {
+    if target.mail.is_some() && !is_test(message) { MAIL_TIMEOUT } else { SEND_TIMEOUT }
 }
 
 /// What the checks and the task of a target share.
@@ -128,7 +152,7 @@ impl Notifier {
             node.maintenance_seconds.is_some_and(|allowed| down_for < allowed)
         };
         let check = Check {
-            caveat: caveat(status, has_quorum, &self.origin().node),
+            caveat: caveat(status, has_quorum, &self.node_name()),
             problems: status.problems.clone(),
             volumes: status.volumes.iter().filter(|it| !it.disconnected_clients.is_empty()).cloned().collect(),
             mutes: settings::mutes(&view, now_millis),
@@ -144,7 +168,7 @@ impl Notifier {
             });
             outbox.learn(Sent::find(&view, name).unwrap_or_default());
             let delay = Duration::from_secs(target.seconds.into());
-            outbox.plan(Rules { delay, errors_only: target.errors_only, stagger, now_millis }, || self.origin());
+            outbox.plan(Rules { delay, errors_only: target.errors_only, stagger, now_millis }, || self.origin(name));
             channel.has_work.notify_one();
         }
     }
@@ -157,44 +181,88 @@ impl Notifier {
         }
     }
 
-    fn origin(&self) -> Origin {
+    fn node_name(&self) -> String {
         let view = self.member.view();
         let node = self.member.own().and_then(|own| view.node(own));
-        let node = node.map_or_else(|| "this host".to_owned(), |node| node.name.to_string());
-        Origin { cluster: view.cluster.to_string(), node, at_millis: self.member.time().millis }
+        node.map_or_else(|| "this host".to_owned(), |node| node.name.to_string())
     }
 
-    async fn send(&self, target: &Target, message: Option<&Message>) -> Result<(), String> {
-        let env = &self.member.env;
+    fn origin(&self, target: &str) -> Origin {
+        let (view, node) = (self.member.view(), self.node_name());
+
+        let shown = ClusterName::find(&view, target).map_or_else(|| by_hosts(&view), |name| name.0);
+        Origin { cluster: view.cluster.to_string(), shown, node, at_millis: self.member.time().millis }
+    }
+
+    async fn send(&self, target: &Target, message: Option<&Message>) -> Delivery {
+        let (env, limit) = (&self.member.env, time_limit(target, message));
         let transport = self.transport.get_or_init(|| Arc::new(Network(env.clone())));
-        let late = || Err(format!("the receiver did not respond within {} s", SEND_TIMEOUT.as_secs()));
-        env.timeout(SEND_TIMEOUT, transport.send(target, message)).await.unwrap_or_else(late)
+        let late = || Err(format!("the receiver did not respond within {} s", limit.as_secs()).into());
+        env.timeout(limit, transport.send(target, message)).await.unwrap_or_else(late)
     }
 
-    /// Has a host deliver a message.
-    async fn send_from(&self, node: NodeId, name: &str, message: Option<&Message>) -> Result<(), String> {
-        let request = Deliver { target: name.to_owned(), message: message.cloned() };
-        let response = self.member.call(node, &request, SEND_TIMEOUT + RECORD_TIMEOUT).await;
-        response.ok_or("this host does not respond")?.map_or(Ok(()), Err)
+    /// As [`Self::send`]. Recipients that defer the message get it in the background, so that they delay nobody else.
+    async fn send_to_all(self: &Arc<Self>, name: &str, target: &Target, message: Option<&Message>) -> Delivery {
+        let result = self.send(target, message).await;
+        if let (Err(Undelivered { retry: Retry::Only(to), .. }), Some(message)) = (&result, message) {
+            let late = Arc::clone(self).send_late(name.to_owned(), target.to(to.clone()), message.clone());
+            drop(self.member.env.spawn("late recipients", late));
+        }
+        result
     }
 
-    /// Delivers a message for another host. The response is its error.
-    pub async fn deliver(&self, Deliver { target, message }: Deliver) -> Option<String> {
-        match settings::find(&self.member.view(), &target) {
-            Ok(target) => self.send(&target, message.as_ref()).await.err(),
-            Err(error) => Some(error.message),
+    async fn send_late(self: Arc<Self>, name: String, mut target: Target, message: Message) {
+        for _ in 0..LATE_TRIES {
+            self.member.env.sleep(RETRY_AFTER.1).await;
+            let exists = Target::find(&self.member.view(), &name).is_some_and(|current| current.id == target.id);
+            if !exists || target.mail.as_ref().is_none_or(|mail| mail.to.is_empty()) {
+                return;
+            }
+            match self.send(&target, Some(&message)).await.map_err(|undelivered| undelivered.retry) {
+                Ok(()) | Err(Retry::Never | Retry::After(_)) => return,
+                Err(Retry::Only(to)) => target = target.to(to),
+                Err(Retry::Soon) => {}
+            }
         }
     }
 
-    /// Tries another host too, because this one may lack the route or the name server.
-    async fn send_or_relay(&self, channel: &Channel, message: Option<&Message>) -> Result<(), String> {
-        let Err(reason) = self.send(&channel.target, message).await else { return Ok(()) };
+    /// Has a host deliver a message.
+    async fn send_from(&self, node: NodeId, name: &str, target: &Target, message: Option<&Message>) -> Delivery {
+        let request = Deliver { target: name.to_owned(), message: message.cloned() };
+        let response = self.member.call(node, &request, time_limit(target, message) + RECORD_TIMEOUT).await;
+        response.ok_or("this host does not respond")?.map_or(Ok(()), |reason| Err(reason.into()))
+    }
+
+    /// Delivers a message for another host. The response is its error.
+    pub async fn deliver(self: &Arc<Self>, Deliver { target: name, message }: Deliver) -> Option<String> {
+        let target = match settings::find(&self.member.view(), &name) {
+            Ok(target) => target,
+            Err(error) => return Some(error.message),
+        };
+        if is_test(message.as_ref()) {
+            return Some(self.send(&target, message.as_ref()).await.err()?.reason);
+        }
+        let Undelivered { reason, retry } = self.send_to_all(&name, &target, message.as_ref()).await.err()?;
+        // After an error, the other host would repeat it for the recipients that have it.
+        (!matches!(retry, Retry::Only(_))).then_some(reason)
+    }
+
+    /// Tries another host too, because this one may lack the route, the name server or the permission to relay.
+    async fn send_or_relay(
+        self: &Arc<Self>,
+        Channel { name, target, .. }: &Channel,
+        message: Option<&Message>,
+    ) -> Delivery {
+        let undelivered = match self.send_to_all(name, target, message).await {
+            Err(undelivered) if matches!(undelivered.retry, Retry::Soon | Retry::Never) => undelivered,
+            result => return result,
+        };
         let view = self.member.view();
         let others = view.nodes.values().filter(|node| node.state == NodeState::Up && !self.member.is(node.id));
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
         match self.member.env.random().checked_rem(others.len() as u64) {
-            Some(at) => self.send_from(others[at as usize], &channel.name, message).await.or(Err(reason)),
-            None => Err(reason),
+            Some(at) => self.send_from(others[at as usize], name, target, message).await.or(Err(undelivered)),
+            None => Err(undelivered),
         }
     }
 
@@ -207,18 +275,22 @@ impl Notifier {
         loop {
             let result = if is_heartbeat { self.beat(&channel).await } else { self.deliver_next(&channel).await };
             match &result {
-                Some(Err(reason)) => {
+                Some(Err(Undelivered { reason, .. })) => {
                     tracing::warn!(name = channel.name, reason, "cannot deliver a notification");
                     failures += 1;
                 }
                 _ => failures = 0,
             }
-            unrecorded = result.clone().filter(|it| it.is_ok() || failures >= FAILURES_MIN).or(unrecorded);
+            let is_certain = |it: &Delivery| it.as_ref().err().is_none_or(|it| it.retry != Retry::Soon);
+            unrecorded = result.clone().filter(|it| is_certain(it) || failures >= FAILURES_MIN).or(unrecorded);
             let is_recorded = self.record(&channel.name, &channel.target, Some(&channel), unrecorded.as_ref()).await;
             unrecorded.take_if(|_| is_recorded);
             let backoff = RETRY_AFTER.0.saturating_mul(1 << failures.clamp(1, 8).saturating_sub(1)).min(RETRY_AFTER.1);
             match result {
-                Some(Err(_)) if !is_heartbeat || backoff < interval => env.sleep(backoff).await,
+                Some(Err(Undelivered { retry: Retry::After(pause), .. })) => env.sleep(pause.max(backoff)).await,
+                Some(Err(Undelivered { retry: Retry::Soon, .. })) if !is_heartbeat || backoff < interval => {
+                    env.sleep(backoff).await
+                }
                 Some(_) if is_heartbeat => env.sleep(interval).await,
                 Some(_) => {}
                 // A new leader must not wait for a whole interval.
@@ -231,14 +303,14 @@ impl Notifier {
     }
 
     /// `None`: this host is not a leader with a quorum.
-    async fn beat(&self, channel: &Channel) -> Option<Result<(), String>> {
+    async fn beat(self: &Arc<Self>, channel: &Channel) -> Option<Delivery> {
         Some(()).filter(|()| self.member.leads())?;
         self.member.env.timeout(RECORD_TIMEOUT, self.member.newest_view()).await?.ok()?;
         Some(self.send_or_relay(channel, None).await)
     }
 
     /// `None`: nothing is queued.
-    async fn deliver_next(&self, channel: &Channel) -> Option<Result<(), String>> {
+    async fn deliver_next(self: &Arc<Self>, channel: &Channel) -> Option<Delivery> {
         let (message, sent) = {
             let mut outbox = lock(&channel.outbox);
             outbox.learn(Sent::find(&self.member.view(), &channel.name).unwrap_or_default());
@@ -248,6 +320,9 @@ impl Notifier {
         let result = self.send_or_relay(channel, Some(&message)).await;
         if result.is_ok() {
             tracing::info!(name = channel.name, title = message.title, "notification delivered");
+        }
+        // A message that is not repeated must not block the next one.
+        if result.as_ref().err().is_none_or(|it| matches!(it.retry, Retry::Never | Retry::Only(_))) {
             lock(&channel.outbox).accept(sent.clone());
             if !self.member.leads() {
                 self.member.broadcast(Operation::Notified, &Notified { target: channel.target.id, sent });
@@ -257,15 +332,9 @@ impl Notifier {
     }
 
     /// Stores what was delivered, and whether deliveries work. Returns whether the metadata has all of that.
-    async fn record(
-        &self,
-        name: &str,
-        target: &Target,
-        channel: Option<&Channel>,
-        result: Option<&Result<(), String>>,
-    ) -> bool {
+    async fn record(&self, name: &str, target: &Target, channel: Option<&Channel>, result: Option<&Delivery>) -> bool {
         let delivered = channel.map(|channel| lock(&channel.outbox).delivered.clone()).unwrap_or_default();
-        let Origin { node, at_millis, .. } = self.origin();
+        let Origin { node, at_millis, .. } = self.origin(name);
         // The transaction does not name the target, whose secrets would make every data disk rewrite its copy of the metadata.
         // What it leaves for a target that is removed meanwhile has no effect.
         let decide = |view: &MetaState, records: &mut Transaction| {
@@ -280,7 +349,7 @@ impl Notifier {
             }
             match (result, Failure::find(view, name)) {
                 (Some(Ok(())), Some(_)) => Failure::delete(view, records, name),
-                (Some(Err(reason)), None) => {
+                (Some(Err(Undelivered { reason, .. })), None) => {
                     Failure { since_millis: at_millis, node: node.clone(), reason: reason.clone() }
                         .put(view, records, name);
                 }
@@ -305,19 +374,19 @@ impl Notifier {
         let view = self.member.view();
         let target = &settings::find(&view, name)?;
         let from = async |id: Option<NodeId>, node: String| {
-            let origin = Origin { node: node.clone(), ..self.origin() };
+            let origin = Origin { node: node.clone(), ..self.origin(name) };
             let message = Message::new(origin, "test", Change::Test, Description::test(name, &node));
             let message = (target.kind != NotificationKind::Heartbeat).then_some(&message);
             let result = match id {
-                Some(id) => self.send_from(id, name, message).await,
+                Some(id) => self.send_from(id, name, target, message).await,
                 None => self.send(target, message).await,
             };
-            NotificationTest { node, error: result.err() }
+            NotificationTest { node, error: result.err().map(|undelivered| undelivered.reason) }
         };
         let others =
             view.nodes.values().filter(|it| all_hosts && it.state != NodeState::Removed && !self.member.is(it.id));
         let hosts: Vec<_> =
-            others.map(|node| (Some(node.id), node.name.to_string())).chain([(None, self.origin().node)]).collect();
+            others.map(|node| (Some(node.id), node.name.to_string())).chain([(None, self.node_name())]).collect();
         let mut results = futures::future::join_all(hosts.into_iter().map(|(id, node)| from(id, node))).await;
         results.sort_by(|one, other| one.node.cmp(&other.node));
         if results.iter().all(|result| result.error.is_none()) {

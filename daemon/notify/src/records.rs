@@ -39,7 +39,7 @@ macro_rules! stored {
         }
     )*};
 }
-stored!(Target = "target/", Sent = "sent/", Failure = "failure/", Mute = "mute/");
+stored!(Target = "target/", Sent = "sent/", Failure = "failure/", Mute = "mute/", ClusterName = "name/");
 
 /// Where messages go. It has no `Debug`, because it contains secrets.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +61,11 @@ impl Target {
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    /// The same with other recipients.
+    pub(crate) fn to(&self, to: Vec<String>) -> Self {
+        Self { mail: self.mail.clone().map(|mail| Mail { to, ..mail }), ..self.clone() }
     }
 }
 
@@ -139,6 +144,10 @@ pub(crate) struct Failure {
     pub node: String,
     pub reason: String,
 }
+
+/// What the titles for a target call the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ClusterName(pub String);
 
 /// When a problem is reported again. Its name is `CODE/SUBJECT`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Adds, lists and removes targets and mutes. Changes are added to a transaction.
 
-use crate::records::{Failure, Mail, Mute, Sent, Stored, Target};
+use crate::records::{ClusterName, Failure, Mail, Mute, Sent, Stored, Target};
 use crate::transport::{certificates, is_loopback};
 use lettre::message::Mailbox;
 use raft_meta::copy::lost_targets;
@@ -68,6 +68,8 @@ fn mail(settings: &MailSettings, has_password: bool) -> Result<(String, Mail), A
 /// No error quotes the URL or the secret.
 fn target(request: &CreateNotificationTarget, id: u64) -> Result<Target, ApiError> {
     let CreateNotificationTarget { kind, url, secret, ca, errors_only, seconds, .. } = request.clone();
+    // Pasted text often has invisible spaces at its ends.
+    let [url, secret] = [url, secret].map(|text| text.map(|text| text.trim().to_owned()));
     let mut texts = url.iter().chain(&secret).chain(request.mail.iter().flat_map(|mail| &mail.user));
     if texts.any(|text| !(1..=TEXT_BYTES_MAX).contains(&text.len()) || text.contains(char::is_control)) {
         return invalid(format!("a URL, a user or a secret must be one line of 1 to {TEXT_BYTES_MAX} bytes"), "");
@@ -118,6 +120,11 @@ pub fn add(
     // An earlier target of this name may have left them.
     Sent::delete(view, records, name.as_str());
     Failure::delete(view, records, name.as_str());
+    match &request.cluster_name {
+        Some(shown) => ClusterName(shown.parse::<Name>()?.to_string()).put(view, records, name.as_str()),
+        None => ClusterName::delete(view, records, name.as_str()),
+    }
+
     Ok(info(view, name.as_str(), &target))
 }
 
@@ -132,6 +139,8 @@ pub fn remove(view: &MetaState, records: &mut Transaction, name: &str) -> Result
     Target::delete(view, records, name);
     Sent::delete(view, records, name);
     Failure::delete(view, records, name);
+    ClusterName::delete(view, records, name);
+
     Ok(())
 }
 
@@ -164,7 +173,7 @@ pub fn problems(view: &MetaState) -> Vec<Problem> {
         let since = time_of(since_millis);
         let message = format!("{node} has been unable to notify target {name} since {since}: {reason}");
         let advice = format!(
-            "check the receiver and the network, then run `{}`; XSAN retries by itself",
+            "correct that at the receiver, or remove the target and add it again; then run `{}`",
             command!("notify test {} --all-hosts", name)
         );
         Problem::new(HealthCode::NOTIFICATION_FAILED, Severity::Warning, name, message, advice)

@@ -53,7 +53,7 @@ impl Sender {
             self.seconds += 10;
             let now_millis = self.seconds * 1000;
             self.outbox.watch.add(Moment::default().after(Duration::from_secs(self.seconds)), &self.check, |_| false);
-            let origin = || Origin { cluster: "c".into(), node: "h1".into(), at_millis: now_millis };
+            let origin = || Origin { cluster: "c".into(), shown: "c".into(), node: "h1".into(), at_millis: now_millis };
             self.outbox.plan(Rules { now_millis, ..self.rules }, origin);
             while let Some((message, sent)) = self.outbox.next().filter(|_| self.is_reachable) {
                 self.messages.push(message);

@@ -3,33 +3,75 @@
 use crate::message::Message;
 use crate::records::{Mail, Target};
 use lettre::message::header::ContentType;
+use lettre::transport::smtp;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
+use lettre::transport::smtp::response::Category;
 use lettre::{AsyncSmtpTransport, AsyncTransport, Tokio1Executor};
 use reqwest::Url;
-use reqwest::header::CONTENT_TYPE;
-use ring::hmac;
+use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
+use ring::{digest, hmac};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use std::error::Error;
+use std::time::Duration;
 use xsan_api::{MailSecurity, NotificationKind};
 use xsan_env::Env;
 use xsan_env::blocking::Queue;
 use xsan_env::runtime::BoxFuture;
+use xsan_objects::causes::{root_cause, tls_fault};
 
 const SIGNATURE_HEADER: &str = "xsan-signature";
-const REASON_CHARS_MAX: usize = 300;
+const REASON_CHARS_MAX: usize = 400;
+
+/// How long a mail server may take to accept the connection.
+const CONNECT_WITHIN: Duration = Duration::from_secs(15);
+/// The pause after a refused login, because servers lock accounts.
+const LOGIN_AGAIN_AFTER: Duration = Duration::from_mins(10);
+const RETRY_AFTER_MAX: Duration = Duration::from_hours(1);
+const CA_SETTING: &str = "the target's --ca-file";
+
+/// Why a message has not reached all of its receivers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Undelivered {
+    /// For people.
+    pub reason: String,
+    /// What may still succeed.
+    pub retry: Retry,
+}
+
+/// Whether and when a message is sent again.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// The fault may pass at any time, or be one of this host.
+    Soon,
+    /// The receiver has asked for this pause.
+    After(Duration),
+    /// The receiver will never accept this message.
+    Never,
+    /// Some recipients have it. These may accept it later, and the others never will.
+    Only(Vec<String>),
+}
+
+impl<T: Into<String>> From<T> for Undelivered {
+    fn from(reason: T) -> Self {
+        Self { reason: reason.into(), retry: Retry::Soon }
+    }
+}
+
+/// The result of one attempt.
+pub type Delivery = Result<(), Undelivered>;
 
 /// Reaches receivers. The simulator has its own.
 pub trait Transport: Send + Sync + 'static {
     /// Delivers a message, or a heartbeat if there is none. The caller limits the time.
-    fn send<'a>(&'a self, target: &'a Target, message: Option<&'a Message>) -> BoxFuture<'a, Result<(), String>>;
+    fn send<'a>(&'a self, target: &'a Target, message: Option<&'a Message>) -> BoxFuture<'a, Delivery>;
 }
 
 pub(crate) struct Network(pub Env);
 
 impl Transport for Network {
-    fn send<'a>(&'a self, target: &'a Target, message: Option<&'a Message>) -> BoxFuture<'a, Result<(), String>> {
+    fn send<'a>(&'a self, target: &'a Target, message: Option<&'a Message>) -> BoxFuture<'a, Delivery> {
         Box::pin(async move {
             // This fails only if a provider is installed already.
             #[expect(deprecated, reason = "ring needs no second library of ciphers")]
@@ -38,10 +80,13 @@ impl Transport for Network {
                 Some((mail, message)) => self.mail(target, mail, message).await,
                 None => self.request(target, message).await,
             };
-            result.map_err(|reason| {
+            result.map_err(|Undelivered { reason, retry }| {
                 // A mail server can quote what it was sent.
                 let reason = target.secret.iter().fold(reason, |reason, secret| reason.replace(secret, "(withheld)"));
-                reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect()
+                Undelivered {
+                    reason: reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect(),
+                    retry,
+                }
             })
         })
     }
@@ -55,8 +100,51 @@ pub(crate) fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_ok_and(|it| it.is_loopback())
 }
 
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string()
+/// RFC 9110, 10.2.3: seconds, or a date.
+fn retry_after(value: &str, now_millis: u64) -> Option<Duration> {
+    let until =
+        || jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(value).ok()?.as_millisecond().try_into().ok();
+    let seconds = value.parse().ok().or_else(|| Some(u64::saturating_sub(until()?, now_millis).div_ceil(1000)))?;
+    Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
+}
+
+/// The same for each attempt, so that mail systems recognize a repetition.
+fn message_id(target: &Target, message: &Message) -> String {
+    let Message { node, at_millis, incident, change, .. } = message;
+    let hash =
+        digest::digest(&digest::SHA256, format!("{} {node} {at_millis} {incident} {change:?}", target.id).as_bytes());
+    data_encoding::HEXLOWER.encode(&hash.as_ref()[..16])
+}
+
+fn refusal(server: &str, error: &smtp::Error) -> Undelivered {
+    let retry = match error.status() {
+        Some(code) if error.is_permanent() && code.category == Category::Unspecified3 => {
+            Retry::After(LOGIN_AGAIN_AFTER)
+        }
+        _ if error.is_permanent() => Retry::Never,
+        _ => Retry::Soon,
+    };
+    Undelivered {
+        reason: format!("{server}: {}", tls_fault(error, CA_SETTING).unwrap_or_else(|| error.to_string())),
+        retry,
+    }
+}
+
+/// `refused`: some of so many recipients, each with the response to a mail of its own.
+fn sum_up(recipients: usize, refused: Vec<(&String, Undelivered)>) -> Delivery {
+    let Some((_, first)) = refused.first() else { return Ok(()) };
+    let names: Vec<&str> = refused.iter().map(|(name, _)| name.as_str()).collect();
+    let later: Vec<String> =
+        refused.iter().filter(|(_, it)| it.retry != Retry::Never).map(|(name, _)| (*name).clone()).collect();
+    let retry = match (refused.len() < recipients, later.is_empty()) {
+        (true, _) => Retry::Only(later),
+        (false, true) => Retry::Never,
+        (false, false) => Retry::Soon,
+    };
+    Err(Undelivered {
+        reason: format!("mail to {} was refused by {}", xsan_api::text::names(&names), first.reason),
+        retry,
+    })
 }
 
 fn signature(key: &str, body: &str) -> String {
@@ -70,7 +158,7 @@ impl Network {
         self.0.blocking_in(&Queue::named("notifications"), work).await
     }
 
-    async fn mail(&self, target: &Target, mail: &Mail, message: &Message) -> Result<(), String> {
+    async fn mail(&self, target: &Target, mail: &Mail, message: &Message) -> Delivery {
         let (host, ca, security) = (target.address.clone(), target.ca.as_deref().map(certificates), mail.security);
         let tls = self.prepare(move || {
             let mut parameters = TlsParameters::builder(host);
@@ -84,28 +172,49 @@ impl Network {
                 MailSecurity::None => Ok(Tls::None),
             }
         });
-        let failed = |error: lettre::transport::smtp::Error| format!("{}:{}: {error}", target.address, mail.port);
+        let failed = |error: smtp::Error| refusal(&format!("{}:{}", target.address, mail.port), &error);
         let mut server = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(&target.address)
             .port(mail.port)
+            .timeout(Some(CONNECT_WITHIN))
             .tls(tls.await.map_err(failed)?);
         if let Some((user, password)) = mail.user.clone().zip(target.secret.clone()) {
             server = server.credentials(Credentials::new(user, password));
         }
-        let letter = self.letter(mail, message).map_err(|error| format!("cannot compose the mail: {error}"))?;
-        server.build::<Tokio1Executor>().send(letter).await.map(drop).map_err(failed)
+        let server = server.build::<Tokio1Executor>();
+        let send = async |to: &[String]| {
+            let letter = Self::letter(target, &mail.from, to, message)
+                .map_err(|error| format!("cannot compose the mail: {error}"))?;
+            Ok::<_, String>(server.send(letter).await)
+        };
+        match send(&mail.to).await? {
+            // Such a response may concern one recipient, and does not say which.
+            Err(error) if mail.to.len() > 1 && error.status().is_some_and(|it| it.category == Category::MailSystem) => {
+            }
+            result => return result.map(drop).map_err(failed),
+        }
+        let mut refused = Vec::new();
+        for recipient in &mail.to {
+            refused.extend(send(std::slice::from_ref(recipient)).await?.err().map(|error| (recipient, failed(error))));
+        }
+        sum_up(mail.to.len(), refused)
     }
 
-    fn letter(&self, mail: &Mail, message: &Message) -> Result<lettre::Message, Box<dyn Error>> {
-        let from: lettre::message::Mailbox = mail.from.parse()?;
-        let id = format!("<{:032x}@{}>", self.0.random_u128(), from.email.domain());
+    fn letter(
+        target: &Target,
+        from: &str,
+        to: &[String],
+        message: &Message,
+    ) -> Result<lettre::Message, Box<dyn Error>> {
+        let from: lettre::message::Mailbox = from.parse()?;
+        let id = format!("<{}@{}>", message_id(target, message), from.email.domain());
         let mut letter = lettre::Message::builder().from(from).message_id(Some(id)).subject(&message.title);
-        for recipient in &mail.to {
+        for recipient in to {
             letter = letter.to(recipient.parse()?);
         }
         Ok(letter.header(ContentType::TEXT_PLAIN).body(message.text.clone())?)
     }
 
-    async fn request(&self, target: &Target, message: Option<&Message>) -> Result<(), String> {
+    async fn request(&self, target: &Target, message: Option<&Message>) -> Delivery {
         let mut url = Url::parse(&target.address).map_err(|error| error.to_string())?;
         let (server, is_local) = (url.origin().ascii_serialization(), url.host_str().is_some_and(is_loopback));
         let ca = target.ca.as_deref().map(certificates).or_else(|| (url.scheme() == "http").then(Vec::new));
@@ -119,7 +228,10 @@ impl Network {
             }
             if is_local { client.no_proxy() } else { client }.build()
         });
-        let failed = |error: reqwest::Error| format!("{server}: {}", root_cause(&error.without_url()));
+        let failed = |error: reqwest::Error| {
+            let error = error.without_url();
+            format!("{server}: {}", tls_fault(&error, CA_SETTING).unwrap_or_else(|| root_cause(&error)))
+        };
         let client = client.await.map_err(failed)?;
         let request = match message.map(|message| message.post(target.kind)) {
             None => client.get(url),
@@ -137,10 +249,30 @@ impl Network {
                 .body(post.body)
             }
         };
-        match request.send().await.map_err(failed)?.status() {
-            status if status.is_success() => Ok(()),
-            status if status.is_redirection() => Err(format!("{server} redirects ({status}); use the final URL")),
-            status => Err(format!("{server} responded with {status}")),
-        }
+        let response = request.send().await.map_err(failed)?;
+        let pause =
+            response.headers().get(RETRY_AFTER).and_then(|it| retry_after(it.to_str().ok()?, self.0.wall_millis()));
+        let status = response.status();
+        let retry = match status.as_u16() {
+            200..300 => return Ok(()),
+            300..400 => return Err(format!("{server} redirects ({status}); use the final URL").into()),
+            // A proxy also responds with 404 or 403 while its receiver restarts, so only these are final.
+            400 | 410 | 413 | 422 => Retry::Never,
+            _ => pause.map_or(Retry::Soon, Retry::After),
+        };
+        Err(Undelivered { reason: format!("{server} responded with {status}"), retry })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receiver_sets_the_pause_in_seconds_or_as_a_date_up_to_an_hour() {
+        let seconds = |value| retry_after(value, 10_000).map(|pause| pause.as_secs());
+        let pauses =
+            ["120", "Thu, 01 Jan 1970 00:00:40 GMT", "Thu, 01 Jan 1970 00:00:01 GMT", "999999", "soon"].map(seconds);
+        assert_eq!(pauses, [Some(120), Some(30), Some(0), Some(3600), None]);
     }
 }

@@ -1,7 +1,7 @@
 """An SMTP server on loopback that requires STARTTLS and a login.
 
 Usage: mail_server.py CERTIFICATE KEY PASSWORD. It prints its port, and then one line of JSON for each mail.
-It ends when its standard input does.
+It refuses the recipient `gone`, and takes 16 s to accept a mail for `slow`. It ends when its standard input does.
 """
 
 import asyncio
@@ -11,13 +11,22 @@ import json
 import ssl
 import sys
 
-from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword
+from aiosmtpd.smtp import SMTP, AuthResult, Envelope, LoginPassword, Session
 
 
 class Printer:
-    async def handle_DATA(self, _server: object, _session: object, envelope: Envelope) -> str:
+    async def handle_RCPT(self, _server: object, _session: object, envelope: Envelope, address: str, _options: object) -> str:
+        if address.startswith("gone@"):
+            return "550 no such user"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
+
+    async def handle_DATA(self, _server: object, session: Session, envelope: Envelope) -> str:
         mail = email.message_from_bytes(envelope.original_content, policy=email.policy.default)
-        print(json.dumps({"to": envelope.rcpt_tos, "title": mail["subject"], "text": mail.get_content()}), flush=True)
+        fields = {"to": envelope.rcpt_tos, "from": session.host_name, "title": mail["subject"], "text": mail.get_content()}
+        print(json.dumps(fields), flush=True)
+        if envelope.rcpt_tos[0].startswith("slow@"):
+            await asyncio.sleep(16)
         return "250 OK"
 
 

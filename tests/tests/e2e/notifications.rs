@@ -208,3 +208,68 @@ fn a_failed_backup_reaches_every_receiver_although_one_hangs_and_no_secret_is_sh
     let bytes = format!("{:?}", SECRET.as_bytes());
     assert!(metadata.contains("target/ops") && !metadata.contains(bytes.trim_matches(['[', ']'])), "{metadata}");
 }
+
+#[test]
+fn a_refusal_or_a_slow_server_neither_blocks_nor_repeats_a_message() {
+    let (cluster, receiver) = (Cluster::started(), Receiver::start());
+    let Some(server) = MailServer::start(&cluster.dir()) else { return };
+    let xsan = |text: &str| cluster.ok(&words(text));
+    xsan("notify mute NOTIFICATION_FAILED --for 1h");
+    xsan(&format!(
+        "notify add-mail ops {},gone@example.com,bob@example.com --delay 1s --cluster-name east",
+        server.options[0]
+    ));
+    xsan(&format!("notify add-mail slow {} --delay 1s", server.options[0].replace("ops@", "slow@")));
+    for name in ["busy", "refusing"] {
+        cluster.ok(&[
+            "notify",
+            "add-webhook",
+            name,
+            "--delay",
+            "1s",
+            "--url",
+            &format!(" {} ", receiver.url(&format!("/{name}"))),
+        ]);
+    }
+    let without_ca: Vec<&str> = words(&server.options[0])
+        .as_chunks()
+        .0
+        .iter()
+        .filter(|[flag, _]| *flag != "--ca-file")
+        .flatten()
+        .copied()
+        .collect();
+    xsan(&format!("notify add-mail stranger {} --errors-only", without_ca.join(" ")));
+    assert!(cluster.run(&words("notify test stranger")).stdout.contains("--ca-file"));
+
+    let titles_for = |name: &str| -> Vec<String> {
+        let mails = lock(&server.mails);
+        let own = mails.iter().filter(|mail| mail["to"][0] == format!("{name}@example.com"));
+        own.filter_map(|mail| mail["title"].as_str().map(str::to_owned)).collect()
+    };
+    let until = |count: usize| {
+        eventually(120, "each recipient has the message", || {
+            let counts = [
+                titles_for("ops").len(),
+                titles_for("bob").len(),
+                titles_for("slow").len(),
+                receiver.at("/refusing").len(),
+            ];
+            if counts.iter().all(|own| *own >= count) { Ok(()) } else { Err(format!("{counts:?}")) }
+        });
+    };
+    xsan("node stop n2");
+    until(1);
+    xsan("node start n2");
+    until(2);
+    for name in ["ops", "bob", "slow"] {
+        let titles = titles_for(name);
+        assert!(titles[0].contains("] WARNING: ") && titles[1] != titles[0], "{titles:?}");
+        assert!(titles[0].starts_with(if name == "slow" { "[XSAN n1,n2,...]" } else { "[XSAN east]" }), "{titles:?}");
+    }
+    assert_eq!(lock(&server.mails)[0]["from"], tools::succeed("uname", &["-n"]).trim());
+    assert_ne!(receiver.at("/refusing")[0].body, receiver.at("/refusing")[1].body);
+    assert_eq!(receiver.at("/busy").len(), 1);
+    let health = cluster.run(&["health"]).stdout;
+    assert!(health.contains("mail to gone@example.com was refused") && health.contains("413"), "{health}");
+}

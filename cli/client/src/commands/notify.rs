@@ -132,6 +132,9 @@ pub struct Filter {
     /// Report only what lasts this long.
     #[arg(long, default_value = "20s", value_name = "DURATION", value_parser = seconds)]
     delay: u32,
+    /// What titles call this cluster. Default: its first hosts.
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    cluster_name: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -147,17 +150,26 @@ fn named<T: Copy + Send + Sync>(all: &'static [(&'static str, T)]) -> impl Typed
     PossibleValuesParser::new(all.iter().map(|(name, _)| *name)).map(value)
 }
 
-/// The content of a file, without its final line break.
 fn read(path: Option<PathBuf>) -> Result<Option<String>, Failure> {
-    let text = |path: &Path| read_text(path, FILE_BYTES_MAX).map(|text| text.trim_end_matches(['\r', '\n']).to_owned());
+    let text = |path: &Path| read_text(path, FILE_BYTES_MAX).map(|text| text.trim().to_owned());
     path.map(|path| text(&path).map_err(Failure::io(format!("cannot read {}", path.display())))).transpose()
 }
 
 impl UrlArgs {
     fn request(self, kind: NotificationKind, seconds: u32) -> Result<CreateNotificationTarget, Failure> {
         let (name, url, ca) = (self.name, self.url.or(read(self.url_file)?), read(self.ca_file)?);
-        let (mail, secret, errors_only) = Default::default();
-        Ok(CreateNotificationTarget { name, kind, url, mail, secret, ca, errors_only, seconds: Some(seconds) })
+        let (mail, secret, cluster_name, errors_only) = Default::default();
+        Ok(CreateNotificationTarget {
+            name,
+            kind,
+            url,
+            mail,
+            secret,
+            ca,
+            cluster_name,
+            errors_only,
+            seconds: Some(seconds),
+        })
     }
 }
 
@@ -171,14 +183,20 @@ pub async fn run(client: &Client, command: NotifyCommand, output: Output) -> Res
                 mail: Some(MailSettings { server, security, user, from, to }),
                 secret: read(password_file)?,
                 ca: read(ca_file)?,
+                cluster_name: filter.cluster_name,
                 errors_only: filter.errors_only,
                 seconds: Some(filter.delay),
             };
             add(client, request, output).await
         }
-        NotifyCommand::AddWebhook { target, format, secret_file, filter: Filter { errors_only, delay } } => {
+        NotifyCommand::AddWebhook {
+            target,
+            format,
+            secret_file,
+            filter: Filter { errors_only, delay, cluster_name },
+        } => {
             let (secret, request) = (read(secret_file)?, target.request(format, delay)?);
-            add(client, CreateNotificationTarget { secret, errors_only, ..request }, output).await
+            add(client, CreateNotificationTarget { secret, cluster_name, errors_only, ..request }, output).await
         }
         NotifyCommand::AddHeartbeat { target, every } => {
             add(client, target.request(NotificationKind::Heartbeat, every)?, output).await

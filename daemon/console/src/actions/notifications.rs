@@ -92,7 +92,10 @@ fn add_command(input: &Fields, kind: NotificationKind, time: &str) -> Command {
             .option("url-file", "FILE")
             .option("secret-file", file("secret")),
     };
-    command.option("delay", time).flag("errors-only", input.is_set("errors-only"))
+    command
+        .option("cluster-name", input.text("cluster-name"))
+        .option("delay", time)
+        .flag("errors-only", input.is_set("errors-only"))
 }
 
 async fn add(cx: &Context) -> Planned<'_> {
@@ -108,7 +111,10 @@ async fn add(cx: &Context) -> Planned<'_> {
         (select("kind", "Kind", kind.in_text(), &KINDS))
         @if is_mail { (mail_form(input)) } @else { (url_form(input, kind)) }
         (Input::required(field, label, hint).or(default).render(input))
-        @if kind != NotificationKind::Heartbeat { (checkbox(input, "errors-only", "Send only errors, and no warnings")) }
+        @if kind != NotificationKind::Heartbeat {
+            (Input::optional("cluster-name", "Name of this cluster", "For the titles. By default, they name its first hosts.").render(input))
+            (checkbox(input, "errors-only", "Send only errors, and no warnings"))
+        }
         (text_area(input, "ca", "CA certificate", "In PEM format, if the hosts do not trust the server's CA."))
     };
     Ok(Plan::new("Add a target of notifications", form, add_command(input, kind, time), SETTINGS, async move {
@@ -126,6 +132,7 @@ async fn add(cx: &Context) -> Planned<'_> {
             mail: is_mail.then_some(mail),
             secret: input.optional("secret"),
             ca: input.optional("ca"),
+            cluster_name: input.optional("cluster-name"),
             errors_only: input.is_set("errors-only"),
             seconds: Some(fields::seconds("time", time)?),
         };

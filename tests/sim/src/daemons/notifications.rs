@@ -25,7 +25,7 @@ const HANGS: &str = "http://hangs.invalid/";
 pub(super) struct Inbox(Mutex<Vec<Message>>);
 
 impl Transport for Inbox {
-    fn send<'a>(&'a self, target: &'a Target, message: Option<&'a Message>) -> BoxFuture<'a, Result<(), String>> {
+    fn send<'a>(&'a self, target: &'a Target, message: Option<&'a Message>) -> BoxFuture<'a, xsan_notify::Delivery> {
         if target.address() == HANGS {
             return Box::pin(std::future::pending());
         }
