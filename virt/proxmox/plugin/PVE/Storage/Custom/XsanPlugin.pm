@@ -15,7 +15,7 @@ use PVE::Cluster;
 use PVE::INotify;
 use parent qw(PVE::Storage::Plugin);
 
-my $NEWEST_API = 15;
+my $NEWEST_API = 17;
 my $IMPORT_FRAMES = 8;
 my $PATH = '/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin';
 
@@ -40,6 +40,8 @@ sub plugindata {
     return {
         content => [{ images => 1, rootdir => 1 }, { images => 1, rootdir => 1 }],
         format => [{ raw => 1 }, 'raw'],
+                meta => { 'display-name' => 'XSAN' },
+        'advanced-properties' => { 'xsan-owner' => 1, 'xsan-socket' => 1 },
         'sensitive-properties' => {},
     };
 }
