@@ -7,6 +7,7 @@ mod groups;
 mod host;
 pub mod key;
 mod log;
+mod power_cut;
 mod serve;
 mod service;
 #[cfg(test)]
@@ -117,7 +118,12 @@ enum Command {
     ///
     /// Runs workloads from this host on temporary volumes, and deletes them afterwards. Existing volumes are not
     /// touched, but their guests are slower meanwhile. The benchmark always leaves 20 % of the pool free.
-    Bench(bench::BenchArgs),
+    Bench {
+        #[command(flatten)]
+        args: bench::BenchArgs,
+        #[command(flatten)]
+        disks: power_cut::PowerCutArgs,
+    },
     /// Predict the effect of losing nodes, without changing anything.
     ///
     /// Shows whether all volumes would stay available, and whether the remaining nodes could rebuild the data. Exits
@@ -312,7 +318,8 @@ fn init_logs(filter: Option<&str>, server: bool) {
 /// What a command uses of the daemon's host besides the admin API, if anything.
 fn local_resource(command: &Command) -> Option<&'static str> {
     match command {
-        Command::Bench(_)
+        Command::Bench { disks, .. } if disks.is_given() => None,
+        Command::Bench { .. }
         | Command::Proxmox(_)
         | Command::Volume(VolumeCommand::Cluster(
             volume::VolumeCommand::Import(_) | volume::VolumeCommand::Source(_) | volume::VolumeCommand::Export(_),
@@ -348,7 +355,8 @@ async fn dispatch(cli: Cli) -> Result<(), Failure> {
         Command::Status => status::status(&cli.endpoint.client()?, cli.output).await,
         Command::Health => status::health(&cli.endpoint.client()?, cli.output).await,
         Command::Explain(args) => explain::run(&client()?, args, cli.output).await,
-        Command::Bench(args) => bench::run(&client()?, args, cli.output).await,
+        Command::Bench { disks, .. } if disks.is_given() => disks.run(cli.output).await,
+        Command::Bench { args, .. } => bench::run(&client()?, args, cli.output).await,
         Command::Compliance => compliance::run(&client()?, cli.output).await,
         Command::Top(args) => top::run(&client()?, args, cli.output).await,
         Command::WhatIf { lose } => status::what_if(&client()?, lose, cli.output).await,

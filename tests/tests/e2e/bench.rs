@@ -103,3 +103,49 @@ fn a_killed_measurement_is_cleaned_up(cluster: &Cluster) {
         Ok(())
     });
 }
+
+#[test]
+fn a_power_cut_test_names_the_disk_that_has_lost_flushed_blocks_and_refuses_a_used_one() {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+    use xsan_tests::cluster::{outcome, program};
+    let dir = tempfile::tempdir_in("/var/tmp").expect("a directory");
+    let [good, bad, early, record] = ["good", "bad", "early", "record"].map(|name| dir.path().join(name));
+    for disk in [&good, &bad] {
+        std::fs::File::create(disk).and_then(|file| file.set_len(64 << 20)).expect("a disk");
+    }
+    let bench = |option: &str, path: &std::path::Path| {
+        let mut command = Command::new(program());
+        command.args(["bench", "--output", "json", option]).arg(path);
+        command
+    };
+    let mut writer = bench("--power-cut", &good).arg(&bad).stdout(Stdio::piped()).spawn().expect("it runs");
+    let mut lines = Vec::new();
+    for line in BufReader::new(writer.stdout.take().expect("a pipe")).lines().map_while(Result::ok) {
+        if line == "[1,64]" {
+            // The disk keeps nothing that is written after this copy.
+            signal(&writer, "STOP");
+            std::fs::copy(&bad, &early).expect("copied");
+            signal(&writer, "CONT");
+        }
+        lines.push(line);
+        if ["[0,6400]", "[1,6400]"].iter().all(|last| lines.iter().any(|line| line == last)) {
+            writer.kill().expect("killed");
+        }
+    }
+    writer.wait().expect("it ends");
+    std::fs::write(&record, lines.join("\r\n") + "\r\n[0,9").expect("written");
+    assert_eq!(outcome(&mut bench("--verify-power-cut", &record)).code, 0);
+    std::fs::rename(&early, &bad).expect("renamed");
+    let verified = outcome(&mut bench("--verify-power-cut", &record));
+    let results = [0, 1].map(|disk| verified.json()["disks"][disk]["result"].clone());
+    assert_eq!((verified.code, results), (3, ["intact".into(), "lost".into()]), "{verified:?}");
+
+    std::fs::write(&good, vec![1; 32 << 20]).expect("written");
+    assert_eq!(outcome(&mut bench("--power-cut", &good)).code, 5);
+    assert_eq!(outcome(&mut bench("--verify-power-cut", &good)).code, 2);
+}
+
+fn signal(writer: &std::process::Child, name: &str) {
+    xsan_tests::tools::succeed("kill", &["-s", name, &writer.id().to_string()]);
+}
