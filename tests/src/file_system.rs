@@ -48,13 +48,9 @@ impl Kind {
         }
     }
 
-    /// The command that makes one on a disk.
-    fn make(self) -> &'static [&'static str] {
-        match self {
-            Self::Ext4 => &["mkfs.ext4", "-q"],
-            Self::Xfs => &["mkfs.xfs", "-q"],
-            Self::Btrfs => &["mkfs.btrfs", "-q"],
-        }
+    /// Creates one on a disk or in an image.
+    pub(crate) fn make_on(self, disk: &Path) -> Result<(), String> {
+        run(&[&format!("mkfs.{}", self.name()), "-q"], &[disk]).map(drop)
     }
 
     /// The command that looks through one and changes nothing.
@@ -79,7 +75,7 @@ fn run(command: &[&str], arguments: &[&Path]) -> Result<String, String> {
 
 /// A volume as a disk of this machine, with what is mounted from it.
 #[derive(Debug)]
-struct LoopDisk {
+pub(crate) struct LoopDisk {
     fuse: Child,
     /// Where `nbdfuse` shows the file.
     place: PathBuf,
@@ -88,7 +84,7 @@ struct LoopDisk {
 }
 
 impl LoopDisk {
-    fn new(place: PathBuf, socket: &Path, volume: &str) -> Result<Self, String> {
+    pub(crate) fn new(place: PathBuf, socket: &Path, volume: &str) -> Result<Self, String> {
         let uri = format!("nbd+unix:///{volume}?socket={}", socket.display());
         let log = place.with_extension("log");
         std::fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
@@ -109,7 +105,7 @@ impl LoopDisk {
         Ok(disk)
     }
 
-    fn mount(&mut self, kind: Kind, files: PathBuf) -> Result<(), String> {
+    pub(crate) fn mount(&mut self, kind: Kind, files: PathBuf) -> Result<(), String> {
         std::fs::create_dir_all(&files).map_err(|error| format!("{}: {error}", files.display()))?;
         run(&["mount", "-t", kind.name()], &[&self.device, &files])?;
         self.files = Some(files);
@@ -166,7 +162,7 @@ impl FileSystem {
         let dir = dir.join(format!("guest-{}", kind.name()));
         let made = Self { kind, volume: volume.to_owned(), dir, random, synced: BTreeMap::new(), version: 0 };
         let mut disk = LoopDisk::new(made.dir.join("disk"), socket, volume)?;
-        run(kind.make(), &[&disk.device])?;
+        kind.make_on(&disk.device)?;
         disk.mount(kind, made.files())?;
         disk.unmount()?;
         Ok(made)

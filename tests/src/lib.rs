@@ -31,6 +31,7 @@ pub mod rounds;
 pub mod s3;
 pub mod tools;
 pub mod wait;
+pub mod write_log;
 
 pub use cluster::{Cluster, Guest, Outcome};
 pub use guest_disk::GuestDisk;

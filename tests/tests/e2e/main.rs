@@ -67,6 +67,7 @@ mod outage_writes;
 mod outages;
 mod policies;
 mod power;
+mod power_cuts;
 mod proxmox;
 mod qemu;
 mod recover;
