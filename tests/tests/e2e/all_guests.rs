@@ -268,7 +268,7 @@ fn no_volume_is_mapped_where_lvm_would_find_the_volume_groups_of_guests() {
     site.write("lvmconfig", "#!/bin/sh\necho 'global_filter=\"a|.*|\"'\n");
     std::fs::set_permissions(site.root.join("lvmconfig"), PermissionsExt::from_mode(0o755)).expect("a program");
     assert_eq!(site.run("volume map missing").code, 2);
-    let refused = site.run("proxmox --prefix t --storage tank activate vm-100-disk-0");
+    let refused = site.run("proxmox --prefix t --storage tank --config-dir none activate vm-100-disk-0");
     assert!(refused.code == 2 && refused.stderr.contains("global_filter"), "{refused:?}");
     site.write("lvmconfig", "#!/bin/sh\necho 'global_filter=[\"a|.*|\",\"r|^/dev/nbd|\"]'\n");
     assert_eq!(site.run("volume map missing").code, 2, "the first pattern decides");

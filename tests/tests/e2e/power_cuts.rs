@@ -99,7 +99,7 @@ fn take(step: Step, site: &mut Site, random: &mut Random, guest: &mut Option<Gue
             has_copied.ok_or_else(|| format!("{} writes", progress.begun.load(SeqCst)))
         }),
         Snapshot => drop(site.ok(2, "snapshot create v@s")),
-        RotateKey => drop([site.ok(1, &generate_key), site.ok(1, "key rotate --yes")]),
+        RotateKey => drop([site.ok(1, &generate_key), site.ok(1, "key rotate")]),
         Drain => {
             let (devices, new) = (site.ok(3, "device list"), site.mount_point(3).join("disk"));
             let old = devices.as_array().into_iter().flatten().find(|device| device["node"] == "h3").expect("a device");
@@ -184,7 +184,7 @@ fn replay(site: &mut Site, life: &mut Life, cut: &Cut, random: &mut Random) -> R
     }
     site.wait_until_up();
     if done.contains(&Pool) {
-        assert_eq!(site.ok(1, "pool list")[0]["scheme"], "2+1");
+        assert_eq!(site.ok(1, "pool list")[0]["scheme"], "rs(2,1)");
     }
     if done.contains(&Volume) {
         guest::check(&read(&site, "v"), cut.flushed, cut.begun)?;

@@ -47,6 +47,8 @@ impl Guest {
                 }
                 disk.flush().await.expect("a flush");
                 shared.flushed.store(shared.begun.load(SeqCst), SeqCst);
+                // The logs keep every byte.
+                tokio::time::sleep(std::time::Duration::from_millis(40)).await;
             }
             disk.disconnect().await.expect("it leaves");
         };
