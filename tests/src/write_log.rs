@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use xsan_launcher::process::Background;
 
-const DISK_BYTES: u64 = 3 << 30;
+const DISK_BYTES: u64 = 2 << 30;
 /// The format is that of Linux's `dm-log-writes`: a header, and entries of one sector that are followed by their data.
 const SECTOR: u64 = 512;
 const COUNT_AT: u64 = 16;

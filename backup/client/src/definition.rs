@@ -80,6 +80,8 @@ impl Firmware {
             uuid: uuid.map(str::to_ascii_lowercase),
             nvram: match nvram_path.map(str::trim).filter(|path| !path.is_empty()) {
                 Some(path) => Location::At(path.into()),
+                None if nested(root, &["os", "varstore"]).is_some() => Location::Elsewhere,
+
                 None if nvram.is_some_and(|nvram| child(nvram, "source").is_some()) => Location::Elsewhere,
                 None if nvram.is_some() || is_uefi && !is_stateless => Location::Default,
                 None => Location::None,
@@ -135,11 +137,21 @@ pub(crate) fn copied(xml: &str, name: &str, uuid: &str, targets: &[&str]) -> Res
         let is_restored =
             || child(device, "target").and_then(|it| it.attribute("dev")).is_some_and(|it| targets.contains(&it));
         let removed: Vec<Range<usize>> = match device.tag_name().name() {
-            "interface" => ["mac", "target"].iter().filter_map(|name| Some(child(device, name)?.range())).collect(),
+            "interface" => {
+                let port = nested(device, &["virtualport", "parameters"]).into_iter().flat_map(|it| it.attributes());
+                let ids = port.filter(|it| ["interfaceid", "instanceid"].contains(&it.name())).map(|it| it.range());
+                ["mac", "target"].iter().filter_map(|name| Some(child(device, name)?.range())).chain(ids).collect()
+            }
+            "vsock" => {
+                edits.extend(child(device, "cid").map(|cid| (cid.range(), "<cid auto='yes'/>".to_owned())));
+                Vec::new()
+            }
             "disk" if !is_restored() && !matches!(device.attribute("device"), Some("cdrom" | "floppy")) => {
                 vec![device.range()]
             }
             "graphics" => {
+                edits.extend(device.attribute_node("websocket").map(|it| (it.range(), "websocket='-1'".to_owned())));
+
                 let ports = device.attributes().filter(|it| ["port", "tlsPort", "autoport"].contains(&it.name()));
                 let ports = Vec::from_iter(ports.map(|attribute| attribute.range()));
                 edits.extend(ports.first().map(|first| (first.clone(), "autoport='yes'".to_owned())));
@@ -167,7 +179,8 @@ pub(crate) fn without_passwords(xml: &str) -> Result<String, Error> {
     Ok(edited(xml, edits.collect()))
 }
 
-/// Puts the UEFI variables at `nvram`, and the state of an emulated TPM at libvirt's default, whatever the definition says.
+/// Puts the UEFI variables at `nvram`, and a `<varstore>` and the state of an emulated TPM at libvirt's default,
+/// whatever the definition says.
 pub(crate) fn with_own_files(xml: &str, nvram: &Path) -> Result<String, Error> {
     let document = parse(xml)?;
     let (root, path) = (document.root_element(), escaped(&nvram.to_string_lossy())?);
@@ -177,6 +190,8 @@ pub(crate) fn with_own_files(xml: &str, nvram: &Path) -> Result<String, Error> {
         let attributes: String = kept.flat_map(|attribute| [" ", &xml[attribute.range()]]).collect();
         edits.push((old.range(), format!("<nvram{attributes}>{path}</nvram>")));
     }
+    let variables = nested(root, &["os", "varstore"]).and_then(|it| it.attribute_node("path"));
+    edits.extend(variables.map(|path| (path.range(), String::new())));
     let emulator = tpm_backend(root).filter(|backend| backend.attribute("type") == Some("emulator"));
     edits.extend(emulator.and_then(|backend| child(backend, "source")).map(|source| (source.range(), String::new())));
     Ok(edited(xml, edits))
@@ -203,7 +218,16 @@ pub async fn adapt_definition(
     Ok(xml)
 }
 
-/// Takes the source of a disk from `element`, and also the serial number and alias if they identify the previous volume.
+/// What a disk has below its top source. A backup has only that.
+pub(crate) fn backing_of(xml: &str, target: &str) -> Result<Option<String>, Error> {
+    let document = parse(xml)?;
+    let paths = [&["backingStore", "source"][..], &["source", "dataStore", "source"]];
+    let source = find_disk(&document, target).and_then(|disk| paths.iter().find_map(|path| nested(disk, path)));
+    Ok(source
+        .map(|it| ["name", "file", "dev"].iter().find_map(|name| it.attribute(*name)).unwrap_or_default().to_owned()))
+}
+
+/// Takes the location of a disk from `element`, and also the serial number and alias if they identify the previous volume.
 fn replace_source(xml: &str, target: &str, element: &str) -> Result<String, Error> {
     let (document, new) = (parse(xml)?, parse(element)?);
     let is_replaced = |node: &Node<'_, '_>| match node.tag_name().name() {
@@ -213,7 +237,12 @@ fn replace_source(xml: &str, target: &str, element: &str) -> Result<String, Erro
         _ => false,
     };
     let replacement = |old: Node<'_, '_>| {
-        Some((old.range(), element[child(new.root_element(), old.tag_name().name())?.range()].to_owned()))
+        let mut text = element[child(new.root_element(), old.tag_name().name())?.range()].to_owned();
+        // The other children of a source, such as its encryption, describe the content.
+        let is_kept = |it: &Node<'_, '_>| it.is_element() && !["host", "reconnect"].contains(&it.tag_name().name());
+        let kept: String = old.children().filter(is_kept).map(|it| &xml[it.range()]).collect();
+        text.rfind("</").inspect(|end| text.insert_str(*end, &kept));
+        Some((old.range(), text))
     };
     let old = find_disk(&document, target).into_iter().flat_map(|disk| disk.children());
     Ok(edited(xml, old.filter(is_replaced).filter_map(replacement).collect()))
@@ -227,20 +256,32 @@ mod tests {
     fn a_copy_shares_nothing_with_its_original() {
         let xml = "<domain><name>a</name><uuid>1</uuid><genid>2</genid><os><nvram template='/t' type='file'>\
             <source file='/etc/passwd'/></nvram></os><devices><disk><target dev='vda'/></disk><disk><target dev='vdb'/></disk>\
-            <interface><mac address='3'/><model/></interface><graphics port='5901' autoport='no'/>\
+            <interface><mac address='3'/><virtualport><parameters interfaceid='5'/></virtualport></interface>\
+            <graphics port='5901' websocket='5701' autoport='no'/><vsock><cid auto='no' address='7'/></vsock>\
             <tpm><backend type='emulator'><source type='dir' path='/etc'/></backend></tpm></devices></domain>";
         let copy = with_own_files(&copied(xml, "b<", "4", &["vda"]).unwrap(), Path::new("/n")).unwrap();
         let expected = "<domain><name>b&lt;</name><uuid>4</uuid><genid/><os><nvram template='/t'>/n</nvram></os><devices>\
-            <disk><target dev='vda'/></disk><interface><model/></interface><graphics autoport='yes' />\
+            <disk><target dev='vda'/></disk><interface><virtualport><parameters /></virtualport></interface>\
+            <graphics autoport='yes' websocket='-1' /><vsock><cid auto='yes'/></vsock>\
             <tpm><backend type='emulator'></backend></tpm></devices></domain>";
         assert_eq!(copy, expected);
+    }
+
+    #[test]
+    fn what_no_backup_contains_is_noticed_and_not_shared() {
+        let xml = "<domain><name>a</name><os firmware='efi'><varstore path='/a'/></os><devices><disk><target dev='vda'/>\
+            <backingStore><source name='base'/></backingStore></disk><disk><target dev='vdb'/><backingStore/></disk></devices></domain>";
+        assert_eq!(["vda", "vdb"].map(|target| backing_of(xml, target).unwrap()), [Some("base".to_owned()), None]);
+        assert_eq!(Firmware::of(xml).unwrap().nvram, Location::Elsewhere);
+        assert!(with_own_files(xml, Path::new("/n")).unwrap().contains("<varstore />"));
     }
 
     #[test]
     fn a_restored_disk_keeps_everything_but_its_source() {
         let disk = |source: &str, serial: &str, target: &str| {
             format!(
-                "<disk><source name='{source}'><host/></source><target dev='{target}'/><serial>{serial}</serial><boot/></disk>"
+                "<disk><source name='{source}'><host name='{source}'/>{}</source><target dev='{target}'/><serial>{serial}</serial><boot/></disk>",
+                if serial == "mine" { "<encryption format='luks'/>" } else { "" }
             )
         };
         let domain = |disks: [String; 2]| format!("<domain><devices>{}</devices></domain>", disks.concat());

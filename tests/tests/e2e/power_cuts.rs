@@ -23,7 +23,7 @@ enum Step {
     Start(usize),
     Pool,
     Volume,
-    /// Until the cleaner has moved data.
+    /// Until the small disks are so full that the cleaner moves data.
     Overwrite,
     Snapshot,
     RotateKey,
@@ -103,7 +103,7 @@ fn take(step: Step, site: &mut Site, random: &mut Random, guest: &mut Option<Gue
         Drain => {
             let (devices, new) = (site.ok(3, "device list"), site.mount_point(3).join("disk"));
             let old = devices.as_array().into_iter().flatten().find(|device| device["node"] == "h3").expect("a device");
-            std::fs::File::create(&new).and_then(|file| file.set_len(512 << 20)).expect("a disk");
+            std::fs::File::create(&new).and_then(|file| file.set_len(128 << 20)).expect("a disk");
             [&new, &site.mount_point(3)].into_iter().for_each(|path| site::sync(path));
             site.ok(3, &format!("device replace {} {} --yes", old["id"].as_str().expect("an ID"), new.display()));
         }

@@ -1,6 +1,7 @@
 //! The guests of libvirt.
 
 use super::{Hypervisor, Pending, State};
+use crate::Error;
 use crate::definition::{Firmware, Location};
 use crate::guest::{Guest, GuestVolume};
 use crate::os::LibvirtFiles;
@@ -32,13 +33,19 @@ impl Hypervisor for Domains {
             let (is_active, firmware) = (state.is_active(), Firmware::of(&definition)?);
             let parts = [("its UEFI variables", &firmware.nvram), ("the state of its TPM", &firmware.tpm)];
             let elsewhere = parts.iter().filter(|(_, location)| **location == Location::Elsewhere);
-            let unsupported =
+            let mut unsupported: Vec<String> =
                 elsewhere.map(|(part, _)| format!("{part} cannot be read from libvirt's files")).collect();
             let (name, has_tpm) = (firmware.name.clone(), matches!(firmware.tpm, Location::Default | Location::At(_)));
             let read = move || LibvirtFiles::of_this_host().read(&firmware, is_active);
             let (files, unread) =
                 if with_files { OsRuntime::current().blocking(read).await } else { Default::default() };
             let Disks { volumes, skipped } = Disks::of(volumes_in(&definition, status)?, volumes_in(&current, status)?);
+            for GuestVolume { target, .. } in &volumes {
+                let lacks = |name| {
+                    format!("disk {target} is useless without its backing image {name:?}, which is not backed up")
+                };
+                unsupported.extend(crate::definition::backing_of(&definition, target)?.map(lacks));
+            }
             Ok(Guest {
                 volumes,
                 skipped,
@@ -80,10 +87,16 @@ impl Hypervisor for Domains {
 
     fn thaw<'a>(&'a self, guest: &'a str) -> Pending<'a, u32> {
         Box::pin(async move {
-            let stopped = ["domain is not running", "failed to get domain", "Domain not found"];
-            match async { connect().await?.thaw(guest).await }.await {
-                Err(cause) if stopped.iter().any(|text| cause.to_string().contains(text)) => Ok(0),
-                result => result,
+            let libvirt = connect().await?;
+            let cause = match libvirt.thaw(guest).await {
+                Err(cause) => cause,
+                thawed => return thawed,
+            };
+            // libvirt refuses a paused guest with the same words as a stopped one.
+            match libvirt.state(guest).await {
+                Ok(state) if !state.is_active() => Ok(0),
+                Err(Error::Refused(error)) if error.error_kind() == xsan_types::ErrorKind::NotFound => Ok(0),
+                _ => Err(cause),
             }
         })
     }

@@ -79,11 +79,12 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
     }
     let pins: Option<Vec<PinId>> = match before.point(before.common) {
         Some(common) if is_unchanged(site, &view, common, &selected.volumes).await? => None,
+        // Both sites show this text.
         _ if before.is_suspended => {
             return Err(refused(
                 ErrorKind::NoSpace,
-                "its pool is too full to hold a recovery point",
-                "free space there",
+                "the pool of the sending site is too full to hold a recovery point",
+                "free space at the sending site",
             ));
         }
         _ if names.len() == 1 => Some(vec![serving.pin(&names[0]).await?]),

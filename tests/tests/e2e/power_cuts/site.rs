@@ -73,7 +73,7 @@ impl Site {
         let (address, dir) = (Self::address(host), self.dir(host));
         let place =
             format!("--dir {} --name h{host} --host h{host} --listen {address} --address {address}", dir.display());
-        self.run(host, &format!("{words} {place} --device-size 512MiB --no-start"))
+        self.run(host, &format!("{words} {place} --device-size 128MiB --no-start"))
     }
 
     /// As an editor that syncs what it saves.

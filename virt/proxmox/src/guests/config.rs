@@ -119,11 +119,11 @@ impl Config {
     }
 
     /// The configuration of a restored guest. `sources` has the new disk of each restored drive, and the other drives become
-    /// comments. A copy gets its own UUID and MAC addresses.
+    /// comments. A cloud-init drive moves to `storage`. A copy gets its own UUID and MAC addresses, and lacks the original's `uid`.
     pub(super) fn restored(
         &self,
         number: u32,
-        sources: &BTreeMap<String, String>,
+        (sources, storage): (&BTreeMap<String, String>, Option<&str>),
         is_copy: bool,
         mut random: impl FnMut() -> u128,
     ) -> String {
@@ -135,7 +135,7 @@ impl Config {
             };
             let value = match without_number(key) {
                 kind if NOT_RESTORED.contains(&kind) => continue,
-                _ if is_drive(key) => match sources.get(key).cloned().or_else(|| medium(value, number)) {
+                _ if is_drive(key) => match sources.get(key).cloned().or_else(|| medium(value, number, storage)) {
                     Some(source) => with_source(value, &source),
                     None => {
                         text.extend(["#", line, "\n"]);
@@ -145,6 +145,10 @@ impl Config {
                 // This is how the guest learns that it was restored.
                 "vmgenid" if value != "0" => uuid(random()),
                 "smbios" if is_copy => map_properties(value, |name, _| (name == "uuid").then(|| uuid(random()))),
+                "meta" if is_copy => {
+                    let is_identity = |part: &&str| ["uid=", "rtime="].iter().any(|name| part.starts_with(name));
+                    Vec::from_iter(value.split(',').filter(|part| !is_identity(part))).join(",")
+                }
                 "net" if is_copy => map_properties(value, |_, value| new_mac(value, random())),
                 _ => value.to_owned(),
             };
@@ -155,10 +159,11 @@ impl Config {
 }
 
 /// The source of a CD-ROM. Proxmox generates a missing cloud-init disk when the guest starts.
-fn medium(value: &str, number: u32) -> Option<String> {
+fn medium(value: &str, number: u32, new_storage: Option<&str>) -> Option<String> {
     let source = property(value, &SOURCE).filter(|_| property(value, &["media"]) == Some("cdrom"))?;
     let cloud_init = source.split_once(':').zip(source.rsplit_once("-cloudinit"));
     Some(match cloud_init.filter(|(_, (_, format))| ["", ".raw", ".qcow2", ".vmdk"].contains(format)) {
+        Some(_) if let Some(storage) = new_storage => format!("{storage}:vm-{number}-cloudinit"),
         Some(((storage, disk), (_, format))) => {
             let folder = if disk.contains('/') { format!("{number}/") } else { String::new() };
             format!("{storage}:{folder}vm-{number}-cloudinit{format}")
@@ -299,6 +304,9 @@ smbios1: uuid=00000000-0000-4000-8000-000000000001,family=x
 vmgenid: 00000000-0000-4000-8000-000000000001
 
 ";
-        assert_eq!(Config::parse(GUEST).restored(7, &sources.into(), true, || 1), expected);
+        assert_eq!(Config::parse(GUEST).restored(7, (&sources.into(), None), true, || 1), expected);
+        let moved = Config::parse("ide0: local:100/vm-100-cloudinit.qcow2,media=cdrom\nmeta: ctime=1,rtime=2,uid=u\n");
+        let moved = moved.restored(7, (&BTreeMap::new(), Some("s")), true, || 1);
+        assert_eq!(moved, "ide0: s:vm-7-cloudinit,media=cdrom\nmeta: ctime=1\n");
     }
 }

@@ -15,6 +15,8 @@ pub struct NewGuest {
     config: Config,
     /// The new disk of each drive.
     disks: BTreeMap<String, (StorageEntry, Disk)>,
+    /// The one that the user has chosen.
+    storage: Option<String>,
     is_reserved: bool,
 }
 
@@ -62,7 +64,7 @@ impl NewGuest {
             files.create(&format!("{MACHINES}/{number}.conf"), b"lock: create\n")
         });
         reserved.await?;
-        Ok(Self { host: host.clone(), number, config, disks, is_reserved: true })
+        Ok(Self { host: host.clone(), number, config, disks, storage: storage.map(str::to_owned), is_reserved: true })
     }
 
     /// The volume of a drive.
@@ -90,7 +92,9 @@ impl NewGuest {
     #[must_use]
     pub fn configuration(&self, is_copy: bool) -> String {
         let sources = self.disks.iter().map(|(key, (storage, disk))| (key.clone(), format!("{}:{disk}", storage.id)));
-        self.config.restored(self.number, &sources.collect(), is_copy, || self.host.env.random_u128())
+        self.config.restored(self.number, (&sources.collect(), self.storage.as_deref()), is_copy, || {
+            self.host.env.random_u128()
+        })
     }
 
     /// Gives the restored volumes to their storages, and writes the firewall rules and the configuration.
