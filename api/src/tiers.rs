@@ -38,6 +38,10 @@ pub struct TierInfo {
     /// The clones of those volumes.
     #[serde(default)]
     pub clones: Vec<String>,
+    /// The volumes whose snapshots and clones keep data in the tier even after a recall, because they have changed their pool
+    /// or are being encrypted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_for: Vec<String>,
     /// The read requests that a full recall needs.
     pub recall_reads: u64,
     /// The requests of all hosts since they started, or since the tier was set.
@@ -54,6 +58,15 @@ pub struct TierInfo {
 }
 
 impl TierInfo {
+    /// Why a recall will not end by itself, and what to do.
+    #[must_use]
+    pub fn obstacle(&self) -> Option<String> {
+        let volumes = (!self.kept_for.is_empty()).then(|| self.kept_for.join(", "))?;
+        Some(format!(
+            "older snapshots and clones of {volumes} keep data there; delete those snapshots, and flatten the clones"
+        ))
+    }
+
     /// An upper bound on what a full recall copies.
     #[must_use]
     pub fn recall_bytes(&self) -> u64 {

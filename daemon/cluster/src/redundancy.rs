@@ -238,7 +238,8 @@ impl<'a> Known<'a> {
             return false;
         };
         match u64::from(tier.cold_after_seconds) * 1000 {
-            0 => space.cold_in(volume.pool).0 > 0,
+            // The plain data of snapshots is not rewritten.
+            0 => space.cold_live_bytes > 0 || space.cold_in(volume.pool).0 > 0 && !self.view.is_converting(volume.id),
             // Nobody has touched it since.
             after => {
                 let is_old = word.noted_millis.is_some_and(|noted| noted.saturating_add(after) <= now_millis);

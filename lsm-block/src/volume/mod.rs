@@ -523,6 +523,7 @@ impl Volume {
         let index = &self.shared.index;
         if index.allow_packing() && (index.newest_pin() > 0 || index.has_lagging_figures()) {
             self.shared.set_settled(false);
+            tier::publish_recall(&self.shared);
             self.shared.wake_cleaner();
         }
     }

@@ -443,7 +443,9 @@ fn a_bucket_that_is_given_up_is_needed_by_no_snapshot_or_clone_and_shared_blocks
         env.sleep(Duration::from_secs(600)).await;
         assert_eq!((world.volume.status().cold.bytes, world.rig.store.objects().len()), (0, 0));
         world.assert_settles_within_bound().await;
-        assert_holds(&bytes_of(snapshot.read(0, SIZE).await.expect("a read")), &world.image, "an open snapshot");
+        world.rig.store.hang_bucket();
+        let read = env.timeout(Duration::from_secs(1), snapshot.read(0, SIZE)).await.expect("the bucket is not asked");
+        assert_holds(&bytes_of(read.expect("a read")), &world.image, "an open snapshot");
         assert_holds(&world.rig.read_all(&clone).await, &world.image, "a clone");
         assert!(clone.cold_losses().is_empty(), "{:?}", clone.cold_losses());
         world.check().await;

@@ -82,6 +82,17 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
         if abandoned.exists() { Err("it exists".into()) } else { Ok(()) }
     });
     hosts.ok(1, &["snapshot", "create", "vm1@before"]);
+    hosts.ok(1, &["volume", "create", "idle", "--size", "8MiB"]);
+    let mut idle = hosts.connect(1, "idle").await.expect("let in");
+    idle.write(0, &content[..PART], 0).await.expect("a write");
+    hosts.ok(1, &["snapshot", "create", "idle@before"]);
+    idle.command(xsan_gateway::nbd::proto::command::TRIM, 0, PART as u64, 0).await.expect("a trim");
+    idle.disconnect().await.expect("it leaves");
+    eventually(120, "only a snapshot of an idle volume needs its cold data", || {
+        let stored = entries(&entries(&bucket)[0]).into_iter().filter(|entry| entry.is_dir()).count();
+        let is_idle = hosts.server_of(1, "idle").is_none();
+        (stored == 2 && is_idle).ok_or_else(|| format!("{stored} volumes are in the bucket; idle: {is_idle}"))
+    });
     guest.write(0, &vec![7; PART], 0).await.expect("a write");
     hosts.ok(1, &["pool", "set", &pool, "--no-tier"]);
     eventually(180, "all of it is back", || match tier(&hosts) {
@@ -93,6 +104,8 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     std::fs::remove_dir_all(&bucket).expect("nobody needs it");
     assert!(read_all(&mut guest).await[PART..] == content[PART..]);
     assert!(read_all(&mut hosts.connect(2, "vm1@before").await.expect("let in")).await == content);
+    let mut idle = hosts.connect(2, "idle@before").await.expect("let in");
+    assert!(idle.read(0, PART as u64).await.expect("a read") == content[..PART]);
     hosts.stop();
 }
 

@@ -49,6 +49,7 @@ fn in_text(tier: &TierInfo) -> String {
         let (bytes, reads) = (format_bytes(tier.recall_bytes()), tier.recall_reads);
         lines
             .push(format!("  recall:    up to {bytes} in {reads} read requests; needs as much free space in the pool"));
+        lines.extend(tier.obstacle().map(|text| format!("  kept:      {text}")));
     } else if tier.cold_after_seconds == 0 && tier.unknown.is_empty() {
         lines.push(format!(
             "  the tier is no longer needed; remove it with `{}`",

@@ -161,9 +161,11 @@ fn recall(tier: &TierInfo, volumes: &[VolumeInfo]) -> Option<JobStatus> {
     let mut cold = volumes.iter().filter(|volume| volume.pool == tier.pool && volume.cold_bytes > Some(0)).peekable();
     let lost_bytes = |volume: &VolumeInfo| Some(volume.engine.as_ref()?.segments_lost as u64 * SEGMENT_BYTES);
     let is_stuck = cold.peek().is_some() && cold.all(|volume| volume.cold_bytes <= lost_bytes(volume));
-    let why = if is_stuck { "; some of that data is lost: see `xsan health`" } else { "" };
+    let obstacle = is_stuck.then(|| "some of that data is lost: see `xsan health`".to_owned());
+    let obstacle = obstacle.or_else(|| tier.obstacle().filter(|_| tier.live_bytes == 0));
+    let why = obstacle.as_ref().map_or_default(|text| format!("; {text}"));
     let reason = format!("{} remaining in {}{why}", format_bytes(tier.recall_bytes()), tier.place);
-    let is_waiting = is_stuck || !tier.troubles.is_empty();
+    let is_waiting = obstacle.is_some() || !tier.troubles.is_empty();
     ((tier.cold_after_seconds == 0 || tier.is_unshared) && tier.recall_bytes() > 0)
         .then(|| job("recall", format!("pool {}", tier.pool), is_waiting, Some(reason)))
 }
@@ -264,6 +266,7 @@ mod tests {
                 scrub: Default::default(),
                 snapshots: 0,
                 clones: Vec::new(),
+                kept_for: Vec::new(),
                 recall_reads: 0,
                 requests: xsan_tier::Requests::default(),
                 troubles: Vec::new(),

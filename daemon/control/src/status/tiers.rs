@@ -20,6 +20,11 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
         let has_cold = |volume: &&Volume| known.space(volume).is_some_and(|space| space.cold_in(pool.id).0 > 0);
         let cold = || facts.view.volumes_in(pool.id).filter(has_cold);
         let clones: BTreeSet<_> = cold().flat_map(|volume| facts.view.readers_of(volume.id)).collect();
+        let is_held = |volume: &&Volume| {
+            let is_pinned = facts.view.snapshots_of(volume.id).next().is_some()
+                || facts.view.readers_of(volume.id).into_iter().next().is_some();
+            is_pinned && (volume.pool != pool.id || facts.view.is_converting(volume.id))
+        };
         let has_lost = |volume: &&Volume| !ColdLosses::of(&facts.view, volume.id).0.is_empty();
         let reported: Vec<&TierReport> = facts.reports().filter_map(|report| report.tiers.get(&pool.id)).collect();
         let info = TierInfo {
@@ -32,6 +37,7 @@ pub fn infos(facts: &Facts) -> Vec<TierInfo> {
             unknown,
             snapshots: cold().map(|volume| facts.view.snapshots_of(volume.id).count()).sum(),
             clones: clones.into_iter().filter_map(|id| Some(facts.view.volume(id)?.name.to_string())).collect(),
+            kept_for: cold().filter(is_held).map(|volume| volume.name.to_string()).collect(),
             recall_reads: 0,
             requests: reported.iter().map(|report| report.requests).sum(),
             troubles: troubles(facts, pool.id),

@@ -10,6 +10,7 @@ use crate::error::VolumeError;
 use crate::index::{Index, MapRef, PageKey, Place, SegmentLocation};
 use crate::segment::map::{BlockMap, MapError, decode_maps};
 use crate::segment::tags::{BlockTag, Protection, Tags};
+use crate::store::Cooling;
 use crate::store::{Check, SegmentRead, StoreError, StoreResult, WantedBy};
 use crate::volume::VolumeConfig;
 use crate::volume::repair::losses::Losses;
@@ -196,19 +197,25 @@ impl SegmentReader {
         if self.is_current(&listed) || !blocks.is_thorough {
             return self.read_at(&listed, location, blocks, how);
         }
-        // The bucket may hang, so it is not asked for a segment that may have moved.
-        let mut is_thorough = location.is_cold;
-        let mut read = self.read_at(&listed, location, Blocks { is_thorough, ..blocks.clone() }, how);
-        let this = Arc::clone(self);
+        // The bucket may hang, so it is not asked for a segment that may have moved. A cold one moves only in a recall.
+        let may_have_moved = !location.is_cold || !matches!(self.config.store.cooling(), Cooling::After(_));
+        let from_devices = Blocks { is_thorough: false, ..blocks.clone() };
+        let (this, first) =
+            (Arc::clone(self), (!location.is_cold).then(|| self.read_at(&listed, location, from_devices, how)));
         Box::pin(async move {
+            if let Some(first) = first
+                && let Ok(bytes) = first.await
+            {
+                return Ok(bytes);
+            }
+            if may_have_moved {
+                location = Box::pin(this.last_known(location)).await;
+            }
             loop {
-                location = match read.await {
+                match this.read_at(&listed, location, blocks.clone(), how).await {
                     Ok(bytes) => return Ok(bytes),
-                    Err(error) if is_thorough => Box::pin(this.relocate(&location, error)).await?,
-                    Err(_) => Box::pin(this.last_known(location)).await,
-                };
-                is_thorough = true;
-                read = this.read_at(&listed, location, blocks.clone(), how);
+                    Err(error) => location = Box::pin(this.relocate(&location, error)).await?,
+                }
             }
         })
     }
