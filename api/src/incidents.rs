@@ -129,6 +129,8 @@ impl<'a> Incident<'a> {
             concerned(&is_blocking).map(|these| format!("I/O to {these} is blocked or fails")),
             with(&[HealthCode::METADATA_SILENT])
                 .map(|_| "on hosts without a quorum, no guest can start, and running ones may be blocked".to_owned()),
+            with(&[HealthCode::VOLUME_FETCH_WAITS])
+                .map(|these| format!("reads of {these} wait or fail if they need an unreadable source")),
             with(&[HealthCode::POOL_FULL]).map(|_| "writes of new data fail or wait".to_owned()),
             (!disconnected.is_empty()).then(|| format!("the guests of {} are disconnected", these(&disconnected))),
             with(&[HealthCode::VOLUME_UNSERVED])

@@ -34,7 +34,8 @@ pub fn ask(prompt: &str, expected: &str, requirement: &str, action: &str) -> Res
 }
 
 /// Asks the user at the terminal to accept the loss that `message` describes.
-pub fn accept_data_loss(message: &str) -> Result<(), Failure> {
+/// `alternatives` is the advice for a user who does not.
+pub fn accept_data_loss(message: &str, alternatives: &str) -> Result<(), Failure> {
     if std::io::stdin().is_terminal() {
         output::remark(&format!(
             "{message}\nThis cannot be undone; see docs/recover/give-up.md for alternatives. To continue, type: lose data"
@@ -43,7 +44,7 @@ pub fn accept_data_loss(message: &str) -> Result<(), Failure> {
             return Ok(());
         }
     }
-    Err(Failure::would_lose_data(message))
+    Err(Failure::would_lose_data(message, alternatives))
 }
 
 /// Describes the data that is lost with a device, if any. Waits for volumes that are being checked.
@@ -59,7 +60,7 @@ pub async fn to_loss(call: Call<'_, LossQuery, Vec<AtRisk>>, accepted: bool) -> 
         loss.inspect(|loss| output::remark(&format!("warning: {loss}")));
         return Ok(true);
     }
-    loss_of(call).await?.map_or(Ok(false), |loss| accept_data_loss(&loss).map(|()| true))
+    loss_of(call).await?.map_or(Ok(false), |loss| accept_data_loss(&loss, xsan_api::AVOID_DATA_LOSS).map(|()| true))
 }
 
 async fn loss_of(call: Call<'_, LossQuery, Vec<AtRisk>>) -> Result<Option<String>, Failure> {

@@ -3,7 +3,7 @@
 use crate::output::{self, Output};
 use crate::stale;
 use std::process::ExitCode;
-use xsan_api::{ADD_FILE_SPACE, AVOID_DATA_LOSS, ApiError};
+use xsan_api::{ADD_FILE_SPACE, ApiError};
 use xsan_types::ErrorKind;
 
 /// The exit code of a check that found problems.
@@ -70,10 +70,8 @@ impl Failure {
     }
 
     /// The error with which the daemon refuses the data loss that `message` describes.
-    pub fn would_lose_data(message: &str) -> Self {
-        Self::Error(
-            ApiError::new(ErrorKind::Invalid, message, AVOID_DATA_LOSS).with_code(xsan_api::ErrorCode::WouldLoseData),
-        )
+    pub fn would_lose_data(message: &str, next_step: &str) -> Self {
+        Self::Error(ApiError::new(ErrorKind::Invalid, message, next_step).with_code(xsan_api::ErrorCode::WouldLoseData))
     }
 
     /// The error to print; `None` for [`Self::Unhealthy`].

@@ -261,7 +261,7 @@ async fn enter(
     let options = JoinOptions { replaces: args.replace, accept_data_loss: args.accept_data_loss };
     let joined = match join::join(args.witness, env, place, token, peers, options).await {
         Err(ClusterError::WouldLoseData(loss)) => {
-            super::consent::accept_data_loss(&loss)?;
+            super::consent::accept_data_loss(&loss, xsan_api::AVOID_DATA_LOSS)?;
             join::join(args.witness, env, place, token, peers, JoinOptions { accept_data_loss: true, ..options })
                 .await?
         }

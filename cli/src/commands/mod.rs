@@ -428,6 +428,6 @@ mod tests {
             assert_eq!(Failure::io("cannot write")(kind.into()).error(), Some(expected));
         }
         let expected = ApiError::from(ClusterError::WouldLoseData("vm1".into()));
-        assert_eq!(Failure::would_lose_data("vm1").error(), Some(expected));
+        assert_eq!(Failure::would_lose_data("vm1", xsan_api::AVOID_DATA_LOSS).error(), Some(expected));
     }
 }

@@ -16,6 +16,9 @@ use xsan_types::{BLOCK_BYTES, BlockRange};
 /// A fill that has met another change waits for so long, in which that change may be acknowledged.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(2);
 
+/// A read that takes longer at the source counts as blocked.
+const REPORTED_AFTER: Duration = Duration::from_secs(3);
+
 /// Reads blocks of a volume's source. Its errors are [`VolumeError::Source`].
 pub type SourceReader = Box<dyn Fn(Range<u64>) -> BoxFuture<'static, Result<Buf, VolumeError>> + Send + Sync>;
 
@@ -26,7 +29,7 @@ fn bytes_of(blocks: Range<u64>) -> Range<usize> {
 /// Replaces the holes of a read that stand for unfetched blocks. `None`: one of them has changed meanwhile, so the read must be
 /// repeated. The source may have been released since, and its answer then means nothing.
 pub(super) async fn complete(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     range: BlockRange,
     found: &[Found],
     pieces: Vec<Piece>,
@@ -38,7 +41,15 @@ pub(super) async fn complete(
     let failed = |reason: &str| VolumeError::Source { reason: reason.to_owned(), may_return: false };
     let read = shared.source.get().ok_or_else(|| failed("it is unknown"))?;
     let (first, end) = (first as u64, last as u64 + 1);
-    let (data, mut now) = (read(range.start.0 + first..range.start.0 + end).await, Vec::new());
+    let (mut reading, mut now) = (read(range.start.0 + first..range.start.0 + end), Vec::new());
+    let data = match shared.env.timeout(REPORTED_AFTER, &mut reading).await {
+        Some(data) => data,
+        None => {
+            let _waits =
+                shared.read_waits("the volume's source does not deliver the data that is not copied yet", false);
+            reading.await
+        }
+    };
     shared.index.lookup(range, &mut now).await?;
     if found.iter().zip(&now).any(|(before, now)| is_unfetched(before) && !is_unfetched(now)) {
         return Ok(None);

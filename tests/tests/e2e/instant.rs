@@ -47,7 +47,7 @@ fn problem(status: impl Fn() -> Value, code: &str, part: &str) -> String {
     found
 }
 
-/// An nbdkit whose reads from the fifth MiB on fail while the file `gate` exists, except those of single blocks.
+/// An nbdkit whose reads from the fifth MiB on fail while the file `gate` exists, except those of single blocks outside 7M to 7M + 64k.
 struct Server(Child);
 
 impl Server {
@@ -56,7 +56,7 @@ impl Server {
         let size = format!("get_size=stat -c %s {image}");
 
         let read = format!(
-            "pread=if [ -e {gate} ] && [ $3 -gt 4096 ] && [ $(($3 + $4)) -gt 4194304 ] && [ $4 -lt 8388608 ]; then echo EIO >&2; exit 1; fi; \
+            "pread=if [ -e {gate} ] && [ $3 -gt 4096 -o $(($4 >> 16)) = 112 ] &&  [ $(($3 + $4)) -gt 4194304 ] && [ $4 -lt 8388608 ]; then echo EIO >&2; exit 1; fi; \
              dd if={image} skip=$4 count=$3 iflag=count_bytes,skip_bytes bs=1M status=none"
         );
         Self::run("nbdkit", socket, &["--exit-with-parent", "-r", "-U", &tools::name(socket), "eval", &size, &read])
@@ -95,7 +95,7 @@ fn writes_to_an_imported_export_survive_a_failover_and_the_loss_of_the_source() 
     let changes = ["write -P 20 5M 64k", "discard 5184k 64k", "write -z 5248k 64k", "write -P 21 6291968 512"];
     assert!(io(&hosts.dir(2), "vm", &[&changes[..], &["read -P 1 0 1M", "read -P 0 100M 1M"]].concat()));
     let written = ["read -P 20 5M 64k", "read -P 0 5184k 128k", "read -P 7 6M 512", "read -P 21 6291968 512"];
-    problem(|| hosts.status(3), "VOLUME_FETCH_WAITS", "of the source cannot be read");
+    problem(|| hosts.status(3), "VOLUME_FETCH_WAITS", "up to 64 KiB of the source cannot be read");
     assert!(!io(&hosts.dir(2), "vm", &["read 7M 64k"]), "a damaged part is no hole");
     let refused = hosts.run(3, &words("snapshot create vm"));
     assert!(refused.code != 0 && refused.stderr.contains(&format!("job wait {job}")), "{}", refused.stderr);
@@ -104,11 +104,17 @@ fn writes_to_an_imported_export_survive_a_failover_and_the_loss_of_the_source() 
     hosts.kill(2);
     eventually(60, "host 3 serves it", || io(&hosts.dir(3), "vm", &written).then_some(()).ok_or_else(String::new));
     problem(|| hosts.status(3), "VOLUME_FETCH_WAITS", "source.sock: ");
+    let blocked = std::thread::spawn({
+        let dir = hosts.dir(3);
+        move || io(&dir, "vm", &["read -P 8 7M 4k"])
+    });
+    problem(|| hosts.status(3), "VOLUME_WAITS", "source");
     let other = home.join("other.raw");
     std::fs::File::create(&other).and_then(|file| file.set_len((64 << 20) + 512)).expect("created");
     assert!(hosts.run(3, &["volume", "source", "set", "vm", &other.display().to_string()]).stderr.contains("differs"));
     hosts.ok(3, &["volume", "source", "set", "vm", &image.display().to_string()]);
     assert_eq!(hosts.ok(1, &["job", "wait", job])["state"], "succeeded");
+    assert!(blocked.join().expect("no panic"), "the read has waited for the source");
     std::fs::remove_file(&image).expect("removed");
     assert!(io(&hosts.dir(1), "vm", &[&written[..], &REST, &["read -P 6 5312k 832k"]].concat()));
     assert!(hosts.ok(1, &words("volume stat vm"))["source"].is_null());

@@ -139,9 +139,12 @@ pub(super) async fn run(client: &Client, command: SourceCommand, output: Output)
         SourceCommand::GiveUp { name, mut accept_data_loss } => {
             if let Some(source) = client.volume(&name).await?.source.filter(|_| !accept_data_loss) {
                 let left = format_bytes(source.total_bytes.saturating_sub(source.done_bytes));
-                consent::accept_data_loss(&format!(
-                    "up to {left} of volume {name} was not copied, and would become zeroes"
-                ))?;
+                let loss = format!("up to {left} of volume {name} was not copied, and would become zeroes");
+                let accept = command!("volume source give-up {} --accept-data-loss", name);
+                consent::accept_data_loss(
+                    &loss,
+                    &format!("repair the source or name a copy of it; to accept the loss, run `{accept}`"),
+                )?;
                 accept_data_loss = true;
             }
             let request = GiveUpSource { accept_data_loss };

@@ -102,6 +102,9 @@ impl Found {
                 {
                     "see `xsan tier status`; I/O resumes when the bucket responds"
                 }
+                (false, false) if xsan_cluster::sources::job_of(view, xsan_types::VolumeId(volume.id)).is_some() => {
+                    "make its source available again; `xsan volume stat` shows where that is"
+                }
                 (false, false) => {
                     "I/O should resume automatically; if it does not, check the log of the node that serves the \
                      volume"

@@ -19,8 +19,9 @@ use xsan_types::{BLOCK_BYTES, format_bytes};
 const WINDOWS: usize = 2 * READS as usize;
 /// Guests count as readers of the source for so long after a read, and after the volume was opened.
 const SHARED_FOR: Duration = Duration::from_secs(30);
-/// Up to so many unreadable blocks are tried again in the smallest pieces: 256 MiB.
-const EXAMINED_BLOCKS_MAX: u64 = 1 << 16;
+/// Unreadable blocks are tried again in pieces of so many blocks, unless those would be more than [`PIECES_MAX`].
+const PIECE_BLOCKS: [u64; 2] = [1, BLOCKS_MIN];
+const PIECES_MAX: u64 = 2048;
 /// The longest pause before unreadable blocks are tried again.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
@@ -132,16 +133,16 @@ impl Copy {
             return Err(error.into());
         }
         let (mut wanted, mut pause) = (vec![volume.unfetched_bounds()], Duration::ZERO);
-        let mut is_thorough = false;
+        let mut piece = None;
+
         while !wanted.is_empty() {
             env.sleep(pause).await;
-            let damage = self.pass(&wanted, is_thorough).await?;
-            pause = if is_thorough || damage.blocks > EXAMINED_BLOCKS_MAX {
-                (pause * 2).clamp(REOPEN_AFTER, RETRY_AFTER_MAX)
-            } else {
-                Duration::ZERO
-            };
-            (is_thorough, wanted) = (damage.blocks <= EXAMINED_BLOCKS_MAX, damage.ranges);
+            let damage = self.pass(&wanted, piece).await?;
+            // Single blocks are tried only where a small piece has failed.
+            let sizes = &PIECE_BLOCKS[usize::from(piece.is_none())..];
+            let next = sizes.iter().copied().find(|size| damage.blocks / size <= PIECES_MAX);
+            pause = if next == piece { (pause * 2).clamp(REOPEN_AFTER, RETRY_AFTER_MAX) } else { Duration::ZERO };
+            (piece, wanted) = (next, damage.ranges);
         }
         volume.narrow_unfetched(bounds.end).await?;
         // The link remembers a change. No other failure matters any more.
@@ -161,12 +162,12 @@ impl Copy {
         Ok(())
     }
 
-    /// Copies these ranges, outside of which all blocks are fetched. `is_thorough` reads in the smallest pieces.
-    async fn pass(&self, ranges: &[Range<u64>], is_thorough: bool) -> Result<Damage, Obstacle> {
+    /// Copies these ranges, outside of which all blocks are fetched. `piece`: the blocks per read, unless the pace decides.
+    async fn pass(&self, ranges: &[Range<u64>], piece: Option<u64>) -> Result<Damage, Obstacle> {
         let (mut left, mut damage) = (ranges.iter().map(|it| it.end - it.start).sum::<u64>(), Damage::default());
         for range in ranges {
             let windows = stream::try_unfold((range.start, 0..0), |(at, data)| async move {
-                self.next_window(at..range.end, data, is_thorough).await
+                self.next_window(at..range.end, data, piece).await
             });
             let mut copies = windows.map_ok(|window| self.copy(window).boxed()).try_buffered(WINDOWS).boxed();
             while let Some((blocks, failure)) = copies.try_next().await? {
@@ -179,7 +180,7 @@ impl Copy {
                 }
                 let mut state = lock(&self.progress.state);
                 state.left_bytes = (left + damage.blocks) * BLOCK_BYTES;
-                if !is_thorough || damage.blocks > 0 {
+                if piece.is_none() || damage.blocks > 0 {
                     state.obstacle = damage.describe();
                 }
             }
@@ -192,12 +193,12 @@ impl Copy {
         &self,
         rest: Range<u64>,
         mut data: Range<u64>,
-        is_thorough: bool,
+        piece: Option<u64>,
     ) -> Result<Option<(Window, (u64, Range<u64>))>, Obstacle> {
         if rest.is_empty() {
             return Ok(None);
         }
-        let size = if is_thorough { BLOCKS_MIN } else { lock(&self.pace).blocks() };
+        let size = piece.unwrap_or_else(|| lock(&self.pace).blocks());
         if data.end <= rest.start {
             data = self.link.next_data(rest.start, size).await?;
         }

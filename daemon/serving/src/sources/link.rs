@@ -2,6 +2,7 @@
 
 use super::remote::Remote;
 use super::{OpenSource, Opener, Pending, READ_BLOCKS_MAX};
+use crate::lock;
 use futures::future::try_join_all;
 use std::ops::Range;
 use std::sync::Weak;
@@ -18,6 +19,11 @@ use xsan_types::BLOCK_BYTES;
 pub(super) const RESPOND_WITHIN: Duration = Duration::from_secs(20);
 /// A source that could not be opened is not tried again for so long.
 pub(super) const REOPEN_AFTER: Duration = Duration::from_secs(1);
+
+/// How often at most damage closes the connection of a source that has some.
+const RECONNECT_EVERY: Duration = Duration::from_mins(1);
+/// Requests for the allocation map that fail take at most this fraction of the time.
+const FAILED_MAP_DIVISOR: u32 = 10;
 
 enum State {
     Closed,
@@ -40,6 +46,10 @@ pub(super) struct Link {
     job: String,
     pub source: Source,
     state: Mutex<State>,
+    /// Until then, the samples show whether the connection works, because the source is known to be damaged.
+    reconnects_at: std::sync::Mutex<Moment>,
+    /// Until then, the allocation map is not asked for.
+    maps_at: std::sync::Mutex<Moment>,
     /// It was seen to change while it was being read.
     has_changed: watch::Sender<bool>,
 }
@@ -47,7 +57,17 @@ pub(super) struct Link {
 impl Link {
     pub fn new(member: &Member, opener: &Arc<OnceLock<Opener>>, job: &str, source: Source) -> Self {
         let (member, opener, state) = (member.clone(), Arc::clone(opener), Mutex::new(State::Closed));
-        Self { member, opener, job: job.to_owned(), source, state, has_changed: watch::Sender::new(false) }
+        let (reconnects_at, maps_at) = Default::default();
+        Self {
+            member,
+            opener,
+            job: job.to_owned(),
+            source,
+            state,
+            reconnects_at,
+            maps_at,
+            has_changed: watch::Sender::new(false),
+        }
     }
 
     /// Whether its paths and addresses are those of this host.
@@ -117,16 +137,23 @@ impl Link {
     /// The damage of a backup is proven by its checks, and another host has reconnected by itself.
     async fn read_part(&self, blocks: Range<u64>) -> Result<Vec<u8>, SourceError> {
         let opened = self.opened().await?;
-        match self.finish(&opened, opened.read(blocks.clone())).await {
-            Err(error) if error.fault == SourceFault::Damaged && self.is_local() && !self.source.is_shared() => {}
+        let error = match self.finish(&opened, opened.read(blocks.clone())).await {
+            Err(error) if error.fault == SourceFault::Damaged && self.is_local() && !self.source.is_shared() => error,
             result => return result,
+        };
+        if self.member.env.now() < *lock(&self.reconnects_at) {
+            return self.finish(&opened, opened.check()).await.and(Err(error));
         }
         // The server may accept one client at a time, so the old connection ends before the wait for the lock.
         let old = Arc::downgrade(&opened);
         drop(opened);
         self.state.lock().await.close(&old);
         let opened = self.opened().await?;
-        self.finish(&opened, opened.read(blocks)).await
+        let result = self.finish(&opened, opened.read(blocks)).await;
+        if result.as_ref().is_err_and(|error| error.fault == SourceFault::Damaged) {
+            *lock(&self.reconnects_at) = self.member.env.now().after(RECONNECT_EVERY);
+        }
+        result
     }
 
     /// Reads any number of blocks.
@@ -149,12 +176,17 @@ impl Link {
         if self.source.is_given_up {
             return Ok(u64::MAX..u64::MAX);
         }
-        let opened = self.opened().await?;
-        match self.finish(&opened, opened.next_data(from)).await {
-            Ok(data) if from <= data.start && from < data.end => Ok(data),
-            Err(error) if !matches!(error.fault, SourceFault::Damaged | SourceFault::Unreachable) => Err(error),
-            _ => Ok(from..from + unknown),
+        let (opened, began) = (self.opened().await?, self.member.env.now());
+        if began >= *lock(&self.maps_at) {
+            match self.finish(&opened, opened.next_data(from)).await {
+                Ok(data) if from <= data.start && from < data.end => return Ok(data),
+                Err(error) if !matches!(error.fault, SourceFault::Damaged | SourceFault::Unreachable) => {
+                    return Err(error);
+                }
+                _ => *lock(&self.maps_at) = began.after(self.member.env.now().since(began) * FAILED_MAP_DIVISOR),
+            }
         }
+        Ok(from..from + unknown)
     }
 
     /// See [`OpenSource::check`].
