@@ -19,18 +19,23 @@ pub async fn without_impostors(repository: &Repository, mut listed: Vec<Listed>)
     let pack = |object: &Listed| name::parse_pack(&object.name).map(|(sender, number, _)| (sender, number));
     listed.retain(|object| pack(object).is_some());
     listed.sort_unstable_by(|one, other| one.name.cmp(&other.name));
-    let mut kept = Vec::with_capacity(listed.len());
-    for rivals in listed.chunk_by(|one, next| pack(one) == pack(next)) {
-        let mut confirmed = Vec::new();
-        for rival in if rivals.len() > 1 { rivals } else { &[] } {
-            let (sender, number, bytes) = name::parse_pack(&rival.name).expect("the name of a pack");
-            let table = |start: Vec<u8>| table_of(repository, (sender, number), bytes, &start);
-            let read = repository::read(&*repository.objects, rival.name.clone(), Some(0..TABLE_END), TABLE_END, table);
-            confirmed.extend(read.await?.is_ok().then(|| rival.clone()));
-        }
-        kept.extend_from_slice(if confirmed.is_empty() { rivals } else { &confirmed });
-    }
-    Ok(kept)
+    let groups = || listed.chunk_by(|one, next| pack(one) == pack(next));
+    let rivals: Vec<String> = groups().filter(|group| group.len() > 1).flatten().map(|it| it.name.clone()).collect();
+    let confirm = |rival: String| async move {
+        let (sender, number, bytes) = name::parse_pack(&rival).expect("the name of a pack");
+        let table = |start: Vec<u8>| table_of(repository, (sender, number), bytes, &start);
+        let read = repository::read(&*repository.objects, rival.clone(), Some(0..TABLE_END), TABLE_END, table).await?;
+        Ok::<_, Error>(read.is_ok().then_some(rival))
+    };
+    let confirmed: BTreeSet<Option<String>> =
+        stream::iter(rivals).map(confirm).buffered(SMALL_AT_ONCE).try_collect().await?;
+    let confirmed: BTreeSet<String> = confirmed.into_iter().flatten().collect();
+    let kept = groups().flat_map(|group| {
+        let (is_confirmed, group) = (|it: &&Listed| confirmed.contains(&it.name), group.iter());
+        let has_any = group.clone().any(|it| is_confirmed(&it));
+        group.filter(move |it| !has_any || is_confirmed(it))
+    });
+    Ok(kept.cloned().collect())
 }
 
 /// The table at the start of a pack that is named as having `bytes`.

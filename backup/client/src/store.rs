@@ -182,6 +182,19 @@ impl Location {
 }
 
 impl Store {
+    /// The commands that also read deleted and replaced objects, if this is a bucket whose repository locks them.
+    pub async fn with_locked_versions(&self) -> Option<Commands> {
+        let Place::S3 { bucket, prefix } = &self.place else { return None };
+        self.repository.lock_settings().await.ok()?.policy?;
+        Some(self.commands.at(&with_time(bucket.clone(), prefix, self.env.wall_millis())))
+    }
+
+    /// Whether it is read as of an earlier time.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        split_time(&self.place).is_some()
+    }
+
     /// The same repository, with a label of at most 128 bytes for new backups.
     #[must_use]
     pub fn with_label(self, label: &str) -> Self {
@@ -226,7 +239,7 @@ fn next_step(place: &Place, commands: &Commands, cause: &RepositoryError) -> Str
             "use an S3 bucket with Object Lock enabled, and credentials with s3:GetBucketObjectLockConfiguration".into()
         }
         E::LockNotEnforced => "upgrade the server, or use one that enforces Object Lock".into(),
- E::LockUnconfirmed(_) => LOCK_PERMISSIONS.into(),
+        E::LockUnconfirmed(_) => LOCK_PERMISSIONS.into(),
         E::NoLockPolicy | E::LockPolicyUnreadable => format!("set it with `{} --period DURATION`", commands.lock()),
         E::ClocksDiffer => "correct the clock that is wrong, and run the command again".into(),
         E::NoRepository => {

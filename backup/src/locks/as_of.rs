@@ -40,6 +40,11 @@ pub(super) fn may_be_intact(version: &Version) -> bool {
     version.bytes.is_some_and(|bytes| name::parse_pack(&version.name).is_none_or(|(.., named)| named == bytes))
 }
 
+/// The version that a plain read would have found at that second, if the dates are right.
+fn current(versions: &[Version], seconds: u64) -> Option<&Version> {
+    versions.iter().find(|version| version.written_at / 1000 <= seconds).filter(|version| version.bytes.is_some())
+}
+
 /// The versions of one object that may have its content as of a second, the likeliest first; none if it is not in that view.
 /// `versions` begin with the newest.
 fn candidates(versions: &[Version], seconds: u64) -> Vec<Version> {
@@ -50,12 +55,12 @@ fn candidates(versions: &[Version], seconds: u64) -> Vec<Version> {
     let intact = versions.iter().filter(|version| may_be_intact(version));
     let found: Vec<&Version> = if name == name::HEAD {
         // A prefix may have had several repositories.
-        intact.clone().filter(is_early).chain(intact.filter(|it| !is_early(it))).collect()
+        intact.clone().filter(is_early).chain(intact.rev().filter(|it| !is_early(it))).collect()
     } else if is_data || is_record && intact.clone().any(|it| is_early(&it)) {
         intact.rev().collect()
     } else {
         // Marks and drafts are never locked.
-        versions.iter().find(is_early).into_iter().filter(|it| it.bytes.is_some()).collect()
+        current(versions, seconds).into_iter().collect()
     };
     found.into_iter().cloned().collect()
 }
@@ -63,8 +68,13 @@ fn candidates(versions: &[Version], seconds: u64) -> Vec<Version> {
 impl AsOf {
     /// The candidates of each object whose name begins so.
     async fn starting_with(&self, start: String) -> Result<Vec<Arc<Vec<Version>>>, StoreError> {
+        // These listings look for backups without a root, and must not find the later ones.
+        let is_search = [name::PACKS, name::INDEX].contains(&start.as_str());
         let listed = self.versions.list(start).await?;
-        let all = listed.chunk_by(|one, next| one.name == next.name).map(|it| Arc::new(candidates(it, self.seconds)));
+        let objects = listed.chunk_by(|one, next| one.name == next.name);
+        let all = objects
+            .filter(|it| !is_search || current(it, self.seconds).is_some())
+            .map(|it| Arc::new(candidates(it, self.seconds)));
         Ok(all
             .filter(|it| !it.is_empty())
             .inspect(|it| self.known.insert(it[0].name.clone(), Arc::clone(it)))

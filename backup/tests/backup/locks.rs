@@ -238,6 +238,7 @@ async fn every_backup_outlasts_its_period_with_old_packs_and_prunes_and_most_nee
     bucket.delete_everything();
     for day in [21, 22, 35, 50] {
         let earlier = Repository::open(bucket.env(), as_of(Arc::new(bucket.clone()), day * DAY), None).await.unwrap();
+        assert_eq!(earlier.missing().await.unwrap(), [].into(), "later backups are not damaged ones");
         assert_restores(&earlier, &kept[day as usize], "as of then").await;
         assert_reads(&earlier, &kept[day as usize], &mut Random::new(day), "as of then").await;
         assert_eq!(earlier.guests().await.unwrap().backups.len(), usize::from(day == 50));

@@ -11,7 +11,7 @@ use xsan_api::client::Client;
 use xsan_api::command;
 use xsan_api::text::counted;
 use xsan_backup::{BackupId, DamagedBackup, Depth, Fault, GuestBackup, List, Report};
-use xsan_backup_client::{Catalog, Commands, damaged_files, run_schedules, schedule_name, verify_remaining};
+use xsan_backup_client::{Catalog, Store, damaged_files, run_schedules, schedule_name, verify_remaining};
 use xsan_types::{BLOCK_BYTES, format_bytes};
 
 #[derive(Debug, Args)]
@@ -107,7 +107,14 @@ pub(super) async fn verify(client: Option<Client>, args: VerifyArgs, output: Out
         let damaged = catalog.list.backups.iter().filter(|it| report.damaged.iter().any(|one| one.id == it.id));
         found.schedules_started = run_schedules(&client, damaged).await;
     }
-    output::show(output, &found, || print(&found, &store.commands, args.full));
+    let locked = if found.is_nothing() { None } else { store.with_locked_versions().await };
+    output::show(output, &found, || print(&found, &store, args.full));
+    if let Some(locked) = locked {
+        output::remark(&format!(
+            "the repository is locked, so its bucket may still have intact versions: {}",
+            locked.verify()
+        ));
+    }
     if found.is_nothing() { Ok(()) } else { Err(Failure::Unhealthy) }
 }
 
@@ -156,7 +163,8 @@ fn damaged_guests(catalog: &Catalog, report: &Report, is_wanted: impl Fn(BackupI
     catalog.guests.backups.iter().filter_map(incomplete).chain(unreadable).collect()
 }
 
-fn print(found: &Found, commands: &Commands, is_full: bool) {
+fn print(found: &Found, store: &Store, is_full: bool) {
+    let (commands, may_write) = (&store.commands, !store.is_read_only());
     for object in &found.objects {
         line!("{}: {}", object.name, object.fault);
     }
@@ -164,7 +172,7 @@ fn print(found: &Found, commands: &Commands, is_full: bool) {
     for id in &unreadable {
         line!("backup {id} is unreadable and its volume is unknown");
     }
-    if !unreadable.is_empty() {
+    if !unreadable.is_empty() && may_write {
         line!("  no other backup can be deleted meanwhile; check the store, and verify again");
         line!("  if all unreadable backups are lost, delete them: {} {}", commands.prune(), unreadable.join(" "));
     }
@@ -179,9 +187,11 @@ fn print(found: &Found, commands: &Commands, is_full: bool) {
             Some(name) => line!("  run its schedule now: {}", command!("backup schedule run {} --wait", name)),
             None => {}
         }
-        line!("  create a new full backup: {} --whole", commands.create(volume));
         line!("  restore the intact data: {} --skip-damaged", commands.restore(id));
-        line!("  when you no longer need it, delete it: {} {id}", commands.prune());
+        if may_write {
+            line!("  create a new full backup: {} --whole", commands.create(volume));
+            line!("  when you no longer need it, delete it: {} {id}", commands.prune());
+        }
     }
     for id in &found.damaged_before {
         let id = &id[..8];
@@ -192,7 +202,7 @@ fn print(found: &Found, commands: &Commands, is_full: bool) {
         let (id, of) =
             (&id[..8], guest.as_ref().map_or_else(|| "an unknown guest".into(), |name| format!("guest {name}")));
         line!("backup {id} of {of} cannot be restored completely: {damage}");
-        if found.archived_objects == 0 {
+        if found.archived_objects == 0 && may_write {
             line!("  when you no longer need it, delete it: {} {id}", commands.prune());
         }
     }
