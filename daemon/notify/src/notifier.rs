@@ -25,6 +25,8 @@ use xsan_types::NodeId;
 const SEND_TIMEOUT: Duration = Duration::from_secs(15);
 /// RFC 5321, 4.5.3.2, gives a server ten minutes after the data. A client that gives up earlier sends duplicates.
 const MAIL_TIMEOUT: Duration = Duration::from_mins(11);
+/// An attempt that takes longer is a problem, although it continues.
+const REPORTED_AFTER: Duration = Duration::from_mins(1);
 /// Recipients that have deferred a mail which others have got are tried so often, at the longest pause.
 const LATE_TRIES: u32 = 60;
 /// The pause after a failure doubles between these.
@@ -226,11 +228,17 @@ impl Notifier {
         }
     }
 
-    /// Has a host deliver a message.
-    async fn send_from(&self, node: NodeId, name: &str, target: &Target, message: Option<&Message>) -> Delivery {
+    /// Has a host deliver a message. `None`: it does not respond.
+    async fn send_from(
+        &self,
+        node: NodeId,
+        name: &str,
+        target: &Target,
+        message: Option<&Message>,
+    ) -> Option<Delivery> {
         let request = Deliver { target: name.to_owned(), message: message.cloned() };
         let response = self.member.call(node, &request, time_limit(target, message) + RECORD_TIMEOUT).await;
-        response.ok_or("this host does not respond")?.map_or(Ok(()), |reason| Err(reason.into()))
+        Some(response?.map_or(Ok(()), |reason| Err(reason.into())))
     }
 
     /// Delivers a message for another host. The response is its error.
@@ -261,7 +269,11 @@ impl Notifier {
         let others = view.nodes.values().filter(|node| node.state == NodeState::Up && !self.member.is(node.id));
         let others: Vec<NodeId> = others.map(|node| node.id).collect();
         match self.member.env.random().checked_rem(others.len() as u64) {
-            Some(at) => self.send_from(others[at as usize], name, target, message).await.or(Err(undelivered)),
+            Some(at) => match self.send_from(others[at as usize], name, target, message).await {
+                Some(result) => result.or(Err(undelivered)),
+                // A refusal is final only if a second host has got one.
+                None => Err(undelivered.reason.into()),
+            },
             None => Err(undelivered),
         }
     }
@@ -317,7 +329,15 @@ impl Notifier {
             outbox.next()?
         };
         let message = message.sent_at(self.member.time().millis);
-        let result = self.send_or_relay(channel, Some(&message)).await;
+        let mut attempt = std::pin::pin!(self.send_or_relay(channel, Some(&message)));
+        let result = match self.member.env.timeout(REPORTED_AFTER, &mut attempt).await {
+            Some(result) => result,
+            None => {
+                let pending = Err(format!("the receiver has not responded for {} s", REPORTED_AFTER.as_secs()).into());
+                self.record(&channel.name, &channel.target, None, Some(&pending)).await;
+                attempt.await
+            }
+        };
         if result.is_ok() {
             tracing::info!(name = channel.name, title = message.title, "notification delivered");
         }
@@ -378,7 +398,10 @@ impl Notifier {
             let message = Message::new(origin, "test", Change::Test, Description::test(name, &node));
             let message = (target.kind != NotificationKind::Heartbeat).then_some(&message);
             let result = match id {
-                Some(id) => self.send_from(id, name, target, message).await,
+                Some(id) => self
+                    .send_from(id, name, target, message)
+                    .await
+                    .unwrap_or_else(|| Err("this host does not respond".into())),
                 None => self.send(target, message).await,
             };
             NotificationTest { node, error: result.err().map(|undelivered| undelivered.reason) }

@@ -132,8 +132,11 @@ fn refusal(server: &str, error: &smtp::Error) -> Undelivered {
 
 /// `refused`: some of so many recipients, each with the response to a mail of its own.
 fn sum_up(recipients: usize, refused: Vec<(&String, Undelivered)>) -> Delivery {
-    let Some((_, first)) = refused.first() else { return Ok(()) };
-    let names: Vec<&str> = refused.iter().map(|(name, _)| name.as_str()).collect();
+    if refused.is_empty() {
+        return Ok(());
+    }
+    let reasons: Vec<String> =
+        refused.iter().map(|(name, it)| format!("mail to {name} was refused by {}", it.reason)).collect();
     let later: Vec<String> =
         refused.iter().filter(|(_, it)| it.retry != Retry::Never).map(|(name, _)| (*name).clone()).collect();
     let retry = match (refused.len() < recipients, later.is_empty()) {
@@ -141,10 +144,8 @@ fn sum_up(recipients: usize, refused: Vec<(&String, Undelivered)>) -> Delivery {
         (false, true) => Retry::Never,
         (false, false) => Retry::Soon,
     };
-    Err(Undelivered {
-        reason: format!("mail to {} was refused by {}", xsan_api::text::names(&names), first.reason),
-        retry,
-    })
+    let reason = format!("{} of {recipients} recipients got it; {}", recipients - refused.len(), reasons.join("; "));
+    Err(Undelivered { reason, retry })
 }
 
 fn signature(key: &str, body: &str) -> String {

@@ -25,18 +25,21 @@ pub fn tls_fault(error: &(dyn Error + 'static), ca_setting: &str) -> Option<Stri
     use rustls::Error::{InvalidCertificate, InvalidMessage};
     let error = causes(error).find_map(|cause| cause.downcast_ref::<rustls::Error>())?;
     let advice = match error {
-        InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
-            &format!("set {ca_setting} to a PEM file with the certificate of its CA")
-        }
         InvalidCertificate(CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }) => {
             "use a name that is in the certificate's subjectAltName"
         }
         InvalidCertificate(Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. }) => {
             "renew the certificate, or correct the clock"
         }
-        InvalidCertificate(_) => {
+        InvalidCertificate(CertificateError::Other(_)) => {
             "the server needs a certificate with CA:FALSE, also if it is self-signed; `openssl req -x509` creates one with \
              `-addext basicConstraints=CA:FALSE`"
+        }
+        // A system CA of the same name makes a self-signed certificate fail in other ways than as unknown.
+        InvalidCertificate(_) => {
+            return Some(format!(
+                "its certificate is not trusted; set {ca_setting} to a PEM file with the certificate of its CA"
+            ));
         }
         InvalidMessage(_) => "this port does not begin with TLS; check the port and the protocol",
         _ => "the server must accept TLS 1.2 or 1.3 without a client certificate",

@@ -233,12 +233,9 @@ async fn test(client: &Client, name: &str, all_hosts: bool, output: Output) -> R
     }
     let next_step = match results.iter().any(|result| result.error.is_none()) {
         true => "the target works from other hosts, so check those that have failed, and their network",
-        false => {
-            "check the receiver, its port, and whether it uses TLS (`https` or `http`; `--security` for mail); to correct a \
-             setting, remove the target and add it again"
-        }
+        false => "correct that cause; to change a setting, remove the target and add it again",
     };
-    Err(refused("unavailable", format!("a test message to target {name} was not delivered"), next_step))
+    Err(refused("unavailable", format!("the test of target {name} has failed"), next_step))
 }
 
 fn muted(mute: &MuteInfo) -> String {
