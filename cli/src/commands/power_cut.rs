@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use xsan_api::ApiError;
+use xsan_cluster::ClusterError;
 use xsan_env::os::OsRuntime;
 use xsan_env::os_disk::Backend;
 use xsan_env::{BufPool, Disk};
@@ -61,7 +63,6 @@ impl Area {
         [write.to_le_bytes().to_vec(), Random::hashed(self.seed ^ write).bytes(BLOCK_BYTES as usize - 8)].concat()
     }
 
-    /// `found`: the write that each block has, if it is one of this run.
     fn judge(&self, found: &[Option<u64>], flushed: u64) -> Finding {
         // The record may lack its last lines, and a write in progress can destroy what it replaces.
         let begun = found
@@ -89,6 +90,7 @@ enum Verdict {
     Lost,
     Unrecognized,
     Unchecked,
+    Unreadable,
 }
 
 #[derive(Serialize)]
@@ -118,6 +120,7 @@ impl Finding {
                 "has no block of this test: it has lost all, or the path now names another disk; use /dev/disk/by-id, or correct \
                  the path in the record's first line"
             }
+            Verdict::Unreadable => "cannot be read; if its path has changed, correct that in the record's first line",
             Verdict::Unchecked => "was not checked, because the record lacks its last flushes; repeat the test",
         };
         format!("{} {text}", path.display())
@@ -189,7 +192,7 @@ async fn write(storage: &Storage, paths: Vec<PathBuf>, boot: String) -> Result<(
 
 /// The header, and how many writes of each disk were flushed. The cut may have torn the last line, and `ssh -t` adds others.
 fn parse(record: &str) -> Option<(Header, Vec<u64>)> {
-    let header: Header = record.lines().rev().find_map(|line| serde_json::from_str(line).ok())?;
+    let header: Header = serde_json::from_str(record[record.rfind("{\"boot\":")?..].lines().next()?).ok()?;
     let mut flushed = vec![0; header.disks.len()];
     for line in record.lines().rev().take_while(|line| !line.starts_with('{')) {
         if let Ok((index, count)) = serde_json::from_str::<(usize, u64)>(line) {
@@ -201,6 +204,20 @@ fn parse(record: &str) -> Option<(Header, Vec<u64>)> {
     (!flushed.is_empty() && header.disks.iter().all(is_valid)).then_some((header, flushed))
 }
 
+/// The write that each block has, if it is one of this run.
+async fn read(storage: &Storage, area: &Area) -> Result<Vec<Option<u64>>, ApiError> {
+    let (disk, mut found) = (storage.open_disk(&area.path, None).await?, Vec::new());
+    for first in (0..area.blocks).step_by(BLOCKS_PER_READ as usize) {
+        let buffer = storage.buffers().get((BLOCKS_PER_READ * BLOCK_BYTES) as usize);
+        let bytes =
+            disk.read(MARGIN_BYTES + first * BLOCK_BYTES, buffer).await.map_err(ClusterError::io("cannot read it"))?;
+        let write_in =
+            |block: &[u8]| Some(u64::from_le_bytes(*block.first_chunk()?)).filter(|it| area.content(*it) == block);
+        found.extend(bytes.chunks(BLOCK_BYTES as usize).map(write_in));
+    }
+    Ok(found)
+}
+
 async fn verify(storage: &Storage, record: &Path, boot: &str, output: Output) -> Result<(), Failure> {
     let text = xsan_env::input::read_text(record, RECORD_BYTES_MAX);
     let text = text.map_err(Failure::io(format!("cannot read {}", record.display())))?;
@@ -208,16 +225,12 @@ async fn verify(storage: &Storage, record: &Path, boot: &str, output: Output) ->
     let (header, flushed) = parse(&text).ok_or_else(wrong)?;
     let mut report = Report { has_rebooted: header.boot != boot, disks: Vec::new() };
     for (area, flushed) in header.disks.iter().zip(flushed) {
-        let (disk, mut found) = (storage.open_disk(&area.path, None).await?, Vec::new());
-        for first in (0..area.blocks).step_by(BLOCKS_PER_READ as usize) {
-            let buffer = storage.buffers().get((BLOCKS_PER_READ * BLOCK_BYTES) as usize);
-            let read = disk.read(MARGIN_BYTES + first * BLOCK_BYTES, buffer).await;
-            let bytes = read.map_err(Failure::io(format!("cannot read {}", area.path.display())))?;
-            let write_in =
-                |block: &[u8]| Some(u64::from_le_bytes(*block.first_chunk()?)).filter(|it| area.content(*it) == block);
-            found.extend(bytes.chunks(BLOCK_BYTES as usize).map(write_in));
-        }
-        report.disks.push(area.judge(&found, flushed));
+        let found = read(storage, area)
+            .await
+            .inspect_err(|error| output::remark(&format!("{}: {}", area.path.display(), error.message)));
+        let unreadable =
+            |_| Finding { path: area.path.clone(), result: Verdict::Unreadable, checked_blocks: 0, lost_blocks: 0 };
+        report.disks.push(found.map_or_else(unreadable, |found| area.judge(&found, flushed)));
     }
     output::show(output, &report, || report.disks.iter().for_each(|disk| output::put(&disk.in_text())));
     if !report.has_rebooted {
