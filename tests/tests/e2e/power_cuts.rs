@@ -67,6 +67,7 @@ fn watch(counters: &[impl Fn() -> u64], done: &AtomicUsize, progress: &Progress,
         {
             cuts.push(Cut { done: before, flushed, requests, begun: progress.begun.load(SeqCst) });
         }
+        // tidy-allow(sleep): the interval between two samples
         std::thread::sleep(Duration::from_millis(1));
     }
     cuts
