@@ -205,7 +205,7 @@ mod soak {
         guest.write(0, &volume, 0).await.expect("a write");
         ok(&format!("backup lock {PLACE} --period 1d --yes"));
         ok(&format!("backup create v --to {PLACE}"));
-        let now = || xsan_api::text::time_of(xsan_env::OsRuntime::current().wall_millis());
+        let now = || xsan_api::text::time_of(xsan_env::OsRuntime::current().wall_millis()).replace(' ', "T");
         let before = now();
         eventually(5, "the next second", || (now() > before).ok_or_else(String::new));
         guest.write(0, &[7; 4096], 0).await.expect("a write");

@@ -82,7 +82,7 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
         if abandoned.exists() { Err("it exists".into()) } else { Ok(()) }
     });
     hosts.ok(1, &["snapshot", "create", "vm1@before"]);
-    hosts.ok(1, &["volume", "create", "idle", "--size", "8MiB"]);
+    hosts.ok(1, &["volume", "create", "idle", "--size", "32MiB"]);
     let mut idle = hosts.connect(1, "idle").await.expect("let in");
     idle.write(0, &content[..PART], 0).await.expect("a write");
     hosts.ok(1, &["snapshot", "create", "idle@before"]);
@@ -215,7 +215,7 @@ async fn the_status_counts_cold_data_in_its_own_bucket_and_names_what_needs_it()
         let mut command = std::process::Command::new(program());
         let text =
             outcome(command.arg("--admin").arg(cluster.home().join("admin.sock")).args(["tier", "status"])).stdout;
-        if text.contains("only by clone vm2") { Ok(()) } else { Err(text) }
+        if text.contains("(0 B live)") && text.contains("clones of vm1 keep data there") { Ok(()) } else { Err(text) }
     });
     let tiers = cluster.ok(&["tier", "status"]);
     assert!(tiers[0]["bytes"].as_u64() >= Some(12 * MIB) && tiers[1]["bytes"] == 0, "{tiers}");

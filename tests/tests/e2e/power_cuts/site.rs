@@ -57,7 +57,7 @@ impl Site {
     }
 
     pub fn is_set_up(&self, host: usize) -> bool {
-        self.dir(host).join("xsan.toml").exists()
+        self.dir(host).join("identity.json").exists()
     }
 
     /// Creates the cluster on the first host, or joins it. A repetition has the same token.
