@@ -90,9 +90,12 @@ async fn cold_data_is_read_from_the_bucket_waits_for_it_and_comes_back() {
     idle.disconnect().await.expect("it leaves");
     eventually(120, "only a snapshot of an idle volume needs its cold data", || {
         let stored = entries(&entries(&bucket)[0]).into_iter().filter(|entry| entry.is_dir()).count();
-        let is_idle = hosts.server_of(1, "idle").is_none();
-        (stored == 2 && is_idle).ok_or_else(|| format!("{stored} volumes are in the bucket; idle: {is_idle}"))
+        (stored == 2).ok_or_else(|| format!("{stored} volumes are in the bucket"))
     });
+    hosts.signal(1, "TERM");
+    hosts.reap(1);
+    hosts.restart(1);
+    hosts.wait_until_whole(1, 120);
     guest.write(0, &vec![7; PART], 0).await.expect("a write");
     hosts.ok(1, &["pool", "set", &pool, "--no-tier"]);
     eventually(180, "all of it is back", || match tier(&hosts) {

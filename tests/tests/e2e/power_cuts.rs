@@ -19,6 +19,7 @@ use xsan_tests::{Random, eventually, tools};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
+    Invite(usize),
     SetUp(usize),
     Start(usize),
     Pool,
@@ -31,10 +32,10 @@ enum Step {
     Upgrade,
 }
 
-use Step::{Drain, Overwrite, Pool, RotateKey, SetUp, Snapshot, Start, Upgrade, Volume};
+use Step::{Drain, Invite, Overwrite, Pool, RotateKey, SetUp, Snapshot, Start, Upgrade, Volume};
 
-const LIFE: [Step; 12] =
-    [SetUp(1), Start(1), SetUp(2), Start(2), SetUp(3), Start(3), Pool, Volume, Overwrite, Snapshot, RotateKey, Drain];
+const BEGINNING: [Step; 10] =
+    [SetUp(1), Start(1), Invite(2), SetUp(2), Start(2), Invite(3), SetUp(3), Start(3), Pool, Volume];
 
 /// An instant, with what had been promised by then.
 #[derive(Clone, Debug)]
@@ -76,6 +77,7 @@ fn watch(counters: &[impl Fn() -> u64], done: &AtomicUsize, progress: &Progress,
 fn take(step: Step, site: &mut Site, random: &mut Random, guest: &mut Option<Guest>, progress: &Arc<Progress>) {
     let generate_key = format!("key generate {}", site.path("key").display());
     match step {
+        Invite(host) => site.invite(host),
         SetUp(host) => {
             let outcome = site.set_up(host);
             assert_eq!(outcome.code, 0, "{outcome:?}");
@@ -220,7 +222,8 @@ fn cut_power(mut site: Site, steps: &[Step], chosen: &[Step], usual: u64) -> Opt
 
 #[test]
 fn the_hosts_start_without_help_and_have_every_flushed_write() {
-    cut_power(Site::new(program(), "none"), &LIFE, &LIFE, 4).transpose().expect("nothing is lost");
+    let steps = [&BEGINNING[..], &[Overwrite, Snapshot, RotateKey, Drain]].concat();
+    cut_power(Site::new(program(), "none"), &steps, &steps, 4).transpose().expect("nothing is lost");
 }
 
 mod previous_release {
@@ -229,7 +232,7 @@ mod previous_release {
     #[test]
     #[ignore = "needs the previous release: run scripts/test-upgrade"]
     fn a_power_cut_during_an_upgrade_loses_no_flushed_write() {
-        let steps = [&LIFE[..=7], &[Snapshot, Upgrade]].concat();
+        let steps = [&BEGINNING[..], &[Snapshot, Upgrade]].concat();
         let site = Site::new(xsan_tests::cluster::previous_program(), "none");
         cut_power(site, &steps, &[Upgrade], 2).transpose().expect("nothing is lost");
     }
@@ -241,7 +244,7 @@ mod soak {
     #[test]
     fn a_member_that_omits_the_flush_of_its_journal_is_caught() {
         let site = Site::new(xsan_tests::cluster::broken_program(), "flush");
-        if let Some(result) = cut_power(site, &LIFE[..=8], &[Overwrite], 20) {
+        if let Some(result) = cut_power(site, &[&BEGINNING[..], &[Overwrite]].concat(), &[Overwrite], 20) {
             println!("{}", result.expect_err("every flushed write was there"));
         }
     }

@@ -60,14 +60,15 @@ impl Site {
         self.dir(host).join("identity.json").exists()
     }
 
+    pub fn invite(&mut self, host: usize) {
+        let token = self.ok(1, "cluster token")["token"].as_str().expect("a token").to_owned();
+        self.tokens.insert(host, token);
+    }
+
     /// Creates the cluster on the first host, or joins it. A repetition has the same token.
-    pub fn set_up(&mut self, host: usize) -> Outcome {
+    pub fn set_up(&self, host: usize) -> Outcome {
         let mut words = "cluster init".to_owned();
         if host > 1 {
-            if !self.tokens.contains_key(&host) {
-                let token = self.ok(1, "cluster token")["token"].as_str().expect("a token").to_owned();
-                self.tokens.insert(host, token);
-            }
             words = format!("node join {} --peer {}", self.tokens[&host], Self::address(1));
         }
         let (address, dir) = (Self::address(host), self.dir(host));
