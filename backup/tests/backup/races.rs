@@ -242,3 +242,46 @@ async fn a_backup_keeps_the_data_of_a_base_that_a_replaced_prune_removes() {
     let backup = making.await.unwrap().unwrap();
     assert_restores(&sound, &Kept { backup, volume }, "made beside a replaced prune").await;
 }
+
+/// The heartbeat of a replaced prune must not bring back the mark by which it knows that it still decides.
+#[tokio::test(start_paused = true)]
+async fn a_replaced_prune_deletes_no_data_however_long_it_continues() {
+    let objects = memory();
+    let first = back_up(&repository(objects.clone(), 16).await, &Volume((1..50).collect()), 0, None).await.unwrap();
+    // The names of the marks are random.
+    for _ in 0..20 {
+        let (objects, (beaten, beat)) = (copy(&objects).await, tokio::sync::oneshot::channel());
+        let other = objects.clone();
+        let take_over = async move {
+            let marks = other.list("prunes/".into()).await.unwrap();
+            other.delete(marks.into_iter().map(|mark| mark.name).collect()).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(150)).await;
+            beaten.send(other.list("prunes/".into()).await.unwrap().len()).unwrap();
+        };
+        let slow = Repository::open(env(), Before::new(&objects, "list packs/", Box::pin(take_over)), None).await;
+        assert!(matches!(slow.unwrap().prune(&[first.backup.id], Duration::MAX).await, Err(Error::PruneRuns)));
+        assert_eq!(beat.await, Ok(1));
+        assert!(names(&objects).await.iter().any(|name| name.starts_with("packs/")));
+    }
+}
+
+/// A directory that loses power may undo the deletion of any file.
+#[tokio::test]
+async fn packs_that_return_after_a_repeated_prune_are_not_a_lost_backup() {
+    let objects = memory();
+    let first = back_up(&repository(objects.clone(), 16).await, &Volume((1..50).collect()), 0, None).await.unwrap();
+    let (store, (copied, interrupted)) = (objects.clone(), tokio::sync::oneshot::channel());
+    let interrupt = async move { drop(copied.send(copy(&store).await)) };
+    let request = format!("delete packs/{}", first.backup.id).leak();
+    let pruning = Repository::open(env(), Before::new(&objects, request, Box::pin(interrupt)), None).await;
+    pruning.unwrap().prune(&[first.backup.id], Duration::MAX).await.unwrap();
+
+    let objects = interrupted.await.unwrap();
+    let pack = names(&objects).await.into_iter().find(|name| name.starts_with("packs/")).unwrap();
+    let bytes = objects.get(pack.clone(), None, u64::MAX).await.unwrap().unwrap();
+    let repository = Repository::open(env(), objects.clone(), None).await.unwrap();
+    repository.prune(&[], Duration::MAX).await.unwrap();
+    objects.put(pack, bytes).await.unwrap();
+    assert_eq!(repository.missing().await.unwrap(), [].into());
+    assert_eq!(repository.prune(&[], Duration::MAX).await.unwrap().objects, 1);
+}

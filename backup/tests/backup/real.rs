@@ -1,8 +1,9 @@
 //! A real directory. A real S3 server is used by the commands (tests/tests/e2e/s3.rs).
 
+use crate::store::{Faulty, names};
 use crate::support::{Kept, Volume, assert_restores, back_up, env, quiet};
 use std::time::Duration;
-use xsan_backup::{Depth, Error, Place, Repository, UserKey};
+use xsan_backup::{Depth, Error, GIVEN_UP_AFTER, Place, Repository, UserKey};
 use xsan_types::{ErrorKind, Random};
 
 /// Backups, a restore, a look and a prune at a place.
@@ -104,5 +105,23 @@ async fn a_prune_deletes_only_the_files_of_the_repository() {
     repository.remove_unfinished().await.unwrap();
     assert!(foreign.iter().all(|name| path.join(name).exists()) && !path.join(own).exists());
     assert!(repository.list().await.unwrap().damaged.is_empty());
+    std::fs::remove_dir_all(&path).unwrap();
+}
+
+#[tokio::test]
+async fn an_interrupted_backup_can_be_continued_for_a_week() {
+    let path = std::env::temp_dir().join(format!("xsan-week-{}", std::process::id()));
+    std::fs::create_dir_all(&path).unwrap();
+    let objects = Place::Directory(path.clone()).open(&env()).await.unwrap();
+    let repository = Repository::create(env(), objects.clone(), None).await.unwrap();
+    let killed = Repository::open(env(), Faulty::killed_at_root(&objects), None).await.unwrap();
+    back_up(&killed, &Volume((1..50).collect()), 0, None).await.unwrap_err();
+    for (hours, given_up) in [(7 * 24 - 1, 0), (7 * 24 + 1, 1)] {
+        for name in names(&objects).await {
+            let written = std::time::SystemTime::now() - Duration::from_hours(hours);
+            std::fs::File::open(path.join(name)).unwrap().set_modified(written).unwrap();
+        }
+        assert_eq!(repository.prune(&[], GIVEN_UP_AFTER).await.unwrap().given_up, given_up, "after {hours} hours");
+    }
     std::fs::remove_dir_all(&path).unwrap();
 }
