@@ -11,6 +11,7 @@ mod give_up;
 mod golden;
 mod homes;
 mod hosts;
+mod migrations;
 mod moves;
 mod options;
 mod policies;

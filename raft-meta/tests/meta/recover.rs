@@ -1,11 +1,12 @@
 //! The plan of a cluster recovery: which metadata it takes, and what it concludes from the disks.
 
 use crate::support::*;
+use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::raft::format::{HardState, LogHeader, encode_log};
 use raft_meta::raft::{Configuration, LogEntry, Machine, Member, Origin, Payload};
 use raft_meta::recover::{Metadata, Plan, Refusal, SegmentTrace, Survey, Traces, Verdict, new_replica_files, plan};
+use raft_meta::{Attachment, AttachmentChange, ClientId, Record, Table, Transaction};
 use raft_meta::{Authority, Command, HostRecord, MetaState, NodeState, Outcome, ReplicaId, SafeguardCommand};
-use raft_meta::{Record, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use xsan_types::{Generation, Incarnation, JournalSet, NodeId, PoolId, RegisterChange, VolumeId};
 
@@ -221,6 +222,21 @@ fn the_only_successor_of_a_freed_journal_set_is_adopted_if_no_disk_is_missing() 
     assert_eq!(recover(&surveys[..2], &["n3"]).0, Verdict::Held);
     surveys[..2].iter_mut().for_each(|survey| add_set(survey, &set(3, 2)));
     assert_eq!(recover(&surveys, &[]).0, Verdict::Held);
+}
+
+#[test]
+fn the_writers_of_a_suspect_volume_are_fenced_and_its_readers_are_not() {
+    for (version, fenced) in [(DEFAULTS_SINCE, &["writer"][..]), (DEFAULTS_SINCE - 1, &[])] {
+        let mut state = cluster("2+1");
+        state.apply(&Command::RaiseVersion { version }).unwrap();
+        let attach = |key: &str| AttachmentChange {
+            volume: VOLUME,
+            client: ClientId { node: Some(NodeId(1)), key: key.into() },
+            attachment: Some(Attachment { description: String::new(), since_millis: 0 }),
+        };
+        state.apply(&Command::Attachments(vec![attach("writer"), attach("ro/reader")])).unwrap();
+        assert_eq!(recover(&surveys(&state)[..1], &["n2", "n3"]).1.fences(VOLUME).unwrap(), fenced);
+    }
 }
 
 #[test]

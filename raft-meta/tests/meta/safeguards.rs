@@ -3,7 +3,7 @@
 use crate::golden::golden;
 use crate::recover::state_with_a_held_volume;
 use crate::support::*;
-use raft_meta::{Candidacy, Command, DiskCommand, ReplicaId, SafeguardCommand, UnprotectedWrites, format};
+use raft_meta::{Candidacy, ClientId, Command, DiskCommand, ReplicaId, SafeguardCommand, UnprotectedWrites, format};
 use xsan_types::{NodeId, PoolId, RegisterChange};
 
 fn mark(reason: &str) -> Command {
@@ -19,6 +19,18 @@ fn a_suspect_volume_keeps_its_first_reason_until_it_is_cleared_or_deleted() {
         let mut state = marked.clone();
         state.apply(&end).unwrap();
         assert_eq!(state.suspicion(VOLUME), None);
+    }
+}
+
+#[test]
+fn a_kind_of_client_can_be_fenced_from_the_version_at_which_all_hosts_enforce_it() {
+    let kinds = [("b:1:2:3", 24), ("tcp/10.0.0.1,client=app#0", 25), ("tcp/10.0.0.1#0", 26), ("ro/b:1:2:3", 26)];
+    for version in 23..=26 {
+        let state = state_after(&[whole_cluster(), vec![Command::RaiseVersion { version }]].concat());
+        for (key, since) in kinds {
+            let client = ClientId { node: Some(NodeId(1)), key: key.into() };
+            assert_eq!(state.can_fence(&client), version >= since, "{key} at version {version}");
+        }
     }
 }
 
