@@ -47,7 +47,8 @@ fn problem(status: impl Fn() -> Value, code: &str, part: &str) -> String {
     found
 }
 
-/// An nbdkit whose reads from the fifth MiB on fail while the file `gate` exists, except those of single blocks outside 7M to 7M + 64k.
+/// An nbdkit that fails two kinds of reads while the file `gate` exists: all of 7M to 7M + 64k, and those of several blocks where the
+/// test writes, which keeps these blocks unfetched for a while.
 struct Server(Child);
 
 impl Server {
@@ -56,7 +57,9 @@ impl Server {
         let size = format!("get_size=stat -c %s {image}");
 
         let read = format!(
-            "pread=if [ -e {gate} ] && [ $3 -gt 4096 -o $(($4 >> 16)) = 112 ] &&  [ $(($3 + $4)) -gt 4194304 ] && [ $4 -lt 8388608 ]; then echo EIO >&2; exit 1; fi; \
+            "pread=from=$(($4 >> 10)) to=$((($3 + $4) >> 10)); meets() {{ [ $to -gt $1 ] && [ $from -lt $2 ]; }}; \
+             if [ -e {gate} ] && {{ meets 7168 7232 || {{ [ $3 -gt 4096 ] && {{ meets 5120 5312 || meets 6144 6148; }}; }}; }}; \
+             then echo EIO >&2; exit 1; fi; \
              dd if={image} skip=$4 count=$3 iflag=count_bytes,skip_bytes bs=1M status=none"
         );
         Self::run("nbdkit", socket, &["--exit-with-parent", "-r", "-U", &tools::name(socket), "eval", &size, &read])

@@ -119,7 +119,7 @@ fn take(step: Step, site: &mut Site, random: &mut Random, guest: &mut Option<Gue
                 site.wait_until_up();
             }
             *guest = Some(Guest::start(site.dir(1), progress));
-            site.ok(1, "cluster upgrade finalize");
+            site.ok(1, "cluster upgrade finalize --yes");
         }
     }
 }

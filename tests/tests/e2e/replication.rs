@@ -132,7 +132,8 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     ok(&west, "replication promote db --force --yes");
     let problems = west.status(1)["problems"].to_string();
     assert!(!problems.contains("REPLICATION_CONFLICT"), "the operator has declared that site lost: {problems}");
-    east.start();
+    (1..=3).for_each(|node| east.restart(node));
+    east.wait_for_problem(1, "REPLICATION_CONFLICT", &["both this site and west"]);
     west.wait_for_problem(1, "REPLICATION_CONFLICT", &["both this site and east"]);
 
     ok(&east, "replication demote db");
