@@ -92,6 +92,15 @@ pub struct ChangedExtent {
     pub changed: bool,
 }
 
+/// The export with which another one is compared.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Base {
+    /// The name under which a client would open it.
+    pub name: String,
+    /// Its [`Export::key`].
+    pub key: String,
+}
+
 /// One connection's session on an export.
 ///
 /// Offsets and lengths are bytes, already checked by the gateway to lie inside the size (as of [`Export::info`]) and to
@@ -148,6 +157,10 @@ pub trait Export: Send + Sync + 'static {
         length: u64,
         extents_max: usize,
     ) -> BoxFuture<'static, Result<Vec<StatusExtent>, ExportError>>;
+    /// The state that is number `other` of [`ExportInfo::others`].
+    fn base(&self, _other: usize) -> Option<Base> {
+        None
+    }
     /// What differs from the state that is number `other` of [`ExportInfo::others`]; otherwise as [`Export::status`].
     fn changes(
         &self,

@@ -1,6 +1,6 @@
 //! Access control: what a connection may see and open (docs/design/security.md#grants). The composition root provides the rules.
 
-use crate::export::{ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent};
+use crate::export::{Base, ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent};
 use rustls::ServerConfig;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -155,6 +155,9 @@ impl Export for ReadOnly {
     }
     fn status(&self, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<StatusExtent>> {
         self.0.status(offset, length, extents_max)
+    }
+    fn base(&self, other: usize) -> Option<Base> {
+        self.0.base(other)
     }
     fn changes(&self, other: usize, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<ChangedExtent>> {
         self.0.changes(other, offset, length, extents_max)

@@ -22,7 +22,7 @@ pub mod uri;
 pub mod vhost;
 
 pub use export::{
-    ChangedExtent, Export, ExportError, ExportInfo, Exports, OpenError, ReadPiece, StatusExtent, Transport,
+    Base, ChangedExtent, Export, ExportError, ExportInfo, Exports, OpenError, ReadPiece, StatusExtent, Transport,
 };
 pub use nbd::handshake::TlsMode;
 pub use server::{Limits, Server};

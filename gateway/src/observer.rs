@@ -63,6 +63,31 @@ pub trait Connection: Send + Sync + 'static {
     fn ended(&self, departure: Departure);
 }
 
+type Admitted = BoxFuture<'static, Option<Arc<dyn Connection>>>;
+
+/// A connection that compares two read-only exports is a client of both.
+pub(crate) struct Comparison([Arc<dyn Connection>; 2]);
+
+impl Comparison {
+    pub(crate) async fn admit(connection: Admitted, base: Option<Admitted>) -> Option<Arc<dyn Connection>> {
+        let Some(base) = base else { return connection.await };
+        let (connection, base) = futures::future::join(connection, base).await;
+        Some(Arc::new(Self([connection?, base?])))
+    }
+}
+
+impl Connection for Comparison {
+    fn writes(&self) {}
+
+    fn is_fenced(&self) -> bool {
+        self.0.iter().any(|connection| connection.is_fenced())
+    }
+
+    fn ended(&self, departure: Departure) {
+        self.0.iter().for_each(|connection| connection.ended(departure));
+    }
+}
+
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {

@@ -12,7 +12,7 @@ mod tenants;
 pub use self::access::UNAUTHORIZED_MAX;
 pub(crate) use self::tenants::{OwnerOf, Tenants};
 use crate::export::Transport;
-use crate::observer::{Connection, Departure, Observer};
+use crate::observer::{Comparison, Connection, Departure, Observer};
 use futures::task::AtomicWaker;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -636,17 +636,19 @@ impl Guard {
         .await
     }
 
-    /// Reports to the observer that the connection has opened an export. Returns false if it must open the export again.
+    /// Reports to the observer that the connection has opened an export, and reads the `base` of a comparison. Returns false if it
+    /// must open the export again.
     ///
     /// # Errors
     /// [`Turned::Ended`]: close.
-    pub(crate) async fn announce(&self, key: &str) -> Result<bool, Turned> {
+    pub(crate) async fn announce(&self, key: &str, base: Option<&str>) -> Result<bool, Turned> {
         let Some(observer) = self.sessions.observer.get().cloned() else { return Ok(true) };
         // Opening can take seconds. A process that has exited meanwhile would be taken for a new client.
         if self.session.has_hung_up() {
             return Err(Turned::Ended);
         }
         let peer = &self.observed_peer();
+        let base = base.map(|key| Arc::clone(&observer).connect_read_only(key, peer));
         let connection = match self.session.access.is_read_only() {
             is_read_only if self.session.is_device.load(Ordering::Relaxed) => {
                 observer.connect_device(key, peer, !is_read_only)
@@ -654,7 +656,7 @@ impl Guard {
             true => observer.connect_read_only(key, peer),
             false => observer.connect(key, peer),
         };
-        let connection = self.unless_ended(connection).await?;
+        let connection = self.unless_ended(Comparison::admit(connection, base)).await?;
         if connection.is_none() {
             if self.session.has_hung_up() {
                 return Err(Turned::Ended);

@@ -283,15 +283,14 @@ impl Haggling<'_> {
     async fn open<S: AsyncRead + Unpin + Send>(
         &mut self,
         stream: &mut S,
-        name: &str,
+        requested: &str,
     ) -> Result<Result<(Arc<dyn Export>, ExportInfo), Absent>, Closed> {
-        let Some(name) = self.resolve(name).await else { return Ok(Err(Absent::Unknown)) };
+        let Some(name) = self.resolve(requested).await else { return Ok(Err(Absent::Unknown)) };
         let began = self.shared.env.now();
         let opened = loop {
-            let opened = self.guard.open(&*self.shared.exports, &name);
-            match self.unless_ended(opened).await? {
-                Ok(export) => {
-                    if self.guard.announce(&export.key()).await.map_err(|_| Closed)? {
+            match self.unless_ended(self.open_with_base(requested, &name)).await? {
+                Ok((export, base)) => {
+                    if self.guard.announce(&export.key(), base.as_deref()).await.map_err(|_| Closed)? {
                         break Ok(export);
                     }
                 }
@@ -325,6 +324,21 @@ impl Haggling<'_> {
         // Looked at again: it may have grown while requests of an old client were waited for.
         let info = ExportInfo { multi_conn: info.multi_conn, ..export.info() };
         Ok(Ok((export, info)))
+    }
+
+    /// Also returns the key of the export that the client compares it with. A client that has lost that one gets neither.
+    async fn open_with_base(
+        &self,
+        requested: &str,
+        name: &str,
+    ) -> Result<(Arc<dyn Export>, Option<String>), OpenError> {
+        let export = self.guard.open(&*self.shared.exports, name).await?;
+        let base = self.state.maps(requested, &export.info()).changes.and_then(|other| export.base(other));
+        let Some(base) = base else { return Ok((export, None)) };
+        match self.guard.fence_of_base(&base.name).await {
+            Some(substitute) => Ok((substitute?, None)),
+            None => Ok((export, Some(base.key))),
+        }
     }
 
     /// What `future` gives, unless the server stops. Nobody is told of that: a refusal is final to some clients, an end is not.

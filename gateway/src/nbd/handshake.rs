@@ -391,7 +391,7 @@ impl Handshake {
         }
     }
 
-    fn maps(&self, name: &str, export: &ExportInfo) -> Maps {
+    pub(super) fn maps(&self, name: &str, export: &ExportInfo) -> Maps {
         let Some(chosen) = self.chosen.as_ref().filter(|chosen| chosen.export == name) else { return Maps::default() };
         let number = |since: &String| export.others.iter().position(|other| other == since);
         // One that has gone since it was chosen has no number: the export refuses to compare with it.

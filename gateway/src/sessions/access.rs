@@ -212,6 +212,11 @@ impl Guard {
         Some(answer.await?.map(|export| permission.limit(export)))
     }
 
+    /// What the client gets if it has lost the export that it wants to compare with.
+    pub(crate) async fn fence_of_base(&self, name: &str) -> Option<Opened> {
+        Arc::clone(self.sessions.observer.get()?).fence(name, &self.observed_peer(), false, false).await
+    }
+
     pub(super) fn observed_peer(&self) -> Peer {
         let mut peer = self.peer().clone();
         if let Some(client) = self.session.access.pass.get().and_then(|pass| pass.client()) {

@@ -147,7 +147,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: Stream, guard: Arc<Guard>
                 return;
             }
         };
-        match guard.announce(&export.key()).await {
+        match guard.announce(&export.key(), None).await {
             Ok(true) => break export,
             Ok(false) if retries.next().is_some() => {}
             Ok(false) => return tracing::info!(volume = name, "cannot admit the vhost-user client yet"),

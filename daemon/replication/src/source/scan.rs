@@ -39,16 +39,16 @@ pub(super) async fn send(
     let find = |point| {
         let point = group.point(Some(point)).filter(|_| !group.role.is_replica())?;
         let pin = *point.pins.get(&read.volume)?;
-        Some((pin, point.snapshot(view, read.volume, pin.volume)?))
+        point.snapshot(view, read.volume, pin.volume).map(|_| pin)
     };
-    let (volumes, (pin, name)) = (site.serving.volumes(), find(read.point).ok_or_else(overtaken)?);
+    let (volumes, pin) = (site.serving.volumes(), find(read.point).ok_or_else(overtaken)?);
     let snapshot = match opened.take().filter(|(known, _)| *known == pin) {
         Some((_, snapshot)) => snapshot,
-        None => volumes.read_snapshot(pin.volume, name).await?,
+        None => volumes.open_snapshot_with(pin, true).await?,
     };
     *opened = Some((pin, Arc::clone(&snapshot)));
     let base = match read.base.map(|base| find(base).ok_or_else(overtaken)).transpose()? {
-        Some((pin, name)) => Some(volumes.open_snapshot_with(pin.volume, name, false).await?),
+        Some(pin) => Some(volumes.open_snapshot_with(pin, false).await?),
         None => None,
     };
     if !read.offset.is_multiple_of(BLOCK_BYTES) || read.offset >= snapshot.size() {

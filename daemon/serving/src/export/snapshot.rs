@@ -4,12 +4,14 @@ use super::Outcome;
 use crate::qos::VolumeQos;
 use crate::volumes::VolumeManager;
 use lsm_block::VolumeError;
-use raft_meta::MetaState;
+use raft_meta::{MetaState, PinId};
 use std::sync::Arc;
 use tokio::sync::OnceCell;
 use xsan_env::Buf;
 use xsan_env::runtime::BoxFuture;
-use xsan_gateway::{ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent, Transport};
+use xsan_gateway::{
+    Base, ChangedExtent, Export, ExportError, ExportInfo, OpenError, ReadPiece, StatusExtent, Transport,
+};
 use xsan_types::{BLOCK_BYTES, ErrorKind, VolumeId};
 
 /// Volume and snapshot of an export that is called `VOLUME@SNAPSHOT`.
@@ -48,13 +50,15 @@ impl VolumeManager {
         let (volume, snapshot) = parts_of(name).ok_or(OpenError::NotFound)?;
         let volume = view.volume_named(volume).ok_or(OpenError::NotFound)?.id;
         let (pin, _) = view.snapshot_named(volume, snapshot).ok_or(OpenError::NotFound)?;
-        let key = key(volume, pin.segment.number);
-        let snapshot = self.read_snapshot(volume, snapshot).await.map_err(|error| {
+        let root = pin.segment.number;
+        let bases = view.snapshots_of(volume).map(|(other, ..)| other).filter(|other| *other != root).collect();
+        let key = key(volume, root);
+        let snapshot = self.open_snapshot_with(PinId { volume, root }, true).await.map_err(|error| {
             tracing::warn!(snapshot = name, %error, "cannot open a snapshot");
             OpenError::Unavailable(error.to_string())
         })?;
         let (volumes, other, qos) = (self.clone(), Arc::default(), self.qos().add_volume());
-        Ok(Arc::new(SnapshotExport { key, info, snapshot, volumes, volume, other, qos }))
+        Ok(Arc::new(SnapshotExport { key, info, snapshot, volumes, volume, bases, other, qos }))
     }
 }
 
@@ -65,6 +69,8 @@ struct SnapshotExport {
     snapshot: Arc<lsm_block::Snapshot>,
     volumes: VolumeManager,
     volume: VolumeId,
+    /// The roots of `info.others`.
+    bases: Vec<u64>,
     /// The base snapshot of a comparison, and its index in `info.others`.
     other: Arc<OnceCell<(usize, Arc<lsm_block::Snapshot>)>>,
     qos: Arc<VolumeQos>,
@@ -126,14 +132,19 @@ impl Export for SnapshotExport {
         read_only()
     }
 
+    fn base(&self, other: usize) -> Option<Base> {
+        let name = format!("{}@{}", parts_of(&self.info.name)?.0, self.info.others.get(other)?);
+        Some(Base { name, key: key(self.volume, *self.bases.get(other)?) })
+    }
+
     fn changes(&self, other: usize, offset: u64, length: u64, extents_max: usize) -> Outcome<Vec<ChangedExtent>> {
         let (snapshot, opened) = (Arc::clone(&self.snapshot), Arc::clone(&self.other));
-        let (volumes, volume, name) = (self.volumes.clone(), self.volume, self.info.others.get(other).cloned());
+        let (volumes, volume, root) = (self.volumes.clone(), self.volume, self.bases.get(other).copied());
         Box::pin(async move {
             let open = || async {
-                let name = name.ok_or(ExportError::Invalid)?;
-                let found = volumes.read_snapshot(volume, &name).await.map_err(|error| {
-                    tracing::warn!(snapshot = name, %error, "cannot open the base snapshot for a comparison");
+                let root = root.ok_or(ExportError::Invalid)?;
+                let found = volumes.open_snapshot_with(PinId { volume, root }, true).await.map_err(|error| {
+                    tracing::warn!(%volume, root, %error, "cannot open the base snapshot for a comparison");
                     ExportError::Io
                 })?;
                 Ok::<_, ExportError>((other, found))

@@ -288,7 +288,9 @@ impl Serving {
 
     /// As [`Serving::is_unchanged`], for a volume of this process.
     pub async fn is_unchanged_here(&self, attached: &Attached, snapshot: &str) -> bool {
-        let Ok(snapshot) = self.volumes().open_snapshot_with(attached.id, snapshot, false).await else { return false };
+        let Some((pin, _)) = self.member().view().snapshot_named(attached.id, snapshot) else { return false };
+        let pin = PinId { volume: attached.id, root: pin.segment.number };
+        let Ok(snapshot) = self.volumes().open_snapshot_with(pin, false).await else { return false };
         // The inquiry confirms that no newer owner has acknowledged a write (P8).
         snapshot.is_current(&attached.volume).await && attached.volume.allocation(0, BLOCK_BYTES, 1).await.is_ok()
     }

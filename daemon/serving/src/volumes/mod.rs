@@ -36,7 +36,7 @@ use lsm_block::{
     WaitReason,
 };
 use raft_meta::format::{BANDS_SINCE, COMPACTION_SINCE, SPACE_SINCE};
-use raft_meta::{Command, Consensus, MetaError, MetaState, RegisterClient};
+use raft_meta::{Command, Consensus, MetaError, MetaState, PinId, RegisterClient};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -465,19 +465,21 @@ impl VolumeManager {
     /// # Errors
     /// It does not exist or cannot be read.
     pub async fn read_snapshot(&self, volume: VolumeId, name: &str) -> Result<Arc<lsm_block::Snapshot>, ClusterError> {
-        self.open_snapshot_with(volume, name, true).await
+        let (pin, _) = self.view().snapshot_named(volume, name).ok_or(MetaError::NoSnapshot)?;
+        self.open_snapshot_with(PinId { volume, root: pin.segment.number }, true).await
     }
 
-    /// See [`lsm_block::Snapshot::open_with`].
+    /// See [`lsm_block::Snapshot::open_with`]. Unlike a name, a pin never stands for another snapshot.
     pub async fn open_snapshot_with(
         &self,
-        volume: VolumeId,
-        name: &str,
+        PinId { volume, root }: PinId,
         is_readable: bool,
     ) -> Result<Arc<lsm_block::Snapshot>, ClusterError> {
         let view = self.view();
         let record = view.volume(volume).ok_or_else(|| ClusterError::NoVolume(volume.to_string()))?;
-        let (pin, pinned) = view.snapshot_named(volume, name).ok_or(MetaError::NoSnapshot)?;
+        let pin = record.register().pins.iter().find(|pin| pin.segment.number == root);
+        let found = pin.zip(view.snapshots_of(volume).find(|(other, ..)| *other == root));
+        let (&pin, (_, pinned, _)) = found.ok_or(MetaError::NoSnapshot)?;
         self.check_may_serve(volume).await?;
         Ok(lsm_block::Snapshot::open_with(self.config_of(record)?, pin, pinned.size, is_readable).await?)
     }

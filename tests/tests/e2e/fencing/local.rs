@@ -215,6 +215,45 @@ async fn no_reader_of_a_deleted_snapshot_reaches_a_new_one_of_its_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_comparison_continues_with_a_new_snapshot_that_has_the_name_of_its_base() {
+    let address = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let mut cluster = Cluster::new(&["--device-size", "2GiB", "--listen", &address.to_string()]);
+    cluster.start();
+    let socket = cluster.dir().join("nbd.sock");
+    let since = |base: &str| Connect { since: Some(base.to_owned()), ..Connect::to("v@new") };
+    let over_tcp =
+        async |base| Client::connect(Stream::connect_tcp(address).await.expect("a socket"), &since(base)).await;
+    let local = async |base| {
+        Client::connect(Stream::connect_unix(&socket).await.expect("a socket"), &since(base)).await.expect("a reader")
+    };
+    let ok = |cluster: &Cluster, line: &str| drop(cluster.ok(&words(line)));
+    cluster.create_volume("v", "16MiB");
+    ok(&cluster, "grant add v --network 127.0.0.1");
+    ok(&cluster, "grant add v --local");
+    for name in ["closed", "old", "new"] {
+        ok(&cluster, &format!("snapshot create v --name {name}"));
+    }
+    over_tcp("closed").await.expect("a reader").disconnect().await.expect("it leaves");
+    let mut readers = (local("old").await, over_tcp("old").await.expect("a reader"));
+    for name in ["closed", "old"] {
+        ok(&cluster, &format!("snapshot delete v@{name} --yes"));
+        ok(&cluster, &format!("snapshot create v --name {name}"));
+    }
+    assert!(readers.0.maps(0, 4096).await.is_err(), "its base was replaced before its first request");
+
+    cluster.kill();
+    cluster.start();
+    assert!(local("old").await.maps(0, 4096).await.is_err());
+    assert!(over_tcp("old").await.is_err());
+    over_tcp("closed").await.expect("a reader").maps(0, 4096).await.expect("its earlier comparison was complete");
+    cluster.guest("v@new").await.read(0, 4096).await.expect("only the base was replaced");
+    ok(&cluster, "volume unfence v --client 127.0.0.1@old --yes");
+    over_tcp("old").await.expect("it is admitted again").maps(0, 4096).await.expect("a comparison");
+    ok(&cluster, &advised_unfence("v", || cluster.status()));
+    local("old").await.maps(0, 4096).await.expect("the advice works");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_is_served_only_to_a_reader_that_a_quorum_has_recorded() {
     let mut hosts = Hosts::started(3);
     hosts.ok(1, &words("volume create v --size 16MiB"));
