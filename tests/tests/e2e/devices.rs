@@ -3,6 +3,8 @@
 use serde_json::Value;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use xsan_env::os_disk::{Backend, DiskOptions, IoDriver};
+use xsan_env::{BufPool, OsRuntime};
 use xsan_tests::load::{Shared, read_all_back, write_some};
 use xsan_tests::tools::{LoopDevice, installed, succeed};
 use xsan_tests::{Hosts, Ledger, Random, eventually};
@@ -193,6 +195,24 @@ async fn a_raw_block_device_stores_like_a_file() {
     assert!(used.code != 0, "it is a device already: {used:?}");
     hosts.kill(3);
     read_back(&hosts, 1, &ledger, "from the block device").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_block_device_that_has_lost_its_size_is_not_full() {
+    if !installed(&["losetup", "/dev/loop-control"]) {
+        return;
+    }
+    let (temp, pool) = (tempfile::tempdir().expect("a directory"), BufPool::new(0, 0));
+    for backend in [Backend::Auto, Backend::Threads] {
+        let file = temp.path().join("disk");
+        let device = LoopDevice::new(file.clone(), 1 << 20);
+        let driver = IoDriver::start(&OsRuntime::current(), &pool, backend).expect("disk I/O");
+        let disk = driver.open_disk(DiskOptions::existing(&device.path)).await.expect("opened");
+        std::fs::File::create(file).expect("truncated");
+        succeed("losetup", &["--set-capacity", &device.path]);
+        let error = disk.write(4096, pool.get(4096).freeze()).await.expect_err("it is gone");
+        assert_ne!(xsan_env::error::kind(&error), xsan_types::ErrorKind::NoSpace, "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

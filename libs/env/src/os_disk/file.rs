@@ -123,6 +123,10 @@ impl DiskFile {
     }
 
     pub(crate) fn error(&self, operation: &'static str, offset: u64, bytes: u64, source: io::Error) -> io::Error {
+        // An unplugged disk has no size, and Linux answers a write beyond the end of a block device with ENOSPC.
+        let has_vanished = source.raw_os_error() == Some(libc::ENOSPC)
+            && device_geometry(&self.file).is_ok_and(|now| now.bytes <= offset);
+        let source = if has_vanished { io::Error::from_raw_os_error(libc::ENODEV) } else { source };
         EnvError::Disk { operation, disk: self.path.display().to_string(), offset, bytes, source }.into_io()
     }
 }
