@@ -144,6 +144,9 @@ impl<'a> Run<'a> {
 /// Opens or creates the repository. `earlier` is a snapshot for this place, which shows that it has had one.
 async fn open(location: &Location, earlier: Option<&SnapshotInfo>, observer: &Observer) -> Result<Store, Error> {
     let place = &location.place;
+    if let Some((present, _)) = crate::store::split_time(place) {
+        return Err(error(Invalid, format!("{place} can only be read"), &format!("send the backup to {present}")));
+    }
     match (location.find().await?, earlier) {
         (Some(store), _) => Ok(store),
         (None, None) => {

@@ -47,7 +47,7 @@ fn with_time(bucket: String, prefix: &str, millis: u64) -> Place {
 }
 
 /// A place without its time, and that time, if it has one.
-fn split_time(place: &Place) -> Option<(Place, u64)> {
+pub(crate) fn split_time(place: &Place) -> Option<(Place, u64)> {
     let Place::S3 { bucket, prefix } = place else { return None };
     let (prefix, time) = prefix.split_once(AS_OF)?;
     Some((Place::S3 { bucket: bucket.clone(), prefix: prefix.to_owned() }, parse_time(time)?))

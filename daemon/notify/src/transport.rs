@@ -244,7 +244,7 @@ impl Network {
                 match (target.kind, &target.secret) {
                     (NotificationKind::Json, Some(key)) => request.header(SIGNATURE_HEADER, signature(key, &post.body)),
                     (NotificationKind::Gotify, Some(token)) => request.header("x-gotify-key", token),
-                    (NotificationKind::Ntfy, Some(token)) => request.bearer_auth(token),
+                    (NotificationKind::Ntfy, Some(token)) => request.bearer_auth(token.trim_start_matches("Bearer ")),
                     _ => request,
                 }
                 .body(post.body)

@@ -108,6 +108,8 @@ async fn a_locked_backup_is_restored_after_everything_that_can_be_deleted_was() 
     ok(&["backup", "prune", PLACE, id, "--yes"]);
     let earlier = format!("{PLACE}?as-of={before}");
     assert_eq!(ok(&["backup", "list", &earlier]).json(), unlocked(&listed), "the tombstone came later");
+    let Outcome { code, stderr, .. } = run(&["backup", "create", "vm1", "--to", &earlier]);
+    assert!(code == 2 && stderr.contains("can only be read"), "{stderr}");
 
     let mut refused = Vec::new();
     for version in versions.list(String::new()).await.expect("versions") {

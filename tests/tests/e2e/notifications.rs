@@ -154,8 +154,9 @@ fn a_failed_backup_reaches_every_receiver_although_one_hangs_and_no_secret_is_sh
         let url = receiver.url(&format!("/{name}/{SECRET}"));
         xsan(&format!("notify add-webhook {name} --url {url} --delay 1s {options}"))
     };
-    for format in ["json", "gotify", "ntfy"] {
-        add(format, &format!("--format {format} --secret-file {dir}/password"));
+    std::fs::write(format!("{dir}/pasted"), "Bearer tk_1\n").expect("written");
+    for (format, file) in [("json", "password"), ("gotify", "password"), ("ntfy", "pasted")] {
+        add(format, &format!("--format {format} --secret-file {dir}/{file}"));
     }
     drop([add("slack", "--format slack"), add("hang", ""), add("moved", ""), add("errors", "--errors-only")]);
     xsan(&format!("notify add-mail ops {} --delay 1s", server.options[0]));
@@ -196,6 +197,7 @@ fn a_failed_backup_reaches_every_receiver_although_one_hangs_and_no_secret_is_sh
     assert!(json.head.contains(&format!("xsan-signature: sha256={}", signature.trim())), "{json:?}");
     assert!(gotify.head.contains(&format!("x-gotify-key: {SECRET}")) && field(&gotify.body, "/message").is_some());
     assert!(ntfy.head.contains("?title=%5BXSAN") && ntfy.body.contains("\nNext step: "), "{ntfy:?}");
+    assert!(ntfy.head.contains("authorization: Bearer tk_1"), "{ntfy:?}");
     assert_eq!(field(&slack.body, "/mrkdwn"), Some(false.into()));
 
     xsan(&format!("support-bundle {dir}/bundle.tar.gz"));
