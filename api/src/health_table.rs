@@ -595,7 +595,7 @@ health_codes! {
         action: "Stop the guests of the site whose data is outdated, and run `xsan replication demote GROUP` there.",
         page: "recover/site.md",
     }
-    /// A replication group cannot continue without an administrator, for example because a name is taken.
+    /// A replication group needs an administrator, for example because a name is taken or its guest is not found.
     REPLICATION_FAILED {
         severities: &[Warning],
         action: "Correct the cause that the message names. Replication then continues by itself.",

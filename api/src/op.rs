@@ -292,7 +292,7 @@ operations! {
     POST "/v1/replication/groups/{name}/test" test_group(name; TestReplication) -> TestedReplication,
         Admin.audits("point");
     /// Show the definition of a replicated guest
-    GET "/v1/replication/groups/{name}/guest" replicated_guest(name) -> ReplicatedGuest, Admin;
+    GET "/v1/replication/groups/{name}/guest" replicated_guest(name) ? PointQuery -> ReplicatedGuest, Admin;
 
     // Repositories
     /// List backup repositories

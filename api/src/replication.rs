@@ -230,7 +230,16 @@ pub struct TestedReplication {
     pub clones: Vec<String>,
 }
 
-/// The newest definition of a group's guest.
+/// Selects a recovery point.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct PointQuery {
+    /// Its name. Default: the newest, or the one that was promoted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub point: Option<String>,
+}
+
+/// A definition of a group's guest.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ReplicatedGuest {

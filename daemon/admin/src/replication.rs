@@ -7,13 +7,14 @@ use crate::paths::Path;
 use crate::provision::NewVolume;
 use crate::status::device_facts;
 use axum::Json;
+use axum::extract::Query;
 use raft_meta::{Batch, Creation, MetaState, NewObject};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xsan_access::defaults::Content;
 use xsan_api::op;
 use xsan_api::{
-    AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels,
+    AcceptSite, ApiError, ChangeReplication, ChangeSite, CreateReplication, Done, InviteSite, Labels, PointQuery,
     PromoteReplication, ReplicatedGuest, ReplicationInfo, SiteInfo, SiteInvitation, TestReplication, TestedReplication,
 };
 use xsan_cluster::capacity::Room;
@@ -177,8 +178,8 @@ async fn test(
     Ok(Json(tested.await?))
 }
 
-async fn guest(admin: Admin, Path(name): Path<String>) -> Answer<ReplicatedGuest> {
-    Ok(Json(groups::guest(&admin.cluster.view(), &name)?))
+async fn guest(admin: Admin, Path(name): Path<String>, Query(query): Query<PointQuery>) -> Answer<ReplicatedGuest> {
+    Ok(Json(groups::guest(&admin.cluster.view(), &name, query.point.as_deref())?))
 }
 
 pub(crate) fn tight_pools(facts: &Facts) -> BTreeMap<PoolId, PoolSpace> {

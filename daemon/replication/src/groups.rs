@@ -274,13 +274,18 @@ pub fn point(
     Ok((crate::status::point(view, point, now_millis), point.pins.values().copied().collect()))
 }
 
-/// The guest of a group.
-pub fn guest(view: &MetaState, name: &str) -> Result<ReplicatedGuest> {
+/// The guest of a group, as it is now or in a recovery point.
+pub fn guest(view: &MetaState, name: &str, point: Option<&str>) -> Result<ReplicatedGuest> {
     let group = Group::find(view, name)?;
-    let Some(Guest { definition, disks }) = Guest::get(view, name)? else {
+    let point = point.map(|point| find_point(view, name, &group, Some(point))).transpose()?;
+    let found =
+        point.map_or_else(|| Guest::get(view, name), |point| crate::definitions::of_point(view, name, point.id))?;
+    let Some(Guest { definition, disks }) = found else {
         let next_step = "only a group that was created with --guest has one, after its first recovery point";
         return Err(refused(ErrorKind::NotFound, format!("group {name} has no definition of a guest"), next_step));
     };
-    let disk = |(target, key)| Some((target, volume_name(view, group.members.get(&key)?.volume)?.to_owned()));
+    // A primary keeps the points, but not the members, that it has had as a replica.
+    let volume = |key| point.map_or(group.members.get(&key).map(|it| it.volume), |it| Some(it.pins.get(&key)?.volume));
+    let disk = |(target, key)| Some((target, volume_name(view, volume(key)?)?.to_owned()));
     Ok(ReplicatedGuest { definition, disks: disks.into_iter().filter_map(disk).collect() })
 }

@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `records`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
+//! | `records`, `definitions`, `store` | what the metadata stores (docs/format/replication.md), and the batch that changes a group |
 //! | `roles`, `retention`, [`space`], [`status`] | the rules. Pure |
 //! | `invitation`, `protocol`, `chunks` | what sites send each other (docs/protocol/replication.md) |
 //! | [`peers`], [`groups`] | the administrative operations |
@@ -13,6 +13,7 @@
 
 mod chunks;
 pub mod decoders;
+mod definitions;
 pub mod groups;
 mod invitation;
 pub mod peers;

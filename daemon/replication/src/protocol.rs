@@ -98,6 +98,9 @@ pub(crate) struct OfferedVolume {
     pub size: u64,
     pub has_base: bool,
     pub is_encrypted: bool,
+    /// Release 0.3.0 does not say.
+    #[serde(default)]
+    pub is_shared: Option<bool>,
     pub is_restricted: bool,
     /// The grants of a restricted volume. Release 0.3.0 does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]

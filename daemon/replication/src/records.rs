@@ -61,7 +61,12 @@ macro_rules! named {
     )+};
 }
 
-named!(Peer "peer/" "peer", Group "group/" "replication group", Guest "guest/" "the definition of");
+named!(
+    Peer "peer/" "peer",
+    Group "group/" "replication group",
+    Guest "guest/" "the definition of",
+    Former "former/" "the former definition"
+);
 
 /// Another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,6 +233,13 @@ pub(crate) struct Guest {
     pub definition: String,
     /// Pairs of a target device and a volume.
     pub disks: Vec<(String, Key)>,
+}
+
+/// What the [`Guest`] of a group was when these points were cut.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Former {
+    pub points: Vec<PointId>,
+    pub guest: Option<Guest>,
 }
 
 impl Settings {

@@ -2,7 +2,7 @@
 //! snapshots that no point has any more.
 
 use crate::records::{Group, Named, Role, Selection, volume_name};
-use crate::{Result, overtaken};
+use crate::{Result, definitions, overtaken};
 use raft_meta::replicated::Replicated;
 use raft_meta::{
     Batch, Command, Incomplete, IncompleteCommand, Labels, MetaError, MetaState, PinId, Snapshot, SnapshotCommand,
@@ -59,6 +59,9 @@ pub(crate) fn put(view: &MetaState, batch: &mut Batch, name: &str, mut new: Grou
             _ => {}
         }
     }
+    if old.iter().flat_map(|old| &old.points).any(|point| new.point(Some(point.id)).is_none()) {
+        definitions::release(&after, &mut marks, name, &new.points);
+    }
     for pin in pins_of(old.as_ref()).difference(&needed) {
         delete_snapshot(&after, batch, *pin, now_millis);
     }
@@ -84,6 +87,7 @@ pub(crate) fn remove(view: &MetaState, batch: &mut Batch, name: &str, group: &Gr
     }
     Group::delete(view, &mut records, name);
     crate::records::Guest::delete(view, &mut records, name);
+    definitions::release(view, &mut records, name, &[]);
     batch.push(records);
 }
 

@@ -80,6 +80,9 @@ fn records_keep_their_bytes() {
     };
     assert_eq!(hex(&peer), format!("01{}01016101{}050101010301040101016d0001", "01".repeat(32), "02".repeat(32)));
     assert_eq!(hex(&Guest { definition: "x".into(), disks: vec![("v".into(), 7)] }), "017801017607");
+    let former =
+        crate::records::Former { points: vec![5], guest: Some(Guest { definition: "x".into(), disks: vec![] }) };
+    assert_eq!(hex(&former), "010501017800");
     assert_eq!(hex(&Replicated { group: "g".into(), is_replica: true, roots: [9].into() }), "0167010109");
     assert_eq!(hex(&raft_meta::Table::Replication), "21");
 }

@@ -163,6 +163,66 @@ fn a_second_site_takes_over_and_gives_back_only_what_has_changed() {
     assert!(!ok(&west, "volume list --label app=db").to_string().contains("\"late\""));
 }
 
+/// Makes the `virsh` of host 2 know only this guest.
+fn define(site: &Hosts, name: &str, volumes: &[&str]) {
+    let disk = |(volume, target): (&&str, &str)| {
+        let disk = site.ok(2, &["virt", "xml", volume, "--target", target]);
+        disk["xml"].as_str().expect("a disk").to_owned()
+    };
+    let disks: String = volumes.iter().zip(["vda", "vdb"]).map(disk).collect();
+    let xml = format!("<domain><name>{name}</name><devices>{disks}</devices></domain>");
+    let script = format!(
+        "#!/bin/sh\ncase \" $* \" in *' {name} '*) ;; *) exit 1 ;; esac\n\
+         case $1 in domstate) echo running ;; dumpxml) cat <<'E'\n{xml}\nE\n;; *) exit 1 ;; esac\n"
+    );
+    let bin = site.dir(1).with_extension("bin");
+    std::fs::create_dir_all(&bin).expect("created");
+    std::fs::write(bin.join("new"), script).expect("written");
+    std::fs::set_permissions(bin.join("new"), PermissionsExt::from_mode(0o755)).expect("executable");
+    std::fs::rename(bin.join("new"), bin.join("virsh")).expect("renamed");
+}
+
+fn start_libvirt(site: &mut Hosts) {
+    let path = format!("{}:/usr/bin:/bin", site.dir(1).with_extension("bin").display());
+    site.kill(2);
+    site.restart_with(2, "PATH", path.as_ref());
+    site.wait_until_whole(1, 60);
+}
+
+#[test]
+fn each_point_keeps_its_guests_definition_and_a_lost_guest_is_reported() {
+    let (mut east, west) = (Hosts::started(3), Hosts::started(3));
+    for (volume, byte) in ["a", "b", "c"].into_iter().zip(1..) {
+        ok(&east, &format!("volume create {volume} --size 4MiB"));
+        io(&east, volume, &format!("write -P {byte} 0 4k")).expect("written");
+    }
+    ok(&east, "volume set-shared a");
+    define(&east, "web", &["a", "b"]);
+    start_libvirt(&mut east);
+    pair(&east, &west);
+    ok(&east, "replication create db --to west --guest web --every 1s --warn-after 1h");
+    let old = arrives(&west, "b", "read -P 2 0 4k");
+    assert_eq!([ok(&west, "volume stat a"), ok(&west, "volume stat b")].map(|it| it["shared"] == true), [true, false]);
+
+    define(&east, "renamed", &["a", "c"]);
+    east.wait_for_problem(1, "REPLICATION_FAILED", &["guest web was not found", "replication set db --guest NAME"]);
+    io(&east, "a", "write -P 4 0 4k").expect("written");
+    let unfollowed = arrives(&west, "a", "read -P 4 0 4k");
+    ok(&east, "replication set db --guest renamed");
+    let new = arrives(&west, "c", "read -P 3 0 4k");
+    group_until(&east, "the guest is found", |group| group["error"].is_null());
+
+    let disks = |words: &str| ok(&west, &format!("replication definition db{words}"))["disks"].take();
+    let with = |second: &str| json!([["vda", "a"], ["vdb", second]]);
+    assert_eq!([disks(""), disks(&format!(" --point {unfollowed}"))], [with("c"), with("b")]);
+    ok(&west, &format!("replication test db --point {old}"));
+    assert_eq!(disks(&format!(" --point {old} --suffix -test")), json!([["vda", "a-test"], ["vdb", "b-test"]]));
+    east.kill_all();
+    ok(&west, &format!("replication promote db --force --yes --point {old}"));
+    assert_eq!([disks(""), disks(&format!(" --point {new}"))], [with("b"), with("c")]);
+    assert_eq!(ok(&west, "volume stat a")["shared"], true);
+}
+
 #[test]
 fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool() {
     let (mut east, mut west) = (Hosts::with_devices_of(3, "512MiB"), Hosts::started(3));
@@ -173,16 +233,8 @@ fn an_encrypted_guest_arrives_encrypted_and_a_silent_peer_does_not_fill_its_pool
     };
     give_key(&east);
     ok(&east, "volume create sys --size 1GiB --encrypt");
-    let (bin, disk) = (east.dir(1).with_extension("bin"), east.ok(2, &["virt", "xml", "sys"])["xml"].clone());
-    let xml = format!("<domain><name>web1</name><devices>{}</devices></domain>", disk.as_str().expect("a disk"));
-    std::fs::create_dir(&bin).expect("created");
-    let script =
-        format!("#!/bin/sh\ncase $1 in domstate) echo running ;; dumpxml) cat <<'E'\n{xml}\nE\n;; *) exit 1 ;; esac\n");
-    std::fs::write(bin.join("virsh"), script).expect("written");
-    std::fs::set_permissions(bin.join("virsh"), PermissionsExt::from_mode(0o755)).expect("executable");
-    east.kill(2);
-    east.restart_with(2, "PATH", format!("{}:/usr/bin:/bin", bin.display()).as_ref());
-    east.wait_until_whole(1, 60);
+    define(&east, "web1", &["sys"]);
+    start_libvirt(&mut east);
     io(&east, "sys", "write -P 1 0 600M").expect("written");
 
     pair(&east, &west);

@@ -100,6 +100,9 @@ pub enum ReplicationCommand {
         /// Use the clones of `xsan replication test`, which have this suffix.
         #[arg(long, allow_hyphen_values = true)]
         suffix: Option<String>,
+        /// The definition that this recovery point has. Default: that of the newest, or of the one that was promoted.
+        #[arg(long)]
+        point: Option<String>,
     },
     /// Stop replicating a group. Its volumes stay at both sites.
     Delete {
@@ -251,8 +254,8 @@ pub async fn run(client: &Client, command: ReplicationCommand, output: Output) -
         }
         ReplicationCommand::Demote(group) => failover::demote(client, &group.name, output).await?,
         ReplicationCommand::Promote(args) => failover::promote(client, args, output).await?,
-        ReplicationCommand::Definition { group, suffix } => {
-            failover::definition(client, &group.name, suffix, output).await?
+        ReplicationCommand::Definition { group, suffix, point } => {
+            failover::definition(client, &group.name, suffix, point, output).await?
         }
         ReplicationCommand::Delete { group: GroupName { name }, yes } => {
             show::get(client, &name).await?;

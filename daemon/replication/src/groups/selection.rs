@@ -1,11 +1,13 @@
 //! The volumes that a group has now (docs/design/replication.md#members).
 
-use crate::records::{DEFINITION_BYTES_MAX, Group, Guest, Key, Member, Named, Selection, VOLUMES_MAX, volume_name};
+use crate::records::{
+    DEFINITION_BYTES_MAX, Fault, Group, Guest, Key, Member, Named, PointId, Selection, VOLUMES_MAX, volume_name,
+};
 use crate::site::Site;
-use crate::{Result, invalid};
+use crate::{Result, definitions, invalid};
 use raft_meta::{Batch, MetaState, Transaction};
 use std::collections::BTreeSet;
-use xsan_api::Labels;
+use xsan_api::{Labels, command};
 use xsan_cluster::ClusterError;
 use xsan_env::Env;
 use xsan_types::{ErrorKind, VolumeId};
@@ -18,6 +20,8 @@ pub struct Selected {
     guest: Option<(String, Vec<(String, VolumeId)>)>,
     /// The disks of that guest that are no volumes of this cluster.
     pub skipped: Vec<String>,
+    /// Why they are only the volumes that the group had before.
+    pub(crate) fault: Option<Fault>,
 }
 
 /// Evaluates the selection of a primary.
@@ -28,8 +32,16 @@ pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Sel
         Selection::Label(label) => Ok(Selected::labeled(&site.member().view(), name, label)),
         Selection::Guest(guest) => {
             match Selected::of_guest(site, guest, &Vec::from_iter(known.volumes.clone())).await {
-                // It is not defined at this site yet, or its host is down.
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unavailable) => Ok(known),
+                // It was renamed, it is not defined at this site yet, or its host is down.
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unavailable) => {
+                    let message = format!("{error}, so changes of its disks and its definition are not replicated");
+                    let follow = command!("replication set {} --guest NAME", name);
+                    let next_step = format!("define the guest or start its host; if it was renamed, run `{follow}`");
+                    Ok(Selected {
+                        fault: Some(Fault { message, next_step: Some(next_step), is_lasting: true }),
+                        ..known
+                    })
+                }
                 found => found,
             }
         }
@@ -70,7 +82,14 @@ impl Selected {
         }
         let disks: Vec<_> = guest.volumes.into_iter().map(|disk| (disk.target, disk.id)).collect();
         let volumes = disks.iter().map(|(_, volume)| *volume).collect();
-        Ok(Self { volumes, guest: Some((guest.definition, disks)), skipped: guest.skipped })
+        Ok(Self { volumes, guest: Some((guest.definition, disks)), skipped: guest.skipped, fault: None })
+    }
+
+    /// Whether a point has the definition that the next one would get.
+    pub(crate) fn has_definition_of(&self, view: &MetaState, name: &str, point: PointId) -> Result<bool> {
+        let text = |guest: Option<Guest>| guest.map(|guest| guest.definition);
+        let next = self.guest.as_ref().map(|(definition, _)| definition.clone()).or(text(Guest::get(view, name)?));
+        Ok(text(definitions::of_point(view, name, point)?) == next)
     }
 
     /// Makes them the members of the group `name`.
@@ -115,10 +134,8 @@ impl Selected {
             let key_of = |volume| group.selected().find(|(_, other)| *other == volume).map(|(key, _)| key);
             let disks = disks.iter().filter_map(|(target, volume)| Some((target.clone(), key_of(*volume)?))).collect();
             let (guest, mut records) = (Guest { definition: definition.clone(), disks }, Transaction::default());
-            if Guest::get(view, name)?.as_ref() != Some(&guest) {
-                guest.put(view, &mut records, name);
-                batch.push(records);
-            }
+            definitions::replace(view, &mut records, (name, group), &guest, None)?;
+            batch.push(records);
         }
         Ok(())
     }

@@ -5,9 +5,9 @@ use crate::protocol::{Offer, OfferedVolume};
 use crate::records::{
     DEFINITION_BYTES_MAX, Group, Guest, Member, Named, Peer, Point, PointId, VOLUMES_MAX, name_at, volume_name,
 };
-use crate::{Result, invalid, refused};
+use crate::{Result, definitions, invalid, refused};
 use lsm_block::volume::SIZE_MAX;
-use raft_meta::options::{ENCRYPT, Target};
+use raft_meta::options::{ENCRYPT, SHARED, Target};
 use raft_meta::replicated::Replicated;
 use raft_meta::{Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction};
 use std::collections::BTreeSet;
@@ -145,16 +145,22 @@ impl Runner {
             if let Some(offered) = offered {
                 note_primary(view, &mut records, member.volume, offered.grants.as_deref().unwrap_or_default());
             }
+            if let Some(is_shared) =
+                offered.and_then(|it| it.is_shared).filter(|it| *it != view.is_shared(member.volume))
+            {
+                let changes = [(SHARED, Some(is_shared.into()))].into();
+                view.option_commands(Target::Volume(member.volume), changes)
+                    .into_iter()
+                    .for_each(|command| batch.push(command));
+            }
             let labels = offered
                 .map(|it| Labels { description: it.labels.description.clone(), labels: it.labels.labels.clone() });
             if let Some(labels) = labels.filter(|labels| *labels != view.labels(member.volume, None)) {
                 records.put(view, Some(member.volume), "", &labels);
             }
         }
-        if let Some(guest) =
-            offer.guest.as_ref().filter(|new| Guest::get(view, &self.name).ok().flatten().as_ref() != Some(*new))
-        {
-            guest.put(view, &mut records, &self.name);
+        if let Some(guest) = &offer.guest {
+            definitions::replace(view, &mut records, (&self.name, group), guest, Some(offer.point))?;
         }
         batch.push(records);
         // Its own later points are in the snapshots of what has diverged.

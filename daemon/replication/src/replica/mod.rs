@@ -169,6 +169,11 @@ impl Runner {
                 return Err(overtaken());
             }
             arrange::restore_names(view, group, target, batch)?;
+            if let Some(guest) = crate::definitions::of_point(view, &self.name, point)? {
+                let mut records = raft_meta::Transaction::default();
+                crate::definitions::replace(view, &mut records, (&self.name, group), &guest, Some(point))?;
+                batch.push(records);
+            }
             group.members.values_mut().for_each(|member| member.is_selected = false);
             for (&key, pin) in &target.pins {
                 group

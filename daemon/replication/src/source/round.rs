@@ -2,10 +2,10 @@
 
 use crate::groups::{Selected, select};
 use crate::protocol::{Offer, OfferedVolume};
-use crate::records::{Fault, Group, Guest, Named, Point, PointId, Role, volume_name};
+use crate::records::{Fault, Group, Named, Point, PointId, Role, volume_name};
 use crate::site::Site;
 use crate::store::{name_pins, update};
-use crate::{Result, invalid, overtaken, refused};
+use crate::{Result, definitions, invalid, overtaken, refused};
 use futures::future::try_join_all;
 use raft_meta::{MetaState, PinId};
 use std::collections::BTreeSet;
@@ -78,7 +78,12 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
         return invalid("the group has no volumes", &format!("see `{}`", command!("replication show {}", name)));
     }
     let pins: Option<Vec<PinId>> = match before.point(before.common) {
-        Some(common) if is_unchanged(site, &view, common, &selected.volumes).await? => None,
+        Some(common)
+            if selected.has_definition_of(&view, name, common.id)?
+                && is_unchanged(site, &view, common, &selected.volumes).await? =>
+        {
+            None
+        }
         // Both sites show this text.
         _ if before.is_suspended => {
             return Err(refused(
@@ -98,7 +103,7 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
             return Err(overtaken());
         }
         selected.apply(&member.env, view, name, group, batch)?;
-        group.fault = None;
+        group.fault.clone_from(&selected.fault);
         let newest = match &pins {
             None => group.points.iter_mut().find(|point| Some(point.id) == before.common),
             Some(pins) => {
@@ -142,6 +147,7 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
             size: record.size,
             has_base: base.is_some_and(|base| base.snapshot(view, key, pin.volume).is_some()),
             is_encrypted: view.encrypts(pin.volume),
+            is_shared: Some(view.is_shared(pin.volume)),
             is_restricted: grants.is_some(),
             grants,
             labels: view.labels(pin.volume, None).into(),
@@ -153,6 +159,6 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
         age_millis: began_millis.saturating_sub(point.current_millis),
         is_last: group.role == Role::Demoted { last: Some(point.id) },
         volumes: point.pins.iter().map(volume).collect::<Option<_>>().ok_or_else(overtaken)?,
-        guest: Guest::get(view, name)?,
+        guest: definitions::of_point(view, name, point.id)?,
     })
 }

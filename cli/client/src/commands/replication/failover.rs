@@ -7,7 +7,7 @@ use clap::Args;
 use std::time::Duration;
 use xsan_api::client::Client;
 use xsan_api::text::{in_words, time_of};
-use xsan_api::{PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command};
+use xsan_api::{PointQuery, PromoteReplication, ReplicationInfo, ReplicationRole, TestReplication, command};
 use xsan_backup_client::adapt_definition;
 use xsan_env::os::OsRuntime;
 
@@ -37,11 +37,16 @@ pub(super) async fn test(
     suffix: String,
     output: Output,
 ) -> Result<(), Failure> {
-    let request = TestReplication { point, suffix: Some(suffix) };
+    let has_guest = show::get(client, name).await?.guest.is_some();
+    let request = TestReplication { point, suffix: Some(suffix.clone()) };
     let tested = client.test_group(name, &request).await?;
     let (clones, time) = (tested.clones.join(", "), time_of(tested.point.millis));
-    let text =
+    let mut text =
         format!("created {clones} as of {time}; after the test, run `{}` for each", command!("volume delete NAME"));
+    if has_guest {
+        let definition = command!("replication definition {} --point {} --suffix {}", name, tested.point.name, suffix);
+        text += &format!("\n`{definition}` prints their guest");
+    }
     output::done(output, &tested, &text);
     Ok(())
 }
@@ -126,9 +131,10 @@ pub(super) async fn definition(
     client: &Client,
     name: &str,
     suffix: Option<String>,
+    point: Option<String>,
     output: Output,
 ) -> Result<(), Failure> {
-    let mut guest = client.replicated_guest(name).await?;
+    let mut guest = client.replicated_guest(name).query(&PointQuery { point }).await?;
     guest.disks.iter_mut().for_each(|(_, volume)| volume.extend(suffix.clone()));
     let disks: Vec<_> = guest.disks.iter().map(|(target, volume)| (target.as_str(), volume.clone())).collect();
     let observer = crate::commands::backup::observer().1;
