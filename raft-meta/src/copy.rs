@@ -89,8 +89,8 @@ pub fn lost_targets(state: &MetaState) -> impl Iterator<Item = &str> {
 /// Gives a state that comes from a copy the secrets of its targets and groups, as far as a replica has them.
 pub(crate) fn restore_secrets(state: &mut MetaState, replica: &MetaState) {
     for (key, value) in replica.records.iter().filter(|(key, _)| is_secret(key)) {
-        let group =
-            key.name.strip_prefix(GUESTS).map(|name| RecordKey { name: format!("group/{name}"), ..key.clone() });
+        let group = key.name.strip_prefix(GUESTS).and_then(|name| name.split('/').next());
+        let group = group.map(|name| RecordKey { name: format!("group/{name}"), ..key.clone() });
         let is_lost = match group {
             Some(group) => state.records.contains_key(&group) && !state.records.contains_key(key),
             None => state.records.get(key).is_some_and(Vec::is_empty),

@@ -120,10 +120,9 @@ async fn change(
 
 async fn delete(admin: Admin, Path(name): Path<String>) -> Answer<Done> {
     let site = site(&admin)?;
-    done(
-        transact_batch(&*admin.cluster, |view, _, batch| groups::delete(site, view, batch, &name).map(|()| Done {}))
-            .await,
-    )
+    transact_batch(&*admin.cluster, |view, _, batch| groups::delete(site, view, batch, &name).map(|()| Done {}))
+        .await?;
+    done(groups::finish_deletion(site, &name).await)
 }
 
 async fn demote(admin: Admin, Path(name): Path<String>) -> Answer<ReplicationInfo> {

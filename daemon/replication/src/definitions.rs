@@ -5,6 +5,9 @@ use crate::records::{Former, Group, Guest, Named, Point, PointId};
 use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::{MetaState, Transaction};
 
+/// A deletion carries the old value, and a command has at most 1 MiB.
+const RELEASED_AT_ONCE: usize = 8;
+
 /// The former definitions of a group, each with the name of its record.
 fn formers<'a>(view: &'a MetaState, group: &str) -> impl Iterator<Item = (&'a str, Former)> + use<'a> {
     let prefix = format!("{}{group}/", Former::PREFIX);
@@ -22,11 +25,11 @@ pub(crate) fn replace(
     view: &MetaState,
     records: &mut Transaction,
     (name, group): (&str, &Group),
-    guest: &Guest,
+    guest: Option<&Guest>,
     point: Option<PointId>,
 ) -> Result<()> {
     let present = Guest::get(view, name)?;
-    if present.as_ref() == Some(guest) {
+    if present.as_ref() == guest {
         return Ok(());
     }
     let listed = Vec::from_iter(formers(view, name).flat_map(|(_, former)| former.points).chain(point));
@@ -34,15 +37,16 @@ pub(crate) fn replace(
     if let Some(&first) = points.first().filter(|_| view.version() >= DEFAULTS_SINCE) {
         Former { points, guest: present }.put(view, records, &format!("{name}/{first:016x}"));
     }
-    guest.put(view, records, name);
+    match guest {
+        Some(guest) => guest.put(view, records, name),
+        None => Guest::delete(view, records, name),
+    }
     Ok(())
 }
 
-/// Deletes the former definitions that none of these points has.
+/// Deletes some former definitions that none of these points has.
 pub(crate) fn release(view: &MetaState, records: &mut Transaction, group: &str, kept: &[Point]) {
-    for (name, former) in formers(view, group) {
-        if !kept.iter().any(|point| former.points.contains(&point.id)) {
-            Former::delete(view, records, name);
-        }
-    }
+    let unneeded =
+        formers(view, group).filter(|(_, former)| !kept.iter().any(|point| former.points.contains(&point.id)));
+    unneeded.take(RELEASED_AT_ONCE).for_each(|(name, _)| Former::delete(view, records, name));
 }

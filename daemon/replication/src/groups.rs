@@ -138,6 +138,18 @@ pub fn delete(site: &Site, view: &MetaState, batch: &mut Batch, name: &str) -> R
     Ok(())
 }
 
+/// Follows [`delete`], and deletes the former definitions that did not fit into its batch.
+pub async fn finish_deletion(site: &Site, name: &str) -> Result<()> {
+    let release = |view: &MetaState, records: &mut raft_meta::Transaction| {
+        if Group::get(view, name)?.is_none() {
+            crate::definitions::release(view, records, name, &[]);
+        }
+        Ok(records.is_empty())
+    };
+    while !site.member().transact(release).await? {}
+    Ok(())
+}
+
 /// Asks the peer of a group for its role now.
 pub async fn refresh(site: &Site, name: &str) -> Result<Result<()>> {
     let peer = Group::find(&site.member().view(), name)?.peer;

@@ -65,7 +65,9 @@ named!(
     Peer "peer/" "peer",
     Group "group/" "replication group",
     Guest "guest/" "the definition of",
-    Former "former/" "the former definition"
+    // The metadata keeps what has this prefix off the data disks.
+    Former "guest/" "the former definition",
+    Unfound "unfound/" "the missing guest of"
 );
 
 /// Another cluster.
@@ -241,6 +243,10 @@ pub(crate) struct Former {
     pub points: Vec<PointId>,
     pub guest: Option<Guest>,
 }
+
+/// Why the primary's last search for its guest has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Unfound(pub String);
 
 impl Settings {
     pub fn check(&self) -> Result<()> {

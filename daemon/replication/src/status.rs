@@ -1,7 +1,7 @@
 //! What people are told about replication. Pure.
 
 use crate::Result;
-use crate::records::{Fault, Group, Named, Peer, Point, Role, Selection, name_at, volume_name};
+use crate::records::{Fault, Group, Named, Peer, Point, Role, Selection, Unfound, name_at, volume_name};
 use raft_meta::MetaState;
 use xsan_api::text::in_words;
 use xsan_api::{
@@ -74,9 +74,22 @@ fn fault(name: &str, group: &Group, peer: Option<&Peer>) -> Option<Fault> {
     }
 }
 
+/// Rounds continue meanwhile, so every other fault comes first.
+fn missing_guest(view: &MetaState, name: &str, group: &Group) -> Option<Fault> {
+    let Unfound(why) = Unfound::get(view, name).ok()?.filter(|_| group.role == Role::Primary)?;
+    let follow = command!("replication set {} --guest NAME", name);
+    Some(Fault {
+        message: format!("{why}, so changes of its disks and its definition are not replicated"),
+        next_step: Some(format!(
+            "define the guest or start its host, and wait for the next round; if it was renamed, run `{follow}`"
+        )),
+        is_lasting: true,
+    })
+}
+
 pub(crate) fn info(view: &MetaState, name: &str, group: &Group, now_millis: u64) -> (ReplicationInfo, Option<Fault>) {
     let peer = Peer::get(view, &group.peer).ok().flatten();
-    let fault = fault(name, group, peer.as_ref());
+    let fault = fault(name, group, peer.as_ref()).or_else(|| missing_guest(view, name, group));
     let is_reached = peer.is_some_and(|peer| peer.is_reached);
     let newest = if group.role.is_replica() { group.intact_points(view).last() } else { group.point(group.common) };
     let mut volumes: Vec<_> = group.selected().filter_map(|(_, id)| Some(volume_name(view, id)?.to_owned())).collect();

@@ -59,9 +59,7 @@ pub(crate) fn put(view: &MetaState, batch: &mut Batch, name: &str, mut new: Grou
             _ => {}
         }
     }
-    if old.iter().flat_map(|old| &old.points).any(|point| new.point(Some(point.id)).is_none()) {
-        definitions::release(&after, &mut marks, name, &new.points);
-    }
+    definitions::release(&after, &mut marks, name, &new.points);
     for pin in pins_of(old.as_ref()).difference(&needed) {
         delete_snapshot(&after, batch, *pin, now_millis);
     }
@@ -87,6 +85,7 @@ pub(crate) fn remove(view: &MetaState, batch: &mut Batch, name: &str, group: &Gr
     }
     Group::delete(view, &mut records, name);
     crate::records::Guest::delete(view, &mut records, name);
+    crate::records::Unfound::delete(view, &mut records, name);
     definitions::release(view, &mut records, name, &[]);
     batch.push(records);
 }

@@ -83,6 +83,7 @@ fn records_keep_their_bytes() {
     let former =
         crate::records::Former { points: vec![5], guest: Some(Guest { definition: "x".into(), disks: vec![] }) };
     assert_eq!(hex(&former), "010501017800");
+    assert_eq!(hex(&crate::records::Unfound("x".into())), "0178");
     assert_eq!(hex(&Replicated { group: "g".into(), is_replica: true, roots: [9].into() }), "0167010109");
     assert_eq!(hex(&raft_meta::Table::Replication), "21");
 }

@@ -328,6 +328,25 @@ fn a_disk_that_conflicts_with_its_host_is_a_history_that_the_operator_keeps_or_d
 }
 
 #[test]
+fn a_replica_supplies_all_definitions_of_a_replicated_guest() {
+    #[derive(Serialize, Deserialize)]
+    struct Value(u8);
+    impl Record for Value {
+        const TABLE: Table = Table::Replication;
+    }
+    let (mut state, mut records) = (cluster("2+1"), Transaction::default());
+    let names = ["group/web", "guest/web", "guest/web/0000000000000007"];
+    names.iter().for_each(|name| records.put(&state, None, name, &Value(7)));
+    state.apply(&records.into()).unwrap();
+    let copy = raft_meta::copy::decode(&raft_meta::copy::encode_base(&state, Default::default()), &[]).unwrap();
+    assert_eq!(copy.records::<Value>(None).count(), 1);
+    let mut all = surveys(&copy);
+    all[0].metadata = Some(Metadata::of_copy(copy, 2, 11));
+    all[1].metadata = replica(&state, 2, &[]);
+    assert_eq!(Vec::from_iter(recover(&all, &[]).1.records::<Value>(None).map(|(name, _)| name)), names);
+}
+
+#[test]
 fn an_older_replica_supplies_the_secrets_that_the_newest_copy_lacks() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Target(u8);

@@ -191,7 +191,7 @@ fn start_libvirt(site: &mut Hosts) {
 
 #[test]
 fn each_point_keeps_its_guests_definition_and_a_lost_guest_is_reported() {
-    let (mut east, west) = (Hosts::started(3), Hosts::started(3));
+    let (mut east, west) = (Hosts::started(3), Hosts::with_devices_of(3, "256MiB"));
     for (volume, byte) in ["a", "b", "c"].into_iter().zip(1..) {
         ok(&east, &format!("volume create {volume} --size 4MiB"));
         io(&east, volume, &format!("write -P {byte} 0 4k")).expect("written");
@@ -209,8 +209,8 @@ fn each_point_keeps_its_guests_definition_and_a_lost_guest_is_reported() {
     io(&east, "a", "write -P 4 0 4k").expect("written");
     let unfollowed = arrives(&west, "a", "read -P 4 0 4k");
     ok(&east, "replication set db --guest renamed");
+    assert!(ok(&east, "replication show db")["error"].is_null(), "the advice works at once");
     let new = arrives(&west, "c", "read -P 3 0 4k");
-    group_until(&east, "the guest is found", |group| group["error"].is_null());
 
     let disks = |words: &str| ok(&west, &format!("replication definition db{words}"))["disks"].take();
     let with = |second: &str| json!([["vda", "a"], ["vdb", second]]);
@@ -221,6 +221,11 @@ fn each_point_keeps_its_guests_definition_and_a_lost_guest_is_reported() {
     ok(&west, &format!("replication promote db --force --yes --point {old}"));
     assert_eq!([disks(""), disks(&format!(" --point {new}"))], [with("b"), with("c")]);
     assert_eq!(ok(&west, "volume stat a")["shared"], true);
+    let device = ok(&west, "device list")[0]["path"].take();
+    let has = |text| {
+        tools::tool("grep").args(["-qzF", text, device.as_str().expect("a path")]).status().expect("grep").success()
+    };
+    assert!(has("group/db") && !has("<name>web</name>"), "definitions can have passwords, so no data disk has them");
 }
 
 #[test]

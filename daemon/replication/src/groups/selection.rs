@@ -1,13 +1,15 @@
 //! The volumes that a group has now (docs/design/replication.md#members).
 
+use crate::protocol::sanitized;
 use crate::records::{
-    DEFINITION_BYTES_MAX, Fault, Group, Guest, Key, Member, Named, PointId, Selection, VOLUMES_MAX, volume_name,
+    DEFINITION_BYTES_MAX, Group, Guest, Key, Member, Named, Point, Selection, Unfound, VOLUMES_MAX, volume_name,
 };
 use crate::site::Site;
 use crate::{Result, definitions, invalid};
+use raft_meta::format::DEFAULTS_SINCE;
 use raft_meta::{Batch, MetaState, Transaction};
 use std::collections::BTreeSet;
-use xsan_api::{Labels, command};
+use xsan_api::Labels;
 use xsan_cluster::ClusterError;
 use xsan_env::Env;
 use xsan_types::{ErrorKind, VolumeId};
@@ -21,7 +23,7 @@ pub struct Selected {
     /// The disks of that guest that are no volumes of this cluster.
     pub skipped: Vec<String>,
     /// Why they are only the volumes that the group had before.
-    pub(crate) fault: Option<Fault>,
+    unfound: Option<Unfound>,
 }
 
 /// Evaluates the selection of a primary.
@@ -33,14 +35,11 @@ pub(crate) async fn select(site: &Site, name: &str, group: &Group) -> Result<Sel
         Selection::Guest(guest) => {
             match Selected::of_guest(site, guest, &Vec::from_iter(known.volumes.clone())).await {
                 // It was renamed, it is not defined at this site yet, or its host is down.
-                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unavailable) => {
-                    let message = format!("{error}, so changes of its disks and its definition are not replicated");
-                    let follow = command!("replication set {} --guest NAME", name);
-                    let next_step = format!("define the guest or start its host; if it was renamed, run `{follow}`");
-                    Ok(Selected {
-                        fault: Some(Fault { message, next_step: Some(next_step), is_lasting: true }),
-                        ..known
-                    })
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    Ok(Selected { unfound: Some(Unfound(sanitized(&error.to_string()))), ..known })
+                }
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    Ok(Selected { unfound: Unfound::get(&site.member().view(), name)?, ..known })
                 }
                 found => found,
             }
@@ -82,14 +81,17 @@ impl Selected {
         }
         let disks: Vec<_> = guest.volumes.into_iter().map(|disk| (disk.target, disk.id)).collect();
         let volumes = disks.iter().map(|(_, volume)| *volume).collect();
-        Ok(Self { volumes, guest: Some((guest.definition, disks)), skipped: guest.skipped, fault: None })
+        Ok(Self { volumes, guest: Some((guest.definition, disks)), skipped: guest.skipped, unfound: None })
     }
 
     /// Whether a point has the definition that the next one would get.
-    pub(crate) fn has_definition_of(&self, view: &MetaState, name: &str, point: PointId) -> Result<bool> {
-        let text = |guest: Option<Guest>| guest.map(|guest| guest.definition);
-        let next = self.guest.as_ref().map(|(definition, _)| definition.clone()).or(text(Guest::get(view, name)?));
-        Ok(text(definitions::of_point(view, name, point)?) == next)
+    pub(crate) fn has_definition_of(&self, view: &MetaState, name: &str, point: &Point) -> Result<bool> {
+        let guest = definitions::of_point(view, name, point.id)?;
+        if self.guest.is_none() {
+            return Ok(guest == Guest::get(view, name)?);
+        }
+        let disk = |(target, key)| Some((target, point.pins.get(&key)?.volume));
+        Ok(self.guest == guest.map(|it| (it.definition, it.disks.into_iter().filter_map(disk).collect())))
     }
 
     /// Makes them the members of the group `name`.
@@ -130,13 +132,19 @@ impl Selected {
                 group.members.entry(key).or_insert(Member { volume, is_selected: true, is_torn: false });
             }
         }
+        let mut records = Transaction::default();
         if let Some((definition, disks)) = &self.guest {
             let key_of = |volume| group.selected().find(|(_, other)| *other == volume).map(|(key, _)| key);
             let disks = disks.iter().filter_map(|(target, volume)| Some((target.clone(), key_of(*volume)?))).collect();
-            let (guest, mut records) = (Guest { definition: definition.clone(), disks }, Transaction::default());
-            definitions::replace(view, &mut records, (name, group), &guest, None)?;
-            batch.push(records);
+            let guest = Guest { definition: definition.clone(), disks };
+            definitions::replace(view, &mut records, (name, group), Some(&guest), None)?;
         }
+        match &self.unfound {
+            _ if view.version() < DEFAULTS_SINCE || Unfound::get(view, name)? == self.unfound => {}
+            Some(unfound) => unfound.put(view, &mut records, name),
+            None => Unfound::delete(view, &mut records, name),
+        }
+        batch.push(records);
         Ok(())
     }
 }

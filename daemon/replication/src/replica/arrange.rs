@@ -160,7 +160,7 @@ impl Runner {
             }
         }
         if let Some(guest) = &offer.guest {
-            definitions::replace(view, &mut records, (&self.name, group), guest, Some(offer.point))?;
+            definitions::replace(view, &mut records, (&self.name, group), Some(guest), Some(offer.point))?;
         }
         batch.push(records);
         // Its own later points are in the snapshots of what has diverged.

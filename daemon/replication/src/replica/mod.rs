@@ -7,8 +7,8 @@ mod volumes;
 use crate::protocol::{FRAME_WITHIN, Offer, Request};
 use crate::records::{Fault, Group, Named, PointId, Promotion, volume_name};
 use crate::site::{REPLY_WITHIN, Site, chosen};
-use crate::{Result, overtaken, refused, store, watch};
-use raft_meta::{Batch, MetaState};
+use crate::{Result, definitions, overtaken, refused, store, watch};
+use raft_meta::{Batch, MetaState, Transaction};
 use std::time::Duration;
 use xsan_api::command;
 use xsan_types::ErrorKind;
@@ -169,11 +169,9 @@ impl Runner {
                 return Err(overtaken());
             }
             arrange::restore_names(view, group, target, batch)?;
-            if let Some(guest) = crate::definitions::of_point(view, &self.name, point)? {
-                let mut records = raft_meta::Transaction::default();
-                crate::definitions::replace(view, &mut records, (&self.name, group), &guest, Some(point))?;
-                batch.push(records);
-            }
+            let (guest, mut records) = (definitions::of_point(view, &self.name, point)?, Transaction::default());
+            definitions::replace(view, &mut records, (&self.name, group), guest.as_ref(), Some(point))?;
+            batch.push(records);
             group.members.values_mut().for_each(|member| member.is_selected = false);
             for (&key, pin) in &target.pins {
                 group

@@ -79,7 +79,7 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
     }
     let pins: Option<Vec<PinId>> = match before.point(before.common) {
         Some(common)
-            if selected.has_definition_of(&view, name, common.id)?
+            if selected.has_definition_of(&view, name, common)?
                 && is_unchanged(site, &view, common, &selected.volumes).await? =>
         {
             None
@@ -103,7 +103,7 @@ async fn advance(site: &Site, name: &str, before: &Group, began_millis: u64) -> 
             return Err(overtaken());
         }
         selected.apply(&member.env, view, name, group, batch)?;
-        group.fault.clone_from(&selected.fault);
+        group.fault = None;
         let newest = match &pins {
             None => group.points.iter_mut().find(|point| Some(point.id) == before.common),
             Some(pins) => {

@@ -37,13 +37,12 @@ pub(super) async fn test(
     suffix: String,
     output: Output,
 ) -> Result<(), Failure> {
-    let has_guest = show::get(client, name).await?.guest.is_some();
     let request = TestReplication { point, suffix: Some(suffix.clone()) };
     let tested = client.test_group(name, &request).await?;
     let (clones, time) = (tested.clones.join(", "), time_of(tested.point.millis));
     let mut text =
         format!("created {clones} as of {time}; after the test, run `{}` for each", command!("volume delete NAME"));
-    if has_guest {
+    if client.replicated_guest(name).query(&PointQuery { point: Some(tested.point.name.clone()) }).await.is_ok() {
         let definition = command!("replication definition {} --point {} --suffix {}", name, tested.point.name, suffix);
         text += &format!("\n`{definition}` prints their guest");
     }
