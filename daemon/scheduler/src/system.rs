@@ -107,7 +107,14 @@ impl Runner for SystemRunner {
     fn open<'a>(&'a self, destination: &'a Destination, may_create: bool) -> Pending<'a, Box<dyn Repository>> {
         Box::pin(async move {
             let location = self.connect(destination).await?;
-            let store = match location.find().await.map_err(convert)? {
+            let is_bucket = matches!(parse_place(&destination.place), Ok(Place::S3 { .. }));
+            // The daemon may reach another server than the user's shell does.
+            let failed = |error| {
+                let error = convert(error);
+                let steps = error.next_step.as_deref().into_iter().chain(is_bucket.then_some(CREDENTIALS_ADVICE));
+                ApiError { next_step: Some(Vec::from_iter(steps).join("; ")).filter(|it| !it.is_empty()), ..error }
+            };
+            let store = match location.find().await.map_err(failed)? {
                 Some(store) => store,
                 None if may_create => location.create().await.map_err(convert)?,
                 None => {
@@ -116,8 +123,10 @@ impl Runner for SystemRunner {
                     }
                     let text = format!("there is no repository at {}", destination.place);
                     let place = quote::shell(&destination.place);
-                    let advice =
-                        format!("check that it is mounted; if it is lost, set the schedule again with `--to {place}`");
+                    let check = if is_bucket { CREDENTIALS_ADVICE } else { "check that it is mounted" };
+                    let advice = format!(
+                        "{check}; if a schedule's repository is lost, set the schedule again with `--to {place}`"
+                    );
                     return Err(ApiError::new(ErrorKind::NotFound, text, &advice));
                 }
             };

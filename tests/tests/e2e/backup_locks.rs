@@ -72,6 +72,21 @@ impl Drop for Moto {
     }
 }
 
+#[test]
+fn an_instant_restore_names_the_daemons_settings_if_only_the_shell_reaches_the_bucket() {
+    let Some(moto) = Moto::start() else { return };
+    assert!(moto.request("PUT /locked", "", ""));
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
+    let mut cluster = Cluster::new(&[]);
+    cluster.set_environment(moto.variables().into_iter().chain([("AWS_ENDPOINT_URL_S3", format!("http://{closed}"))]));
+    cluster.start();
+    cluster.create_volume("vm1", "8MiB");
+    let run = |arguments: &[&str]| outcome(cluster.client().args(arguments).envs(moto.variables()));
+    assert_eq!(run(&["backup", "create", "vm1", "--to", PLACE]).code, 0);
+    let Outcome { code, stderr, .. } = run(&["backup", "restore", "vm1", "vm2", "--from", PLACE, "--instant"]);
+    assert!(code != 0 && stderr.contains("/etc/xsan/s3.env"), "{stderr}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_backup_is_restored_after_everything_that_can_be_deleted_was() {
     let Some(moto) = Moto::start() else { return };
