@@ -19,6 +19,10 @@ async fn write(volume: &Volume) {
 async fn with_journal(env: &Env, delays: bool) -> (Rig, Arc<Volume>) {
     let scheme = Scheme::replica(2).expect("a scheme");
     let config = MemoryConfig { scheme, devices: 3, env: delays.then(|| env.clone()), ..MemoryConfig::default() };
+    with_journal_on(env, config).await
+}
+
+async fn with_journal_on(env: &Env, config: MemoryConfig) -> (Rig, Arc<Volume>) {
     let rig = Rig::on(env, config, AckPolicy::Replicated);
     let write_paths = WritePaths { rows: false, ..WritePaths::default() };
     let volume = rig.open_tuned(Tuning { write_paths, ..Tuning::default() }).await;
@@ -71,6 +75,26 @@ fn a_takeover_does_not_wait_for_a_member_whose_disk_is_dead() {
         others.iter().for_each(|device| rig.store.start(*device));
 
         let volume = env.timeout(Duration::from_secs(3), rig.open()).await.expect("the other member is whole");
+        assert_eq!(rig.read_all(&volume).await[..WRITE_BYTES as usize], [7; WRITE_BYTES as usize]);
+    });
+}
+
+#[test]
+fn a_takeover_does_not_alternate_between_two_members_whose_disks_are_dead() {
+    in_jumping_time(async |env| {
+        let scheme = Scheme::replica(3).expect("a scheme");
+        let config = MemoryConfig { scheme, devices: 5, env: Some(env.clone()), ..MemoryConfig::default() };
+        let (rig, volume) = with_journal_on(&env, config).await;
+        let dead = Vec::from_iter(volume.status().members[..2].iter().map(|member| member.device));
+        let others = Vec::from_iter(rig.store.devices().into_iter().filter(|device| !dead.contains(device)));
+        others.iter().for_each(|device| rig.store.stop(*device));
+        // The two would soon form a set of their own.
+        assert!(env.timeout(Duration::from_millis(20), write(&volume)).await.is_none(), "only they have it");
+        volume.abandon();
+        dead.iter().for_each(|device| rig.store.fail_disk(*device));
+        others.iter().for_each(|device| rig.store.start(*device));
+
+        let volume = env.timeout(Duration::from_secs(6), rig.open()).await.expect("the third member is whole");
         assert_eq!(rig.read_all(&volume).await[..WRITE_BYTES as usize], [7; WRITE_BYTES as usize]);
     });
 }
