@@ -141,3 +141,29 @@ fn guests_continue_while_the_rest_of_the_journal_cannot_be_sealed() {
         rig.until(&volume, |_| !volume.is_journal_moving()).await;
     });
 }
+
+/// A member that has missed the notice of a seal still has the journal of that segment.
+#[test]
+fn a_takeover_does_not_store_a_sealed_segment_again() {
+    in_jumping_time(async |env| {
+        for stalled in 0..24 {
+            let config =
+                MemoryConfig { scheme: Scheme::replica(2).expect("a scheme"), devices: 3, ..MemoryConfig::default() };
+            let rig = Rig::on(&env, config, AckPolicy::Replicated);
+            let write_paths = WritePaths { rows: false, ..WritePaths::default() };
+            let volume = rig.open_tuned(Tuning { write_paths, ..Rig::tuning() }).await;
+            for number in 0..17 {
+                if number == 14 {
+                    rig.store.plan(stalled, Fault::Stall);
+                }
+                let data = Buf::copied(&vec![7; WRITE_BYTES as usize]);
+                env.timeout(Duration::from_millis(10), volume.write(number * WRITE_BYTES, data, false)).await;
+            }
+            env.sleep(Duration::from_millis(10)).await;
+            volume.abandon();
+            rig.store.clear_plans();
+            let status = rig.open().await.status();
+            assert!(status.stored_bytes < status.live_bytes * 3 / 2, "call {stalled}: {status:?}");
+        }
+    });
+}
