@@ -167,3 +167,15 @@ fn a_takeover_does_not_store_a_sealed_segment_again() {
         }
     });
 }
+
+#[test]
+fn a_takeover_fills_the_segments_that_it_seals() {
+    in_jumping_time(async |env| {
+        let (rig, volume) = with_journal(&env, false).await;
+        volume.abandon();
+        let id = rig.open().await.status().id;
+        // 96 records have 6 MiB, and a segment has 1 MiB.
+        let segments = rig.store.segments(id).len();
+        assert!((1..12).contains(&segments), "{segments} segments");
+    });
+}
