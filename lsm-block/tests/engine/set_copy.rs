@@ -163,7 +163,7 @@ fn a_takeover_does_not_store_a_sealed_segment_again() {
             volume.abandon();
             rig.store.clear_plans();
             let status = rig.open().await.status();
-            assert!(status.stored_bytes < status.live_bytes * 3 / 2, "call {stalled}: {status:?}");
+            assert!((rig.store.used() as u64) < status.live_bytes * 3 / 2, "call {stalled}: {}", rig.store.used());
         }
     });
 }
