@@ -224,7 +224,7 @@ pub(super) async fn schedule(fleet: &Fleet) {
     let daemon = fleet.any().expect("a daemon runs");
     let volumes = Some(fleet.seats().iter().map(|seat| seat.volume.name.clone()).collect());
     let request = SetBackupSchedule { volumes, every_seconds: Some(60), keep: Some(KEEP), ..Default::default() };
-    let request = SetBackupSchedule { verify_every_seconds: Some(60), ..request };
+    let request = SetBackupSchedule { verify_every_seconds: Some(60), allow_plain: Some(true), ..request };
     for place in ["/local", SHARED] {
         let request = SetBackupSchedule { place: Some(place.into()), ..request.clone() };
         let set: Result<BackupScheduleSet, _> = daemon.call("POST /v1/backup-schedules/all", &request).await;
