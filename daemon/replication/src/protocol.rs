@@ -101,6 +101,9 @@ pub(crate) struct OfferedVolume {
     /// Release 0.3.0 does not say.
     #[serde(default)]
     pub is_shared: Option<bool>,
+    /// Its ack mode is `persisted`.
+    #[serde(default)]
+    pub is_persisted: bool,
     pub is_restricted: bool,
     /// The grants of a restricted volume. Release 0.3.0 does not say.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -193,7 +193,8 @@ fn start_libvirt(site: &mut Hosts) {
 fn each_point_keeps_its_guests_definition_and_a_lost_guest_is_reported() {
     let (mut east, west) = (Hosts::started(3), Hosts::with_devices_of(3, "256MiB"));
     for (volume, byte) in ["a", "b", "c"].into_iter().zip(1..) {
-        ok(&east, &format!("volume create {volume} --size 4MiB"));
+        let ack = if volume == "b" { "persisted" } else { "replicated" };
+        ok(&east, &format!("volume create {volume} --size 4MiB --ack {ack}"));
         io(&east, volume, &format!("write -P {byte} 0 4k")).expect("written");
     }
     ok(&east, "volume set-shared a");
@@ -202,7 +203,8 @@ fn each_point_keeps_its_guests_definition_and_a_lost_guest_is_reported() {
     pair(&east, &west);
     ok(&east, "replication create db --to west --guest web --every 1s --warn-after 1h");
     let old = arrives(&west, "b", "read -P 2 0 4k");
-    assert_eq!([ok(&west, "volume stat a"), ok(&west, "volume stat b")].map(|it| it["shared"] == true), [true, false]);
+    let settings = ["a", "b"].map(|volume| ok(&west, &format!("volume stat {volume}")));
+    assert_eq!(settings.map(|it| [it["shared"] == true, it["ack"] == "persisted"]), [[true, false], [false, true]]);
 
     define(&east, "renamed", &["a", "c"]);
     east.wait_for_problem(1, "REPLICATION_FAILED", &["guest web was not found", "replication set db --guest NAME"]);

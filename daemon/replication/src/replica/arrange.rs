@@ -9,7 +9,9 @@ use crate::{Result, definitions, invalid, refused};
 use lsm_block::volume::SIZE_MAX;
 use raft_meta::options::{ENCRYPT, SHARED, Target};
 use raft_meta::replicated::Replicated;
-use raft_meta::{Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Transaction};
+use raft_meta::{
+    AckPolicy, Batch, Command, Creation, Labels, MetaState, NEW_VOLUME, Name, NewObject, Term, Transaction,
+};
 use std::collections::BTreeSet;
 use xsan_access::copies::{Audience, note_primary};
 use xsan_access::defaults::{self, Content};
@@ -51,6 +53,19 @@ fn pool_of(view: &MetaState, peer: &str) -> Result<PoolId> {
 /// Whom a replica may still admit, if it is open and its primary has become restricted.
 fn restriction(view: &MetaState, offered: &OfferedVolume, replica: VolumeId) -> Option<Audience> {
     Some(Audience::of_other_site(view, offered.grants.as_deref())).filter(|it| it.is_exceeded_by_default(view, replica))
+}
+
+/// The settings on which guests rely. The ack mode is only raised, and a policy of this site decides it if it has one.
+fn follow_settings(view: &MetaState, batch: &mut Batch, offered: &OfferedVolume, volume: VolumeId) {
+    if let Some(is_shared) = offered.is_shared.filter(|it| *it != view.is_shared(volume)) {
+        let commands = view.option_commands(Target::Volume(volume), [(SHARED, Some(is_shared.into()))].into());
+        commands.into_iter().for_each(|command| batch.push(command));
+    }
+    let (ack, is_free) =
+        (AckPolicy::Persisted, view.policy_of(volume).is_none_or(|(_, terms)| !terms.contains_key(&Term::Ack)));
+    if offered.is_persisted && is_free && view.volume(volume).is_some_and(|it| it.ack != ack) {
+        batch.push(Command::SetVolumePolicy { volume, ack });
+    }
 }
 
 /// Frees the name of a member.
@@ -144,14 +159,7 @@ impl Runner {
             member.is_selected = offered.is_some();
             if let Some(offered) = offered {
                 note_primary(view, &mut records, member.volume, offered.grants.as_deref().unwrap_or_default());
-            }
-            if let Some(is_shared) =
-                offered.and_then(|it| it.is_shared).filter(|it| *it != view.is_shared(member.volume))
-            {
-                let changes = [(SHARED, Some(is_shared.into()))].into();
-                view.option_commands(Target::Volume(member.volume), changes)
-                    .into_iter()
-                    .for_each(|command| batch.push(command));
+                follow_settings(view, batch, offered, member.volume);
             }
             let labels = offered
                 .map(|it| Labels { description: it.labels.description.clone(), labels: it.labels.labels.clone() });

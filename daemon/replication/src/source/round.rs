@@ -7,7 +7,7 @@ use crate::site::Site;
 use crate::store::{name_pins, update};
 use crate::{Result, definitions, invalid, overtaken, refused};
 use futures::future::try_join_all;
-use raft_meta::{MetaState, PinId};
+use raft_meta::{AckPolicy, MetaState, PinId};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use xsan_api::{ApiError, command};
@@ -148,6 +148,7 @@ fn describe(view: &MetaState, name: &str, group: &Group, began_millis: u64) -> R
             has_base: base.is_some_and(|base| base.snapshot(view, key, pin.volume).is_some()),
             is_encrypted: view.encrypts(pin.volume),
             is_shared: Some(view.is_shared(pin.volume)),
+            is_persisted: view.volume(pin.volume)?.ack == AckPolicy::Persisted,
             is_restricted: grants.is_some(),
             grants,
             labels: view.labels(pin.volume, None).into(),
